@@ -123,6 +123,11 @@ class Decompressor:
         return min(self._since_clear, _TABLE_CONTENT)
 
     @property
+    def mean_entry_length(self) -> float:
+        """Approximate mean length of the table entries in bytes."""
+        return self.table_content / len(self._table)
+
+    @property
     def held(self) -> int:
         """Memory of input and table, in bytes."""
         return self._data_size + self.table_content + _ENTRY_BYTES * len(self._table)

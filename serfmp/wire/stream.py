@@ -59,8 +59,9 @@ COMPRESS_UP_TO: Final = 64 << 10
 WORK_PER_FEED: Final = 64 << 10
 """Budget of `feed` in bytes."""
 
-LARGE_TABLE: Final = 128 << 10
-"""Size of a decompressor's table in bytes that only long runs of one byte reach, not text."""
+LONG_ENTRY: Final = 32
+"""Mean length of the entries of a decompressor's table in bytes that only long runs of one byte reach, not text. They
+reach it after 16 KiB, before the table is large."""
 
 _FRAME_HEADER: Final = 5
 _INBOUND_TYPES: Final = frozenset({MessageType.PUSH_PULL, MessageType.PING, MessageType.USER})
@@ -148,7 +149,7 @@ class StreamReader:
     def needs_large_table(self) -> bool:
         """Whether decompression takes much more memory than for text, because the content is repetitive."""
         decompressor = self._content.decompressor
-        return decompressor is not None and decompressor.table_content > LARGE_TABLE
+        return decompressor is not None and decompressor.mean_entry_length > LONG_ENTRY
 
     def feed(self, data: bytes) -> None:
         """Add received bytes and process them. Raise `WireError` as `step` does."""
@@ -173,6 +174,11 @@ class StreamReader:
         except StopIteration as end:
             self.message = end.value or self.message
             return False
+
+    def close(self) -> None:
+        """Free the message and all buffers."""
+        self._steps.close()
+        self.message, self._content = None, _Content()
 
 
 def _read_message(content: _Content, fmt: PacketFormat, inbound: bool) -> Generator[bool, None, bytes | bytearray]:

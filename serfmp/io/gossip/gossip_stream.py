@@ -154,13 +154,16 @@ class GossipStream:
         """Close the connection."""
         if self._open:
             self._open = False
+            # The buffers stop counting now, but a queue of `StreamLimits` may keep this object for seconds.
+            self.reader.close()
+            self.request = None
+            self._out.clear()
             self._limits.remove(self)
             self._timer.cancel()
             self._loop.remove(self._sock)
             self._sock.close()
             on_end = self.on_end
-            # The callbacks refer to this object. Without this, it would keep its buffers until the next run of the
-            # garbage collector, which counts objects and not bytes: up to half an hour.
+            # The callbacks refer to this object, and the garbage collector may not run for half an hour.
             self.on_end = self.on_failure = _do_nothing
             self._on_message = self._after_write = None
             on_end()
@@ -318,22 +321,23 @@ class StreamLimits:
 
     def make_room(self, size: int) -> None:
         """Close the slowest streams until so many bytes can be allocated, or no stream is left that may be closed."""
-        if self._freed > TRIM_GROWTH and self.held + self._freed + size > HELD_LIMIT:
-            self._freed = 0
-            trim_heap()
         while self.held + size > HELD_LIMIT:
             # Closing a stream does not free the detector's copy of its message.
             large = [other for other, size in self._streams.items() if size >= SMALL and not other.at_detector]
             victim = slowest(large, self._loop.clock())
             if victim is None:
-                return
+                break
             self._counters["serfmp.tcp.memory_full"] += 1
             text = f"streams hold more than {HELD_LIMIT >> 20} MiB, and this one is the slowest"
             victim.fail(text)
+        if self._freed > TRIM_GROWTH and self.held + self._freed + size > HELD_LIMIT:
+            self._freed = 0
+            trim_heap()
 
     def _change_held(self, change: int) -> None:
         self._held += change
-        self._freed = max(0, self._freed - change)
+        # Growth does not use up freed bytes, because large buffers are outside the heap (`map_large_blocks`).
+        self._freed += max(0, -change)
 
     def decode(self, stream: GossipStream) -> None:
         """Decode the content of a stream from the next iteration on. The caller must not add it twice."""

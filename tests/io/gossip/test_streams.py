@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import socket
 import time
+import tracemalloc
 from collections import Counter
 from typing import TYPE_CHECKING
 
@@ -34,6 +35,11 @@ MIB = 1 << 20
 def push_pull(size: int) -> bytes:
     """Return a push/pull of about `size` bytes."""
     return encode_push_pull(False, [], bytes(size))
+
+
+def compressed_push_pull(size: int) -> bytes:
+    """Return a short message that expands to a push/pull of about `size` bytes."""
+    return b"\x09" + pack({b"Algo": 0, b"Buf": lzw.compress(push_pull(size))})
 
 
 class Server:
@@ -195,7 +201,7 @@ def test_content_that_expands_leaves_memory_and_time_for_others(
     server: Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(gossip_stream, "HELD_LIMIT", 32 * MIB)
-    bomb = b"\x09" + pack({b"Algo": 0, b"Buf": lzw.compress(push_pull(15 * MIB))})
+    bomb = compressed_push_pull(15 * MIB)
     for _ in range(30):
         server.connect(bomb)
     server.connect(PING)
@@ -203,6 +209,29 @@ def test_content_that_expands_leaves_memory_and_time_for_others(
     assert len(server.arrived) < 5, "the ping did not wait for the others"
     server.run_until(lambda: not server.streams._limits._one_by_one, "all content is decoded or refused")
     assert server.most_held <= 33 * MIB
+
+
+def test_streams_that_expand_take_little_memory_while_they_wait_for_decoding(server: Server) -> None:
+    bomb = compressed_push_pull(8 * MIB)
+    waiting = server.streams._limits._one_by_one
+    for _ in range(10):
+        server.connect(bomb)
+    server.run_until(lambda: len(waiting) > 1, "a stream waits behind another one")
+    assert waiting[-1].held < 100_000
+
+
+def test_streams_that_are_closed_while_they_wait_for_decoding_free_their_memory(server: Server) -> None:
+    bomb = compressed_push_pull(8 * MIB)
+    limits = server.streams._limits
+    tracemalloc.start()
+    try:
+        for _ in range(10):
+            server.connect(bomb)
+        server.run_until(lambda: limits.held > 4 * MIB, "the streams have begun to expand")
+        limits.make_room(gossip_stream.HELD_LIMIT)
+        assert tracemalloc.get_traced_memory()[0] < MIB
+    finally:
+        tracemalloc.stop()
 
 
 def test_a_flood_of_connections_delays_a_message_by_milliseconds_only(server: Server) -> None:
