@@ -359,6 +359,7 @@ BOUNDS: Final = (
         "serfmp.push_pull.refused",
         "io.gossip.streams:DETECTOR_LIMIT * 2",
     ),
+    Bound("wire.msgpack_raw:MAX_STRING", "detector", "Bytes of a string in Serf's state", "it is not merged; logged"),
     Bound(
         "detector.swim.push_pull:MAX_VERSIONS",
         "detector",

@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Final
 
-from msgpack import ExtraData, Packer, Unpacker, UnpackException, unpackb
+from msgpack import BufferFull, ExtraData, Packer, Unpacker, UnpackException, unpackb
 
 from serfmp.errors import UserError
 from serfmp.wire.errors import WireError
@@ -28,6 +28,12 @@ MAX_ARRAY: Final = 1024
 
 MAX_ODD_FIELDS: Final = 256
 """Maximum number of fields in a record that the fast parser rejects. Real records have up to eleven."""
+
+MAX_STRING: Final = 256 << 10
+"""Maximum length of a string in the message of a stream, in bytes. The parser copies a string even to skip it."""
+
+PIECE: Final = 64 << 10
+"""Bytes of long data that the parser copies at a time."""
 
 LTIME_MAX: Final = 2**64 - 2
 """The highest accepted Lamport time. The next one would make clocks of peers wrap to 0."""
@@ -90,10 +96,9 @@ def read_extents(data: Buffer) -> dict[bytes, tuple[int, int]]:
     """Return where the value of each field begins and ends, without creating any. Raise `WireError`."""
     if data[:1] == b"\xc0":
         return {}
-    unpacker = new_unpacker()
+    unpacker = open_unpacker(data)
     extents: dict[bytes, tuple[int, int]] = {}
     try:
-        unpacker.feed(data)
         count = unpacker.read_map_header()
         if count > MAX_ODD_FIELDS and len(data) > count:
             raise WireError(f"a body has {count} fields")
@@ -121,14 +126,15 @@ def read_value(data: bytes | memoryview) -> Any:
 
 def unparsable(error: Exception) -> WireError:
     """Return a `WireError` for an error of the parser."""
+    if isinstance(error, BufferFull):
+        return WireError(f"a string is longer than {MAX_STRING} bytes")
     return WireError(f"a body cannot be parsed: {str(error) or type(error).__name__}")
 
 
 def record_length(data: bytes | memoryview) -> int:
     """Return the length of the first value of `data`. Raise `WireError` if it is incomplete."""
-    unpacker = new_unpacker()
+    unpacker = open_unpacker(data)
     try:
-        unpacker.feed(data)
         unpacker.skip()
     except PARSER_ERRORS as error:
         raise unparsable(error) from None
@@ -138,6 +144,27 @@ def record_length(data: bytes | memoryview) -> int:
 def new_unpacker() -> Any:
     """Return an incremental parser, which reserves no memory beyond its input. It can skip lists, but creates none."""
     return Unpacker(raw=True, strict_map_key=True, max_array_len=0, max_map_len=0, max_buffer_size=0, read_size=64)
+
+
+def open_unpacker(data: Buffer) -> Any:
+    """Return a parser of complete data, which is like `new_unpacker` but copies only a piece at a time."""
+    if len(data) > PIECE:
+        file = _BufferFile(data)
+        return Unpacker(file, raw=True, max_array_len=0, max_map_len=0, max_buffer_size=MAX_STRING, read_size=PIECE)
+    unpacker = new_unpacker()
+    unpacker.feed(data)
+    return unpacker
+
+
+class _BufferFile:
+    """A buffer as a readable file. `io.BytesIO` would copy all of it."""
+
+    def __init__(self, data: Buffer) -> None:
+        self._rest = memoryview(data)
+
+    def read(self, size: int) -> bytes:
+        piece, self._rest = self._rest[:size], self._rest[size:]
+        return bytes(piece)
 
 
 # --- checking fields: a missing field, or nil, is the zero value ------------------------------------------------------

@@ -19,7 +19,7 @@ from serfmp.wire.msgpack_raw import (
     Record,
     flag,
     integer,
-    new_unpacker,
+    open_unpacker,
     pack,
     read_record,
     unparsable,
@@ -30,9 +30,6 @@ MAX_NODES: Final = 1_048_576
 
 MAX_USER: Final = 20 << 20
 """Maximum length of the user state in bytes."""
-
-PIECE: Final = 65536
-"""Bytes given to the parser at a time."""
 
 _node_count: Final = integer(0, MAX_NODES)
 _user_length: Final = integer(0, MAX_USER)
@@ -105,17 +102,13 @@ class PushPullReader:
 
 def _values(message: memoryview, at: int) -> Iterator[memoryview]:
     """Yield the encoded values that follow each other from `at`."""
-    unpacker = new_unpacker()
-    start = fed = end = at
+    unpacker = open_unpacker(message[at:])
+    end = at
     while True:
         try:
             unpacker.skip()
         except OutOfData:
-            piece = message[fed : fed + PIECE]
-            if not piece:
-                raise WireError("a push/pull ends within its list of members") from None
-            unpacker.feed(piece)
-            fed += len(piece)
+            raise WireError("a push/pull ends within its list of members") from None
         except PARSER_ERRORS as error:
             raise unparsable(error) from None
         else:

@@ -18,7 +18,7 @@ from serfmp.wire.messages import NAME_MAX
 from serfmp.wire.msgpack_raw import (
     PARSER_ERRORS,
     new_packer,
-    new_unpacker,
+    open_unpacker,
     raw,
     read_extents,
     read_record,
@@ -133,9 +133,8 @@ def _elements(data: memoryview | None, limit: int) -> Iterator[memoryview]:
     """Yield the encoded elements of a list."""
     if data is None or data[0] == 0xC0:
         return
-    unpacker = new_unpacker()
+    unpacker = open_unpacker(data)
     try:
-        unpacker.feed(data)
         for _ in range(_check_count(unpacker.read_array_header(), limit)):
             start = unpacker.tell()
             unpacker.skip()
@@ -148,9 +147,8 @@ def _slices(data: memoryview | None, limit: int, *, is_map: bool = False) -> Ite
     """Yield the elements of a list, or the pairs of a map, in slices. They can be texts and numbers."""
     if data is None or data[0] == 0xC0:
         return
-    unpacker = new_unpacker()
+    unpacker = open_unpacker(data)
     try:
-        unpacker.feed(data)
         count = _check_count(unpacker.read_map_header() if is_map else unpacker.read_array_header(), limit)
         for start in range(0, count, SLICE):
             numbers = range(min(SLICE, count - start))

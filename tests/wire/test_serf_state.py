@@ -7,6 +7,7 @@ import msgpack
 import pytest
 
 from serfmp.wire.errors import WireError
+from serfmp.wire.msgpack_raw import MAX_STRING
 from serfmp.wire.serf_state import MAX_EVENTS, MAX_MEMBERS, MAX_SLOTS, EventSlot, PushPullState, encode_push_pull_state
 from tests.wire import vectors
 
@@ -75,8 +76,10 @@ def test_lengths_in_the_data_reserve_no_memory() -> None:
 
 
 @pytest.mark.parametrize("place", ["unknown", "LTime", "LeftMembers", "StatusLTimes", "Events", "slot", "event"])
-def test_lists_in_unexpected_places_take_no_memory(place: str) -> None:
-    junk: list[object] = [[[[]] * 1000] * 20] * 16
+@pytest.mark.parametrize(
+    "junk", [[[[[]] * 1000] * 20] * 16, [[bytes(1000)] * 5000], bytes(5 << 20)], ids=["lists", "strings", "long string"]
+)
+def test_large_values_in_unexpected_places_take_no_memory(place: str, junk: object) -> None:
     fields: dict[str, dict[str, object]] = {
         "LeftMembers": {"LeftMembers": junk},
         "StatusLTimes": {"StatusLTimes": {"web": junk}},
@@ -91,3 +94,9 @@ def test_lists_in_unexpected_places_take_no_memory(place: str) -> None:
         assert tracemalloc.get_traced_memory()[1] < 2 << 20
     finally:
         tracemalloc.stop()
+
+
+def test_the_error_for_a_long_string_names_the_limit() -> None:
+    assert vectors.decode_push_pull_state(state(unknown=bytes(MAX_STRING), LTime=4)) == PushPullState(4)
+    with pytest.raises(WireError, match=f"a string is longer than {MAX_STRING} bytes"):
+        vectors.decode_push_pull_state(state(unknown=bytes(MAX_STRING + 1)))
