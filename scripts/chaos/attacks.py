@@ -21,10 +21,9 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from dataclasses import dataclass, field, replace
-
-import psutil
+from pathlib import Path
 
 from scripts.harness.attackers import ATTACKS
 from scripts.harness.command_line import parser, run_script
@@ -95,21 +94,19 @@ def _attack(place: Workplace, name: str, options: Options, report: Report) -> No
     peer = place.launch.serfmp("peer", log_level="INFO", extra=extra)
     try:
         before = _look(victim, peer, format_, options.seconds / 2)
-        resident = _resident(victim)
+        resident = _memory(victim, "VmRSS")
         kind = "encrypted" if options.encrypted else "plain"
         command = [sys.executable, "-m", "scripts.harness.attackers", name, str(victim.bind), str(victim.options.rpc)]
         attacker = subprocess.Popen(["nice", *command, str(metrics), kind, str(options.seconds + 2)])
-        peak = dict(resident)
         try:
             time.sleep(1)  # for the attacker to take its places
-            with _sampling(victim, peak):
-                during = _look(victim, peer, format_, options.seconds)
+            during = _look(victim, peer, format_, options.seconds)
         finally:
             attacker.terminate()
             attacker.wait()
         _judge(report, name, before, during, options)
-        growth = sum(peak.get(role, 0) - resident.get(role, 0) for role in peak) / (1 << 20)
-        allowed = GROWTH_BAR_MIB + GROWTH_BAR_SHARE * sum(resident.values()) / (1 << 20)
+        growth = _memory(victim, "VmHWM") - resident
+        allowed = GROWTH_BAR_MIB + GROWTH_BAR_SHARE * resident
         report.require(
             f"{name}: growth of all processes, MiB", growth, f"<= {allowed:.0f}", growth <= allowed, strict=True
         )
@@ -187,33 +184,14 @@ def _ping(victim: Agent, format_: PacketFormat, until: float, figures: Figures) 
 # --- memory -----------------------------------------------------------------------------------------------------------
 
 
-def _resident(agent: Agent) -> dict[str, int]:
-    """Return the largest resident set of each role in bytes."""
-    found: dict[str, int] = {}
-    for role, pids in agent.pids_by_role().items():
-        for pid in pids:
-            with contextlib.suppress(psutil.Error):
-                found[role] = found.get(role, 0) + psutil.Process(pid).memory_info().rss
-    return found
+def _memory(agent: Agent, name: str) -> float:
+    """Return the sum of a field of /proc/PID/status over all processes, in MiB.
 
-
-@contextlib.contextmanager
-def _sampling(agent: Agent, peak: dict[str, int]) -> Iterator[None]:
-    """Keep the largest resident set of each role in `peak`."""
-    stop = threading.Event()
-
-    def sample() -> None:
-        while not stop.wait(0.25):
-            for role, size in _resident(agent).items():
-                peak[role] = max(peak.get(role, 0), size)
-
-    thread = threading.Thread(target=sample, daemon=True)
-    thread.start()
-    try:
-        yield
-    finally:
-        stop.set()
-        thread.join()
+    `VmRSS` is the resident set, and `VmHWM` its peak. Samples would find a peak of some milliseconds only by chance.
+    """
+    pids = itertools.chain.from_iterable(agent.pids_by_role().values())
+    statuses = [Path(f"/proc/{pid}/status").read_text() for pid in pids]
+    return sum(int(status.partition(f"{name}:")[2].split()[0]) for status in statuses) / 1024
 
 
 def main() -> int:

@@ -20,7 +20,10 @@ if TYPE_CHECKING:
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize(
     ("attacks", "encrypted"),
-    [(("expanding_streams", "idle_streams", "idle_clients", "colliding_keys"), False), (("unfinished_streams",), True)],
+    [
+        (("expanding_streams", "nested_states", "idle_streams", "idle_clients", "colliding_keys"), False),
+        (("unfinished_streams",), True),
+    ],
 )
 def test_honest_peers_are_served_during_attacks(
     check: Callable[[Callable[[Workplace], Report]], None], attacks: tuple[str, ...], encrypted: bool
