@@ -22,7 +22,7 @@ from serfmp.errors import system_error_text
 from serfmp.process import child, frames
 from serfmp.process.control import ControlSocket, send_blocking
 from serfmp.process.log import MESSAGES_PER_ITERATION, decode_lines, received_messages
-from serfmp.process.resources import PROCESS_LIMITS
+from serfmp.process.resources import EXIT_SHORTAGE, PROCESS_LIMITS
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -227,6 +227,6 @@ def _run_forked(control: int) -> int:
 def describe_status(status: int) -> str:
     """Return a wait status as text, for example `exit code 1` or `signal SIGKILL`."""
     code = os.waitstatus_to_exitcode(status)
-    if code == child.EXIT_SHORTAGE:
+    if code == EXIT_SHORTAGE:
         return f"no thread or process is left for it; raise the limit ({PROCESS_LIMITS})"
     return f"exit code {code}" if code >= 0 else f"signal {signal.Signals(-code).name}"

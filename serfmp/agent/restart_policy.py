@@ -16,7 +16,7 @@ import signal
 import time
 from typing import TYPE_CHECKING, Final
 
-from serfmp.process.child import EXIT_SHORTAGE
+from serfmp.process.resources import EXIT_SHORTAGE
 
 if TYPE_CHECKING:
     from serfmp.agent.child_process import Process

@@ -209,8 +209,10 @@ class Supervisor:
 
     def _check_start(self) -> None:
         if not self.started and not self.processes.is_stopping:
-            late = ", ".join(process.name for process in self.processes if process.state is not ProcessState.SERVING)
-            self.fail_start(f"Failed to start the Serf agent: {late} did not serve within {START_LIMIT:.0f} s")
+            late = [process for process in self.processes if process.state is not ProcessState.SERVING]
+            names = ", ".join(process.name for process in late)
+            ends = "".join(f"\n{process.name} ended: {process.last_end}" for process in late if process.last_end)
+            self.fail_start(f"Failed to start the Serf agent: {names} did not serve within {START_LIMIT:.0f} s{ends}")
 
     def explain_failure(self, text: str) -> None:
         """Write why the agent stops, with the log lines that were held back."""

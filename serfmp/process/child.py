@@ -20,28 +20,29 @@ import os
 import signal
 import socket
 import sys
-import threading
 import time
 import traceback
+from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import setproctitle
-import zmq
 
 from serfmp.config.settings import AgentConfig
 from serfmp.errors import UserError
 from serfmp.process import frames
 from serfmp.process.control import ControlSocket, receive_blocking
-from serfmp.process.endpoints import Endpoints
+from serfmp.process.endpoints import Endpoints, make_context
 from serfmp.process.heartbeat import HeartbeatPage
 from serfmp.process.log import ChildLog
 from serfmp.process.loop import Loop
 from serfmp.process.orphans import end_orphans
 from serfmp.process.reports import Reporter
-from serfmp.process.resources import TRIM_PERIOD, HeapTrimmer
+from serfmp.process.resources import EXIT_SHORTAGE, TRIM_PERIOD, HeapTrimmer, can_start_thread
 
 if TYPE_CHECKING:
     from collections.abc import Callable
+
+    import zmq
 
     FrameT = TypeVar("FrameT", bound=frames.Frame)
 
@@ -76,12 +77,6 @@ EXIT_CRASHED: Final = 1
 
 EXIT_DO_NOT_RESTART: Final = 78
 """Exit code of a process that would fail again (EX_CONFIG in sysexits.h)."""
-
-EXIT_SHORTAGE: Final = 75
-"""Exit code if the host has no thread left (EX_TEMPFAIL in sysexits.h). The saved state is not the cause."""
-
-THREADS: Final = 3
-"""Threads that a process needs beside the main one: two for ZeroMQ, which aborts without them, and one of its own."""
 
 ORPHANED_WORKER_TIME: Final = 5
 """Seconds after the supervisor's death after which a stuck worker is ended with its scripts."""
@@ -129,8 +124,6 @@ class Child:
         self._last_request = 0
         self.added_nice = _set_priority(start.role)
         """Nice value of this process, relative to the agent's."""
-        # After `_set_priority`, because the threads of ZeroMQ inherit the nice value.
-        self.context: zmq.Context[zmq.Socket[bytes]] = zmq.Context(io_threads=1)
         self._control = ControlSocket(control, self.loop, self._on_frame, lambda: self._on_frame(frames.Stop(0.0)))
         self.reporter = Reporter(self.loop, self.page, self.name, self._control.offer)
         self.reporter.before_metrics.append(self._count_dropped_lines)
@@ -140,6 +133,11 @@ class Child:
         self.loop.on_poll = self._update_heartbeat
         self._update_heartbeat(self.loop.clock())
         self.loop.call_every(TRIM_PERIOD, HeapTrimmer().trim_if_grown)
+
+    @cached_property
+    def context(self) -> zmq.Context[zmq.Socket[bytes]]:
+        """The ZeroMQ context. Its threads start with the first use, and inherit the nice value of the process."""
+        return make_context()
 
     # --- frames of the supervisor -------------------------------------------------------------------------------------
 
@@ -245,7 +243,7 @@ def run(control_descriptor: int) -> int:
     # Exclude what has been imported from garbage collection.
     gc.freeze()
     gc.set_threshold(*GC_THRESHOLDS)
-    if not _can_start_threads():
+    if not can_start_thread():
         return EXIT_SHORTAGE
     child = Child(start, control)
     setproctitle.setproctitle(f"serfmp: {child.name} ({child.config.node})")
@@ -265,22 +263,6 @@ def _set_priority(role: str) -> int:
     with contextlib.suppress(OSError):  # no privilege to lower it
         os.setpriority(os.PRIO_PROCESS, 0, agents + NICE.get(role, DEFAULT_NICE))
     return os.getpriority(os.PRIO_PROCESS, 0) - agents
-
-
-def _can_start_threads() -> bool:
-    """Return whether the host lets this process have `THREADS` threads at once."""
-    done = threading.Event()
-    threads = [threading.Thread(target=done.wait) for _ in range(THREADS)]
-    try:
-        for thread in threads:
-            thread.start()
-    except RuntimeError:
-        return False
-    finally:
-        done.set()
-    for thread in threads:
-        thread.join()
-    return True
 
 
 def _close_all_except(kept: set[int]) -> None:

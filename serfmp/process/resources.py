@@ -6,6 +6,7 @@ import ctypes
 import errno
 import os
 import resource
+import threading
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -27,6 +28,9 @@ MAPPED_SIZE: Final = 256 * 1024
 PROCESS_LIMITS: Final = "ulimit -u, TasksMax= or pids.max"
 """Limits of processes and threads: those of a user, a systemd service and a container."""
 
+EXIT_SHORTAGE: Final = 75
+"""Exit code if the host has no thread left (EX_TEMPFAIL in sysexits.h). The saved state is not the cause."""
+
 _ADVICE: Final = {
     errno.EMFILE: "; raise the limit (ulimit -n)",
     errno.EAGAIN: f"; no process is left, raise the limit ({PROCESS_LIMITS})",
@@ -40,6 +44,17 @@ _PAGE: Final = os.sysconf("SC_PAGE_SIZE")
 def describe_shortage(error: OSError) -> str:
     """Return why a process or script could not be started, with advice if a limit was reached."""
     return system_error_text(error) + _ADVICE.get(error.errno or 0, "")
+
+
+def can_start_thread() -> bool:
+    """Return whether the host lets this process have one more thread."""
+    thread = threading.Thread()
+    try:
+        thread.start()
+    except RuntimeError:
+        return False
+    thread.join()
+    return True
 
 
 def allow_descriptors(wanted: int) -> int:

@@ -10,9 +10,10 @@ from pathlib import Path
 import psutil
 import pytest
 
+from scripts.harness.control_groups import control_group, has_controller
 from serfmp.agent.restart_policy import JOURNAL_TRIES
 from serfmp.agent.supervisor import EXIT_RESTART_BUDGET
-from serfmp.process.child import _can_start_threads
+from serfmp.process.resources import can_start_thread
 from tests.harness import Agent, Launcher, UserRecord, eventually
 
 DEADLINE_S = 60.0
@@ -152,9 +153,25 @@ def test_a_process_detects_that_the_host_has_no_thread_left() -> None:
     if pid == 0:
         resource.setrlimit(resource.RLIMIT_NPROC, (1, 1))
         os.setuid(65534)  # the limit does not hold for root
-        os._exit(int(_can_start_threads()))
+        os._exit(int(can_start_thread()))
     assert os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) == 0
-    assert _can_start_threads()
+    assert can_start_thread()
+
+
+@pytest.mark.skipif(not has_controller("pids"), reason="needs root and control groups version 1")
+@pytest.mark.parametrize("role", ["rpc", "worker"])
+def test_a_process_that_lacks_one_thread_reports_the_limit_and_keeps_its_state(launch: Launcher, role: str) -> None:
+    agent = launch.serfmp("one", handlers=["user=echo handled"])
+    agent.wait_log("Serf agent running!", DEADLINE_S)
+    with control_group("pids", agent) as group:
+        (group / "pids.max").write_text(str(int((group / "pids.current").read_text()) - 1))
+        os.kill(pid_of(agent, role), signal.SIGKILL)
+        agent.wait_log(f"starting generation {JOURNAL_TRIES + 3}", DEADLINE_S)
+        assert "no thread or process is left for it; raise the limit" in agent.log()
+    agent.event("deploy")
+    agent.wait_log("script output: handled", DEADLINE_S)
+    assert "SIGABRT" not in agent.log()
+    assert "without the state" not in agent.log()
 
 
 def crash_until_state_is_lost(agent: Agent) -> None:

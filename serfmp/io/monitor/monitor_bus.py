@@ -24,7 +24,7 @@ import msgpack
 import zmq
 
 from serfmp.io.monitor.public_socket import PublicSocket
-from serfmp.process.endpoints import PUBLIC_EVENTS, PUBLIC_SNAPSHOT
+from serfmp.process.endpoints import PUBLIC_EVENTS, PUBLIC_SNAPSHOT, make_context
 from serfmp.process.loop import Loop
 from serfmp.process.packing import pack
 
@@ -82,7 +82,7 @@ class MonitorBus:
         self._subscribed: set[bytes] = set()
         self._snapshot: tuple[float, zmq.Frame] | None = None
         """The last snapshot, and until when it is sent."""
-        self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context(io_threads=1)
+        self._context = make_context()
         events, snapshots = Path(directory) / PUBLIC_EVENTS, Path(directory) / PUBLIC_SNAPSHOT
         self._events = PublicSocket(
             loop, self._context, zmq.XPUB, events, EVENTS_HWM, self._read_subscription, counters, on_change
