@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 import shlex
 from collections.abc import Iterator, Mapping
@@ -59,11 +58,11 @@ def _check_program(spec: HandlerSpec, directory: str) -> Finding:
     script = arguments[0] if arguments and Path(program).name in INTERPRETERS else ""
     if script.startswith("-") or set(script) & _SHELL_WORDS:
         script = ""
-    if spec.run.rpc_access:  # `serfmp render`
+    if spec.template:
         if find_spec("jinja2") is None:
             seen, _, advice = missing_package("jinja2").partition(": ")
             return found(Status.ERROR, seen, advice)
-        script = json.loads(arguments[-1].removeprefix("-template="))["source"]
+        script = spec.template
     relative = [path for path in (program if "/" in program else "", script) if path and not path.startswith("/")]
     if relative and not directory:
         seen = f"{relative[0]} is relative to the working directory of the agent"

@@ -101,6 +101,8 @@ class HandlerSpec(msgspec.Struct, frozen=True, omit_defaults=True, dict=True):
     queue: QueuePolicy = DEFAULT_QUEUE
     occurrence: int = 0
     """Number of equal handlers before this one in the configuration."""
+    template: str = ""
+    """Path of the template, if the handler renders a file."""
 
     @cached_property
     def identity(self) -> str:
@@ -204,10 +206,10 @@ def parse_object(value: object) -> HandlerSpec:
     patterns = given.get("on", _MEMBER_EVENTS if is_template else (Pattern(),))
     name = given.get("name", "")
     if is_template:
-        destination, command = given["render"]
+        source, destination, command = given["render"]
         name = name or f"render {destination}"
     else:
-        command = given["run"]
+        source, command = "", given["run"]
     output = given.get("output", {})
     run = RunPolicy(
         timeout=given.get("timeout", OBJECT_TIMEOUT),
@@ -230,7 +232,7 @@ def parse_object(value: object) -> HandlerSpec:
         retries=given.get("retries", 0),
         backoff=given.get("backoff", BACKOFF),
     )
-    return HandlerSpec(patterns, command, name, True, run, queue)
+    return HandlerSpec(patterns, command, name, True, run, queue, template=source)
 
 
 def _find_faults(found: Mapping[str, Any], given: Collection[str]) -> Iterator[str]:
@@ -340,11 +342,12 @@ def _command(value: object) -> str | tuple[str, ...]:
     return str(value)
 
 
-def _render(value: object) -> tuple[str, tuple[str, ...]]:
-    """Return the file to render, and the command that does it."""
+def _render(value: object) -> tuple[str, str, tuple[str, ...]]:
+    """Return the path of the template, the file to render, and the command that does it."""
     template = build_template(value)
     text = json.dumps(value, sort_keys=True)
-    return template.destination, (sys.executable, "-P", "-m", "serfmp", "render", "-once", f"-template={text}")
+    command = (sys.executable, "-P", "-m", "serfmp", "render", "-once", f"-template={text}")
+    return template.source, template.destination, command
 
 
 def _directory(value: object) -> str:
