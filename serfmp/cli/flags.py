@@ -209,10 +209,11 @@ class GoCommand(click.Command):
         return "\n".join(lines).rstrip()
 
     def _split(self, args: list[str]) -> tuple[dict[str, Any], list[str]]:
-        """Return the given values by parameter name, and the words. Raise `FlagError` for the first invalid flag."""
+        """Return the given values by parameter name, and the words. Raise `FlagError` with all invalid flags."""
         options = self.flags
         words: list[str] = []
         given: dict[str, Any] = {}
+        errors: list[str] = []
         rest = deque(args)
         while rest and (self._flags_anywhere or _is_flag(rest[0])):
             word = rest.popleft()
@@ -221,22 +222,34 @@ class GoCommand(click.Command):
                 continue
             if word == "--":
                 break
-            name, equals, value = _split_flag(word)
-            if not name or name.startswith("-"):
-                raise FlagError(f"bad flag syntax: {word}")
-            option = options.get(name)
-            if option is None:
-                raise FlagError(f"flag provided but not defined: -{name}{suggestion(name, options, '-')}")
-            if not equals:
-                if option.type is not BOOLEAN and not rest:
-                    raise FlagError(f"flag needs an argument: -{name}")
-                value = "true" if option.type is BOOLEAN else rest.popleft()
-            converted = option.type.convert(value, option, None)
-            if option.multiple:
-                given.setdefault(option.name or name, []).append(converted)
-            else:
-                given[option.name or name] = converted
+            try:
+                _read_flag(word, rest, options, given)
+            except FlagError as error:
+                errors.append(str(error))
+        if errors:
+            raise FlagError("\n".join(errors))
         return given, [*words, *rest]
+
+
+def _read_flag(word: str, rest: deque[str], options: dict[str, click.Option], given: dict[str, Any]) -> None:
+    """Add the value of a flag to `given`. A value in the next word is removed from `rest`. Raise `FlagError`."""
+    name, equals, value = _split_flag(word)
+    if not name or name.startswith("-"):
+        raise FlagError(f"bad flag syntax: {word}")
+    option = options.get(name)
+    if option is None:
+        if not equals and rest and not _is_flag(rest[0]):
+            rest.popleft()  # probably its value, which would end the flags
+        raise FlagError(f"flag provided but not defined: -{name}{suggestion(name, options, '-')}")
+    if not equals:
+        if option.type is not BOOLEAN and not rest:
+            raise FlagError(f"flag needs an argument: -{name}")
+        value = "true" if option.type is BOOLEAN else rest.popleft()
+    converted = option.type.convert(value, option, None)
+    if option.multiple:
+        given.setdefault(option.name or name, []).append(converted)
+    else:
+        given[option.name or name] = converted
 
 
 def parse_tags(texts: Iterable[str]) -> dict[str, str]:

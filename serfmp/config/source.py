@@ -93,21 +93,28 @@ class GivenSettings:
 def read_files(paths: Iterable[str], errors: Iterable[UserError] = ()) -> GivenSettings:
     """Return the merged settings of these files and directories. Wrong values are added to the `errors`.
 
-    Raise `UserError` with all errors for a file that cannot be read.
+    Raise `UserError` with the errors of all files if a file cannot be read: checks without its values would mislead.
     """
     settings = GivenSettings()
     settings.errors += errors
+    is_complete = True
     for path in paths:
         try:
-            for file in find_files(path):
-                try:
-                    settings.merge(file, *read_file(file))
-                except FileError as error:
-                    settings.errors.append(error)
-                    settings.merge(file, error.values, error.lines)
+            files = find_files(path)
         except UserError as error:
             settings.errors.append(error)
-            raise UserError(settings.error_text()) from None
+            files, is_complete = [], False
+        for file in files:
+            try:
+                settings.merge(file, *read_file(file))
+            except FileError as error:
+                settings.errors.append(error)
+                settings.merge(file, error.values, error.lines)
+            except UserError as error:
+                settings.errors.append(error)
+                is_complete = False
+    if not is_complete:
+        raise UserError(settings.error_text())
     return settings
 
 

@@ -220,3 +220,14 @@ def test_a_mistake_causes_no_other_errors_or_warnings(
     Path("c.json").write_text('{"probe_interval": "5s", "probe_timeout": "3s"}')
     assert main(["agent", *flags, "-check"]) == 1
     assert len(capsys.readouterr().out.splitlines()) == number
+
+
+def test_an_unreadable_file_does_not_hide_mistakes_in_later_files(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    files = {"a.json": "{", "b.toml": "=", "c.json": '{"workers": "many"}'}
+    for name, content in files.items():
+        (tmp_path / name).write_text(content)
+    assert main(["agent", "-check", f"-config-file={tmp_path / 'missing'}", f"-config-dir={tmp_path}"]) == 1
+    output = capsys.readouterr().out
+    assert [name for name in ("missing", *files) if f"'{tmp_path / name}'" not in output] == []

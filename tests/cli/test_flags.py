@@ -75,10 +75,13 @@ def test_flags(line: str, values: dict[str, object], words: list[str]) -> None:
         ("-yes=", 'invalid boolean value "" for -yes: parse error'),
         ("-count many", 'invalid value "many" for flag -count: parse error'),
         ("-wait 5", 'invalid value "5" for flag -wait: parse error'),
-        ("-wait 5 -nope", 'invalid value "5" for flag -wait: parse error'),
+        ("-wait 5 -nope", 'invalid value "5" for flag -wait: parse error\nflag provided but not defined: -nope'),
+        ("-nope 1 -x", "flag provided but not defined: -nope\nflag needs an argument: -x"),
+        ("-nope=1 word -x", "flag provided but not defined: -nope"),
+        ("-nope -- -x", "flag provided but not defined: -nope"),
     ],
 )
-def test_flags_that_are_none(line: str, text: str) -> None:
+def test_all_invalid_flags_are_reported(line: str, text: str) -> None:
     with pytest.raises(FlagError) as failed:
         run.values(line.split())
     assert str(failed.value) == text
