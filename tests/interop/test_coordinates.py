@@ -22,6 +22,14 @@ def rtt(agent: Agent, *nodes: str) -> tuple[int, str]:
     return done.returncode, done.stdout
 
 
+def position(agent: Agent) -> tuple[float, ...]:
+    """Return the vector of the agent's own coordinate. Its error shows no progress: jitter raises it to the maximum."""
+    with Client(str(agent.options.rpc)) as client:
+        coordinate = client.coordinate(agent.node)
+    assert coordinate is not None
+    return coordinate.vec
+
+
 @pytest.mark.timeout(150)
 def test_either_kind_estimates_round_trips_of_the_other(launch: Launcher) -> None:
     one = launch.serfmp("one")
@@ -38,31 +46,22 @@ def test_either_kind_estimates_round_trips_of_the_other(launch: Launcher) -> Non
     assert text.startswith("Estimated two <-> one rtt: ")
     assert "serf.coordinate.rejected" not in one.log()
     assert "Failed to decode coordinate" not in two.log()
-    with Client(str(one.options.rpc)) as client:
-
-        def moved() -> bool:
-            mine = client.coordinate("one")
-            return mine is not None and mine.error < 1.5
-
-        eventually(moved, DEADLINE_S, "it has learned")
+    eventually(lambda: any(position(one)), DEADLINE_S, "the coordinate has left the origin")
 
 
 def test_the_coordinate_survives_a_killed_detector(launch: Launcher) -> None:
     one = launch.serfmp("one")
-    launch.serfmp("two", join=[one])
-
-    def error() -> float:
-        with Client(str(one.options.rpc)) as client:
-            mine = client.coordinate("one")
-            return 2.0 if mine is None else mine.error
-
-    # The first record may be of a sample that changed nothing. By then, there is another one.
-    recorded_at = time.monotonic() + 2 * RECORD_PERIOD
-    eventually(lambda: error() < 1.5 and time.monotonic() > recorded_at, DEADLINE_S, "it has learned")
+    two = launch.serfmp("two", join=[one])
+    eventually(lambda: any(position(one)), DEADLINE_S, "the coordinate has left the origin")
+    # The first record may be of a sample that changed nothing.
+    record_due = time.monotonic() + RECORD_PERIOD
+    before = eventually(lambda: time.monotonic() > record_due and position(one), DEADLINE_S, "the next record is due")
+    eventually(lambda: position(one) != before, DEADLINE_S, "another sample")
+    two.close()  # otherwise, the new detector could learn a coordinate from it
     old = one.pids_by_role()["detector"]
     os.kill(old[0], signal.SIGKILL)
     eventually(lambda: one.pids_by_role().get("detector", old) != old, DEADLINE_S, "a new detector")
-    assert error() < 1.5
+    assert any(position(one))
     assert "coordinate_resets" in one.client().stats()["serf"]
 
 
