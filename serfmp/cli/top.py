@@ -24,7 +24,10 @@ REDRAW_PERIOD_S: Final = 0.25
 """Minimum seconds between two redraws."""
 
 COLLECTING_TIME_S: Final = 1.3
-"""Seconds to wait before a single view is printed, because some values arrive once per second."""
+"""Minimum seconds to wait before a single view is printed, because some values arrive once per second."""
+
+REPORTS_TIME_S: Final = 5.0
+"""Maximum seconds to wait for the metrics of all processes. They take up to two, unless a process is stuck."""
 
 WIDTH: Final = 120
 """Width of the view if the output is not a terminal."""
@@ -67,9 +70,7 @@ def run(values: dict[str, Any], _words: list[str]) -> None:
         with explained("Error reading the monitor bus"), BusMonitor(*addresses) as monitor:
             state = TopState(monitor, values["sort"], values["filter"])
             if is_single:
-                until = time.monotonic() + COLLECTING_TIME_S
-                while (left := until - time.monotonic()) > 0:
-                    state.take(monitor.next(left))
+                _collect(state)
             if values["format"] == "json":
                 say(go_json(with_text(state.to_map())))
             elif is_single:
@@ -80,6 +81,13 @@ def run(values: dict[str, Any], _words: list[str]) -> None:
                 raise UserError("The output is not a terminal: use -once, -format=json or -svg")
     except OSError as error:
         raise UserError(f"Error writing the view: {error.strerror}") from error
+
+
+def _collect(state: TopState) -> None:
+    """Wait for current values. The first snapshot can lack metrics, which are rarely reported without a monitor."""
+    began = time.monotonic()
+    while (left := began + (COLLECTING_TIME_S if state.has_all_reports else REPORTS_TIME_S) - time.monotonic()) > 0:
+        state.take(state.monitor.next(left))
 
 
 def _draw_once(state: TopState, svg: str) -> None:

@@ -27,6 +27,9 @@ _QUIET: Final = frozenset({"bus", "metric", "log", "probe"})
 _TABLES: Final = frozenset({"member.row", "member.table", "handler.table", "process.table"})
 """Topics with new state instead of an event."""
 
+_LATENESS: Final = "serfmp.loop.late_ms."
+"""Prefix of the gauge that each report of metrics contains. The name of the process follows."""
+
 
 class TopState:
     """Changed by keys and by messages of the monitor bus."""
@@ -47,6 +50,12 @@ class TopState:
         """Topic, whether the time is a round trip, and the time in seconds."""
         self.frozen: list[dict[str, Any]] | None = None
         """The members that a pause shows."""
+        self._reported_gauges: set[str] = set()
+
+    @property
+    def has_all_reports(self) -> bool:
+        """Whether each running process has reported its metrics since this program started."""
+        return all(_LATENESS + row["name"] in self._reported_gauges for row in self.monitor.processes if row["pid"])
 
     def take(self, item: BusMessage | Gap | None) -> None:
         """Process what the monitor returned."""
@@ -55,6 +64,8 @@ class TopState:
         family = item.topic.partition(".")[0]
         if family == "probe":
             self.probes.append((item.topic, bool(item.body["timed"]), float(item.body["seconds"])))
+        elif item.topic == "metric.values":
+            self._reported_gauges.update(name for name in item.body["gauges"] if name.startswith(_LATENESS))
         if self.frozen is None and family not in _QUIET and item.topic not in _TABLES:
             self.recent.append({"topic": item.topic, "time": item.time, "ltime": item.ltime, "body": dict(item.body)})
 
@@ -127,7 +138,7 @@ class TopState:
 
     def to_map(self) -> dict[str, Any]:
         """Return everything that the view shows, for JSON."""
-        now, monitor, late = time.time(), self.monitor, "serfmp.loop.late_ms."
+        now, monitor = time.time(), self.monitor
         return {
             "node": monitor.table.get("node", ""),
             "time": now,
@@ -147,7 +158,9 @@ class TopState:
             ],
             "probes": self.latency(),
             "lateness_ms": {
-                name.removeprefix(late): value for name, value in monitor.gauges.items() if name.startswith(late)
+                name.removeprefix(_LATENESS): value
+                for name, value in monitor.gauges.items()
+                if name.startswith(_LATENESS)
             },
             "queues": monitor.queues,
             "handlers": monitor.handlers,

@@ -6,6 +6,7 @@ import json
 import os
 import pty
 import select
+import signal
 import subprocess
 import sys
 import time
@@ -35,6 +36,16 @@ def top(agent: Agent, *words: str) -> str:
     done = subprocess.run(command(agent, *words), capture_output=True, text=True, timeout=DEADLINE_S, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
     return done.stdout
+
+
+def test_a_single_view_waits_for_the_metrics_of_all_processes(launch: Launcher) -> None:
+    agent = launch.serfmp("one", handlers=["user=true"])
+    agent.wait_log("Serf agent running!", DEADLINE_S)
+    os.kill(agent.pids_by_role()["rpc"][0], signal.SIGKILL)  # its successor starts without metrics
+    agent.wait_log("starting generation 2", DEADLINE_S)
+    found = json.loads(top(agent, "-format=json"))
+    assert set(found["lateness_ms"]) == {"agent", "gossip", "detector", "rpc", "worker-0"}
+    assert {"event", "invocations"} <= set(found["queues"])
 
 
 def test_members_handlers_and_processes_are_shown_in_all_formats(launch: Launcher, tmp_path: Path) -> None:
