@@ -18,7 +18,8 @@ class NetworkNamespace:
 
     def __init__(self) -> None:
         self._holder = subprocess.Popen(["unshare", "--net", "sleep", str(LIFETIME_S)])
-        self.prefix = ("nsenter", f"--target={self._holder.pid}", "--net")
+        self.pid = self._holder.pid
+        self.prefix = ("nsenter", f"--target={self.pid}", "--net")
 
     def __enter__(self) -> Self:
         own, other = Path("/proc/self/ns/net"), Path(f"/proc/{self._holder.pid}/ns/net")

@@ -26,6 +26,7 @@ from collections.abc import Callable, Iterable
 from typing import Final
 
 from serfmp.errors import system_error_text
+from serfmp.io.gossip.icmp_errors import queue_icmp_errors, take_error
 from serfmp.process.frames import StreamArrived
 from serfmp.process.loop import ERROR, READ, WRITE, Loop, Timer
 from serfmp.process.resources import TRIM_GROWTH, trim_heap
@@ -87,6 +88,7 @@ class GossipStream:
         self._loop = loop
         self._limits = limits
         self._sock = sock
+        self._is_connecting = False
         self.reader = reader
         self.decoding = False
         """Whether received bytes wait to be decoded. Until then, no more are read."""
@@ -119,6 +121,24 @@ class GossipStream:
     def held(self) -> int:
         """Bytes of memory that the connection uses."""
         return self.reader.held + len(self._out)
+
+    def connect(self, host: str, port: int) -> bool:
+        """Begin to connect. Return False if that has failed at once."""
+        self._is_connecting = True
+        queue_icmp_errors(self._sock, is_on=True)
+        try:
+            self._sock.connect((host, port))
+        except BlockingIOError:
+            pass
+        except OSError as error:
+            self._fail_to_connect(error.errno or errno.EINVAL)
+        return self._open
+
+    def _fail_to_connect(self, number: int) -> None:
+        """Fail with this error number. A reset and a firewall's ICMP error have the same one, but not the same text."""
+        error = take_error(self._sock)
+        cause = " (by ICMP, as a firewall does)" if error is not None and error.is_closed_port else ""
+        self.fail(f"connect: {os.strerror(number).lower()}{cause}")
 
     def write(self, data: bytes, then: Callable[[], None]) -> None:
         """Send all of `data`, then call `then()`."""
@@ -227,8 +247,12 @@ class GossipStream:
     def _write_some(self) -> None:
         number = self._sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
         if number:
-            self.fail(f"connect: {os.strerror(number).lower()}")
+            self._fail_to_connect(number)
             return
+        if self._is_connecting:
+            self._is_connecting = False
+            # Otherwise each ICMP error would end the connection, also one that passes.
+            queue_icmp_errors(self._sock, is_on=False)
         try:
             while self._out:
                 sent = self._sock.send(self._out)

@@ -123,12 +123,7 @@ class Streams:
             respond(message)
 
         stream.on_failure = on_failure
-        try:
-            sock.connect((frame.host, frame.port))
-        except BlockingIOError:
-            pass
-        except OSError as error:
-            stream.fail(f"connect: {system_error_text(error)}")
+        if not stream.connect(frame.host, frame.port):
             return
         sealed = seal_stream(frame.request, self._format, outbound=True)
         self._counters["memberlist.tcp.sent"] += len(sealed)

@@ -5,7 +5,6 @@ Addresses of IPv4 members have their usual form, also if the socket is one for I
 
 from __future__ import annotations
 
-import errno
 import math
 import socket
 import struct
@@ -14,6 +13,7 @@ from collections import Counter
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
+from serfmp.io.gossip.icmp_errors import queue_icmp_errors, take_error
 from serfmp.wire.address import MAPPED_TEXT
 
 PACKET_SIZE: Final = 65536
@@ -25,18 +25,11 @@ REPORT_INTERVAL: Final = 0.1
 ERRORS_PER_READ: Final = 64
 """Maximum number of errors read from the socket's error queue at once."""
 
-# Constants of Linux without a name in Python; `_READ_ERRORS` is MSG_ERRQUEUE.
-_IP_RECVERR: Final = 11
-_IPV6_RECVERR: Final = 25
 _SO_TIMESTAMPNS: Final = 35
-_READ_ERRORS: Final = 0x2000
-_ICMP_ORIGINS: Final = frozenset({2, 3})
+"""A constant of Linux without a name in Python."""
 
 _TIMESPEC: Final = struct.Struct("qq")
 _TIMESTAMP_SPACE: Final = socket.CMSG_SPACE(_TIMESPEC.size)
-_EXTENDED_ERROR: Final = struct.Struct("=IB")
-"""The first fields of `struct sock_extended_err`: error number and origin."""
-_ERROR_SPACE: Final = 512
 
 
 class Received(NamedTuple):
@@ -61,12 +54,9 @@ class UdpSocket:
         self._socket = socket.socket(fileno=descriptor)
         self._socket.setblocking(False)
         self._socket.setsockopt(socket.SOL_SOCKET, _SO_TIMESTAMPNS, 1)
-        self._socket.setsockopt(socket.IPPROTO_IP, _IP_RECVERR, 1)
-        self._prefix = ""
+        queue_icmp_errors(self._socket, is_on=True)
+        self._prefix = MAPPED_TEXT if self._socket.family == socket.AF_INET6 else ""
         """What the socket needs before the address of an IPv4 member."""
-        if self._socket.family == socket.AF_INET6:
-            self._socket.setsockopt(socket.IPPROTO_IPV6, _IPV6_RECVERR, 1)
-            self._prefix = MAPPED_TEXT
         self._counters = counters
         self._on_closed_port = on_closed_port
         self._next_report = 0.0
@@ -115,17 +105,12 @@ class UdpSocket:
     def read_errors(self) -> None:
         """Read the errors that other hosts have reported by ICMP. Until then, the descriptor signals an error."""
         for _ in range(ERRORS_PER_READ):
-            try:
-                _data, ancillary, _flags, target = self._socket.recvmsg(0, _ERROR_SPACE, _READ_ERRORS)
-            except OSError:
+            error = take_error(self._socket)
+            if error is None:
                 return
-            for level, kind, content in ancillary:
-                if (level, kind) in {(socket.IPPROTO_IP, _IP_RECVERR), (socket.IPPROTO_IPV6, _IPV6_RECVERR)}:
-                    number, origin = _EXTENDED_ERROR.unpack_from(content)
-                    is_closed = number == errno.ECONNREFUSED and origin in _ICMP_ORIGINS
-                    if is_closed and time.monotonic() >= self._next_report:
-                        self._next_report = time.monotonic() + REPORT_INTERVAL
-                        self._on_closed_port(target[0].removeprefix(MAPPED_TEXT), target[1])
+            if error.is_closed_port and time.monotonic() >= self._next_report:
+                self._next_report = time.monotonic() + REPORT_INTERVAL
+                self._on_closed_port(error.host.removeprefix(MAPPED_TEXT), error.port)
 
 
 def arrival_time(stamp: float, earliest: float, now: float) -> tuple[float, bool]:
