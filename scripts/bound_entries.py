@@ -256,9 +256,15 @@ BOUNDS: Final = (
     Bound(
         "model.core_config:CoreConfig.stranger_limit",
         "detector",
-        "Members that have never answered a probe of this agent",
+        "Members that have never answered a probe of this agent, without a gossip key",
         "new members must answer a ping first",
         "serfmp.node.refused",
+    ),
+    Bound(
+        "detector.swim.probe:URGENT_LIMIT",
+        "detector",
+        "Members that wait for a probe in addition to the regular ones",
+        "further ones wait for their turn",
     ),
     Bound(
         "model.core_config:CoreConfig.event_buffer",

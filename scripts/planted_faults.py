@@ -49,12 +49,7 @@ FAULTS: Final = (
         "self._membership.handle_suspect(Suspect(probe.incarnation, name, self._own))",
         "pass",
     ),
-    Fault(
-        "all suspects have one second",
-        "probe",
-        "if probe.refused:\n                self",
-        "if True:\n                self",
-    ),
+    Fault("all suspects have one second", "probe", "            if self._has_crashed(probe):", "            if True:"),
     Fault("all connections count as refused", "probe", "refused: bool = False", "refused: bool = True"),
     Fault("probes do not change the score", "probe", "apply(probe.score_change)", "apply(0)"),
     Fault(
@@ -65,8 +60,8 @@ FAULTS: Final = (
     ),
     Fault("the probe order ignores the clock", "node_table", "period % (len(ring) - 1)", "0"),
     Fault("new nodes are not probed", "node_table", "self._list.append(record)\n", "pass\n"),
-    Fault("no node is ever isolated", "local_node", "ISOLATED_AFTER: Final = 3", "ISOLATED_AFTER: Final = 1 << 30"),
-    Fault("each failed probe isolates", "local_node", "ISOLATED_AFTER: Final = 3", "ISOLATED_AFTER: Final = 1"),
+    Fault("no node is ever isolated", "local_node", "ISOLATED_AFTER: Final = 2", "ISOLATED_AFTER: Final = 1 << 30"),
+    Fault("each failed probe isolates", "local_node", "ISOLATED_AFTER: Final = 2", "ISOLATED_AFTER: Final = 1"),
     Fault("confirmations do not count", "suspicions", "+= bool(self.accusers)", "+= 0"),
     Fault("no confirmation is needed", "suspicions", "return self.longest\n", "return self.shortest\n"),
     Fault(
@@ -96,7 +91,7 @@ FAULTS: Final = (
         "context.send(record.endpoint, encode(Suspect(record.incarnation, record.name, self._own)))",
         "pass",
     ),
-    Fault("there is no final check", "suspicions", "FinalCheck(context, record, suspicion, decide)", "decide(False)"),
+    Fault("there is no final check", "suspicions", "elif context.departures.final_check:", "elif False:"),
     Fault(
         "a leave counts as a failure",
         "membership",

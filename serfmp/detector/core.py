@@ -20,6 +20,7 @@ from msgspec.structs import astuple
 from serfmp.detector.client_requests import ClientRequests
 from serfmp.detector.effects import Effect, Endpoint, LifecycleChanged, Samples, StoreKeys, StoreTags
 from serfmp.detector.records import Changes, Recovered
+from serfmp.detector.serf.failed_members import FailedMembers
 from serfmp.detector.serf.layer import Serf
 from serfmp.detector.serf.leaving import Leaving
 from serfmp.detector.serf.reaping import Reaping, Rejoining
@@ -72,11 +73,11 @@ class Core:
         saved = recovered or Recovered()
         self._serf = Serf(self._context, gossip, saved, found)
         self._swim = Swim(self._context, gossip, self._serf)
-        self._serf.conflicts.probe_now = self._swim.prober.probe_now
         self._handlers = self._swim.handlers
         self._leaving = Leaving(self._context, self._swim, self._serf)
         known = {} if found is None else found.alive
         Reaping(self._context, self._swim, self._serf, saved.lost, known)
+        FailedMembers(self._context, self._swim, self._serf)
         Rejoining(self._context, self._swim, self._serf, known)
         self._requests = ClientRequests(self._context, self._swim, self._serf, self._leaving, saved.answered)
         self._saved_clocks = (0, 0, 0)
@@ -140,7 +141,7 @@ class Core:
     def stream_replied(self, token: int, message: Buffer | None, error: str, now: float) -> None:
         """Handle the end of an `OpenStream`: the peer's message, or None and an error text.
 
-        The text ends with "connection refused" if, and only if, the host of the peer refused the connection.
+        The text ends with "connection refused" only if the peer's host reset the connection, and not after ICMP errors.
         """
         self._enter(now)
         answered = self._context.streams.pop(token, None)
@@ -214,6 +215,8 @@ class Core:
 
     def stalled(self, now: float, lost: float) -> None:
         """Accuse no member for the last `lost` seconds, in which this process did not run."""
+        if not self._context.departures.resync:
+            return
         self._enter(now)
         self._swim.stalled(lost)
         if lost > RESYNC_AFTER:

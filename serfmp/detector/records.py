@@ -73,6 +73,8 @@ class MemberRow(msgspec.Struct, array_like=True):
     prune: Prune = Prune.NO
     answered: bool = False
     """Whether a member that is gone had ever answered a probe."""
+    just_failed: bool = False
+    """Whether it failed so recently that the snapshot still lists it (see `FailedMembers`)."""
 
     @property
     def is_there(self) -> bool:

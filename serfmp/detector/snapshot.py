@@ -247,8 +247,8 @@ def snapshot_lines(changes: Mapping[Any, Any]) -> Iterator[str]:
         match key, value:
             case ("member", name), None:
                 yield f"not-alive: {name}"
-            case ("member", name), (_, address, port, _, _, status, *_):
-                there = status in _THERE
+            case ("member", name), (_, address, port, _, _, status, *_, just_failed):
+                there = status in _THERE or just_failed
                 yield f"alive: {name} {join_host_port(to_text(address), port)}" if there else f"not-alive: {name}"
             case "clocks", times:
                 for clock, time in zip(("clock", "event-clock", "query-clock"), times, strict=True):

@@ -90,6 +90,40 @@ PROFILES: Final[Mapping[str, Profile]] = {profile.name: profile for profile in (
 """Profiles by name."""
 
 
+class Departures(Struct, frozen=True):
+    """The rules of membership in which the core differs from Serf (docs/deviations.md).
+
+    Agents use all of them. The simulator switches them off, to show that each one pays for itself.
+    """
+
+    turns: bool = True
+    """Whether members probe each other in turns, not in random order."""
+    fast_failure: bool = True
+    """Whether a member whose host reports that no agent runs there has only `fast_fail_timeout` to refute."""
+    early_nacks: bool = True
+    """Whether helpers send nacks before the round of a healthy prober ends."""
+    isolation: bool = True
+    """Whether a node that no member answers keeps its accusations to itself."""
+    final_check: bool = True
+    """Whether a suspect is pinged again before it is declared failed."""
+    reminders: bool = True
+    """Whether accusations and refutations are also sent directly, and are repeated."""
+    eager_gossip: bool = True
+    """Whether messages are sent at once, and more often than Serf's retransmit limit allows."""
+    resync: bool = True
+    """Whether a node that was stopped postpones its accusations, and exchanges state at once."""
+    moves: bool = True
+    """Whether a member that did not leave can return at another address."""
+    careful_votes: bool = True
+    """Whether a vote on a name needs a fresh ack, and a node without a majority against it stays."""
+    name_checks: bool = True
+    """Whether a former member must answer to its name before state is exchanged with its address."""
+    long_rejoin: bool = True
+    """Whether the search for the members of the snapshot goes on until all are found."""
+    distrust: bool = True
+    """Whether a node without a gossip key defends itself against invented members and forged messages."""
+
+
 class CoreConfig(Struct, frozen=True):
     """The local node, with its advertised address of 4 or 16 bytes, and its limits."""
 
@@ -188,10 +222,16 @@ class CoreConfig(Struct, frozen=True):
     """Maximum number of events stored for consumers that have not acknowledged them."""
     requests_kept: int = 4096
     """Number of answered requests that are stored, so that a repeated request is not executed twice."""
+    departures: Departures = Departures()
 
     def __repr__(self) -> str:
         """Return a text without keys."""
         return f"CoreConfig(node={self.node!r})"
+
+    @property
+    def trusts_peers(self) -> bool:
+        """Whether the defenses against strangers are skipped, because only hosts with the key can send messages."""
+        return bool(self.keys) or not self.departures.distrust
 
     @property
     def meta(self) -> bytes:

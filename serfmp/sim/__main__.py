@@ -1,7 +1,7 @@
-"""Command line of the simulator: random histories, calm runs, or the table of figures.
+"""Command line of the simulator: random histories, calm runs, the table of figures, or the comparison with Serf.
 
-Exit code 1 if an invariant did not hold or a figure missed its limit. The output contains the command that repeats a
-failed run.
+Exit code 1 if an invariant did not hold, a figure missed its limit, or an operation went clearly worse than with
+Serf's rules. The output contains the command that repeats a failed history or calm run.
 """
 
 from __future__ import annotations
@@ -15,10 +15,13 @@ from concurrent.futures import ProcessPoolExecutor
 from functools import partial
 from itertools import islice
 
+from serfmp.model.core_config import LAN, WAN, Departures
 from serfmp.sim.calm import CalmRun
+from serfmp.sim.comparison import HEADING, SIZES, Case, compare, count_runs
 from serfmp.sim.figures import MEASUREMENTS, Values
 from serfmp.sim.histories import NODES, History
 from serfmp.sim.invariants import BrokenError
+from serfmp.sim.operations import OPERATIONS, select
 
 
 def parse(arguments: list[str] | None = None) -> argparse.Namespace:
@@ -29,14 +32,33 @@ def parse(arguments: list[str] | None = None) -> argparse.Namespace:
     mode.add_argument("-seeds", "--seeds", type=int, help="number of random histories")
     mode.add_argument("-calm", "--calm", type=int, help="number of calm runs, with one incident at a time")
     mode.add_argument("-table", "--table", action="store_true", help="measure all figures")
+    mode.add_argument(
+        "-operations",
+        "--operations",
+        nargs="*",
+        metavar="TEXT",
+        help="compare ordinary operations with Serf's rules; only those whose name contains one of these texts",
+    )
+    parser.add_argument("-sizes", "--sizes", type=int, nargs="+", default=SIZES, help="members in the operations")
+    parser.add_argument(
+        "-without",
+        "--without",
+        choices=Departures.__struct_fields__,
+        help="compare with this one departure switched off (default: all)",
+    )
+    parser.add_argument("-json", "--json", action="store_true", help="print the comparison as lines of JSON")
     parser.add_argument("-first", "--first", type=int, default=0, help="first seed (default: 0)")
     parser.add_argument("-nodes", "--nodes", type=int, help="nodes of a random history (default: random)")
     parser.add_argument("-quiet", "--quiet", action="store_true", help="print only errors and the result")
-    parser.add_argument("-scale", "--scale", type=int, default=1, help="factor for the runs of the table (default: 1)")
+    parser.add_argument("-scale", "--scale", type=int, default=1, help="factor for the runs of a row (default: 1)")
     parser.add_argument("-jobs", "--jobs", type=int, default=os.cpu_count() or 1, help="processes (default: all cores)")
     options = parser.parse_args(arguments)
     if options.nodes is not None and options.nodes < NODES[0]:
         parser.error(f"a history needs at least {NODES[0]} nodes, not {options.nodes}")
+    if min(options.sizes) < SIZES[0]:
+        parser.error(f"an operation needs at least {SIZES[0]} members, not {min(options.sizes)}")
+    if options.operations and not select(options.operations):
+        parser.error(f"no operation has such a name; there are: {'; '.join(OPERATIONS)}")
     return options
 
 
@@ -75,6 +97,20 @@ def measure_all(pool: ProcessPoolExecutor, scale: int) -> Iterator[tuple[bool, s
         yield row.judge(list(islice(results, row.runs * scale)))
 
 
+def compare_all(pool: ProcessPoolExecutor, options: argparse.Namespace) -> Iterator[tuple[bool, str]]:
+    """Compare the operations. Return for each row whether it is not clearly worse, and its text."""
+    cases = [
+        Case(name, profile, size, range(options.first, options.first + count_runs(size) * options.scale))
+        for name in select(options.operations)
+        for profile in (LAN, WAN)
+        for size in options.sizes
+    ]
+    if not options.json:
+        write_line(HEADING)
+    for row in pool.map(partial(compare, without=options.without), cases):
+        yield not row.worse, row.json() if options.json else row.text()
+
+
 def main(arguments: list[str] | None = None) -> int:
     """Run the command. Return the exit code."""
     options = parse(arguments)
@@ -86,6 +122,8 @@ def main(arguments: list[str] | None = None) -> int:
     with ProcessPoolExecutor(options.jobs) as pool:
         if options.table:
             results = measure_all(pool, options.scale)
+        elif options.operations is not None:
+            results = compare_all(pool, options)
         elif options.calm is not None:
             results = pool.map(run_calm, range(options.first, options.first + options.calm))
         else:
@@ -96,7 +134,8 @@ def main(arguments: list[str] | None = None) -> int:
             failed += not is_right
             if not (is_right and options.quiet):
                 write_line(text)
-    write_line(f"{failed} of {count} failed ({time.monotonic() - begun:.0f} s)")
+    if not options.json:
+        write_line(f"{failed} of {count} failed ({time.monotonic() - begun:.0f} s)")
     return 1 if failed else 0
 
 

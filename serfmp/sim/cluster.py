@@ -27,7 +27,7 @@ from serfmp.model.events import Event
 from serfmp.model.members import MemberStatus
 from serfmp.model.requests import AddressRequest, EventRequest, JoinRequest, LeaveRequest, Request
 from serfmp.sim.host import Host, Input, ObservableCore
-from serfmp.sim.network import Conditions, Network, Scheduler
+from serfmp.sim.network import Conditions, Network, Rule, Scheduler
 from serfmp.wire.address import from_text
 from serfmp.wire.messages import Message, decode_packet_message
 from serfmp.wire.serf_messages import in_lamport_order
@@ -68,7 +68,7 @@ class Cluster:
         self.network = Network(Random(f"network {seed}"), conditions or Conditions(), self.scheduler)
         self.hosts: dict[str, Host] = {}
         self.counters: Counter[str] = Counter()
-        """Numbers of packets and streams of all hosts."""
+        """Numbers of `packets` and `streams` of all hosts, and of the streams that got `connections`."""
         self.on_log: Callable[[Host, Log], None] | None = None
         """Called for each log line."""
         self.on_event: Callable[[Host, str, Event], None] | None = None
@@ -304,23 +304,20 @@ class Cluster:
         target = self._by_endpoint.get(packet.destination)
         if target is None:
             return
-        refused = self._refuses(host, target)
+        refused = _has_crashed(target) or self.network.refuses(host.name, target.name)
         for delay in self.network.packet_delays(host.name, target.name):
             if not refused:
-                self._arrive(target, delay, packet.parts, host.endpoint)
+                self._arrive(target, delay, packet.parts, (host.source or host.endpoint[0], PORT))
             elif self.network.packet_delays(target.name, host.name):
                 self.scheduler.after(2 * delay, lambda: self.report_closed_port(host, target))
-
-    def _refuses(self, host: Host, target: Host) -> bool:
-        """Return whether packets and connections are refused: by the target, because no agent runs, or on the way."""
-        return (target.core is None and not target.silent) or self.network.refuses(host.name, target.name)
 
     def _arrive(self, target: Host, delay: float, parts: tuple[bytes, ...], source: Endpoint) -> None:
         arrival = self.now + delay
 
         def hand_in(core: ObservableCore) -> None:
             target.packets.append(hand_in)
-            ack = ack_for(parts, *source, target.name, core.ack_payload)
+            is_direct = target.config.departures.eager_gossip  # Serf's acks carry gossip
+            ack = ack_for(parts, *source, target.name, core.ack_payload) if is_direct else None
             if ack is not None:
                 host, port, message = ack
                 self._send(target, SendPacket((host, port), (message,), checksum=False))
@@ -340,18 +337,22 @@ class Cluster:
         def fail(error: str) -> Input:
             return lambda core: core.stream_replied(effect.token, None, f"dial tcp {place}: {error}", host.now)
 
-        if target is None or (self._refuses(host, target) and network.streams_pass(host.name, target.name)):
-            refused = fail("connect: connection refused")
+        rule = Rule.RESET if target is None else network.rule_for_connections(host.name, target.name)
+        if target is not None and rule is Rule.ACCEPT and _has_crashed(target):
+            rule = Rule.RESET
+        if target is None or rule in {Rule.REJECT, Rule.RESET}:
+            refused = fail(rule.value)
             self.scheduler.after(network.delay(), lambda: host.receive(refused, core))
             return
-        timeout = fail("i/o timeout")
+        timeout = fail(Rule.DROP.value)
         self.scheduler.after(effect.timeout, lambda: host.receive(timeout, core))
-        if target.core is None or not network.streams_pass(host.name, target.name):
+        if target.core is None or rule is Rule.DROP:
             return
+        self.counters["connections"] += 1
         self._last_stream += 1
         stream = self._last_stream
         self._streams[stream] = _Stream(host, core, target, effect.token)
-        source = (host.endpoint[0], STREAM_PORT)
+        source = (host.source or host.endpoint[0], STREAM_PORT)
 
         def hand_in(core: ObservableCore) -> None:
             target.streams[stream] = hand_in
@@ -379,3 +380,8 @@ class Cluster:
                 del self._streams[number]
             else:
                 self._answer_stream(number, None)
+
+
+def _has_crashed(host: Host) -> bool:
+    """Return whether a host runs without an agent, so that it refuses packets and connections."""
+    return host.core is None and not host.silent

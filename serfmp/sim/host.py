@@ -125,6 +125,8 @@ class Host:
         """Number of further batches after which the detector is killed, before the effects of the last one."""
         self.snapshot: SnapshotState | None = None
         """The snapshot with which the next agent starts."""
+        self.source = ""
+        """The address from which its packets and connections come, if it is not the advertised one."""
         self.suspended = False
         self._suspended_at = 0.0
         self._reset()

@@ -15,7 +15,6 @@ from typing import Any, Final
 
 from serfmp.detector.effects import Effect, Log, SendPacket
 from serfmp.detector.records import Changes, Recovered
-from serfmp.detector.swim.local_node import ISOLATION_PERIODS
 from serfmp.detector.swim.node_table import NodeState
 from serfmp.detector.swim.suspicions import Suspicion
 from serfmp.errors import InternalError
@@ -92,6 +91,8 @@ class _Observed:
         self.suspicions: dict[str, Suspicion] = {}
         self.core: ObservableCore | None = None
         self.left_with: int | None = None
+        self.unheard_at = 0.0
+        """Last time at which the agent held back its verdicts."""
 
 
 class Invariants:
@@ -219,6 +220,8 @@ class Invariants:
         incarnation = core.swim.local.incarnation
         self._incarnations[host.name] = max(incarnation, self._incarnations.get(host.name, 0))
         self._check_own_state(host, core, observed)
+        if core.swim.awareness.isolation.is_unheard:
+            observed.unheard_at = host.now
         score = core.swim.awareness.score
         if not 0 <= score < host.config.profile.awareness_max_multiplier:
             self._fail(host, "Health score", f"it is {score}")
@@ -279,8 +282,8 @@ class Invariants:
         window = suspicion.window
         earliest = min(suspicion.started + window.shortest, suspicion.latest) - ROUNDING
         profile, now = host.config.profile, host.now
-        isolation = ISOLATION_PERIODS * profile.probe_interval
-        latest = suspicion.started + window.longest + profile.probe_timeout + DELAY + isolation
+        unheard_until = observed.unheard_at + 2 * profile.probe_interval
+        latest = max(suspicion.started + window.longest, unheard_until) + profile.probe_timeout + DELAY
         if not earliest <= now <= latest:
             text = f"{name} is declared failed at {now:.3f} s, not from {earliest:.3f} to {latest:.3f}"
             self._fail(host, "Suspicion", text)

@@ -10,6 +10,7 @@ from __future__ import annotations
 import heapq
 from collections.abc import Callable, Collection
 from dataclasses import dataclass
+from enum import Enum
 from random import Random
 from typing import Final
 
@@ -69,6 +70,15 @@ class Conditions:
     """Maximum delay of a late packet."""
 
 
+class Rule(Enum):
+    """What a firewall does with packets, or with new connections. The value is the error of such a connection."""
+
+    ACCEPT = ""
+    DROP = "i/o timeout"
+    REJECT = "connect: connection refused (by ICMP, as a firewall does)"
+    RESET = "connect: connection refused"
+
+
 @dataclass(frozen=True, slots=True)
 class Cut:
     """A fault of the links from `sources` to `targets`: a share of lost packets, and no TCP at all if `streams`."""
@@ -78,7 +88,9 @@ class Cut:
     loss: float = 1.0
     streams: bool = True
     refuses: bool = False
-    """Whether a firewall answers instead: it reports a closed port for each packet, and refuses connections."""
+    """Whether a firewall reports a closed port for each packet."""
+    connections: Rule = Rule.ACCEPT
+    """What a firewall does with connections that the sources open."""
 
 
 class Network:
@@ -140,8 +152,15 @@ class Network:
         return not self._cuts(one, other) and not self._cuts(other, one)
 
     def refuses(self, source: str, target: str) -> bool:
-        """Return whether a firewall refuses packets and connections from one host to another."""
+        """Return whether a firewall refuses packets from one host to another."""
         return any(cut.refuses for cut in self._cuts(source, target))
+
+    def rule_for_connections(self, source: str, target: str) -> Rule:
+        """Return what happens to a connection from one host to another on its way."""
+        if not self.streams_pass(source, target):
+            return Rule.DROP
+        rules = (cut.connections for cut in self._cuts(source, target))
+        return next((rule for rule in rules if rule is not Rule.ACCEPT), Rule.ACCEPT)
 
     def _cuts(self, source: str, target: str) -> list[Cut]:
         return [cut for cut in self.cuts if source in cut.sources and target in cut.targets]
@@ -153,8 +172,13 @@ class Network:
         self._add(Cut(frozenset(sources), frozenset(targets), loss, streams))
 
     def refuse(self, sources: Collection[str], targets: Collection[str]) -> None:
-        """Let a firewall refuse everything in one direction. Connections in the other direction work."""
-        self._add(Cut(frozenset(sources), frozenset(targets), loss=0.0, streams=False, refuses=True))
+        """Let a firewall answer in one direction as a host does whose agent has crashed."""
+        self.filter(sources, targets, udp=Rule.REJECT, tcp=Rule.RESET)
+
+    def filter(self, sources: Collection[str], targets: Collection[str], udp: Rule, tcp: Rule) -> None:
+        """Add a firewall in one direction. Connections in the other direction work."""
+        loss, refuses = float(udp is Rule.DROP), udp in {Rule.REJECT, Rule.RESET}
+        self._add(Cut(frozenset(sources), frozenset(targets), loss, streams=False, refuses=refuses, connections=tcp))
 
     def partition(self, one: Collection[str], other: Collection[str]) -> None:
         """Block all traffic between two groups."""

@@ -79,7 +79,18 @@ def test_members_and_clocks_are_written_when_they_change() -> None:
     rig.alive("x", address=bytes((127, 0, 0, 9)), port=7000)
     rig.serf(UserEvent(6, "e", b"", coalesce=False))
     assert take_lines(rig) == ["alive: x 127.0.0.9:7000", "event-clock: 6"]
+    rig.dead("x", sender="x")
+    assert take_lines(rig) == ["not-alive: x"]
+
+
+def test_a_failed_member_stays_in_the_snapshot_for_two_suspicions() -> None:
+    rig = Rig()
+    rig.alive("x")
+    take_lines(rig)
     rig.dead("x")
+    rig.pass_time(7.9)
+    assert "not-alive: x" not in take_lines(rig)
+    rig.pass_time(1.2)
     assert take_lines(rig) == ["not-alive: x"]
 
 

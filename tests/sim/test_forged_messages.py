@@ -5,10 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable
 
 import pytest
+from msgspec import structs
 
 from serfmp.detector.swim.local_node import INCARNATION_COUNT
 from serfmp.model.members import MemberStatus
 from serfmp.sim.cluster import PORT, Cluster
+from serfmp.sim.comparison import SERF_RULES
 from serfmp.sim.host import Host
 from serfmp.wire.messages import Alive, Dead, Message, Suspect
 
@@ -52,12 +54,12 @@ ATTACKS: dict[str, Callable[[str], list[Message]]] = {
 
 @pytest.mark.parametrize("everywhere", [False, True])
 @pytest.mark.parametrize("attack", ATTACKS)
-def test_a_member_is_back_within_a_second_and_stays(attack: str, everywhere: bool) -> None:
+def test_a_member_is_back_within_two_seconds_and_stays(attack: str, everywhere: bool) -> None:
     cluster, victim, others = joined(3)
     for host in others if everywhere else others[:1]:
         for message in ATTACKS[attack](victim.name):
             cluster.forge(host, message)
-    cluster.run(1.0)
+    cluster.run(2.0 if "theft" in attack else 1.0)
     for _ in range(60):
         assert agree(others, victim)
         cluster.run(1.0)
@@ -107,20 +109,19 @@ def test_a_member_that_failed_is_accepted_at_another_address_within_seconds(
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_a_member_at_a_new_address_can_get_all_votes_before_a_name_conflict_is_decided(seed: int) -> None:
+def test_a_member_at_a_new_address_wins_the_vote_though_it_follows_the_rules_of_serf(seed: int) -> None:
     """An agent of Serf starts the vote when it joins, and ends without a majority (see `Conflicts`)."""
     cluster, victim, others = joined(seed, 4)
     cluster.crash(victim)
     cluster.run(0.1)
     cluster.move(victim)
+    victim.configure(structs.replace(victim.config, **SERF_RULES))
     cluster.replace_agent(victim)
     cluster.join(victim, others[0])
-
-    def has_answered(host: Host) -> bool:
-        record = host.running_core.swim.table.get(victim.name)
-        return record is not None and record.endpoint == victim.endpoint and record.answered
-
-    assert cluster.run_until(lambda: all(map(has_answered, others)), 2.4)
+    cluster.run(30)
+    assert any("majority in name conflict resolution" in line for line in victim.logs)
+    assert victim.lifecycles == []
+    assert agree(others, victim)
 
 
 @pytest.mark.parametrize("trouble", ["loss", "a pause", "no UDP", "no direct packets"])

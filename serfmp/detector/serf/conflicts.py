@@ -4,13 +4,12 @@ The local node asks all members which address they know for the name. It stays i
 its address. After a tie, the node with the lower address stays. The loser shuts down without a leave, because a leave
 would also be about the other node. The differences from Serf (docs/protocol/serf.md, Name conflict) have these reasons:
 
-* Any host can send responses and invent members. So a vote counts only from a member that answered a ping of the local
-  node, and from the member's own address. In a young cluster, most members have not been probed yet: the local node
-  pings the voters among them, otherwise one or two votes would decide.
+* Without a key, any host can invent members. So a vote counts only from a member that answered a ping of the local
+  node. In a young cluster, most members have not been probed yet: the local node pings the voters among them.
 * Without votes nothing is decided, and the next report of the conflict starts another vote. One vote runs at a time,
   and the pause between votes grows until there was no conflict for `LONGEST_PAUSE`.
-* The local node votes only for an address at which it has probed the member successfully. It probes the member before
-  it votes, because the node that asks may be this member, which failed and was started elsewhere.
+* The local node votes against the asker only if the member answers a new ping at its known address. The asker may be
+  this member, which failed and was started elsewhere: then it gets the vote as soon as its new address is accepted.
 """
 
 from __future__ import annotations
@@ -22,10 +21,10 @@ from serfmp.detector.serf.member_table import Members
 from serfmp.detector.serf.received_queries import Respond
 from serfmp.detector.serf.sent_queries import SentQueries
 from serfmp.detector.swim.context import Context, SentPing
-from serfmp.detector.swim.node_table import NodeRecord, NodeState
+from serfmp.detector.swim.node_table import NodeRecord
 from serfmp.errors import RemoteError, UserError
 from serfmp.model.requests import QueryRequest
-from serfmp.wire.address import MAPPED_PREFIX, V4_LENGTH
+from serfmp.wire.address import MAPPED_PREFIX, V4_LENGTH, to_text
 from serfmp.wire.serf_messages import INTERNAL, ConflictResponse, Query, decode_serf, encode_serf
 
 NAME: Final = "conflict"
@@ -33,34 +32,18 @@ PAUSE: Final = 5.0
 """Seconds before the second vote, doubled for each further one."""
 LONGEST_PAUSE: Final = 300.0
 """Maximum seconds between two votes."""
-VOTE_SHARE: Final = 0.75
-"""Share of the query's timeout after which the local node votes."""
-LONGEST_DELAY: Final = 5.0
-"""Maximum seconds until the local node votes."""
+LONGEST_DELAY: Final = 10.0
+"""Maximum seconds for which a vote waits for an ack or a new address."""
 DELAYED_VOTES: Final = 64
-"""Maximum number of votes that wait for the probe; further ones are sent at once."""
+"""Maximum number of votes that wait; further questions get no response."""
 PINGED_VOTERS: Final = 64
 """Maximum number of voters that the local node pings in a vote, because they never answered a probe."""
 PING_INTERVAL: Final = 0.2
-"""Seconds until such a ping is repeated, because it may be lost."""
+"""Seconds until a ping is repeated, because it may be lost."""
 
 
 class Conflicts:
     """The votes of the local node, and those about its name. `give_up()` is called when it lost its name."""
-
-    __slots__ = (
-        "_context",
-        "_delayed",
-        "_give_up",
-        "_members",
-        "_next_vote_at",
-        "_pause",
-        "_pings",
-        "_sent_queries",
-        "_votes",
-        "_wins_tie",
-        "probe_now",
-    )
 
     def __init__(
         self, context: Context, members: Members, sent_queries: SentQueries, give_up: Callable[[], None]
@@ -78,8 +61,6 @@ class Conflicts:
         self._next_vote_at = float("-inf")
         self._pause = PAUSE
         self._delayed = 0
-        self.probe_now: Callable[[str], None] = lambda _name: None
-        """See `Prober.probe_now`."""
 
     # --- asking -------------------------------------------------------------------------------------------------------
 
@@ -108,7 +89,7 @@ class Conflicts:
 
     def _count_vote(self, node: str, payload: bytes) -> None:
         record = self._context.table.get(node)
-        if record is None or self._context.sender != record.endpoint:
+        if record is None:
             self._context.count("serfmp.conflict.refused_votes")
             return
         try:
@@ -120,9 +101,13 @@ class Conflicts:
             self._context.log("ERR", "serf", f"Invalid conflict query response type of {node}: {payload[:16].hex()}")
         elif vote.name:  # otherwise the voter does not know this name
             config = self._context.config
-            if node not in self._votes and not record.answered and len(self._pings) < PINGED_VOTERS:
+            if node not in self._votes and not self._exists(node) and len(self._pings) < PINGED_VOTERS:
                 self._ping_voter(record)
             self._votes[node] = _wide(vote.address) == _wide(config.address) and vote.port == config.port
+
+    def _exists(self, voter: str) -> bool:
+        record = self._context.table.get(voter)
+        return record is not None and (record.answered or self._context.config.trusts_peers)
 
     def _ping_voter(self, record: NodeRecord) -> None:
         """Ping a voter until it answers or the vote ends."""
@@ -142,15 +127,15 @@ class Conflicts:
         for ping in self._pings:
             self._context.forget_ping(ping)
         self._pings = []
-        records = {node: self._context.table.get(node) for node in self._votes}
-        votes = [vote for node, vote in self._votes.items() if (record := records[node]) and record.answered]
+        votes = [vote for node, vote in self._votes.items() if self._exists(node)]
         self._context.count("serfmp.conflict.refused_votes", len(self._votes) - len(votes))
         matching, responses = sum(votes), len(votes)
         self._next_vote_at, self._pause = self._context.now + self._pause, min(2 * self._pause, LONGEST_PAUSE)
         count = f"[{matching} / {responses}]"
-        if not responses:
+        is_careful = self._context.departures.careful_votes
+        if not responses and is_careful:
             self._context.log("WARN", "serf", "no votes in name conflict resolution: keeping the name for now")
-        elif matching > responses // 2 or (2 * matching == responses and wins_tie):
+        elif matching > responses // 2 or (2 * matching == responses and wins_tie and is_careful):
             self._context.log("INFO", "serf", f"majority in name conflict resolution {count}")
         else:
             self._context.log("WARN", "serf", f"minority in name conflict resolution, quitting {count}")
@@ -165,25 +150,36 @@ class Conflicts:
         if name == context.config.node:
             return
         context.log("DEBUG", "serf", f"Got conflict resolution query for '{name}'")
-        if self._delayed >= DELAYED_VOTES:
+        if self._members.get(name) is None or not context.departures.careful_votes:
             self._vote(name, respond)
-            return
+        elif self._delayed < DELAYED_VOTES:
+            self._vote_when_certain(name, query, respond)
 
-        def vote() -> None:
+    def _vote_when_certain(self, name: str, query: Query, respond: Respond) -> None:
+        """Vote as soon as the member has the address of the asker, or answers a ping at another one."""
+        context = self._context
+        latest = context.now + min(query.timeout_ns / 1e9, LONGEST_DELAY)
+        ping = context.create_ping(name)
+
+        def check() -> None:
+            row = self._members.get(name)
+            is_certain = row is None or ping.answered or (row.address, row.port) == (query.address, query.port)
+            if row is not None and not is_certain and context.now < latest:
+                context.send((to_text(row.address), row.port), ping.message)
+                context.after(PING_INTERVAL, check)
+                return
             self._delayed -= 1
-            self._vote(name, respond)
+            context.forget_ping(ping)
+            if is_certain:
+                self._vote(name, respond)
 
         self._delayed += 1
-        self.probe_now(name)
-        context.after(min(VOTE_SHARE * query.timeout_ns / 1e9, LONGEST_DELAY), vote)
+        check()
 
     def _vote(self, name: str, respond: Respond) -> None:
         row = self._members.get(name)
         vote = ConflictResponse()
         if row is not None:
-            record = self._context.table.get(name)
-            if record is None or record.state is not NodeState.ALIVE or not record.answered:
-                return
             held = row.view()
             vote = ConflictResponse(name, held.address, held.port, held.tags, int(held.status), held.versions)
         try:

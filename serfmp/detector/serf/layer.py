@@ -224,7 +224,8 @@ class Serf:
         """
         if ltime <= clock.time + NEAR:
             return True
-        if spreads and clock.believes(ltime) and self._gossip.fits(encode(User(payload))):
+        is_safe = self._context.config.trusts_peers or (spreads and self._gossip.fits(encode(User(payload))))
+        if is_safe and clock.believes(ltime):
             return True
         self._refuse(clock, ltime, self._context.source)
         return False
@@ -311,7 +312,7 @@ class Serf:
         Join and leave intents with the same Lamport time do not replace each other: without the refutation, a node that
         received the leave first would show the member as leaving forever.
         """
-        if not self.members.counts[MemberStatus.LEAVING]:
+        if not (self.members.counts[MemberStatus.LEAVING] and self._context.departures.reminders):
             return
         own = self._context.config.node
         leaving = [row for row in self.members if row.status is MemberStatus.LEAVING and row.name != own]
@@ -348,7 +349,7 @@ class Serf:
         except RemoteError as fault:
             self._context.log("ERR", "serf", f"Failed to decode remote state: {fault}")
             return 0
-        before = self.clocks
+        before, started = self.clocks, started or self._context.config.trusts_peers
         ahead = self._merge_clocks(remote, source, started)
         partners = 0
         if started and self._are_far_apart(before, remote, alone) and not self._is_too_soon("spread clocks"):
@@ -378,7 +379,8 @@ class Serf:
     def _merge_clocks(self, remote: PushPullState, source: Endpoint, started: bool) -> bool:
         """Follow the clocks of a peer. Return whether one is too far ahead.
 
-        Only an exchange that this node started may move a clock by more than `NEAR`: any stranger can start the others.
+        Without a key, only an exchange that this node started may move a clock by more than `NEAR`: any stranger can
+        start the others.
         """
         ahead = False
         for clock, following in zip(self._clocks, _clocks_of(remote), strict=True):

@@ -96,6 +96,7 @@ class Members:
         "changed",
         "counts",
         "intents",
+        "on_failure",
         "on_remove",
     )
 
@@ -128,6 +129,8 @@ class Members:
         for row in self._rows.values():
             self.counts[row.status] += 1
             row.meta, row.versions = shared(row.meta), shared(row.versions)
+        self.on_failure: Callable[[], None] = lambda: None
+        """Called when a member has failed."""
         self.on_remove: Callable[[MemberRow], None] = lambda _row: None
         """Called with each row that is removed."""
         self.changed: dict[str, None] = {}
@@ -206,6 +209,7 @@ class Members:
         elif row.status is MemberStatus.ALIVE:
             self._set_status(row, MemberStatus.FAILED)
             kind, title, counter = EventKind.MEMBER_FAILED, "EventMemberFailed", "serf.member.failed"
+            self.on_failure()
         else:
             self._context.log("WARN", "serf", f"Bad state when leave: {int(row.status)}")
             return
@@ -344,6 +348,7 @@ class Members:
         self.counts[row.status] -= 1
         self.counts[status] += 1
         row.status = status
+        row.just_failed = status is MemberStatus.FAILED and self._context.departures.fast_failure
 
     def _publish(self, row: MemberRow, before: MemberRow | None, kind: EventKind, text: str) -> None:
         self._context.log("INFO", "serf", text)

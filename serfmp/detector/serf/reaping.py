@@ -1,8 +1,6 @@
 """Removes members that have been gone for long, and looks for those that may be back (docs/protocol/serf.md, Reaper).
 
-A failed member is kept for `reconnect_timeout`, one that left for `tombstone_timeout`; a node can have a limit of its
-own. If more than `STRANGERS_KEPT` members are gone that never answered this agent, most of them were invented, and
-these are removed after `STRANGER_TIMEOUT`.
+A failed member is kept for `reconnect_timeout`, one that left for `tombstone_timeout`.
 
 At each reconnect interval, the node tries to reach one failed member. The fewer members have failed, the more often it
 skips this, because in a large cluster other nodes try, too.
@@ -18,8 +16,8 @@ addresses of members that were reaped as failed. An address is no identity, beca
 After a restart of the agent, `Rejoining` finds the cluster (docs/protocol/serf.md, Auto-rejoin after restart). The
 members in the snapshot are tried in random order, `AT_ONCE` at a time, the first `OLDEST` of the snapshot before the
 others, which may have been invented. A node must answer to the name of the member, because its address may now belong
-to another cluster. The first success ends the search. Otherwise a warning is logged, and the search is repeated for
-`SEARCH_PERIOD` while the node is alone.
+to another cluster. The search is repeated for `SEARCH_PERIOD`, until each of them is a member again or is known to
+have left: the first one that is found may know only a part of the cluster.
 """
 
 from __future__ import annotations
@@ -30,7 +28,6 @@ from typing import Final
 
 import msgspec
 
-from serfmp.detector.effects import Endpoint
 from serfmp.detector.records import MemberRow
 from serfmp.detector.serf.layer import Serf
 from serfmp.detector.swim.context import Context, Ticker
@@ -46,26 +43,20 @@ SEEDS: Final = 64
 SEARCH_PERIOD: Final = 7 * 86400.0
 """Seconds for which lost members and silent seeds are tried. To merge the parts of a cluster later, join them."""
 
-STRANGERS_KEPT: Final = 1024
-"""Maximum number of gone members without an answer that are kept as long as others."""
-
-STRANGER_TIMEOUT: Final = 900.0
-"""Seconds for which such members are kept if there are more than `STRANGERS_KEPT`."""
-
 REAPED_AT_ONCE: Final = 256
 """Maximum number of members that are removed in one loop iteration."""
 
 REAP_PAUSE: Final = 0.1
 """Seconds until the next `REAPED_AT_ONCE` members are removed."""
 
-FEW_FAILED: Final = 64
-"""Number of failed members up to which each is equally likely to be tried again. With more, real ones come first."""
-
 AT_ONCE: Final = 3
 """Number of members of the snapshot that are tried at the same time."""
 
 OLDEST: Final = 64
 """Number of members of the snapshot that are tried before all others."""
+
+TRIED_WITH_PEERS: Final = 6
+"""Maximum number of attempts in one search while the node is not alone: its peers look for the same members."""
 
 REJOIN_PAUSE: Final = 5.0
 """Seconds before the second search for members of the snapshot, doubled for each further one."""
@@ -122,16 +113,8 @@ class Reaping:
         limits = {MemberStatus.FAILED: config.reconnect_timeout, MemberStatus.LEFT: config.tombstone_timeout}
         if not any(self._serf.members.counts[status] for status in limits):
             return
-        gone = [row for row in self._serf.members if row.status in limits]
-        crowded = sum(not row.answered for row in gone) > STRANGERS_KEPT
-
-        def is_due(row: MemberRow) -> bool:
-            limit = limits[row.status]
-            if crowded and not row.answered:
-                limit = min(limit, STRANGER_TIMEOUT)
-            return now - row.left_at > limit
-
-        due = list(islice(filter(is_due, gone), REAPED_AT_ONCE))
+        expired = (row for row in self._serf.members if row.status in limits and now - row.left_at > limits[row.status])
+        due = list(islice(expired, REAPED_AT_ONCE))
         for row in due:
             self._context.count("serfmp.member.reaped")
             self._serf.members.reap(row)
@@ -186,8 +169,6 @@ class Reaping:
         if context.rng.random() > len(failed) / max(1, alive):
             context.log("DEBUG", "serf", "forgoing reconnect for random throttling")
             return
-        if len(failed) > FEW_FAILED and context.rng.random() < 0.5:
-            failed = [row for row in failed if row.answered] or failed
         row = context.rng.choice(failed)
         endpoint = to_text(row.address), row.port
         context.log("INFO", "serf", f"attempting reconnect to {row.name} {join_host_port(*endpoint)}")
@@ -240,68 +221,71 @@ class Reaping:
 class Rejoining:
     """The search for the members in `alive`, which contains their addresses by name."""
 
-    __slots__ = ("_alive", "_context", "_found", "_left", "_pause", "_running", "_serf", "_swim", "_until")
-
     def __init__(self, context: Context, swim: Swim, serf: Serf, alive: Mapping[str, str]) -> None:
         self._context = context
         self._swim = swim
         self._serf = serf
-        self._alive = {name: address for name, address in alive.items() if name != context.config.node}
-        self._left: list[tuple[str, str]] = []
-        self._running = 0
-        self._found = False
+        self._missing = {name: address for name, address in alive.items() if name != context.config.node}
+        self._untried: list[str] = []
+        self._running = self._tried = 0
         self._pause = REJOIN_PAUSE
-        self._until = context.now + SEARCH_PERIOD
+        self._until = context.now + SEARCH_PERIOD if context.departures.long_rejoin else context.now
         if alive:
             context.after(0.0, self._begin)
 
+    def _is_missing(self, name: str) -> bool:
+        """Return whether a member is unknown, and is not known to have left."""
+        intent = self._serf.members.intents.get(name)
+        return self._serf.members.get(name) is None and not (intent is not None and intent.leaving)
+
     def _begin(self) -> None:
-        if self._serf.lifecycle is not Lifecycle.ALIVE or self._serf.members.others_alive():
+        if self._serf.lifecycle is not Lifecycle.ALIVE:
             return
-        self._left = list(self._alive.items())
-        oldest, others = self._left[:OLDEST], self._left[OLDEST:]
+        names = list(self._missing)
+        oldest, others = names[:OLDEST], names[OLDEST:]
         for group in (oldest, others):
             self._context.rng.shuffle(group)
-        self._left = others + oldest
-        for _ in range(AT_ONCE):
-            self._next()
-        self._end_if_done()
+        is_alone = not self._serf.members.others_alive()
+        self._untried = others + oldest if is_alone else self._context.rng.sample(names, len(names))
+        self._tried = 0
+        self._continue()
 
-    def _next(self) -> None:
-        while self._left and not self._found:
-            name, address = self._left.pop()
-            try:
-                parsed = parse_join_address(address, self._context.config.port)
-            except UserError as error:
-                self._context.log("WARN", "serf", f"Failed to re-join '{name}': {error}")
-                continue
-            if not parsed.literal:
-                continue
-            self._context.log("INFO", "serf", f"Attempting re-join to previously known node: {name}: {address}")
-            self._running += 1
-            self._try(name, address, (parsed.host, parsed.port))
+    def _continue(self) -> None:
+        """Start further attempts. After the last one, plan the next search."""
+        context, is_alone = self._context, not self._serf.members.others_alive()
+        limit = TRIED_WITH_PEERS if context.departures.long_rejoin else 0
+        while self._untried and self._running < AT_ONCE and (is_alone or self._tried < limit):
+            name = self._untried.pop()
+            if self._is_missing(name):
+                self._try(name, self._missing[name])
+        if self._running:
             return
+        if is_alone:
+            context.log("WARN", "serf", "Failed to re-join any previously known node")
+        self._missing = {name: address for name, address in self._missing.items() if self._is_missing(name)}
+        if self._missing and context.now < self._until:
+            context.after(self._pause, self._begin)
+            self._pause = min(2 * self._pause, LONGEST_PAUSE)
 
-    def _try(self, name: str, address: str, endpoint: Endpoint) -> None:
+    def _try(self, name: str, address: str) -> None:
+        context, members = self._context, self._serf.members
+
         def done(error: str) -> None:
             self._running -= 1
-            if error or not self._serf.members.others_alive():  # the address may now belong to the local node
-                self._next()
-            elif not self._found:
-                self._found = True
-                text = f"Re-joined to previously known node: {name}: {address}"
-                self._context.log("INFO", "serf", text)
-            self._end_if_done()
+            if not error and members.is_there(name) and not context.is_repeated("re-joined", REJOIN_PAUSE):
+                context.log("INFO", "serf", f"Re-joined to previously known node: {name}: {address}")
+            self._continue()
 
-        self._swim.push_pull.exchange(endpoint, done, join=True, name=name)
-
-    def _end_if_done(self) -> None:
-        if self._running or self._left or self._found:
+        try:
+            parsed = parse_join_address(address, context.config.port)
+        except UserError as error:
+            context.log("WARN", "serf", f"Failed to re-join '{name}': {error}")
             return
-        self._context.log("WARN", "serf", "Failed to re-join any previously known node")
-        if self._alive and self._context.now < self._until:
-            self._context.after(self._pause, self._begin)
-            self._pause = min(2 * self._pause, LONGEST_PAUSE)
+        if parsed.literal:
+            context.log("INFO", "serf", f"Attempting re-join to previously known node: {name}: {address}")
+            self._running += 1
+            self._tried += 1
+            self._swim.push_pull.exchange((parsed.host, parsed.port), done, join=True, name=name)
 
 
 def _address(row: MemberRow) -> str:

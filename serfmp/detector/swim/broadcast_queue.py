@@ -69,9 +69,12 @@ class _Tier:
 
 
 class TransmitQueue:
-    """A queue. `population` returns the number of nodes for the retransmit limit."""
+    """A queue. `population` returns the number of nodes for the retransmit limit, which `is_eager` raises."""
 
-    def __init__(self, name: str, mult: int, population: Callable[[], int], depth_limit: int = NO_LIMIT) -> None:
+    def __init__(
+        self, name: str, mult: int, population: Callable[[], int], depth_limit: int = NO_LIMIT, is_eager: bool = True
+    ) -> None:
+        self._is_eager = is_eager
         self.name = name
         self.depth_limit = depth_limit
         self.size = 0
@@ -96,7 +99,7 @@ class TransmitQueue:
             if population > 0:
                 smooth = math.ceil(self._mult * math.log10(population + 1))
                 # The number of digits is ceil(log10(n + 1)).
-                self._limit = max(self._mult * len(str(population)), smooth + EXTRA_TRANSMITS)
+                self._limit = max(self._mult * len(str(population)), smooth + EXTRA_TRANSMITS if self._is_eager else 0)
         return self._limit
 
     @property

@@ -46,7 +46,7 @@ CONNECTION_LOST = "the connection was lost"
 """Error text of streams that were open when the gossip process ended."""
 
 REFUSED = "connection refused"
-"""End of the error text of a stream if the host refused the connection."""
+"""End of the error text of a stream if the host refused the connection with a reset, not by ICMP."""
 
 StreamAnswer = Callable[[Buffer | None, str], None]
 """Called when an outbound stream ends: message or None, error text."""
@@ -210,6 +210,7 @@ class Context:
     ) -> None:
         self.config = config
         self.profile = config.profile
+        self.departures = config.departures
         self.rng = rng
         self.now = now
         self.table = NodeTable(rng)
@@ -337,8 +338,6 @@ class Context:
         if not record.answered:
             record.answered = True
             self.mark_changed(record.name)
-            if self.table.verified is not None:
-                self.table.verified.append(record)
 
     def note(self, node: str, finding: Finding, by: str = "", **facts: Plain) -> None:
         """Add evidence about a node, reported by another node or, by default, by the local one."""

@@ -2,6 +2,7 @@
 
 *At once*: a new message is sent in the same loop iteration, but only once per `prompt_delay` on average, to a few
 random nodes, which all get the same packets. If one node has sent all new messages, it does not get them back.
+When many members change, only one membership message in each gossip interval is sent at once.
 *Retransmissions*: the periodic tick sends each queued message to a few random nodes, with a separate draw for each.
 What does not fit into a packet follows in further packets, `prompt_delay` apart. While nothing is queued, the tick
 rests. Pings, acks and nacks also carry queued messages if they have room.
@@ -22,7 +23,7 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 from serfmp.detector.effects import Endpoint, SendPacket
-from serfmp.detector.swim.broadcast_queue import TransmitQueue
+from serfmp.detector.swim.broadcast_queue import NO_LIMIT, TransmitQueue
 from serfmp.detector.swim.context import NO_TIMER, Context, Ticker, Timer
 from serfmp.detector.swim.node_table import NodeRecord, NodeState
 
@@ -76,13 +77,14 @@ class Gossip:
         self._urgent = False
         self._reverse = False
         self._paused = False
-        self.membership = TransmitQueue("Membership", context.profile.retransmit_mult, context.table.__len__)
-        self.queues: list[TransmitQueue] = [self.membership]
+        self._is_eager = context.departures.eager_gossip
+        self.queues: list[TransmitQueue] = []
+        self.membership = self.add_queue("Membership", context.table.__len__, NO_LIMIT)
         self._ticker = Ticker(context, context.profile.gossip_interval, self._tick)
 
     def add_queue(self, name: str, population: Callable[[], int], depth_limit: int) -> TransmitQueue:
         """Add a queue, drawn after the existing ones. `population` returns the nodes for the retransmit limit."""
-        queue = TransmitQueue(name, self._context.profile.retransmit_mult, population, depth_limit)
+        queue = TransmitQueue(name, self._context.profile.retransmit_mult, population, depth_limit, self._is_eager)
         self.queues.append(queue)
         return queue
 
@@ -124,8 +126,12 @@ class Gossip:
             self._sender = None
         if urgent:
             self._urgent = True
-        elif self._flush_timer is None:
+        elif self._flush_timer is None and not (queue is self.membership and self._is_in_burst()):
             self._plan_flush()
+
+    def _is_in_burst(self) -> bool:
+        """Return whether another membership message was sent at once within a gossip interval."""
+        return self._context.is_repeated("prompt membership", self._context.profile.gossip_interval)
 
     def broadcast(
         self, message: bytes, name: str, finished: Callable[[], None] | None = None, urgent: bool = False
@@ -196,7 +202,7 @@ class Gossip:
         if self._flush_timer is not None:
             self._flush_timer.cancel()
             self._flush_timer = None
-        if self._paused:
+        if self._paused or not self._is_eager:
             return
         urgent, self._urgent = self._urgent, False
         limits = [queue.transmit_limit for queue in self.queues if queue.has_fresh]
@@ -241,13 +247,13 @@ class Gossip:
         targets = self._choose_targets(self._context.profile.gossip_nodes)
         if is_tick:
             self._remaining = queued * len(targets)
-        only_gone = all(target.gone for target in targets)
+        all_count = not self._is_eager or all(target.gone for target in targets)
         for target in targets:
-            copies = 1 if only_gone or not target.gone else 0
+            copies = 1 if all_count or not target.gone else 0
             # At each tick, one packet to each target ignores the budget.
             if self._remaining <= 0 or not self._retransmit_to(target, copies, exempt=int(is_tick)):
                 break
-        if self._remaining > 0 and targets:
+        if self._remaining > 0 and targets and self._is_eager:
             self._retransmit_timer = self._context.after(self._context.config.prompt_delay, self._retransmit)
 
     def _retransmit_to(self, target: NodeRecord, copies: int, exempt: int) -> bool:

@@ -7,12 +7,14 @@ The *health score* of Lifeguard ranges from 0 (healthy) to the profile's maximum
 refutations raise it; answered probes lower it. Known pressure on the host (`set_pressure`) is added while it lasts,
 before it causes a wrong accusation. The score stretches the deadline of a probe round, and is never sent to others.
 
-The local node is *isolated* while all of its probes fail. It cannot know then which side has failed, so it suspects no
-other member and declares none dead.
+The local node is *isolated* while no member answers its probes. It cannot know then which side has failed. It suspects
+members and declares them dead as usual, but broadcasts neither. If it hears members meanwhile, they are alive and
+cannot hear it: it is *unheard*, and declares no member dead.
 """
 
 from __future__ import annotations
 
+import math
 from typing import Final
 
 from serfmp.detector.swim.context import Context
@@ -34,14 +36,11 @@ REPEAT_INTERVAL: Final = 1.0
 DIRECT_INTERVAL: Final = 0.2
 """Minimum seconds between two refutations that are sent directly to the same accuser."""
 
-ISOLATED_AFTER: Final = 3
-"""Failed probes of at least two members, with no answer in between, after which the local node is isolated.
+ISOLATED_AFTER: Final = 2
+"""Number of members whose probes fail, with no answer in between, after which the local node is isolated."""
 
-In a cluster of two or three nodes it is never isolated: there the others may well have failed.
-"""
-
-ISOLATION_PERIODS: Final = 60
-"""Maximum duration of an isolation in probe periods. After that, the others are more likely to have failed."""
+UNHEARD_PERIODS: Final = 60
+"""Probe periods after it last heard a member for which an isolated node declares no member dead."""
 
 
 def compare_incarnations(new: int, old: int) -> int:
@@ -61,33 +60,37 @@ class Isolation:
 
     def __init__(self, context: Context) -> None:
         self._context = context
-        self._failures = 0
-        """Number of failed probes since the last answer of any member."""
         self._silent: set[str] = set()
-        """Up to two of their targets."""
-        self._since = 0.0
+        """Up to `ISOLATED_AFTER` members whose probes failed since the last answer of any member."""
+        self._called_at = -math.inf
 
     def add_failure(self, name: str) -> None:
-        """Record a probe without any answer."""
-        if not self._failures:
-            self._since = self._context.now
-        self._failures += 1
-        if len(self._silent) < 2:
+        """Record a probe without any answer. In a cluster of two or three, the others may well have failed."""
+        if not self.active and len(self._context.table) > ISOLATED_AFTER + 1 and self._context.departures.isolation:
             self._silent.add(name)
 
+    def add_call(self) -> None:
+        """Record that a member misses the local node: it has accused it, or has pinged it by TCP."""
+        if self._silent:
+            self._called_at = self._context.now
+
     def add_answer(self) -> bool:
-        """Record that a member, or its host, answered. Return whether that ends an isolation."""
+        """Record that a member answered. Return whether that ends an isolation."""
         ended = self.active
-        self._failures = 0
         self._silent.clear()
+        self._called_at = -math.inf
         return ended
 
     @property
     def active(self) -> bool:
         """Whether the local node is isolated."""
-        if self._failures < ISOLATED_AFTER or len(self._silent) < 2:
-            return False
-        return self._context.now - self._since < ISOLATION_PERIODS * self._context.profile.probe_interval
+        return len(self._silent) >= ISOLATED_AFTER
+
+    @property
+    def is_unheard(self) -> bool:
+        """Whether the local node is isolated although it hears other members."""
+        context = self._context
+        return self.active and context.now - self._called_at < UNHEARD_PERIODS * context.profile.probe_interval
 
 
 class Awareness:
@@ -170,7 +173,7 @@ class LocalNode:
 
     def repeat_alive(self, accuser: str) -> None:
         """Repeat the unchanged alive message for an accuser that missed the last refutation."""
-        if self.left:
+        if self.left or not self._context.departures.reminders:
             return
         self.urgent_alive = self.alive_message()
         if not self._context.is_repeated("repeat alive", REPEAT_INTERVAL):
@@ -180,7 +183,7 @@ class LocalNode:
     def _send_to(self, accuser: str) -> None:
         """Send the alive message to an accuser, which gossip may miss."""
         record = self._context.table.get(accuser)
-        if record is None or accuser == self._name:
+        if record is None or accuser == self._name or not self._context.departures.reminders:
             return
         if not self._context.is_repeated(f"refute {accuser}", DIRECT_INTERVAL):
             self._context.send(record.endpoint, self.urgent_alive)

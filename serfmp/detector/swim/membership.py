@@ -4,8 +4,8 @@ At one incarnation the order is alive < suspect < dead or left, and only the nam
 accusation of the local node is refuted at once. One below the present incarnation is answered with the present alive
 message, because its sender missed the refutation. Agents of Serf ignore it, and declare a healthy node dead.
 
-A member decides on its own incarnation and address: if others report an incarnation far above the known one, or another
-address, `Verifications` asks the member. Addresses are compared before incarnations, also those of the local node.
+A member decides on its own address and incarnation: if others report another address for a member that has not left, or
+an incarnation far above the known one, `Verifications` asks the member. Addresses are compared before incarnations.
 
 The delegate is called after each change is complete. Accepted messages are broadcast under the name of the node that
 they are about, so a newer one replaces an older one in the queue.
@@ -74,6 +74,8 @@ class Membership:
         """Called for each unknown node; returns whether the table accepts it."""
         self.probe_now: Callable[[str], None] = lambda _name: None
         """Called for each member that may have failed (see `Prober.probe_now`)."""
+        self.accused_by: Callable[[str], None] = lambda _name: None
+        """Called with the sender of each accusation of the local node."""
 
     # --- the local node -----------------------------------------------------------------------------------------------
 
@@ -173,10 +175,6 @@ class Membership:
             self._context.delegate.node_joined(record)
         elif replace or record.meta != old_meta:
             self._context.delegate.node_updated(record)
-        if replace and not own:
-            # An agent of Serf that finds its name in use elsewhere ends soon, unless most members vote for its new
-            # address. The local node votes only for an address that has answered.
-            self.probe_now(record.name)
 
     def _create(self, message: Alive, port: int) -> NodeRecord | None:
         """Insert a record for an unknown node. Incarnation 0 is ignored: peers would never accept it."""
@@ -187,27 +185,22 @@ class Membership:
         return record
 
     def _may_move(self, record: NodeRecord, message: Alive, port: int) -> bool:
-        """Return whether a member moves to the address of this message now. If that is uncertain, verify it.
+        """Return whether a member moves to the address of this message now, because it has left.
 
-        The leave of a member that left may be forged: it moves unless it objects from its known address. Any other
-        member moves if its known address is silent: it has failed and was started elsewhere, or it never existed.
+        Any other member moves later if its known address is silent: it was started elsewhere, or it never existed.
         """
-        left = record.state is NodeState.LEFT
-        if left and not record.answered:
+        if record.state is NodeState.LEFT:
             return True
-        if not left:
-            self._report_conflict(record, message.address, port)
-            if record.name == self._own:
-                return False
+        self._report_conflict(record, message.address, port)
 
         def decide(answered: bool) -> None:
-            if left or not answered:
+            if not answered:
                 self.handle_alive(message, verified=True)
 
-        accusation = Dead(record.incarnation, record.name, record.name) if left else None
-        patient = record.answered and not left
-        if self.verifications.start(record, accusation, decide, patient=patient) and patient:
-            self.probe_now(record.name)
+        if record.name != self._own and self._context.departures.moves:
+            patient = record.answered and not record.gone
+            if self.verifications.start(record, None, decide, patient=patient) and patient:
+                self.probe_now(record.name)
         return False
 
     def _report_conflict(self, record: NodeRecord, address: bytes, port: int) -> None:
@@ -265,12 +258,16 @@ class Membership:
 
     def _correct_sender(self, record: NodeRecord) -> None:
         """Send a node that returned with an outdated incarnation the death that it must refute."""
-        if not self._context.is_repeated(f"correct {record.name}", CORRECTION_INTERVAL):
+        context = self._context
+        if context.departures.reminders and not context.is_repeated(f"correct {record.name}", CORRECTION_INTERVAL):
             sender = record.name if record.state is NodeState.LEFT else self._own
-            self._context.send(record.endpoint, encode(Dead(record.incarnation, record.name, sender)))
+            context.send(record.endpoint, encode(Dead(record.incarnation, record.name, sender)))
 
     def _is_stale(self, record: NodeRecord, incarnation: int, accuser: str) -> bool:
         """Return whether an incarnation is too low or not credible. If it is the local node's, repeat the own alive."""
+        if accuser and record.name == self._own:
+            self.suspicions.isolation.add_call()
+            self.accused_by(accuser)
         is_current = compare_incarnations(incarnation, record.incarnation) >= 0
         if is_current and self._is_credible(record, incarnation):
             return False
@@ -281,10 +278,11 @@ class Membership:
     def _is_credible(self, record: NodeRecord, incarnation: int) -> bool:
         """Return whether an incarnation may be true. If not, count and log it.
 
-        Far above the known one, it must come from the member itself. About the local node, it must come from a member:
-        an agent of Serf believes any incarnation, and accepts only a refutation above it.
+        Without a key, one far above the known one must come from the member itself. About the local node, it must come
+        from a member: an agent of Serf believes any incarnation, and accepts only a refutation above it.
         """
-        if not record.incarnation or compare_incarnations(incarnation, record.incarnation) <= LARGEST_STEP:
+        is_near = not record.incarnation or compare_incarnations(incarnation, record.incarnation) <= LARGEST_STEP
+        if is_near or self._context.config.trusts_peers:
             return True
         if record.name != self._own:
             credible = self._context.sender == record.endpoint
@@ -321,7 +319,8 @@ class Membership:
         if message.node == self._own:  # S4
             self._refute(message, "suspect")
             return
-        self._gossip.broadcast(encode(message), record.name)  # S5
+        if self._is_public(message):
+            self._gossip.broadcast(encode(message), record.name)  # S5
         self._context.count("memberlist.msg.suspect")
         record.incarnation = message.incarnation
         record.state = NodeState.SUSPECT
@@ -336,6 +335,10 @@ class Membership:
             **asdict(suspicion.window),
             merged=from_push_pull,
         )
+
+    def _is_public(self, message: Suspect | Dead) -> bool:
+        """Return whether to broadcast an accusation. An isolated node keeps its own ones to itself."""
+        return message.sender != self._own or message.node == self._own or not self.suspicions.isolation.active
 
     def _refute(self, message: Suspect | Dead, kind: str) -> None:
         """Refute an accusation of the local node."""
@@ -357,13 +360,15 @@ class Membership:
             self._refute(message, "dead")
             return
         record.forget_suspicion()  # D2
-        self._gossip.broadcast(encode(message), record.name, finished, urgent=own)  # D5
+        if self._is_public(message):
+            self._gossip.broadcast(encode(message), record.name, finished, urgent=own)  # D5
         self._context.count("memberlist.msg.dead")
         record.incarnation = message.incarnation
         record.state = NodeState.LEFT if message.node == message.sender else NodeState.DEAD
         record.changed = self._context.now
         left = record.state is NodeState.LEFT
-        if left and not own and self._context.rng.random() * len(self._table) < LEAVE_COPIES:
+        may_be_forged = left and not own and not self._context.config.trusts_peers
+        if may_be_forged and self._context.rng.random() * len(self._table) < LEAVE_COPIES:
             self._context.send(record.endpoint, encode(message))
         finding = Finding.LEFT if left else Finding.DEAD
         self._context.note(record.name, finding, message.sender, incarnation=message.incarnation)

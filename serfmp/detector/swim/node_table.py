@@ -10,6 +10,7 @@ same for most nodes, so equal values are stored once.
 from __future__ import annotations
 
 import math
+from binascii import crc32
 from bisect import bisect_left
 from collections.abc import Callable, Iterator
 from enum import IntEnum
@@ -40,13 +41,21 @@ _DRAWS_PER_NODE = 8
 
 _Value = TypeVar("_Value", bytes, int)
 
-_name = attrgetter("name")
+_place = attrgetter("place")
 
 
 @lru_cache(maxsize=_SHARED, typed=True)
 def shared(value: _Value) -> _Value:
     """Return an equal value that others already hold, to save memory."""
     return value
+
+
+def ring_place(name: str) -> int:
+    """Return the place of a name in the ring of probes.
+
+    It is a hash, because hosts that fail together often have similar names, and would be found one after another.
+    """
+    return crc32(name.encode(errors="surrogateescape"))
 
 
 class NodeState(IntEnum):
@@ -75,8 +84,10 @@ class NodeRecord(msgspec.Struct, eq=False):
     """Time of the last change of the state."""
     answered: bool = False
     """Whether the node has answered a probe of this agent at its present address, which proves that it exists."""
-    refuses_streams: bool = False
-    """Whether the host refused a connection although the node was alive, as a firewall does."""
+    closed_at: float = -math.inf
+    """Time at which its host last reported that its UDP port is closed."""
+    place: int = 0
+    """See `ring_place`."""
     entry: bytes = b""
     """The record as an entry of a push/pull; empty if it must be encoded again."""
     suspicion: Suspicion | None = None
@@ -86,6 +97,7 @@ class NodeRecord(msgspec.Struct, eq=False):
         self.describe(self.meta, self.versions)
         self.port = shared(self.port)
         self.state = NodeState(self.state)
+        self.place = ring_place(self.name)
 
     def describe(self, meta: bytes, versions: bytes) -> None:
         """Set metadata and versions."""
@@ -138,8 +150,6 @@ class NodeTable:
         self._list: list[NodeRecord] = []
         self._by_name: dict[str, NodeRecord] = {}
         self._cursor = 0
-        self.verified: list[NodeRecord] | None = None
-        """Nodes that have answered, while most of the table has not: `choose` uses only these. Otherwise None."""
 
     def __len__(self) -> int:
         """Return the number of records, the cluster size of all formulas. Gone nodes count until they are dropped."""
@@ -191,33 +201,33 @@ class NodeTable:
                 return record
         return None
 
-    def start_pass(self, own: str, period: int, gone_before: float) -> list[NodeRecord]:
+    def start_pass(self, own: str, period: int | None, gone_before: float) -> list[NodeRecord]:
         """Drop the records that have been gone since before that time, and order the others. Return the dropped.
 
         All members go through the same ring of names. In period p, each probes the member p places behind itself. So
-        while their clocks agree, each member is probed once in every period, always by another one.
+        while their clocks agree, each member is probed once in every period, always by another one. Without a period,
+        the order is random.
         """
-        ring = sorted(self._list, key=_name)
+        ring = sorted(self._list, key=_place)
         gone = [record for record in ring if record.state >= NodeState.DEAD]
         reaped = [record for record in gone if record.changed < gone_before]
         for record in reaped:
             del self._by_name[record.name]
         if gone:
             ring = [record for record in ring if record.state < NodeState.DEAD]
-        if len(ring) > 1:
-            place = (bisect_left(ring, own, key=_name) + 1 + period % (len(ring) - 1)) % len(ring)
+        if period is None:
+            self._rng.shuffle(ring)
+        elif len(ring) > 1:
+            place = (bisect_left(ring, ring_place(own), key=_place) + 1 + period % (len(ring) - 1)) % len(ring)
             ring = ring[place:] + ring[:place]
         self._list = ring + [record for record in gone if record.changed >= gone_before]
         return reaped
 
-    def choose(self, wanted: int, accept: Callable[[NodeRecord], bool], unverified: bool = False) -> list[NodeRecord]:
-        """Return up to `wanted` different random records that `accept` accepts; fewer only if there are not more.
-
-        `unverified`: include nodes that never answered, even while `verified` is set.
-        """
+    def choose(self, wanted: int, accept: Callable[[NodeRecord], bool]) -> list[NodeRecord]:
+        """Return up to `wanted` different random records that `accept` accepts; fewer only if there are not more."""
         if wanted < 1:
             return []
-        nodes = self._list if self.verified is None or unverified else self.verified
+        nodes = self._list
         if len(nodes) >= 3 * wanted:
             chosen: dict[int, NodeRecord] = {}
             for _ in range(_DRAWS_PER_NODE * wanted):

@@ -6,9 +6,9 @@ A round has these steps:
 2. If no ack came within the probe timeout, ask random members to ping the target, and ping it by TCP.
 3. At the end of the round, suspect the target unless an ack came.
 
-If the host of the target refuses the TCP connection and no helper gets an answer, the agent there has crashed. The
-round ends early then, and the target has only `fast_fail_timeout` to refute. A host that reports a closed port for the
-ping (an ICMP error) skips the probe timeout. Any host can forge that report, so it is no evidence.
+An agent has *crashed* if its host reports a closed UDP port (an ICMP error) and resets the TCP connection, while
+helpers send nacks. The round ends early then, and the target has only `fast_fail_timeout` to refute. No single sign is
+enough: any host can forge the report, a firewall may reset only TCP, and it may reject only the local node.
 
 The health score stretches the end of the round, but not the probe timeout, and changes once for each round. Rounds run
 one after another; a tick during a round starts the next one at its end. Steps 2 and 3 are timers that blame, so an ack
@@ -26,11 +26,10 @@ from serfmp.detector.effects import Endpoint, Report, SendPacket
 from serfmp.detector.swim.context import NO_TIMER, REFUSED, Context, SentPing, Ticker, Timer
 from serfmp.detector.swim.evidence import Finding
 from serfmp.detector.swim.gossip import Gossip
-from serfmp.detector.swim.local_node import ISOLATED_AFTER, Awareness
+from serfmp.detector.swim.local_node import Awareness
 from serfmp.detector.swim.membership import Membership
 from serfmp.detector.swim.node_table import NodeRecord, NodeState
 from serfmp.detector.swim.probe_responses import nack_delay
-from serfmp.detector.swim.unverified_members import UnverifiedMembers
 from serfmp.model.requests import Plain
 from serfmp.wire.messages import Ack, IndirectPing, Nack, Suspect, encode
 
@@ -44,8 +43,14 @@ ISOLATION_LOG_INTERVAL: Final = 60.0
 """Minimum seconds between two warnings that no member answers."""
 HINT_INTERVAL: Final = 0.1
 """Minimum seconds between two reports of closed ports that start a probe."""
+HINT_PERIODS: Final = 30
+"""Minimum periods between two such probes of one member, because a firewall may report a closed port all the time."""
 SUSPECT_PROBERS: Final = 10
 """Average number of members that probe a suspect at once because its host reported a closed port."""
+REPORT_TIME: Final = 1.0
+"""Seconds before a round from which a report of a closed port counts. Linux may send only one report per second."""
+URGENT_LIMIT: Final = 64
+"""Maximum number of members that wait for a probe in addition to the regular rounds."""
 
 
 class ProbeRound(msgspec.Struct, eq=False):
@@ -69,7 +74,7 @@ class ProbeRound(msgspec.Struct, eq=False):
     stream: int = 0
     stream_answered: bool = False
     refused: bool = False
-    """Whether the host of the target refused the connection: no process listens there."""
+    """Whether the host of the target reset the connection."""
     score_change: int = -1
 
     def set_timer(self, timer: Timer) -> None:
@@ -81,25 +86,17 @@ class ProbeRound(msgspec.Struct, eq=False):
 class Prober:
     """Runs the rounds."""
 
-    def __init__(
-        self,
-        context: Context,
-        gossip: Gossip,
-        awareness: Awareness,
-        membership: Membership,
-        unverified: UnverifiedMembers,
-    ) -> None:
+    def __init__(self, context: Context, gossip: Gossip, awareness: Awareness, membership: Membership) -> None:
         self._context = context
         self._gossip = gossip
         self._awareness = awareness
         self._membership = membership
-        self._unverified = unverified
         self._own = context.config.node
         self._round: ProbeRound | None = None
         self._pending = False
         """Whether the next round is due at the end of this one."""
-        self._urgent = ""
-        """Name of a member to probe in addition to the regular rounds; empty if there is none."""
+        self._urgent: dict[str, None] = {}
+        """Names of the members to probe in addition to the regular rounds."""
         self.isolation_ended: Callable[[], None] = lambda: None
         """Called when a member answers after all probes had failed."""
         membership.probe_now = self.probe_now
@@ -113,32 +110,30 @@ class Prober:
 
     def _start_next(self) -> None:
         self._pending = False
-        table = self._context.table
-        only_answered = table.verified is not None  # the sweep of `UnverifiedMembers` pings the others
-
-        def skip(record: NodeRecord) -> bool:
-            return record.name == self._own or record.gone or (only_answered and not record.answered)
-
-        target = table.next_target(skip, self._end_pass)
+        target = self._context.table.next_target(self._is_skipped, self._end_pass)
         if target is not None:
             self._start(target)
 
+    def _is_skipped(self, record: NodeRecord) -> bool:
+        return record.name == self._own or record.gone
+
     def _end_pass(self) -> None:
         context, profile = self._context, self._context.profile
-        period = int(context.wall_time() / profile.probe_interval)
+        period = int(context.wall_time() / profile.probe_interval) if context.departures.turns else None
         for record in context.table.start_pass(self._own, period, context.now - profile.gossip_to_the_dead_time):
             context.mark_changed(record.name)
 
     def probe_now(self, name: str) -> None:
-        """Probe a member that is not gone as soon as no regular round runs. The latest name replaces a waiting one."""
-        self._urgent = name
-        if self._round is None:
-            self._start_urgent()
+        """Probe a member that is not gone as soon as no regular round runs."""
+        if len(self._urgent) < URGENT_LIMIT:
+            self._urgent[name] = None
+        self._start_urgent()
 
     def _start_urgent(self) -> None:
-        target, self._urgent = self._context.table.get(self._urgent), ""
-        if target is not None and not target.gone and target.name != self._own:
-            self._start(target)
+        while self._urgent and self._round is None:
+            target = self._context.table.get(self._urgent.popitem()[0])
+            if target is not None and not self._is_skipped(target):
+                self._start(target)
 
     def port_unreachable(self, endpoint: Endpoint) -> None:
         """Probe the member at this address at once, because its host reported that its port is closed.
@@ -146,27 +141,35 @@ class Prober:
         The report may be forged. So at most one member is looked up every `HINT_INTERVAL` seconds. A suspect is probed,
         too, because its accuser may be an agent of Serf, which waits the whole suspicion.
         """
-        probe = self._round
+        context, probe = self._context, self._round
+        if not context.departures.fast_failure:
+            return
         if probe is not None and probe.endpoint == endpoint:
-            if not probe.indirect:
+            probe.target.closed_at = context.now
+            if probe.indirect:
+                self._end_early(probe)
+            else:
                 self._probe_indirectly(probe)
+        elif not context.is_repeated("port unreachable", HINT_INTERVAL):
+            for record in context.table:
+                if record.port == endpoint[1] and not record.gone and record.endpoint == endpoint:
+                    self._handle_closed_port(record)
+                    return
+
+    def _handle_closed_port(self, record: NodeRecord) -> None:
+        context, is_suspect = self._context, record.suspicion is not None
+        record.closed_at = context.now
+        if is_suspect and context.rng.random() * len(context.table) >= SUSPECT_PROBERS:
             return
-        if self._context.is_repeated("port unreachable", HINT_INTERVAL):
-            return
-        self._context.count("serfmp.port_unreachable")
-        table = self._context.table
-        for record in table:
-            if record.port == endpoint[1] and not record.gone and record.endpoint == endpoint:
-                if record.suspicion is None or self._context.rng.random() * len(table) < SUSPECT_PROBERS:
-                    self.probe_now(record.name)
-                return
+        if not context.is_repeated(f"closed {is_suspect} {record.name}", HINT_PERIODS * context.profile.probe_interval):
+            context.count("serfmp.port_unreachable")
+            self.probe_now(record.name)
 
     # --- a round ------------------------------------------------------------------------------------------------------
 
     def _start(self, target: NodeRecord) -> None:
         context, profile, now = self._context, self._context.profile, self._context.now
-        # An isolated node accuses no member, so it need not be slow to do so; it finds out sooner that it is back.
-        factor = 1 if self._awareness.isolation.active else self._awareness.score + 1
+        factor = self._awareness.score + 1
         if factor > 1:
             context.count("memberlist.degraded.probe")
         deadline = now + factor * profile.probe_interval
@@ -193,7 +196,6 @@ class Prober:
             self._finish(probe, "acked", seconds, timed)
         else:
             self._context.note(probe.target.name, Finding.INDIRECT_ACK, after=seconds)
-            probe.target.refuses_streams |= probe.refused
             self._finish(probe, "indirect", seconds)
 
     def _mark_answered(self, probe: ProbeRound) -> None:
@@ -272,16 +274,21 @@ class Prober:
         self._context.note(name, Finding.STREAM_FAILED, error=error)
         if error.endswith(REFUSED):
             probe.refused = True
-            self._add_answer()
             self._end_early(probe)
         if not error.startswith("dial "):
             self._context.log("ERR", "memberlist", f"Failed fallback TCP ping: {error}")
 
+    def _has_crashed(self, probe: ProbeRound) -> bool:
+        """Return whether the target shows all signs of a crash. In a cluster of two, there are no helpers."""
+        is_closed = probe.refused and probe.target.closed_at >= probe.started - REPORT_TIME
+        is_enabled = self._context.config.fast_fail_timeout > 0
+        return is_enabled and is_closed and (probe.nacks > 0 or self._context.table.count_live() <= 2)
+
     def _end_early(self, probe: ProbeRound) -> None:
-        """End the round before its deadline if the target's host refused the connection and all helpers sent nacks."""
+        """End the round before its deadline if the target has crashed and all helpers sent nacks."""
         context = self._context
-        if probe.refused and probe.nacks >= probe.expected_nacks and context.config.fast_fail_timeout > 0:
-            end = min(probe.deadline, max(context.now, probe.asked_at + nack_delay(context.profile)))
+        if probe.nacks >= probe.expected_nacks and self._has_crashed(probe):
+            end = min(probe.deadline, max(context.now, probe.asked_at + nack_delay(context.config)))
             probe.set_timer(context.timers.at(end, lambda: self._expire(probe), blames=True))
 
     def _expire(self, probe: ProbeRound) -> None:
@@ -295,18 +302,15 @@ class Prober:
         probe.score_change = max(0, probe.expected_nacks - probe.nacks) if probe.expected_nacks else 1
         lasted = context.now - probe.started
         context.note(name, Finding.UNANSWERED, nacks=probe.nacks, expected=probe.expected_nacks, lasted=lasted)
-        if not probe.refused and not probe.nacks and len(context.table) > ISOLATED_AFTER:
+        if not probe.nacks:
             isolation.add_failure(name)
-        if isolation.active:
-            if not context.is_repeated("isolated", ISOLATION_LOG_INTERVAL):
-                text = "No member answers probes: this node suspects no other until one does"
-                context.log("WARN", "memberlist", text)
-        else:
-            context.log("INFO", "memberlist", f"Suspect {name} has failed, no acks received")
+        if isolation.active and not context.is_repeated("isolated", ISOLATION_LOG_INTERVAL):
+            context.log("WARN", "memberlist", "No member answers probes: accusations are not broadcast until one does")
+        context.log("INFO", "memberlist", f"Suspect {name} has failed, no acks received")
+        if probe.target.endpoint == probe.endpoint:  # otherwise it has moved meanwhile
             self._membership.handle_suspect(Suspect(probe.incarnation, name, self._own))
-            if probe.refused:
+            if self._has_crashed(probe):
                 self._membership.suspicions.fail_fast(probe.target)
-            self._unverified.handle_failed_probe(probe.target)
         self._finish(probe, "failed")
 
     def _add_answer(self) -> None:
@@ -331,8 +335,7 @@ class Prober:
         self._awareness.apply(probe.score_change)
         if self._pending:
             self._start_next()
-        if self._urgent and self._round is None:
-            self._start_urgent()
+        self._start_urgent()
 
     def _drop(self, probe: ProbeRound) -> None:
         self._context.forget_ping(probe.ping)

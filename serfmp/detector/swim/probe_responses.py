@@ -3,8 +3,8 @@
 Acks are sent at the end of the batch. So if the same batch brought an accusation of the local node, it is refuted by
 then, and the ack carries the refutation first.
 
-Any host can send a ping that names another address as its source, or an indirect ping with any target. A packet to such
-an address carries gossip only if the named member has this address; otherwise 60 bytes would cause 1,400.
+Without a key, any host can send a ping that names another address as its source, or an indirect ping with any target.
+A packet to such an address carries gossip only if the named member has it; otherwise 60 bytes would cause 1,400.
 
 A helper pings with a sequence number of its own, relays the ack without payload, and sends a nack early enough for a
 healthy prober to receive it in time.
@@ -19,7 +19,7 @@ from serfmp.detector.effects import AnswerStream, CloseStream, Endpoint, SendPac
 from serfmp.detector.swim.context import NO_TIMER, Context
 from serfmp.detector.swim.gossip import Gossip
 from serfmp.detector.swim.local_node import LocalNode
-from serfmp.model.core_config import Profile
+from serfmp.model.core_config import CoreConfig
 from serfmp.wire.address import to_text
 from serfmp.wire.messages import Ack, IndirectPing, Nack, Ping, encode
 
@@ -31,9 +31,10 @@ RELAY_LIMIT: Final = 4096
 """Maximum number of probes for others at a time; further requests are ignored and counted."""
 
 
-def nack_delay(profile: Profile) -> float:
+def nack_delay(config: CoreConfig) -> float:
     """Return the seconds after which a helper without an ack sends a nack."""
-    return NACK_SHARE * min(profile.probe_timeout, profile.probe_interval - profile.probe_timeout)
+    interval, timeout = config.profile.probe_interval, config.profile.probe_timeout
+    return NACK_SHARE * min(timeout, interval - timeout) if config.departures.early_nacks else timeout
 
 
 class ProbeResponder:
@@ -62,7 +63,9 @@ class ProbeResponder:
 
     def _send(self, endpoint: Endpoint, name: str | None, message: bytes, first: bytes = b"") -> None:
         """Send a message. Add gossip if the member of this name has this address; without a name, only now and then."""
-        if name is None:
+        if self._context.config.trusts_peers:
+            gossips = True
+        elif name is None:
             gossips = not self._context.is_repeated("nameless ping", NAMELESS_INTERVAL)
         else:
             record = self._context.table.get(name)
@@ -124,9 +127,10 @@ class ProbeResponder:
         ping = context.create_ping(request.node, relay_ack)
         self._relays[ping.sequence] = end
         self._send((to_text(request.target), request.port or context.config.port), request.node, ping.message)
-        expiry = context.after(profile.probe_interval - profile.probe_timeout, end)
+        delay = nack_delay(context.config)
         if request.nack:
-            nack_timer = context.after(nack_delay(profile), lambda: send(Nack(request.sequence)))
+            nack_timer = context.after(delay, lambda: send(Nack(request.sequence)))
+        expiry = context.after(max(delay, profile.probe_interval - profile.probe_timeout), end)
 
     def cancel(self) -> None:
         """End all probes for others, because their acks are lost: a nack would accuse the target."""

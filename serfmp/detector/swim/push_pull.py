@@ -21,15 +21,14 @@ from collections.abc import Callable, Generator, Iterator
 from typing import Final
 
 from serfmp.detector.effects import AnswerStream, CloseStream, Endpoint
+from serfmp.detector.swim.admission import Admission
 from serfmp.detector.swim.context import CONNECTION_LOST, Context
 from serfmp.detector.swim.local_node import LocalNode
 from serfmp.detector.swim.membership import Membership
 from serfmp.detector.swim.node_table import NodeRecord, NodeState
 from serfmp.detector.swim.probe import STREAM_PROTOCOL
-from serfmp.detector.swim.unverified_members import UnverifiedMembers
 from serfmp.detector.swim.verification import find_incompatible
 from serfmp.errors import RemoteError
-from serfmp.wire.address import from_text
 from serfmp.wire.crypto import OVERHEAD
 from serfmp.wire.lzw import compress_in_steps
 from serfmp.wire.messages import VERSIONS_LENGTH, Alive, Dead, ErrorReply, PushPullNode, Suspect, encode_push_pull_node
@@ -62,13 +61,11 @@ def interval_factor(size: int) -> int:
 class PushPull:
     """Schedules, starts and answers exchanges."""
 
-    def __init__(
-        self, context: Context, local: LocalNode, membership: Membership, unverified: UnverifiedMembers
-    ) -> None:
+    def __init__(self, context: Context, local: LocalNode, membership: Membership, admission: Admission) -> None:
         self._context = context
         self._local = local
         self._membership = membership
-        self._unverified = unverified
+        self._admission = admission
         self._own = context.config.node
         self._work: deque[Iterator[int]] = deque()
         self._inbound = 0
@@ -168,7 +165,7 @@ class PushPull:
             else:
                 end(f"remote error: {answer.text}" if isinstance(answer, ErrorReply) else "the answer is no push/pull")
 
-        if name:
+        if name and context.departures.name_checks:
             ping = context.create_ping(name)
             context.ping_by_stream(ping, endpoint, timeout, identified)
         else:
@@ -293,7 +290,8 @@ class PushPull:
             return incompatible
         reader.restart()
         while reader.remaining:
-            entries = reader.take(SLICE, self._find_known(source[0]))
+            skips = self._known and not self._membership.verifications
+            entries = reader.take(SLICE, self._is_known if skips else None)
             context.source = source
             for entry in entries:
                 self._merge_entry(entry, source[0], reader.count)
@@ -305,29 +303,17 @@ class PushPull:
             self.refresh(partners, source[0])
         return ""
 
-    def _find_known(self, host: str) -> Callable[[bytes], bool] | None:
-        """Return a function that accepts the entries of the peer on `host` that say nothing new about alive nodes."""
-        if not self._known or self._membership.verifications:
-            return None
-        known, context, peer = self._known, self._context, from_text(host)
-
-        def is_known(entry: bytes) -> bool:
-            record = known.get(entry)
-            return (
-                record is not None
-                and record.entry == entry
-                and record.name not in context.changed_nodes
-                and (record.answered or record.address != peer)
-            )
-
-        return is_known
+    def _is_known(self, entry: bytes) -> bool:
+        """Return whether an entry of a peer says nothing new about an alive node."""
+        record = self._known.get(entry)
+        return record is not None and record.entry == entry and record.name not in self._context.changed_nodes
 
     def _merge_entry(self, entry: PushPullNode, host: str, count: int) -> None:
         """Merge an entry from the list of the peer on `host`. The list has `count` entries."""
         alive = entry.alive
         if entry.state == NodeState.ALIVE:
             self._membership.handle_alive(alive)
-            self._unverified.handle_connection(alive, host, count)
+            self._admission.handle_connection(alive, host, count)
         elif entry.state == NodeState.LEFT:
             self._membership.handle_dead(Dead(alive.incarnation, alive.node, alive.node))
         else:

@@ -3,10 +3,10 @@
 A suspicion ends after a timeout that shrinks with each independent confirmation, as Lifeguard defines it. A suspect
 gets the accusation directly, again and again, so that it can refute although gossip misses it.
 
-When its time is over, the *final check* pings it again, by UDP and TCP. The network may have healed a moment ago, or
+At the end of its time, the *final check* pings it again, by UDP and TCP. The network may have healed a moment ago, or
 only the refutation was lost. Without the check, the death would be broadcast, and all members would believe it. The
-pings carry the accusation, so a suspect that answers also refutes. While the local node is isolated, no member is
-declared dead.
+pings carry the accusation, so a suspect that answers also refutes. While the local node is unheard (see
+`Isolation`), no member is declared dead.
 """
 
 from __future__ import annotations
@@ -28,6 +28,9 @@ from serfmp.wire.messages import Dead, Suspect, encode
 REMINDERS_PER_SECOND: Final = 100
 """Accusations that a suspect gets per second, from all members. In small clusters, each sends one per period."""
 
+REMINDED_SUSPECTS: Final = 4
+"""Maximum number of accusations of other members that the local node repeats in that time."""
+
 CHECKS_PER_SECOND: Final = 100
 """Final checks of one suspect per second, by all members together, in clusters of more than `SMALL_CLUSTER` nodes.
 
@@ -35,7 +38,7 @@ The first member to declare the suspect dead saves the others their check.
 """
 
 SMALL_CLUSTER: Final = 32
-"""Largest cluster in which all members check a suspect at once."""
+"""Largest cluster in which the members check a suspect without a random delay."""
 
 EXCHANGE_INTERVAL: Final = 1.0
 """Minimum seconds between two exchanges of state because a suspect answered the final check."""
@@ -166,9 +169,9 @@ class FinalCheck:
     def _handle_stream(self, error: str) -> None:
         if not error:
             self._finish(answered=True)
-        elif error.endswith(REFUSED):
+        elif error.endswith(REFUSED) and self._suspicion.refused:
             self._pings = 0
-            rest = min(REFUSED_TIME, self._interval)
+            rest = max(REFUSED_TIME, self._suspicion.deadline - self._context.now)
             self._suspicion.set_timer(self._context.after(rest, self._ping, blames=True))
 
     def _finish(self, answered: bool) -> None:
@@ -189,7 +192,7 @@ class Suspicions:
     def __init__(self, context: Context, gossip: Gossip, isolation: Isolation) -> None:
         self._context = context
         self._gossip = gossip
-        self._isolation = isolation
+        self.isolation = isolation
         self._own = context.config.node
         self.declare_dead: Callable[[Dead], None] = lambda _message: None
         """Called with the death of a suspect (see `Membership.handle_dead`)."""
@@ -201,20 +204,29 @@ class Suspicions:
         window = SuspicionWindow.for_cluster(len(self._context.table), self._context.profile)
         suspicion = record.suspicion = Suspicion(window, set(accusers), self._context.now)
         self._start_timer(record, suspicion)
-        self._remind(record, suspicion)
+        if self._context.departures.reminders:
+            self._remind(record, suspicion)
         return suspicion
 
     def _start_timer(self, record: NodeRecord, suspicion: Suspicion) -> None:
         deadline, size = suspicion.deadline, len(self._context.table)
-        if size > SMALL_CLUSTER:
-            deadline += self._context.rng.random() * size / CHECKS_PER_SECOND
+        if self._context.departures.final_check:
+            if suspicion.refused:
+                deadline -= REFUSED_TIME
+            elif self._own in suspicion.accusers:
+                deadline -= self._context.profile.probe_timeout
+            else:  # usually the verdict of an accuser arrives before
+                deadline += self._context.profile.gossip_interval
+            if size > SMALL_CLUSTER:
+                deadline += self._context.rng.random() * size / CHECKS_PER_SECOND
         suspicion.set_timer(self._context.timers.at(deadline, lambda: self._expire(record, suspicion), blames=True))
 
     def _remind(self, record: NodeRecord, suspicion: Suspicion) -> None:
-        """Send the accusation to the suspect, now and once in each period."""
+        """Send the accusation to the suspect, now and once in each period, unless there are many suspects."""
         context = self._context
-        context.send(record.endpoint, encode(Suspect(record.incarnation, record.name, self._own)))
         interval = max(context.profile.probe_interval, len(context.table) / REMINDERS_PER_SECOND)
+        if self._own in suspicion.accusers or not context.is_repeated("reminder", interval / REMINDED_SUSPECTS):
+            context.send(record.endpoint, encode(Suspect(record.incarnation, record.name, self._own)))
         suspicion.reminder = context.after(
             interval * (0.5 + context.rng.random() / 2), lambda: self._remind(record, suspicion)
         )
@@ -238,42 +250,36 @@ class Suspicions:
     def fail_fast(self, record: NodeRecord) -> None:
         """Shorten the suspicion of a member, because its host refused a connection: no process listens there."""
         suspicion, timeout = record.suspicion, self._context.config.fast_fail_timeout
-        if suspicion is None or record.refuses_streams or timeout <= 0:
+        if suspicion is None:
             return
-        # The final check is part of the timeout. It is short, because the host refuses its connection, too.
-        suspicion.latest = min(suspicion.latest, self._context.now + max(0.0, timeout - REFUSED_TIME))
+        suspicion.latest = min(suspicion.latest, self._context.now + timeout)
         self._context.count("serfmp.fast_fail")
         self._context.note(record.name, Finding.REFUSED, timeout=timeout)
         if suspicion.end_check is None:
             self._start_timer(record, suspicion)
 
     def _expire(self, record: NodeRecord, suspicion: Suspicion) -> None:
-        """Check a suspect once more. While the local node is isolated, wait."""
+        """Check a suspect once more. While the local node is unheard, wait."""
         context = self._context
-        if self._isolation.active:
+        if self.isolation.is_unheard:
             interval = context.profile.probe_interval
             suspicion.timer = context.after(interval, lambda: self._expire(record, suspicion), blames=True)
+        elif context.departures.final_check:
+            context.count("serfmp.final_check")
+            FinalCheck(context, record, suspicion, lambda answered: self._decide(record, suspicion, answered))
+        else:
+            self._decide(record, suspicion, answered=False)
+
+    def _decide(self, record: NodeRecord, suspicion: Suspicion, answered: bool) -> None:
+        """Declare a suspect dead. If it answered the final check, start again: its refutation is on the way."""
+        if answered:
+            self._context.count("serfmp.final_check.answered")
+            self._context.note(record.name, Finding.CHECK_ANSWERED)
+            record.forget_suspicion()
+            self.start(record, self._own)
+            if not self._context.is_repeated("exchange with suspect", EXCHANGE_INTERVAL):
+                self.exchange_state(record)
             return
-
-        def decide(answered: bool) -> None:
-            if answered:
-                self._spare(record)
-            else:
-                self._declare_dead(record, suspicion)
-
-        context.count("serfmp.final_check")
-        FinalCheck(context, record, suspicion, decide)
-
-    def _spare(self, record: NodeRecord) -> None:
-        """Start the suspicion of a member again that answered the final check: its refutation is on the way."""
-        self._context.count("serfmp.final_check.answered")
-        self._context.note(record.name, Finding.CHECK_ANSWERED)
-        record.forget_suspicion()
-        self.start(record, self._own)
-        if not self._context.is_repeated("exchange with suspect", EXCHANGE_INTERVAL):
-            self.exchange_state(record)
-
-    def _declare_dead(self, record: NodeRecord, suspicion: Suspicion) -> None:
         confirmed, wanted = suspicion.confirmations, suspicion.window.wanted
         if confirmed < wanted:
             self._context.count("memberlist.degraded.timeout")

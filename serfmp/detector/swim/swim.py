@@ -9,6 +9,7 @@ from msgspec.structs import astuple
 
 from serfmp.detector.effects import CloseStream, Endpoint
 from serfmp.detector.records import SavedNode
+from serfmp.detector.swim.admission import Admission
 from serfmp.detector.swim.context import CONNECTION_LOST, Context, Delegate
 from serfmp.detector.swim.evidence import Finding
 from serfmp.detector.swim.gossip import Gossip
@@ -20,7 +21,6 @@ from serfmp.detector.swim.probe import Prober
 from serfmp.detector.swim.probe_responses import ProbeResponder
 from serfmp.detector.swim.push_pull import PushPull
 from serfmp.detector.swim.suspicions import Suspicions
-from serfmp.detector.swim.unverified_members import UnverifiedMembers
 from serfmp.errors import RemoteError
 from serfmp.wire.messages import Ack, Alive, Dead, IndirectPing, Nack, Ping, Suspect, User
 from serfmp.wire.msgpack_raw import Buffer
@@ -52,10 +52,9 @@ class Swim:
         self.local = LocalNode(context, gossip, self.awareness)
         suspicions = Suspicions(context, gossip, self.awareness.isolation)
         self.membership = Membership(context, gossip, self.local, suspicions)
-        self.unverified = UnverifiedMembers(context, gossip, self.membership)
         self.responder = ProbeResponder(context, gossip, self.local)
-        self.prober = Prober(context, gossip, self.awareness, self.membership, self.unverified)
-        self.push_pull = PushPull(context, self.local, self.membership, self.unverified)
+        self.prober = Prober(context, gossip, self.awareness, self.membership)
+        self.push_pull = PushPull(context, self.local, self.membership, Admission(context, gossip, self.membership))
         self.joiner = Joiner(context, self.push_pull)
         # The other members may have declared the local node dead.
         self.prober.isolation_ended = lambda: self.push_pull.refresh(RESYNC_PARTNERS)
@@ -107,6 +106,7 @@ class Swim:
             context.sample("memberlist.size.remote", len(message))
             self.push_pull.answer(stream, decoded, source)
         elif isinstance(decoded, Ping):
+            self.awareness.isolation.add_call()
             self.responder.handle_stream_ping(stream, decoded, source)
         else:
             if isinstance(decoded, User):
@@ -146,7 +146,6 @@ class Swim:
         for answered in streams.values():
             answered(None, CONNECTION_LOST)
         self.joiner.resolve_again()
-        self.unverified.cancel()
 
     def gossip_found(self) -> None:
         """Send packets again, and repeat what was lost in the meantime."""

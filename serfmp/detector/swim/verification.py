@@ -1,9 +1,9 @@
 """Verification of alive messages: which ones are accepted at all, and which ones the member has to confirm.
 
-Without a key, any host can send an alive message about any node. If the address is not the known one, or the
-incarnation is far above the known one, the member is pinged at its known address first. An alive message of the member
-itself, from that address, ends the verification. Otherwise `Verifications` calls `decide` after `ANSWER_TIME`, with
-whether the ping was answered.
+An alive message with another address may come from a second node with the same name. One with an incarnation far above
+the known one may be forged. In both cases the member is pinged at its known address first. An alive message of the
+member itself, from that address, ends the verification. Otherwise `Verifications` calls `decide` after `ANSWER_TIME`,
+with whether the ping was answered.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from serfmp.detector.swim.context import Context, SentPing
 from serfmp.detector.swim.node_table import NodeRecord, NodeState
 from serfmp.model.core_config import NAME_RULE, is_valid_name
 from serfmp.wire.address import Networks, to_text
-from serfmp.wire.messages import VERSIONS_LENGTH, Alive, Dead, Suspect, encode, version_fault
+from serfmp.wire.messages import VERSIONS_LENGTH, Alive, Suspect, encode, version_fault
 
 ANSWER_TIME: Final = 0.5
 """Seconds that a member has to answer; less if the profile's probe timeout is shorter."""
@@ -53,7 +53,7 @@ class Verifications:
     def start(
         self,
         record: NodeRecord,
-        accusation: Suspect | Dead | None,
+        accusation: Suspect | None,
         decide: Callable[[bool], None],
         *,
         patient: bool = False,
@@ -94,7 +94,8 @@ class Verifications:
             alive = record.state is NodeState.ALIVE
             refuted = alive and record.incarnation != known
             refused = record.suspicion is not None and record.suspicion.refused
-            undecided = patient and not sent.answered and not refused and (alive or pings < SILENT_PINGS)
+            is_silent = refused or record.gone or (not alive and pings >= SILENT_PINGS)
+            undecided = patient and not sent.answered and not is_silent
             if undecided and not refuted and context.now < latest:
                 ping()
                 return

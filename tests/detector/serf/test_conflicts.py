@@ -85,10 +85,34 @@ def test_invented_votes_do_not_count() -> None:
     vote(rig, "unprobed", HIGHER)
     for number in range(10):
         vote(rig, f"stranger-{number}", HIGHER)
-    answer = encode_serf(ConflictResponse(OWN, HIGHER, PORT, {}, 1, (1, 5, 2, 2, 5, 5)))
-    for voter in "abc":
-        rig.answer_query(voter, answer, source=STRANGER)
     assert not gave_up(rig)
+
+
+def vote_from_elsewhere(rig: Rig, node: str) -> None:
+    rig.answer_query(node, encode_serf(ConflictResponse(OWN, HIGHER, PORT, {}, 1, (1, 5, 2, 2, 5, 5))), source=STRANGER)
+
+
+def test_a_vote_counts_though_it_does_not_come_from_the_advertised_address() -> None:
+    rig = rig_in_conflict()
+    vote_from_elsewhere(rig, "a")
+    assert gave_up(rig)
+
+
+@pytest.mark.parametrize("is_forged_first", [False, True])
+def test_the_vote_from_the_address_of_a_member_replaces_a_forged_one(is_forged_first: bool) -> None:
+    rig = rig_in_conflict()
+    steps = [lambda: vote(rig, "a", OWN_ADDRESS), lambda: vote_from_elsewhere(rig, "a")]
+    for step in reversed(steps) if is_forged_first else steps:
+        step()
+    assert not gave_up(rig)
+
+
+def test_with_a_key_voters_need_not_answer_a_ping() -> None:
+    rig = Rig(keys=(bytes(16),))
+    rig.alive("unprobed")
+    claim(rig)
+    vote(rig, "unprobed", HIGHER)
+    assert gave_up(rig)
 
 
 def test_a_member_that_answers_its_first_ping_after_it_voted_counts() -> None:
@@ -206,8 +230,16 @@ def test_the_vote_on_an_unknown_name_is_empty_and_there_is_none_on_the_local_nam
     assert asked_for(Rig(), OWN) == []
 
 
+def test_the_asker_gets_the_vote_as_soon_as_the_member_has_its_address() -> None:
+    rig = Rig()
+    rig.alive("a")
+    rig.alive("a", address=bytes((127, 0, 0, 9)))
+    [answer] = asked_for(rig, "a", answers_pings=False)
+    assert answer.address == bytes((127, 0, 0, 9))
+
+
 def test_there_is_no_vote_for_a_gone_member() -> None:
     rig = Rig()
     rig.alive("a")
     rig.dead("a")
-    assert asked_for(rig, "a") == []
+    assert asked_for(rig, "a", answers_pings=False) == []

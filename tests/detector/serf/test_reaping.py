@@ -13,8 +13,6 @@ from serfmp.detector.serf.reaping import (
     REAPED_AT_ONCE,
     REJOIN_PAUSE,
     SEARCH_PERIOD,
-    STRANGER_TIMEOUT,
-    STRANGERS_KEPT,
 )
 from serfmp.model.events import EventKind
 from serfmp.model.members import MemberStatus
@@ -138,22 +136,17 @@ def test_a_restarted_detector_continues_the_search_for_lost_members() -> None:
     assert [effect for effect in again.take() if isinstance(effect, OpenStream)]
 
 
-def test_many_members_that_never_answered_are_forgotten_early() -> None:
-    rig = Rig()
-    for number in range(STRANGERS_KEPT + 2 * REAPED_AT_ONCE):
-        gone(rig, f"invented{number}")
-    rig.alive("real")
-    rig.node("real").answered = True
-    rig.dead("real")
-    rig.pass_time(STRANGER_TIMEOUT - 1)
-    assert len(names(rig)) == STRANGERS_KEPT + 2 * REAPED_AT_ONCE + 2
+def test_many_members_are_reaped_in_steps() -> None:
+    rig = Rig(reconnect_timeout=100.0)
+    for number in range(3 * REAPED_AT_ONCE):
+        gone(rig, f"lost{number}")
+    rig.pass_time(99)
     most = 0
     for _ in range(200):
         rig.pass_time(REAP_PAUSE)
         most = max(most, sum(isinstance(effect, MemberForgotten) for effect in rig.take()))
     assert most == REAPED_AT_ONCE
-    assert len(names(rig)) == STRANGERS_KEPT + 2
-    assert "real" in names(rig)
+    assert names(rig) == {"own"}
 
 
 def agreed(hosts: list[Host]) -> bool:
@@ -225,3 +218,31 @@ def test_a_restarted_agent_continues_with_the_clocks_of_its_snapshot() -> None:
     assert rig.events() == []
     rig.serf(UserEvent(4, "new", b"", coalesce=False))
     assert len(rig.events()) == 1
+
+
+def test_the_search_goes_on_after_the_first_member_of_the_snapshot_is_found() -> None:
+    cluster = Cluster(1)
+    first, late, host = (cluster.add(name) for name in ("first", "late", "host"))
+    cluster.crash(late)
+    host.snapshot = SnapshotState({other.name: f"{other.endpoint[0]}:{PORT}" for other in (first, late)})
+    cluster.replace_agent(host)
+    assert cluster.run_until(lambda: agreed([first, host]), 1)
+    cluster.run(600)
+    cluster.replace_agent(late)
+    assert cluster.run_until(lambda: agreed([first, late, host]), 301)
+
+
+def test_a_member_of_the_snapshot_that_is_known_to_have_left_is_not_searched() -> None:
+    cluster = Cluster(1)
+    first, gone, host = cluster.add_joined(3)
+    cluster.run(5)
+    cluster.crash(host)
+    cluster.leave(gone)
+    cluster.run(40)
+    cluster.crash(gone)
+    host.snapshot = SnapshotState({other.name: f"{other.endpoint[0]}:{PORT}" for other in (first, gone)})
+    cluster.replace_agent(host)
+    cluster.run(1)
+    cluster.replace_agent(gone)
+    cluster.run(900)
+    assert set(gone.statuses()) == {gone.name}

@@ -8,6 +8,7 @@ import pytest
 
 from serfmp.detector.effects import OpenStream, SendPacket
 from serfmp.detector.swim.node_table import NodeState
+from serfmp.sim.network import Rule
 from serfmp.wire.messages import Ack, IndirectPing, Nack, Ping, decode_packet_message
 from tests.detector.rig import Rig
 
@@ -25,6 +26,7 @@ class Crash:
         self.rig.take()
         self.rig.core._swim.prober.cancel()
         self.sequence = 0
+        self.error = REFUSED
 
     def start_probe(self) -> None:
         """Start a probe of x, and end others without a verdict."""
@@ -48,7 +50,7 @@ class Crash:
     def refuse(self) -> None:
         """Refuse all connections that were started since the last look."""
         for effect in [effect for effect in self.rig.effects if isinstance(effect, OpenStream)]:
-            self.rig.core.stream_replied(effect.token, None, REFUSED, now=self.rig.now)
+            self.rig.core.stream_replied(effect.token, None, self.error, now=self.rig.now)
 
     def pass_time(self, seconds: float) -> None:
         """Let time pass while the host of x refuses connections, and the other members answer pings."""
@@ -105,18 +107,21 @@ def test_the_ack_of_a_helper_prevents_the_suspicion_though_the_host_refuses_conn
     crash.rig.receive(Ack(crash.sequence))
     crash.rig.pass_time(0.1)
     assert crash.state() is NodeState.ALIVE
-    assert crash.rig.node("x").refuses_streams
 
 
-@pytest.mark.parametrize(("config", "refuses"), [({"fast_fail_timeout": 0.0}, False), ({}, True)])
-def test_other_suspects_have_the_usual_time(config: dict[str, Any], refuses: bool) -> None:
-    crash = Crash(**config)
-    crash.rig.node("x").refuses_streams = refuses
+@pytest.mark.parametrize("missing", ["nothing", "the setting", "the closed port", "the reset", "a nack"])
+def test_a_suspect_has_the_usual_time_if_one_sign_of_a_crash_is_missing(missing: str) -> None:
+    crash = Crash(fast_fail_timeout=0.0 if missing == "the setting" else 1.0)
+    if missing == "the reset":
+        crash.error = f"dial tcp 127.0.0.1:7946: {Rule.REJECT.value}"
     crash.start_probe()
-    crash.report_closed_port()
-    crash.refuse()
+    if missing != "the closed port":
+        crash.report_closed_port()
+    crash.pass_time(0.6)
+    if missing != "a nack":
+        crash.rig.receive(Nack(crash.sequence))
     crash.pass_time(3)
-    assert crash.state() is NodeState.SUSPECT
+    assert crash.state() is (NodeState.DEAD if missing == "nothing" else NodeState.SUSPECT)
 
 
 def test_a_forged_report_of_a_closed_port_does_not_accuse_a_member_that_answers() -> None:

@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import pytest
 
-from serfmp.detector.effects import OpenStream, SendPacket
-from serfmp.detector.swim.local_node import ISOLATED_AFTER, ISOLATION_PERIODS
+from serfmp.detector.effects import Log, OpenStream, SendPacket
+from serfmp.detector.swim.local_node import UNHEARD_PERIODS
 from serfmp.detector.swim.node_table import NodeState
-from serfmp.wire.messages import Ack, Alive, Ping, Suspect, decode_packet_message, encode
-from tests.detector.rig import OWN, Rig
+from serfmp.wire.address import to_text
+from serfmp.wire.messages import Ack, Alive, Dead, Ping, Suspect, decode_packet_message, encode
+from tests.detector.rig import OWN, STRANGER, Rig, address_of
 
-TIMEOUT = 4.0
-"""Seconds of a suspicion in a cluster of three nodes."""
+TIMEOUT = 3.5
+"""Seconds until the final check in a cluster of three nodes. It ends with the suspicion, after 4 s."""
 
 
 def rig_with_suspect(seconds: float) -> Rig:
@@ -19,7 +20,7 @@ def rig_with_suspect(seconds: float) -> Rig:
     rig = Rig()
     rig.alive("x")
     rig.alive("y")
-    rig.suspect("x", sender="y")
+    rig.suspect("x", sender=OWN)
     for _ in range(round(seconds * 100)):
         rig.core._swim.prober.cancel()
         rig.pass_time(0.01)
@@ -68,13 +69,13 @@ def test_the_final_check_opens_another_connection_before_the_first_one_fails() -
     assert first.token not in rig.core._context.streams
 
 
-def test_a_refused_connection_shortens_the_final_check() -> None:
+def test_a_refused_connection_alone_does_not_shorten_the_final_check() -> None:
     rig = rig_with_suspect(TIMEOUT + 0.01)
     stream, _ = take_check(rig)
     error = "dial tcp 127.0.0.1:7946: connect: connection refused"
     rig.core.stream_replied(stream.token, None, error, now=rig.now)
-    rig.pass_time(0.15)
-    assert rig.node("x").state is NodeState.DEAD
+    rig.pass_time(0.4)
+    assert rig.node("x").state is NodeState.SUSPECT
 
 
 def test_a_refutation_during_the_final_check_leaves_nothing_behind() -> None:
@@ -111,25 +112,44 @@ def test_a_refutation_is_sent_directly_to_each_accuser() -> None:
         assert alive[0].incarnation == 2
 
 
-def test_an_isolated_node_suspects_no_further_member_until_one_answers() -> None:
+NAMES = [f"n{number}" for number in range(8)]
+
+
+def isolated() -> Rig:
     rig = Rig()
-    names = [f"n{number}" for number in range(8)]
-    for name in names:
+    for name in NAMES:
         rig.alive(name)
-    rig.pass_time(ISOLATION_PERIODS - 2)
-    states = [rig.node(name).state for name in names]
-    assert states.count(NodeState.SUSPECT) == ISOLATED_AFTER - 1
-    assert states.count(NodeState.ALIVE) == len(names) - ISOLATED_AFTER + 1
+    rig.pass_time(10)
+    assert rig.core._swim.awareness.isolation.active
     rig.take()
-    rig.answer_pings(next(name for name in names if rig.node(name).state is NodeState.ALIVE))
+    return rig
+
+
+def test_an_isolated_node_gives_the_others_up_but_broadcasts_no_accusation() -> None:
+    rig = isolated()
+    rig.pass_time(90)
+    assert all(not rig.known(name) or rig.node(name).gone for name in NAMES)
+    for destination, messages in rig.sent():
+        for message in messages:
+            assert not isinstance(message, Dead)
+            assert not isinstance(message, Suspect) or destination[0] == to_text(address_of(message.node))
+
+
+def test_an_isolated_node_exchanges_state_when_a_member_answers() -> None:
+    rig = isolated()
+    rig.answer_pings(next(name for name in NAMES if rig.node(name).state is NodeState.ALIVE))
     assert not rig.core._swim.awareness.isolation.active
-    assert any(isinstance(effect, OpenStream) for effect in rig.effects)
+    assert any(isinstance(effect, Log) and "Initiating push/pull" in effect.text for effect in rig.take())
 
 
-def test_an_isolated_node_gives_the_others_up_after_a_while() -> None:
-    rig = Rig()
-    names = [f"n{number}" for number in range(8)]
-    for name in names:
-        rig.alive(name)
-    rig.pass_time(3 * ISOLATION_PERIODS)
-    assert all(not rig.known(name) or rig.node(name).gone for name in names)
+@pytest.mark.parametrize("call", ["accusation", "ping by TCP"])
+def test_an_isolated_node_that_hears_a_member_holds_back_its_verdicts(call: str) -> None:
+    rig = isolated()
+    if call == "accusation":
+        rig.suspect(OWN, sender="n0")
+    else:
+        rig.core.receive_stream(1, encode(Ping(1, OWN)), STRANGER, rig.now)
+    rig.pass_time(UNHEARD_PERIODS - 1)
+    assert not any(rig.node(name).gone for name in NAMES)
+    rig.pass_time(3)
+    assert any(rig.node(name).gone for name in NAMES)

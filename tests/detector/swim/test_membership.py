@@ -278,10 +278,10 @@ def test_s6_an_alive_node_becomes_suspect_without_an_event(rig: Rig) -> None:
 
 
 def test_s6_a_suspect_without_a_refutation_is_declared_dead(rig: Rig) -> None:
-    rig.suspect(incarnation=5)
+    rig.suspect(incarnation=5, sender=OWN)
     rig.pass_time(3.9)
     assert rig.node().state is NodeState.SUSPECT
-    rig.pass_time(0.7)
+    rig.pass_time(0.2)
     assert rig.node().state is NodeState.DEAD
     assert rig.kinds() == [FAILED]
 
@@ -478,17 +478,18 @@ def test_a_member_at_incarnation_0_is_accused_so_that_it_continues() -> None:
     assert rig.sent() == [((to_text(address_of("y")), PORT), [Suspect(0, "y", OWN)])]
 
 
-def test_a_member_that_left_moves_unless_it_objects(rig: Rig) -> None:
+def test_a_member_that_left_moves_at_once_though_it_had_answered(rig: Rig) -> None:
     rig.answer_pings("x")
-    for objects in (True, False):
-        rig.dead(incarnation=rig.node().incarnation, sender="x")
-        rig.take()
-        rig.alive(incarnation=99, address=OTHER_PLACE)
-        assert len(verification_pings(rig)) == 1
-        if objects:
-            send_own_alive(rig, 6)
-        rig.pass_time(1.1)
-        assert (rig.node().address == OTHER_PLACE) is not objects
+    rig.dead(incarnation=5, sender="x")
+    rig.alive(incarnation=1, address=OTHER_PLACE)
+    assert (rig.node().state, rig.node().address) == (NodeState.ALIVE, OTHER_PLACE)
+
+
+def test_with_a_key_a_far_incarnation_is_believed_at_once() -> None:
+    rig = Rig(keys=(bytes(16),))
+    rig.alive(incarnation=5)
+    rig.alive(incarnation=FAR)
+    assert rig.node().incarnation == FAR
 
 
 @pytest.mark.parametrize("answers", [True, False])

@@ -7,8 +7,8 @@ from collections.abc import Callable
 import pytest
 
 from serfmp.detector.effects import SendPacket
+from serfmp.detector.swim.admission import NEWCOMERS
 from serfmp.detector.swim.node_table import NodeState
-from serfmp.detector.swim.unverified_members import NEWCOMERS, SMALL_TABLE
 from serfmp.model.events import EventKind, MemberEvent
 from serfmp.wire.address import to_text
 from serfmp.wire.messages import Ack, Alive, Ping, PushPullNode, decode_packet_message
@@ -60,12 +60,10 @@ def test_unverified_nodes_are_limited_and_known_ones_stay() -> None:
     assert len(list(rig.core.members())) == LIMIT
 
 
-def test_a_count_during_a_sweep_does_not_raise_the_limit() -> None:
-    rig = Rig(stranger_limit=LIMIT)
-    invent(rig, SMALL_TABLE + 1)
-    run(rig, 10, is_real)
-    invent(rig, 3 * LIMIT, "later")
-    assert len(names(rig)) == LIMIT
+def test_with_a_key_only_the_size_of_the_table_is_limited() -> None:
+    rig = Rig(stranger_limit=LIMIT, node_limit=2 * LIMIT, keys=(bytes(16),))
+    invent(rig, 3 * LIMIT, "real")
+    assert len(names(rig)) == 2 * LIMIT
 
 
 def test_a_new_node_that_answers_replaces_the_last_unverified_one() -> None:
@@ -142,48 +140,12 @@ def test_nodes_that_answered_are_never_displaced() -> None:
     assert names(rig) == {OWN, "real0", "real1", "real2"}
 
 
-def test_a_sweep_removes_only_invented_nodes() -> None:
-    rig = Rig(stranger_limit=2000)
-    invent(rig, 20, "real")
-    run(rig, 25, is_real)
-    invent(rig, 3000)
-    run(rig, 240, is_real)
-    assert names(rig) == {OWN, *(f"real{number}" for number in range(20))}
-    assert rig.core._swim.table.verified is None
-
-
-def test_during_a_flood_gossip_goes_to_nodes_that_have_answered() -> None:
-    rig = Rig(stranger_limit=2000)
-    invent(rig, 3, "real")
-    run(rig, 5, is_real)
-    invent(rig, 3000)
-    run(rig, 10, is_real)
-    rig.take()
-    rig.core._swim.gossip.broadcast(b"news", "news")
-    for _ in range(10):
-        rig.pass_time(0.1)
-        for effect in rig.take():
-            if isinstance(effect, SendPacket) and b"news" in effect.parts:
-                assert effect.destination in {rig.node(f"real{number}").endpoint for number in range(3)}
-
-
-def test_a_healthy_cluster_is_not_swept() -> None:
+def test_silent_members_are_accused_no_faster_than_they_are_probed() -> None:
     rig = Rig()
-    invent(rig, SMALL_TABLE + 100, "real")
-    pinged = []
-    for _ in range(600):
-        rig.pass_time(0.1)
-        pinged.append(answer_pings(rig, lambda name: name != "real7"))
-    assert sum(map(len, pinged)) < 60 + 20
-
-
-def test_an_isolated_node_does_not_sweep() -> None:
-    rig = Rig()
-    invent(rig, 1000, "real")
-    run(rig, 20, is_real)
-    run(rig, 30, lambda _name: False)
-    suspects = [record for record in rig.core._swim.table if record.state is not NodeState.ALIVE]
-    assert len(suspects) <= 30, "no more than the usual probes accuse"
+    invent(rig, 300, "real")
+    invent(rig, 600, "unreachable")
+    run(rig, 30, is_real)
+    assert 0 < sum(record.state is not NodeState.ALIVE for record in rig.core._swim.table) <= 30
 
 
 def test_a_silent_new_node_is_refused_if_the_table_is_full() -> None:

@@ -1,0 +1,101 @@
+"""Brings back members that are failed here although they run: after a partition, a firewall rule or a lost refutation.
+
+For `REMINDED_TIME`, the living members take turns to send each failed member an accusation in every probe period. A
+member that runs refutes it. If that member has declared the accuser failed, too, it exchanges state with it.
+
+The accusation is no ping. So a new agent at this address, which does not know the accuser, stays alone until it joins:
+otherwise it would get the old events that its join is meant to skip.
+
+A failed member also stays in the snapshot for two suspicions. Otherwise, if agents are stopped one after another, fast
+failure would leave the last ones without a member to rejoin.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from serfmp.detector.records import MemberRow
+from serfmp.detector.serf.layer import Serf
+from serfmp.detector.swim.context import NO_TIMER, Context, SentPing
+from serfmp.detector.swim.suspicions import SuspicionWindow
+from serfmp.detector.swim.swim import Swim
+from serfmp.model.members import Lifecycle, MemberStatus
+from serfmp.wire.address import to_text
+from serfmp.wire.messages import Suspect, encode
+
+REMINDED_TIME: Final = 3600.0
+"""Seconds after its failure for which a member gets accusations. Later only `Reaping` looks for it."""
+FIRST_COPIES: Final = 3
+"""Accusations for each period while a member has just failed: then the members do not agree on their turns."""
+
+
+class FailedMembers:
+    """Acts once in each probe period while there are members that failed recently."""
+
+    def __init__(self, context: Context, swim: Swim, serf: Serf) -> None:
+        self._context = context
+        self._swim = swim
+        self._serf = serf
+        self._timer = NO_TIMER
+        self._ping: SentPing | None = None
+        self._is_exchanging = False
+        serf.members.on_failure = self._plan
+        if context.departures.reminders:
+            swim.membership.accused_by = self._handle_accusation
+        if serf.members.counts[MemberStatus.FAILED]:
+            self._plan()
+
+    def _plan(self) -> None:
+        """Act at the start of the next period of the wall clock, so that all members agree on whose turn it is."""
+        if self._timer.callback is None:
+            interval, now = self._context.profile.probe_interval, self._context.wall_time()
+            period = int(now / interval + 1.1)  # a tick that came a moment early is not repeated
+            self._timer = self._context.after(period * interval - now, lambda: self._tick(period))
+
+    def _tick(self, period: int) -> None:
+        context, members, own = self._context, self._serf.members, self._context.config.node
+        oldest = context.now - REMINDED_TIME
+        failed = {row.name: row for row in members if row.status is MemberStatus.FAILED and row.left_at > oldest}
+        if not failed or self._serf.lifecycle is not Lifecycle.ALIVE:
+            return
+        self._plan()
+        oldest = context.now - 2 * SuspicionWindow.for_cluster(members.size(), context.profile).shortest
+        for row in failed.values():
+            if row.just_failed and row.left_at < oldest:
+                row.just_failed = False
+                members.changed[row.name] = None
+        rank = sum(row.name < own and row.status is MemberStatus.ALIVE for row in members)
+        copies = FIRST_COPIES if any(row.just_failed for row in failed.values()) else 1
+        turn = (rank + period) % max(len(failed), members.counts[MemberStatus.ALIVE] // copies)
+        if turn < len(failed) and context.departures.reminders:
+            self._accuse(failed[sorted(failed)[turn]])
+
+    def _accuse(self, row: MemberRow) -> None:
+        context, record = self._context, self._context.table.get(row.name)
+        accusation = Suspect(0 if record is None else record.incarnation, row.name, context.config.node)
+        context.send((to_text(row.address), row.port), encode(accusation))
+
+        def check() -> None:
+            if row.is_there and self._serf.members.counts[MemberStatus.FAILED]:  # it may know that the others run
+                self._exchange(row)
+
+        context.after(context.profile.gossip_interval, check)
+
+    def _handle_accusation(self, accuser: str) -> None:
+        """Ping an accuser that is failed here, and exchange state when it answers. A connection might hang."""
+        context, row = self._context, self._serf.members.get(accuser)
+        if row is None or row.status is not MemberStatus.FAILED or self._serf.lifecycle is not Lifecycle.ALIVE:
+            return
+        if not context.is_repeated("failed accuser", context.profile.probe_interval / 2):
+            if self._ping is not None:
+                context.forget_ping(self._ping)
+            self._ping = context.create_ping(accuser, lambda *_: self._exchange(row))
+            context.send((to_text(row.address), row.port), self._ping.message, self._swim.local.alive_message())
+
+    def _exchange(self, row: MemberRow) -> None:
+        def end(_error: str) -> None:
+            self._is_exchanging = False
+
+        if not self._is_exchanging:
+            self._is_exchanging = True
+            self._swim.push_pull.exchange((to_text(row.address), row.port), end, join=False)

@@ -1,0 +1,152 @@
+"""Admission to the node table: a limit for members that never answered, so that invented ones cannot fill it.
+
+Without a key, any host that reaches the gossip port can invent nodes. Their entries look like those of real nodes, but
+they do not answer. In a large cluster most real nodes are unverified, too, until their first probe, which may be hours
+after the start. So up to `stranger_limit` unverified nodes are accepted; with a key, up to `node_limit`.
+
+After that, a new node must answer a ping. It then replaces the unverified node that came last, so nodes that were known
+before the invented ones stay. Per second, `NEWCOMERS` unknown nodes are pinged. As many again may connect from their
+own address, and from another one, so a flood does not prevent joins.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import Final
+
+from serfmp.detector.swim.context import Context, SentPing
+from serfmp.detector.swim.gossip import Gossip
+from serfmp.detector.swim.membership import Membership
+from serfmp.wire.address import to_text
+from serfmp.wire.messages import Alive
+
+INTERVAL: Final = 1.0
+"""Seconds between two counts of the unverified nodes, and for which a ping counts towards `NEWCOMERS`."""
+
+NEWCOMERS: Final = 64
+"""Maximum number of unknown nodes that are pinged in a second, separately for each way in which they became known."""
+
+FEW_MEMBERS: Final = 4
+"""Maximum length of a peer's list of members with which the peer counts as a node that joins its first cluster.
+
+Such a node may connect from another address than its own: its host has several addresses, or is behind a router.
+"""
+
+NEWCOMER_TIME: Final = 5.0
+"""Seconds in which the answer of an unknown node counts: both hosts may be busy."""
+
+CONNECTED_TIME: Final = 30.0
+"""The same for a node that connected to this agent. It is pinged up to five times, because packets may be lost, and its
+next push/pull can be minutes away."""
+
+
+class Admission:
+    """Decides which unknown nodes the table accepts."""
+
+    def __init__(self, context: Context, gossip: Gossip, membership: Membership) -> None:
+        self._context = context
+        self._table = context.table
+        self._gossip = gossip
+        self._membership = membership
+        self._own = context.config.node
+        config = context.config
+        self._limit = config.node_limit if config.trusts_peers else min(config.stranger_limit, config.node_limit)
+        self._room = 0
+        """Number of unverified nodes that the table still accepts: as of the last count, less those accepted since."""
+        self._counted_at = -math.inf
+        self._reported: dict[str, SentPing] = {}
+        """Unanswered pings to unknown nodes that other members reported, by name."""
+        self._joining: dict[str, SentPing] = {}
+        """The same for nodes in the lists of peers that know few members."""
+        self._connected: dict[str, SentPing] = {}
+        """The same for nodes that connected from their own address."""
+        membership.has_room = self.has_room
+
+    def has_room(self, alive: Alive) -> bool:
+        """Return whether the table accepts this unknown node now. If not, ping it."""
+        config, size = self._context.config, len(self._table)
+        if size < self._limit:
+            self._room -= 1
+            return True
+        if self._room <= 0 and self._context.now >= self._counted_at + INTERVAL:
+            self._room = self._limit - sum(not record.answered for record in self._table)
+            self._counted_at = self._context.now
+        if self._room > 0 and size < config.node_limit:
+            self._room -= 1
+            return True
+        self._context.count("serfmp.node.refused")
+        if not self._context.is_repeated("member table full", 60.0):
+            text = f"The member table is full ({size} nodes): new nodes are refused until they answer a ping"
+            self._context.log("WARN", "memberlist", text)
+        self._ping_newcomer(alive, self._reported)
+        return False
+
+    def handle_connection(self, alive: Alive, host: str, count: int) -> None:
+        """Handle an alive message of a push/pull with `host`, which listed `count` members.
+
+        Ping the node if it is probably the peer, and was refused.
+        """
+        if len(self._table) < self._limit or self._table.get(alive.node) is not None:
+            return
+        if to_text(alive.address) == host:
+            self._ping_newcomer(alive, self._connected)
+        elif count <= FEW_MEMBERS:
+            self._ping_newcomer(alive, self._joining)
+
+    def _ping_newcomer(self, alive: Alive, newcomers: dict[str, SentPing]) -> None:
+        """Ping a node, to accept it when it answers. `newcomers` has the pings to nodes of its kind."""
+        context = self._context
+        if len(newcomers) >= NEWCOMERS or alive.node in newcomers:
+            return
+
+        def make_place() -> None:
+            if newcomers.get(alive.node) is ping:
+                del newcomers[alive.node]
+
+        def accept(*_: object) -> None:
+            make_place()
+            context.forget_ping(ping)
+            self._accept(alive)
+
+        ping = newcomers[alive.node] = context.create_ping(alive.node, accept)
+        endpoint = to_text(alive.address), self._port(alive)
+        if newcomers is self._reported:
+            context.send(endpoint, ping.message)
+            answer_time = NEWCOMER_TIME
+        else:
+            context.repeat_ping(ping, endpoint, INTERVAL, factor=2)
+            answer_time = CONNECTED_TIME
+        context.after(INTERVAL, make_place)
+        context.after(answer_time, lambda: context.forget_ping(ping))
+
+    def _port(self, alive: Alive) -> int:
+        return alive.port or self._context.config.port
+
+    def _accept(self, alive: Alive) -> None:
+        """Add an unknown node that has answered to the table."""
+        if self._table.get(alive.node) is None and not self._make_room():
+            if not self._context.is_repeated("node limit", 60.0):
+                text = f"Ignoring {alive.node}: the member table is full ({len(self._table)} nodes that answer pings)"
+                self._context.log("WARN", "memberlist", text)
+            return
+        self._room = max(1, self._room)
+        self._membership.handle_alive(alive)
+        record = self._table.get(alive.node)
+        if record is not None and (record.address, record.port) == (alive.address, self._port(alive)):
+            self._context.mark_answered(record)
+
+    def _make_room(self) -> bool:
+        """Drop the unverified node that came last if the table is full. Return whether there is room."""
+        size = len(self._table)
+        if size < self._limit or (size < self._context.config.node_limit and self._room > 0):
+            return True
+        for record in self._table.newest_first():
+            if not record.answered and record.name != self._own:
+                record.forget_suspicion()
+                self._table.remove(record)
+                self._gossip.membership.discard(record.name)
+                self._context.mark_changed(record.name)
+                self._context.count("serfmp.node.evicted")
+                self._context.delegate.node_evicted(record)
+                return True
+        return False

@@ -1,0 +1,104 @@
+"""Compares ordinary operations with the core as it is shipped, and with its departures from Serf switched off.
+
+A row is an operation with one profile and size. Both sides run it with the same seeds. The row has the mean of their
+false failures and packets, and the median of their seconds. It is *clearly worse* if one of our figures exceeds
+`FACTORS` times the other side's, plus `MARGINS`.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+from statistics import mean, median
+from typing import Any, Final, NamedTuple
+
+from serfmp.model.core_config import Departures, Profile
+from serfmp.sim.operations import OPERATIONS
+from serfmp.sim.trial import Figures, Trial
+
+SIZES: Final = (4, 10, 30, 100)
+"""Default numbers of members."""
+
+SERF_RULES: Final[dict[str, Any]] = {
+    "departures": Departures(*(False for _ in Departures.__struct_fields__)),
+    "tick_packets": 1,
+    "heal_interval": 1e9,
+}
+"""The fields of `CoreConfig` with which the core follows the rules of Serf."""
+
+FACTORS: Final = Figures(false_failures=1.25, seconds=1.25, packets=3.0)
+"""Packets are the price of most departures: they may triple while many members fail."""
+MARGINS: Final = Figures(false_failures=0.25, seconds=2.0, packets=1.0)
+"""Differences that chance explains. That of the seconds is in probe periods."""
+
+_COLUMNS: Final = "{:58} {:7} {:>7}  {:>14}  {:>15}  {:>13}  {}"
+HEADING: Final = "\n".join(
+    _COLUMNS.format(*cells).rstrip()
+    for cells in (
+        ("", "", "", "false failures", "seconds", "packets", ""),
+        ("operation", "profile", "members", "with without", "with without", "with without", ""),
+    )
+)
+
+
+class Case(NamedTuple):
+    """What a row runs."""
+
+    operation: str
+    profile: Profile
+    size: int
+    seeds: range
+
+
+class Row(NamedTuple):
+    """The figures of a case, with and without departures."""
+
+    case: Case
+    shipped: Figures
+    without: Figures
+
+    @property
+    def worse(self) -> list[str]:
+        """The names of the figures that are clearly worse with the departures."""
+        margins = MARGINS._replace(seconds=MARGINS.seconds * self.case.profile.probe_interval)
+        columns = zip(Figures._fields, self.shipped, self.without, FACTORS, margins, strict=True)
+        worse = [name for name, ours, theirs, factor, margin in columns if ours > factor * theirs + margin]
+        # Agents that have shut down, or never found the others, send few packets.
+        return [name for name in worse if name != "packets" or self.without.seconds < math.inf]
+
+    def text(self) -> str:
+        """Return a line of the table."""
+        pairs = [f"{_show(ours)} {_show(theirs):>7}" for ours, theirs in zip(self.shipped, self.without, strict=True)]
+        verdict = f"WORSE: {', '.join(self.worse)}" if self.worse else ""
+        return _COLUMNS.format(self.case.operation, self.case.profile.name, self.case.size, *pairs, verdict).rstrip()
+
+    def json(self) -> str:
+        """Return a line of JSON. Views that never become right have `null` seconds."""
+        sides = {
+            side: {name: value if value < math.inf else None for name, value in figures._asdict().items()}
+            for side, figures in (("with", self.shipped), ("without", self.without))
+        }
+        case = {"operation": self.case.operation, "profile": self.case.profile.name, "members": self.case.size}
+        return json.dumps({**case, **sides, "worse": self.worse})
+
+
+def _show(value: float) -> str:
+    return f"{value:.1f}" if value < math.inf else "never"
+
+
+def count_runs(size: int) -> int:
+    """Return the number of seeds for a size. Large clusters take long, and vary less."""
+    return 5 if size <= SIZES[1] else 3 if size <= SIZES[2] else 1
+
+
+def measure(case: Case, **config: Any) -> Figures:
+    """Run a case with these fields of `CoreConfig`."""
+    runs = [Trial(seed, case.size, case.profile, **config).measure(OPERATIONS[case.operation]) for seed in case.seeds]
+    failures, seconds, packets = zip(*runs, strict=True)
+    return Figures(mean(failures), median(seconds), mean(packets))
+
+
+def compare(case: Case, without: str | None = None) -> Row:
+    """Run a case as shipped, and without one departure; by default without all."""
+    config = SERF_RULES if without is None else {"departures": Departures(**{without: False})}
+    return Row(case, measure(case), measure(case, **config))

@@ -1,0 +1,301 @@
+"""The catalogue of ordinary operations: what operators and networks do to a cluster every day.
+
+Each operation acts on a `Trial` and returns when the last step is done. Durations are probe periods. With every
+profile and size, a suspicion lasts at least 4 periods, so a fault of `BRIEF` must not make a member fail.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
+from itertools import product
+from typing import Final
+
+from serfmp.sim.host import Host
+from serfmp.sim.network import Conditions, Rule
+from serfmp.sim.trial import SEEDS, Trial
+
+BRIEF: Final = 2.5
+"""Periods of a fault that is shorter than any suspicion."""
+LONG: Final = 45
+"""Periods of a fault that is longer than most suspicions, and than the time for which SWIM keeps failed members."""
+BATCHES: Final = 6
+"""Maximum number of steps of a rolling restart. Larger clusters restart several hosts at once."""
+
+Operation = Callable[[Trial], None]
+
+
+def _names(hosts: Iterable[Host]) -> list[str]:
+    return [host.name for host in hosts]
+
+
+def _batches(trial: Trial) -> list[list[Host]]:
+    size = -(-len(trial.members) // BATCHES)
+    return [trial.members[start : start + size] for start in range(0, len(trial.members), size)]
+
+
+# --- restarts and leaves ----------------------------------------------------------------------------------------------
+
+
+def stop_all_then_start_all(trial: Trial, *, snapshot: bool, pause: float) -> None:
+    """Stop all agents in order, then start them in the same order."""
+    for batch in _batches(trial):
+        trial.stop(batch)
+        trial.wait(pause)
+    for number, batch in enumerate(_batches(trial)):
+        trial.wait(pause if number else 5)
+        trial.start(batch, snapshot)
+
+
+def restart_in_turn(trial: Trial, *, snapshot: bool, down: float) -> None:
+    """Restart each batch of agents before the next one."""
+    for number, batch in enumerate(_batches(trial)):
+        trial.wait(5 if number else 0)
+        trial.stop(batch)
+        trial.wait(down)
+        trial.start(batch, snapshot)
+
+
+def leave_and_return_in_turn(trial: Trial) -> None:
+    """Let each batch of agents leave and join again before the next one."""
+    for number, batch in enumerate(_batches(trial)):
+        trial.wait(5 if number else 0)
+        trial.drain(batch)
+        trial.wait(1)
+        trial.start(batch)
+
+
+def leave(trial: Trial, *, share: float) -> None:
+    """Let members leave together."""
+    trial.drain(trial.pick(share))
+
+
+def join_while_seeds_are_down(trial: Trial) -> None:
+    """Restart the last host while all seeds are lost, then bring them back."""
+    seeds, last = trial.members[:SEEDS], trial.members[-1:]
+    trial.stop(seeds, silent=True)
+    trial.stop(last)
+    trial.wait(2)
+    trial.start(last)
+    trial.wait(20)
+    trial.start(seeds)
+
+
+# --- addresses and names ----------------------------------------------------------------------------------------------
+
+
+def return_elsewhere(trial: Trial, *, share: float, leaves: bool, down: float) -> None:
+    """Start members again at new addresses, as a scheduler of containers does."""
+    moved = trial.pick(share)
+    if leaves:
+        trial.drain(moved)
+    else:
+        trial.stop(moved, silent=True)
+    trial.relocate(moved)
+    trial.wait(down)
+    trial.start(moved)
+
+
+def rotate_addresses(trial: Trial, *, leaves: bool) -> None:
+    """Restart three members, each at the address of the next one."""
+    moved = trial.rng.sample(trial.members[1:], 3)
+    addresses = [host.config.address for host in moved]
+    if leaves:
+        trial.drain(moved)
+    else:
+        trial.stop(moved)
+    trial.relocate(moved)
+    for host, address in zip(moved, addresses[1:] + addresses[:1], strict=True):
+        trial.move(host, address)
+    trial.wait(3)
+    trial.start(moved)
+
+
+def change_address(trial: Trial, *, is_translated: bool) -> None:
+    """Give a running host another address, as a new lease does."""
+    if is_translated:
+        _translate_sources(trial.members)
+    trial.move(trial.pick()[0])
+
+
+def reuse_address(trial: Trial) -> None:
+    """Give the address of a lost member to an agent of another cluster."""
+    [lost] = trial.pick()
+    trial.stop([lost], silent=True)
+    trial.wait(3)
+    trial.add_rival("stranger", address=lost.config.address)
+    trial.wait(2 * LONG)
+
+
+def duplicate_name(trial: Trial, *, is_translated: bool) -> None:
+    """Start a second agent with the name of a member, as a cloned machine does."""
+    rival = trial.add_rival(trial.pick()[0].name)
+    trial.rivals.append(rival)
+    if is_translated:
+        _translate_sources([*trial.members, rival])
+    trial.join(rival, trial.members[0])
+
+
+def _translate_sources(hosts: Sequence[Host]) -> None:
+    for number, host in enumerate(hosts):
+        host.source = f"127.1.{number // 250}.{number % 250 + 1}"
+
+
+# --- lost hosts -------------------------------------------------------------------------------------------------------
+
+
+def lose(trial: Trial, *, share: float, silent: bool) -> None:
+    """Lose hosts with neighboring names, or only their agents."""
+    trial.stop(trial.members[: max(1, int(share * len(trial.members)))], silent)
+
+
+def pause(trial: Trial, *, periods: float, tcp: Rule = Rule.ACCEPT) -> None:
+    """Stop the process of a member for a while. Its firewall has this rule for connections, and keeps it."""
+    [host] = trial.pick()
+    trial.network.filter(_names(trial.others([host])), [host.name], Rule.ACCEPT, tcp)
+    trial.wait(5)
+    if periods > BRIEF + 1:
+        trial.excuse([host])
+    host.pause(periods * trial.profile.probe_interval)
+    trial.wait(periods)
+
+
+# --- networks ---------------------------------------------------------------------------------------------------------
+
+
+def filter_member(trial: Trial, *, udp: Rule, tcp: Rule, inbound: bool, outbound: bool, periods: float) -> None:
+    """Put a member behind a firewall for a while."""
+    one = trial.pick()
+    names, others = _names(one), _names(trial.others(one))
+    if inbound:
+        trial.network.filter(others, names, udp, tcp)
+    if outbound:
+        trial.network.filter(names, others, udp, tcp)
+    looks_like_crash = inbound and tcp is Rule.RESET and udp is Rule.REJECT
+    if looks_like_crash or (periods > BRIEF and Rule.ACCEPT not in {udp, tcp}):
+        trial.excuse(one)
+    _heal_after(trial, periods)
+
+
+def reject_sender(trial: Trial, *, tcp: Rule) -> None:
+    """Let all members reject all packets of one, also those of the connections that they opened themselves."""
+    one = trial.pick()
+    names, others = _names(one), _names(trial.others(one))
+    trial.network.filter(names, others, Rule.REJECT, tcp)
+    trial.network.filter(others, names, Rule.ACCEPT, Rule.DROP)
+    _heal_after(trial, 4)
+
+
+def mute(trial: Trial, *, periods: float) -> None:
+    """Let a member receive, but not send."""
+    one = trial.pick()
+    trial.excuse(one)
+    trial.network.cut(_names(one), _names(trial.others(one)))
+    _heal_after(trial, periods)
+
+
+def divide(trial: Trial, *, share: float, periods: float, udp: Rule = Rule.DROP, tcp: Rule = Rule.DROP) -> None:
+    """Divide the cluster for a while."""
+    side = trial.members[: max(1, int(share * len(trial.members)))]
+    names, others = _names(side), _names(trial.others(side))
+    trial.network.filter(names, others, udp, tcp)
+    trial.network.filter(others, names, udp, tcp)
+    if periods > BRIEF:
+        trial.excuse(trial.members)
+    _heal_after(trial, periods)
+
+
+def miss_routes(trial: Trial) -> None:
+    """Restart a member that reaches only a third of the others for a while."""
+    one = trial.pick()
+    trial.drain(one)
+    trial.network.partition(_names(one), _names(host for n, host in enumerate(trial.others(one)) if n % 3))
+    trial.start(one)
+    _heal_after(trial, LONG)
+
+
+def lose_packets(trial: Trial, *, loss: float) -> None:
+    """Lose a share of all packets for a while."""
+    trial.network.conditions = Conditions(loss=loss)
+    trial.wait(LONG)
+    trial.network.conditions = Conditions()
+
+
+def _heal_after(trial: Trial, periods: float) -> None:
+    trial.wait(periods)
+    trial.network.heal()
+
+
+def _firewalls() -> dict[str, Operation]:
+    rules = {
+        "drops UDP": (Rule.DROP, Rule.ACCEPT),
+        "drops TCP": (Rule.ACCEPT, Rule.DROP),
+        "drops both": (Rule.DROP, Rule.DROP),
+        "rejects UDP": (Rule.REJECT, Rule.ACCEPT),
+        "rejects TCP": (Rule.ACCEPT, Rule.REJECT),
+        "rejects both": (Rule.REJECT, Rule.REJECT),
+        "rejects UDP, resets TCP": (Rule.REJECT, Rule.RESET),
+    }
+    directions = {"in": (True, False), "out": (False, True), "in and out": (True, True)}
+    return {
+        f"firewall {rule}, {direction}, {periods:g} periods": partial(
+            filter_member, udp=udp, tcp=tcp, inbound=inbound, outbound=outbound, periods=periods
+        )
+        for (rule, (udp, tcp)), (direction, (inbound, outbound)) in product(rules.items(), directions.items())
+        for periods in ((LONG,) if Rule.ACCEPT in {udp, tcp} else (BRIEF, LONG))
+    }
+
+
+OPERATIONS: Final[dict[str, Operation]] = {
+    "nothing happens": lambda _trial: None,
+    "all stop and start in order, snapshots": partial(stop_all_then_start_all, snapshot=True, pause=3),
+    "all stop and start in order, seeds": partial(stop_all_then_start_all, snapshot=False, pause=3),
+    "all stop slowly, start in order, snapshots": partial(stop_all_then_start_all, snapshot=True, pause=20),
+    "all restart at once, snapshots": partial(stop_all_then_start_all, snapshot=True, pause=0),
+    "all restart at once, seeds": partial(stop_all_then_start_all, snapshot=False, pause=0),
+    "rolling restart, snapshots": partial(restart_in_turn, snapshot=True, down=0.3),
+    "rolling restart, seeds": partial(restart_in_turn, snapshot=False, down=0.3),
+    "rolling reboot, snapshots": partial(restart_in_turn, snapshot=True, down=12),
+    "rolling reboot, seeds": partial(restart_in_turn, snapshot=False, down=12),
+    "rolling restart with leaves": leave_and_return_in_turn,
+    "one leaves": partial(leave, share=0),
+    "half leave": partial(leave, share=0.5),
+    "seeds are down": join_while_seeds_are_down,
+    "a third leave and return elsewhere": partial(return_elsewhere, share=0.375, leaves=True, down=3),
+    "one is lost and returns elsewhere": partial(return_elsewhere, share=0, leaves=False, down=0.5),
+    "half are lost and return elsewhere": partial(return_elsewhere, share=0.5, leaves=False, down=0.5),
+    "one fails and returns elsewhere": partial(return_elsewhere, share=0, leaves=False, down=15),
+    "addresses rotate after leaves": partial(rotate_addresses, leaves=True),
+    "addresses rotate after crashes": partial(rotate_addresses, leaves=False),
+    "an address changes": partial(change_address, is_translated=False),
+    "an address changes, NAT": partial(change_address, is_translated=True),
+    "another cluster reuses an address": reuse_address,
+    "a name is used twice": partial(duplicate_name, is_translated=False),
+    "a name is used twice, NAT": partial(duplicate_name, is_translated=True),
+    "one agent crashes": partial(lose, share=0, silent=False),
+    "half of the agents crash": partial(lose, share=0.5, silent=False),
+    "one host is lost": partial(lose, share=0, silent=True),
+    "a rack is lost": partial(lose, share=0.25, silent=True),
+    "a zone is lost": partial(lose, share=0.5, silent=True),
+    "three quarters are lost": partial(lose, share=0.75, silent=True),
+    "pause of 3 periods": partial(pause, periods=3),
+    "pause of 3 periods, TCP is reset": partial(pause, periods=3, tcp=Rule.RESET),
+    "pause of 45 periods": partial(pause, periods=LONG),
+    "all reject one sender": partial(reject_sender, tcp=Rule.REJECT),
+    "all reject one sender, with resets": partial(reject_sender, tcp=Rule.RESET),
+    **{f"mute for {periods} periods": partial(mute, periods=periods) for periods in (7, LONG, 70)},
+    "one reaches only a third": miss_routes,
+    "partition in halves, 2.5 periods": partial(divide, share=0.5, periods=BRIEF),
+    "partition in halves, 15 periods": partial(divide, share=0.5, periods=15),
+    "partition in halves, 90 periods": partial(divide, share=0.5, periods=2 * LONG),
+    "partition in halves, with resets": partial(divide, share=0.5, periods=LONG, udp=Rule.REJECT, tcp=Rule.RESET),
+    "partition of one, 90 periods": partial(divide, share=0, periods=2 * LONG),
+    "30 % of the packets are lost": partial(lose_packets, loss=0.3),
+    **_firewalls(),
+}
+"""All operations by name."""
+
+
+def select(texts: Sequence[str]) -> list[str]:
+    """Return the names of the operations that contain one of these texts; without texts, all names."""
+    return [name for name in OPERATIONS if not texts or any(text in name for text in texts)]

@@ -1,0 +1,209 @@
+"""A trial: a formed cluster, what an operator does with it, and what its users notice.
+
+An operation (see `operations`) acts on the trial. When it returns, the trial measures three figures:
+
+* *False failures*: members that were reported as failed although their agent was never stopped, and the operation did
+  not excuse it.
+* *Seconds* from the end of the operation until the views are right and stay so: all agents run that should, each shows
+  the others as alive at their addresses, and none shows a wrong status of a stopped member, or a member of another
+  cluster.
+* *Packets* per member and probe period, from the start of the operation until `WATCHED` periods after its end.
+
+All durations of operations are probe periods, so that they mean the same with each profile.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterable
+from random import Random
+from typing import Any, Final, NamedTuple
+
+from serfmp.detector.effects import Effect
+from serfmp.detector.snapshot import snapshot_lines
+from serfmp.errors import InternalError
+from serfmp.model.core_config import Profile
+from serfmp.model.events import Event, EventKind, MemberEvent
+from serfmp.model.members import MemberStatus
+from serfmp.model.requests import JoinRequest
+from serfmp.sim.cluster import PORT, Cluster
+from serfmp.sim.host import Host
+from serfmp.wire.snapshot import SnapshotState
+
+WATCHED: Final = 30
+"""Periods for which a cluster is watched after an operation, even if its views are right."""
+LONGEST: Final = 400
+"""Periods after which views count as wrong for good."""
+STEP: Final = 0.1
+"""Periods between two looks at the views."""
+ATTEMPT_PACKETS: Final = 2
+"""Packets for which an attempt to connect by TCP counts."""
+CONNECTION_PACKETS: Final = 6
+"""Further packets if it succeeds."""
+SEEDS: Final = 3
+"""Number of hosts that agents join when they start."""
+RETRY_JOIN: Final = 5
+"""Periods between two attempts to join."""
+
+NAMES: Final[tuple[Callable[[int, int, Random], str], ...]] = (
+    lambda number, _size, _rng: f"web{number + 1}",
+    lambda number, size, _rng: f"zone-{'ab'[2 * number >= size]}-{number:03}",
+    lambda number, size, _rng: f"ip-10-0-{4 * number // size}-{number + 100}",
+    lambda _number, _size, rng: f"api-7d9f8c6b5-{rng.getrandbits(32):08x}",
+)
+"""Patterns of names. In the first three, hosts that were added one after another have neighboring names."""
+
+
+class Figures(NamedTuple):
+    """What a trial measured."""
+
+    false_failures: float
+    seconds: float
+    packets: float
+
+
+class Trial(Cluster):
+    """A cluster whose members know each other. `members` has its hosts in the order in which they were added."""
+
+    def __init__(self, seed: int, size: int, profile: Profile, **config: Any) -> None:
+        super().__init__(seed, profile, **config)
+        self.rng = Random(f"trial {seed}")
+        self.members = [self.add(NAMES[seed % len(NAMES)](number, size, self.rng)) for number in range(size)]
+        self.rivals: list[Host] = []
+        """Agents that must shut down, because another one has their name."""
+        self._stopped: dict[str, MemberStatus] = {}
+        """The right status of each member that does not run."""
+        self._excused: set[str] = set()
+        self._falsely_failed: set[str] = set()
+        for host in self.members[1:]:
+            self.join(host, self.members[0])
+        if self._watch(0) == math.inf:
+            raise InternalError(f"a cluster of {size} members did not form with seed {seed}")
+        self.wait(self.rng.uniform(10, 20))
+
+    def batch_ended(self, host: Host, effects: list[Effect]) -> None:
+        """Skip the digest, which takes a third of the time."""
+
+    def event_delivered(self, _host: Host, _consumer: str, event: Event) -> None:
+        """Record false failures."""
+        if isinstance(event, MemberEvent) and event.kind is EventKind.MEMBER_FAILED:
+            names = {member.name for member in event.members}
+            self._falsely_failed |= names - self._excused
+
+    # --- for operations -----------------------------------------------------------------------------------------------
+
+    def wait(self, periods: float) -> None:
+        """Let time pass."""
+        self.run(periods * self.profile.probe_interval)
+
+    def pick(self, share: float = 0.0) -> list[Host]:
+        """Return this share of the members at random, and at least one. The first seed is never among them."""
+        return self.rng.sample(self.members[1:], max(1, int(share * len(self.members))))
+
+    def others(self, hosts: Iterable[Host]) -> list[Host]:
+        """Return all members but these."""
+        excluded = set(hosts)
+        return [host for host in self.members if host not in excluded]
+
+    def excuse(self, hosts: Iterable[Host]) -> None:
+        """Accept that these members are reported as failed."""
+        self._excused |= {host.name for host in hosts}
+
+    def stop(self, hosts: Iterable[Host], silent: bool = False) -> None:
+        """End agents without a leave. `silent`: their hosts are lost."""
+        for host in hosts:
+            state = host.snapshot = host.snapshot or SnapshotState()
+            for line in snapshot_lines(host.saved):
+                state.apply(line)
+            self._stopped.setdefault(host.name, MemberStatus.FAILED)
+            self._excused.add(host.name)
+            self.crash(host, silent)
+
+    def drain(self, hosts: list[Host]) -> None:
+        """Let agents leave, and end them when all have done so."""
+        requests = [(host, self.leave(host)) for host in hosts]
+        while any(number not in host.answers for host, number in requests):
+            self.wait(STEP)
+        self._stopped.update((host.name, MemberStatus.LEFT) for host in hosts)
+        self.stop(hosts)
+        self._excused -= {host.name for host in hosts}
+
+    def start(self, hosts: Iterable[Host], snapshot: bool = False) -> None:
+        """Start agents again: with their snapshots, or else with `-retry-join` to the seeds."""
+        for host in hosts:
+            del self._stopped[host.name]
+            if not snapshot:
+                host.snapshot = None
+            self.replace_agent(host)
+            if not snapshot:
+                self._retry_join(host, host.life)
+
+    def _retry_join(self, host: Host, life: int) -> None:
+        seeds = tuple(f"{seed.endpoint[0]}:{PORT}" for seed in self.members[:SEEDS])
+        number = self.request(host, JoinRequest(seeds, replay=False, needs_others=True))
+
+        def check() -> None:
+            if host.life != life or host.core is None:
+                return
+            if number not in host.answers:
+                self.scheduler.after(RETRY_JOIN * self.profile.probe_interval, check)
+            elif not host.answers[number].value:
+                self._retry_join(host, life)
+
+        self.scheduler.after(RETRY_JOIN * self.profile.probe_interval, check)
+
+    def relocate(self, hosts: Iterable[Host]) -> None:
+        """Give stopped members new addresses. Nothing answers at the old ones."""
+        for host in hosts:
+            old = host.config.address
+            self.move(host)
+            self.crash(self.add_rival("nobody", address=old), silent=True)
+
+    # --- measuring ----------------------------------------------------------------------------------------------------
+
+    def measure(self, operation: Callable[[Trial], None]) -> Figures:
+        """Carry out an operation, and watch the cluster afterwards."""
+        begun, before = self.now, self._count_packets()
+        operation(self)
+        ended, interval = self.now, self.profile.probe_interval
+        packets: list[int] = []
+        self.scheduler.after(WATCHED * interval - STEP, lambda: packets.append(self._count_packets() - before))
+        seconds = self._watch(WATCHED)
+        periods = (ended - begun) / interval + WATCHED
+        return Figures(len(self._falsely_failed), seconds, packets[0] / periods / len(self.members))
+
+    def _count_packets(self) -> int:
+        counters = self.counters
+        return (
+            counters["packets"] + ATTEMPT_PACKETS * counters["streams"] + CONNECTION_PACKETS * counters["connections"]
+        )
+
+    def _watch(self, periods: int) -> float:
+        """Wait for so many periods, and until the views are right. Return the seconds until they stayed right."""
+        begun, right_since = self.now, math.inf
+        for step in range(round(LONGEST / STEP)):
+            # Right views are checked only once in a period, because that takes longest.
+            if right_since == math.inf or not step % round(1 / STEP):
+                right_since = min(right_since, self.now) if self.are_views_right() else math.inf
+                if right_since < math.inf and step * STEP >= periods:
+                    break
+            self.wait(STEP)
+        return right_since - begun
+
+    def are_views_right(self) -> bool:
+        """Return whether all agents show the truth."""
+        running = {host.name: host for host in self.members if host.name not in self._stopped}
+        if any(host.core is None for host in running.values()) or any(host.core for host in self.rivals):
+            return False
+        for observer in running.values():
+            alive = 0
+            for row in observer.running_core.serf.members:
+                host = running.get(row.name)
+                if host is None:
+                    if row.status is not self._stopped.get(row.name):
+                        return False
+                elif row.status is MemberStatus.ALIVE and row.address == host.config.address:
+                    alive += 1
+            if alive < len(running):
+                return False
+        return True
