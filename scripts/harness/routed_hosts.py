@@ -1,0 +1,62 @@
+"""Hosts in network namespaces, each with a firewall of its own, and this process as the router between them.
+
+A router is used instead of a bridge, because all namespaces share one table of at most 1,024 neighbors. Needs root.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import itertools
+import os
+import subprocess
+from contextlib import ExitStack
+from pathlib import Path
+
+from tests.harness.network import NetworkNamespace
+
+ROUTER = "10.77.0.1"
+CLONE_NEWNET = 0x40000000
+
+_numbers = itertools.count(2)
+
+
+def become_router() -> None:
+    """Move this process into a new network namespace. Call it before any thread is started."""
+    if ctypes.CDLL(None, use_errno=True).unshare(CLONE_NEWNET):
+        number = ctypes.get_errno()
+        raise OSError(number, f"cannot create a network namespace: {os.strerror(number)}; run this as root")
+    _ip("link set lo up", f"address add {ROUTER}/32 dev lo")
+    Path("/proc/sys/net/ipv4/ip_forward").write_text("1")
+
+
+def _ip(*commands: str) -> None:
+    subprocess.run(["ip", "-batch", "-"], input="\n".join(commands), text=True, check=True)
+
+
+class RoutedHost:
+    """A host with a new address. It exists until `stack` is closed."""
+
+    def __init__(self, stack: ExitStack) -> None:
+        number = next(_numbers)
+        self.address = f"10.77.{number >> 8}.{number & 255}"
+        self.namespace = stack.enter_context(NetworkNamespace())
+        link = f"host{number}"
+        _ip(
+            f"link add {link} type veth peer name eth0 netns {self.namespace.pid}",
+            f"link set {link} up",
+            f"route add {self.address}/32 dev {link}",
+        )
+        self.namespace.ip(
+            f"address add {self.address}/32 dev eth0",
+            "link set eth0 up",
+            f"route add default via {ROUTER} dev eth0 onlink",
+        )
+
+    def lose(self) -> None:
+        """Let the router drop all packets to this host."""
+        _ip(f"route replace blackhole {self.address}/32")
+
+    def filter(self, *rules: str) -> None:
+        """Replace the rules for incoming packets, in the words of iptables. The router can always reach RPC."""
+        lines = ["*filter", *(f"-A INPUT {rule}" for rule in (f"-s {ROUTER} -j ACCEPT", *rules)), "COMMIT", ""]
+        subprocess.run([*self.namespace.prefix, "iptables-restore"], input="\n".join(lines), text=True, check=True)
