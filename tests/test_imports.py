@@ -19,14 +19,16 @@ BELOW = {
     "events": {"process"},
     "detector": {"process"},
     "process": {"config"},
-    "config": {"model"},
-    "client": {"model"},
+    "config": {"model", "system"},
+    "client": {"model", "system"},
     "model": {"wire"},
     "wire": {"errors"},
+    "system": {"errors"},
     "errors": set[str](),
 }
 """Each package with those right below it. It may import them and everything below them. Modules such as
-`serfmp.escaping` belong to no package; all packages may import them, and they import only each other and `errors`."""
+`serfmp.escaping` belong to no package; all packages may import them, and they import only each other, `system` and
+`errors`."""
 
 
 def find_imports(path: Path, modules: dict[str, Path]) -> set[str]:
@@ -64,7 +66,7 @@ def is_allowed(importer: str, imported: str) -> bool:
     if importer in {"serfmp", "__main__", imported} or (imported not in BELOW and imported != "__main__"):
         return True
     if importer not in BELOW:
-        return imported == "errors"
+        return imported in {"errors", "system"}
     return any(imported == package or is_allowed(package, imported) for package in BELOW[importer])
 
 

@@ -89,6 +89,8 @@ class ProcessTable:
         self._loop.phase = self._page.phase + CHECK_OFFSET
         self.watchdog = Watchdog(self._page, self._agent.log)
         self._relay = ReportRelay(self._loop, self._page, self._processes, self._agent.log_hub)
+        if warning := table.size_warning():
+            self._agent.log("WARN", warning)
         for role, descriptors in roles.items():
             self._add(role, 0, descriptors)
         self._add_workers()

@@ -9,11 +9,11 @@ All times are in seconds of the monotonic clock.
 
 from __future__ import annotations
 
-import mmap
-import os
 import struct
 import time
 from typing import Final, NamedTuple
+
+from serfmp.system import memory
 
 _SLOT: Final = struct.Struct("<dQd")
 _TIME: Final = struct.Struct("<d")
@@ -43,9 +43,9 @@ class Stamp(NamedTuple):
 
 def create() -> int:
     """Create a page with the current time as its phase. Return its descriptor, which child processes inherit."""
-    descriptor = os.memfd_create("serfmp-heartbeat", 0)
-    os.ftruncate(descriptor, SLOT_SIZE * SLOTS)
-    os.pwrite(descriptor, _TIME.pack(time.monotonic()), _PHASE)
+    descriptor = memory.create("heartbeat", SLOT_SIZE * SLOTS)
+    with memory.attach(descriptor) as page:
+        _TIME.pack_into(page, _PHASE, time.monotonic())
     return descriptor
 
 
@@ -53,7 +53,7 @@ class HeartbeatPage:
     """The page as mapped by one process."""
 
     def __init__(self, descriptor: int) -> None:
-        self._page = mmap.mmap(descriptor, SLOT_SIZE * SLOTS)
+        self._page = memory.attach(descriptor)
 
     @property
     def phase(self) -> float:

@@ -33,6 +33,7 @@ EXIT_SHORTAGE: Final = 75
 
 _ADVICE: Final = {
     errno.EMFILE: "; raise the limit (ulimit -n)",
+    errno.EFBIG: "; the limit of file size also applies to shared memory, raise it (ulimit -f, or LimitFSIZE=)",
     errno.EAGAIN: f"; no process is left, raise the limit ({PROCESS_LIMITS})",
 }
 

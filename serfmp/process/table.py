@@ -3,7 +3,7 @@
 The supervisor creates the memory, and one process at a time writes to it. `kill -9` of the writer at any instant leaves
 the records of every completed `Table.write`, and nothing of an interrupted one. The table is lost when the agent ends.
 
-The memory consists of a header page and two banks. Records are appended to the current bank; the number of bytes in use
+The memory consists of a header and two banks. Records are appended to the current bank; the number of bytes in use
 is stored after them, in one aligned word, so that incomplete records are never read. When most records of the bank are
 outdated, the latest record of each key is copied to the other bank. Storing the number of the bank, again one word,
 completes this compaction.
@@ -14,8 +14,6 @@ record without a value.
 
 from __future__ import annotations
 
-import mmap
-import os
 import struct
 from typing import TYPE_CHECKING, Any, Final
 
@@ -23,12 +21,16 @@ import msgpack
 
 from serfmp.errors import InternalError
 from serfmp.process.packing import pack
+from serfmp.system import memory
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
 BANK_SIZE: Final = 96 * 1024 * 1024
-"""Size of a bank in bytes. Only the part in use takes memory."""
+"""Size of a bank in bytes. Only the part in use takes memory. A limit of file size (`ulimit -f`) makes banks smaller."""
+
+SMALLEST_SIZE: Final = 1024 * 1024
+"""Minimum size of a table in bytes. With a lower limit of file size, the agent does not start."""
 
 COMPACT_FLOOR: Final = 256 * 1024
 """Minimum bytes in use for a compaction."""
@@ -39,8 +41,8 @@ COMPACT_FACTOR: Final = 3
 RECORDS_PER_STEP: Final = 2048
 """Records that one call of `Table.compact_some` handles: at most 5 ms of work."""
 
-_PAGE: Final = 4096
-_SIZE: Final = _PAGE + 2 * BANK_SIZE
+_HEADER: Final = 4096
+_SIZE: Final = _HEADER + 2 * BANK_SIZE
 _SIZES: Final = struct.Struct("<II")
 _WORD: Final = struct.Struct("<Q")
 _BANK_AT: Final = 0
@@ -53,26 +55,37 @@ class TableFullError(InternalError):
 
 
 def create(name: str) -> int:
-    """Create an empty table. Return its descriptor, which child processes inherit."""
-    descriptor = os.memfd_create(f"serfmp-{name}", 0)
-    os.ftruncate(descriptor, _SIZE)
-    return descriptor
+    """Create an empty table. Return its descriptor, which child processes inherit. Raise OSError."""
+    return memory.create(name, max(SMALLEST_SIZE, memory.allowed_size(_SIZE)))
+
+
+def size_warning() -> str:
+    """Return a warning for the operator if the limit of file size makes tables smaller; otherwise an empty text."""
+    allowed = memory.allowed_size(_SIZE)
+    if allowed == _SIZE:
+        return ""
+    return (
+        f"the limit of file size also applies to shared memory, so the cluster's state and each worker's queues get "
+        f"{allowed / 2**21:.1f} MiB instead of {BANK_SIZE // 2**20} MiB; raise it to {_SIZE // 2**20 + 1} MiB "
+        "(ulimit -f, or LimitFSIZE= of its service)"
+    )
 
 
 def erase(descriptor: int) -> None:
     """Remove all records, for a writer that must not see them."""
-    os.ftruncate(descriptor, 0)
-    os.ftruncate(descriptor, _SIZE)
+    memory.erase(descriptor)
 
 
 class Table:
     """The view of the process that writes the table."""
 
     def __init__(self, descriptor: int) -> None:
-        self._map = mmap.mmap(descriptor, _SIZE)
+        self._map = memory.attach(descriptor)
+        self.capacity = (len(self._map) - _HEADER) // 2
+        """Size of a bank in bytes."""
         self._bank = self._read_word(_BANK_AT)
         self._used = self._read_word(_USED_AT[self._bank])
-        self._compact_at = _compact_at(self._read_word(_COMPACTED_AT[self._bank]))
+        self._compact_at = _compact_at(self._read_word(_COMPACTED_AT[self._bank]), self.capacity)
         self._compaction: Iterator[None] | None = None
 
     @property
@@ -99,11 +112,11 @@ class Table:
         Raise `TableFullError`.
         """
         data = b"".join([_record(key, value) for key, value in changes])
-        if self._used + len(data) > BANK_SIZE:
+        if self._used + len(data) > self.capacity:
             self.compact()
-            if self._used + len(data) > BANK_SIZE:
-                raise TableFullError(f"a table in shared memory needs more than {BANK_SIZE} bytes")
-        at = _start(self._bank) + self._used
+            if self._used + len(data) > self.capacity:
+                raise TableFullError(f"a table in shared memory needs more than {self.capacity} bytes")
+        at = self._start(self._bank) + self._used
         self._map[at : at + len(data)] = data
         self._used += len(data)
         _WORD.pack_into(self._map, _USED_AT[self._bank], self._used)
@@ -131,29 +144,29 @@ class Table:
         self._compaction = None
 
     def _compact(self) -> Iterator[None]:
-        start, used = _start(self._bank), self._used
+        start, used = self._start(self._bank), self._used
         latest: dict[bytes, int] = {}
         yield from self._find_latest(latest, used)
         other = 1 - self._bank
         copied = 0
         for count, (key, at) in enumerate(latest.items(), 1):
             size = _SIZES.size + len(key) + _SIZES.unpack_from(self._map, at)[1]
-            self._copy(at, size, _start(other) + copied)
+            self._copy(at, size, self._start(other) + copied)
             copied += size
             if count % RECORDS_PER_STEP == 0:
                 yield
         # Records that were written since the compaction began.
-        self._copy(start + used, self._used - used, _start(other) + copied)
+        self._copy(start + used, self._used - used, self._start(other) + copied)
         copied += self._used - used
         _WORD.pack_into(self._map, _USED_AT[other], copied)
         _WORD.pack_into(self._map, _COMPACTED_AT[other], copied)
         _WORD.pack_into(self._map, _BANK_AT, other)
-        self._bank, self._used, self._compact_at = other, copied, _compact_at(copied)
-        self._map.madvise(mmap.MADV_REMOVE, start, BANK_SIZE)
+        self._bank, self._used, self._compact_at = other, copied, _compact_at(copied, self.capacity)
+        memory.release(self._map, start, self.capacity)
 
     def _find_latest(self, latest: dict[bytes, int], used: int) -> Iterator[None]:
         """Add the position of the latest record of each key to `latest`. Yield after each step."""
-        at = _start(self._bank)
+        at = self._start(self._bank)
         end = at + used
         count = 0
         while at < end:
@@ -167,6 +180,9 @@ class Table:
             count += 1
             if count % RECORDS_PER_STEP == 0:
                 yield
+
+    def _start(self, bank: int) -> int:
+        return _HEADER + bank * self.capacity
 
     def _copy(self, source: int, size: int, target: int) -> None:
         self._map[target : target + size] = self._map[source : source + size]
@@ -186,10 +202,6 @@ def _unpack(data: bytes) -> Any:
     return msgpack.unpackb(data, use_list=False, strict_map_key=False, unicode_errors="surrogateescape")
 
 
-def _start(bank: int) -> int:
-    return _PAGE + bank * BANK_SIZE
-
-
-def _compact_at(compacted: int) -> int:
+def _compact_at(compacted: int, capacity: int) -> int:
     """Return the bytes in use above which a bank is compacted that had `compacted` after the last compaction."""
-    return max(COMPACT_FLOOR, min(COMPACT_FACTOR * compacted, (compacted + BANK_SIZE) // 2))
+    return max(COMPACT_FLOOR, min(COMPACT_FACTOR * compacted, (compacted + capacity) // 2))

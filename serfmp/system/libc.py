@@ -1,0 +1,22 @@
+"""Functions of the C library that Python does not offer, or not in every build."""
+
+from __future__ import annotations
+
+from functools import cache
+from typing import Any
+
+
+@cache
+def _library() -> Any:
+    try:
+        import ctypes
+
+        return ctypes.CDLL(None, use_errno=True)
+    except (ImportError, OSError):  # Python was built without libffi, or linked statically
+        return None
+
+
+def call(name: str, *arguments: Any) -> int | None:
+    """Call a function that returns an `int`. Return None if the C library lacks it, or Python lacks `ctypes`."""
+    function = getattr(_library(), name, None)
+    return None if function is None else int(function(*arguments))
