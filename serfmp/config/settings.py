@@ -306,6 +306,13 @@ class AgentConfig(Struct, frozen=True):
     start_method: Annotated[str, Setting(
         "How to start the agent's processes: fork or exec.",
         flag="start-method", choices=("fork", "exec"), in_serf=False)] = "fork"
+
+    # --- later settings: callers may give the fields above by position ------------------------------------------------
+
+    withhold_secrets: Annotated[bool, Setting(
+        "Withhold environment variables whose names look like secrets from all handlers. Default: only from handlers "
+        "in object form.",
+        flag="withhold-secrets", reload=True, in_serf=False)] = False
     # fmt: on
 
     def __repr__(self) -> str:

@@ -130,6 +130,10 @@ class HandlerSpec(msgspec.Struct, frozen=True, omit_defaults=True, dict=True):
                 matching += 1
         return min(matching, 1) if self.is_object else matching
 
+    def withholds_secrets(self, *, from_all: bool) -> bool:
+        """Return whether its scripts lack the variables that look like secrets. `from_all`: `withhold_secrets`."""
+        return self.run.environment is None and (self.is_object or from_all)
+
     def to_plain(self) -> dict[str, Any]:
         """Return a map that frames can carry."""
         plain: dict[str, Any] = msgspec.to_builtins(self)

@@ -1,0 +1,163 @@
+"""Parses JSON that users write, and names the mistakes that they make in it.
+
+The parser of the standard library reports no lines of values, keeps only the last of equal keys, and words its errors
+differently in each version of Python. This module adds the lines and the warnings, and has its own wording.
+
+`NaN` and `Infinity` are returned as floats, as are numbers too long for any setting: the callers know their keys.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from typing import TYPE_CHECKING, Any, Final
+
+from serfmp.config.text_files import TextFileError, line_at
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+DIGITS_LIMIT: Final = 100
+"""Maximum length of a number that is read as an integer. Python refuses to convert very long ones."""
+
+WARNINGS_LIMIT: Final = 20
+"""Maximum number of repeated keys of a file that get a warning."""
+
+_TOKEN: Final = r'"(?:[^"\\]++|\\.)*+"|[{}\[\]]|[^\s,:{}\[\]"]++'
+_HALF_CHARACTER: Final = "[\ud800-\udc7f\udd00-\udfff]"
+"""Surrogates that no encoding can write. The others stand for bytes that are not UTF-8."""
+
+
+def parse_json(text: str, path: str, warn: Callable[[str], None], *, refuse_rest: bool = False) -> Any:
+    """Return the first value of a text. Raise `TextFileError`.
+
+    Of equal keys the last one counts, and text after the value is ignored, both as in Serf and with a warning.
+    `refuse_rest` makes such text an error.
+    """
+    has_repeated_key = False
+
+    def make_object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+        nonlocal has_repeated_key
+        found = dict(pairs)
+        has_repeated_key |= len(found) < len(pairs)
+        return found
+
+    decoder = json.JSONDecoder(
+        object_pairs_hook=make_object, parse_int=lambda digits: (int if len(digits) <= DIGITS_LIMIT else float)(digits)
+    )
+    try:
+        value, end = decoder.raw_decode(text, len(text) - len(text.lstrip()))
+    except json.JSONDecodeError as error:
+        raise TextFileError(path, _explain(text, error)) from None
+    except RecursionError:
+        raise TextFileError(path, "it is nested too deeply") from None
+    if rest := text[end:].lstrip():
+        closer = {"}": "closing brace", "]": "closing bracket"}.get(text[end - 1], "first value")
+        where = f"text after the {closer} of line {line_at(text, end)}"
+        line = line_at(text, len(text) - len(rest))
+        remedy = "JSON has no comments" if _is_comment(rest) else "check the braces, or remove the text"
+        if refuse_rest:
+            raise TextFileError(path, f"there is {where} (line {line}); {remedy}")
+        warn(f"{path}: {where} is ignored (line {line}); {remedy}")
+    if "\\ud" in text or "\\uD" in text:
+        _refuse_half_characters(text[:end], path)
+    if has_repeated_key:
+        for _number, warning in zip(range(WARNINGS_LIMIT), _repeated_keys(text[:end]), strict=False):
+            warn(f"{path}: {warning}")
+    return value
+
+
+def entry_lines(text: str) -> Iterator[tuple[tuple[str | int, ...], int]]:
+    """Yield the path and the line of each entry in the first value of a valid text, such as `("tags", "role"), 3`."""
+    path: list[str | int] = []
+    line, counted, awaits_value = 1, 0, False
+    for token in re.finditer(_TOKEN, text):
+        line += text.count("\n", counted, token.start())
+        counted, word = token.start(), token[0]
+        if word in {"}", "]"}:
+            path.pop()
+        elif path and isinstance(path[-1], str) and not awaits_value:
+            path[-1], awaits_value = json.loads(word), True
+            yield tuple(path), line
+        else:
+            awaits_value = False
+            if path and isinstance(path[-1], int):
+                path[-1] += 1
+                yield tuple(path), line
+            if word in {"{", "["}:
+                path.append("" if word == "{" else -1)
+        if not path:
+            return
+
+
+def _repeated_keys(text: str) -> Iterator[str]:
+    # One map for each open level, so that the entries of two equal keys do not count as repeated themselves.
+    levels: list[dict[str | int, int]] = []
+    for path, line in entry_lines(text):
+        del levels[len(path) :]
+        if len(levels) < len(path):
+            levels.append({})
+        if first := levels[-1].get(path[-1]):
+            name = "".join(f"[{part}]" if isinstance(part, int) else f".{part}" for part in path).removeprefix(".")
+            lines = f"line {line}" if first == line else f"lines {first} and {line}"
+            yield f"the key {name!r} is given twice ({lines}), and only the last value counts; merge or remove them"
+        levels[-1][path[-1]] = line
+
+
+def _refuse_half_characters(text: str, path: str) -> None:
+    for token in re.finditer(_TOKEN, text):
+        if "\\" in token[0] and re.search(_HALF_CHARACTER, json.loads(token[0])):
+            line = line_at(text, token.start())
+            raise TextFileError(path, f"a \\u escape is only half of a surrogate pair (line {line})")
+
+
+def _is_comment(text: str) -> bool:
+    return text.startswith(("//", "/*", "#"))
+
+
+def _explain(text: str, error: json.JSONDecodeError) -> str:
+    """Return the cause of an error, with its place. It begins with Serf's words where Serf's are known."""
+    at = error.pos
+    if error.msg.startswith("Illegal trailing"):  # from Python 3.13 on, which points at the comma
+        at = len(text) - len(text[at + 1 :].lstrip())
+    before, rest = text[:at].rstrip(), text[at:]
+    if not text.strip():
+        return "unexpected end of JSON input: the file is empty"
+    if not rest.strip() or error.msg.startswith("Unterminated"):
+        missing = "a quotation mark" if rest.strip() else "a value or a closing brace or bracket"
+        return f"unexpected end of JSON input: {missing} is missing (line {line_at(text, at if rest else len(before))})"
+    if before.endswith(",") and rest[0] in "]}" and not error.msg.startswith("Invalid"):
+        cause, at = f"JSON allows no trailing comma before '{rest[0]}'; remove it", len(before) - 1
+    else:
+        cause = _cause(error.msg, rest, is_first=not before)
+    return f"{cause} (line {line_at(text, at)}, column {at - text.rfind(chr(10), 0, at)})"
+
+
+def _cause(message: str, rest: str, *, is_first: bool) -> str:
+    """Return the mistake at the beginning of `rest`, for which the parser has this message."""
+    character = rest[0]
+    if character == "\0":
+        return "it contains a NUL byte"
+    if message.startswith("Invalid control"):
+        if character in "\r\n":
+            return "a text has no closing quotation mark in its line; write a line break in a text as \\n"
+        return f"a text contains a control character; write it as {json.dumps(character)[1:-1]}"
+    if message.startswith("Invalid"):
+        return "a backslash begins no valid escape; write a backslash as \\\\"
+    if _is_comment(rest):
+        return "JSON allows no comments; remove the comment"
+    if character in "'\u2018\u2019\u201c\u201d\u201e":
+        return f'JSON needs straight double quotation marks ("), not {character}'
+    if not character.isprintable():
+        return f"there is an invisible character, U+{ord(character):04X}; remove it"
+    if re.match(r"(?:True|False|None|TRUE|FALSE|NULL)\b", rest):
+        return "JSON writes true, false and null in lower case"
+    if is_first:
+        return "it is not JSON, which begins with { or ["
+    if message.startswith("Expecting property name"):
+        return f"invalid character '{character}' looking for beginning of object key string; keys need double quotes"
+    if message.startswith("Expecting ':'"):
+        return "a colon is missing after a key"
+    if message.startswith("Expecting ','"):
+        return "a comma, or a closing brace or bracket, is missing; texts and durations need double quotes"
+    return "a value is expected; texts need double quotes"

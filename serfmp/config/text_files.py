@@ -1,0 +1,150 @@
+"""Reads the files that users write: configuration, keyring, tags, environment files, templates and payloads.
+
+The size is checked before a file is read. Pipes and devices have none, so they are read only up to the limit.
+
+Text is UTF-8, or UTF-16 or UTF-32 as Windows saves them; a byte order mark is dropped. Line ends stay as they are.
+Where the content may not be what its author meant, `warn` gets a text that names the file, the line and the remedy.
+Errors and warnings never quote values, because files hold keys and tokens.
+
+`OSError` is left to the callers, which have Serf's wording for it, and for some of which a file may be missing. All
+functions block while the disk does. Commands import this module, so it imports parsers only when they are needed.
+"""
+
+from __future__ import annotations
+
+import codecs
+import os
+import stat
+from typing import TYPE_CHECKING, Any, Final
+
+from serfmp.errors import UserError
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+    from typing import IO
+
+    Opener = Callable[[str, int], int]
+    Warn = Callable[[str], None]
+
+FILE_SIZE_LIMIT: Final = 16 * 1024 * 1024
+"""Maximum size of a file in bytes, unless its kind has a lower limit."""
+
+_CHUNK: Final = 64 * 1024
+
+_MARKS: Final = (
+    (codecs.BOM_UTF32_LE, "UTF-32-LE"),  # before UTF-16, whose mark is its first half
+    (codecs.BOM_UTF32_BE, "UTF-32-BE"),
+    (codecs.BOM_UTF16_LE, "UTF-16-LE"),
+    (codecs.BOM_UTF16_BE, "UTF-16-BE"),
+)
+_ZEROS: Final = {"x000": "UTF-32-LE", "000x": "UTF-32-BE", "x0x0": "UTF-16-LE", "0x0x": "UTF-16-BE"}
+"""Encodings of files without a mark, by the zeros among their first four bytes. Such files begin with ASCII."""
+
+
+class TextFileError(UserError):
+    """The content of a file cannot be used. `cause` is the text without the path, for callers that name it."""
+
+    def __init__(self, path: str, cause: str) -> None:
+        super().__init__(path, cause)
+        self.path = path
+        self.cause = cause
+
+    def __str__(self) -> str:
+        return f"{self.path}: {self.cause}"
+
+
+def read_bytes(
+    path: str, limit: int = FILE_SIZE_LIMIT, *, opener: Opener | None = None, regular_only: bool = False
+) -> bytes:
+    """Return the content of a file, unchanged. Raise `OSError`, or `TextFileError` for more than `limit` bytes.
+
+    `opener` is that of `open`. `regular_only` refuses pipes and devices, for callers that must not wait for a writer.
+    """
+    if "\0" in path:
+        raise TextFileError(path.replace("\0", "\\0"), "the path contains a NUL byte")
+    extra = os.O_NONBLOCK if regular_only else 0
+    with open(path, "rb", opener=lambda name, flags: (opener or os.open)(name, flags | extra)) as file:
+        status = os.fstat(file.fileno())
+        if not stat.S_ISREG(status.st_mode):
+            if regular_only:
+                raise TextFileError(path, "it is not a regular file")
+        elif status.st_size > limit:
+            raise TextFileError(path, f"its size of {status.st_size} bytes exceeds the limit of {limit}")
+        return read_stream(file, path, limit)
+
+
+def read_stream(file: IO[bytes], name: str, limit: int = FILE_SIZE_LIMIT) -> bytes:
+    """Return the rest of an open file, such as standard input. Raise as `read_bytes` does."""
+    data = bytearray()
+    while chunk := file.read(min(_CHUNK, limit + 1 - len(data))):
+        data += chunk
+        if len(data) > limit:
+            raise TextFileError(name, f"its size exceeds the limit of {limit} bytes")
+    return bytes(data)
+
+
+def read_text(
+    path: str,
+    warn: Warn,
+    limit: int = FILE_SIZE_LIMIT,
+    *,
+    opener: Opener | None = None,
+    regular_only: bool = False,
+    keep_bytes: bool = False,
+) -> str:
+    """Return the text of a file; see `read_bytes` and `decode_text`. NUL is an error."""
+    data = read_bytes(path, limit, opener=opener, regular_only=regular_only)
+    text = decode_text(data, path, warn, keep_bytes=keep_bytes)
+    if "\0" in text:
+        raise TextFileError(path, f"it contains a NUL byte (line {line_at(text, text.index(chr(0)))})")
+    return text
+
+
+def read_json(
+    path: str,
+    warn: Warn,
+    limit: int = FILE_SIZE_LIMIT,
+    *,
+    opener: Opener | None = None,
+    keep_bytes: bool = False,
+    refuse_rest: bool = False,
+) -> Any:
+    """Return the value of a JSON file; see `read_bytes`, `decode_text` and `json_text.parse_json`."""
+    from serfmp.config.json_text import parse_json
+
+    text = decode_text(read_bytes(path, limit, opener=opener), path, warn, keep_bytes=keep_bytes)
+    return parse_json(text, path, warn, refuse_rest=refuse_rest)
+
+
+def decode_text(data: bytes, path: str, warn: Warn, *, keep_bytes: bool = False) -> str:
+    """Return the content of a file as text, without its byte order mark.
+
+    Bytes that are not UTF-8 get a warning, and are read as Windows-1252. With `keep_bytes` they become the surrogates
+    of `surrogateescape` instead, for values that are passed on as bytes.
+    """
+    encoding = _encoding(data)
+    try:
+        text = data.decode(encoding)
+    except UnicodeDecodeError as error:
+        line = data[: error.start].decode(encoding).count("\n") + 1
+        if encoding != "UTF-8":
+            text, result = data.decode(encoding, "replace"), "are replaced"
+        elif keep_bytes:
+            text, result = data.decode(encoding, "surrogateescape"), "are used as they are"
+        else:
+            characters = {0xDC00 + byte: bytes([byte]).decode("cp1252", "replace") for byte in range(128, 256)}
+            text, result = data.decode(encoding, "surrogateescape").translate(characters), "are read as Windows-1252"
+        warn(f"{path}: bytes that are not {encoding} {result} (line {line}); save the file as UTF-8")
+    return text.lstrip("\ufeff")
+
+
+def _encoding(data: bytes) -> str:
+    for mark, encoding in _MARKS:
+        if data.startswith(mark):
+            return encoding
+    return _ZEROS.get("".join("x" if byte else "0" for byte in data[:4]), "UTF-8")
+
+
+def line_at(text: str, position: int) -> int:
+    """Return the number of the line with this character, counted from 1."""
+    return text.count("\n", 0, position) + 1
