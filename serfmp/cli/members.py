@@ -11,13 +11,15 @@ from typing import TYPE_CHECKING, Any, Final
 
 from serfmp.cli.connection import connect, connected, explained, rpc_flags
 from serfmp.cli.flags import command, flag, format_flag, parse_tags, switch
-from serfmp.cli.output import accept_interrupts, complain, flush, iso_time, say, show, table, with_text
+from serfmp.cli.output import accept_interrupts, complain, flush, iso_time, say, show, table
 from serfmp.client import ClientError
 from serfmp.errors import UserError, suggestion
 from serfmp.escaping import json_text, visible
 from serfmp.wire.address import join_host_port
 
 if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping
+
     from serfmp.client import Member
 
 STATUSES: Final = ("alive", "leaving", "left", "failed")
@@ -58,10 +60,11 @@ def run(values: dict[str, Any], _words: list[str]) -> None:
         return
     with connected(values) as client, explained("Error retrieving members"):
         found = client.members_filtered(name=values["name"], status=status, tags=tags)
-    # Only now, because compiling takes longer than the request.
-    is_expression = status and not status.isalpha()
-    if is_expression and not found and not any(map(_compile(f"^{status}$").search, (*STATUSES, "none"))):
-        raise UserError(f"Unknown status: {status}")
+    if status and not status.isalpha() and not found:
+        from serfmp.filters import member_filter  # only here, because the import takes longer than the request
+
+        if not any(map(member_filter(status).matches, (*STATUSES, "none"))):
+            raise UserError(f"Unknown status: {status}")
     members = sorted(found, key=lambda member: member.name)
     if values["format"] == "text":
         say(table(_row(member, detailed=values["detailed"]) for member in members))
@@ -71,24 +74,12 @@ def run(values: dict[str, Any], _words: list[str]) -> None:
 
 
 def _watch(values: dict[str, Any], tags: dict[str, str]) -> None:
-    """Print all members that match, then each change, until interrupted.
-
-    The filters are those of the agent: RE2 that matches the whole value. Only the first connection must succeed.
-    """
+    """Print all members that match, then each change, until interrupted. Only the first connection must succeed."""
     from serfmp.client.watch import MemberWatch
 
     if values["format"] not in {"text", "json", "jsonl"}:
         raise UserError(f"-watch has the formats text and json, not {values['format']}")
-    name, status = _compile(values["name"]), _compile(values["status"])
-    tag_filters = {key: _compile(expression) for key, expression in tags.items()}
-
-    def matches(member: Member) -> bool:
-        return bool(
-            (not values["name"] or name.fullmatch(member.name))
-            and (not values["status"] or status.fullmatch(member.status))
-            and all(expression.fullmatch(member.tags.get(key, "")) for key, expression in tag_filters.items())
-        )
-
+    matches = _selector(values["name"], values["status"], tags)
     accept_interrupts()
     is_lost = False
     with contextlib.closing(MemberWatch(lambda: connect(values))) as watch:
@@ -112,16 +103,16 @@ def _watch(values: dict[str, Any], tags: dict[str, str]) -> None:
                 complain(f"Connection lost, trying again: {watch.error}" if is_lost else "Connected again")
 
 
-def _compile(expression: str) -> Any:
-    """Compile an RE2 expression. Raise `UserError` if it is invalid."""
-    import re2
+def _selector(name: str, status: str, tags: Mapping[str, str]) -> Callable[[Member], bool]:
+    """Return a function that selects the same members as the agent does. Raise `UserError` for invalid expressions."""
+    from serfmp.filters import member_filter
 
-    options = re2.Options()
-    options.log_errors = False
-    try:
-        return re2.compile(expression, options)
-    except re2.error as error:
-        raise UserError(f"Invalid regular expression: {with_text(error.args[0])}") from None
+    by_field = {field: member_filter(text) for field, text in (("name", name), ("status", status)) if text}
+    by_tag = {key: member_filter(text) for key, text in tags.items()}
+    return lambda member: (
+        all(found.matches(getattr(member, field)) for field, found in by_field.items())
+        and all(found.matches(member.tags.get(key, "")) for key, found in by_tag.items())
+    )
 
 
 def _row(member: Member, *, detailed: bool) -> list[str]:

@@ -11,12 +11,11 @@ one.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Any, Final, NamedTuple
-
-import re2
+from typing import Final, NamedTuple
 
 from serfmp.detector.swim.context import Context
 from serfmp.errors import RemoteError
+from serfmp.filters import Filter, FilterError, free_unused
 from serfmp.wire.serf_messages import NodeFilter, decode_filter
 
 FILTERS: Final = 64
@@ -45,8 +44,7 @@ _REFUSE_BYTE_S: Final = 3e-5
 
 
 class _Expression(NamedTuple):
-    program: Any
-    """The compiled expression, or None."""
+    program: Filter | None
     fault: str
 
 
@@ -57,7 +55,7 @@ class QueryFilters:
 
     def __init__(self, context: Context) -> None:
         self._context = context
-        self._expressions: dict[bytes, _Expression] = {}
+        self._expressions: dict[str, _Expression] = {}
         self._second = context.now
         """When the current second began."""
         self._spent = 0.0
@@ -75,12 +73,12 @@ class QueryFilters:
             if isinstance(wanted, NodeFilter):
                 matched, reason = self._context.config.node in wanted.names, ""
             else:
-                matched, reason = self._search(_raw(wanted.expression), _raw(tags.get(wanted.tag, "")))
+                matched, reason = self._search(wanted.expression, tags.get(wanted.tag, ""))
             if not matched:
                 return False, reason
         return True, ""
 
-    def _search(self, text: bytes, value: bytes) -> tuple[bool, str]:
+    def _search(self, text: str, value: str) -> tuple[bool, str]:
         now = self._context.now
         if now - self._second >= 1.0:
             self._second, self._spent = now, 0.0
@@ -92,28 +90,24 @@ class QueryFilters:
             found = self._compile(text)
         if found.program is None:
             return False, found.fault
-        self._spent += found.program.programsize * len(value) * _SEARCH_S
-        return found.program.search(value) is not None, ""
+        self._spent += found.program.size * _byte_count(value) * _SEARCH_S
+        return found.program.matches(value), ""
 
-    def _compile(self, text: bytes) -> _Expression:
-        options = re2.Options()
-        options.log_errors = False
-        options.max_mem = EXPRESSION_MEMORY
+    def _compile(self, text: str) -> _Expression:
         try:
-            found = _Expression(re2.compile(text, options), "")
-            self._spent += found.program.programsize * _COMPILE_S
-        except re2.error as error:
-            reason = error.args[0] if error.args else "it cannot be compiled"
-            shown = reason.decode("utf-8", "replace") if isinstance(reason, bytes) else str(reason)
-            pattern = text.decode("utf-8", "surrogateescape")
-            found = _Expression(None, f"failed to compile filter regex ({pattern}): {shown}")
-            self._spent += _REFUSE_S + len(text) * _REFUSE_BYTE_S
+            program = Filter(text, memory_limit=EXPRESSION_MEMORY)
+        except FilterError as error:
+            found = _Expression(None, f"failed to compile filter regex ({text}): {error}")
+            self._spent += _REFUSE_S + _byte_count(text) * _REFUSE_BYTE_S
+        else:
+            found = _Expression(program, "")
+            self._spent += program.size * _COMPILE_S
         if len(self._expressions) >= EXPRESSIONS:
             del self._expressions[next(iter(self._expressions))]
-            re2.purge()  # its own cache would keep the memory
+            free_unused()
         self._expressions[text] = found
         return found
 
 
-def _raw(text: str) -> bytes:
-    return text.encode("utf-8", "surrogateescape")
+def _byte_count(text: str) -> int:
+    return len(text.encode("utf-8", "surrogateescape"))

@@ -1,0 +1,74 @@
+"""Regular expressions that select members, with the meaning that they have in Serf.
+
+Serf uses Go's `regexp`, which has the syntax of RE2. The two differ for values that are not UTF-8: Go reads each such
+byte as the character U+FFFD, so that `.` and `[^a]` match it, while in RE2 it matches nothing.
+
+A filter of a query is searched anywhere in the value. A filter of `members` stands between `^` and `$`.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+import re2
+
+from serfmp.errors import UserError
+
+_NOT_UTF8: Final = r"[\ud800-\udfff]"
+"""Our texts carry bytes that are not UTF-8 as surrogates."""
+
+
+class FilterError(UserError):
+    """An expression cannot be compiled. The text is only the reason."""
+
+
+class Filter:
+    """A compiled expression."""
+
+    __slots__ = ("_program",)
+
+    def __init__(self, expression: str, *, anchored: bool = False, memory_limit: int | None = None) -> None:
+        """Compile an expression into at most `memory_limit` bytes. Raise `FilterError`.
+
+        `anchored` puts it between `^` and `$` without parentheses, as Serf does: `a|b` then means `^a` or `b$`.
+        """
+        options = re2.Options()
+        options.log_errors = False
+        if memory_limit is not None:
+            options.max_mem = memory_limit
+        if "\\C" in expression and "\\C" in re.findall(r"(?s)\\Q.*?(?:\\E|\Z)|\\.", expression):
+            raise FilterError("invalid escape sequence: \\C")  # RE2 has it for any byte, Go does not
+        try:
+            self._program = re2.compile((f"^{expression}$" if anchored else expression).encode(), options)
+        except UnicodeEncodeError:
+            raise FilterError("invalid UTF-8") from None
+        except re2.error as error:
+            reason = error.args[0] if error.args else "it cannot be compiled"
+            raise FilterError(reason.decode("utf-8", "replace") if isinstance(reason, bytes) else reason) from None
+
+    @property
+    def size(self) -> int:
+        """Number of instructions, to which the times to compile and to search are proportional."""
+        return int(self._program.programsize)
+
+    def matches(self, value: str) -> bool:
+        """Return whether the expression matches anywhere in the value."""
+        try:
+            data = value.encode()
+        except UnicodeEncodeError:
+            data = re.sub(_NOT_UTF8, "\ufffd", value).encode()
+        return self._program.search(data) is not None
+
+
+def member_filter(expression: str) -> Filter:
+    """Return a filter of `members`. Raise `UserError` if the expression is invalid."""
+    try:
+        return Filter(expression, anchored=True)
+    except FilterError as error:
+        raise UserError(f"Failed to compile regex '{expression}': {error}") from None
+
+
+def free_unused() -> None:
+    """Free the compiled expressions that only the cache of RE2 still holds."""
+    re2.purge()
