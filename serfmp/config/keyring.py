@@ -7,7 +7,6 @@ Errors have Serf's wording where Serf has one, and never contain a key.
 from __future__ import annotations
 
 import base64
-import fcntl
 import json
 import os
 import re
@@ -18,6 +17,7 @@ from typing import Final
 
 from serfmp.errors import UserError, system_error_text
 from serfmp.paths import open_file, replace_file
+from serfmp.system.files import lock
 from serfmp.wire.crypto import Keyring
 
 _BASE64: Final = re.compile(rb"((?:D{4})*)(D{2}==|D{3}=)?(D*)(.*)".replace(b"D", rb"[A-Za-z0-9+/]"), re.DOTALL)
@@ -97,9 +97,10 @@ def _locked(path: str) -> Iterator[None]:
             except OSError:
                 break
             with suppress(OSError):  # not every file system has this lock
-                fcntl.flock(file, fcntl.LOCK_EX)
-            if os.fstat(file.fileno()).st_nlink:
-                break  # otherwise another agent has replaced the file
+                lock(file.fileno())
+            with suppress(FileNotFoundError):
+                if os.path.samestat(os.fstat(file.fileno()), Path(path).stat()):
+                    break  # otherwise another agent has replaced the file
         yield
 
 

@@ -18,7 +18,6 @@ again every `SYNC` seconds.
 from __future__ import annotations
 
 import contextlib
-import errno
 import os
 import time
 from typing import TYPE_CHECKING, Any, Final
@@ -51,9 +50,6 @@ LARGEST: Final = 256 * 1024 * 1024
 EARLY_LIMIT: Final = 128 * 1024
 """Number of changes that wait for the file to be read, above which members that were forgotten are not removed from
 it."""
-
-_IN_PLACE: Final = frozenset({errno.EBUSY, errno.EACCES, errno.EPERM})
-"""Errors if only the file can be written: it is mounted alone, as in containers, or its directory is protected."""
 
 _THERE: Final = frozenset({MemberStatus.ALIVE, MemberStatus.LEAVING})
 _KEYS: Final = frozenset({"clocks", "lifecycle"})
@@ -94,25 +90,18 @@ class SnapshotFile:
         self._descriptor = -1
 
     def write(self, lines: Iterable[str], *, replace: bool, sync: bool = True) -> float:
-        """Replace the file, or append to it; `sync`: until the disk has it. Return milliseconds. Raise `OSError`.
-
-        A file that cannot be replaced is emptied and written again.
-        """
+        """Replace the file, or append to it; `sync`: until the disk has it. Return milliseconds. Raise `OSError`."""
         begun = time.perf_counter()
         data = "".join(f"{line}\n" for line in lines).encode("utf-8", "surrogateescape")
         if replace:
-            try:
-                descriptor, data = replace_file(self._path, data), b""
-            except OSError as error:
-                if error.errno not in _IN_PLACE:
-                    raise
-                descriptor = open_file(self._path, os.O_WRONLY | os.O_APPEND | os.O_TRUNC)
+            descriptor, data = replace_file(self._path, data), b""
             if self._descriptor >= 0:
                 os.close(self._descriptor)
             self._descriptor = descriptor
+        os.lseek(self._descriptor, 0, os.SEEK_END)  # an operator may have emptied the file
         while data:
             data = data[os.write(self._descriptor, data) :]
-        if sync or replace:
+        if sync and not replace:
             os.fsync(self._descriptor)
         return (time.perf_counter() - begun) * 1000
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import errno
 import resource
 import signal
 import threading
@@ -129,22 +128,6 @@ def test_an_incomplete_line_is_removed_and_members_of_an_earlier_agent_are_kept(
     writing.writer.save(member("c"))
     writing.writer.close(5)
     assert lines(path) == ["alive: a 1.2.3.4:5", "alive: c 1.2.3.4:5", *CLOCKS]
-
-
-def test_a_file_that_cannot_be_replaced_is_written_in_place(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    def replace_file(path: str, _content: bytes) -> int:
-        raise OSError(errno.EBUSY, "the file is a mount point", path)
-
-    monkeypatch.setattr(snapshot, "replace_file", replace_file)
-    path = tmp_path / "s"
-    path.write_text("alive: a 1.2.3.4:5\nalive: b 127.0")
-    writing = Writing(path)
-    writing.writer.save(member("c"))
-    writing.until(lambda: lines(path)[4:], "the file is written")
-    writing.writer.save(member("d"))
-    writing.writer.close(5)
-    assert lines(path) == ["alive: a 1.2.3.4:5", "alive: c 1.2.3.4:5", *CLOCKS, "alive: d 1.2.3.4:5"]
-    assert writing.logs == []
 
 
 def test_a_successor_does_not_wait_for_the_disk_and_keeps_members_of_an_earlier_agent(
