@@ -10,11 +10,12 @@ import base64
 import json
 import os
 import re
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
+from serfmp.config.text_files import TextFileError, read_json
 from serfmp.errors import UserError, system_error_text
 from serfmp.paths import open_file, replace_file
 from serfmp.system.files import lock
@@ -22,6 +23,11 @@ from serfmp.wire.crypto import Keyring
 
 _BASE64: Final = re.compile(rb"((?:D{4})*)(D{2}==|D{3}=)?(D*)(.*)".replace(b"D", rb"[A-Za-z0-9+/]"), re.DOTALL)
 """Complete groups of four digits, the padded last one, and what is left of an invalid text: digits and the rest."""
+
+_CUT_OFF: Final = "unexpected end of JSON input"
+"""Serf has this error, so nothing is added to it."""
+
+_FORM: Final = 'write the keys as a list: ["KEY"]'
 
 _TYPES: Final = {dict: "map", str: "text", bool: "boolean", int: "number", float: "number", type(None): "null"}
 
@@ -34,27 +40,24 @@ def decode_key(text: str) -> bytes:
     return base64.b64decode(text)
 
 
-def read_keyring_file(path: str) -> tuple[bytes, ...]:
+def read_keyring_file(path: str, warn: Callable[[str], None] = lambda _text: None) -> tuple[bytes, ...]:
     """Return the different keys of a keyring file, the primary first. Raise `UserError`."""
     try:
         Path(path).stat()
     except OSError as error:
         raise UserError(f"stat {path}: {system_error_text(error)}") from None
     try:
-        content = _read(path)
+        texts = _read_texts(path, warn)
     except OSError as error:
         verb = "read" if isinstance(error, IsADirectoryError) else "open"
         raise UserError(f"Failed to read keyring file: {verb} {path}: {system_error_text(error)}") from None
-    return _decode_keys(content)
+    except TextFileError as error:
+        cause = _CUT_OFF if error.cause.startswith(_CUT_OFF) else f"{error.cause}, in {path}"
+        raise UserError(f"Failed to decode keyring file: {cause}") from None
+    return _decode_keys(texts)
 
 
-def _read(path: str) -> bytes:
-    with open(path, "rb", opener=open_file) as file:
-        return file.read()
-
-
-def _decode_keys(content: bytes) -> tuple[bytes, ...]:
-    texts = _list_of_texts(content)
+def _decode_keys(texts: list[str]) -> tuple[bytes, ...]:
     try:
         keys = tuple(dict.fromkeys(decode_key(text) for text in texts))
     except UserError as error:
@@ -79,7 +82,8 @@ def update_keyring_file(path: str, old: Collection[bytes], new: Collection[bytes
         keys = dict.fromkeys(new)
         # Any other error of reading leaves the file unchanged: it may contain keys of other agents.
         with suppress(FileNotFoundError, UserError):
-            keys |= dict.fromkeys(key for key in _decode_keys(_read(path)) if key not in old)
+            found = _decode_keys(_read_texts(path, lambda _text: None))
+            keys |= dict.fromkeys(key for key in found if key not in old)
         texts = [base64.b64encode(key).decode("ascii") for key in keys]
         os.close(replace_file(path, json.dumps(texts, indent=2).encode("ascii")))
 
@@ -104,23 +108,23 @@ def _locked(path: str) -> Iterator[None]:
         yield
 
 
-def _list_of_texts(content: bytes) -> list[str]:
+def _read_texts(path: str, warn: Callable[[str], None]) -> list[str]:
+    """Return the entries of a keyring file. Raise OSError or `TextFileError`."""
     try:
-        value = json.loads(content)
-    except json.JSONDecodeError as error:
-        at_end = not error.doc[error.pos :].strip()
-        reason = "unexpected end of JSON input" if at_end else f"{error.msg} at character {error.pos}"
-        raise UserError(f"Failed to decode keyring file: {reason}") from None
-    except (UnicodeDecodeError, RecursionError):
-        raise UserError("Failed to decode keyring file: it is not JSON text") from None
+        value = read_json(path, warn, opener=open_file, refuse_rest=True)
+    except TextFileError as error:
+        # Most likely the file has a bare key, which may begin like a number.
+        if error.cause.startswith(("it is not JSON", "there is text after the first value")):
+            raise TextFileError(path, f"{error.cause}; {_FORM}") from None
+        raise
     if value is None:
         return []
     if not isinstance(value, list):
-        raise UserError(f"Failed to decode keyring file: it contains a {_TYPES[type(value)]}, not a list of keys")
+        raise TextFileError(path, f"it contains a {_TYPES[type(value)]}, not a list of keys; {_FORM}")
     for number, item in enumerate(value):
         if not isinstance(item, str):
             kind = _TYPES.get(type(item), "list")
-            raise UserError(f"Failed to decode keyring file: entry {number} is a {kind}, not the text of a key")
+            raise TextFileError(path, f"entry {number} is a {kind}, not the text of a key")
     return value
 
 

@@ -63,7 +63,8 @@ def load(path: str, rejoin: bool) -> tuple[SnapshotState, list[str]]:
         with containing_directory(path) as (directory, name):
             _restore_compacted(directory, name)
         with open(path, "rb", opener=open_file) as file:
-            return replay(whole_lines(file.read(LARGEST))[0], rejoin)
+            size = min(os.fstat(file.fileno()).st_size, LARGEST)  # `read` reserves as much memory as it is asked for
+            return replay(whole_lines(file.read(size))[0], rejoin)
     except FileNotFoundError:
         return SnapshotState(), []
 

@@ -33,11 +33,11 @@ def frozen_disk() -> Iterator[FreezableDisk]:
     [
         ("", "unexpected end of JSON input"),
         ('{"a": ', "unexpected end of JSON input"),
-        ('{"a": 1}', "the value of 'a' is a number, not a text"),
-        ('["a"]', "it contains a list, not a map of texts"),
-        ('"a"', "it contains a text, not a map of texts"),
-        ("{\n x}", "Expecting property name enclosed in double quotes at line 2, column 2"),
-        ("[" * 100_000, "it is not JSON text"),
+        ('{"a": 1}', "the value of 'a' is a number, not a text in double quotes, in PATH"),
+        ('["a"]', "it contains a list, not a map of texts, in PATH"),
+        ('"a"', "it contains a text, not a map of texts, in PATH"),
+        ('{\n"a": "b",\n}', "JSON allows no trailing comma before '}'; remove it (line 2, column 9), in PATH"),
+        ("[" * 100_000, "it is nested too deeply, in PATH"),
     ],
 )
 def test_what_is_no_map_of_texts_is_refused(tmp_path: Path, content: str, reason: str) -> None:
@@ -45,7 +45,21 @@ def test_what_is_no_map_of_texts_is_refused(tmp_path: Path, content: str, reason
     file.write_text(content)
     with pytest.raises(UserError) as caught:
         read_tags_file(str(file))
-    assert str(caught.value) == f"Failed to decode tags file: {reason}"
+    assert str(caught.value) == f"Failed to decode tags file: {reason}".replace("PATH", str(file))
+
+
+@pytest.mark.parametrize("value", ["Z\udcfcrich", "\\\udcff\\udcff", "\ufeff\0\r\n\u2028", "\U0001f600\udc80"])
+def test_any_tag_is_written_as_utf8_and_read_without_a_warning(tmp_path: Path, value: str) -> None:
+    file = tmp_path / "tags.json"
+    file.write_bytes(tags_file_content({value: value}).decode().encode())
+    assert read_tags_file(str(file), pytest.fail) == {value: value}
+
+
+def test_raw_bytes_that_an_earlier_version_wrote_are_kept(tmp_path: Path) -> None:
+    file, warnings = tmp_path / "tags.json", list[str]()
+    file.write_bytes(b'{\n  "city": "K\xf6ln \xc3\xb6"\n}')
+    assert read_tags_file(str(file), warnings.append) == {"city": "K\udcf6ln ö"}
+    assert ["(line 2)" in warning for warning in warnings] == [True]
 
 
 def test_what_is_written_is_read(tmp_path: Path) -> None:
