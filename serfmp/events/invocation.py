@@ -44,6 +44,8 @@ class ScriptInput(msgspec.Struct):
     """The key of the input in the ledger."""
     users: int = 0
     """Number of unfinished invocations with this input."""
+    stored_size: int = 0
+    """Bytes that it takes in the ledger."""
 
     @property
     def kind(self) -> str:

@@ -41,6 +41,8 @@ class _Group(msgspec.Struct, eq=False):
     ready: OrderedDict[_Lane, None] = msgspec.field(default_factory=OrderedDict)
     """Lanes whose next invocation is of this group and may run beside those in flight."""
     in_flight: int = 0
+    queued_bytes: int = 0
+    is_paused: bool = False
 
 
 class _Lane(msgspec.Struct, eq=False):
@@ -48,7 +50,6 @@ class _Lane(msgspec.Struct, eq=False):
     concurrency: int = 1
     """Maximum number of invocations in flight."""
     queued: deque[Invocation] = msgspec.field(default_factory=deque)
-    queued_bytes: int = 0
     in_flight: int = 0
     ready_in: _Group | None = None
     """The group that has the lane in `ready`."""
@@ -66,6 +67,9 @@ class Lanes:
         self._awaiting_retry: set[int] = set()
         """Numbers of the invocations in flight that use no slot."""
         self._queued_bytes = 0
+        self._largest: deque[_Group] = deque()
+        """Groups that lose an invocation next, each if it still has more than `_floor` bytes."""
+        self._floor = 0
 
     @property
     def queued(self) -> int:
@@ -91,15 +95,32 @@ class Lanes:
             return [invocation]
         lane.queued.append(invocation)
         group.queued[invocation.number] = lane
-        self._add_bytes(lane, invocation.size)
+        self._add_bytes(group, invocation.size)
         self._update(lane, group)
         dropped = []
         while len(group.queued) > policy.limit:
-            number, oldest = next(iter(group.queued.items()))
-            # It is the first of its lane, unless several handlers share the lane.
-            dropped.append(self._drop(oldest, next(i for i, one in enumerate(oldest.queued) if one.number == number)))
-        while self._queued_bytes > QUEUED_BYTES_LIMIT:
-            dropped.append(self._drop(max(self._lanes.values(), key=lambda lane: lane.queued_bytes), 0))
+            dropped.append(self._drop_oldest(group))
+        while self._queued_bytes > QUEUED_BYTES_LIMIT and (oldest := self.drop_from_largest()) is not None:
+            dropped.append(oldest)
+        return dropped
+
+    def drop_from_largest(self) -> Invocation | None:
+        """Drop the oldest queued invocation of the group with the most bytes, and return it; None if none is queued.
+
+        Groups that differ by less than one invocation take turns. Otherwise an event for a thousand handlers with full
+        queues would cause a thousand searches.
+        """
+        while self._largest:
+            group = self._largest.popleft()
+            if group.queued and group.queued_bytes > self._floor:
+                return self._drop_oldest(group)
+        groups = [group for group in self._groups.values() if group.queued]
+        if not groups:
+            return None
+        largest = max(groups, key=lambda group: group.queued_bytes)
+        dropped = self._drop_oldest(largest)
+        self._floor = largest.queued_bytes
+        self._largest.extend(group for group in groups if group.queued_bytes > self._floor)
         return dropped
 
     def last_queued(self, invocation: Invocation) -> Invocation | None:
@@ -109,7 +130,7 @@ class Lanes:
 
     def grow(self, invocation: Invocation, size: int) -> None:
         """Record that a queued invocation has become larger."""
-        self._add_bytes(self._lanes[invocation.lane], size)
+        self._add_bytes(self._groups[invocation.group], size)
 
     def next(self) -> Invocation | None:
         """Return the next invocation to run, or None if none may start. Handlers take turns, and so do their lanes."""
@@ -137,6 +158,12 @@ class Lanes:
             self._used_slots -= 1
         self._update(lane, group)
 
+    def set_paused(self, invocation: Invocation, is_paused: bool) -> None:
+        """Stop or continue to return the group of an invocation in flight from `next`, so that none overtakes it."""
+        group = self._groups[invocation.group]
+        group.is_paused = is_paused
+        self._update_group(group)
+
     def hold_for_retry(self, invocation: Invocation) -> None:
         """Free the slot of a failed invocation, but keep its place in the lane until `requeue`."""
         self._used_slots -= 1
@@ -156,7 +183,7 @@ class Lanes:
         lane.queued.appendleft(invocation)
         group.queued[invocation.number] = lane
         group.queued.move_to_end(invocation.number, last=False)
-        self._add_bytes(lane, invocation.size)
+        self._add_bytes(group, invocation.size)
         self.finish(invocation)
 
     # --- internals ----------------------------------------------------------------------------------------------------
@@ -181,16 +208,19 @@ class Lanes:
         lane.concurrency = policy.concurrency if policy.order is Order.HANDLER else 1
         return lane, group
 
-    def _drop(self, lane: _Lane, index: int) -> Invocation:
-        invocation = self._remove(lane, index)
-        self._update(lane, self._groups[invocation.group])
+    def _drop_oldest(self, group: _Group) -> Invocation:
+        number, lane = next(iter(group.queued.items()))
+        # It is the first of its lane, unless several handlers share the lane.
+        invocation = self._remove(lane, next(i for i, one in enumerate(lane.queued) if one.number == number))
+        self._update(lane, group)
         return invocation
 
     def _remove(self, lane: _Lane, index: int) -> Invocation:
         invocation = lane.queued[index]
         del lane.queued[index]
-        del self._groups[invocation.group].queued[invocation.number]
-        self._add_bytes(lane, -invocation.size)
+        group = self._groups[invocation.group]
+        del group.queued[invocation.number]
+        self._add_bytes(group, -invocation.size)
         return invocation
 
     def _update(self, lane: _Lane, group: _Group) -> None:
@@ -212,13 +242,13 @@ class Lanes:
             self._lanes.pop(lane.key, None)
 
     def _update_group(self, group: _Group) -> None:
-        if group.ready and group.in_flight < group.policy.concurrency:
+        if group.ready and not group.is_paused and group.in_flight < group.policy.concurrency:
             self._startable.setdefault(group)
         else:
             self._startable.pop(group, None)
         if not (group.queued or group.in_flight):
             self._groups.pop(group.key, None)
 
-    def _add_bytes(self, lane: _Lane, change: int) -> None:
-        lane.queued_bytes += change
+    def _add_bytes(self, group: _Group, change: int) -> None:
+        group.queued_bytes += change
         self._queued_bytes += change

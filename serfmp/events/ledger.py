@@ -5,13 +5,17 @@ no event and repeats none. An invocation has *begun* from right before its scrip
 has seen the end. A successor never repeats invocations that had begun: half of their work may be done.
 
 Each invocation keeps its handler as it was when the event came. A reload changes what follows, never what is queued.
+A handler is stored once, for as long as it is configured or has an invocation. So is the input of an event.
+
+The ledger counts its bytes. The worker drops queued invocations while it `is_full`, so that the next write always fits.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from functools import lru_cache
 from typing import Any, Final
+
+import msgspec
 
 from serfmp.events.invocation import Invocation, ScriptInput, create_invocation
 from serfmp.model.events import Event
@@ -22,15 +26,29 @@ from serfmp.process.table import Table
 NUMBER_STEP: Final = 64
 """Difference between the numbers of successive invocations: each worker has numbers of its own."""
 
-CACHED_HANDLERS: Final = 1024
-"""Number of handlers that are kept in their encoded form."""
+FULL_SHARE: Final = 0.75
+"""Share of a bank of the table above which the ledger is full. The rest takes the next event and outdated records."""
+
+_RECORD_SIZE: Final = 96
+"""Upper bound of the bytes that a handler, an input or an invocation takes in the table beside its texts."""
 
 # Keys of the table. An invocation has its number as key.
 _POSITION: Final = "position"
 """Number of the last event, and the next invocation number."""
 _HANDLERS: Final = "handlers"
+"""Numbers of the configured handlers."""
+_HANDLER: Final = "handler"
 _INPUT: Final = "input"
 _BEGUN: Final = "begun"
+
+_Changes = list[tuple[Any, Any]]
+
+
+class _StoredHandler(msgspec.Struct):
+    number: int
+    size: int
+    users: int = 0
+    """Number of its invocations, and of its entries in `Ledger.handlers`."""
 
 
 class Ledger:
@@ -50,8 +68,18 @@ class Ledger:
         """Unfinished invocations by number, oldest first."""
         self.interrupted: list[Invocation] = []
         """Invocations that an earlier generation had begun and not finished."""
+        self._stored: dict[HandlerSpec, _StoredHandler] = {}
+        self._last_handler = 0
+        self._size = 0
+        self.size_limit = int(table.capacity * FULL_SHARE)
+        """Bytes above which the ledger is full."""
         if not self._load():
             self.change_handlers(-1, handlers)
+
+    @property
+    def is_full(self) -> bool:
+        """Whether invocations must be dropped before more is added."""
+        return self._size > self.size_limit
 
     def add(self, event: Event, given: ScriptInput, specs: Sequence[HandlerSpec]) -> list[Invocation]:
         """Record an event, and an invocation of each of these handlers. Return the invocations."""
@@ -61,21 +89,23 @@ class Ledger:
             created.append(create_invocation(self._next, spec, event, given))
             self._next += NUMBER_STEP
         self.last_event = max(self.last_event, event.sequence)
-        changes: list[tuple[Any, Any]] = [(_POSITION, (self.last_event, self._next))]
+        changes: _Changes = [(_POSITION, (self.last_event, self._next))]
         if created:
-            content = (given.event, given.environment, given.stdin, given.deadline, given.query)
+            content = pack((given.event, given.environment, given.stdin, given.deadline, given.query))
+            given.stored_size = _RECORD_SIZE + len(content)
+            self._size += given.stored_size
             changes.append(((_INPUT, given.number), content))
-            changes += [(invocation.number, self._content(invocation)) for invocation in created]
+        for invocation in created:
+            self._register(invocation, changes)
+            changes.append((invocation.number, self._content(invocation)))
         self._table.write(changes)
-        self.invocations.update((invocation.number, invocation) for invocation in created)
         return created
 
     def merge(self, into: Invocation, other: Invocation) -> None:
         """Add the input of a new invocation to a queued one, which replaces both."""
         into.inputs += other.inputs
         into.size += other.size
-        del self.invocations[other.number]
-        self._table.write([(into.number, self._content(into)), (other.number, None)])
+        self._table.write([(into.number, self._content(into)), *self._unregister(other)])
 
     def begin(self, invocation: Invocation) -> None:
         """Record that a script is about to start."""
@@ -93,21 +123,25 @@ class Ledger:
 
     def finish(self, invocations: Iterable[Invocation]) -> None:
         """Remove invocations that have ended or will never run."""
-        changes: list[tuple[Any, Any]] = []
+        # One at a time, because the records of very many removals might not fit.
         for invocation in invocations:
-            del self.invocations[invocation.number]
-            changes += [(invocation.number, None), ((_BEGUN, invocation.number), None)]
+            changes = self._unregister(invocation)
             for given in invocation.inputs:
                 given.users -= 1
                 if not given.users:
+                    self._size -= given.stored_size
                     changes.append(((_INPUT, given.number), None))
-        self._table.write(changes)
+            self._table.write(changes)
 
     def change_handlers(self, sequence: int, handlers: Iterable[HandlerSpec]) -> None:
         """Record the handlers for the events after the one with this number."""
-        self.handlers = tuple(handlers)
+        old, self.handlers = self.handlers, tuple(handlers)
         self.last_event = max(self.last_event, sequence)
-        self._table.write([(_HANDLERS, [*map(_pack, self.handlers)]), (_POSITION, (self.last_event, self._next))])
+        changes: _Changes = [(_POSITION, (self.last_event, self._next))]
+        numbers = [self._use(spec, changes) for spec in self.handlers]
+        for spec in old:
+            self._release(spec, changes)
+        self._table.write([*changes, (_HANDLERS, numbers)])
 
     # --- internals ----------------------------------------------------------------------------------------------------
 
@@ -117,30 +151,40 @@ class Ledger:
         if not content:
             return False
         self.last_event, self._next = content.pop(_POSITION)
-        self.handlers = tuple(map(_unpack, content.pop(_HANDLERS)))
+        current = content.pop(_HANDLERS)
+        specs: dict[int, HandlerSpec] = {}
         inputs: dict[int, ScriptInput] = {}
         begun = set()
         for key, value in content.items():
             match key:
+                case (kind, number) if kind == _HANDLER:
+                    specs[number] = HandlerSpec.from_plain(unpack(value))
+                    self._stored[specs[number]] = _StoredHandler(number, _RECORD_SIZE + len(value))
                 case (kind, number) if kind == _INPUT:
-                    event, environment, stdin, deadline, query = value
-                    inputs[number] = ScriptInput(event, environment, stdin, deadline, query, number)
+                    event, environment, stdin, deadline, query = unpack(value)
+                    query, size = query and tuple(query), _RECORD_SIZE + len(value)
+                    inputs[number] = ScriptInput(event, environment, stdin, deadline, query, number, 0, size)
                 case (_, number):
                     begun.add(number)
+        self._last_handler = max(specs, default=0)
+        self._size = sum(one.size for one in self._stored.values()) + sum(one.stored_size for one in inputs.values())
+        self.handlers = tuple(specs[number] for number in current)
+        for spec in self.handlers:
+            self._use(spec, [])
         for number, value in sorted((key, value) for key, value in content.items() if isinstance(key, int)):
-            packed, lane, group, numbers, size, attempt, retry_at = value
+            handler, lane, group, numbers, size, attempt, retry_at = value
             given = [inputs[one] for one in numbers]
-            invocation = Invocation(number, _unpack(packed), lane, group, given, size, attempt, retry_at)
+            invocation = Invocation(number, specs[handler], lane, group, given, size, attempt, retry_at)
             for one in given:
                 one.users += 1
-            self.invocations[number] = invocation
+            self._register(invocation, [])
             if number in begun:
                 self.interrupted.append(invocation)
         return True
 
     def _content(self, invocation: Invocation) -> tuple[Any, ...]:
         return (
-            _pack(invocation.spec),
+            self._stored[invocation.spec].number,
             invocation.lane,
             invocation.group,
             [given.number for given in invocation.inputs],
@@ -149,12 +193,41 @@ class Ledger:
             invocation.retry_at,
         )
 
+    def _use(self, spec: HandlerSpec, changes: _Changes) -> int:
+        """Count a user of a handler, and return its number. For the first user, add its record to `changes`."""
+        stored = self._stored.get(spec)
+        if stored is None:
+            packed = pack(spec.to_plain())
+            self._last_handler += 1
+            stored = self._stored[spec] = _StoredHandler(self._last_handler, _RECORD_SIZE + len(packed))
+            self._size += stored.size
+            changes.append(((_HANDLER, stored.number), packed))
+        stored.users += 1
+        return stored.number
 
-@lru_cache(CACHED_HANDLERS)
-def _pack(spec: HandlerSpec) -> bytes:
-    return pack(spec.to_plain())
+    def _release(self, spec: HandlerSpec, changes: _Changes) -> None:
+        """Undo `_use`. After the last user, add the removal of the record to `changes`."""
+        stored = self._stored[spec]
+        stored.users -= 1
+        if not stored.users:
+            del self._stored[spec]
+            self._size -= stored.size
+            changes.append(((_HANDLER, stored.number), None))
+
+    def _register(self, invocation: Invocation, changes: _Changes) -> None:
+        self.invocations[invocation.number] = invocation
+        self._size += _record_size(invocation)
+        self._use(invocation.spec, changes)
+
+    def _unregister(self, invocation: Invocation) -> _Changes:
+        """Forget an invocation, but not its inputs. Return the changes of the table."""
+        changes: _Changes = [(invocation.number, None), ((_BEGUN, invocation.number), None)]
+        del self.invocations[invocation.number]
+        self._size -= _record_size(invocation)
+        self._release(invocation.spec, changes)
+        return changes
 
 
-@lru_cache(CACHED_HANDLERS)
-def _unpack(packed: bytes) -> HandlerSpec:
-    return HandlerSpec.from_plain(unpack(packed))
+def _record_size(invocation: Invocation) -> int:
+    names = invocation.lane + invocation.group
+    return _RECORD_SIZE + (len(names) if names.isascii() else len(pack(names)))

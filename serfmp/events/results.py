@@ -49,6 +49,8 @@ class Result(msgspec.Struct, frozen=True):
     """The end of standard error, if the handler keeps it separate."""
     errors_size: int = 0
     """Size of the whole standard error in bytes."""
+    explanation: str = ""
+    """The likely cause of the exit code."""
 
     @property
     def tail(self) -> bytes:
@@ -68,7 +70,7 @@ class Result(msgspec.Struct, frozen=True):
         if self.signal:
             status = f"signal: {(signal.strsignal(self.signal) or f'signal {self.signal}').lower()}"
         else:
-            status = f"exit status {self.code}"
+            status = f"exit status {self.code}" + (f" ({self.explanation})" if self.explanation else "")
         if self.timed_out:
             return f"time limit exceeded ({status})"
         return status if self.signal or self.code else ""
@@ -123,12 +125,14 @@ def outcome(invocation: Invocation, result: Result) -> dict[str, Any]:
 
 
 class HandlerHistory(msgspec.Struct):
-    """Fields as in the row of a handler."""
+    """What a worker remembers of a handler's runs."""
 
     ended: int = 0
     failed: int = 0
     dropped: int = 0
     last: deque[dict[str, Any]] = msgspec.field(default_factory=lambda: deque(maxlen=RESULTS))
+    file_warnings: list[str] = []
+    """Warnings about its `env_file` at the last run. They are logged again only if they change."""
 
 
 class Results:
@@ -152,7 +156,8 @@ class Results:
             history = self._histories.get(spec.identity) or HandlerHistory()
             events, queries = (lanes.counts(f"{kind} {spec.identity}") for kind in ("event", "query"))
             counts = {"queued": events[0] + queries[0], "running": events[1] + queries[1]}
-            rows.append(handler_row(spec) | msgspec.structs.asdict(history) | counts | {"last": list(history.last)})
+            counts |= {"ended": history.ended, "failed": history.failed, "dropped": history.dropped}
+            rows.append(handler_row(spec) | counts | {"last": list(history.last)})
         return rows
 
     def history(self, spec: HandlerSpec) -> HandlerHistory:

@@ -16,7 +16,9 @@ import signal
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final, Protocol
+
+from msgspec.structs import replace
 
 from serfmp.events.environment import AgentEnvironment
 from serfmp.events.invocation import Invocation
@@ -24,13 +26,12 @@ from serfmp.events.lanes import RESERVED_SLOTS, SLOTS
 from serfmp.events.results import Result
 from serfmp.events.scripts import Script, group_exists
 from serfmp.events.spawn import SHELL, SHORTAGES, Spawner
+from serfmp.events.windows_scripts import explain_failure
+from serfmp.plurals import counted
 from serfmp.process.child import Child
 from serfmp.process.loop import Loop
 from serfmp.process.orphans import become_subreaper
 from serfmp.process.resources import describe_shortage
-
-if TYPE_CHECKING:
-    from serfmp.events.worker import Worker
 
 STARTS_PER_ITERATION: Final = 4
 """Scripts started per loop iteration: 3 ms of work."""
@@ -66,17 +67,31 @@ NAME_SHOWN: Final = 200
 """Maximum characters of a handler's name in these lines: the name of a handler without one is its command."""
 
 
+class Invocations(Protocol):
+    """The worker, as the runner sees it."""
+
+    def next_invocation(self) -> Invocation | None:
+        """Return the invocation whose script starts next."""
+
+    def requeue(self, invocation: Invocation) -> None:
+        """Take back an invocation whose script cannot be started now."""
+
+    def on_result(self, invocation: Invocation, result: Result) -> None:
+        """Handle the end of a run."""
+
+
 class Runner:
     """The scripts of one worker process."""
 
-    def __init__(self, child: Child, worker: Worker) -> None:
+    def __init__(self, child: Child, worker: Invocations) -> None:
         self._child = child
         self._loop = child.loop
         self._worker = worker
         config = child.config
         address = f"tls://{config.rpc_addr}" if config.rpc_tls_identity else config.rpc_addr
         rpc_access = {"SERF_RPC_ADDR": address, "SERF_RPC_AUTH": config.rpc_auth}
-        self._environment = AgentEnvironment(os.environb, rpc_access)
+        self._environments = {flag: AgentEnvironment(os.environb, rpc_access, flag) for flag in (False, True)}
+        """By whether they withhold secrets."""
         self._spawner = Spawner()
         self._running: dict[int, Script] = {}
         """By process group, oldest first."""
@@ -143,8 +158,11 @@ class Runner:
 
     def _start(self, invocation: Invocation) -> bool:
         """Start a script. Return False if the host has no resources for any script."""
+        environment = self._environments[
+            invocation.spec.withholds_secrets(from_all=self._child.config.withhold_secrets)
+        ]
         try:
-            script = Script(self._loop, invocation, self._spawner, self._environment, self._nice, self._log)
+            script = Script(self._loop, invocation, self._spawner, environment, self._nice, self._log)
         except OSError as error:
             reason = (error.strerror or str(error)).lower()
             if error.errno in SHORTAGES:
@@ -177,7 +195,10 @@ class Runner:
             return  # a background process of a script
         if group_exists(script.group):
             self._background.add(script.group)
-        self._worker.on_result(script.invocation, script.end(status))
+        result = script.end(status)
+        if result.code and not result.timed_out:
+            result = replace(result, explanation=explain_failure(script.invocation.spec, result))
+        self._worker.on_result(script.invocation, result)
 
     def _agent_nice(self) -> int:
         return os.getpriority(os.PRIO_PROCESS, 0) - self._child.added_nice
@@ -244,7 +265,7 @@ class RunWatch:
                 if self._checked_at < script.started_at + after <= now:
                     due.setdefault((script.invocation.spec.title, after), []).append(script)
         for (name, after), scripts in due.items():
-            others = f" and {len(scripts) - 1} more runs" if len(scripts) > 1 else ""
+            others = f" and {counted(len(scripts) - 1, 'more run')}" if len(scripts) > 1 else ""
             self._log(
                 f"Script '{name[:NAME_SHOWN]}' still runs after {after / 60:g} min: pid {scripts[0].group}, "
                 f"event '{scripts[0].invocation.given.event}'{others}; see: serfmp handlers -verbose"

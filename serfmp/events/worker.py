@@ -10,14 +10,14 @@ continues from there, and reports the runs that were interrupted.
 
 from __future__ import annotations
 
-from collections import Counter, OrderedDict
+from collections import Counter, OrderedDict, deque
 from collections.abc import Iterable
 from functools import partial
 from typing import Any, Final
 
 from msgspec.structs import replace
 
-from serfmp.events.environment import read_variables
+from serfmp.events.environment_file import read_variables
 from serfmp.events.invocation import Invocation, script_input
 from serfmp.events.lanes import QUEUED_BYTES_LIMIT, SLOTS, Lanes
 from serfmp.events.ledger import NUMBER_STEP, Ledger
@@ -28,6 +28,7 @@ from serfmp.model import plain
 from serfmp.model.events import Event, HandlersChanged, MemberEvent
 from serfmp.model.handler_specs import HandlerSpec
 from serfmp.model.run_policy import BACKOFF_LIMIT, Overflow
+from serfmp.plurals import counted
 from serfmp.process import frames
 from serfmp.process.background import BackgroundThread
 from serfmp.process.child import Child
@@ -80,6 +81,8 @@ class Worker:
         first = (child.generation << 40) + child.start.index % NUMBER_STEP
         self._table = Table(child.descriptors["ledger"])
         self._ledger = Ledger(self._table, first, map(HandlerSpec.from_plain, child.start.handlers))
+        self._input_limit = min(INPUT_LIMIT, self._table.capacity // 8)
+        """Less than `INPUT_LIMIT` only if a limit of file size makes the table small."""
         self._lanes = Lanes()
         self._detector = DetectorChannel(
             child, members=False, on_event=self._on_event, after=self._ledger.last_event, events=self._wanted_events()
@@ -87,6 +90,8 @@ class Worker:
         self._answers = QueryAnswers(self._detector, self._ledger.invocations, self._log)
         self._files = BackgroundThread(self._loop, "environment files", SLOTS)
         """Reads the `env_file` of handlers, so that a frozen disk delays no handler without one."""
+        self._prepared: deque[Invocation] = deque()
+        """Invocations in flight whose `env_file` has been read. Later ones of their groups wait until they start."""
         self._recover()
         self._runner = Runner(child, self)
         self._loop.before_wait.append(self._compact_ledger)
@@ -128,6 +133,7 @@ class Worker:
             self._keep_last_event(event, matching)
             for invocation in self._record(event, matching):
                 self._queue(invocation, coalesce=isinstance(event, MemberEvent))
+        self._make_room()
         self._detector.acknowledge(event.sequence)
 
     def _wanted_events(self) -> list[str]:
@@ -151,12 +157,10 @@ class Worker:
         given, rejected = script_input(event, self._child.config.node, self._child.config.tags)
         if is_manual:
             given.deadline, given.query = 0.0, None
-        if specs and len(given.stdin) > INPUT_LIMIT:
+        if specs and len(given.stdin) > self._input_limit:
             self._counters["serfmp.events.too_large"] += 1
-            size = len(given.stdin)
-            self._log(
-                "WARN", f"Event '{given.kind}' has {size} bytes of input, more than {INPUT_LIMIT}; it is not handled"
-            )
+            size, limit = len(given.stdin), self._input_limit
+            self._log("WARN", f"Event '{given.kind}' has {size} bytes of input, more than {limit}; it is not handled")
             specs = []
         if specs:
             for name in rejected:
@@ -170,13 +174,21 @@ class Worker:
                 last is not None
                 and last.spec == invocation.spec
                 and last.given.environment == invocation.given.environment
-                and last.size + invocation.size <= INPUT_LIMIT
+                and last.size + invocation.size <= self._input_limit
             ):
                 self._lanes.grow(last, invocation.size)
                 self._ledger.merge(last, invocation)
                 self._counters["serfmp.events.coalesced"] += 1
                 return
         self._drop(self._lanes.push(invocation))
+
+    def _make_room(self) -> None:
+        """Drop queued invocations while the ledger is full.
+
+        The limits of the queues do not count invocations in flight, nor the handlers of earlier configurations.
+        """
+        while self._ledger.is_full and (oldest := self._lanes.drop_from_largest()) is not None:
+            self._drop([oldest])
 
     def _drop(self, dropped: list[Invocation]) -> None:
         if not dropped:
@@ -200,7 +212,8 @@ class Worker:
             self._log(
                 "WARN",
                 f"Script '{title}' is too slow for its events: the {number} {which} "
-                f"(limits: {limit} events of a handler, {QUEUED_BYTES_LIMIT} bytes in all)",
+                f"(limits: {counted(limit, 'event')} of a handler, {QUEUED_BYTES_LIMIT} bytes in all, "
+                f"{self._ledger.size_limit} with those that run)",
             )
         for title, number in self._expired.items():
             self._log("WARN", f"Queries that timed out before the script '{title}' could start: {number}")
@@ -212,7 +225,7 @@ class Worker:
     def next_invocation(self) -> Invocation | None:
         """Return the invocation whose script starts next, and record that it has begun."""
         now = self._loop.clock()
-        while (invocation := self._lanes.next()) is not None:
+        while (invocation := self._next_prepared() or self._lanes.next()) is not None:
             file = invocation.spec.run.environment_file
             if 0.0 < invocation.given.deadline < now:
                 self._counters["serfmp.queries.late"] += 1
@@ -221,19 +234,37 @@ class Worker:
                 self._ledger.finish([invocation])
                 self._lanes.finish(invocation)
             elif file and invocation.variables is None:
-                self._files.submit(partial(read_variables, file), partial(self._on_variables, invocation))
+                self._lanes.set_paused(invocation, True)
+                warnings: list[str] = []
+                read = partial(read_variables, file, warnings.append)
+                self._files.submit(read, partial(self._on_variables, invocation, warnings))
             else:
                 self._ledger.begin(invocation)
                 return invocation
         return None
 
-    def _on_variables(self, invocation: Invocation, variables: dict[bytes, bytes] | None, error: str) -> None:
+    def _next_prepared(self) -> Invocation | None:
+        if not self._prepared:
+            return None
+        self._lanes.set_paused(self._prepared[0], False)
+        return self._prepared.popleft()
+
+    def _on_variables(
+        self, invocation: Invocation, warnings: list[str], variables: dict[bytes, bytes] | None, error: str
+    ) -> None:
         """Let an invocation start, now that the `env_file` of its handler has been read."""
+        history = self._results.history(invocation.spec)
+        if warnings != history.file_warnings:
+            history.file_warnings = warnings
+            for warning in warnings:
+                self._log("WARN", f"env_file {warning}")
         if variables is None:
-            self.on_result(invocation, Result(error=f"env_file {invocation.spec.run.environment_file}: {error}"))
+            path = invocation.spec.run.environment_file.removeprefix("-")
+            self._lanes.set_paused(invocation, False)
+            self.on_result(invocation, Result(error=f"env_file {path}: {error.removeprefix(f'{path}: ')}"))
         else:
             invocation.variables = variables
-            self._lanes.requeue(invocation)
+            self._prepared.append(invocation)
 
     def requeue(self, invocation: Invocation) -> None:
         """Requeue an invocation whose script cannot be started now."""
@@ -300,6 +331,7 @@ class Worker:
         if not created:
             return None
         self._queue(created[0], coalesce=False)
+        self._make_room()
         if created[0].number not in self._ledger.invocations:
             return None  # dropped
         return {"invocation": created[0].number, "last": last is not None}
@@ -331,7 +363,8 @@ class Worker:
         self._exit_at = self._loop.clock() + ANSWER_TIME
         self._log_drops()
         if self._lanes.queued:
-            self._log("WARN", f"{self._lanes.queued} invocations of handlers are given up, because the agent stops")
+            queued = counted(self._lanes.queued, "invocation of a handler is", "invocations of handlers are")
+            self._log("WARN", f"{queued} given up, because the agent stops")
         self._wait_for_answers()
 
     def _wait_for_answers(self) -> None:

@@ -154,7 +154,7 @@ def test_while_an_environment_file_cannot_be_read_only_its_handler_waits(
     path, thawed, seen = tmp_path / "env", tmp_path / "thawed", tmp_path / "seen"
     path.write_text("VALUE=old\n")
 
-    def read_from_frozen_disk(name: str) -> dict[bytes, bytes]:
+    def read_from_frozen_disk(name: str, _warn: object) -> dict[bytes, bytes]:
         eventually(thawed.exists, 60, "the disk works")
         return read_variables(name)
 

@@ -201,7 +201,6 @@ def test_an_environment_file_has_the_format_of_systemd(tmp_path: Path) -> None:
 PLAIN=some text  with "quotes" $HOME \t
   SPACES = x
 no assignment
-export NO=1
 SINGLE='a $x \\n
 two lines # no comment'
 DOUBLE="a \\"b\\" \\$c \\n d\\\\"
@@ -244,7 +243,7 @@ def test_a_file_that_is_no_environment_file_is_refused(tmp_path: Path) -> None:
     (tmp_path / "binary").write_bytes(b"A=\0")
     for name, reason in {
         "pipe": "not a regular file",
-        "large": "more than 65536 bytes",
+        "large": "exceeds the limit of 65536",
         "binary": "a NUL byte",
     }.items():
         with pytest.raises(UserError, match=reason):
