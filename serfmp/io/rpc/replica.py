@@ -12,9 +12,7 @@ from collections import Counter
 from functools import cache, lru_cache
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
-import re2
-
-from serfmp.errors import UserError
+from serfmp.filters import member_filter
 from serfmp.io.rpc import encoding
 from serfmp.model import plain
 from serfmp.model.members import Member, MemberStatus
@@ -94,15 +92,15 @@ class Replica:
         """Return the answer to `members-filtered`. Raise `UserError` for an invalid regular expression."""
         if not (tags or status or name):
             return self.encode_members()
-        name_pattern = _compile(name) if name else None
-        status_pattern = _compile(status) if status else None
-        tag_patterns = [(key, _compile(expression)) for key, expression in tags.items()]
-        statuses = {item for item in MemberStatus if status_pattern is None or status_pattern.search(_raw(item.label))}
+        name_pattern = member_filter(name) if name else None
+        status_pattern = member_filter(status) if status else None
+        tag_patterns = [(key, member_filter(expression)) for key, expression in tags.items()]
+        statuses = {item for item in MemberStatus if status_pattern is None or status_pattern.matches(item.label)}
 
         @cache  # many members have equal tags
         def has_tags(encoded: bytes) -> bool:
             found = unpack(encoded)
-            return all(pattern.search(_raw(found.get(key, ""))) for key, pattern in tag_patterns)
+            return all(pattern.matches(found.get(key, "")) for key, pattern in tag_patterns)
 
         return encoding.encode_members(
             [
@@ -110,7 +108,7 @@ class Replica:
                 for node, (encoded, node_status, node_tags) in self._table.items()
                 if node_status in statuses
                 and (not tag_patterns or has_tags(node_tags))
-                and (name_pattern is None or name_pattern.search(_raw(node)))
+                and (name_pattern is None or name_pattern.matches(node))
             ]
         )
 
@@ -136,19 +134,3 @@ def _encode(row: Any) -> tuple[str, tuple[bytes, MemberStatus, bytes]]:
 def _share(encoded: bytes) -> bytes:
     """Return an earlier object with the same bytes, if there is one."""
     return encoded
-
-
-def _raw(text: str) -> bytes:
-    return text.encode("utf-8", "surrogateescape")
-
-
-def _compile(expression: str) -> Any:
-    """Compile a regular expression between `^` and `$`. As in Serf, `a|b` thus means `^a` or `b$`."""
-    options = re2.Options()
-    options.log_errors = False
-    try:
-        return re2.compile(b"^" + _raw(expression) + b"$", options)
-    except re2.error as error:
-        reason = error.args[0] if error.args else "unknown"
-        text = reason.decode("utf-8", "replace") if isinstance(reason, bytes) else str(reason)
-        raise UserError(f"Failed to compile regex '{expression}': {text}") from None
