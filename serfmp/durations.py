@@ -22,6 +22,8 @@ _NANOSECONDS: Final = {
     "h": 3_600_000_000_000,
 }
 _LIMIT: Final = 2**63
+_LENGTH_LIMIT: Final = 1000
+"""Maximum characters of a duration. Python refuses to convert numbers with some thousand digits."""
 _PART: Final = r"(?P<number>[0-9]+\.?[0-9]*|\.[0-9]+)(?P<unit>[^0-9.]*)"
 """Not compiled here, because most commands read no duration."""
 
@@ -31,7 +33,7 @@ def parse_duration(text: str) -> float:
     rest = text[1:] if text[:1] in {"+", "-"} else text
     if rest == "0":
         return 0.0
-    if not rest:
+    if not rest or len(rest) > _LENGTH_LIMIT:
         raise UserError(f'time: invalid duration "{text}"')
     from fractions import Fraction  # takes 2 ms, which most commands save
 
@@ -46,7 +48,8 @@ def parse_duration(text: str) -> float:
         if not unit:
             raise UserError(f'time: missing unit in duration "{text}"')
         if unit not in _NANOSECONDS:
-            raise UserError(f'time: unknown unit "{unit}" in duration "{text}"')
+            units = "the units are ns, us, ms, s, m and h, and a day is 24h"
+            raise UserError(f'time: unknown unit "{unit}" in duration "{text}"; {units}')
         total += Fraction(part["number"].rstrip(".")) * _NANOSECONDS[unit]
         position = part.end()
     if total >= _LIMIT:

@@ -2,26 +2,39 @@
 
 Keys are matched ignoring letter case. Unknown keys and wrong values are errors, reported together for each file, with
 the line in files of several lines. A key with the value `null` counts as missing. The wording is that of Serf.
+
+Mistakes with which Serf starts, such as a key given twice or a fraction for a whole number, are warnings.
 """
 
 from __future__ import annotations
 
 import json
+import math
+import os
+import re
 import tomllib
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any, Final
 
+from serfmp.config import text_files
+from serfmp.config.json_text import UNEXPECTED_END, entry_lines, parse_json
 from serfmp.config.settings import SETTINGS, Handlers, Tags, Texts
+from serfmp.config.text_files import TextFileError, decode_text, line_at, read_bytes
 from serfmp.config.toml_lines import toml_lines
 from serfmp.durations import parse_duration
-from serfmp.errors import UserError, suggestion
+from serfmp.errors import UserError, suggestion, system_error_text
 
 SECTION: Final = "mdns"
 """The only key with a map of settings. Their keys are `mdns.NAME` in `SETTINGS`."""
 
-FILE_SIZE_LIMIT: Final = 16 * 1024 * 1024
+FILE_SIZE_LIMIT: Final = text_files.FILE_SIZE_LIMIT
 """Maximum size of a configuration file in bytes."""
+
+_ENDINGS: Final = (".json", ".toml")
+
+_MAY_HAVE_NUL: Final = frozenset({"label", "rpc_auth", "tags"})
+"""Settings that are only sent or compared. The system takes no path, name or command with a NUL byte."""
 
 _GO_TYPES: Final[Mapping[type, str]] = {
     bool: "bool",
@@ -42,104 +55,91 @@ class FileError(UserError):
         self.lines = lines
 
 
-def find_files(path: str) -> list[str]:
+def _ignore(_warning: str) -> None:
+    """Drop a warning."""
+
+
+def find_files(path: str, warn: Callable[[str], None] = _ignore) -> list[str]:
     """Return the file itself, or the `.json` and `.toml` files of a directory in byte order. Raise `UserError`."""
     place = Path(path)
+    files = []
     try:
         if not place.is_dir():
             return [path]
-        names = sorted((entry.name for entry in place.iterdir() if entry.is_file()), key=lambda name: name.encode())
+        for entry in sorted(place.iterdir(), key=os.fsencode):
+            if not entry.name.endswith(_ENDINGS):
+                if entry.name.lower().removesuffix(".txt").endswith(_ENDINGS):
+                    warn(f"{entry}: the file is not read; its name must end in .json or .toml, in lower case")
+            elif entry.is_file():
+                files.append(str(entry))
+            elif not entry.is_dir():
+                warn(f"{entry}: it is not read, because it is neither a file nor a link to one")
     except OSError as error:
-        raise UserError(f"Error reading '{path}': {(error.strerror or str(error)).lower()}") from None
-    return [str(place / name) for name in names if name.endswith((".json", ".toml"))]
+        raise UserError(f"Error reading '{path}': {system_error_text(error)}") from None
+    return files
 
 
-def read_file(path: str) -> tuple[dict[str, Any], dict[str, int]]:
+def read_file(
+    path: str, warn: Callable[[str], None] = _ignore, timeout: float | None = None
+) -> tuple[dict[str, Any], dict[str, int]]:
     """Return the values of a file and their lines, both by key. Raise `UserError`, for wrong values `FileError`.
 
-    A file of one line has no lines.
+    A file of one line has no lines. `warn` gets warnings that begin with the path. `timeout` is that of `read_bytes`.
     """
     try:
-        data = Path(path).read_bytes()
+        text = decode_text(read_bytes(path, FILE_SIZE_LIMIT, timeout=timeout), path, warn)
     except OSError as error:
-        raise UserError(f"Error reading '{path}': open {path}: {(error.strerror or str(error)).lower()}") from None
-    if len(data) > FILE_SIZE_LIMIT:
-        raise UserError(f"Error reading '{path}': its size of {len(data)} bytes exceeds {FILE_SIZE_LIMIT}")
+        raise UserError(f"Error reading '{path}': open {path}: {system_error_text(error)}") from None
+    except TextFileError as error:
+        raise UserError(f"Error reading '{path}': {error.cause}") from None
+    # No TOML begins with a brace.
+    is_toml = path.lower().endswith(".toml") and not text.lstrip().startswith("{")
     try:
-        content, lines = _parse_toml(data) if path.endswith(".toml") else _parse_json(data)
-        return decode(content, lines), lines
+        content, lines = _parse_toml(text) if is_toml else _parse_json(text, path, warn)
+        return decode(content, lines, lambda warning: warn(f"{path}: {warning}")), lines
     except RecursionError:
         raise UserError(f"Error decoding '{path}': it is nested too deeply") from None
+    except ValueError:
+        # Python converts no number with some thousand digits, neither from text nor to it.
+        if (number := re.search("[0-9a-fA-F_]{1000}", text)) is None:
+            raise
+        place = _in_line(line_at(text, number.start()))
+        raise UserError(f"Error decoding '{path}': a number is too large{place}") from None
     except FileError as error:
         raise FileError(f"Error decoding '{path}': {error}", error.values, error.lines) from None
     except UserError as error:
         raise UserError(f"Error decoding '{path}': {error}") from None
 
 
-def _parse_toml(data: bytes) -> tuple[Any, dict[str, int]]:
+def _parse_toml(text: str) -> tuple[Any, dict[str, int]]:
+    text = text.replace("\r\n", "\n")
+    if "\0" in text:
+        raise UserError(f"it contains a NUL byte{_in_line(line_at(text, text.index(chr(0))))}")
     try:
-        text = data.decode("utf-8-sig").replace("\r\n", "\n")
         value = tomllib.loads(text)
-        found = toml_lines(text) if "\n" in text.rstrip() else {}
     except tomllib.TOMLDecodeError as error:
         raise UserError(str(error)) from None
-    except UnicodeDecodeError as error:
-        line = data.count(b"\n", 0, error.start) + 1
-        raise UserError(f"invalid UTF-8 (line {line})") from None
+    found = toml_lines(text) if "\n" in text.rstrip() else {}
     return value, {_key(name): line for name, line in found.items()}
 
 
-def _parse_json(data: bytes) -> tuple[Any, dict[str, int]]:
-    text = data.decode(json.detect_encoding(data), "replace")
-    start = len(text) - len(text.lstrip())
-    if start == len(text):
+def _parse_json(text: str, path: str, warn: Callable[[str], None]) -> tuple[Any, dict[str, int]]:
+    """Return the value, and the lines of its keys and of their entries, such as `tags.role` and `start_join.0`."""
+    if not text.strip():
         raise UserError("EOF")
     try:
-        # Anything after the value is ignored, as in Serf.
-        value, end = json.JSONDecoder().raw_decode(text, start)
-    except json.JSONDecodeError as error:
-        raise UserError(_json_error(text, error)) from None
-    return value, _json_lines(text, start) if isinstance(value, dict) and "\n" in text[start:end] else {}
+        value = parse_json(text, path, warn)
+    except TextFileError as error:
+        cause = error.cause.replace(UNEXPECTED_END, "unexpected EOF")
+        if not text.lstrip().startswith("{") and re.search(r"(?m)^[ \t]*[\w.]+[ \t]*=", text):
+            cause += "; the file is read as JSON, because its name does not end in .toml"
+        raise UserError(cause) from None
+    if not isinstance(value, dict) or "\n" not in text.strip():
+        return value, {}
+    return value, {_key(".".join(map(str, entry))): line for entry, line in entry_lines(text) if len(entry) <= 2}
 
 
-def _json_lines(text: str, start: int, prefix: str = "") -> dict[str, int]:
-    """Return the lines of the entries in the valid JSON object or list at `start`.
-
-    Entries of inner objects and lists are named `key.entry`, such as `tags.role` and `start_join.0`.
-    """
-    read = json.JSONDecoder().raw_decode
-    lines: dict[str, int] = {}
-    line, counted, at = text.count("\n", 0, start) + 1, start, start + 1
-    while text[at := _skip_gap(text, at)] not in "]}":
-        line += text.count("\n", counted, at)
-        counted = at
-        name, end = (str(len(lines)), at) if text[start] == "[" else read(text, at)
-        key = _key(prefix + name)
-        lines[key] = line
-        value_at = _skip_gap(text, end)
-        if not prefix and text[value_at] in "[{":
-            lines |= _json_lines(text, value_at, f"{key}.")
-        _value, at = read(text, value_at)
-    return lines
-
-
-def _skip_gap(text: str, at: int) -> int:
-    while text[at] in " \t\r\n,:":
-        at += 1
-    return at
-
-
-def _json_error(text: str, error: json.JSONDecodeError) -> str:
-    rest = text[error.pos :].lstrip()
-    place = _in_line(error.lineno) if "\n" in text.strip() else ""
-    if not rest or error.msg.startswith("Unterminated"):
-        return f"unexpected EOF{place}"
-    if error.msg.startswith(("Expecting property name", "Illegal trailing")):
-        return f"invalid character '{rest[0]}' looking for beginning of object key string{place}"
-    return f"{error.msg} at line {error.lineno}, column {error.colno}"
-
-
-def decode(content: Any, lines: dict[str, int] | None = None) -> dict[str, Any]:
+def decode(content: Any, lines: dict[str, int] | None = None, warn: Callable[[str], None] = _ignore) -> dict[str, Any]:
     """Return the values of a parsed file by key, durations in seconds.
 
     Raise `FileError` with all unknown keys and wrong values, and with their lines if these are given.
@@ -163,6 +163,8 @@ def decode(content: Any, lines: dict[str, int] | None = None) -> dict[str, Any]:
             found: list[str] = []
             values[key] = _converted(key, value, found)
             errors += [error + _place(error, key, lines) for error in found]
+            for warning in () if found else _find_doubts(key, value):
+                warn(warning + _place(warning, key, lines))
     if unknown:
         errors.append(f"'' has invalid keys: {', '.join(sorted(unknown))}")
     faults = []
@@ -170,6 +172,8 @@ def decode(content: Any, lines: dict[str, int] | None = None) -> dict[str, Any]:
         faults.append(f"{len(errors)} error(s) decoding:\n\n" + "\n".join(f"* {error}" for error in errors))
     for key, value in values.items():
         try:
+            if key not in _MAY_HAVE_NUL and _has_nul(value):
+                raise UserError("it contains a NUL byte (\\u0000)")
             if SETTINGS[key].type is float:
                 values[key] = _seconds(value)
             elif SETTINGS[key].type == Handlers:
@@ -184,6 +188,25 @@ def decode(content: Any, lines: dict[str, int] | None = None) -> dict[str, Any]:
     if faults:
         raise FileError("\n".join(faults), values, lines)
     return values
+
+
+def _has_nul(value: Any) -> bool:
+    """Return whether a text, or a text in a list, contains NUL."""
+    return any(isinstance(item, str) and "\0" in item for item in (value if isinstance(value, list) else [value]))
+
+
+def _find_doubts(key: str, value: Any) -> Iterator[str]:
+    """Yield warnings about a valid value that is probably not what its author meant."""
+    if isinstance(value, float) and not value.is_integer():
+        yield f"'{key}' must be a whole number, so {value} is read as {int(value)}"
+    if key == "tags":
+        for name, item in value.items():
+            if _has_nul([name, item]):
+                yield f"{f'tags[{name}]'!r} contains a NUL byte, so handlers do not get this tag"
+            if name in SETTINGS and SETTINGS[name].secret:
+                yield f"'tags[{name}]' is a tag, which all members see; to use it as a setting, move it before the tags"
+    elif key in _MAY_HAVE_NUL and _has_nul(value):
+        yield f"'{key}' contains a NUL byte, which no flag or environment variable can contain"
 
 
 def line_of(key: str, lines: Mapping[str, int]) -> int | None:
@@ -222,7 +245,10 @@ def _converted(key: str, value: Any, errors: list[str]) -> Any:
     """Return the value in the type of its setting, durations as text. Add errors in Serf's words to `errors`."""
     kind = SETTINGS[key].type
     if kind is int and isinstance(value, float):
-        return int(value)
+        if math.isfinite(value):
+            return int(value)
+        errors.append(f"'{key}' expected a whole number, got {'NaN' if math.isnan(value) else 'one that is too large'}")
+        return None
     if kind == Tags:
         if not isinstance(value, dict):
             errors.append(f"'{key}' expected a map, got '{_go_type(value)}'")
@@ -245,7 +271,7 @@ def _expect(place: str, wanted: type, value: Any, errors: list[str]) -> Any:
     if isinstance(value, wanted) and (wanted is not int or not isinstance(value, bool)):
         return value
     name = "string" if wanted is str else wanted.__name__
-    shown = str(value).lower() if isinstance(value, bool) else value
+    shown = json.dumps(value, ensure_ascii=False, default=str) if isinstance(value, bool | list | dict) else value
     errors.append(f"'{place}' expected type '{name}', got unconvertible type '{_go_type(value)}', value: '{shown}'")
     return wanted()
 

@@ -12,7 +12,7 @@ import json
 import re
 from typing import TYPE_CHECKING, Any, Final
 
-from serfmp.config.text_files import TextFileError, line_at
+from serfmp.config.text_errors import TextFileError, line_at
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -23,7 +23,9 @@ DIGITS_LIMIT: Final = 100
 WARNINGS_LIMIT: Final = 20
 """Maximum number of repeated keys of a file that get a warning."""
 
-_TOKEN: Final = r'"(?:[^"\\]++|\\.)*+"|[{}\[\]]|[^\s,:{}\[\]"]++'
+UNEXPECTED_END: Final = "unexpected end of JSON input"
+
+_WORD: Final = r'"(?:[^"\\]++|\\.)*+"|[{}\[\]]|[^\s,:{}\[\]"]++'
 _HALF_CHARACTER: Final = "[\ud800-\udc7f\udd00-\udfff]"
 """Surrogates that no encoding can write. The others stand for bytes that are not UTF-8."""
 
@@ -71,9 +73,9 @@ def entry_lines(text: str) -> Iterator[tuple[tuple[str | int, ...], int]]:
     """Yield the path and the line of each entry in the first value of a valid text, such as `("tags", "role"), 3`."""
     path: list[str | int] = []
     line, counted, awaits_value = 1, 0, False
-    for token in re.finditer(_TOKEN, text):
-        line += text.count("\n", counted, token.start())
-        counted, word = token.start(), token[0]
+    for found in re.finditer(_WORD, text):
+        line += text.count("\n", counted, found.start())
+        counted, word = found.start(), found[0]
         if word in {"}", "]"}:
             path.pop()
         elif path and isinstance(path[-1], str) and not awaits_value:
@@ -105,9 +107,9 @@ def _repeated_keys(text: str) -> Iterator[str]:
 
 
 def _refuse_half_characters(text: str, path: str) -> None:
-    for token in re.finditer(_TOKEN, text):
-        if "\\" in token[0] and re.search(_HALF_CHARACTER, json.loads(token[0])):
-            line = line_at(text, token.start())
+    for found in re.finditer(_WORD, text):
+        if "\\" in found[0] and re.search(_HALF_CHARACTER, json.loads(found[0])):
+            line = line_at(text, found.start())
             raise TextFileError(path, f"a \\u escape is only half of a surrogate pair (line {line})")
 
 
@@ -121,15 +123,17 @@ def _explain(text: str, error: json.JSONDecodeError) -> str:
     if error.msg.startswith("Illegal trailing"):  # from Python 3.13 on, which points at the comma
         at = len(text) - len(text[at + 1 :].lstrip())
     before, rest = text[:at].rstrip(), text[at:]
-    if not text.strip():
-        return "unexpected end of JSON input: the file is empty"
+    # Serf's errors name no line, which a file of one line does not need.
+    has_lines = "\n" in text.strip()
     if not rest.strip() or error.msg.startswith("Unterminated"):
-        missing = "a quotation mark" if rest.strip() else "a value or a closing brace or bracket"
-        return f"unexpected end of JSON input: {missing} is missing (line {line_at(text, at if rest else len(before))})"
+        line = line_at(text, at if rest.strip() else len(before))
+        return f"{UNEXPECTED_END} (line {line})" if has_lines else UNEXPECTED_END
     if before.endswith(",") and rest[0] in "]}" and not error.msg.startswith("Invalid"):
         cause, at = f"JSON allows no trailing comma before '{rest[0]}'; remove it", len(before) - 1
     else:
         cause = _cause(error.msg, rest, is_first=not before)
+    if cause.startswith("invalid character") and not has_lines:
+        return cause
     return f"{cause} (line {line_at(text, at)}, column {at - text.rfind(chr(10), 0, at)})"
 
 
@@ -152,10 +156,12 @@ def _cause(message: str, rest: str, *, is_first: bool) -> str:
         return f"there is an invisible character, U+{ord(character):04X}; remove it"
     if re.match(r"(?:True|False|None|TRUE|FALSE|NULL)\b", rest):
         return "JSON writes true, false and null in lower case"
+    if re.match(r"(?i)-?(?:nan|inf)\b", rest):
+        return "JSON has only finite numbers"
     if is_first:
         return "it is not JSON, which begins with { or ["
     if message.startswith("Expecting property name"):
-        return f"invalid character '{character}' looking for beginning of object key string; keys need double quotes"
+        return f"invalid character '{character}' looking for beginning of object key string"
     if message.startswith("Expecting ':'"):
         return "a colon is missing after a key"
     if message.startswith("Expecting ','"):

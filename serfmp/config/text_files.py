@@ -15,9 +15,10 @@ from __future__ import annotations
 import codecs
 import os
 import stat
+import time
 from typing import TYPE_CHECKING, Any, Final
 
-from serfmp.errors import UserError
+from serfmp.config.text_errors import TextFileError, line_at
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -25,6 +26,17 @@ if TYPE_CHECKING:
 
     Opener = Callable[[str, int], int]
     Warn = Callable[[str], None]
+
+__all__ = [
+    "FILE_SIZE_LIMIT",
+    "TextFileError",
+    "decode_text",
+    "line_at",
+    "read_bytes",
+    "read_json",
+    "read_stream",
+    "read_text",
+]
 
 FILE_SIZE_LIMIT: Final = 16 * 1024 * 1024
 """Maximum size of a file in bytes, unless its kind has a lower limit."""
@@ -41,33 +53,29 @@ _ZEROS: Final = {"x000": "UTF-32-LE", "000x": "UTF-32-BE", "x0x0": "UTF-16-LE", 
 """Encodings of files without a mark, by the zeros among their first four bytes. Such files begin with ASCII."""
 
 
-class TextFileError(UserError):
-    """The content of a file cannot be used. `cause` is the text without the path, for callers that name it."""
-
-    def __init__(self, path: str, cause: str) -> None:
-        super().__init__(path, cause)
-        self.path = path
-        self.cause = cause
-
-    def __str__(self) -> str:
-        return f"{self.path}: {self.cause}"
-
-
 def read_bytes(
-    path: str, limit: int = FILE_SIZE_LIMIT, *, opener: Opener | None = None, regular_only: bool = False
+    path: str,
+    limit: int = FILE_SIZE_LIMIT,
+    *,
+    opener: Opener | None = None,
+    regular_only: bool = False,
+    timeout: float | None = None,
 ) -> bytes:
     """Return the content of a file, unchanged. Raise `OSError`, or `TextFileError` for more than `limit` bytes.
 
     `opener` is that of `open`. `regular_only` refuses pipes and devices, for callers that must not wait for a writer.
+    `timeout` is the maximum number of seconds to wait for all of their content.
     """
     if "\0" in path:
         raise TextFileError(path.replace("\0", "\\0"), "the path contains a NUL byte")
-    extra = os.O_NONBLOCK if regular_only else 0
+    extra = os.O_NONBLOCK if regular_only or timeout is not None else 0
     with open(path, "rb", opener=lambda name, flags: (opener or os.open)(name, flags | extra)) as file:
         status = os.fstat(file.fileno())
         if not stat.S_ISREG(status.st_mode):
             if regular_only:
                 raise TextFileError(path, "it is not a regular file")
+            if timeout is not None:
+                return _read_limited(_timed_reader(file.fileno(), path, timeout), path, limit)
         elif status.st_size > limit:
             raise TextFileError(path, f"its size of {status.st_size} bytes exceeds the limit of {limit}")
         return read_stream(file, path, limit)
@@ -75,8 +83,27 @@ def read_bytes(
 
 def read_stream(file: IO[bytes], name: str, limit: int = FILE_SIZE_LIMIT) -> bytes:
     """Return the rest of an open file, such as standard input. Raise as `read_bytes` does."""
+    return _read_limited(file.read, name, limit)
+
+
+def _timed_reader(descriptor: int, path: str, timeout: float) -> Callable[[int], bytes]:
+    import select
+
+    deadline = time.monotonic() + timeout
+    poll = select.poll()
+    poll.register(descriptor, select.POLLIN)
+
+    def read(size: int) -> bytes:
+        if not poll.poll(max(0.0, deadline - time.monotonic()) * 1000):
+            raise TextFileError(path, f"it is a pipe or a device, and did not end within {timeout:g} s")
+        return os.read(descriptor, size)
+
+    return read
+
+
+def _read_limited(read: Callable[[int], bytes], name: str, limit: int) -> bytes:
     data = bytearray()
-    while chunk := file.read(min(_CHUNK, limit + 1 - len(data))):
+    while chunk := read(min(_CHUNK, limit + 1 - len(data))):
         data += chunk
         if len(data) > limit:
             raise TextFileError(name, f"its size exceeds the limit of {limit} bytes")
@@ -143,8 +170,3 @@ def _encoding(data: bytes) -> str:
         if data.startswith(mark):
             return encoding
     return _ZEROS.get("".join("x" if byte else "0" for byte in data[:4]), "UTF-8")
-
-
-def line_at(text: str, position: int) -> int:
-    """Return the number of the line with this character, counted from 1."""
-    return text.count("\n", 0, position) + 1

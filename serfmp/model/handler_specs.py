@@ -16,23 +16,22 @@ lists all mistakes, each with its place.
 from __future__ import annotations
 
 import json
+import os
 import re
 import sys
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from enum import StrEnum
 from functools import cached_property
-from pathlib import Path
 from typing import Any, Final
 
 import msgspec
 from msgspec import structs
 
 from serfmp.digest import short_digest
-from serfmp.durations import parse_duration
 from serfmp.errors import UserError, suggestion
 from serfmp.model.events import Event, EventKind, MemberEvent
-from serfmp.model.objects import describe, read_object
+from serfmp.model.objects import describe, read_flag, read_object, read_seconds, read_text, read_texts, read_whole
 from serfmp.model.run_policy import (
     BACKOFF,
     DEFAULT,
@@ -52,6 +51,9 @@ from serfmp.model.template import build_template
 
 CONCURRENCY: Final = 4
 """Default of handlers whose runs may overlap."""
+
+HANDLERS_LIMIT: Final = 1024
+"""Maximum number of handlers of an agent."""
 
 CONCURRENCY_MAX: Final = 64
 RETRIES_MAX: Final = 100
@@ -150,6 +152,10 @@ def parse_handlers(entries: Iterable[object], where: str = "event_handlers") -> 
 
     Raise `UserError` with all mistakes: Serf's message for a wrong filter in a string, otherwise with the place.
     """
+    entries = list(entries)
+    if len(entries) > HANDLERS_LIMIT:
+        advice = "let one script serve several events"
+        raise UserError(f"{where}: {len(entries)} handlers are more than the maximum of {HANDLERS_LIMIT}; {advice}")
     specs: list[HandlerSpec] = []
     faults: list[str] = []
     for number, entry in enumerate(entries):
@@ -254,42 +260,15 @@ def _find_faults(found: Mapping[str, Any], given: Collection[str]) -> Iterator[s
         yield f".run: {_NO_COMMAND}"
 
 
-def _text(value: object) -> str:
-    if not isinstance(value, str):
-        raise UserError(f"a text is expected, not {describe(value)}")
-    if "\0" in value:
-        raise UserError("it holds a NUL byte")
-    return value
-
-
-def _texts(value: object) -> tuple[str, ...]:
-    if not isinstance(value, list) or not all(isinstance(item, str) and "\0" not in item for item in value):
-        raise UserError(f"a list of texts is expected, not {describe(value)}")
-    return tuple(value)
-
-
-def _flag(value: object) -> bool:
-    if not isinstance(value, bool):
-        raise UserError(f"true or false is expected, not {describe(value)}")
-    return value
-
-
 def _whole(lowest: int, highest: int) -> Callable[[object], int]:
-    def check(value: object) -> int:
-        if not isinstance(value, int) or isinstance(value, bool):
-            raise UserError(f"a whole number is expected, not {describe(value)}")
-        if not lowest <= value <= highest:
-            raise UserError(f"{value} is not between {lowest} and {highest}")
-        return value
-
-    return check
+    return lambda value: read_whole(value, lowest, highest)
 
 
 def _size(highest: int) -> Callable[[object], int]:
     def check(value: object) -> int:
         if not isinstance(value, str):
             return _whole(0, highest)(value)
-        parts = re.fullmatch(r"(\d+) *([KMG](?:iB)?)?", value, re.ASCII | re.IGNORECASE)
+        parts = re.fullmatch(r"(\d{1,30}) *([KMG](?:iB)?)?", value, re.ASCII | re.IGNORECASE)
         if parts is None:
             raise UserError(f"'{value}' is no size; write bytes, or 64KiB, 512MiB, 2GiB")
         size = int(parts[1]) << 10 * " KMG".index((parts[2] or " ")[0].upper())
@@ -300,27 +279,17 @@ def _size(highest: int) -> Callable[[object], int]:
     return check
 
 
-def _seconds(value: object) -> float:
-    if isinstance(value, str):
-        value = parse_duration(value)
-    if not isinstance(value, int | float) or isinstance(value, bool):
-        raise UserError(f"a duration such as 30s, or a number of seconds, is expected, not {describe(value)}")
-    if value < 0:
-        raise UserError(f"{value} is negative")
-    return float(value)
-
-
 def _choice(choices: type[StrEnum]) -> Callable[[object], StrEnum]:
     def check(value: object) -> StrEnum:
         if value not in [*choices]:
-            raise UserError(f"'{value}' is none of {', '.join(choices)}")
+            raise UserError(f"{describe(value)} is none of {', '.join(choices)}")
         return choices(str(value))
 
     return check
 
 
 def _patterns(value: object) -> tuple[Pattern, ...]:
-    texts = _texts(value)
+    texts = read_texts(value)
     patterns = [parse_pattern(text) for text in texts]
     faults = [
         f"[{number}]: '{text}' is no filter{suggestion(text.partition(':')[0], _KINDS)}; such as member-join, "
@@ -337,11 +306,11 @@ def _patterns(value: object) -> tuple[Pattern, ...]:
 
 def _command(value: object) -> str | tuple[str, ...]:
     if isinstance(value, list):
-        words = _texts(value)
+        words = read_texts(value)
         if not words or not words[0]:
             raise UserError("the list is empty or names no program")
         return words
-    if not _text(value).strip():
+    if not read_text(value).strip():
         raise UserError(_NO_COMMAND)
     return str(value)
 
@@ -355,33 +324,33 @@ def _render(value: object) -> tuple[str, str, tuple[str, ...]]:
 
 
 def _directory(value: object) -> str:
-    path = _text(value)
-    if path and not Path(path).is_dir():
+    path = read_text(value)
+    if path and not os.path.isdir(path):  # noqa: PTH112  Path.is_dir raises for a path that cannot be searched
         raise UserError(f"there is no directory '{path}'")
     return path
 
 
 _NO_COMMAND: Final = "what to run is missing: a shell line, or a list with a program and its arguments"
 _CHECKS: Final[dict[str, Callable[[Any], Any]]] = {
-    "name": _text,
+    "name": read_text,
     "on": _patterns,
     "run": _command,
     "render": _render,
     "cwd": _directory,
-    "env": lambda value: None if value == "inherit" else _texts(value),
-    "env_file": _text,
+    "env": lambda value: None if value == "inherit" else read_texts(value),
+    "env_file": read_text,
     "nice": _whole(0, NICE_MAX),
     "limits": lambda value: read_object(
         value, {"address_space": _size(2**62), "cpu_seconds": _whole(0, 2**31), "open_files": _whole(0, 2**31)}
     ),
-    "output": lambda value: read_object(value, {"limit": _size(OUTPUT_MAX), "separate": _flag}),
-    "report_errors": _flag,
-    "timeout": _seconds,
-    "grace": _seconds,
+    "output": lambda value: read_object(value, {"limit": _size(OUTPUT_MAX), "separate": read_flag}),
+    "report_errors": read_flag,
+    "timeout": read_seconds,
+    "grace": read_seconds,
     "order": _choice(Order),
     "concurrency": _whole(1, CONCURRENCY_MAX),
     "queue": lambda value: read_object(value, {"limit": _whole(1, QUEUE_MAX), "policy": _choice(Overflow)}),
     "retries": _whole(0, RETRIES_MAX),
-    "backoff": _seconds,
+    "backoff": read_seconds,
 }
 """The options of a handler, each with a function that checks its value."""

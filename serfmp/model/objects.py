@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping
-from typing import Any
+from typing import Any, Final
 
+from serfmp.durations import parse_duration
 from serfmp.errors import UserError, suggestion
+
+_HUGE: Final = 2**63
 
 
 def read_object(
@@ -26,7 +29,7 @@ def read_object(
     found, faults = {}, []
     for key, item in value.items():
         if key not in checks:
-            faults.append(f".{key}: unknown key{suggestion(key, checks)}; known are {', '.join(checks)}")
+            faults.append(f".{key}: unknown key{suggestion(key.lower(), checks)}; known are {', '.join(checks)}")
             continue
         try:
             if item is not None:
@@ -44,5 +47,60 @@ def read_object(
 
 def describe(value: object) -> str:
     """Return what a value of a configuration file is."""
+    if isinstance(value, str):
+        return f"'{value}'"
     names = {bool: "a boolean", int: "a number", float: "a number", list: "a list", dict: "an object"}
-    return f"'{value}'" if isinstance(value, str) else names.get(type(value), type(value).__name__)
+    return "null" if value is None else names.get(type(value), f"a {type(value).__name__}")
+
+
+def read_text(value: object) -> str:
+    """Return a text that the system takes as a path or a command. Raise `UserError`, as all of these functions do."""
+    if not isinstance(value, str):
+        raise UserError(f"a text is expected, not {describe(value)}")
+    if "\0" in value:
+        raise UserError("it holds a NUL byte")
+    return value
+
+
+def read_texts(value: object) -> tuple[str, ...]:
+    """Return a list of texts."""
+    if not isinstance(value, list):
+        raise UserError(f"a list of texts is expected, not {describe(value)}")
+    for item in value:
+        if not isinstance(item, str):
+            raise UserError(f"a list of texts is expected, but it contains {describe(item)}")
+    return tuple(map(read_text, value))
+
+
+def read_flag(value: object) -> bool:
+    """Return true or false."""
+    if not isinstance(value, bool):
+        raise UserError(f"true or false is expected, not {describe(value)}")
+    return value
+
+
+def read_whole(value: object, lowest: int, highest: int) -> int:
+    """Return a whole number in this range. Programs that write JSON may give it as `2.0`."""
+    number = _read_number(value, "a whole number")
+    if number != int(number):
+        raise UserError(f"a whole number is expected, not {number}")
+    if not lowest <= number <= highest:
+        raise UserError(f"{number} is not between {lowest} and {highest}")
+    return int(number)
+
+
+def read_seconds(value: object) -> float:
+    """Return the seconds of a duration or a number."""
+    expected = "a duration such as 30s, or a number of seconds,"
+    seconds = parse_duration(value) if isinstance(value, str) else _read_number(value, expected)
+    if seconds < 0:
+        raise UserError(f"{value} is negative")
+    return float(seconds)
+
+
+def _read_number(value: object, expected: str) -> float:
+    if not isinstance(value, int | float) or isinstance(value, bool):
+        raise UserError(f"{expected} is expected, not {describe(value)}")
+    if not abs(value) < _HUGE:
+        raise UserError(f"{expected} is expected, not {'an infinite or huge number' if abs(value) > 0 else 'NaN'}")
+    return value

@@ -10,7 +10,7 @@ import msgspec
 
 from serfmp.durations import parse_duration
 from serfmp.errors import UserError
-from serfmp.model.objects import read_object
+from serfmp.model.objects import describe, read_flag, read_object, read_seconds, read_text
 
 WAIT: Final = (0.25, 5.0)
 """Default quiet time after a change: minimum and maximum, in seconds."""
@@ -52,20 +52,14 @@ def parse_wait(text: str) -> tuple[float, float]:
 
 def build_template(values: object, defaults: Mapping[str, Any] | None = None) -> Template:
     """Return the template of a map from JSON or TOML. Raise `UserError` as `read_object` does."""
-    checks = dict.fromkeys(Template.__struct_fields__, _text) | CHECKS
+    checks = dict.fromkeys(Template.__struct_fields__, read_text) | CHECKS
     return Template(**{**(defaults or {}), **read_object(values, checks, required=("source", "destination"))})
-
-
-def _text(value: object) -> str:
-    if not isinstance(value, str) or "\0" in value:
-        raise UserError(f"a string is expected, not {value!r}")
-    return value
 
 
 def _mode(value: object) -> int:
     if isinstance(value, str) and re.fullmatch("0?[0-7]{3}", value):
         return int(value, 8)
-    raise UserError(f"{value!r} is not a mode; write it as a string, such as '0640'")
+    raise UserError(f"{describe(value)} is not a mode; write it as a string, such as '0640'")
 
 
 def _positive(value: float, name: str) -> float:
@@ -74,32 +68,18 @@ def _positive(value: float, name: str) -> float:
     return value
 
 
-def _seconds(value: object) -> float:
-    if isinstance(value, str):
-        return _positive(parse_duration(value), "the duration")
-    if isinstance(value, int | float) and not isinstance(value, bool):
-        return _positive(float(value), "the duration")
-    raise UserError(f"a duration such as '30s' is expected, not {value!r}")
-
-
 def _wait(value: object) -> tuple[float, float]:
     if not isinstance(value, str):
-        raise UserError(f"a string such as '250ms:5s' is expected, not {value!r}")
+        raise UserError(f"a string such as '250ms:5s' is expected, not {describe(value)}")
     return parse_wait(value)
-
-
-def _flag(value: object) -> bool:
-    if not isinstance(value, bool):
-        raise UserError(f"true or false is expected, not {value!r}")
-    return value
 
 
 CHECKS: Final[dict[str, Any]] = {
     "mode": _mode,
-    "check_timeout": _seconds,
-    "reload_timeout": _seconds,
+    "check_timeout": read_seconds,
+    "reload_timeout": read_seconds,
     "wait": _wait,
-    "splay": _seconds,
-    "backup": _flag,
+    "splay": read_seconds,
+    "backup": read_flag,
 }
 """Functions that check the values of the keys that are not plain text."""

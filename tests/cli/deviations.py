@@ -22,6 +22,7 @@ DEVIATIONS: Final[dict[str, str]] = {
     "agent-start/compress-config": "deviations: `enable_compression: false` in a file",
     "agent-start/bind-zeroport": "deviations: port 0",
     "agent-start/rpc-zeroport": "deviations: port 0",
+    "agent-start/cfg-comment": "deviations: configuration files",
     "agent-start/cfg-durneg": "deviations: configuration files",
     "agent-start/cfg-baddur": "deviations: configuration files",
     "agent-start/cfg-uesl": "deviations: configuration files",

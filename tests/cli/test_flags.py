@@ -134,7 +134,7 @@ def test_durations(text: str, seconds: float) -> None:
         ("", 'time: invalid duration ""'),
         (".", 'time: invalid duration "."'),
         ("-", 'time: invalid duration "-"'),
-        ("5x", 'time: unknown unit "x" in duration "5x"'),
+        ("5x", 'time: unknown unit "x" in duration "5x"; the units are ns, us, ms, s, m and h, and a day is 24h'),
         ("99999999h", 'time: invalid duration "99999999h"'),
     ],
 )

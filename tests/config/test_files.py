@@ -74,7 +74,7 @@ def test_later_values_replace_earlier_ones_unless_they_are_empty_or_false() -> N
             ),
         ),
         ('"x"', "'' expected a map, got 'string'"),
-        ("{// a\n}", "invalid character '/' looking for beginning of object key string (line 1)"),
+        ("{// a\n}", "JSON allows no comments; remove the comment (line 1, column 2)"),
         ('{"label": "x",\n"node_name": "y', "unexpected EOF (line 2)"),
         ({"foo": 1, "bar": 2}, "1 error(s) decoding:\n\n* '' has invalid keys: bar, foo"),
         ({"log_level": "x", "LOG_LEVEL": "y"}, "1 error(s) decoding:\n\n* '' has invalid keys: LOG_LEVEL"),
@@ -189,7 +189,7 @@ def test_keys_of_a_toml_file_have_the_lines_of_their_statements(tmp_path: Path) 
         ("\n[[event_handlers]]\nrun = 'x'\nnice = 99\n", "event_handlers[0].nice: 99 is not between 0 and 19 (line 2)"),
         ("node_name = 'a'\nworkers =\n", "Invalid value (at line 2, column 10)"),
         ("node_name = 'a'\nnode_name = 'b'\n", "Cannot overwrite a value (at line 2, column 16)"),
-        ("node_name = 'a'\nlabel = '\udcff'\n", "invalid UTF-8 (line 2)"),
+        ("node_name = 'a'\nlabel = '\0'\n", "it contains a NUL byte (line 2)"),
         (
             "node_name = 5",
             (
@@ -240,7 +240,7 @@ def test_values_and_errors_in_json_have_their_lines(tmp_path: Path) -> None:
     assert str(caught.value).splitlines()[2:] == [
         (
             "* 'start_join[1]' expected type 'string', got unconvertible type 'map[string]interface {}', "
-            "value: '{'y': 1}' (line 4)"
+            "value: '{\"y\": 1}' (line 4)"
         ),
         "* '' has invalid keys: other (line 5)",
         "'retry_interval': time: missing unit in duration \"5\" (line 5)",
