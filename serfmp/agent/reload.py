@@ -4,20 +4,22 @@
 2. The supervisor adopts the new values, so each process that starts later has them, and sends them to the others.
 3. If handlers have changed, the detector publishes them. The result is reported when it has done so.
 
-Settings that need a restart keep their values and are reported.
+Settings that need a restart keep their values, and each reload reports them until the restart. No exception in a reload
+ends the agent: it is logged, and the reload fails.
 """
 
 from __future__ import annotations
 
-from collections import Counter, deque
+import traceback
+from collections import deque
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final
 
+from serfmp.agent.config_changes import describe_kept, describe_reloaded
+from serfmp.agent.handler_warnings import describe_withheld
 from serfmp.config.settings import SETTINGS
 from serfmp.errors import UserError
-from serfmp.model.handler_specs import parse_handlers
 from serfmp.model.requests import TagsRequest
-from serfmp.process import frames
 from serfmp.wire.tags import encode_tags
 
 if TYPE_CHECKING:
@@ -25,19 +27,11 @@ if TYPE_CHECKING:
     from serfmp.config.settings import AgentConfig
     from serfmp.config.source import ConfigSource
 
-_CERTIFICATES: Final = {
-    "rpc_tls_identity": "certificate of the RPC",
-    "rpc_tls_authorities": "authority of the RPC's clients",
-}
-"""Fields that hold certificates, with their names for the operator."""
-
-_RELOADED: Final = _CERTIFICATES.keys() | {
+_RELOADED: Final = {"handlers", "rpc_tls_authorities", "rpc_tls_identity"} | {
     setting.field for setting in SETTINGS.values() if setting.reload and setting.field not in {"role", "tags"}
 }
 """Fields that a reload replaces. Of the tags it changes only those that the files changed, so that tags set while the
 agent ran stay."""
-
-_SECRETS: Final = frozenset(setting.field for setting in SETTINGS.values() if setting.secret)
 
 Answer = Callable[[dict[str, Any]], None]
 """Called with `ok` and `lines`, the output of the reload."""
@@ -49,8 +43,10 @@ class Reload:
     def __init__(self, agent: Supervisor, source: ConfigSource) -> None:
         self._agent = agent
         self._source = source
-        self._last_read = agent.config
-        """The configuration in flags and files at the last reload, or at the start before addresses were bound."""
+        self._started = agent.config
+        """The configuration at the start, before addresses were bound."""
+        self._given_tags = agent.config.tags
+        """The tags in flags and files at the last reload, or at the start."""
         self._queue: deque[tuple[str, Answer | None]] = deque()
         """Reason and callback of the current reload and of those after it."""
 
@@ -77,96 +73,60 @@ class Reload:
             if self._queue:
                 agent.loop.call_soon(self._run)
 
+        def complete(changes: list[str]) -> None:
+            for text in changes or ["nothing has changed"]:
+                output(f"Reloaded: {text}")
+            finish(ok=True)
+
         agent.service.reloading()
         agent.terminal.output(reason)
         agent.terminal.output("Reloading configuration...")
         try:
             self._source.read()
             read = self._source.build(lambda text: output(text.removeprefix("==> ")))
-            tags = self._find_new_tags(read)
+            withheld = set(describe_withheld(read)) - set(describe_withheld(agent.config))
+            for warning in (*self._source.latest.warnings, *withheld):
+                lines.append(f"Warning: {warning}")
+                agent.log("WARN", warning)
+            self._apply(read, complete)
         except UserError as error:
             output(str(error))
-            output("Failed to reload configs")
-            finish(ok=False)
-            return
-        changes = _describe_changes(self._last_read, read) or ["nothing has changed"]
-        has_new_handlers = read.event_handlers != self._last_read.event_handlers
-        self._adopt(read)
-
-        def complete() -> None:
-            for text in changes:
-                output(f"Reloaded: {text}")
-            finish(ok=True)
-
-        if tags.set or tags.delete:
-            agent.processes.ask_detector(tags, self._on_tags_changed)
-        if has_new_handlers:
-            agent.processes.assignment.assign(parse_handlers(read.event_handlers))
-            agent.processes.change_handlers(complete)
+        except Exception as error:  # noqa: BLE001  the agent goes on with the configuration that it has
+            for line in traceback.format_exc().splitlines():
+                agent.log("ERR", f"reload: {line}")
+            output(f"Internal error: {type(error).__name__}: {error}; see the agent's log")
         else:
-            complete()
+            return
+        output("Failed to reload configs")
+        finish(ok=False)
+
+    def _apply(self, read: AgentConfig, on_applied: Callable[[list[str]], None]) -> None:
+        """Use what a reload may change, then call `on_applied(changes)`. Raise `UserError` before any change."""
+        agent, running = self._agent, self._agent.config
+        # The tags of a tags file change only over RPC.
+        old = self._given_tags
+        given = old if running.tags_file or read.tags_file else read.tags
+        request = TagsRequest(
+            {key: value for key, value in given.items() if old.get(key) != value},
+            tuple(key for key in old if key not in given),
+        )
+        tags = {key: value for key, value in running.tags.items() if key not in request.delete} | dict(request.set)
+        try:
+            encode_tags(tags)
+        except UserError as error:
+            raise UserError(f"Failed to update tags: {error}") from None
+        changes = describe_reloaded(running, read, tags) + describe_kept(self._started, read)
+        agent.reconfigure({name: getattr(read, name) for name in _RELOADED})
+        self._given_tags = given
+        self._source.apply_reload()
+        if request.set or request.delete:
+            agent.processes.ask_detector(request, self._on_tags_changed)
+        if read.handlers == running.handlers:
+            on_applied(changes)
+        else:
+            agent.processes.assignment.assign(read.handlers)
+            agent.processes.change_handlers(lambda: on_applied(changes))
 
     def _on_tags_changed(self, _value: Any, error: str) -> None:
         if error:
             self._agent.terminal.output(f"Failed to update tags: {error}")
-
-    def _adopt(self, read: AgentConfig) -> None:
-        """Use what a reload may change, here and in all processes. Only rpc gets the certificates."""
-        fields = {name: getattr(read, name) for name in _RELOADED}
-        certificates = {name: fields.pop(name) for name in _CERTIFICATES}
-        self._agent.reconfigure(fields)
-        self._agent.config = self._agent.config.changed(certificates)
-        self._agent.processes["rpc"].send(frames.Reconfigure(certificates))
-        self._last_read = read
-        self._source.apply_reload()
-
-    def _find_new_tags(self, read: AgentConfig) -> TagsRequest:
-        """Return the changes of tags in the files. Raise `UserError` if the tags would be too long."""
-        old = self._last_read.tags
-        new = old if read.tags_file else read.tags
-        request = TagsRequest(
-            {key: value for key, value in new.items() if old.get(key) != value},
-            tuple(key for key in old if key not in new),
-        )
-        kept = {key: value for key, value in self._agent.config.tags.items() if key not in request.delete}
-        try:
-            encode_tags({**kept, **request.set})
-        except UserError as error:
-            raise UserError(f"Failed to update tags: {error}") from None
-        return request
-
-
-def _describe_changes(old: AgentConfig, new: AgentConfig) -> list[str]:
-    """Return the differences of two configurations as text, first those that a reload applies."""
-    applied, kept = [], []
-    for name in (*sorted(_RELOADED), *(name for name in new.__struct_fields__ if name not in _RELOADED)):
-        before, after = getattr(old, name), getattr(new, name)
-        # Keys are changed in the whole cluster (`serfmp keys`), and the tags of a file over RPC.
-        if before == after or name == "keys" or (name == "tags" and new.tags_file):
-            continue
-        values = f"{_format(before)} → {_format(after)}"
-        if name == "event_handlers":
-            applied += _describe_handlers(before, after)
-        elif name == "tags":
-            keys = [key for key in sorted({*before, *after}) if before.get(key) != after.get(key)]
-            applied += [f"tag {key}: {_format(before.get(key))} → {_format(after.get(key))}" for key in keys]
-        elif name in _CERTIFICATES:
-            from serfmp.config.certificates import describe
-
-            applied.append(f"{_CERTIFICATES[name]}: {describe(before)} → {describe(after)}")
-        elif name in _RELOADED:
-            applied.append(f"{name}: {values}")
-        else:
-            kept.append(f"{name}{'' if name in _SECRETS else f': {values}'} (needs a restart, not applied)")
-    return applied + kept
-
-
-def _describe_handlers(old: Any, new: Any) -> list[str]:
-    before, after = (Counter(spec.title for spec in parse_handlers(handlers)) for handlers in (old, new))
-    removed = [f"handler removed: {title}" for title in (before - after).elements()]
-    added = [f"handler added: {title}" for title in (after - before).elements()]
-    return removed + added or ["handlers changed"]
-
-
-def _format(value: Any) -> str:
-    return "-" if value in (None, "", (), b"") else str(value)

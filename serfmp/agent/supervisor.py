@@ -13,6 +13,7 @@ from __future__ import annotations
 import os
 import signal
 import time
+import traceback
 from contextlib import ExitStack
 from typing import TYPE_CHECKING, Any, Final
 
@@ -20,6 +21,7 @@ from msgspec import structs
 
 from serfmp.agent.address_watch import AddressWatch
 from serfmp.agent.child_process import Process, ProcessState
+from serfmp.agent.handler_warnings import describe_withheld
 from serfmp.agent.logs.log_hub import AgentLog
 from serfmp.agent.logs.terminal import Terminal
 from serfmp.agent.process_table import ProcessTable
@@ -31,7 +33,6 @@ from serfmp.agent.signals import SignalReceiver
 from serfmp.agent.sockets import advertised_address, bind_gossip, listen_for_metrics, listen_for_rpc
 from serfmp.config.interfaces import ANY_HOSTS
 from serfmp.errors import UserError
-from serfmp.model.handler_specs import parse_handlers
 from serfmp.model.requests import AddressRequest, JoinRequest, LeaveRequest
 from serfmp.process import frames, table
 from serfmp.process.loop import Loop
@@ -40,7 +41,7 @@ from serfmp.process.resources import describe_shortage, descriptor_warning
 from serfmp.wire.address import Networks, to_text
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Callable, Mapping
 
     from serfmp.agent.reload import Answer
     from serfmp.agent.sockets import ListeningSocket
@@ -120,7 +121,10 @@ class Supervisor:
         """Use other values of these fields of the configuration, here and in all processes but the sender."""
         self.config = self.config.changed(fields)
         self.log_hub.set_level(self.config.log_level)
-        self.processes.send(frames.Reconfigure(dict(fields)), without=sender)
+        for process in self.processes:
+            if process is not sender:
+                plain = self.config.to_plain(process.role)
+                process.send(frames.Reconfigure({name: plain[name] for name in fields if name in plain}))
 
     # --- start --------------------------------------------------------------------------------------------------------
 
@@ -135,7 +139,7 @@ class Supervisor:
         become_subreaper()
         self._signals = SignalReceiver(self.loop, self._on_signal)
         self._log_start()
-        self.processes.assignment.assign(parse_handlers(self.config.event_handlers))
+        self.processes.assignment.assign(self.config.handlers)
         self.processes.start(self._runtime, roles)
         is_chosen = self.config.bind_host in ANY_HOSTS and not self.config.advertise_host
         AddressWatch(self.loop, self.config.advertise_address, self.log, self._advertise if is_chosen else None)
@@ -204,7 +208,7 @@ class Supervisor:
         if config.keyring_file:
             self.log("INFO", f"Restored keyring with {len(config.keys)} keys from {config.keyring_file}")
         self.log("INFO", "Serf agent starting")
-        if warning := descriptor_warning():
+        for warning in filter(None, (descriptor_warning(), *self._source.latest.warnings, *describe_withheld(config))):
             self.log("WARN", warning)
 
     def _check_start(self) -> None:
@@ -267,11 +271,8 @@ class Supervisor:
     def on_frame(self, process: Process, frame: Any) -> None:
         """Handle a frame of a process."""
         match frame:
-            case frames.Request(number, "config"):
-                process.answer_to(number)(self._source.rows(self.config), "")
-            case frames.Request(number, "reload"):
-                answer = process.answer_to(number)
-                self._reload_for(lambda result: answer(result, ""))
+            case frames.Request(number, kind):
+                self._respond(kind, process.answer_to(number))
             case frames.Reconfigure(fields):
                 self.reconfigure(fields, process)
             case frames.FollowLog(has_readers):
@@ -282,6 +283,17 @@ class Supervisor:
                 if state == "shutdown" and not self.processes.is_stopping:
                     self.log("WARN", "Serf shutdown detected, quitting")
                 self.stop(0)
+
+    def _respond(self, kind: str, answer: Callable[[Any, str], None]) -> None:
+        try:
+            if kind == "config":
+                answer(self._source.rows(self.config), "")
+            elif kind == "reload":
+                self._reload_for(lambda result: answer(result, ""))
+        except Exception as error:  # noqa: BLE001  no request may end the agent
+            for line in traceback.format_exc().splitlines():
+                self.log("ERR", f"request '{kind}': {line}")
+            answer(None, f"internal error: {type(error).__name__}; see the agent's log")
 
     def _reload_for(self, answer: Answer) -> None:
         if not self._is_running:

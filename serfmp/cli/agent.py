@@ -10,7 +10,6 @@ import gc
 import os
 import re
 import sys
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -148,8 +147,9 @@ def configure(source: ConfigSource, warn: Callable[[str], None], *, starts: bool
     """Return the configuration that an agent starts with. Raise `UserError` with all mistakes if it is invalid.
 
     If an agent `starts`, `source` has been read, this creates the log file, and the first error has the words of Serf's
-    start. Otherwise it changes nothing.
+    start. Warnings about files and handlers are left to its log. Otherwise this changes nothing.
     """
+    from serfmp.agent.handler_warnings import describe_environment_files, describe_withheld
     from serfmp.agent.sockets import rpc_path
     from serfmp.config.build import check_config, read_secondary_files
 
@@ -162,16 +162,28 @@ def configure(source: ConfigSource, warn: Callable[[str], None], *, starts: bool
                     rpc_path(config.rpc_addr)
             _check_log_outputs(config, create_file=is_start)
             failed = "Starting Serf agent...\n==> Failed to setup the Serf agent: "
-            config = read_secondary_files(config)
+            config = read_secondary_files(config, source.latest.warn)
             failed = "Starting Serf agent...\n==> Failed to start the Serf agent: Error creating Serf: "
             check_config(config)
         except SettingError as error:
             raise SettingError(error.key, f"{failed if is_start else ''}{error}") from None
         return config
 
+    def warn_of(texts: list[str]) -> None:
+        for text in texts:
+            warn(f"==> Warning: {visible(text)}")
+
     if not starts:
         source.read()
-    return source.build(warn, check)
+    try:
+        config = source.build(warn, check)
+    except UserError:
+        # A value that was dropped may be the cause.
+        warn_of(source.latest.warnings)
+        raise
+    if not starts:
+        warn_of(source.latest.warnings + describe_environment_files(config) + describe_withheld(config))
+    return config
 
 
 def _check_log_outputs(config: AgentConfig, *, create_file: bool) -> None:
@@ -196,7 +208,7 @@ def _print_configuration(source: ConfigSource, form: str) -> None:
     from serfmp.cli.config import print_settings
     from serfmp.config.timing import TUNED
     from serfmp.doctor.finding import Status
-    from serfmp.doctor.handlers import check_handlers
+    from serfmp.doctor.handlers import check_programs
     from serfmp.doctor.host import check_runtime_dir
     from serfmp.doctor.start import check_start, check_timing
 
@@ -204,7 +216,7 @@ def _print_configuration(source: ConfigSource, form: str) -> None:
         raise UserError(f"Invalid format: {form}")
     warn = complain if form == "json" else say
     config = configure(source, warn, starts=False)
-    handlers = check_handlers({"event_handlers": config.event_handlers}, str(Path.cwd()))
+    handlers = check_programs(config.handlers, ".")
     for finding in [*check_start(config), check_runtime_dir(config.runtime_dir), *handlers]:
         if finding.status in {Status.WARNING, Status.ERROR}:
             warn(f"==> Warning: {finding.check}: {visible(finding.seen)}; {visible(finding.advice)}")

@@ -45,6 +45,9 @@ if TYPE_CHECKING:
 RAISED_TO_1S: Final = {"retry_interval": "RetryInterval", "broadcast_timeout": "BroadcastTimeout"}
 """Durations of at least a second, with the names that Serf's warnings use."""
 
+NUMBER_LIMIT: Final = 2**63
+"""Whole numbers must be below this, as in Serf. Frames cannot carry much larger ones."""
+
 _CONTROL: Final = re.compile(r"[\x00-\x1f\x7f]")
 
 Warn = Callable[[str], None]
@@ -57,7 +60,7 @@ def build_config(given: GivenSettings, warn: Warn) -> AgentConfig:
     config = AgentConfig("").changed(values)
     changes: dict[str, Any] = {"node": _node_name(config.node), "role": ""}
     with setting_errors("event_handlers"):
-        parse_handlers(config.event_handlers)
+        changes["handlers"] = parse_handlers(config.event_handlers)
     if config.interface:
         with setting_errors("interface", "Invalid network interface: "):
             require_interface(config.interface)
@@ -166,6 +169,8 @@ def _check_range(setting: Setting, value: Any) -> None:
     if setting.choices and value not in setting.choices:
         error = setting.error or f"Invalid {name}: {{}}. Valid {name}s are: [{' '.join(setting.choices)}]"
         raise SettingError(setting.key, error.format(value))
+    if isinstance(value, int) and abs(value) >= NUMBER_LIMIT:
+        raise SettingError(setting.key, f"Invalid {name}: the number is too large")
     if isinstance(value, int | float) and not setting.minimum <= value <= setting.maximum:
         unit = "s" if setting.type is float else ""
         limits = f"at least {setting.minimum}{unit}"
@@ -201,18 +206,18 @@ def default_runtime_dir() -> str:
     return f"/tmp/serfmp-{os.geteuid()}"  # noqa: S108  the agent refuses a directory of another user there
 
 
-def read_secondary_files(config: AgentConfig) -> AgentConfig:
+def read_secondary_files(config: AgentConfig, warn: Warn = lambda _text: None) -> AgentConfig:
     """Return the configuration with the tags of the tags file and the keys of the keyring file. Raise `UserError`."""
     if config.tags_file:
         if config.tags:
             raise SettingError("tags_file", "Tags config not allowed while using tag files")
         with setting_errors("tags_file"):
-            config = structs.replace(config, tags=read_tags_file(config.tags_file))
+            config = structs.replace(config, tags=read_tags_file(config.tags_file, warn))
     if config.keyring_file:
         if config.encrypt_key:
             raise SettingError("keyring_file", "Encryption key not allowed while using a keyring")
         with setting_errors("keyring_file"):
-            config = structs.replace(config, keys=read_keyring_file(config.keyring_file))
+            config = structs.replace(config, keys=read_keyring_file(config.keyring_file, warn))
     return config
 
 
@@ -222,8 +227,8 @@ def check_config(config: AgentConfig) -> None:
         if any(target.startswith(SRV_SCHEME) for target in targets):
             with setting_errors(key):
                 addresses.require_dns()
-    if config.discover and not importlib.util.find_spec("zeroconf"):
-        raise SettingError("discover", f"Error starting mDNS listener: {missing_package('zeroconf')}")
+    if config.discover and not importlib.util.find_spec("dns"):
+        raise SettingError("discover", f"Error starting mDNS listener: {missing_package('dnspython')}")
     if not SERF_PROTOCOL_MIN <= config.protocol <= SERF_PROTOCOL_MAX:
         side = "low" if config.protocol < SERF_PROTOCOL_MIN else "high"
         allowed = f"[{SERF_PROTOCOL_MIN}, {SERF_PROTOCOL_MAX}]"

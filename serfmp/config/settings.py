@@ -13,11 +13,14 @@ the other processes as a plain map.
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from math import inf
-from typing import Annotated, Any, Final, Self, get_args
+from typing import TYPE_CHECKING, Annotated, Any, Final, Self, get_args
 
 from msgspec import Struct, structs
 
 from serfmp.errors import UserError
+
+if TYPE_CHECKING:
+    from serfmp.model.handler_specs import HandlerSpec
 
 DEFAULT_PORT: Final = 7946
 """Port for gossip (docs/protocol/agent.md, Flags, keys, defaults)."""
@@ -34,6 +37,9 @@ SYSLOG_FACILITIES: Final = {
     **{f"LOCAL{number}": 16 + number for number in range(8)},
 }
 """Facilities of syslog with their numbers."""
+
+_ONLY_FOR_RPC: Final = ("handlers", "rpc_tls_authorities", "rpc_tls_identity")
+"""Fields of the configuration that the supervisor sends to no other process."""
 
 Texts = tuple[str, ...]
 Tags = dict[str, str]
@@ -227,11 +233,12 @@ class AgentConfig(Struct, frozen=True):
     # --- events and handlers ------------------------------------------------------------------------------------------
 
     event_handlers: Annotated[Handlers, Setting(
-        "Script to run for events, optionally with filters: member-join,user:deploy=./x.sh. Can be repeated.",
+        "Script to run for events, optionally with filters: member-join,user:deploy=./x.sh. Can be repeated, "
+        "for up to 1024 handlers.",
         flag="event-handler", value="[filters=]script", reload=True)] = ()
     workers: Annotated[int, Setting(
-        "Number of processes that run handlers.",
-        flag="workers", minimum=1, maximum=64, replaces_by_zero=True, in_serf=False)] = 2
+        "Number of processes that run handlers. 0: the default.",
+        flag="workers", minimum=1, maximum=64, in_serf=False)] = 2
     script_grace: Annotated[float, Setting(
         "When the agent stops, time for running handlers to finish before they get SIGTERM and, two seconds later, "
         "SIGKILL.",
@@ -294,8 +301,12 @@ class AgentConfig(Struct, frozen=True):
     metrics_addr: Annotated[str, Setting(
         "Loopback address or unix:PATH to serve Prometheus metrics, /health and /ready.",
         flag="metrics-addr", value="host:port", in_serf=False)] = ""
-    statsd_addr: Annotated[str, Setting("Address of a statsd server (UDP).", value="host:port")] = ""
-    statsite_addr: Annotated[str, Setting("Address of a statsite server (TCP).", value="host:port")] = ""
+    statsd_addr: Annotated[str, Setting(
+        "Address of a statsd server (UDP). A name is resolved while the agent runs.",
+        value="host:port")] = ""
+    statsite_addr: Annotated[str, Setting(
+        "Address of a statsite server (TCP). A name is resolved while the agent runs.",
+        value="host:port")] = ""
     monitor_group: Annotated[str, Setting(
         "Group whose members may watch the agent with serfmp bus. Default: the group of the agent.",
         value="group", in_serf=False)] = ""
@@ -313,6 +324,8 @@ class AgentConfig(Struct, frozen=True):
         "Withhold environment variables whose names look like secrets from all handlers. Default: only from handlers "
         "in object form.",
         flag="withhold-secrets", reload=True, in_serf=False)] = False
+    handlers: "tuple[HandlerSpec, ...]" = ()
+    """The parsed `event_handlers`. Of the other processes only rpc has them here: workers get their share."""
     # fmt: on
 
     def __repr__(self) -> str:
@@ -320,13 +333,20 @@ class AgentConfig(Struct, frozen=True):
         return f"AgentConfig(node={self.node!r})"
 
     def to_plain(self, role: str = "rpc") -> dict[str, Any]:
-        """Return a map for msgpack, for a process of this role. Only rpc gets the certificates."""
+        """Return a map for msgpack, for a process of this role. Only rpc gets handlers and certificates."""
         plain = structs.asdict(self)
-        return plain if role == "rpc" else {**plain, "rpc_tls_identity": b"", "rpc_tls_authorities": b""}
+        del plain["event_handlers"]
+        if role == "rpc":
+            return {**plain, "handlers": [spec.to_plain() for spec in self.handlers]}
+        return {name: value for name, value in plain.items() if name not in _ONLY_FOR_RPC}
 
     def changed(self, fields: Mapping[str, Any]) -> Self:
-        """Return a copy with other values of these fields. Lists become tuples."""
+        """Return a copy with other values of these fields, which may be those of `to_plain`. Lists become tuples."""
         values = {name: tuple(value) if isinstance(value, list) else value for name, value in fields.items()}
+        if values.get("handlers") and isinstance(values["handlers"][0], dict):
+            from serfmp.model.handler_specs import HandlerSpec  # commands that import this module need no handlers
+
+            values["handlers"] = tuple(map(HandlerSpec.from_plain, values["handlers"]))
         return structs.replace(self, **values)
 
 

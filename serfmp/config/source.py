@@ -30,6 +30,9 @@ SERVICE_DIRECTORIES: Final = {
 }
 """Variables that systemd sets for `RuntimeDirectory=` and others: the setting that follows, and its file there."""
 
+PIPE_TIMEOUT: Final = 2.0
+"""Seconds for which a reload waits for a configuration file that is a pipe. The supervisor does nothing meanwhile."""
+
 DEPENDENT: Final = {
     "discover": ("mdns.interface",),
     "probe_interval": ("probe_timeout",),
@@ -48,6 +51,13 @@ class GivenSettings:
         self.sources: dict[str, str] = {}
         self.errors: list[UserError] = []
         """Mistakes in flags and files whose other values could be read."""
+        self.warnings: list[str] = []
+        """Mistakes in files with which the agent starts, each with its file."""
+
+    def warn(self, text: str) -> None:
+        """Add a warning about a file, unless it is known already."""
+        if text not in self.warnings:
+            self.warnings.append(text)
 
     def merge(self, source: str, values: Mapping[str, Any], lines: Mapping[str, int] | None = None) -> None:
         """Add the values of a later source. `lines` has the known lines of its keys."""
@@ -90,7 +100,7 @@ class GivenSettings:
         return self.values.pop(key, None) is not None
 
 
-def read_files(paths: Iterable[str], errors: Iterable[UserError] = ()) -> GivenSettings:
+def read_files(paths: Iterable[str], errors: Iterable[UserError] = (), timeout: float | None = None) -> GivenSettings:
     """Return the merged settings of these files and directories. Wrong values are added to the `errors`.
 
     Raise `UserError` with the errors of all files if a file cannot be read: checks without its values would mislead.
@@ -100,13 +110,13 @@ def read_files(paths: Iterable[str], errors: Iterable[UserError] = ()) -> GivenS
     is_complete = True
     for path in paths:
         try:
-            files = find_files(path)
+            files = find_files(path, settings.warn)
         except UserError as error:
             settings.errors.append(error)
             files, is_complete = [], False
         for file in files:
             try:
-                settings.merge(file, *read_file(file))
+                settings.merge(file, *read_file(file, settings.warn, timeout))
             except FileError as error:
                 settings.errors.append(error)
                 settings.merge(file, error.values, error.lines)
@@ -130,6 +140,11 @@ class ConfigSource:
         self._applied: GivenSettings | None = None
         """The settings that the agent uses: those of the start, with changes by reloads."""
 
+    @property
+    def latest(self) -> GivenSettings:
+        """The result of the last `read`."""
+        return self._latest
+
     def read(self) -> GivenSettings:
         """Read the files. Return the merged settings, also those of the service manager.
 
@@ -137,7 +152,8 @@ class ConfigSource:
         """
         service = {name: value.partition(":")[0] for name, value in os.environ.items() if name.endswith("_DIRECTORY")}
         configuration = service.get("CONFIGURATION_DIRECTORY")
-        settings = read_files(self._paths or ([configuration] if configuration else []), self._errors)
+        paths = self._paths or ([configuration] if configuration else [])
+        settings = read_files(paths, self._errors, PIPE_TIMEOUT if self._applied else None)
         for variable, (key, file) in SERVICE_DIRECTORIES.items():
             if service.get(variable) and key not in settings.values:
                 settings.merge(variable, {key: f"{service[variable]}{file}"})

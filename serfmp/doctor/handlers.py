@@ -2,28 +2,29 @@
 
 from __future__ import annotations
 
+import codecs
 import os
+import re
 import shlex
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
+from serfmp.agent.handler_warnings import SHOWN_NAME
 from serfmp.client import AgentError
 from serfmp.doctor.finding import Finding, Status
 from serfmp.errors import UserError, missing_package
 from serfmp.events.command import OF_SHELLS, find_program
 from serfmp.model.handler_specs import HandlerSpec, parse_handlers
+from serfmp.plurals import counted
 
 if TYPE_CHECKING:
     from serfmp.client import Client, Handler
 
 LONG_RUN_S: Final = 60.0
 """Seconds after which a run is reported."""
-
-SHOWN_NAME: Final = 80
-"""Maximum characters of a handler's name, which may be a long command."""
 
 _SHELL_WORDS: Final = frozenset("|&;<>()$`{}*?[]#~!\n")
 
@@ -33,6 +34,12 @@ INTERPRETERS: Final = frozenset({"bash", "dash", "node", "perl", "php", "python"
 SHEBANG_LIMIT: Final = 256
 """Bytes of the first line of a script that the kernel reads."""
 
+SCRIPT_START: Final = 64 * 1024
+"""Bytes of a script in which line ends of Windows are searched."""
+
+_SHELLS: Final = frozenset({"ash", "bash", "dash", "ksh", "sh", "zsh"})
+"""Interpreters that take a CR or a byte order mark for part of a word."""
+
 
 def check_handlers(settings: Mapping[str, Any], directory: str = "") -> list[Finding]:
     """Return whether the programs of the handlers can be run. `directory`: the agent's, empty if not known."""
@@ -40,6 +47,11 @@ def check_handlers(settings: Mapping[str, Any], directory: str = "") -> list[Fin
         specs = parse_handlers(settings.get("event_handlers") or ())
     except UserError as error:
         return [Finding("handlers", "read the handlers", Status.ERROR, str(error), "correct the configuration")]
+    return check_programs(specs, directory)
+
+
+def check_programs(specs: Sequence[HandlerSpec], directory: str = "") -> list[Finding]:
+    """Return the result of `check_handlers` for parsed handlers."""
     if not specs:
         return [Finding("handlers", "searched for handlers", Status.OK, "there are none")]
     return [_check_program(spec, directory) for spec in specs]
@@ -73,14 +85,38 @@ def _check_program(spec: HandlerSpec, directory: str) -> Finding:
         return found(Status.ERROR, f"{program} is not executable", f"chmod +x '{program}'")
     except OSError:
         return found(Status.ERROR, f"{program} does not exist", "correct the path, or install it")
-    if script and not Path(directory, script).exists():
+    if script and not os.path.exists(Path(directory, script)):  # noqa: PTH110  as below
         return found(Status.ERROR, f"{script} does not exist", "correct the path, or install it")
-    interpreter = _interpreter(place)
-    if interpreter and not Path(interpreter).exists():
-        seen = f"{program} begins with #!{interpreter}, which does not exist"
-        is_dos = interpreter.endswith("\r")
-        return found(Status.ERROR, seen, "end its lines with LF, not CR LF" if is_dos else "correct its first line")
-    return found(Status.OK, f"{program} {script}".rstrip())
+    fault = _find_fault(program, _read_start(place), "")
+    if fault is None and script and not spec.template:
+        fault = _find_fault(script, _read_start(Path(directory, script)), Path(program).name)
+    return found(Status.ERROR, *fault) if fault else found(Status.OK, f"{program} {script}".rstrip())
+
+
+def _find_fault(name: str, start: bytes, interpreter: str) -> tuple[str, str] | None:
+    """Return why a script that begins with these bytes cannot run, and the remedy.
+
+    `interpreter` is the program that gets it as an argument; empty if the script is executed.
+    """
+    if start.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
+        return f"{name} is saved as UTF-16", "save it as UTF-8 without a byte order mark"
+    if start.startswith(codecs.BOM_UTF8) and (not interpreter or interpreter in _SHELLS):
+        return f"{name} begins with a byte order mark, which breaks its first line", "save it as UTF-8 without one"
+    first_line = start.partition(b"\n")[0][:SHEBANG_LIMIT]
+    use_lf = "end its lines with LF, not CR LF"
+    if not interpreter and start.startswith(b"#!"):
+        path, *arguments = re.split(r"[ \t]+", os.fsdecode(first_line[2:]).strip(" \t"))
+        if path and not os.path.exists(path):  # noqa: PTH110  Path.exists raises for a path that cannot be searched
+            remedy = use_lf if path.endswith("\r") else "correct its first line"
+            return f"{name} begins with #!{path}, which does not exist", remedy
+        interpreter = Path(arguments[-1] if arguments and path.endswith("/env") else path).name
+        if interpreter.endswith("\r"):
+            return f"the first line of {name} ends with CR LF, as on Windows", use_lf
+    # A script without `#!` is run by the shell. Programs, and archives at the end of a script, contain NUL.
+    if (not interpreter or interpreter in _SHELLS) and b"\0" not in start and b"\r\n" in start:
+        line = start.count(b"\n", 0, start.index(b"\r\n")) + 1
+        return f"line {line} of {name} ends with CR LF, as on Windows", use_lf
+    return None
 
 
 def command_words(command: str | tuple[str, ...]) -> list[str]:
@@ -101,15 +137,15 @@ def _is_assignment(word: str) -> bool:
     return bool(equals) and name.isidentifier()
 
 
-def _interpreter(program: Path) -> str:
-    """Return the path after `#!`, or an empty text."""
+def _read_start(script: Path) -> bytes:
+    """Return the first bytes of a regular file, or none if it cannot be read."""
     try:
-        with program.open("rb") as file:
-            line = file.readline(SHEBANG_LIMIT)
+        if script.is_file():
+            with script.open("rb") as file:
+                return file.read(SCRIPT_START)
     except OSError:
-        return ""
-    words = line.removeprefix(b"#!").rstrip(b"\n").strip(b" \t").split(b" ")
-    return os.fsdecode(words[0]) if line.startswith(b"#!") else ""
+        pass
+    return b""
 
 
 def check_all_runs(client: Client) -> list[Finding]:
@@ -120,7 +156,7 @@ def check_all_runs(client: Client) -> list[Finding]:
         return [Finding("handler runs", "requested the runs of handlers", Status.SKIPPED, str(error))]
     findings = [finding for handler in handlers for finding in check_runs(handler)]
     if handlers and not findings:
-        tried = f"checked the runs of {len(handlers)} handlers"
+        tried = f"checked the runs of {counted(len(handlers), 'handler')}"
         findings.append(Finding("handler runs", tried, Status.OK, "none hangs, and none failed last time"))
     return findings
 
@@ -138,7 +174,7 @@ def check_runs(handler: Handler) -> Iterator[Finding]:
             f"{len(long)} for more than {LONG_RUN_S:g} s; the longest for {oldest.seconds:.0f} s, with pid {oldest.pid}"
         )
         if handler.queued:
-            seen += f"; {handler.queued} more are queued"
+            seen += f"; {counted(handler.queued, 'more is', 'more are')} queued"
         remedy = f"if it hangs, end it with 'kill -- -{oldest.pid}', and set 'timeout' for the handler"
         yield warning(seen, f"{remedy}; its output: serfmp handlers {name}")
     if handler.last and handler.last[-1].error:
@@ -146,5 +182,5 @@ def check_runs(handler: Handler) -> Iterator[Finding]:
         seen = f"the last one, for {last.event}, failed: {last.error}; {handler.failed} of {handler.ended} failed"
         yield warning(seen, f"its output: serfmp handlers {name}; to run it again: serfmp handlers run {name}")
     if handler.dropped:
-        seen = f"{handler.dropped} events were dropped, because too many runs were queued"
+        seen = f"{counted(handler.dropped, 'event was', 'events were')} dropped, because too many runs were queued"
         yield warning(seen, "make it faster, or increase 'concurrency' or 'queue' of the handler")

@@ -50,7 +50,7 @@ def alpha(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agent]:
 @pytest.mark.parametrize(
     ("words", "text"),
     [
-        (["-workers=0"], "==> Invalid workers: 0. It must be between 1 and 64\n"),
+        (["-workers=-1"], "==> Invalid workers: -1. It must be between 1 and 64\n"),
         (["-script-grace=2h"], "==> Invalid script grace: 7200s. It must be between 0s and 3600s\n"),
         (["-script-grace=3"], '==> Error: time: missing unit in duration "3"\n'),
         (["-start-method=thread"], "==> Invalid start method: thread. Valid start methods are: [fork exec]\n"),

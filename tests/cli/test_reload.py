@@ -57,7 +57,7 @@ def test_the_configuration_has_origins_and_follows_reloads_and_tags(launch: Laun
     assert code == 0
     assert output.splitlines() == [
         "Reloaded: handler removed: true",
-        "Reloaded: leave_on_terminate: False → True",
+        "Reloaded: leave_on_terminate: false → true",
         "Reloaded: log_level: INFO → DEBUG",
         "Reloaded: workers: 1 → 3 (needs a restart, not applied)",
     ]
@@ -67,7 +67,7 @@ def test_the_configuration_has_origins_and_follows_reloads_and_tags(launch: Laun
     assert rows["event_handlers"] == {"value": [], "origin": "default"}
     assert rows["workers"] == {"value": 1, "origin": f"{file}:5"}
     assert rows["tags"]["value"] == {"a": "1", "b": "2"}
-    assert run("reload", rpc) == (0, "Reloaded: nothing has changed\n")
+    assert run("reload", rpc) == (0, "Reloaded: workers: 1 → 3 (needs a restart, not applied)\n")
     table = run("config", rpc, "show")[1].splitlines()
     assert table[0].split() == ["key", "value", "from"]
     assert any(row.split() == ["heal_interval", "300s", "default"] for row in table)
@@ -97,14 +97,14 @@ def test_a_failed_reload_prints_all_mistakes(launch: Launcher, tmp_path: Path) -
     file = tmp_path / "c.json"
     write(file, '"log_level": "info"')
     agent = launch.serfmp("one", extra=[f"-config-file={file}"], log_level="")
-    write(file, '"rpc_auth": "x"', '"log_level": "loud"', '"workers": 0', '"event_handlers": [{"run": 1, "nice": -1}]')
+    write(file, '"rpc_auth": "x"', '"log_level": "loud"', '"workers": 99', '"event_handlers": [{"run": 1, "nice": -1}]')
     code, output = run("reload", f"-rpc-addr={agent.options.rpc}")
     assert code == 1
     assert output.splitlines() == [
         f"Error decoding '{file}': event_handlers[0].run: a text is expected, not a number (line 5)",
         "event_handlers[0].nice: -1 is not between 0 and 19 (line 5)",
         f"Invalid log level: LOUD. Valid log levels are: [TRACE DEBUG INFO WARN ERR] (log_level in {file}:3)",
-        f"Invalid workers: 0. It must be between 1 and 64 (workers in {file}:4)",
+        f"Invalid workers: 99. It must be between 1 and 64 (workers in {file}:4)",
         "Failed to reload configs",
     ]
     assert shown(agent)["log_level"] == {"value": "info", "origin": f"{file}:2"}

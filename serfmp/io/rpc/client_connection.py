@@ -126,6 +126,10 @@ class Connection:
             self._write(encode_header(request.sequence, error), body)
             self._server.schedule_flush(self)
 
+    def awaits(self, request: Request) -> bool:
+        """Return whether this request is in flight."""
+        return self._in_flight is request
+
     def answer_with(self, request: Request, *values: Any, error: str = "") -> None:
         """Answer with a body; `values` are in the order of the command's answer in `serfmp.model.rpc_commands`."""
         self.answer(request, error, encode_answer(request.command, *values))

@@ -20,11 +20,10 @@ from serfmp.config.settings import LOG_LEVELS
 from serfmp.errors import UserError
 from serfmp.escaping import visible
 from serfmp.io.rpc.client_queries import SentQueries
-from serfmp.io.rpc.encoding import encode_header, evidence_map
-from serfmp.io.rpc.forwarded_commands import ForwardedCommands
+from serfmp.io.rpc.encoding import evidence_map
+from serfmp.io.rpc.forwarded_commands import ForwardedCommands, fail_without_body
 from serfmp.io.rpc.penalties import Penalties
 from serfmp.io.rpc.subscriptions import EventStream, LogMonitor, parse_filters
-from serfmp.model.handler_specs import parse_handlers
 from serfmp.model.requests import (
     CoordinateRequest,
     EventRequest,
@@ -80,20 +79,17 @@ class Commands(ForwardedCommands):
     def __init__(
         self, child: Child, detector: DetectorChannel, replica: Replica, logs: LogReceiver, limited_log: LimitedLog
     ) -> None:
-        super().__init__(child, replica)
+        super().__init__(child, replica, limited_log)
         self._detector = detector
         self._logs = logs
         self._token = child.config.rpc_auth.encode("utf-8", "surrogateescape")
         self._penalties = Penalties(child.loop.clock)
-        self._limited_log = limited_log
         self.sent_queries = SentQueries(child.loop)
         self.events_may_delay = True
         """Whether events may arrive late, because no client has a stream that gets them."""
         self._methods: Final[Mapping[str, Callable[..., None]]] = {
             name: getattr(self, f"_do_{name.replace('-', '_')}") for name in COMMANDS
         }
-        self._shown_handlers: tuple[Any, dict[str, str]] = (None, {})
-        """The handlers of a configuration, and how `stats` shows them."""
 
     def execute(self, client: Connection, request: Request) -> None:
         """Carry out a request, and call `client.answer` now or later."""
@@ -106,7 +102,7 @@ class Commands(ForwardedCommands):
         elif request.command not in COMMANDS:
             self._disconnect(client, request, "Unsupported command", f"command '{request.command}' not recognized")
         else:
-            self._methods[request.command](client, request, *request.values)
+            self._guard(client, request, self._methods[request.command], client, request, *request.values)
 
     # --- connection ---------------------------------------------------------------------------------------------------
 
@@ -150,19 +146,17 @@ class Commands(ForwardedCommands):
         try:
             body = self._replica.encode_filtered(tags, status, name)
         except UserError as error:
-            _fail_without_body(client, request, str(error))
+            fail_without_body(client, request, str(error))
         else:
             client.answer(request, body=body)
 
     def _do_stats(self, client: Connection, request: Request) -> None:
         config = self._child.config
-        if self._shown_handlers[0] is not config.event_handlers:
-            shown = {
-                f"{pattern.kind.label if pattern.kind is not None else '*'}:{pattern.name}": spec.title
-                for spec in parse_handlers(config.event_handlers)
-                for pattern in spec.patterns
-            }
-            self._shown_handlers = (config.event_handlers, shown)
+        handlers = {
+            f"{pattern.kind.label if pattern.kind is not None else '*'}:{pattern.name}": spec.title
+            for spec in config.handlers
+            for pattern in spec.patterns
+        }
         runtime = {
             **_describe_machine(),
             "goroutines": str(threading.active_count()),
@@ -171,7 +165,7 @@ class Commands(ForwardedCommands):
         tags = self._replica.tags(config.node)
         sections = {
             "agent": {"name": config.node},
-            "event_handlers": self._shown_handlers[1],
+            "event_handlers": handlers,
             "runtime": dict(sorted(runtime.items())),
             "serf": dict(sorted(self._replica.serf_stats().items())),
             "tags": dict(sorted(config.tags.items())) if tags is None else tags,
@@ -247,7 +241,7 @@ class Commands(ForwardedCommands):
                 self._log("WARN", f"failed to send user event: {error}")
             client.answer(request, error)
 
-        self._ask(EventRequest(name, payload, coalesce), DETECTOR_TIMEOUT, respond)
+        self._ask(client, request, EventRequest(name, payload, coalesce), DETECTOR_TIMEOUT, respond)
 
     def _do_join(self, client: Connection, request: Request, addresses: tuple[str, ...], replay: bool) -> None:
         self._log("INFO", f"joining: [{' '.join(addresses)}] replay: {str(replay).lower()}")
@@ -261,7 +255,7 @@ class Commands(ForwardedCommands):
             client.answer_with(request, reached, error=error)
 
         if addresses:
-            self._ask(JoinRequest(addresses, replay), JOIN_TIMEOUT, respond)
+            self._ask(client, request, JoinRequest(addresses, replay), JOIN_TIMEOUT, respond)
         else:
             respond(0, "")
 
@@ -295,7 +289,7 @@ class Commands(ForwardedCommands):
         except UserError as error:
             respond(None, str(error))
         else:
-            self._ask(KeysRequest(operation, key, 0, force), KEYS_TIMEOUT, respond)
+            self._ask(client, request, KeysRequest(operation, key, 0, force), KEYS_TIMEOUT, respond)
 
     _do_install_key = functools.partialmethod(_keys, "install")
     _do_use_key = functools.partialmethod(_keys, "use")
@@ -305,13 +299,13 @@ class Commands(ForwardedCommands):
     def _do_get_coordinate(self, client: Connection, request: Request, node: str) -> None:
         def respond(value: Any, error: str) -> None:
             if error:
-                _fail_without_body(client, request, error)
+                fail_without_body(client, request, error)
                 return
             vector, deviation, adjustment, height = value or (None, 0.0, 0.0, 0.0)
             coordinate = COORDINATE.write(adjustment, deviation, height, vector)
             client.answer_with(request, coordinate, value is not None)
 
-        self._ask(CoordinateRequest(node), DETECTOR_TIMEOUT, respond)
+        self._ask(client, request, CoordinateRequest(node), DETECTOR_TIMEOUT, respond)
 
     def _do_query(
         self,
@@ -345,7 +339,7 @@ class Commands(ForwardedCommands):
 
         timeout = max(0.0, timeout_ns / 1e9)
         query = QueryRequest(name, payload, nodes, tags, ack, relay_factor, timeout, failures)
-        number = self._ask(query, DETECTOR_TIMEOUT, respond)
+        number = self._ask(client, request, query, DETECTOR_TIMEOUT, respond)
 
     def _do_respond(self, client: Connection, request: Request, id: int, payload: bytes) -> None:
         query = client.answerable.find(id, self._child.loop.clock())
@@ -356,7 +350,7 @@ class Commands(ForwardedCommands):
         def respond(_value: Any, error: str) -> None:
             client.answer(request, error and f"failed to respond to key query: {error}")
 
-        self._ask(RespondRequest(query.ltime, query.id, payload), DETECTOR_TIMEOUT, respond)
+        self._ask(client, request, RespondRequest(query.ltime, query.id, payload), DETECTOR_TIMEOUT, respond)
 
     def _do_why(self, client: Connection, request: Request, node: str) -> None:
         name = node or self._child.config.node
@@ -369,15 +363,22 @@ class Commands(ForwardedCommands):
                 status = "none" if member is None else member.status.label
                 client.answer_with(request, [evidence_map(entry) for entry in value], name, time.time(), status)
 
-        self._ask(WhyRequest(name), DETECTOR_TIMEOUT, respond)
+        self._ask(client, request, WhyRequest(name), DETECTOR_TIMEOUT, respond)
 
     def _forward(self, client: Connection, request: Request, core_request: CoreRequest, broadcasts: int = 1) -> None:
         """Send a request to the detector that has no result and waits for this number of broadcasts."""
         timeout = DETECTOR_TIMEOUT + broadcasts * self._child.config.broadcast_timeout
-        self._ask(core_request, timeout, lambda _value, error: client.answer(request, error))
+        self._ask(client, request, core_request, timeout, lambda _value, error: client.answer(request, error))
 
-    def _ask(self, request: CoreRequest, timeout: float, callback: Callable[[Any, str], None]) -> int:
-        """Send a request to the detector and return its number.
+    def _ask(
+        self,
+        client: Connection,
+        request: Request,
+        asked: CoreRequest,
+        timeout: float,
+        callback: Callable[[Any, str], None],
+    ) -> int:
+        """Send `asked` to the detector for the request of a client, and return its number.
 
         `callback(value, error)` is called once, after `timeout` seconds with an error.
         """
@@ -386,26 +387,16 @@ class Commands(ForwardedCommands):
         def respond(value: Any, error: str) -> None:
             if waiting:
                 timer.cancel()
-                waiting.pop()(value, error)
+                self._guard(client, request, waiting.pop(), value, error)
 
         error = f"the detector did not answer within {timeout:g} s"
         timer = self._child.loop.call_later(timeout, lambda: respond(None, error))
-        return self._detector.ask(request, respond)
+        return self._detector.ask(asked, respond)
 
     # --- log ----------------------------------------------------------------------------------------------------------
 
     def _log(self, level: str, text: str) -> None:
         self._child.log(level, "agent", text)
-
-
-def _fail_without_body(client: Connection, request: Request, error: str) -> None:
-    """Answer with an error a command whose answer has a body only if it succeeds.
-
-    Serf's client expects a body after this error too, other clients do not. So the header is sent twice: the former
-    takes the second one for a body with unknown keys, the others ignore it as a repeated error, which Serf's agent
-    sends as well.
-    """
-    client.answer(request, error, encode_header(request.sequence, error))
 
 
 def _is_equal(key: bytes, token: bytes) -> bool:

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import traceback
 from functools import partial
 from itertools import chain
 from typing import TYPE_CHECKING, Any, Final
 
 from serfmp.errors import UserError
+from serfmp.io.rpc.encoding import encode_header
 from serfmp.model.handler_runs import build_event, find_handler, handler_row
-from serfmp.model.handler_specs import parse_handlers
 from serfmp.model.plain import to_plain
 from serfmp.model.rpc_commands import SETTING
 
@@ -19,6 +20,7 @@ if TYPE_CHECKING:
     from serfmp.io.rpc.replica import Replica
     from serfmp.io.rpc.request_reader import Request
     from serfmp.process.child import Child
+    from serfmp.process.log import LimitedLog
 
 TIMEOUT: Final = 5.0
 """Seconds for the response of another process."""
@@ -33,13 +35,26 @@ RELOAD_TIMEOUT: Final = 20.0
 class ForwardedCommands:
     """The base class of `serfmp.io.rpc.commands.Commands`."""
 
-    def __init__(self, child: Child, replica: Replica) -> None:
+    def __init__(self, child: Child, replica: Replica, limited_log: LimitedLog) -> None:
         self._child = child
         self._replica = replica
+        self._limited_log = limited_log
+
+    def _guard(self, client: Connection, request: Request, step: Callable[..., None], *arguments: Any) -> None:
+        """Call `step(*arguments)`, a part of a request. An exception fails this request, not the process."""
+        try:
+            step(*arguments)
+        except Exception as error:  # noqa: BLE001  the other clients keep their connections
+            self._child.metrics.counters["serfmp.rpc.internal_errors"] += 1
+            places = ", ".join(f"{call.name}:{call.lineno}" for call in traceback.extract_tb(error.__traceback__))
+            text = f"internal error: {type(error).__name__}: {error}"
+            self._limited_log.write("internal", "ERR", f"Request '{request.command}' failed: {text} (in {places})")
+            if client.awaits(request):
+                fail_without_body(client, request, text)
 
     def _do_handlers(self, client: Connection, request: Request) -> None:
         # If a worker does not respond, its handlers are shown as if they had never run.
-        rows = {spec.identity: handler_row(spec) for spec in parse_handlers(self._child.config.event_handlers)}
+        rows = {spec.identity: handler_row(spec) for spec in self._child.config.handlers}
 
         def respond(values: list[list[dict[str, Any]]]) -> None:
             rows.update({row["id"]: row for row in chain.from_iterable(values) if row["id"] in rows})
@@ -50,7 +65,7 @@ class ForwardedCommands:
     def _do_run_handler(self, client: Connection, request: Request, name: str, event_name: str, payload: bytes) -> None:
         """Run a handler for its last event, or for an event made from the request."""
         try:
-            spec = find_handler(parse_handlers(self._child.config.event_handlers), name)
+            spec = find_handler(self._child.config.handlers, name)
             event = to_plain(build_event(spec, event_name, payload, self._child.config.node, self._replica.member))
         except UserError as error:
             client.answer(request, str(error))
@@ -97,24 +112,27 @@ class ForwardedCommands:
     ) -> None:
         """Send a request to processes. Call `callback` with the values that they return within `timeout` seconds.
 
-        If there are none, the client gets the error `failure`, unless that is empty.
+        If there are none, the client gets the error `failure`, unless that is empty, or the supervisor's error.
         """
         values: list[Any] = []
+        errors: list[str] = []
         missing = set(processes)
 
         def finish() -> None:
             missing.clear()
             timer.cancel()
             if values or not failure:
-                callback(values)
+                self._guard(client, request, callback, values)
             else:
-                client.answer(request, failure)
+                client.answer(request, errors[0] if errors else failure)
 
-        def receive(process: str, value: Any, _error: str) -> None:
+        def receive(process: str, value: Any, error: str) -> None:
             if process in missing:
                 missing.remove(process)
                 if value is not None:
                     values.append(value)
+                elif error and process == "supervisor":
+                    errors.append(error)
                 if not missing:
                     finish()
 
@@ -123,3 +141,13 @@ class ForwardedCommands:
             finish()
         for process in processes:
             self._child.request(process, kind, partial(receive, process), body)
+
+
+def fail_without_body(client: Connection, request: Request, error: str) -> None:
+    """Answer with an error a command whose answer has a body only if it succeeds.
+
+    Serf's client expects a body after this error too, other clients do not. So the header is sent twice: the former
+    takes the second one for a body with unknown keys, the others ignore it as a repeated error, which Serf's agent
+    sends as well.
+    """
+    client.answer(request, error, encode_header(request.sequence, error))

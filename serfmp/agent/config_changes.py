@@ -1,0 +1,82 @@
+"""Describes how a configuration differs from the one that an agent runs with, in the words of configuration files."""
+
+from __future__ import annotations
+
+import json
+from collections import Counter
+from typing import TYPE_CHECKING, Any, Final
+
+from serfmp.config.settings import SETTINGS
+from serfmp.wire.address import join_host_port
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Mapping, Sequence
+
+    from serfmp.config.settings import AgentConfig, Setting
+    from serfmp.model.handler_specs import HandlerSpec
+
+_CERTIFICATES: Final = {
+    "rpc_tls_identity": "certificate of the RPC",
+    "rpc_tls_authorities": "authority of the RPC's clients",
+}
+"""Fields that hold certificates, with their names for the operator."""
+
+
+def describe_reloaded(running: AgentConfig, new: AgentConfig, tags: Mapping[str, str]) -> list[str]:
+    """Return a line for each change that a reload applies. `tags` are those after the reload."""
+    lines = list(_describe_handlers(running.handlers, new.handlers))
+    for key, setting in SETTINGS.items():
+        if setting.reload and key not in {"event_handlers", "tags"}:
+            lines += _describe_setting(setting, running, new)
+    for field, name in _CERTIFICATES.items():
+        if getattr(running, field) != getattr(new, field):
+            from serfmp.config.certificates import describe  # imports cryptography
+
+            lines.append(f"{name}: {describe(getattr(running, field))} → {describe(getattr(new, field))}")
+    for key in sorted({*running.tags, *tags}):
+        if running.tags.get(key) != tags.get(key):
+            before, after = ("-" if key not in found else found[key] or '""' for found in (running.tags, tags))
+            lines.append(f"tag {key}: {before} → {after}")
+    return lines
+
+
+def describe_kept(started: AgentConfig, new: AgentConfig) -> list[str]:
+    """Return a line for each change that needs a restart. `started` is the configuration before sockets were bound."""
+    return [
+        f"{line} (needs a restart, not applied)"
+        for setting in SETTINGS.values()
+        if not setting.reload
+        for line in _describe_setting(setting, started, new)
+    ]
+
+
+def _describe_setting(setting: Setting, old: AgentConfig, new: AgentConfig) -> list[str]:
+    before, after = _value(setting, old), _value(setting, new)
+    if before == after:
+        return []
+    return [setting.key if setting.secret else f"{setting.key}: {_format(setting, before)} → {_format(setting, after)}"]
+
+
+def _value(setting: Setting, config: AgentConfig) -> Any:
+    if setting.key == "bind":
+        return join_host_port(config.bind_host, config.bind_port)
+    if setting.key == "advertise" and config.advertise_port:
+        return join_host_port(config.advertise_host, config.advertise_port)
+    return getattr(config, setting.field)
+
+
+def _format(setting: Setting, value: Any) -> str:
+    if setting.type is float:
+        return f"{value:.9f}".rstrip("0").removesuffix(".") + "s"
+    if value in ("", ()):
+        return "-"
+    return value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)
+
+
+def _describe_handlers(old: Sequence[HandlerSpec], new: Sequence[HandlerSpec]) -> Iterator[str]:
+    before, after = Counter(old), Counter(new)
+    removed, added = (Counter(spec.title for spec in specs) for specs in (before - after, after - before))
+    for verb, titles in (("removed", removed - added), ("added", added - removed), ("changed", removed & added)):
+        yield from (f"handler {verb}: {title}" for title in titles.elements())
+    if before == after and old != new:
+        yield "the order of the handlers has changed"

@@ -1,0 +1,51 @@
+"""Finds out which environment variables the scripts of handlers will lack, for the log and for `-check`."""
+
+from __future__ import annotations
+
+import os
+from typing import TYPE_CHECKING, Final
+
+from serfmp.errors import UserError, system_error_text
+from serfmp.events.environment import withheld_names
+from serfmp.events.environment_file import read_variables
+
+if TYPE_CHECKING:
+    from serfmp.config.settings import AgentConfig
+
+NAMED_HANDLERS: Final = 3
+"""Maximum number of handlers that the warning about withheld variables names."""
+
+SHOWN_NAME: Final = 80
+"""Maximum characters of a handler's name, which may be a long command."""
+
+
+def describe_environment_files(config: AgentConfig) -> list[str]:
+    """Return warnings about the environment files. Blocks while a disk does, so agents leave it to their workers."""
+    warnings: list[str] = []
+    for path in dict.fromkeys(spec.run.environment_file for spec in config.handlers if spec.run.environment_file):
+        try:
+            read_variables(path, warnings.append)
+        except (OSError, UserError) as error:
+            cause = system_error_text(error) if isinstance(error, OSError) else getattr(error, "cause", error)
+            warnings.append(f"env_file {path.removeprefix('-')}: {cause}; its handlers fail until this is corrected")
+    return warnings
+
+
+def describe_withheld(config: AgentConfig) -> list[str]:
+    """Return a warning with the variables of this process that handlers do not get, or none."""
+    specs = [spec for spec in config.handlers if spec.withholds_secrets(from_all=config.withhold_secrets)]
+    names = withheld_names(os.environb) if specs else []
+    if not names:
+        return []
+    titles = ", ".join(f"'{spec.title[:SHOWN_NAME]}'" for spec in specs[:NAMED_HANDLERS])
+    if len(specs) > NAMED_HANDLERS:
+        titles += f" and {len(specs) - NAMED_HANDLERS} more"
+    remedy = "list all variables that it needs in 'env', or set them in its 'env_file'"
+    if not all(spec.is_object for spec in specs):
+        remedy = f"turn off withhold_secrets, or write the handler as an object and {remedy}"
+    return [
+        (
+            f"environment variables that look like secrets are withheld from the handler{'s' * (len(specs) > 1)} "
+            f"{titles}: {', '.join(names)}; if a handler needs one, {remedy}"
+        )
+    ]

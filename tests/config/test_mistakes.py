@@ -1,0 +1,119 @@
+"""No mistake in a configuration file is read without a word, and none ends in a traceback."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from serfmp.config.settings import SETTINGS, AgentConfig
+from serfmp.config.source import ConfigSource
+from serfmp.errors import UserError
+from serfmp.model.handler_specs import HANDLERS_LIMIT
+from serfmp.process.packing import pack, unpack
+
+
+def load(path: Path, content: str | bytes) -> tuple[AgentConfig, list[str]]:
+    path.write_bytes(content.encode() if isinstance(content, str) else content)
+    source = ConfigSource([str(path)], {})
+    warnings = source.read().warnings
+    return source.build(lambda _text: None), warnings
+
+
+@pytest.mark.parametrize(
+    ("name", "content", "field", "value", "warning"),
+    [
+        ("c.json", '{"label": "a"}\n{"label": "b"}', "label", "a", "is ignored (line 2)"),
+        ("c.json", b'{"label": "a"}\n\0\0', "label", "a", "is ignored (line 2)"),
+        ("c.json", '{"tags": {"a": "1",\n"a": "2"}}', "tags", {"a": "2"}, "'tags.a' is given twice (lines 1 and 2)"),
+        ("c.json", b'{\n"label": "k\xf6ln"}', "label", "köln", "Windows-1252 (line 2)"),
+        ("c.toml", b'\nlabel = "k\xf6ln"', "label", "köln", "Windows-1252 (line 2)"),
+        ("c.json", '{\n"workers": 3.9}', "workers", 3, "3.9 is read as 3 (line 2)"),
+        ("c.toml", "\nworkers = 0.5", "workers", 2, "0.5 is read as 0 (line 2)"),
+        ("c.json", '{"tags":\n{"a": "\\u0000"}}', "tags", {"a": "\0"}, "NUL byte"),
+        ("c.toml", '[tags]\nrpc_auth = "x"', "rpc_auth", "", "move it before the tags (line 2)"),
+    ],
+)
+def test_a_doubtful_file_is_read_with_a_warning(
+    tmp_path: Path, name: str, content: str | bytes, field: str, value: Any, warning: str
+) -> None:
+    config, (found,) = load(tmp_path / name, content)
+    assert getattr(config, field) == value
+    assert found.startswith(f"{tmp_path / name}: ")
+    assert warning in found
+
+
+@pytest.mark.parametrize(
+    ("name", "content", "workers"),
+    [
+        ("c.json", '{"workers": 0}', 2),
+        ("c.json", '{"workers": 3.0, "event_handlers": [{"run": "x", "retries": 1e1}]}', 3),
+        ("C.Toml", "workers = 3", 3),
+        ("c.toml", "workers = 3\r\n".encode("utf-16"), 3),
+    ],
+)
+def test_a_correct_file_gets_no_warning(tmp_path: Path, name: str, content: str | bytes, workers: int) -> None:
+    config, warnings = load(tmp_path / name, content)
+    assert (config.workers, warnings) == (workers, [])
+
+
+NUMBERS = {
+    "c.json": ("NaN", "-Infinity", "1e999", "1e30", "9" * 20, "9" * 400, "9" * 5000, f'"{"9" * 5000}s"'),
+    "c.toml": ("nan", "inf", "9" * 400, "9" * 5000, "0x" + "f" * 5000),
+}
+OPTIONS = ("timeout", "grace", "backoff", "retries", "nice", "order", "limits.address_space", "render.splay")
+
+
+@pytest.mark.parametrize("name", NUMBERS)
+def test_no_setting_or_option_takes_a_number_that_is_not_finite_or_is_huge(tmp_path: Path, name: str) -> None:
+    is_json = name.endswith(".json")
+    keys = [key for key, setting in SETTINGS.items() if setting.type in (int, float)]
+    forms = [f'{{"{key}": NUMBER}}' if is_json else f"{key} = NUMBER" for key in keys]
+    sign = ":" if is_json else "="
+    for option in OPTIONS:
+        outer, _, inner = option.rpartition(".")
+        rest = f', "source" {sign} "a", "destination" {sign} "b"' if outer == "render" else ""
+        entry = f'"{outer}" {sign} {{"{inner}" {sign} NUMBER{rest}}}' if outer else f'"{inner}" {sign} NUMBER'
+        handlers = f'"event_handlers" {sign} [{{{entry}' + ("}]" if rest else f', "run" {sign} "x"}}]')
+        forms.append(f"{{{handlers}}}" if is_json else handlers)
+    for form in forms:
+        for number in NUMBERS[name]:
+            with pytest.raises(UserError, match=r"NaN|large|huge|expected type|invalid duration|none of|size|whole"):
+                load(tmp_path / name, form.replace("NUMBER", number))
+
+
+@pytest.mark.parametrize("key", ["bind", "log_file", "runtime_dir", "monitor_group", "retry_join", "event_handlers"])
+def test_nul_in_a_name_path_or_command_is_an_error(tmp_path: Path, key: str) -> None:
+    value = '"a\\u0000"' if SETTINGS[key].type is str else '["a\\u0000"]'
+    with pytest.raises(UserError, match=rf"'{key}': it contains a NUL byte .* \(line 2\)"):
+        load(tmp_path / "c.json", f'{{\n"{key}": {value}}}')
+
+
+def test_toml_under_another_name_is_named_as_the_cause(tmp_path: Path) -> None:
+    with pytest.raises(UserError, match=r"read as JSON, because its name does not end in \.toml"):
+        load(tmp_path / "agent.conf", "# the agent\nworkers = 3\n")
+
+
+def test_files_of_a_directory_that_were_meant_to_be_read_get_a_warning(tmp_path: Path) -> None:
+    for name in ("a.JSON", "b.toml.txt", "c.json.bak", "README", "k\udcf6ln.json"):
+        (tmp_path / name).write_text("{}")
+    (tmp_path / "d.json").symlink_to("gone")
+    warnings = ConfigSource([str(tmp_path)], {}).read().warnings
+    assert [Path(warning.partition(":")[0]).name for warning in warnings] == ["a.JSON", "b.toml.txt", "d.json"]
+
+
+def test_the_handlers_of_files_and_flags_together_have_a_limit(tmp_path: Path) -> None:
+    config, _warnings = load(path := tmp_path / "c.toml", f"event_handlers = {['true'] * HANDLERS_LIMIT}")
+    assert len(config.handlers) == HANDLERS_LIMIT
+    source = ConfigSource([str(path)], {"event_handlers": ["true"]})
+    source.read()
+    with pytest.raises(UserError, match=f"more than the maximum of {HANDLERS_LIMIT}"):
+        source.build(pytest.fail)
+
+
+def test_only_rpc_gets_the_handlers_with_the_configuration(tmp_path: Path) -> None:
+    config, _warnings = load(tmp_path / "c.json", '{"event_handlers": ["user=x", {"run": ["y"], "env": ["A"]}]}')
+    rpc, gossip = (AgentConfig("").changed(unpack(pack(config.to_plain(role)))) for role in ("rpc", "gossip"))
+    assert [spec.title for spec in rpc.handlers] == ["x", "y"]
+    assert (rpc.handlers, gossip.handlers) == (config.handlers, ())
