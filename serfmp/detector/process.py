@@ -26,11 +26,11 @@ from serfmp.config.timing import timing_profile
 from serfmp.detector import effects as fx
 from serfmp.detector.core import Core
 from serfmp.detector.gossip_channel import GossipChannel
+from serfmp.detector.guarded_request import pass_request
 from serfmp.detector.host_monitor import HostMonitor
 from serfmp.detector.hub import Hub
 from serfmp.detector.records import Recovered
 from serfmp.detector.snapshot import SnapshotWriter
-from serfmp.model import plain
 from serfmp.model.core_config import CoreConfig
 from serfmp.model.events import MemberEvent, QueryReceived, UserEventReceived
 from serfmp.paths import replace_file
@@ -103,7 +103,8 @@ class Detector:
             child.log("WARN", "memberlist", "Binding to public address without encryption!")
 
     def _request(self, frame: frames.Request) -> None:
-        self._core.request(("supervisor", 1, frame.number), plain.from_plain(frame.body), self._loop.clock())
+        if error := pass_request(self._child, self._core, ("supervisor", 1, frame.number), frame.body):
+            self._child.send_control(frames.Response(frame.number, None, error))
 
     def _stop(self, frame: frames.Stop) -> None:
         self._flush()

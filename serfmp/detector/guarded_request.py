@@ -1,0 +1,28 @@
+"""Passes requests to the core so that no exception in one of them ends the detector.
+
+The requester would repeat the request to the next detector, and end that one too. The guard is outside of the core, so
+that the simulator still fails at such an exception.
+"""
+
+from __future__ import annotations
+
+import traceback
+from typing import TYPE_CHECKING, Any
+
+from serfmp.model import plain
+
+if TYPE_CHECKING:
+    from serfmp.detector.core import Core
+    from serfmp.model.requests import RequestId
+    from serfmp.process.child import Child
+
+
+def pass_request(child: Child, core: Core, id: RequestId, body: Any) -> str:
+    """Pass the body of a request frame to the core. Return the error with which the caller must answer, if any."""
+    try:
+        core.request(id, plain.from_plain(body), child.loop.clock())
+    except Exception as fault:  # noqa: BLE001  see the module docstring
+        for line in traceback.format_exc().rstrip().splitlines():
+            child.log("ERR", "agent", f"detector: {line}")
+        return f"internal error in the detector: {type(fault).__name__}; see the agent's log"
+    return ""
