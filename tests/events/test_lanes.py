@@ -123,7 +123,7 @@ def test_the_queue_limit_of_a_handler_drops_its_oldest_or_its_newest() -> None:
     assert numbers(take_all(lanes)) == [3, 5]
 
 
-def test_the_size_limit_drops_the_oldest_of_the_largest_lane(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_size_limit_drops_the_oldest_of_the_largest_group(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(lanes_module, "QUEUED_BYTES_LIMIT", 10_000)
     lanes = Lanes()
     dropped = [
@@ -132,6 +132,14 @@ def test_the_size_limit_drops_the_oldest_of_the_largest_lane(monkeypatch: pytest
     ]
     assert dropped == [[], [], [2], [1, 4]]
     assert numbers(take_all(lanes)) == [3]
+
+
+def test_a_group_with_many_small_lanes_does_not_displace_a_smaller_group(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(lanes_module, "QUEUED_BYTES_LIMIT", 1000)
+    lanes = Lanes()
+    lanes.push(create(0, "small", size=200))
+    dropped = [one for number in range(1, 13) for one in lanes.push(create(number, "many", str(number), size=100))]
+    assert numbers(dropped) == [1, 2, 3, 4]
 
 
 def test_a_changed_policy_takes_effect_with_the_next_event() -> None:

@@ -44,6 +44,7 @@ def assert_same(ledger: Ledger, successor: Ledger) -> None:
     assert successor.last_event == ledger.last_event
     assert successor.handlers == ledger.handlers
     assert successor.invocations == ledger.invocations
+    assert successor._size == ledger._size
     assert list(successor.invocations) == sorted(ledger.invocations)
 
 
@@ -94,9 +95,25 @@ def test_finished_invocations_leave_nothing(descriptor: int) -> None:
     assert ledger._table.size < 2000
 
 
+def test_a_handler_is_stored_once_and_only_while_it_is_needed(descriptor: int) -> None:
+    ledger = open_ledger(descriptor)
+    ledger.change_handlers(1, parse_handlers(["x" * 100_000]))
+    event = UserEventReceived(2, 1, "e", b"", coalesce=False)
+    queued = [ledger.add(event, ScriptInput("user", {}, b""), ledger.handlers)[0] for _ in range(100)]
+    ledger.change_handlers(3, SPECS)
+    ledger._table.compact()
+    assert 100_000 < ledger._table.size <= ledger._size < 150_000
+    assert_same(ledger, open_ledger(descriptor))
+    ledger.finish(queued)
+    ledger._table.compact()
+    assert ledger._table.size <= ledger._size < 2000
+
+
 @given(
     steps=st.lists(
-        st.tuples(st.sampled_from(["add", "add", "begin", "cancel", "retry", "merge", "finish"]), st.integers(0))
+        st.tuples(
+            st.sampled_from(["add", "add", "begin", "cancel", "retry", "merge", "finish", "reload"]), st.integers(0)
+        )
     )
 )
 def test_a_successor_reads_the_same_at_any_moment(steps: list[tuple[str, int]]) -> None:
@@ -107,6 +124,8 @@ def test_a_successor_reads_the_same_at_any_moment(steps: list[tuple[str, int]]) 
             known = list(ledger.invocations.values())
             if step == "add":
                 add(ledger, sequence, choice % 4)
+            elif step == "reload":
+                ledger.change_handlers(sequence, SPECS[choice % 4 :])
             elif known:
                 chosen = known[choice % len(known)]
                 match step:

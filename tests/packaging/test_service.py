@@ -1,6 +1,7 @@
 """The unit under a real systemd, which runs in namespaces of its own."""
 
 import json
+import os
 import shutil
 import subprocess
 import sys
@@ -32,8 +33,12 @@ Run = Callable[..., subprocess.CompletedProcess[str]]
 def booted(directory: Path, override: str = "") -> Iterator[Run]:
     """Boot systemd with the service; give a function that runs a command there."""
     settings = directory / "settings.json"
-    handler = "user:write=echo done > /etc/haproxy/written; echo done > $STATE_DIRECTORY/written"
-    settings.write_text(json.dumps({"node_name": "n", "bind": "127.0.0.1", "event_handlers": [handler]}))
+    handlers = [
+        "user:write=echo done > /etc/haproxy/written; echo done > $STATE_DIRECTORY/written",
+        "user:node=node -p '6 * 7' > $STATE_DIRECTORY/node",
+        "user:java=java --version > $STATE_DIRECTORY/java",
+    ]
+    settings.write_text(json.dumps({"node_name": "n", "bind": "127.0.0.1", "event_handlers": handlers}))
     boot = [str(Path(__file__).with_name("boot_systemd.sh")), str(ROOT), sys.base_prefix, str(settings), override]
     namespaces = ["unshare", "--mount", "--pid", "--fork", "--uts", "--ipc", "--net", "--kill-child"]
     with (directory / "console.log").open("w") as console:
@@ -84,6 +89,16 @@ def test_with_the_override_for_handlers_they_may_write_configuration_files(tmp_p
     with booted(tmp_path, "handlers.conf") as run:
         assert run("/mnt/scripts/serfmp", "event", "write").returncode == 0
         eventually(lambda: run("cat", "/etc/haproxy/written").stdout == "done\n", DEADLINE_S, "the handler has run")
+
+
+@pytest.mark.timeout(180)
+@pytest.mark.parametrize(("program", "output"), [("node", "42"), ("java", "Runtime Environment")])
+def test_with_the_override_for_handlers_they_may_compile_code(tmp_path: Path, program: str, output: str) -> None:
+    if shutil.which(program, path=os.defpath) is None:
+        pytest.skip(f"{program} is not installed")
+    with booted(tmp_path, "handlers.conf") as run:
+        assert run("/mnt/scripts/serfmp", "event", program).returncode == 0
+        eventually(lambda: output in run("cat", f"/var/lib/serfmp/{program}").stdout, DEADLINE_S, "the handler has run")
 
 
 @pytest.mark.timeout(180)

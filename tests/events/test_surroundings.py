@@ -1,0 +1,91 @@
+"""Real workers with ordinary surroundings: variables, environment files, scripts from Windows, a small ledger."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from serfmp.events.environment import withheld_names
+from serfmp.model.events import UserEventReceived
+from serfmp.process import table
+from tests.events.stage import Stage, stage_config
+from tests.harness.files import lines
+
+Start = Callable[..., Stage]
+
+
+@pytest.mark.parametrize(("withhold", "in_string"), [(False, "6379"), (True, "")])
+def test_only_handlers_in_string_form_get_variables_that_look_like_secrets(
+    stage: Start, monkeypatch: pytest.MonkeyPatch, withhold: bool, in_string: str
+) -> None:
+    monkeypatch.setenv("MONKEY_PORT", "6379")
+    monkeypatch.delenv("SERF_RPC_AUTH", raising=False)
+    shown = "[$MONKEY_PORT$SERF_RPC_AUTH]"
+    handlers: list[Any] = [
+        f"user=echo string {shown}",
+        {"run": f"echo object {shown}"},
+        {"run": f"echo listed {shown}", "env": ["MONKEY_PORT"]},
+    ]
+    running = stage(stage_config(*handlers, workers=1, withhold_secrets=withhold, rpc_auth="token"))
+    running.user_events("e")
+    running.until(lambda: len(running.logged("script output")) == 3, "all have run")
+    for output in (f"string [{in_string}]", "object []", "listed [6379]"):
+        assert running.logged(f"script output: {output}")
+
+
+def test_withheld_variables_are_named_in_order() -> None:
+    assert withheld_names({b"my_token": b"", b"HOME": b"", b"DATABASE_URL": b""}) == ["DATABASE_URL", "my_token"]
+
+
+def test_overlapping_runs_with_an_environment_file_start_in_order_and_warn_once(stage: Start, tmp_path: Path) -> None:
+    (tmp_path / "env").write_text("export A=1\nB\n")
+    command = f"echo $$ $SERF_USER_EVENT $A >> {tmp_path}/seen"
+    handler: Any = {"run": command, "env_file": f"{tmp_path}/env", "concurrency": 16}
+    running = stage(stage_config(handler))
+    running.user_events(*map(str, range(100)))
+    running.until(lambda: len(lines(tmp_path / "seen")) == 100, "all have run")
+    runs = sorted((int(event), int(pid), value) for pid, event, value in map(str.split, lines(tmp_path / "seen")))
+    assert {value for _, _, value in runs} == {"1"}
+    # Process IDs rise in the order of the starts, but may wrap around once.
+    assert sum(runs[n][1] > runs[n + 1][1] for n in range(99)) <= 1
+    assert len(running.logged("[WARN]", f"env_file {tmp_path}/env: a line is ignored (line 2)")) == 1
+
+
+def test_the_failure_of_a_script_from_windows_is_explained(stage: Start, tmp_path: Path) -> None:
+    scripts = {
+        "plain": (b"#!/bin/sh\r\ntrue\r\n", "{}", "CR LF"),
+        "argument": (b"#!/bin/sh\r\ntrue\r\n", 'A=1 "{}" "$SERF_EVENT"', "CR LF"),
+        "option": (b"#!/bin/sh -e\r\ntrue\r\n", "{}", "CR LF"),
+        "env": (b"#!/usr/bin/env sh\r\ntrue\r\n", "{}", "CR LF"),
+        "dash": (b"\r\nexit 1", "sh {}", "CR LF"),
+        "bash": (b"\r\nexit 1", "bash {}", "CR LF"),
+        "mark": (b"\xef\xbb\xbf#!/bin/bash\nexit 3\n", "{}", "byte order mark"),
+        "wide": ("#!/bin/sh\nexit 2\n".encode("utf-16"), "{}", "byte order mark"),
+        "innocent": (b"#!/bin/sh\nprintf 'HTTP/1.1 404 not found\\r\\n'; exit 127\n", "{}", ""),
+    }
+    handlers: list[Any] = []
+    for name, (content, command, _) in scripts.items():
+        (tmp_path / name).write_bytes(content)
+        (tmp_path / name).chmod(0o755)
+        handlers.append({"name": name, "run": command.format(tmp_path / name)})
+    running = stage(stage_config(*handlers, workers=1))
+    running.user_events("e")
+    running.until(lambda: len(running.logged("Error invoking")) == len(scripts), "all have failed")
+    for name, (_, _, cause) in scripts.items():
+        (line,) = running.logged(f"Error invoking script '{name}'")
+        assert cause in line if cause else line.endswith("exit status 127")
+
+
+def test_a_full_ledger_drops_queued_runs_and_the_worker_continues(
+    stage: Start, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(table, "_SIZE", table.SMALLEST_SIZE)
+    running = stage(stage_config("user:big=exec sleep 600", "user:small=echo served", workers=1))
+    running.publish(*(UserEventReceived(n, n, "big", bytes(9000), coalesce=False) for n in range(1, 301)))
+    running.user_events("small")
+    running.until(lambda: running.logged("script output: served"), "the other handler runs")
+    running.until(lambda: running.logged("'exec sleep 600' is too slow", "dropped"), "the drops are logged")
+    assert not running.statuses
