@@ -1,5 +1,7 @@
 """The addresses of the host: the one that `-iface` binds, and the one that is advertised without `-bind`.
 
+An IPv4 address can have a label, such as `eth0:1`. It belongs to `eth0`, although the system lists it under the label.
+
 Errors have Serf's wording. psutil takes 1.6 MB of memory, so only functions import it: most agents do not need it.
 """
 
@@ -9,12 +11,10 @@ import errno
 import ipaddress
 import socket
 from collections.abc import Callable
-from contextlib import suppress
-from itertools import islice
-from pathlib import Path
 from typing import Final, NamedTuple
 
 from serfmp.errors import UserError
+from serfmp.system.interfaces import default_route_metrics
 from serfmp.wire.address import MAPPED_PREFIX, to_text
 
 ANY_HOSTS: Final = ("0.0.0.0", "::")
@@ -23,8 +23,6 @@ ANY_HOSTS: Final = ("0.0.0.0", "::")
 ROUTES_READ: Final = 10_000
 """Maximum number of routes of each kind in which the default route is searched: routers have a million."""
 
-_ROUTE_UP: Final = 0x1
-_ROUTE_REJECTS: Final = 0x200
 _SHARED: Final = ipaddress.ip_network("100.64.0.0/10")
 _DISCARD_PORT: Final = 9
 
@@ -38,28 +36,52 @@ class HostAddress(NamedTuple):
     """Whether the default route of its kind, IPv4 or IPv6, leads through the interface."""
 
 
+class InterfaceAddress(NamedTuple):
+    """An address of this host."""
+
+    address: ipaddress.IPv4Address | ipaddress.IPv6Address
+    interface: str
+    label: str
+    """The name of the interface if the address has no label."""
+    is_up: bool
+
+
+def list_addresses(name: str = "") -> list[InterfaceAddress]:
+    """Return the addresses of the interface or label `name`, or of the host.
+
+    IPv4 comes before IPv6. Within each, addresses with a label come last, because they often move between hosts.
+    """
+    import psutil
+
+    states = psutil.net_if_stats()
+    devices = [device for _index, device in socket.if_nameindex()]
+    found = []
+    for label, entries in psutil.net_if_addrs().items():
+        # A label begins with the name of its interface by convention, and usually continues with a colon.
+        interface = max(filter(label.startswith, devices), key=len, default=label)
+        is_up = interface not in states or "up" in states[interface].flags.split(",")
+        found += [
+            InterfaceAddress(ipaddress.ip_address(entry.address.partition("%")[0]), interface, label, is_up)
+            for entry in entries
+            if entry.family in {socket.AF_INET, socket.AF_INET6} and name in {"", interface, label}
+        ]
+    return sorted(found, key=lambda own: (own.address.version, own.label != own.interface))
+
+
 def private_addresses() -> list[HostAddress]:
     """Return the addresses at which the host's own network can reach it, the best first.
 
     IPv4 comes before IPv6, then the interface of the default route before others, such as bridges of containers, then
     private addresses before those that providers share (100.64.0.0/10). Interfaces that are down do not count.
     """
-    import psutil
-
-    states = psutil.net_if_stats()
-    gateways = {version: _default_interfaces(version) for version in (4, 6)}
+    gateways = {version: default_route_metrics(version, ROUTES_READ) for version in (4, 6)}
     found = []
-    for name, entries in psutil.net_if_addrs().items():
-        if name not in states or "up" not in states[name].flags.split(","):
-            continue
-        for entry in entries:
-            if entry.family in {socket.AF_INET, socket.AF_INET6}:
-                address = ipaddress.ip_address(entry.address.partition("%")[0])
-                if not (address.is_global or address.is_loopback or address.is_link_local):
-                    metric = gateways[address.version].get(name)
-                    rank = address.version, metric is None, metric or 0, address in _SHARED
-                    packed = MAPPED_PREFIX + address.packed if address.version == 4 else address.packed
-                    found.append((rank, HostAddress(packed, name, metric is not None)))
+    for address, interface, _label, is_up in list_addresses():
+        if is_up and not (address.is_global or address.is_loopback or address.is_link_local):
+            metric = gateways[address.version].get(interface)
+            rank = address.version, metric is None, metric or 0, address in _SHARED
+            packed = MAPPED_PREFIX + address.packed if address.version == 4 else address.packed
+            found.append((rank, HostAddress(packed, interface, metric is not None)))
     return [address for _rank, address in sorted(found, key=lambda item: item[0])]
 
 
@@ -79,22 +101,6 @@ def has_address(address: bytes) -> bool:
     return True
 
 
-def _default_interfaces(version: int) -> dict[str, int]:
-    """Return the interfaces of the default routes for IPv4 or IPv6, with their metrics."""
-    found = {}
-    with suppress(OSError), Path("/proc/net/route" if version == 4 else "/proc/net/ipv6_route").open() as routes:
-        for route in islice(routes, ROUTES_READ):
-            if version == 4:
-                name, target, _gateway, flags, _references, _use, metric, mask, *_ = route.split()
-                is_default = target == mask == "00000000"
-            else:
-                _target, length, _source, _length, _gateway, metric, _references, _use, flags, name = route.split()
-                is_default = length == "00"
-            if is_default and int(flags, 16) & (_ROUTE_UP | _ROUTE_REJECTS) == _ROUTE_UP:
-                found[name] = int(metric, 10 if version == 4 else 16)
-    return found
-
-
 def require_interface(name: str) -> None:
     """Raise `UserError` if the host has no interface of this name."""
     try:
@@ -109,13 +115,7 @@ def interface_address(name: str, bind_host: str, warn: Callable[[str], None]) ->
     If `bind_host` is 0.0.0.0, this is the first address that is not link-local, and `warn` is called with a text about
     it. Otherwise the interface must have the address `bind_host`.
     """
-    import psutil
-
-    addresses = [
-        ipaddress.ip_address(entry.address.partition("%")[0])
-        for entry in psutil.net_if_addrs().get(name, [])
-        if entry.family in {socket.AF_INET, socket.AF_INET6}
-    ]
+    addresses = [own.address for own in list_addresses(name)]
     if not addresses:
         raise UserError(f"Interface '{name}' has no addresses")
     if bind_host != ANY_HOSTS[0]:

@@ -16,6 +16,7 @@ from typing import Final
 
 from serfmp.client import Member
 from serfmp.errors import RemoteError, system_error_text
+from serfmp.system.interfaces import forbid_fragments
 from serfmp.wire.address import from_text, to_text
 from serfmp.wire.messages import Ack, ErrorReply, IndirectPing, Nack, Ping, decode_packet_message, encode
 from serfmp.wire.packet import Opened, PacketFormat, open_packet, seal_packet
@@ -35,10 +36,6 @@ BUDGET: Final = 1 << 20
 """Work per step of decoding."""
 
 PARALLEL_STREAMS: Final = 8
-
-IP_MTU_DISCOVER: Final = 10
-IP_PMTUDISC_DO: Final = 2
-"""Values of Linux: packets are not fragmented, neither here nor by routers."""
 
 
 def ping(targets: Sequence[Member], packet_format: PacketFormat, *, size: int = 0) -> dict[str, str]:
@@ -78,7 +75,7 @@ def _exchange(
     sockets = {family: socket.socket(family, socket.SOCK_DGRAM) for family in {_family(target) for target in targets}}
     try:
         if not fragment and socket.AF_INET in sockets:
-            sockets[socket.AF_INET].setsockopt(socket.IPPROTO_IP, IP_MTU_DISCOVER, IP_PMTUDISC_DO)
+            forbid_fragments(sockets[socket.AF_INET])
         waiting = dict(enumerate(targets, start=secrets.randbelow(1 << 30)))
         began = time.monotonic()
         for until in (began + PING_S / 2, began + PING_S):

@@ -77,6 +77,17 @@ def test_what_the_interface_has_not_is_refused() -> None:
             ),
             "172.17.0.1",
         ),
+        # An address with a label has the routes and the state of its interface, and comes after its other addresses.
+        (
+            (
+                *("addr add 172.17.0.1/16 dev lan0", "addr add 8.8.4.1/24 dev lan1"),
+                *("addr add 10.64.0.1/24 dev lan1 label lan1:vip", "route add default via 8.8.4.2"),
+            ),
+            "10.64.0.1",
+        ),
+        (("addr add 10.64.0.9/32 dev lan0 label lan0:0", "addr add 10.64.0.1/24 dev lan0"), "10.64.0.1"),
+        (("addr add 10.64.0.1/24 dev lan0 label lan0vip",), "10.64.0.1"),
+        (("addr add 10.64.0.1/24 dev lan0 label lan0:1", "link set lan0 down"), "no private address"),
         (("addr add 8.8.4.1/24 dev lan0", "route add default via 8.8.4.2"), "no private address"),
     ],
 )
@@ -94,6 +105,21 @@ def test_the_address_of_the_default_route_is_advertised_unless_bind_names_one(
         network.add_interface("lan1")
         network.ip(*commands)
         assert network.run(sys.executable, "-c", code).strip() == expected
+
+
+@pytest.mark.root
+def test_an_interface_has_the_addresses_of_its_labels_and_a_label_only_its_own() -> None:
+    code = (
+        "from serfmp.config.interfaces import interface_address\n"
+        "for name, bind in [('lan1', '0.0.0.0'), ('lan1', '10.1.0.9'), ('lan1:a', '0.0.0.0'), ('lan10', '0.0.0.0')]:\n"
+        "    print(interface_address(name, bind, len))"
+    )
+    with NetworkNamespace() as network:
+        network.add_interface("lan1")
+        network.add_interface("lan10")
+        network.ip("addr add 10.1.0.9/32 dev lan1 label lan1:a", "addr add 10.1.0.1/24 dev lan1")
+        network.ip("addr add 10.10.0.9/24 dev lan10 label lan10:a")
+        assert network.run(sys.executable, "-c", code).split() == ["10.1.0.1", "10.1.0.9", "10.1.0.9", "10.10.0.9"]
 
 
 def test_an_agent_speaks_the_configured_protocol(launch: Launcher) -> None:
