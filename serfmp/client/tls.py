@@ -1,6 +1,8 @@
 """TLS for both clients: settings, connecting, and explanations of errors.
 
-The version is at least 1.2. The agent's certificate is always verified, including its name.
+The version is at least 1.2. The agent's certificate is always verified, including its name. The rules are the
+same with every version of Python: an intermediate authority can be trusted without its root, and an authority needs no
+extensions beyond those that `openssl req -x509` writes.
 
 With TLS 1.3, an agent refuses a client's certificate only after the handshake. So until the first data has arrived, the
 end of the connection is reported as a failure to connect. Errors name the flag or setting that solves the problem.
@@ -69,6 +71,8 @@ def _make_context(tls: Tls) -> ssl.SSLContext:
     except OSError as error:
         raise ConnectError(_explain_file("authority's certificate", tls.ca, error)) from None
     context.minimum_version = ssl.TLSVersion.TLSv1_2
+    # Python 3.13 added VERIFY_X509_STRICT and VERIFY_X509_PARTIAL_CHAIN to the defaults.
+    context.verify_flags = ssl.VERIFY_X509_TRUSTED_FIRST | ssl.VERIFY_X509_PARTIAL_CHAIN
     if not tls.cert:
         if tls.key:
             raise ConnectError(f"tls: -rpc-tls-key '{tls.key}' needs -rpc-tls-cert with its certificate")

@@ -10,9 +10,10 @@ Times are UTC. An agent without `rpc_tls_cert` does not import this module.
 
 from __future__ import annotations
 
-import os
+import re
 import ssl
 import stat
+import textwrap
 from collections.abc import Callable
 from datetime import UTC, datetime
 from pathlib import Path
@@ -20,6 +21,7 @@ from typing import Final, NamedTuple
 
 from cryptography import x509
 from cryptography.exceptions import UnsupportedAlgorithm
+from cryptography.hazmat.primitives.asymmetric.rsa import RSAPrivateKey
 from cryptography.hazmat.primitives.asymmetric.types import PrivateKeyTypes
 from cryptography.hazmat.primitives.serialization import (
     Encoding,
@@ -30,7 +32,10 @@ from cryptography.hazmat.primitives.serialization import (
 )
 
 from serfmp.config.settings import SettingError
+from serfmp.config.text_files import TextFileError, decode_text, read_bytes
 from serfmp.errors import system_error_text
+from serfmp.plurals import counted
+from serfmp.system import memory
 
 FILE_LIMIT: Final = 1024 * 1024
 """Maximum size of a file in bytes."""
@@ -41,6 +46,8 @@ RENEW_DAYS: Final = 14
 CERT_KEY: Final = "rpc_tls_cert"
 KEY_KEY: Final = "rpc_tls_key"
 CA_KEY: Final = "rpc_tls_ca"
+
+_PKCS8_BLOCK: Final = re.compile(r"-----BEGIN PRIVATE KEY-----([A-Za-z0-9+/=\s]+)-----END")
 
 
 class Certificates(NamedTuple):
@@ -56,7 +63,8 @@ def read_certificates(cert: str, key: str, ca: str, warn: Callable[[str], None])
     """Return the content of these files. Raise `SettingError`. `warn` is called with warnings."""
     chain = _certificates(CERT_KEY, cert)
     _check_dates(cert, chain[0], warn)
-    private = _private_key(key)
+    key_file = _read(KEY_KEY, key)
+    private = _private_key(key, key_file)
     if _public_bytes(private) != _public_bytes(chain[0]):
         raise _error(
             KEY_KEY,
@@ -66,8 +74,7 @@ def read_certificates(cert: str, key: str, ca: str, warn: Callable[[str], None])
     if Path(key).stat().st_mode & (stat.S_IROTH | stat.S_IWOTH):
         warn(f"==> Warning: the private key '{key}' can be read or written by all users of this host: chmod o= '{key}'")
     authorities = _pem(_certificates(CA_KEY, ca)) if ca else b""
-    identity = _pem(chain) + private.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
-    found = Certificates(identity, authorities)
+    found = Certificates(_pem(chain) + _key_pem(private, key_file), authorities)
     try:
         server_context(found)
     except ssl.SSLError as error:
@@ -82,17 +89,12 @@ def server_context(certificates: Certificates) -> ssl.SSLContext:
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     context.options |= ssl.OP_NO_RENEGOTIATION
     context.num_tickets = 0  # connections of commands are short, and never resumed
-    # OpenSSL reads keys only from files. This one is in memory, and disappears when it is closed.
-    descriptor = os.memfd_create("rpc-tls")
-    try:
-        with os.fdopen(os.dup(descriptor), "wb") as file:
-            file.write(certificates.identity)
-        context.load_cert_chain(f"/proc/self/fd/{descriptor}")
-    finally:
-        os.close(descriptor)
+    with memory.readable_path("rpc-tls", certificates.identity) as path:  # OpenSSL reads keys only from files
+        context.load_cert_chain(path)
     if certificates.authorities:
         context.load_verify_locations(cadata=certificates.authorities.decode("ascii"))
         context.verify_mode = ssl.CERT_REQUIRED
+        context.verify_flags = ssl.VERIFY_X509_TRUSTED_FIRST | ssl.VERIFY_X509_PARTIAL_CHAIN  # as in `client.tls`
     return context
 
 
@@ -114,8 +116,7 @@ def _error(setting: str, text: str) -> SettingError:
     return SettingError(setting, f"{setting}: {text}")
 
 
-def _private_key(path: str) -> PrivateKeyTypes:
-    data = _read(KEY_KEY, path)
+def _private_key(path: str, data: bytes) -> PrivateKeyTypes:
     try:
         return load_pem_private_key(data, None)
     except TypeError:
@@ -126,6 +127,16 @@ def _private_key(path: str) -> PrivateKeyTypes:
         ) from None
     except (ValueError, UnsupportedAlgorithm):
         raise _error(KEY_KEY, f"'{path}' contains no valid private key in PEM format") from None
+
+
+def _key_pem(key: PrivateKeyTypes, file: bytes) -> bytes:
+    """Return the key for OpenSSL. `file` is the content of its file."""
+    block = _PKCS8_BLOCK.search(file.decode("ascii"))
+    if block is None or not isinstance(key, RSAPrivateKey):
+        return key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
+    # cryptography would write an RSA-PSS key as plain RSA, which OpenSSL does not match with its certificate.
+    body = textwrap.fill("".join(block[1].split()), 64)
+    return f"-----BEGIN PRIVATE KEY-----\n{body}\n-----END PRIVATE KEY-----\n".encode()
 
 
 def _public_bytes(owner: PrivateKeyTypes | x509.Certificate) -> bytes:
@@ -153,15 +164,16 @@ def _check_dates(path: str, certificate: x509.Certificate, warn: Callable[[str],
         raise _error(CERT_KEY, f"{text}: wait, or correct the clock")
     days = (end - now).days
     if days < RENEW_DAYS:
-        warn(f"==> Warning: the RPC's certificate '{path}' expires in {days} days: renew it, and reload the agent")
+        left = counted(days, "day")
+        warn(f"==> Warning: the RPC's certificate '{path}' expires in {left}: renew it, and reload the agent")
 
 
 def _read(setting: str, path: str) -> bytes:
+    """Return a file as ASCII. Other characters can only be in comments, so they need no warning."""
     try:
-        with Path(path).open("rb") as file:
-            data = file.read(FILE_LIMIT + 1)
+        data = read_bytes(path, FILE_LIMIT)
     except OSError as error:
         raise _error(setting, f"open {path}: {system_error_text(error)}") from None
-    if len(data) > FILE_LIMIT:
-        raise _error(setting, f"'{path}' has more than {FILE_LIMIT} bytes")
-    return data
+    except TextFileError as error:
+        raise _error(setting, str(error)) from None
+    return decode_text(data, path, lambda _warning: None).encode("ascii", "replace")

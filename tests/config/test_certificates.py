@@ -70,7 +70,9 @@ def test_an_error_names_the_setting_the_file_and_what_to_do(
     assert "wait, or correct the clock" in fault(*authority.issue("early", begins=timedelta(hours=1)))[1]
     large = tmp_path / "large"
     large.write_bytes(bytes(FILE_LIMIT + 1))
-    assert fault(str(large), key)[1] == f"rpc_tls_cert: '{large}' has more than {FILE_LIMIT} bytes"
+    assert fault(str(large), key)[1] == (
+        f"rpc_tls_cert: {large}: its size of {large.stat().st_size} bytes exceeds the limit of {FILE_LIMIT}"
+    )
     broken = tmp_path / "broken"
     broken.write_text(Path(cert).read_text().replace("M", "!", 1))
     assert fault(str(broken), key)[0] == "rpc_tls_cert"
