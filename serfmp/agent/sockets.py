@@ -164,7 +164,10 @@ def listen_for_rpc(address: str) -> ListeningSocket:
         found = socket.getaddrinfo(host or None, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
     except OSError as error:
         raise UserError(f"Error starting RPC listener: listen tcp: lookup {host}: {error.strerror}") from error
-    resolved, *rest = found[0][4]
+    except UnicodeError:
+        raise UserError(f"Error starting RPC listener: listen tcp: lookup {host}: no such host") from None
+    # IPv4 first, as in Serf and for the other listeners: with `localhost`, clients expect 127.0.0.1.
+    resolved, *rest = min(found, key=lambda entry: entry[0] != socket.AF_INET)[4]
     try:
         listening = _bind(socket.SOCK_STREAM, str(resolved), *map(int, rest))
     except OSError as error:

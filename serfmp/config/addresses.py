@@ -6,13 +6,18 @@ import errno
 import functools
 import importlib.util
 import ipaddress
+import re
 import socket
+from typing import Final
 
 from serfmp.address_text import MissingPortError, port_number, split_host_port
 from serfmp.config.interfaces import ANY_HOSTS
 from serfmp.config.settings import DEFAULT_PORT, SettingError, setting_errors
 from serfmp.errors import UserError, missing_package
 from serfmp.wire.address import from_text, join_host_port, to_text
+
+_HOST: Final = re.compile(r"([\w-]{1,63}\.)*[\w-]{0,63}|[0-9A-Fa-f:.]*:[0-9A-Fa-f:.]*(%\S+)?")
+"""Text that can be a host name or an IP address, or is empty."""
 
 
 def require_dns() -> None:
@@ -21,18 +26,19 @@ def require_dns() -> None:
         raise UserError(f"cannot resolve addresses 'srv:…': {missing_package('dnspython')}")
 
 
-@functools.lru_cache(maxsize=64)
-def resolve_host(host: str) -> str:
-    """Return the first IP address of a host, IPv4 before IPv6. Raise `UserError`.
-
-    Results are cached, so that a reload does not wait for name servers.
-    """
+def resolve_all(host: str) -> list[str]:
+    """Return the IP addresses of a host, IPv4 before IPv6. Raise `UserError`. May block for long."""
     try:
         found = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
     except (OSError, UnicodeError):
         raise UserError(f"lookup {host}: no such host") from None
-    chosen = next((entry for entry in found if entry[0] == socket.AF_INET), found[0])
-    return str(chosen[4][0])
+    return [str(entry[4][0]) for entry in sorted(found, key=lambda entry: entry[0] != socket.AF_INET)]
+
+
+@functools.lru_cache(maxsize=64)
+def resolve_host(host: str) -> str:
+    """Return the first result of `resolve_all`. It is cached, so that a reload does not wait for name servers."""
+    return resolve_all(host)[0]
 
 
 def parse_address(key: str, text: str, default_port: int) -> tuple[str, int]:
@@ -103,9 +109,14 @@ def metrics_address(text: str) -> str:
 
 
 def sink_address(text: str, server: str) -> str:
-    """Return the `host:port` of a statsd or statsite server, with the host resolved. Raise `SettingError`."""
+    """Return the `host:port` of a statsd or statsite server. Raise `SettingError`.
+
+    A name is not resolved here, because the agent must start without the server. No host means this one, as in Serf.
+    """
     if not text:
         return ""
     with setting_errors(f"{server}_addr", f"Failed to start {server} sink. Got: "):
         host, port_text = split_host_port(text)
-        return join_host_port(resolve_host(host), port_number(port_text))
+        if not _HOST.fullmatch(host):
+            raise UserError(f"lookup {host}: no such host")
+        return join_host_port(host or "127.0.0.1", port_number(port_text))

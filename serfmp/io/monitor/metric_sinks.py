@@ -5,13 +5,15 @@ A line is `NAME:VALUE|c` for a counter, `|g` for a gauge, and `|ms` for each val
 sample; statsd gets their share (`|@0.25`).
 
 Nothing blocks the event loop. Packets that the UDP socket does not take are dropped. Lines for statsite wait while
-there is no connection, up to a limit; the pauses between connection attempts grow.
+there is no connection, up to a limit; the pauses between connection attempts grow. A sink whose server has no address
+yet is created with an empty IP address, and gets one by `move_to`.
 """
 
 from __future__ import annotations
 
 import re
 import socket
+import threading
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import suppress
@@ -64,8 +66,14 @@ class StatsdSink:
         self._address = address
         self._host = host
         self._counters = counters
-        self._socket = socket.socket(socket.AF_INET6 if ":" in address[0] else socket.AF_INET, socket.SOCK_DGRAM)
-        self._socket.setblocking(False)
+        self._socket: socket.socket | None = None
+
+    def move_to(self, ip_address: str) -> None:
+        """Send further reports to this IP address."""
+        self._address = ip_address, self._address[1]
+        if self._socket is not None:
+            self._socket.close()
+            self._socket = None
 
     def take(self, report: Report) -> None:
         """Send a report."""
@@ -75,10 +83,19 @@ class StatsdSink:
                 datagrams.append(bytearray())
             datagrams[-1] += line
         for datagram in filter(None, datagrams):
-            try:
-                self._socket.sendto(datagram, self._address)
-            except OSError:
+            if not self._address[0] or not self._send(datagram):
                 self._counters["serfmp.statsd.lost"] += 1
+
+    def _send(self, datagram: bytearray) -> bool:
+        try:
+            if self._socket is None:
+                family = socket.AF_INET6 if ":" in self._address[0] else socket.AF_INET
+                self._socket = socket.socket(family, socket.SOCK_DGRAM)
+                self._socket.setblocking(False)
+            self._socket.sendto(datagram, self._address)
+        except OSError:
+            return False
+        return True
 
 
 class StatsiteSink:
@@ -95,6 +112,17 @@ class StatsiteSink:
         """Whether the thread is sending lines, or is going to try again."""
         self._pause = RETRY_FIRST
         self._connection: socket.socket | None = None
+        self._connected_to = address
+        self._closing = threading.Lock()
+        """Keeps the thread from closing the connection while the event loop shuts it down."""
+
+    def move_to(self, ip_address: str) -> None:
+        """Send further lines to this IP address."""
+        self._address = ip_address, self._address[1]
+        # The thread may be waiting for a server that is gone.
+        with self._closing, suppress(OSError):
+            if self._connection is not None:
+                self._connection.shutdown(socket.SHUT_RDWR)
 
     def take(self, report: Report) -> None:
         """Send a report as soon as there is a connection with room for it."""
@@ -107,15 +135,18 @@ class StatsiteSink:
             self._send()
 
     def _send(self) -> None:
-        self._is_busy = bool(self._waiting)
+        self._is_busy = bool(self._waiting and self._address[0])
         if self._is_busy:
             data = bytes(self._waiting)
             self._thread.submit(lambda: self._write(data), self._on_sent)
 
     def _write(self, data: bytes) -> int:
         """Send lines, and return their size. Called on the thread."""
+        if self._connected_to != self._address:
+            self._disconnect()
         if self._connection is None:
-            self._connection = socket.create_connection(self._address, CONNECT_TIMEOUT)
+            self._connected_to = self._address
+            self._connection = socket.create_connection(self._connected_to, CONNECT_TIMEOUT)
             self._connection.settimeout(None)
         try:
             with suppress(BlockingIOError):
@@ -123,10 +154,15 @@ class StatsiteSink:
                     raise ConnectionError
             self._connection.sendall(data)
         except OSError:
-            self._connection.close()
-            self._connection = None
+            self._disconnect()
             raise
         return len(data)
+
+    def _disconnect(self) -> None:
+        with self._closing:
+            if self._connection is not None:
+                self._connection.close()
+                self._connection = None
 
     def _on_sent(self, size: int | None, _error: str) -> None:
         if size is None:

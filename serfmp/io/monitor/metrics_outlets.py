@@ -7,16 +7,19 @@ say what is wrong.
 
 from __future__ import annotations
 
+import ipaddress
 import socket
 from collections.abc import Iterator
 from typing import Final
 
 import serfmp
+from serfmp.address_text import split_host_port
 from serfmp.io.monitor import prometheus
 from serfmp.io.monitor.metric_sinks import StatsdSink, StatsiteSink
 from serfmp.io.monitor.metrics_http import MetricsServer, Page
 from serfmp.io.monitor.monitor_state import MonitorState
 from serfmp.io.monitor.prometheus import Family
+from serfmp.io.monitor.server_name import ServerName
 from serfmp.io.rpc.replica import Replica
 from serfmp.model.members import MemberStatus
 from serfmp.process.child import Child
@@ -41,11 +44,10 @@ class MetricsOutlets:
         self._state = state
         self._replica = replica
         counters = child.metrics.counters
-        host = socket.gethostname()
         if child.config.statsd_addr:
-            state.on_report.append(StatsdSink(_address(child.config.statsd_addr), host, counters).take)
+            state.on_report.append(_start_sink(child, "statsd", child.config.statsd_addr).take)
         if child.config.statsite_addr:
-            state.on_report.append(StatsiteSink(child.loop, _address(child.config.statsite_addr), host, counters).take)
+            state.on_report.append(_start_sink(child, "statsite", child.config.statsite_addr).take)
         if "metrics" in child.descriptors:
             listener = socket.socket(fileno=child.descriptors["metrics"])
             pages = {"/metrics": self._metrics, "/health": self._health, "/ready": self._ready}
@@ -101,6 +103,15 @@ def _health_page(problems: list[str]) -> Page:
     return Page(503, "".join(f"{line}\n" for line in problems)) if problems else Page(200, "ok\n")
 
 
-def _address(text: str) -> tuple[str, int]:
-    host, _, port = text.rpartition(":")
-    return host.removeprefix("[").removesuffix("]"), int(port)
+def _start_sink(child: Child, server: str, text: str) -> StatsdSink | StatsiteSink:
+    """Return the sink for the statsd or statsite server at `host:port`."""
+    host, port = split_host_port(text)
+    try:
+        address = str(ipaddress.ip_address(host)), int(port)
+    except ValueError:
+        address = "", int(port)
+    arguments = address, socket.gethostname(), child.metrics.counters
+    sink = StatsdSink(*arguments) if server == "statsd" else StatsiteSink(child.loop, *arguments)
+    if not address[0]:
+        ServerName(child.loop, server, host, sink.move_to, lambda level, line: child.log(level, "agent", line))
+    return sink

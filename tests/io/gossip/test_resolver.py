@@ -21,8 +21,15 @@ NAME = "_serf._tcp.example.test"
 
 
 @contextmanager
-def name_server(records: Sequence[str]) -> Iterator[str]:
-    """Run a name server with these service records of `NAME`. Yield its address and port."""
+def name_server(records: Sequence[str], attached: Sequence[str] = (), known: Sequence[str] = ()) -> Iterator[str]:
+    """Run a name server with these service records of `NAME`. Yield its address and port.
+
+    It attaches some records to their answer, and gives others on request. Both have the form `NAME TYPE DATA`.
+    """
+
+    def parse(texts):
+        return [dns_rrset.from_text(name, 5, "IN", kind, data) for name, kind, data in map(str.split, texts)]
+
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
         sock.bind(("127.0.0.1", 0))
 
@@ -35,6 +42,9 @@ def name_server(records: Sequence[str]) -> Iterator[str]:
                 answer = dns_message.make_response(query)
                 if records and str(query.question[0].name) == f"{NAME}.":
                     answer.answer.append(dns_rrset.from_text(f"{NAME}.", 5, "IN", "SRV", *records))
+                    answer.additional += parse(attached)
+                asked = query.question[0]
+                answer.answer += [own for own in parse(known) if (own.name, own.rdtype) == (asked.name, asked.rdtype)]
                 sock.sendto(answer.to_wire(), client)
 
         thread = threading.Thread(target=serve, daemon=True)
@@ -52,6 +62,20 @@ def test_targets_are_ordered_by_priority_and_weight() -> None:
         assert resolve_services(f"srv:{NAME}@{server}") == ["127.0.0.3:3", "127.0.0.2:2", "127.0.0.4:1"]
 
 
+def test_the_named_server_supplies_the_addresses_of_targets() -> None:
+    records = ["1 1 1 attached.test.", "2 1 2 asked.test.", "3 1 3 localhost.", "4 1 4 ."]
+    attached = ["attached.test. AAAA fd00::1", "Attached.test. A 127.0.0.2", "unrelated.test. A 127.0.0.9"]
+    known = ["attached.test. A 127.0.0.8", "asked.test. A 127.0.0.3", "asked.test. AAAA fd00::3"]
+    with name_server(records, attached, [*known, "localhost. A 127.0.0.4"]) as server:
+        found = resolve_services(f"srv:{NAME}@{server}")
+    assert found == ["127.0.0.2:1", "[fd00::1]:1", "127.0.0.3:2", "[fd00::3]:2", "127.0.0.4:3"]
+
+
+def test_a_target_that_the_named_server_lacks_is_found_in_the_hosts_file() -> None:
+    with name_server(["1 1 1 localhost."]) as server:
+        assert "127.0.0.1:1" in resolve_services(f"srv:{NAME}@{server}")
+
+
 def test_errors_name_the_records_and_the_reason() -> None:
     with name_server([]) as server:
         with pytest.raises(UserError, match=f"^lookup srv:{NAME}@{server}: The DNS response does not contain"):
@@ -60,6 +84,8 @@ def test_errors_name_the_records_and_the_reason() -> None:
             resolve_services(f"srv:a..b@{server}")
     with pytest.raises(UserError, match=r"lookup srv:x@127\.0\.0\.1:port: invalid literal"):
         resolve_services("srv:x@127.0.0.1:port")
+    with pytest.raises(UserError, match=r"lookup srv:x@127\.0\.0\.1:86000: .* invalid port"):
+        resolve_services("srv:x@127.0.0.1:86000")
 
 
 @pytest.mark.parametrize(

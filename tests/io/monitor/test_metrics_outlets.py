@@ -193,6 +193,7 @@ def test_statsd_gets_packets_with_complete_lines() -> None:
             assert len(datagram) <= DATAGRAM
             assert datagram.endswith(b"\n")
             got += datagram
+        assert sink._socket is not None
         sink._socket.close()
     assert not counters
 
