@@ -7,13 +7,18 @@ agent that finds it fails to join. Needs the package zeroconf; see `can_discover
 from __future__ import annotations
 
 import importlib
+import socket
 import uuid
 from types import TracebackType
 from typing import Any, Self
 
 import psutil
 
+from serfmp.io.mdns_link import GROUPS, PACKET_SIZE, PORT
+from serfmp.io.mdns_messages import Service
+
 LOOPBACK = "127.0.0.1"
+LOOK_S = 0.1
 LOOK_MS = 500
 """Milliseconds for one query."""
 
@@ -70,3 +75,18 @@ class Neighbor:
             self._kind, f"{node}.{self._kind}", port=port, addresses=[b"\x7f\0\0\1"], server=f"{node}.local."
         )
         self._speaker.register_service(info, cooperating_responders=True, strict=False)
+
+
+def find_agents(cluster: str) -> list[str]:
+    """Ask once, and return the `address:port` of the agents that answer."""
+    service = Service(cluster, "newcomer", LOOPBACK, 1)
+    found: list[str] = []
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
+        sock.setsockopt(socket.IPPROTO_IP, socket.IP_MULTICAST_IF, socket.inet_aton(LOOPBACK))
+        sock.settimeout(LOOK_S)
+        sock.sendto(service.question(), (GROUPS[4], PORT))
+        try:
+            while True:
+                found += service.read_addresses(sock.recv(PACKET_SIZE))
+        except TimeoutError:
+            return found

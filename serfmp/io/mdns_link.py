@@ -1,0 +1,94 @@
+"""The sockets of multicast discovery for one version of IP, on one network interface.
+
+The *listener* receives questions on port 5353, which it shares with other programs, and sends the answers. The *asker*
+sends questions from a port of its own, where only their answers arrive.
+
+The listener is bound to the multicast group where that is possible. So it takes no unicast packets from the host's own
+responder, and answers no host outside the local network. Both sockets do not block.
+"""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
+from typing import Any, Final
+
+from serfmp.config.interfaces import list_addresses
+from serfmp.io.mdns_messages import Service
+from serfmp.process.loop import Loop
+from serfmp.system.interfaces import join_group, set_multicast_interface
+
+PORT: Final = 5353
+GROUPS: Final = {4: "224.0.0.251", 6: "ff02::fb"}
+
+PACKET_SIZE: Final = 9000
+"""Maximum size of a message in bytes (RFC 6762, section 17)."""
+
+
+class Link:
+    """Answers questions about `service`, and calls `on_found(address)` for each agent in an answer.
+
+    With an empty `interface`, the routes of the host decide. The constructor raises OSError.
+    """
+
+    def __init__(
+        self, loop: Loop, service: Service, version: int, interface: str, on_found: Callable[[str], None]
+    ) -> None:
+        self._service = service
+        self._on_found = on_found
+        self._group = GROUPS[version]
+        index, source = 0, b""
+        if interface:
+            own = next((own for own in list_addresses(interface) if own.address.version == version), None)
+            if own is None:
+                raise OSError(f"interface '{interface}' has no IPv{version} address")
+            index, source = socket.if_nametoindex(own.interface), own.address.packed
+        # An IPv6 socket can be bound to the group only together with an interface.
+        self._hears_unicast = version == 6 and not index
+        family = socket.AF_INET if version == 4 else socket.AF_INET6
+        with ExitStack() as stack:
+            self._listener = stack.enter_context(socket.socket(family, socket.SOCK_DGRAM))
+            self._listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            if version == 4:
+                self._listener.bind((self._group, PORT))
+            else:
+                self._listener.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
+                self._listener.bind(("::" if self._hears_unicast else self._group, PORT, 0, index))
+            join_group(self._listener, self._group, index)
+            self._asker = stack.enter_context(socket.socket(family, socket.SOCK_DGRAM))
+            set_multicast_interface(self._asker, index, source)
+            for sock, read in ((self._listener, self._read_question), (self._asker, self._read_answer)):
+                sock.setblocking(False)
+                loop.add(sock, read)
+                stack.callback(loop.remove, sock)
+            self._resources = stack.pop_all()
+
+    def ask(self) -> None:
+        """Ask for the agents of the cluster. Raise OSError."""
+        self._asker.sendto(self._service.question(), (self._group, PORT))
+
+    def close(self) -> None:
+        """Close both sockets."""
+        self._resources.close()
+
+    def _read_question(self, _events: int) -> None:
+        packet, sender = _receive(self._listener)
+        if not packet or (self._hears_unicast and not sender[3]):  # only link-local addresses have a scope
+            return
+        if answer := self._service.answer(packet, repeat_question=sender[1] != PORT):
+            with suppress(OSError):  # the sender asks again
+                self._listener.sendto(answer, sender)
+
+    def _read_answer(self, _events: int) -> None:
+        packet, sender = _receive(self._asker)
+        if packet and sender[1] == PORT:
+            for address in self._service.read_addresses(packet):
+                self._on_found(address)
+
+
+def _receive(sock: socket.socket) -> tuple[bytes, Any]:
+    try:
+        return sock.recvfrom(PACKET_SIZE)
+    except OSError:
+        return b"", None
