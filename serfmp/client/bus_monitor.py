@@ -20,6 +20,7 @@ from typing import Any, Final, Self
 import msgpack
 import zmq
 
+from serfmp.client.calls import as_list
 from serfmp.client.errors import ConnectError, ProtocolError
 
 VERSION: Final = 1
@@ -70,7 +71,8 @@ class Gap:
 class BusMonitor:
     """A monitor. `events` and `snapshot` are the ZeroMQ addresses that `Client.bus()` returns.
 
-    `topics` are prefixes; the default is all topics. Gaps are noticed only for whole families, such as `member`.
+    `topics` are prefixes; the default is all topics. The monitor receives their whole families, such as
+    `user` for `user.deploy`, because messages are numbered by family. So a gap may concern other topics of the family.
 
         with Client() as client:
             addresses = client.bus()
@@ -100,7 +102,9 @@ class BusMonitor:
         self._seen: dict[str, int] = {}
         self._heard_at = 0.0
         """When the last message or snapshot arrived, on the monotonic clock."""
-        self._families = {topic.partition(".")[0] for topic in topics}
+        self._topics = tuple(as_list(topics))
+        self._subscribed = tuple("".join(topic.partition(".")[:2]) for topic in self._topics)
+        """The prefixes up to their first dot."""
         self.table: dict[str, Any] = {}
         """The rest of the last snapshot, such as lifecycle, stats and recent messages."""
         self.members: dict[str, dict[str, Any]] = {}
@@ -116,7 +120,7 @@ class BusMonitor:
         self._socket.setsockopt(zmq.LINGER, 0)
         self._socket.setsockopt(zmq.RCVHWM, waiting)
         self._socket.setsockopt(zmq.MAXMSGSIZE, MESSAGE_LIMIT)
-        for topic in {*topics, BUS_FAMILY}:
+        for topic in {*self._subscribed, BUS_FAMILY}:
             self._socket.setsockopt(zmq.SUBSCRIBE, topic.encode("utf-8", "surrogateescape"))
         try:
             self._socket.connect(events)
@@ -188,10 +192,13 @@ class BusMonitor:
         header, body = _unpack(parts[1]), _unpack(parts[2])
         topic = parts[0].decode("utf-8", "surrogateescape")
         family, number = topic.partition(".")[0], header["family_number"]
+        message = BusMessage(topic, header["number"], number, header["node"], header["time"], header["ltime"], body)
         if header["epoch"] != self._epoch:
             self._add_gap("", 0)
         elif family == BUS_FAMILY:
             self._find_gap(body["numbers"])
+            if any(prefix and topic.startswith(prefix) for prefix in self._topics):  # only on request
+                self._pending.append(message)
         # Older messages are included in the snapshot.
         elif number > self._seen.get(family, 0) and not self._find_gap({family: number - 1}):
             self._seen[family] = number
@@ -199,15 +206,14 @@ class BusMonitor:
                 self._take_snapshot()
             else:
                 self._apply(topic, body)
-            self._pending.append(
-                BusMessage(topic, header["number"], number, header["node"], header["time"], header["ltime"], body)
-            )
+            if topic.startswith(self._topics):
+                self._pending.append(message)
 
     def _find_gap(self, numbers: Mapping[str, int]) -> bool:
-        """Return whether messages up to these numbers are missing, in families of which all topics are subscribed."""
+        """Return whether messages up to these numbers are missing, in the subscribed families."""
         for family, number in numbers.items():
             missed = number - self._seen.get(family, 0)
-            if missed > 0 and family != BUS_FAMILY and not self._families.isdisjoint(("", family)):
+            if missed > 0 and family != BUS_FAMILY and f"{family}.".startswith(self._subscribed):
                 self._add_gap(family, missed)
                 return True
         return False

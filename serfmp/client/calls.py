@@ -29,6 +29,9 @@ CALL_LIMIT_S: Final = 30.0
 SLOW_CALL_LIMIT_S: Final = 120.0
 """Default time limit of `join` and `leave`, which wait for other nodes."""
 
+PAYLOAD_LIMIT: Final = 1_000_000
+"""Maximum size of a payload that is sent, in bytes. Agents close the connection after a request of more than 1 MiB."""
+
 LIMIT_OF_CLIENT: Final = -1.0
 """Value of `Request.limit_s` that selects the time limit of the client."""
 
@@ -104,6 +107,17 @@ Call: TypeAlias = Request[T, T]
 """A request with the same result in both clients."""
 
 
+def as_list(texts: Sequence[str]) -> list[str]:
+    """Return the texts as a list. A single string, which is a sequence of its characters, counts as one text."""
+    return [texts] if isinstance(texts, str) else list(texts)
+
+
+def _checked(payload: bytes) -> bytes:
+    if len(payload) > PAYLOAD_LIMIT:
+        raise AgentError(f"the payload of {len(payload)} bytes exceeds the limit of any agent")
+    return payload
+
+
 def handshake() -> Call[None]:
     """Start the conversation."""
     return Request("handshake", RPC_VERSION)
@@ -132,7 +146,7 @@ def join(addresses: Sequence[str], *, replay: bool = False, limit_s: float | Non
     With `replay`, the agent also delivers earlier user events. Raise `JoinError` if no agent was reached.
     """
     return Request(
-        "join", list(addresses), replay, make=lambda body: int(body[0]), limit_s=limit_s, error_type=JoinError
+        "join", as_list(addresses), replay, make=lambda body: int(body[0]), limit_s=limit_s, error_type=JoinError
     )
 
 
@@ -141,7 +155,7 @@ def event(name: str, payload: bytes = b"", *, coalesce: bool = True) -> Call[Non
 
     With `coalesce`, a node may deliver only the last of several events with this name that arrive within a short time.
     """
-    return Request("event", name, payload, coalesce)
+    return Request("event", name, _checked(payload), coalesce)
 
 
 def leave(*, limit_s: float | None = SLOW_CALL_LIMIT_S) -> Call[None]:
@@ -175,7 +189,7 @@ def run_handler(name: str, event: str = "", payload: bytes = b"") -> Call[tuple[
     Without an event, it runs for its last event, or for an example event that matches its filter. Return the number of
     the invocation, which is also in its result in `handlers()`, and whether it is for the last event.
     """
-    return Request("run-handler", name, event, payload, make=tuple)
+    return Request("run-handler", name, event, _checked(payload), make=tuple)
 
 
 def bus() -> Call[tuple[str, str]]:
@@ -211,7 +225,7 @@ def why(node: str = "") -> Call[History]:
 
 def tags(change: Mapping[str, str] | None = None, delete: Sequence[str] = ()) -> Call[None]:
     """Delete, then set tags of the agent's node. Returns when the change has been broadcast."""
-    return Request("tags", dict(change or {}), list(delete))
+    return Request("tags", dict(change or {}), as_list(delete))
 
 
 def install_key(key: str) -> Call[KeyResult]:
@@ -250,7 +264,7 @@ def coordinate(node: str) -> Call[Coordinate | None]:
 
 def respond(query: QueryEvent | int, payload: bytes) -> Call[None]:
     """Respond to a query that was received on this connection, given by its event or its ID."""
-    return Request("respond", query if isinstance(query, int) else query.id, payload)
+    return Request("respond", query if isinstance(query, int) else query.id, _checked(payload))
 
 
 def stream(filters: str = "*") -> Request[Stream, AsyncRecords[Event]]:
@@ -292,7 +306,7 @@ def query(
     """
     from serfmp.client.records import read_query_answer
 
-    values = [list(nodes), dict(tags or {}), ack, relay_factor, int(timeout_s * 1e9), name, payload]
+    values = [as_list(nodes), dict(tags or {}), ack, relay_factor, int(timeout_s * 1e9), name, _checked(payload)]
     if failures:  # Serf does not have this field
         values.append(True)
     return Request("query", *values, make=read_query_answer)

@@ -1,8 +1,8 @@
-"""Errors of the clients. Every text can be shown to the user as it is."""
+"""Errors of the clients. Every text can be shown to the user as it is, and every error can be pickled."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from serfmp.errors import RemoteError
 
@@ -45,6 +45,9 @@ class JoinError(AgentError):
         super().__init__(text)
         self.reached = reached
 
+    def __reduce__(self) -> tuple[Any, ...]:
+        return type(self), (str(self), self.reached), self.__dict__
+
 
 class KeysError(AgentError):
     """Some nodes have not carried out a command about keys; `result` has their errors."""
@@ -52,3 +55,6 @@ class KeysError(AgentError):
     def __init__(self, text: str, result: KeyResult) -> None:
         super().__init__(text)
         self.result = result
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return type(self), (str(self), self.result), self.__dict__
