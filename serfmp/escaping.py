@@ -6,7 +6,7 @@ surrogates. All other Unicode stays as it is. The notation is that of Serf's quo
 `\xff` is a byte that is not UTF-8. A backslash stays.
 
 Which function: `visible` for a name or value, `visible_lines` for a text that may have several lines, `log_text` for
-the log, `json_text` for programs, which need the exact value.
+the log, `distinct_lines` for a key, `json_text` for programs, which need the exact value.
 """
 
 from __future__ import annotations
@@ -44,6 +44,16 @@ def visible(text: str) -> str:
 def visible_lines(text: str) -> str:
     """Return the text with hidden characters escaped, except tabs and line feeds."""
     return text if text.isprintable() else _escape_all(_HIDDEN_IN_LINES, text)
+
+
+def distinct_lines(text: str) -> str:
+    r"""Return the text like `visible_lines`, but so that different texts stay different.
+
+    Backslashes are doubled where they would look like a part of an escape: the four characters `\xff` become `\\xff`.
+    """
+    if "\\" in text:
+        text = re.sub(rf"(?<!\\)\\++(?=[abfrv]|x[0-9a-f]{{2}}|u[0-9a-f]{{4}}|{_HIDDEN_IN_LINES})", r"\g<0>\g<0>", text)
+    return visible_lines(text)
 
 
 def log_text(text: str) -> str:

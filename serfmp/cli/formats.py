@@ -29,8 +29,8 @@ _LEAST_WIDTH: Final = 12
 """Minimum width of the other columns. If less is left, the column is omitted."""
 _CONTENT: Final = frozenset({"seen", "sentence", "value"})
 """Columns for which the table exists. They come first and get half the width, if they need it."""
-_FORMULA: Final = r"[=@]|[+-](?![0-9.e+-]*\Z)"
-"""Matches the beginning of a formula, but not a number."""
+_FORMULA: Final = r"(?![+-]([0-9]+(\.[0-9]*)?|\.[0-9]+)([eE][+-]?[0-9]+)?\Z) *[-+=@\uff0d\uff0b\uff1d\uff20]"
+"""Matches the beginning of a formula, but not a number. Some spreadsheets skip blanks and accept full-width signs."""
 _BOLD: Final = "1"
 _COLORS: Final = {
     **dict.fromkeys(("alive", "ok", "true", "answered"), "32"),

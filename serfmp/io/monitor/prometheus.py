@@ -2,7 +2,8 @@
 
 Names of Serf become valid by replacing other characters with `_`; the help line has the original name. Counters end in
 `_total`. Timers are converted to seconds and end in `_seconds`. Samples are histograms. Names that contain the name of
-an event or a handler, such as `serf.events.NAME`, become one name with a label.
+an event or a handler, such as `serf.events.NAME`, become one name with a label. Different names have different labels,
+because Prometheus rejects a series that appears twice.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ import re
 from collections.abc import Iterable, Mapping
 from typing import Final
 
-from serfmp.escaping import visible_lines
+from serfmp.escaping import distinct_lines
 from serfmp.io.monitor.metrics_store import MetricsStore
 from serfmp.process.metrics import BOUNDS, Sample
 
@@ -112,7 +113,7 @@ def _label(text: str) -> str:
 
 
 def _escape(text: str) -> str:
-    return visible_lines(text).replace("\\", "\\\\").replace("\n", "\\n")
+    return distinct_lines(text).replace("\\", "\\\\").replace("\n", "\\n")
 
 
 def _number(value: float) -> str:
