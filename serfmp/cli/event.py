@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import sys
-from pathlib import Path
 from typing import Any, Final
 
 from serfmp.cli.connection import connected, explained, rpc_flags
@@ -13,8 +12,11 @@ from serfmp.cli.output import say
 from serfmp.errors import UserError
 from serfmp.escaping import visible
 
-PAYLOAD_LIMIT: Final = 1024 * 1024
-"""Maximum number of bytes read from a file: far more than an agent accepts, so that it reports the size."""
+PAYLOAD_LIMIT: Final = 64 * 1024
+"""Maximum size of a payload file in bytes. No UDP packet holds more; below it, the agent reports its own limit."""
+
+PAYLOAD_FILE: Final = ("payload-file=path", "Read the payload from a file; -: from standard input.")
+"""Arguments of `flag`."""
 
 
 @command(
@@ -26,36 +28,42 @@ PAYLOAD_LIMIT: Final = 1024 * 1024
         BOOLEAN,
         default=True,
     ),
-    flag("payload-file=path", "Read the payload from a file; -: from standard input."),
+    flag(*PAYLOAD_FILE),
     *rpc_flags(),
     examples=["serfmp event deploy v1.2.3", "serfmp event -payload-file=settings.json config"],
 )
 def run(values: dict[str, Any], words: list[str]) -> None:
     """Send a user event to all nodes of the cluster. Their handlers for user events run."""
-    name, payload = name_and_payload(words, "An event name must be specified.")
-    if values["payload_file"]:
-        if payload:
-            raise UserError("Both a payload and -payload-file were given")
-        payload = _read(values["payload_file"])
+    name, payload = name_and_payload(words, "An event name must be specified.", values["payload_file"])
     with connected(values) as client, explained("Error sending event"):
         client.event(name, payload, coalesce=values["coalesce"])
     say(f"Event '{visible(name)}' dispatched! Coalescing enabled: {'true' if values['coalesce'] else 'false'}")
 
 
-def name_and_payload(words: list[str], error: str) -> tuple[str, bytes]:
-    """Return the arguments of an event or a query. Raise `UsageError`, with `error` if there is no name."""
+def name_and_payload(words: list[str], error: str, path: str = "") -> tuple[str, bytes]:
+    """Return the arguments of an event or a query. `path` is the value of `-payload-file`.
+
+    Raise `UsageError`, with `error` if there is no name, or `UserError` if the file cannot be used.
+    """
     if not words:
         raise UsageError(error)
     if len(words) > 2:
         raise UsageError("Too many command line arguments. Only a name and payload must be specified.")
-    return words[0], os.fsencode(words[1]) if len(words) > 1 else b""
+    payload = os.fsencode(words[1]) if len(words) > 1 else b""
+    if path and payload:
+        raise UserError("Both a payload and -payload-file were given")
+    return words[0], _read(path) if path else payload
 
 
 def _read(path: str) -> bytes:
+    from serfmp.config.text_files import TextFileError, read_bytes, read_stream
+
     try:
-        if path == "-":
-            return sys.stdin.buffer.read(PAYLOAD_LIMIT)
-        with Path(path).open("rb") as file:
-            return file.read(PAYLOAD_LIMIT)
+        return read_stream(sys.stdin.buffer, path, PAYLOAD_LIMIT) if path == "-" else read_bytes(path, PAYLOAD_LIMIT)
     except OSError as error:
         raise UserError(f"Error reading the payload from '{path}': {error.strerror}") from error
+    except TextFileError as error:
+        raise UserError(
+            f"Error reading the payload from '{path}': {error.cause}. The limits of agents are lower: by default "
+            "512 bytes for an event (user_event_size_limit) and 1024 bytes for a query (query_size_limit)"
+        ) from error

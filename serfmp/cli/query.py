@@ -13,15 +13,17 @@ import sys
 from typing import TYPE_CHECKING, Any, Final
 
 from serfmp.cli.connection import answers, connected, explained, limit_of, require_format, rpc_flags
-from serfmp.cli.event import name_and_payload
+from serfmp.cli.event import PAYLOAD_FILE, name_and_payload
 from serfmp.cli.flags import DURATION, INTEGER, command, flag, format_flag, parse_tags, switch
 from serfmp.cli.output import OutputError, complain, flush, say, show, with_text
-from serfmp.client import AgentError, Client, ClientError, ConnectionLostError
+from serfmp.cli.query_targets import Targets, find_targets
+from serfmp.client import ClientError
 from serfmp.errors import UserError
 from serfmp.escaping import json_text, visible, visible_lines
+from serfmp.plurals import counted
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Mapping, Sequence
+    from collections.abc import Collection
 
     from serfmp.client import Query, QueryAnswer
 
@@ -35,16 +37,18 @@ _FORGED: Final = r"\n(?=Ack from '|Response from '|Failure from '|Total (?:Acks|
     "query [options] name [payload]",
     flag(
         "expect=N|all",
-        "Exit with code 1 if fewer nodes respond: a number, or 'all' for all living members that match.",
+        "Exit with code 1 if fewer nodes respond: a number, or 'all' for every node that -node names, and without "
+        "-node for all living members that match.",
     ),
     format_flag(),
     switch("no-ack", "Do not request acks."),
     flag("node=name", "Send the query only to this node. Can be repeated.", many=True),
+    flag(*PAYLOAD_FILE),
     flag("relay-factor=0", "Number of other nodes that also relay each response (0 to 255).", INTEGER, default=0),
     flag(
         "tag <key>=<regexp>",
-        "Send the query only to nodes whose tag matches. An RE2 expression, which may match a part of the value. "
-        "Can be repeated.",
+        "Send the query only to nodes whose tag matches. An RE2 expression, which may match a part of the value: "
+        "^web$ matches only web. Can be repeated.",
         many=True,
     ),
     flag(
@@ -61,7 +65,7 @@ def run(values: dict[str, Any], words: list[str]) -> int:
     """Send a query to all nodes, or to those that match the filters, and print acks and responses. Ends when every
     living member has responded, at the latest after the timeout.
     """
-    name, payload = name_and_payload(words, "A query name must be specified.")
+    name, payload = name_and_payload(words, "A query name must be specified.", values["payload_file"])
     if not 0 <= values["relay_factor"] <= RELAY_FACTOR_MAX:
         raise UserError(f"Relay factor must be between 0 and {RELAY_FACTOR_MAX}")
     require_format(values)
@@ -69,22 +73,10 @@ def run(values: dict[str, Any], words: list[str]) -> int:
     if expect not in {"", "all"} and not expect.isdecimal():
         raise UserError(f"Invalid -expect: '{expect}' is neither a number nor 'all'")
     tags = parse_tags(values["tag"])
-    with contextlib.ExitStack() as connections:
-        client = connections.enter_context(connected(values))
-        connections.enter_context(explained("Error sending query"))
-        try:
-            addressed = None if values["wait"] and expect != "all" else _addressed(client, values["node"], tags)
-        except ConnectionLostError:
-            if not tags:
-                raise
-            # Serf's agent closes the connection if it cannot compile an expression, but accepts the query.
-            _warn_of_expressions(tags)
-            addressed = None
-            client = connections.enter_context(connected(values))
-        if expect == "all" and addressed is None:
-            raise UserError("-expect=all cannot be used with this tag expression; write -expect=N")
-        if addressed is not None and not addressed:
-            complain("Warning: no living member matches the filters")
+    with connected(values) as client, explained("Error sending query"):
+        targets = find_targets(client.members(), values["node"], tags)
+        for text in targets.warnings:
+            complain(visible(f"Warning: {text}"))
         query = client.query(
             name,
             payload,
@@ -99,7 +91,7 @@ def run(values: dict[str, Any], words: list[str]) -> int:
             say(f"Query '{visible(name)}' dispatched")
         limit_s = limit_of(values)
         limit_s = None if limit_s is None else limit_s + values["timeout"]
-        received, lost = collect(query, None if values["wait"] else addressed, form, limit_s)
+        received, lost = collect(query, None if values["wait"] else targets.living, form, limit_s)
     responses, failures = received["response"], received["failure"]
     if form == "text":
         if not values["no_ack"]:
@@ -120,7 +112,7 @@ def run(values: dict[str, Any], words: list[str]) -> int:
     if lost:
         report = say if form in {"text", "json"} else complain
         report(f"The agent stopped before the end of the query: {visible(lost)}")
-    return 1 if lost or not _is_expected(expect, addressed, responses.keys(), failures.keys()) else 0
+    return 1 if lost or not _is_expected(expect, targets, responses.keys(), failures.keys()) else 0
 
 
 def collect(
@@ -164,38 +156,19 @@ def _print(answer: QueryAnswer, form: str) -> None:
         flush()
 
 
-def _is_expected(expect: str, addressed: set[str] | None, responded: Collection[str], failed: Collection[str]) -> bool:
+def _is_expected(expect: str, targets: Targets, responded: Collection[str], failed: Collection[str]) -> bool:
     """Return whether enough nodes have responded. If not, print the missing ones to stderr."""
     if not expect:
         return True
-    members = addressed or set()
-    if expect == "all" and not members:
+    nodes = targets.living | targets.absent.keys()
+    if expect == "all" and not nodes:
         return False  # there was a warning
-    wanted = len(members) if expect == "all" else int(expect)
-    if members.issubset(responded) if expect == "all" else len(responded) >= wanted:
+    wanted = len(nodes) if expect == "all" else int(expect)
+    if nodes.issubset(responded) if expect == "all" else len(responded) >= wanted:
         return True
-    reasons = [f"{visible(node)} failed" for node in sorted(failed)]
-    reasons += [f"{visible(node)} did not respond" for node in sorted(members.difference(responded, failed))]
-    complain(f"Expected {wanted} responses, got {len(responded)}{': ' if reasons else ''}{', '.join(reasons)}")
+    silent = sorted(nodes.difference(responded, failed))
+    reasons = [f"{node} failed" for node in sorted(failed)]
+    reasons += [f"{node} {targets.absent.get(node, 'did not respond')}" for node in silent]
+    text = f"Expected {counted(wanted, 'response')}, got {len(responded)}"
+    complain(f"{text}: {', '.join(map(visible, reasons))}" if reasons else text)
     return False
-
-
-def _warn_of_expressions(tags: Mapping[str, str]) -> None:
-    filters = " ".join(f"{visible(tag)}={visible(expression)}" for tag, expression in tags.items())
-    complain(f"Warning: no node will respond, because this is no valid expression: {filters}")
-
-
-def _addressed(client: Client, nodes: Sequence[str], tags: Mapping[str, str]) -> set[str] | None:
-    """Return the living members that match the filters, or None if that is unknown, as for an invalid expression."""
-    if any(re.search(r"\(\?|\\[zA]|[\^$]", expression) for expression in tags.values()):
-        return None
-    # The agent compares these expressions with the whole value, but those of a query with any part of it.
-    anywhere = {tag: f"(?s:.*)(?:{expression})(?s:.*)" for tag, expression in tags.items()}
-    try:
-        members = client.members_filtered(status="alive", tags=anywhere)
-    except AgentError as error:
-        if "regex" not in str(error):
-            raise
-        _warn_of_expressions(tags)
-        return None
-    return {member.name for member in members if not nodes or member.name in nodes}

@@ -88,7 +88,7 @@ def test_arguments_that_serf_reads_in_an_unexpected_way_cause_a_warning(
         (["config", "show", "me"], "Expected: serfmp config show\n"),
         (["members", "-tag=a=b", "-tag=c", "-tag==d"], "Error: Invalid tag: 'c'\nError: Invalid tag: '=d'\n"),
         (["render", "-template=a:b", "-once", "-wait=5"], 'Invalid -wait: time: missing unit in duration "5"\n'),
-        (["members", "-watch", "-name=("], "Invalid regular expression: missing ): (\n"),
+        (["members", "-watch", "-name=("], "Failed to compile regex '(': missing ): ^($\n"),
         (["members", "-watch", "-format=csv"], "-watch has the formats text and json, not csv"),
         (["top", "-format=xml"], "Invalid format: xml"),
         (["top", "-sort=size"], "Invalid -sort: size; use one of name, status, rtt, age"),
@@ -134,7 +134,7 @@ def test_mistakes_that_an_agent_accepts_cause_warnings(launch: Launcher, kind: s
         (
             ["query", "-timeout=1s", "-node=unknown", "load"],
             "Query 'load' dispatched\nTotal Acks: 0\n",
-            "Warning: no living member matches the filters\n",
+            "Warning: node 'unknown' is unknown to the agent\nWarning: no living member matches the filters\n",
         ),
     ):
         done = run_command(agent, *words, program=SERFMP)

@@ -67,9 +67,9 @@ def test_a_query_ends_with_the_reason_of_a_failure(agent: Agent) -> None:
         ("works", "all", 0, ""),
         ("works", "2", 1, "Expected 2 responses, got 1\n"),
         ("fails", "0", 0, ""),
-        ("fails", "1", 1, "Expected 1 responses, got 0: one failed\n"),
-        ("fails", "all", 1, "Expected 1 responses, got 0: one failed\n"),
-        ("unhandled", "all", 1, "Expected 1 responses, got 0: one did not respond\n"),
+        ("fails", "1", 1, "Expected 1 response, got 0: one failed\n"),
+        ("fails", "all", 1, "Expected 1 response, got 0: one failed\n"),
+        ("unhandled", "all", 1, "Expected 1 response, got 0: one did not respond\n"),
     ],
 )
 def test_the_exit_code_follows_expect(agent: Agent, name: str, expect: str, code: int, complaint: str) -> None:
@@ -79,7 +79,7 @@ def test_the_exit_code_follows_expect(agent: Agent, name: str, expect: str, code
 
 
 def test_expect_all_fails_if_no_member_is_asked(agent: Agent) -> None:
-    done = run_command(agent, "query", "-expect=all", "-node=other", "-timeout=1s", "works")
+    done = run_command(agent, "query", "-expect=all", "-tag=role=none", "-timeout=1s", "works")
     assert (done.returncode, done.stderr) == (1, "Warning: no living member matches the filters\n")
     done = run_command(agent, "query", "-tag=role=none", "-timeout=1s", "works")
     assert (done.returncode, done.stderr) == (0, "Warning: no living member matches the filters\n")

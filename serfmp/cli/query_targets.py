@@ -1,0 +1,84 @@
+"""Predicts which nodes the filters of `serfmp query` select, and warns of filters that may not mean what they say."""
+
+from __future__ import annotations
+
+import re
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from serfmp.errors import UserError, suggestion
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Mapping, Sequence
+
+    from serfmp.client import Member
+
+VALUES_SHOWN: Final = 5
+"""Maximum number of tag values in a warning."""
+
+_STATES: Final = {"alive": "does not match -tag", "failed": "is a failed member", "left": "has left"}
+
+
+class Targets(NamedTuple):
+    """The nodes that a query is meant for."""
+
+    living: set[str]
+    """Names of the living members that match all filters."""
+    absent: dict[str, str]
+    """The other nodes that `-node` names, each with the reason, such as `has left`."""
+    warnings: list[str]
+
+
+def find_targets(members: Sequence[Member], nodes: Sequence[str], tags: Mapping[str, str]) -> Targets:
+    """Return the targets of a query with these filters."""
+    statuses = {member.name: member.status for member in members}
+    selected = [member for member in members if member.status == "alive" and (not nodes or member.name in nodes)]
+    for tag, expression in tags.items():
+        matches = _compile(expression)
+        if matches is None:
+            warning = f"no node will respond, because this is no valid expression: {tag}={expression}"
+            return Targets(set(), dict.fromkeys(nodes, _STATES["alive"]), [warning])
+        selected = [member for member in selected if matches(member.tags.get(tag, ""))]
+    living = {member.name for member in selected}
+    absent = {node: _describe(statuses.get(node)) for node in nodes if node not in living}
+    others = statuses.keys() - set(nodes)
+    warnings = [
+        f"node '{node}' {reason}{'' if node in statuses else suggestion(node, others)}"
+        for node, reason in absent.items()
+    ]
+    if not living:
+        warnings.append("no living member matches the filters")
+    return Targets(living, absent, [*warnings, *_partial_matches(selected, tags)])
+
+
+def _describe(status: str | None) -> str:
+    return "is unknown to the agent" if status is None else _STATES.get(status, f"is {status}")
+
+
+def _partial_matches(selected: Sequence[Member], tags: Mapping[str, str]) -> Iterator[str]:
+    """Yield a warning for each expression that selects members by only a part of their value."""
+    for tag, expression in tags.items():
+        if expression.startswith("^") or expression.endswith("$"):
+            continue  # its author knows anchors
+        anchored = f"^({expression})$" if "|" in expression else f"^{expression}$"
+        whole = _compile(anchored)
+        values = {member.tags.get(tag, "") for member in selected}
+        others = sorted(value for value in values if whole is not None and not whole(value))
+        if others:
+            shown = ", ".join(f"'{value}'" for value in others[:VALUES_SHOWN])
+            more = f" and {len(others) - VALUES_SHOWN} more" if len(others) > VALUES_SHOWN else ""
+            yield (
+                f"-tag {tag}={expression} also selects {shown}{more}, because it may match a part of a value; "
+                f"to match the whole value, write -tag '{tag}={anchored}'"
+            )
+
+
+def _compile(expression: str) -> Callable[[str], object] | None:
+    """Return a function whose result is true for values that match, or None if the expression is invalid."""
+    if re.fullmatch(r"\^?[A-Za-z0-9_-]*\$?", expression):  # most are plain words, and RE2 takes milliseconds to load
+        return re.compile(expression.replace("$", r"\Z")).search
+    from serfmp.filters import Filter
+
+    try:
+        return Filter(expression).matches
+    except UserError:
+        return None
