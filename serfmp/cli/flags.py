@@ -43,11 +43,11 @@ FORMATS: Final = ("text", "json", "jsonl", "csv", "table")
 
 
 class FlagError(UserError):
-    """An invalid flag. `main` prints it to stderr, and the help of the command to stdout."""
+    """An invalid flag. `main` prints the help of the command to stdout, then the error to stderr."""
 
 
 class UsageError(UserError):
-    """Missing or surplus arguments. `main` prints the help of the command after the text."""
+    """Missing or surplus arguments. `main` prints the text and the short help, or the whole help without a text."""
 
 
 class _Value(AnyType):
@@ -177,6 +177,12 @@ class GoCommand(click.Command):
             return []
         known = self.flags
         return [word for word in words if word.startswith("-") and _split_flag(word)[0] in known]
+
+    def short_help_text(self) -> str:
+        """Return usage and examples, and the command that prints the whole help."""
+        examples = [f"  {line}" for line in self.examples]
+        more = f"All options: serfmp help {self._usage.split()[0]}"
+        return "\n".join([f"Usage: serfmp {self._usage}", "", *examples, "", more])
 
     def help_text(self) -> str:
         """Return the help, without a newline at the end. Hidden options are described by `serfmp help rpc`."""

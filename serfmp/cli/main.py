@@ -1,7 +1,8 @@
 """The entry point of the command line: finds the command, runs it and prints its errors, as Serf does.
 
-- `-v` or `--version` anywhere prints the version. `-h`, `-help` or `--help` anywhere before `--` prints help to stderr,
+- `-v` or `--version` anywhere prints the version. `-h`, `-help` or `--help` anywhere before `--` prints help to stdout,
   with exit code 0. Without a known command, the list of commands is printed to stderr, with exit code 127.
+- An error follows the help, or precedes only a short form of it, so that it stays on the screen.
 - All other exit codes are 0 or 1: the result of the action, even if its output cannot be written. Only commands that do
   nothing but print fail on a full disk. A reader that closes the pipe is no error.
 - The module of a command is imported when the command runs, so that `serfmp members` does not load the agent.
@@ -109,23 +110,26 @@ def _dispatch(words: list[str]) -> int:
     name, flags, rest = _find_command(words)
     if any(word in _VERSION_FLAGS for word in words):
         name, flags = "version", []
+    if wants_help and not name:
+        say(command_list())
+        return 0
     if name not in COMMANDS:
         complain(command_list() + "\n")
-        if similar := suggestion(name, COMMANDS):
-            complain(visible_lines(f"Unknown command: {name}{similar}"))
-        return 0 if wants_help and not name else EXIT_NO_COMMAND
+        if name:
+            complain(visible(f"Unknown command: {name}{suggestion(name, COMMANDS)}"))
+        return EXIT_NO_COMMAND
     command = load_command(name)
     if not gc.isenabled():
         # `__main__` has disabled the collector. It need not examine what imports created, which is never garbage.
         gc.freeze()
         gc.enable()
     if wants_help:
-        complain("" if name == "version" else command.help_text())
+        say(command.help_text())
         return 0
     if flags:
         complain("Invalid flags before the subcommand. If these flags are for")
         complain("the subcommand, please put them after the subcommand.\n")
-        complain(command.help_text())
+        complain(command.short_help_text())
         return 1
     return _run(command, [] if name == "version" else rest)
 
@@ -147,10 +151,10 @@ def _run(command: GoCommand, words: list[str]) -> int:
             complain(visible(f"Warning: {text}"))
         return command.callback(values, rest) or 0
     except FlagError as error:
+        say(f"{command.prefix}{command.help_text()}\n")
         complain(visible_lines(str(error)))
-        say(command.prefix + command.help_text())
     except UsageError as error:
-        say(f"{error}\n\n{command.help_text()}".lstrip())
+        say(f"{error}\n\n{command.short_help_text()}" if str(error) else command.help_text())
     except UserError as error:
         say(command.prefix + visible_lines(str(error)))
     return 1

@@ -8,6 +8,8 @@ from __future__ import annotations
 from typing import Final
 
 _VERSION: Final = "the version is ours"
+_HELP: Final = "deviations: `-help`; tests/cli/test_help.py"
+_COMMANDS: Final = "agent event force-leave info join keygen keys leave members monitor query reachability rtt tags"
 _REGEX: Final = "deviations: a bad regular expression for `members`"
 _TAGS_FILE: Final = "deviations: the tags file; tests/config/test_tags_file.py"
 _REFUTED: Final = "a living node refutes a force-leave and stays alive; in Serf it stays `leaving`"
@@ -17,6 +19,8 @@ DEVIATIONS: Final[dict[str, str]] = {
         (f"toplevel/{key}" for key in ("dashv", "dashdashversion", "version-v-anywhere", "version", "version-extra")),
         _VERSION,
     ),
+    **dict.fromkeys((f"toplevel/{key}" for key in ("help", "h", "help1", "version-h")), _HELP),
+    **dict.fromkeys((f"help/{name}" for name in _COMMANDS.split()), _HELP),
     "members/bad-regex": _REGEX,
     "members/bad-regex-tag": _REGEX,
     "agent-start/compress-config": "deviations: `enable_compression: false` in a file",

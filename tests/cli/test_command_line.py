@@ -96,10 +96,10 @@ def test_an_address_that_no_host_can_have_is_refused(flag: str, host: str, kind:
 
 @pytest.mark.parametrize("name", ["agent", "event", "join", "leave", "members"])
 @pytest.mark.parametrize("flag", ["-h", "-help", "--help"])
-def test_help_of_a_command_is_on_stderr_with_exit_code_0(name: str, flag: str) -> None:
+def test_help_of_a_command_is_on_stdout_with_exit_code_0(name: str, flag: str) -> None:
     came = run([name, "-rpc-addr=x", flag])
-    assert (came.code, came.stdout) == (0, "")
-    assert came.stderr.startswith(f"Usage: serfmp {name}")
+    assert (came.code, came.stderr) == (0, "")
+    assert came.stdout.startswith(f"Usage: serfmp {name}")
 
 
 def test_help_behind_two_dashes_is_a_word() -> None:

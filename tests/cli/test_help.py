@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import shlex
+import subprocess
 
 import pytest
 
 from serfmp.cli.flags import HELP_WIDTH
 from serfmp.cli.main import COMMANDS, load_command, main
+from tests.harness.commands import SERFMP
 
 
 def printed(capsys: pytest.CaptureFixture[str], *words: str, code: int = 0) -> str:
@@ -32,8 +34,7 @@ def test_help_of_a_command_fits_80_columns_and_names_the_page_for_rpc_flags(
     name: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     text = printed(capsys, "help", name)
-    assert main([name, "-help"]) == 0
-    assert name == "version" or capsys.readouterr().err == text
+    assert printed(capsys, name, "-help") == text
     assert max(map(len, text.splitlines())) <= HELP_WIDTH
     flags = {flag for option in load_command(name).params for flag in option.opts}
     assert ("serfmp help rpc" in text) == ("-rpc-timeout" in flags or name == "help")
@@ -53,3 +54,21 @@ def test_help_lists_the_commands_and_refuses_unknown_ones(capsys: pytest.Capture
     assert main(["help", "nosuch"]) == 1
     shown = capsys.readouterr()
     assert "Unknown command: nosuch" in shown.out + shown.err
+
+
+@pytest.mark.parametrize(
+    ("words", "error", "lines"),
+    [
+        ("agent -bnid=x", "flag provided but not defined: -bnid (did you mean -bind?)", 1),
+        ("query -timeout=5 load", 'invalid value "5" for flag -timeout', 1),
+        ("nosuch", "Unknown command: nosuch", 1),
+        ("-node=a agent", "Invalid flags before the subcommand", 12),
+        ("query", "A query name must be specified.", 12),
+    ],
+)
+def test_an_error_is_among_the_last_lines_of_the_screen(words: str, error: str, lines: int) -> None:
+    done = subprocess.run(
+        [*SERFMP, *words.split()], stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, timeout=60, check=False
+    )
+    assert done.returncode != 0
+    assert any(line.startswith(error) for line in done.stdout.splitlines()[-lines:])
