@@ -1,6 +1,8 @@
 """`serfmp doctor`: finds out why an agent cannot reach its cluster, or cannot start.
 
-Each check prints what it did, the result, and what to do. The exit code is 1 after an error; warnings do not change it.
+Each check prints what it did, the result, and what to do. The last line is the verdict. The exit code is 1 after an
+error; warnings do not change it.
+
 Without a running agent, the doctor checks the host and the given configuration files.
 """
 
@@ -17,12 +19,13 @@ from serfmp.cli.output import say, show
 from serfmp.client import ClientError
 from serfmp.config.source import ConfigSource, read_files
 from serfmp.doctor.cluster import check_cluster, query_agent
-from serfmp.doctor.finding import Finding, Status
+from serfmp.doctor.finding import Finding, Status, verdict
 from serfmp.doctor.handlers import check_all_runs
 from serfmp.doctor.host import check_host
 from serfmp.doctor.start import check_start
 from serfmp.errors import UserError
 from serfmp.escaping import visible
+from serfmp.plurals import counted
 
 PEERS: Final = 16
 """Maximum number of members to check, by default."""
@@ -52,7 +55,7 @@ def run(values: dict[str, Any], _words: list[str]) -> int:
     try:
         with connected(values) as client:
             subject = query_agent(client)
-            findings = [found(Status.OK, f"'{subject.own.name}' with {len(subject.members)} members")]
+            findings = [found(Status.OK, f"'{subject.own.name}' with {counted(len(subject.members), 'member')}")]
             findings += check_cluster(subject, client, values["peers"], values["keyring_file"], values["label"])
             settings = subject.settings
             if settings is not None:
@@ -75,7 +78,7 @@ def run(values: dict[str, Any], _words: list[str]) -> int:
         columns = ("check", "status", "tried", "seen", "advice")
         rows = [(f.check, f.status.value, f.tried, f.seen, f.advice) for f in findings]
         maps = [dict(zip(columns, row, strict=True)) for row in rows]
-        show(values["format"], {"findings": maps}, columns, rows)
+        show(values["format"], {"findings": maps, "verdict": verdict(findings)}, columns, rows)
     return 1 if any(finding.status is Status.ERROR for finding in findings) else 0
 
 
@@ -106,3 +109,4 @@ def _print(findings: Sequence[Finding]) -> None:
         say(f"{finding.status.value:7}  {finding.check:{width}}  {visible(finding.tried)}: {seen}")
         if finding.advice and finding.status is not Status.OK:
             say(f"{indent}→ {visible(finding.advice)}")
+    say(f"\nVerdict: {visible(verdict(findings))}")

@@ -47,19 +47,20 @@ _KEYS: Final = {
     flag("filter=text", "Show only members whose name or tags contain this text."),
     flag("format=text", "text (default) or json, which implies -once.", default="text"),
     switch("once", "Print the view once, then exit."),
-    flag("sort=name", "Order of members: name, status, rtt or age.", default="name"),
+    flag("sort=status", "Order of members: status (failed ones first), name, rtt or age. JSON is by name by default."),
     flag("svg=path", "Write the view to this SVG file, then exit."),
     *rpc_flags(),
     flags_anywhere=True,
     examples=["serfmp top -sort=rtt", "serfmp top -once"],
 )
 def run(values: dict[str, Any], _words: list[str]) -> None:
-    """Show a live view of an agent: members with round-trip times, probes, health, queues, handlers, processes with CPU
-    time and memory, and the last events. Press ? for the keys, q to quit.
+    """Show a live view of an agent: members with round-trip times, the last events, probes, queues, handlers, and
+    processes with CPU time and memory. Press ? for the keys, q to quit.
     """
     require_format(values, ("text", "json"))
-    if values["sort"] not in SORTS:
-        raise UserError(f"Invalid -sort: {values['sort']}; use one of {', '.join(SORTS)}")
+    sort = values["sort"] or ("name" if values["format"] == "json" else "status")
+    if sort not in SORTS:
+        raise UserError(f"Invalid -sort: {sort}; use one of {', '.join(SORTS)}")
     with connected(values) as client, explained("Error querying agent"):
         addresses = client.bus()
     from serfmp.cli.top_state import TopState
@@ -68,7 +69,7 @@ def run(values: dict[str, Any], _words: list[str]) -> None:
     is_single = values["once"] or values["svg"] or values["format"] == "json"
     try:
         with explained("Error reading the monitor bus"), BusMonitor(*addresses) as monitor:
-            state = TopState(monitor, values["sort"], values["filter"])
+            state = TopState(monitor, sort, values["filter"])
             if is_single:
                 _collect(state)
             if values["format"] == "json":

@@ -41,6 +41,7 @@ class TopState:
         self.typing = False
         """Whether the user is typing the filter."""
         self.help = False
+        """Whether the keys are shown instead of the view."""
         self.selected = ""
         """Name of the selected member."""
         self.has_details = False

@@ -2,24 +2,30 @@
 
 Text from the cluster must go through `_text`, which escapes control characters and does not interpret markup. Errors
 are red and warnings yellow; colors never carry information that the text does not have.
+
+On a terminal the view never needs more lines than there are. Its lists share the room, and each begins with its most
+important rows: failed members, the newest events, handlers and processes in trouble.
 """
 
 from __future__ import annotations
 
 import time
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import replace
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Final
 
 from rich.cells import cell_len
 from rich.console import Group
+from rich.segment import Segment
 from rich.table import Table
 from rich.text import Text
 
 from serfmp.cli.formats import fit
+from serfmp.cli.top_events import is_about, is_notable, summary
 from serfmp.cli.top_state import TopState, round_trip
 from serfmp.escaping import visible
+from serfmp.plurals import counted
 from serfmp.wire.address import join_host_port
 
 if TYPE_CHECKING:
@@ -29,12 +35,26 @@ MEMBERS: Final = 20
 """Number of members if the height is unknown."""
 
 HANDLERS: Final = 8
-"""Maximum number of handlers."""
+"""Number of handlers if the height is unknown."""
 
 EVENTS: Final = 10
-"""Number of last events."""
+"""Maximum number of events in the overview."""
 
-HELP: Final = "q quit   p pause   ↑↓ select   enter details   n/s/r/a sort by name, status, round trip, age   / filter"
+LOW: Final = 40
+"""Height in lines below which empty queues are left out."""
+
+HINT: Final = "q quit   ? keys   ↑↓ select   enter details   / filter   p pause"
+
+KEYS: Final = {
+    "↑ ↓ or k j": "select a member",
+    "enter": "show the details of the selected member",
+    "escape": "go back",
+    "s n r a": "sort by status, name, round-trip time, age",
+    "/": "filter by name or tag; enter keeps the filter, escape removes it",
+    "p or space": "pause",
+    "?": "show or hide the keys",
+    "q": "quit",
+}
 
 _STATUS_STYLES: Final = {"alive": "green", "leaving": "yellow", "left": "dim", "failed": "bold red"}
 
@@ -48,28 +68,75 @@ _DEEP: Final = 0.5
 
 
 def make_view(state: TopState, height: int | None = None) -> RenderableType:
-    """Return the view for a terminal of this height."""
-    if state.has_details and state.selected in state.monitor.members:
-        return Group(_title(state), _details(state))
-    shown = state.to_map()
-    handlers = shown["handlers"][:HANDLERS]
-    others = 18 + len(handlers) + len(shown["processes"]) + len(shown["queues"]) // 3
-    room = MEMBERS if height is None else max(3, height - others)
-    parts: list[RenderableType] = [_title(state), _members(shown["members"], state, room)]
-    parts += [_probes(shown), _queues(shown["queues"])]
-    if handlers:
-        parts.append(_handlers(handlers))
-    parts += [_processes(shown), _events(shown["recent"][-EVENTS:])]
+    """Return the view for a terminal of this height, with a hint of the keys. Without a height, it has no limit."""
     if state.help:
-        parts.append(Text(HELP, style="dim"))
-    return Group(*parts)
+        return _Fitted(lambda _room: Group(_title(state), _keys()), {}, height, "escape: back   q quit")
+    if state.has_details and state.selected in state.monitor.members:
+        about = [item for item in state.events() if is_about(item, state.selected)]
+        return _Fitted(
+            lambda room: Group(_title(state), _details(state), _events(about, room["events"])),
+            {"events": min(len(about), 2 * EVENTS)},
+            height,
+            "escape: back   ↑↓ other members   q quit",
+        )
+    shown = state.to_map()
+    events = [item for item in shown["recent"] if is_notable(item)]
+    wanted = {
+        "members": min(len(shown["members"]), height or MEMBERS),
+        "events": min(len(events), EVENTS),
+        "processes": len(shown["processes"]),
+        "handlers": min(len(shown["handlers"]), height or HANDLERS),
+    }
+
+    def overview(room: Mapping[str, int]) -> Group:
+        return Group(
+            _title(state),
+            _members(shown["members"], state, room["members"]),
+            _events(events, room["events"]),
+            _probes(shown),
+            _queues(shown["queues"], with_empty=height is None or height >= LOW),
+            *([_handlers(shown["handlers"], room["handlers"])] if shown["handlers"] else []),
+            _processes(shown, room["processes"]),
+        )
+
+    return _Fitted(overview, wanted, height, HINT)
+
+
+@dataclass(frozen=True, slots=True)
+class _Fitted:
+    """A view whose lists are shortened until it fits the height. The last line is the hint."""
+
+    draw: Callable[[Mapping[str, int]], RenderableType]
+    """Returns the view with these numbers of rows."""
+    wanted: Mapping[str, int]
+    """Number of rows by list if there is enough room, the most important list first."""
+    height: int | None
+    hint: str
+
+    def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
+        """Yield the lines. They are counted after drawing, because long names and lines take several."""
+        if self.height is None:
+            yield self.draw(self.wanted)
+            return
+        room, body = dict(self.wanted), self.height - 1
+        while True:
+            lines = console.render_lines(self.draw(room), options.update(height=None), pad=False)
+            if len(lines) <= body or max(room.values(), default=0) <= 1:
+                break
+            for _ in range(len(lines) - body):
+                longest = max(reversed(room), key=room.__getitem__)
+                room[longest] = max(1, room[longest] - 1)
+        for line in [*lines, *[[]] * body][:body]:
+            yield from (*line, Segment.line())
+        yield Text(self.hint, style="dim", no_wrap=True)
 
 
 class _Table(Table):
     """A table that fits the terminal (see `fit`). A column whose name begins with `>` is aligned to the right.
 
     `order`: columns that may be cut or left out, the most important first. All others are shown whole: where they are
-    wider than the terminal, cells of the column `fold` (by default the first) take several lines.
+    wider than the terminal, cells of the column `fold` (by default the first) take several lines. Without
+    a title, the name of the first column looks like one.
     """
 
     def __init__(
@@ -97,6 +164,7 @@ class _Table(Table):
             justify: JustifyMethod = "right" if name.startswith(">") else "left"
             self.add_column(
                 name.removeprefix(">"),
+                header_style="not dim bold" if not title and name == columns[0] else "",
                 justify=justify,
                 no_wrap=not can_fold,
                 overflow="fold" if can_fold else "ellipsis",
@@ -128,7 +196,7 @@ def _title(state: TopState) -> Text:
         ("serfmp ", "bold"),
         (visible(str(table.get("node", ""))), "bold"),
         f"  {table.get('lifecycle', '')}  ",
-        f"{len(members)} members: ",
+        f"{counted(len(members), 'member')}: ",
     )
     counts = Counter(row["status"] for row in members.values())
     statuses = [Text(f"{count} {status}", _STATUS_STYLES.get(status, "")) for status, count in sorted(counts.items())]
@@ -140,7 +208,7 @@ def _title(state: TopState) -> Text:
     if state.typing or state.filter:
         line.append(f"  filter: {visible(state.filter)}{'_' if state.typing else ''}", "cyan")
     if state.monitor.gaps:
-        line.append(f"  {state.monitor.gaps} gaps", "yellow")
+        line.append(f"  {counted(state.monitor.gaps, 'gap')}", "yellow")
     return line
 
 
@@ -169,18 +237,19 @@ def _members(members: list[dict[str, Any]], state: TopState, room: int) -> _Tabl
 
 def _probes(shown: Mapping[str, Any]) -> Text:
     figures = shown["probes"]
-    line = Text.assemble(("Probes  ", "bold"), f"last {figures['probes']}: ")
-    if "p50" in figures:
-        line.append(f"p50 {_seconds(figures['p50'])}  p99 {_seconds(figures['p99'])}  max {_seconds(figures['max'])}")
-    line.append(f"  not answered directly: {figures['missed']}", "yellow" if figures["missed"] else "")
+    line = Text.assemble(("Probes  ", "bold"))
+    line.append(f"{figures['missed']} of {figures['probes']} missed", "yellow" if figures["missed"] else "")
+    for name in ("p50", "p99", "max") if "p50" in figures else ():
+        line.append(f"  {name} {_seconds(figures[name])}")
     late = shown["lateness_ms"].get("detector", 0.0)
-    line.append(f"  detector late by {late:.0f} ms", "bold red" if late > _LATE_MS else "")
+    line.append(f"  late by {late:.0f} ms", "bold red" if late > _LATE_MS else "")
     return line
 
 
-def _queues(queues: Mapping[str, Mapping[str, float | None]]) -> Text:
-    line = Text.assemble(("Queues  ", "bold"))
-    for name, queue in sorted(queues.items()):
+def _queues(queues: Mapping[str, Mapping[str, float | None]], *, with_empty: bool) -> Text:
+    shown = {name: queue for name, queue in queues.items() if with_empty or queue["size"]}
+    line = Text.assemble(("Queues  ", "bold"), "all empty" if queues and not shown else "")
+    for name, queue in sorted(shown.items()):
         size, bound = queue["size"] or 0, queue["bound"]
         full = size / bound if bound else 0.0
         line.append(f"{name} ", "dim")
@@ -189,11 +258,12 @@ def _queues(queues: Mapping[str, Mapping[str, float | None]]) -> Text:
     return line
 
 
-def _handlers(handlers: list[dict[str, Any]]) -> _Table:
+def _handlers(handlers: list[dict[str, Any]], room: int) -> _Table:
     columns = ("queued", "running", "ended", "failed", "dropped")
-    order = ("handler", "last", "running", "queued", "failed", "on", "dropped", "ended")
-    table = _Table("Handlers", ("handler", "on", *(f">{name}" for name in columns), "last"), order)
-    for handler in handlers:
+    title = _list_title("Handlers", room, len(handlers))
+    order = (title, "last", "running", "queued", "failed", "on", "dropped", "ended")
+    table = _Table("", (title, "on", *(f">{name}" for name in columns), "last"), order)
+    for handler in _most_important(handlers, room, _handler_trouble):
         last = handler["last"]
         reason = "-" if last is None else last["error"] or f"ok, {last['seconds']:.2f} s"
         table.add_row(
@@ -205,13 +275,14 @@ def _handlers(handlers: list[dict[str, Any]]) -> _Table:
     return table
 
 
-def _processes(shown: Mapping[str, Any]) -> _Table:
+def _processes(shown: Mapping[str, Any], room: int) -> _Table:
+    title = _list_title("Processes", room, len(shown["processes"]))
     table = _Table(
-        "Processes",
-        ("process", ">pid", "state", ">cpu", ">pss", ">heartbeat", ">late", ">restarts", ">age", "last end"),
+        "",
+        (title, ">pid", "state", ">cpu", ">pss", ">heartbeat", ">late", ">restarts", ">age", "last end"),
         ("cpu", "pss", "restarts", "last end", "late", "age", "heartbeat"),
     )
-    for process in shown["processes"]:
+    for process in _most_important(shown["processes"], room, _process_trouble):
         beat, late = process["heartbeat_age"], shown["lateness_ms"].get(process["name"])
         table.add_row(
             _text(process["name"]),
@@ -228,34 +299,39 @@ def _processes(shown: Mapping[str, Any]) -> _Table:
     return table
 
 
-def _events(items: Iterable[Mapping[str, Any]]) -> _Table:
-    table = _Table("Last events", ("time", "topic", "summary"), ("summary",), header=False)
-    for item in items:
+def _list_title(name: str, room: int, length: int) -> str:
+    return name if room >= length else f"{name} {room}/{length}"
+
+
+def _most_important(rows: list[Any], room: int, trouble: Callable[[Any], tuple[bool, ...]]) -> list[Any]:
+    """Return all rows in their order if there is room, otherwise those with the worst trouble."""
+    return rows if len(rows) <= room else sorted(rows, key=trouble, reverse=True)[:room]
+
+
+def _handler_trouble(row: Mapping[str, Any]) -> tuple[bool, ...]:
+    return bool(row["last"] and row["last"]["error"]), bool(row["dropped"]), bool(row["queued"]), bool(row["running"])
+
+
+def _process_trouble(row: Mapping[str, Any]) -> tuple[bool, ...]:
+    is_stale = (row["heartbeat_age"] or 0.0) > 2 * _STALE_S  # that of an idle process is near the limit
+    return row["state"] != "serving", is_stale, bool(row["restarts"])
+
+
+def _events(items: Iterable[Mapping[str, Any]], room: int) -> RenderableType:
+    """Return the newest events. Those of different processes do not arrive in the order of their times."""
+    newest = sorted(items, key=lambda item: item["time"])[::-1][:room]
+    lines = [Text("Last events, newest first" if newest else "No events yet", "bold")]
+    for item in newest:
         when = time.strftime("%H:%M:%S", time.localtime(item["time"]))
-        table.add_row(when, _text(item["topic"]), _text(summary(item)))
+        lines.append(Text(f"{when}  {visible(summary(item))}", no_wrap=True, overflow="ellipsis"))
+    return Group(*lines)
+
+
+def _keys() -> _Table:
+    table = _Table("Keys", ("key", "action"), fold="action", header=False)
+    for key, action in KEYS.items():
+        table.add_row(key, action)
     return table
-
-
-def summary(item: Mapping[str, Any]) -> str:
-    """Return a short description of an event."""
-    body, family = item["body"], item["topic"].partition(".")[0]
-    match family:
-        case "member":
-            return ", ".join(row["name"] for row in body["members"]) if "members" in body else body.get("name", "")
-        case "user" | "query":
-            payload = body["payload"]
-            text = payload.decode("utf-8", "replace") if isinstance(payload, bytes) else str(payload)
-            return f"time {item['ltime']}: {text}"
-        case "suspicion":
-            facts = ", ".join(
-                f"{key} {f'{value:.3g}' if isinstance(value, float) else value}" for key, value in body["facts"].items()
-            )
-            return f"{body['node']}, by {body['by']}{f': {facts}' if facts else ''}"
-        case "handler":
-            return f"{body['handler']}: {body['error'] or 'ok'}, {body['seconds']:.2f} s"
-        case "process":
-            return f"{body['name']} (pid {body['pid']}) {body.get('reason', '')}"
-    return ""
 
 
 def _details(state: TopState) -> RenderableType:
@@ -275,13 +351,7 @@ def _details(state: TopState) -> RenderableType:
         "health score here, at the last probe": str(probe.get("score", "-")),
     }.items():
         table.add_row(Text(label, style="dim"), _text(value))
-    about = [item for item in state.events() if _is_about(item["body"], state.selected)]
-    return Group(table, _events(about[-2 * EVENTS :]), Text("escape: back", style="dim"))
-
-
-def _is_about(body: Mapping[str, Any], name: str) -> bool:
-    members = [member["name"] for member in body.get("members", ()) if isinstance(member, Mapping)]
-    return name in {body.get("node"), body.get("name"), *members}
+    return table
 
 
 def _tags(row: Mapping[str, Any], separator: str) -> str:

@@ -23,6 +23,7 @@ from serfmp.doctor.finding import Finding, Status
 from serfmp.doctor.gossip import FULL_PACKET
 from serfmp.doctor.start import check_encryption
 from serfmp.errors import UserError
+from serfmp.plurals import counted
 from serfmp.wire.address import join_host_port
 from serfmp.wire.crypto import Keyring
 from serfmp.wire.packet import PacketFormat
@@ -94,7 +95,7 @@ def _check_ports(subject: Subject, limit: int, packet_format: PacketFormat) -> l
     findings = [_check_own_ports(own, packet_format), _check_failed_members(failed, limit, packet_format)]
     peers = subject.choose_peers(limit)
     if not peers:
-        advice = f"{len(failed)} members failed; serfmp why NODE shows the reason"
+        advice = f"{counted(len(failed), 'member')} failed; serfmp why NODE shows the reason"
         advice = advice if failed else "join a node: serfmp join ADDRESS"
         return [*findings, Finding("ports", "contacted other members", Status.SKIPPED, "none is alive", advice)]
     lists = gossip.read_member_lists(peers, packet_format)
@@ -149,7 +150,8 @@ def _check_failed_members(failed: Sequence[Member], limit: int, packet_format: P
     if not failed:
         return Finding("failed members", "searched for failed members", Status.OK, "there are none")
     errors = gossip.ping(failed[:limit], packet_format)
-    found = partial(Finding, "failed members", f"pinged {len(errors)} of {len(failed)} failed members by UDP")
+    tried = f"pinged {len(errors)} of {counted(len(failed), 'failed member')} by UDP"
+    found = partial(Finding, "failed members", tried)
     answering = {name: "answers" for name, error in errors.items() if not error}
     if answering:
         advice = (
@@ -178,7 +180,7 @@ def check_duplicate_addresses(subject: Subject) -> Finding:
     for member in subject.members:
         if member.status in {"alive", "leaving"}:
             names[member.address, member.port].append(member.name)
-    found = partial(Finding, "addresses", f"compared the addresses of {len(subject.members)} members")
+    found = partial(Finding, "addresses", f"compared the addresses of {counted(len(subject.members), 'member')}")
     if sum(map(len, names.values())) < 2:
         return found(Status.SKIPPED, "there are no other members")
     shared = {join_host_port(*address): sorted(nodes) for address, nodes in names.items() if len(nodes) > 1}
@@ -218,7 +220,7 @@ def check_advertised_address(subject: Subject) -> Finding:
 
 def check_name(own: Member, member_lists: Mapping[str, Mapping[str, tuple[str, int]]]) -> Finding:
     """Return whether other members know this agent's name under another address."""
-    tried = f"searched for the name '{own.name}' in the member lists of {len(member_lists)} members"
+    tried = f"searched for the name '{own.name}' in {counted(len(member_lists), 'member list')} of other nodes"
     found = partial(Finding, "name clash", tried)
     if not member_lists:
         return found(Status.SKIPPED, "no member list can be read")
@@ -255,10 +257,13 @@ def check_keys(subject: Subject, client: Client) -> Finding:
         return found(Status.SKIPPED, str(error))
     partly = [key for key, count in result.keys.items() if count < result.nodes]
     if partly:
-        seen = f"{len(partly)} of {len(result.keys)} keys are not on all {result.nodes} nodes"
+        seen = f"some nodes lack {len(partly)} of {counted(len(result.keys), 'key')}"
         advice = "finish the rotation: serfmp keys -install for all nodes, -use the new key, -remove the old one"
         return found(Status.WARNING, seen, advice)
-    return found(Status.OK, f"all {result.nodes} nodes have the same {len(result.keys)} keys")
+    keys = counted(len(result.keys), "key")
+    if result.nodes == 1:
+        return found(Status.OK, f"the only node has {keys}")
+    return found(Status.OK, f"all {result.nodes} nodes have the same {'key' if len(result.keys) == 1 else keys}")
 
 
 def _list_nodes(texts: Mapping[str, str]) -> str:

@@ -1,10 +1,13 @@
-"""The result of a check."""
+"""The result of a check, and the verdict of all checks."""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from enum import Enum
 
 from msgspec import Struct
+
+from serfmp.plurals import counted
 
 
 class Status(Enum):
@@ -27,3 +30,22 @@ class Finding(Struct, frozen=True):
     status: Status
     seen: str
     advice: str = ""
+
+
+def verdict(findings: Sequence[Finding]) -> str:
+    """Return how many problems there are, in which checks, and the remedy for the first error."""
+    errors, warnings, skipped = (
+        [finding for finding in findings if finding.status is status]
+        for status in (Status.ERROR, Status.WARNING, Status.SKIPPED)
+    )
+    parts = [
+        f"{counted(len(found), noun)} ({', '.join(dict.fromkeys(finding.check for finding in found))})"
+        for noun, found in (("error", errors), ("warning", warnings))
+        if found
+    ]
+    text = " and ".join(parts) or "no problems found"
+    if skipped:
+        text += f"; {counted(len(skipped), 'check was', 'checks were')} skipped"
+    if errors:
+        return f"{text}. Begin with {errors[0].check}{f': {errors[0].advice}' if errors[0].advice else ''}"
+    return f"no errors, {text}" if warnings else text

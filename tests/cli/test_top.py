@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import json
 import os
 import pty
@@ -14,9 +15,11 @@ from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, cast
 
 import pytest
+from rich.console import Console
 
+from serfmp.cli.top_events import summary
 from serfmp.cli.top_state import TopState
-from serfmp.cli.top_view import make_view, summary
+from serfmp.cli.top_view import make_view
 from serfmp.client import BusMessage, Gap
 from tests.harness import Agent, Launcher, eventually
 
@@ -75,9 +78,9 @@ def test_members_handlers_and_processes_are_shown_in_all_formats(launch: Launche
     with subprocess.Popen(command(one), stdin=child, stdout=child, env={**os.environ, "TERM": "xterm"}) as live:
         os.close(child)
         shown = Screen(parent)
-        shown.wait("Members by name")
-        os.write(parent, b"s")
         shown.wait("Members by status")
+        os.write(parent, b"n")
+        shown.wait("Members by name")
         os.write(parent, b"p")
         shown.wait("PAUSED")
         os.write(parent, b"p/two\n\x1b[B\r")
@@ -156,10 +159,6 @@ def test_keys_sort_filter_pause_and_select() -> None:
 
 @pytest.mark.parametrize("width", range(60, 120, 3))
 def test_a_column_that_is_left_out_makes_no_other_one_narrower(width: int) -> None:
-    import io
-
-    from rich.console import Console
-
     monitor = watched(member("web1", "alive", 0.0015))
     figures = {"cpu": 1.0, "pss": 123_456_789.0, "heartbeat_age": 10.0, "restarts": 123, "age": 1e6}
     monitor.processes.append({"name": "detector", "pid": 4194304, "state": "starting", "last_end": "exit", **figures})
@@ -170,10 +169,6 @@ def test_a_column_that_is_left_out_makes_no_other_one_narrower(width: int) -> No
 
 @pytest.mark.parametrize("width", [80, 100, 140])
 def test_names_addresses_states_and_pids_are_never_cut(width: int) -> None:
-    import io
-
-    from rich.console import Console
-
     name = "n" * 128
     monitor = watched(member(name, "leaving", 0.0015))
     monitor.members[name]["address"] = "fd00:1111:2222:3333:4444:5555:6666:7777"
@@ -207,11 +202,7 @@ def test_messages_update_round_trips_and_events_and_control_characters_are_escap
     state.take(Gap("user", 4))
     assert state.latency() == {"probes": 4, "missed": 1, "p50": 0.002, "p99": 0.1, "max": 0.1}
     assert [item["topic"] for item in state.recent] == ["process.ended", "member.failed"]
-    assert summary(state.recent[0]) == "rpc (pid 7) signal SIGKILL"
-
-    import io
-
-    from rich.console import Console
+    assert summary(state.recent[0]) == "process rpc (pid 7) ended: signal SIGKILL"
 
     for has_details in (False, True):
         state.selected, state.has_details = "\x1b[31mevil[/]", has_details
@@ -221,3 +212,56 @@ def test_messages_update_round_trips_and_events_and_control_characters_are_escap
         assert "\x1b" not in text
         assert "\\x1b[31mevil[/]" in text
         assert "health score 4" in text
+
+
+def busy_agent() -> TopState:
+    """Return the state of an agent with more of everything than a screen holds."""
+    monitor = watched(*(member(f"web{number}") for number in range(100)), member("zulu", "failed"))
+    figures = {"pid": 7, "cpu": 0.1, "pss": 1e7, "heartbeat_age": 0.5, "restarts": 0, "age": 9.0, "last_end": ""}
+    counts = dict.fromkeys(("queued", "running", "ended", "failed", "dropped"), 0)
+    for number in range(30):
+        monitor.processes.append({"name": f"worker-{number}", "state": "serving", **figures})
+        monitor.handlers.append({"name": f"handler-{number}", "on": ["user"], "last": None, **counts})
+        monitor.queues[f"queue-{number}"] = {"size": float(number == 9), "bound": 4096.0}
+    monitor.processes[-1]["state"] = "starting"
+    monitor.handlers[-1]["last"] = {"error": "exit status 3", "seconds": 1.0}
+    state = TopState(monitor, "status")
+    for number in range(30):
+        state.take(BusMessage(f"user.e{number}", 1, 1, "one", 100.0 + number, 1, {"payload": b"x\n" * 200}))
+    for _ in range(30):
+        run = {"handler": "h", "event": "user", "error": "", "seconds": 0.1}
+        state.take(BusMessage("handler.ended", 1, 1, "one", 200.0, None, run))
+        state.take(BusMessage("suspicion.nacked", 1, 1, "one", 99.0, None, {"node": "zulu", "by": "one", "facts": {}}))
+    state.take(BusMessage("member.failed", 1, 1, "one", 128.5, None, {"members": [{"name": "zulu"}]}))
+    return state
+
+
+def screen(state: TopState, width: int, height: int) -> list[str]:
+    output = io.StringIO()
+    Console(file=output, width=width).print(make_view(state, height))
+    return output.getvalue().splitlines()
+
+
+def test_a_small_screen_has_failed_members_the_newest_events_and_all_trouble() -> None:
+    lines = screen(busy_agent(), 80, 24)
+    assert lines[3].startswith("zulu")
+    first = lines.index("Last events, newest first") + 1
+    assert [line[10:].partition(":")[0] for line in lines[first : first + 3]] == [
+        "event e29",
+        "zulu failed",
+        "event e28",
+    ]
+    for text in ("exit status 3", "worker-29", "queue-9 1/4096"):
+        assert text in "".join(lines)
+
+
+@pytest.mark.parametrize(("width", "height"), [(80, 24), (40, 5), (60, 15), (200, 70)])
+@pytest.mark.parametrize("keys", [(), ("?",), ("down", "enter")])
+def test_every_view_fills_the_screen_and_ends_with_a_hint(width: int, height: int, keys: tuple[str, ...]) -> None:
+    state = busy_agent()
+    for key in keys:
+        state.press(key)
+    lines = screen(state, width, height)
+    assert len(lines) == height
+    assert max(map(len, lines)) <= width
+    assert "q quit" in lines[-1]

@@ -9,8 +9,8 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from serfmp.cli.why import sentence
-from serfmp.client import Client, Evidence
+from serfmp.cli.observations import cause, sentence
+from serfmp.client import Client, Evidence, History
 from serfmp.detector.swim.evidence import Finding
 from tests.harness import Agent, Launcher, eventually, needs_serf
 from tests.harness.commands import SERFMP, run_command
@@ -44,7 +44,7 @@ def test_a_killed_node_has_observations_of_its_failure_and_return(launch: Launch
     assert found.index("suspected") < found.index("dead")
     assert {"suspected", "dead"} <= set(found)
     text = why(one, "two")
-    assert text.startswith("two is failed.\n")
+    assert text.startswith("two is failed: ")
     assert "declared it failed" in text
     entries = json.loads(why(one, "-format=json", "two"))["entries"]
     assert [entry["finding"] for entry in entries][: len(found)] == found
@@ -113,3 +113,43 @@ def test_every_observation_has_a_sentence(finding: Finding) -> None:
     text = sentence(entry)
     assert text.endswith("(health score 1, this agent was late by 0.5 s)")
     assert "by other, received from" not in text, "no sentence of its own"
+
+
+FACTS: dict[str, dict[str, object]] = {
+    "stream-failed": {"error": "dial tcp 127.0.0.2:7946: connect: connection refused"},
+    "probe-unsendable": {"error": "network is unreachable"},
+    "unanswered": {"expected": 1},
+    "stalled": {"lost": 7.0},
+}
+
+
+@pytest.mark.parametrize(
+    ("status", "observed", "text"),
+    [
+        ("failed", "stream-failed nacked unanswered suspected refused expired dead", "its agent crashed or was killed"),
+        ("failed", "stream-failed nacked unanswered suspected expired dead", "or a firewall rejects it"),
+        ("failed", "nacked unanswered suspected expired dead", "neither this agent nor other nodes"),
+        ("failed", "unanswered suspected expired dead", "this agent may be cut off"),
+        ("failed", "probe-unsendable unanswered suspected expired dead", "network is unreachable"),
+        ("failed", "suspected refused dead alive suspected dead", "web3 reported that it does not answer"),
+        ("failed", "stream-failed indirect-ack dead", "web3 reported that it does not answer"),
+        ("failed", "suspected dead nacked unanswered", "neither this agent nor other nodes"),
+        ("left", "suspected refuted left", "it announced that it leaves"),
+        ("left", "left alive suspected dead", "force-leave"),
+        ("none", "nacked suspected dead", "it was removed after it answered neither"),
+        ("alive", "nacked unanswered suspected", "it is suspected, because it answered neither"),
+        ("alive", "nacked unanswered suspected refuted", "refuted that in time"),
+        ("alive", "suspected dead alive", "it came back"),
+        ("alive", "probe-timed-out stream-answered", "only by TCP"),
+        ("alive", "stalled accused", "web3 accused it, and it refuted that; this agent was stopped or got no CPU"),
+        ("alive", "accused", "no delay of its own"),
+    ],
+)
+def test_the_cause_is_that_of_the_latest_incident(status: str, observed: str, text: str) -> None:
+    entries = tuple(Evidence(1.0, name, "web3", "", 0, 0.0, FACTS.get(name, {})) for name in observed.split())
+    assert text in cause(History("web2", status, 2.0, entries))
+
+
+def test_one_confirmation_is_singular() -> None:
+    entry = Evidence(1.0, "confirmed", "web3", "", 0, 0.0, {"confirmations": 1, "wanted": 1, "left": 2.0})
+    assert sentence(entry) == "web3 suspects it too: 1 of 1 confirmation, 2.0 s left"

@@ -1,0 +1,72 @@
+"""Describes the messages of the monitor bus in words, for `serfmp top`."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final
+
+from serfmp.cli.observations import sentence
+from serfmp.client import Evidence
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+NAMES_SHOWN: Final = 3
+"""Maximum number of members that an event names."""
+
+_MEMBER_VERBS: Final = {
+    "join": "joined",
+    "leave": "left",
+    "failed": "failed",
+    "update": "changed tags or address",
+    "reap": "dropped out of the member list",
+    "gone": "dropped out of the member list",
+}
+
+_NOTABLE_FINDINGS: Final = frozenset(
+    {"suspected", "refuted", "accused", "stalled", "pressed", "stream-answered", "check-answered", "probe-unsendable"}
+)
+
+
+def is_notable(item: Mapping[str, Any]) -> bool:
+    """Return whether the overview shows an event. The steps of probes and successful runs would displace all others."""
+    family, _, rest = item["topic"].partition(".")
+    if family == "suspicion":
+        return rest in _NOTABLE_FINDINGS
+    return bool(item["body"]["error"]) if family == "handler" else item["topic"] != "member.gone"
+
+
+def is_about(item: Mapping[str, Any], node: str) -> bool:
+    """Return whether an event concerns a member."""
+    family = item["topic"].partition(".")[0]
+    if family == "member":
+        return node in _member_names(item["body"])
+    return bool(family == "suspicion" and item["body"]["node"] == node)
+
+
+def summary(item: Mapping[str, Any]) -> str:
+    """Return an event in words, beginning with its subject."""
+    body = item["body"]
+    family, _, rest = item["topic"].partition(".")
+    match family:
+        case "member":
+            names = _member_names(body)
+            more = f" and {len(names) - NAMES_SHOWN} more" if len(names) > NAMES_SHOWN else ""
+            return f"{', '.join(names[:NAMES_SHOWN])}{more} {_MEMBER_VERBS.get(rest, rest)}"
+        case "user" | "query":
+            payload = body["payload"]
+            text = payload.decode("utf-8", "replace") if isinstance(payload, bytes) else str(payload)
+            subject = f"event {rest}" if family == "user" else f"query {rest} from {body['source']}"
+            return f"{subject}: {text}" if text else subject
+        case "suspicion":
+            return f"{body['node']}: {sentence(Evidence(item['time'], rest, body['by'], '', 0, 0.0, body['facts']))}"
+        case "handler":
+            result = f"failed ({body['error']})" if body["error"] else "succeeded"
+            return f"handler for {body['event']} {result} after {body['seconds']:.2f} s: {body['handler']}"
+        case "process":
+            reason = f": {body['reason']}" if body.get("reason") else ""
+            return f"process {body['name']} (pid {body['pid']}) {rest}{reason}"
+    return str(item["topic"])
+
+
+def _member_names(body: Mapping[str, Any]) -> list[str]:
+    return [row["name"] for row in body["members"]] if "members" in body else [body["name"]]
