@@ -14,6 +14,8 @@ from collections.abc import Iterable, Mapping
 from enum import Enum
 from pathlib import Path
 
+import psutil
+
 ROOT = Path(__file__).resolve().parent.parent.parent
 INJECTED = Path(__file__).resolve().parent / "injected"
 
@@ -57,8 +59,11 @@ def inject(fault: Fault, pid: int, directory: Path) -> None:
         case Fault.KILL:
             os.kill(pid, signal.SIGKILL)
         case Fault.STOP:
-            stopped = os.pidfd_open(pid)
-            signal.pidfd_send_signal(stopped, signal.SIGSTOP)
+            os.kill(pid, signal.SIGSTOP)
+            try:
+                stopped = psutil.Process(pid)
+            except psutil.NoSuchProcess as error:
+                raise ProcessLookupError(pid) from error
             timer = threading.Timer(STOPPED_S, _go_on, [stopped])
             timer.daemon = True
             timer.start()
@@ -67,8 +72,7 @@ def inject(fault: Fault, pid: int, directory: Path) -> None:
             os.kill(pid, signal.SIGRTMIN)
 
 
-def _go_on(process: int) -> None:
-    """Continue a process by its descriptor: another process may have its id by now."""
-    with contextlib.suppress(ProcessLookupError):
-        signal.pidfd_send_signal(process, signal.SIGCONT)
-    os.close(process)
+def _go_on(process: psutil.Process) -> None:
+    """Continue a process, unless another one has its id by now."""
+    with contextlib.suppress(psutil.NoSuchProcess):
+        process.resume()

@@ -8,7 +8,6 @@ code: it ends by `os._exit`.
 from __future__ import annotations
 
 import contextlib
-import gc
 import os
 import signal
 import socket
@@ -22,7 +21,9 @@ from serfmp.errors import system_error_text
 from serfmp.process import child, frames
 from serfmp.process.control import ControlSocket, send_blocking
 from serfmp.process.log import MESSAGES_PER_ITERATION, decode_lines, received_messages
+from serfmp.process.loop import ERROR
 from serfmp.process.resources import EXIT_SHORTAGE, PROCESS_LIMITS
+from serfmp.system.children import has_exited, signal_name, start_fork, start_interpreter
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -31,6 +32,10 @@ if TYPE_CHECKING:
 
 LOG_BUFFER: Final = 256 * 1024
 """Bytes of log lines that the kernel queues between a child and the supervisor."""
+
+EXIT_POLL: Final = 0.01
+EXIT_POLL_LIMIT: Final = 1.0
+"""Seconds between checks for the exit of a process that has closed its sockets. They double with each check."""
 
 
 class ProcessState(Enum):
@@ -71,7 +76,8 @@ class Process:
         """Why the previous generation ended."""
         self.control: ControlSocket | None = None
         self._loop: Loop
-        self._pidfd = -1
+        self._on_line: Callable[[float, str, str, str], None]
+        self._on_end: Callable[[Process, int], None]
         self._log: socket.socket
 
     def start(
@@ -100,15 +106,13 @@ class Process:
             descriptors={**self.descriptors, "log": log_theirs.fileno()},
             **fields,
         )
-        self.pid = self._fork(theirs) if method == "fork" else self._exec(theirs, start.descriptors)
+        if method == "fork":
+            self.pid = start_fork(lambda: _run_forked(theirs.fileno()))
+        else:
+            inherited = {theirs.fileno(), *start.descriptors.values()}
+            self.pid = start_interpreter(child.__name__, theirs.fileno(), inherited)
         theirs.close()
         log_theirs.close()
-        try:
-            self._pidfd = os.pidfd_open(self.pid)
-        except OSError:
-            os.kill(self.pid, signal.SIGKILL)
-            os.waitpid(self.pid, 0)
-            raise
         with contextlib.suppress(OSError):  # it has ended already; `on_end` follows
             send_blocking(ours, start)
         self.state = ProcessState.STARTING
@@ -118,17 +122,20 @@ class Process:
         self.was_stuck = False
         self._loop = loop
         self._log = log_ours
-        loop.add(log_ours, lambda _events: self._read_log(on_line))
+        self._on_line, self._on_end = on_line, on_end
+        loop.add(log_ours, self._on_log_events)
         self.control = ControlSocket(ours, loop, lambda received: on_frame(self, received), lambda: None)
 
-        def collect(_events: int) -> None:
-            pid, status = os.waitpid(self.pid, os.WNOHANG)
-            if pid:
-                self._read_log(on_line, sys.maxsize)
-                self._release()
-                on_end(self, status)
-
-        loop.add(self._pidfd, collect)
+    def collect(self) -> None:
+        """If the process has exited, handle its last frames and log lines, and call `on_end`. Call this at SIGCHLD."""
+        if not self.running or not has_exited(self.pid):
+            return
+        if self.control is not None:
+            self.control.receive()
+        self._read_log(sys.maxsize)
+        status = os.waitpid(self.pid, 0)[1]
+        self._release()
+        self._on_end(self, status)
 
     def send(self, frame: frames.Frame) -> None:
         """Send a frame, unless the process has ended."""
@@ -155,7 +162,7 @@ class Process:
     def signal(self, number: int) -> None:
         """Send a signal, unless the process has ended."""
         if self.state is not ProcessState.ENDED:
-            signal.pidfd_send_signal(self._pidfd, number)
+            os.kill(self.pid, number)
 
     def kill(self, reason: str) -> None:
         """Kill the process, unless it has ended, and give this reason in the log."""
@@ -167,44 +174,30 @@ class Process:
         """Whether the process exists."""
         return self.state is not ProcessState.ENDED
 
-    def _fork(self, control: socket.socket) -> int:
-        signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
-        own = os.getpid()
-        try:
-            pid = os.fork()
-            if pid == 0:
-                # Until the child reads its first frame it also holds the supervisor's end of the control socket, so it
-                # would see no end of file if the supervisor were killed now.
-                child.end_with(own)
-                # The garbage of the supervisor may own descriptors whose numbers the child uses again, so it must not
-                # be collected. The same holds for the objects in the stack frames below.
-                gc.freeze()
-                os._exit(_run_forked(control.fileno()))
-        finally:
-            signal.pthread_sigmask(signal.SIG_SETMASK, set())
-        return pid
+    def _on_log_events(self, events: int) -> None:
+        self._read_log()
+        if events & ERROR:
+            self._expect_exit()
 
-    def _exec(self, control: socket.socket, descriptors: dict[str, int]) -> int:
-        inherited = {control.fileno(), *descriptors.values()}
-        for number in inherited:
-            os.set_inheritable(number, True)
-        try:
-            command = [sys.executable, "-m", "serfmp.process.child", str(control.fileno())]
-            return os.posix_spawn(sys.executable, command, os.environ, setsigmask=signal.valid_signals())
-        finally:
-            for number in inherited:
-                os.set_inheritable(number, False)
+    def _expect_exit(self, delay: float = EXIT_POLL) -> None:
+        """Check for the exit of a process that has closed its sockets, in case no SIGCHLD reaches the loop."""
+        control = self.control
 
-    def _read_log(self, on_line: Callable[[float, str, str, str], None], limit: int = MESSAGES_PER_ITERATION) -> None:
+        def check() -> None:
+            self.collect()
+            if self.running and self.control is control:
+                self._expect_exit(min(2 * delay, EXIT_POLL_LIMIT))
+
+        self._loop.call_later(delay, check)
+
+    def _read_log(self, limit: int = MESSAGES_PER_ITERATION) -> None:
         for message in received_messages(self._loop, self._log, limit):
             for line in decode_lines(message):
-                on_line(*line)
+                self._on_line(*line)
 
     def _release(self) -> None:
         """Close the sockets of a generation that has ended."""
         self.state = ProcessState.ENDED
-        self._loop.remove(self._pidfd)
-        os.close(self._pidfd)
         self._loop.remove(self._log)
         self._log.close()
         if self.control is not None:
@@ -229,4 +222,4 @@ def describe_status(status: int) -> str:
     code = os.waitstatus_to_exitcode(status)
     if code == EXIT_SHORTAGE:
         return f"no thread or process is left for it; raise the limit ({PROCESS_LIMITS})"
-    return f"exit code {code}" if code >= 0 else f"signal {signal.Signals(-code).name}"
+    return f"exit code {code}" if code >= 0 else f"signal {signal_name(-code)}"

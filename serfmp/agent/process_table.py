@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Final
 from serfmp.agent import restart_policy
 from serfmp.agent.child_process import Process, ProcessState, describe_status
 from serfmp.agent.handler_assignment import HandlerAssignment
+from serfmp.agent.pinned_code import pin_code
 from serfmp.agent.report_relay import ReportRelay
 from serfmp.agent.watchdog import CHECK_INTERVAL, CHECK_OFFSET, OWN_LATENESS, Watchdog
 from serfmp.errors import UserError
@@ -25,7 +26,8 @@ from serfmp.model.requests import HandlersRequest
 from serfmp.process import frames, heartbeat, table
 from serfmp.process.child import EXIT_DO_NOT_RESTART, ROLES
 from serfmp.process.orphans import end_orphans, reap_orphans
-from serfmp.process.resources import describe_shortage, trim_heap
+from serfmp.process.resources import describe_shortage
+from serfmp.system.host import trim_heap
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
@@ -220,7 +222,9 @@ class ProcessTable:
     # --- end and restart ----------------------------------------------------------------------------------------------
 
     def reap(self) -> None:
-        """Collect orphans that have ended."""
+        """Collect the processes and the orphans that have ended."""
+        for process in tuple(self._processes):
+            process.collect()
         reap_orphans(self._pids())
 
     def _pids(self) -> set[int]:
@@ -228,7 +232,7 @@ class ProcessTable:
 
     def _on_end(self, process: Process, status: int) -> None:
         # The orphans that waitid() lists behind this process could not be collected before.
-        self.reap()
+        reap_orphans(self._pids())
         process.last_end = process.kill_reason or describe_status(status)
         self._relay.publish_end(process)
         if process.role == "worker":
@@ -362,6 +366,7 @@ def _prepare_forks(roles: set[str]) -> None:
     """
     for role in sorted(roles):
         importlib.import_module(ROLES[role])
+    pin_code()
     trim_heap()
     gc.freeze()
     gc.enable()

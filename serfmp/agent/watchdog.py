@@ -15,14 +15,13 @@ The page is read once a second, and more often while a process is late. All time
 
 from __future__ import annotations
 
-import os
 import signal
-from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from msgspec import Struct
 
 from serfmp.process.heartbeat import RUNNING_ITERATIONS, STALE_AFTER
+from serfmp.system.host import read_cpu_times, read_state
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -150,28 +149,3 @@ class Watchdog:
         process.kill_reason = f"its main loop had not run for {age:.1f} s"
         self._log("ERR", f"{process.name} (pid {process.pid}) is stuck: {process.kill_reason}; ending it")
         process.signal(signal.SIGABRT)
-
-
-def read_cpu_times(pid: int) -> tuple[float, float]:
-    """Return the seconds for which a process had a processor and waited for one; 0.0 if the kernel does not count."""
-    # This runs often while the host is busy, so it uses no file object.
-    try:
-        descriptor = os.open(f"/proc/{pid}/schedstat", os.O_RDONLY | os.O_CLOEXEC)
-    except OSError:
-        return 0.0, 0.0
-    try:
-        ran, waited = os.read(descriptor, 128).split()[:2]
-        return int(ran) / 1e9, int(waited) / 1e9
-    except (OSError, ValueError):
-        return 0.0, 0.0
-    finally:
-        os.close(descriptor)
-
-
-def read_state(pid: int) -> str:
-    """Return the state of a process as a letter, as in /proc/PID/stat; empty if it does not exist."""
-    try:
-        stat = Path(f"/proc/{pid}/stat").read_text(encoding="ascii", errors="replace")
-    except OSError:
-        return ""
-    return stat.rpartition(")")[2].split()[0]

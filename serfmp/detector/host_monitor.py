@@ -14,9 +14,10 @@ that time are lost. `CLOCK_BOOTTIME` includes suspends, so the difference betwee
 from __future__ import annotations
 
 import os
-import time
 from collections import deque
 from typing import TYPE_CHECKING, Final
+
+from serfmp.system.host import PRESSURE_FILES, suspended_seconds
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -35,9 +36,6 @@ WINDOW: Final = 10
 
 BUSY_PERCENT: Final = 10.0
 """Share of the last ten seconds, in percent, in which work must have waited for a processor for lateness to count."""
-
-PRESSURE_FILES: Final = ("/sys/fs/cgroup/cpu.pressure", "/proc/pressure/cpu")
-"""Files in which the kernel reports this share: for the cgroup of a container, and for the host."""
 
 SHORTEST_SUSPEND: Final = 0.25
 """Shortest suspend that is reported, in seconds."""
@@ -100,14 +98,10 @@ def _open_first(files: tuple[str, ...]) -> int:
     return -1
 
 
-def _suspended_seconds() -> float:
-    return time.clock_gettime(time.CLOCK_BOOTTIME) - time.clock_gettime(time.CLOCK_MONOTONIC)
-
-
 class SuspendDetector:
     """Finds suspends of the host. `suspended()` returns for how many seconds it was suspended since its start."""
 
-    def __init__(self, suspended: Callable[[], float] = _suspended_seconds) -> None:
+    def __init__(self, suspended: Callable[[], float] = suspended_seconds) -> None:
         self._suspended = suspended
         self._reported = suspended()
 

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import ctypes
 import os
-import resource
 import stat
 from collections.abc import Mapping
 from functools import partial
@@ -17,13 +15,12 @@ from serfmp.doctor.finding import Finding, Status
 from serfmp.doctor.handlers import check_handlers
 from serfmp.errors import UserError, system_error_text
 from serfmp.paths import SOCKET_PATH_LIMIT, containing_directory
+from serfmp.plurals import counted
 from serfmp.process.resources import DESCRIPTORS
+from serfmp.system.host import RECEIVE_BUFFER_FILE, hard_limit, is_clock_synchronized
 
 SOCKET_NAME_LENGTH: Final = len("/" + "x" * 12 + "/bus/consumers.4294967295")
 """Minimum length of the path of a socket after the runtime directory."""
-
-_TIME_ERROR: Final = 5
-_TIMEX_SIZE: Final = 512
 
 
 def check_host(settings: Mapping[str, Any] | None) -> list[Finding]:
@@ -51,7 +48,7 @@ def check_certificates(settings: Mapping[str, Any]) -> list[Finding]:
         return [found(Status.SKIPPED, f"this user cannot read '{hidden[0]}'", advice)]
     warnings: list[str] = []
     try:
-        seen = f"valid for {days_left(cert)} more days"
+        seen = f"valid for {counted(days_left(cert), 'more day')}"
         if hidden:
             seen += f"; '{hidden[0]}' was not checked, because this user cannot read it"
         else:
@@ -65,13 +62,10 @@ def check_certificates(settings: Mapping[str, Any]) -> list[Finding]:
 def check_clock() -> Finding:
     """Return whether the clock is synchronized, according to the kernel."""
     found = partial(Finding, "clock", "checked whether the clock is synchronized")
-    try:
-        state = ctypes.CDLL(None, use_errno=True).adjtimex(ctypes.create_string_buffer(_TIMEX_SIZE))
-    except (OSError, AttributeError) as error:
-        return found(Status.SKIPPED, str(error))
-    if state < 0:
-        return found(Status.SKIPPED, os.strerror(ctypes.get_errno()).lower())
-    if state == _TIME_ERROR:
+    is_synchronized = is_clock_synchronized()
+    if is_synchronized is None:
+        return found(Status.SKIPPED, "the system does not show it")
+    if not is_synchronized:
         advice = "run a time daemon: gossip works without it, but the times in logs of different hosts do not match"
         return found(Status.WARNING, "it is not", advice)
     return found(Status.OK, "it is")
@@ -79,17 +73,17 @@ def check_clock() -> Finding:
 
 def check_open_files() -> Finding:
     """Return whether this user's processes can open enough files."""
-    hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+    hard = hard_limit("open_files")
     found = partial(Finding, "open files", "checked the limit of open files of this user")
-    if hard != resource.RLIM_INFINITY and hard < DESCRIPTORS:
+    if hard is not None and hard < DESCRIPTORS:
         advice = "increase it with ulimit -n, or with LimitNOFILE= in the agent's service"
         return found(Status.WARNING, f"{hard}; a busy agent may need {DESCRIPTORS}", advice)
-    return found(Status.OK, "unlimited" if hard == resource.RLIM_INFINITY else str(hard))
+    return found(Status.OK, "unlimited" if hard is None else str(hard))
 
 
 def check_udp_buffer() -> Finding:
     """Return whether the gossip socket can have a large receive buffer."""
-    path = Path("/proc/sys/net/core/rmem_max")
+    path = Path(RECEIVE_BUFFER_FILE)
     found = partial(Finding, "udp buffer", f"read {path}")
     try:
         allowed = int(path.read_text())
@@ -108,7 +102,7 @@ def check_runtime_dir(directory: str) -> Finding:
     other = "choose another directory with -runtime-dir"
     room = SOCKET_PATH_LIMIT - len(os.fsencode(base)) - SOCKET_NAME_LENGTH
     if room < 0:
-        return found(Status.ERROR, f"its path is {-room} bytes too long for unix sockets", other)
+        return found(Status.ERROR, f"its path is {counted(-room, 'byte')} too long for unix sockets", other)
     try:
         status = base.stat()
     except FileNotFoundError:
@@ -131,4 +125,4 @@ def check_runtime_dir(directory: str) -> Finding:
         advice = f"an agent cannot use it: change its owner or mode, or {other}"
         return found(Status.ERROR, error.strerror or str(error), advice)
     mode = stat.S_IMODE(status.st_mode)
-    return found(Status.OK, f"mode {mode:04o}; its path could have {room} more bytes")
+    return found(Status.OK, f"mode {mode:04o}; its path could have {counted(room, 'more byte')}")

@@ -20,7 +20,6 @@ from __future__ import annotations
 
 import errno
 import os
-import resource
 import shlex
 import signal
 import time
@@ -31,6 +30,7 @@ from typing import Final
 from serfmp.events.command import CACHE_TIME, find_program, find_recently, plain_words
 from serfmp.events.environment import encode_text
 from serfmp.model.run_policy import NO_LIMITS, Limits
+from serfmp.system.host import OOM_SCORE_FILE, Limit, hard_limit
 
 SHELL: Final = "/bin/sh"
 _SHELL: Final = os.fsencode(SHELL)
@@ -58,7 +58,7 @@ class Spawner:
 
     def __init__(self) -> None:
         try:
-            self._oom_file = os.open("/proc/self/oom_score_adj", os.O_RDWR | os.O_CLOEXEC)
+            self._oom_file = os.open(OOM_SCORE_FILE, os.O_RDWR | os.O_CLOEXEC)
         except OSError:
             self._oom_file = -1
         self._own_score = b""
@@ -161,12 +161,12 @@ def _prelude(limits: Limits, directory: str) -> bytes:
     if directory:
         steps.append(f"cd {_word(directory)}")
     if limits.open_files:
-        steps.append(f"ulimit -n {_allowed(limits.open_files, resource.RLIMIT_NOFILE)}")
+        steps.append(f"ulimit -n {_allowed(limits.open_files, 'open_files')}")
     if limits.cpu_seconds:
-        steps.append(f"ulimit -S -t {_allowed(limits.cpu_seconds, resource.RLIMIT_CPU)}")
-        steps.append(f"ulimit -H -t {_allowed(limits.cpu_seconds + CPU_MARGIN_S, resource.RLIMIT_CPU)}")
+        steps.append(f"ulimit -S -t {_allowed(limits.cpu_seconds, 'cpu_seconds')}")
+        steps.append(f"ulimit -H -t {_allowed(limits.cpu_seconds + CPU_MARGIN_S, 'cpu_seconds')}")
     if limits.address_space:
-        steps.append(f"ulimit -v {max(1, _allowed(limits.address_space, resource.RLIMIT_AS) // _KIB)}")
+        steps.append(f"ulimit -v {max(1, _allowed(limits.address_space, 'address_space') // _KIB)}")
     return encode_text(f"{{ {' && '.join(steps)}; }} || exit {NOT_EXECUTED};" if steps else "")
 
 
@@ -175,7 +175,7 @@ def _word(directory: str) -> str:
     return shlex.quote(directory if directory.startswith("/") else f"./{directory}")
 
 
-def _allowed(value: int, kind: int) -> int:
+def _allowed(value: int, kind: Limit) -> int:
     """Return a limit, lowered to the agent's own."""
-    hard = resource.getrlimit(kind)[1]
-    return value if hard == resource.RLIM_INFINITY else min(value, hard)
+    hard = hard_limit(kind)
+    return value if hard is None else min(value, hard)

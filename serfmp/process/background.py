@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import os
 import queue
 import threading
 from collections import deque
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from serfmp.errors import UserError, system_error_text
+from serfmp.system.polling import Waker
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -28,9 +28,9 @@ class BackgroundThread:
         self._name = name
         self._calls: queue.Queue[tuple[Callable[[], Any], Callable[[Any, str], None]]] = queue.Queue(waiting_limit)
         self._callbacks: deque[Callable[[], None]] = deque()
-        self._signal = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
+        self._waker = Waker()
         self._thread: threading.Thread | None = None
-        loop.add(self._signal, self._run_callbacks)
+        loop.add(self._waker, self._run_callbacks)
 
     def submit(self, function: Callable[[], T], done: Callable[[T | None, str], None]) -> None:
         """Call `function()` on the thread, then `done(result, error)` on the event loop.
@@ -54,7 +54,7 @@ class BackgroundThread:
     def call_on_loop(self, callback: Callable[[], None]) -> None:
         """Call `callback()` on the event loop. Any thread may use this."""
         self._callbacks.append(callback)
-        os.eventfd_write(self._signal, 1)
+        self._waker.wake()
 
     def finish(self, seconds: float) -> None:
         """Wait until all calls have ended, but not longer than this, and use their results."""
@@ -78,7 +78,7 @@ class BackgroundThread:
         self.call_on_loop(lambda: done(result, error))
 
     def _run_callbacks(self, _events: int) -> None:
-        os.eventfd_read(self._signal)
+        self._waker.clear()
         self._use_results()
 
     def _use_results(self) -> None:

@@ -1,8 +1,7 @@
 """What every child process consists of: event loop, connection to the supervisor, log, heartbeat and metrics.
 
 A child learns all that it needs from the first frame on its control socket, `frames.Start`, whether it was started by
-fork or by exec (`python -m serfmp.process.child DESCRIPTOR`). `run` prepares the process and calls `main(child)` of the
-role's module.
+fork or by exec. `run` prepares the process and calls `main(child)` of the role's module.
 
 The child ends when the supervisor does, which closes the control socket. If the child is stuck, a parent-death signal
 ends it: SIGKILL or, for workers, which must end their scripts first, SIGTERM followed by SIGALRM. An exception that a
@@ -11,21 +10,16 @@ role does not handle is logged and ends the process; the supervisor starts it ag
 
 from __future__ import annotations
 
-import contextlib
-import ctypes
 import faulthandler
 import gc
 import importlib
 import os
 import signal
 import socket
-import sys
 import time
 import traceback
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final, TypeVar
-
-import setproctitle
 
 from serfmp.config.settings import AgentConfig
 from serfmp.errors import UserError
@@ -38,6 +32,10 @@ from serfmp.process.loop import Loop
 from serfmp.process.orphans import end_orphans
 from serfmp.process.reports import Reporter
 from serfmp.process.resources import EXIT_SHORTAGE, TRIM_PERIOD, HeapTrimmer, can_start_thread
+from serfmp.system.children import end_with
+from serfmp.system.descriptors import close_all_except
+from serfmp.system.host import add_nice
+from serfmp.system.title import set_title
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -81,8 +79,6 @@ EXIT_DO_NOT_RESTART: Final = 78
 ORPHANED_WORKER_TIME: Final = 5
 """Seconds after the supervisor's death after which a stuck worker is ended with its scripts."""
 
-_PR_SET_PDEATHSIG: Final = 1
-
 LEFT_TO_SUPERVISOR: Final = (
     signal.SIGINT,
     signal.SIGTERM,
@@ -122,7 +118,7 @@ class Child:
         self._responders: dict[str, Callable[[Any], Any]] = {}
         self._requests: dict[int, Callable[[Any, str], None]] = {}
         self._last_request = 0
-        self.added_nice = _set_priority(start.role)
+        self.added_nice = add_nice(NICE.get(start.role, DEFAULT_NICE))
         """Nice value of this process, relative to the agent's."""
         self._control = ControlSocket(control, self.loop, self._on_frame, lambda: self._on_frame(frames.Stop(0.0)))
         self.reporter = Reporter(self.loop, self.page, self.name, self._control.offer)
@@ -238,7 +234,7 @@ def run(control_descriptor: int) -> int:
         text = f"serfmp: this process speaks bus format {frames.FORMAT}, its supervisor {start.format}\n"
         os.write(2, text.encode())
         return EXIT_DO_NOT_RESTART
-    _close_all_except({0, 1, 2, control_descriptor, *start.descriptors.values()})
+    close_all_except({0, 1, 2, control_descriptor, *start.descriptors.values()})
     _prepare_signals(has_scripts=start.role == "worker")
     # Exclude what has been imported from garbage collection.
     gc.freeze()
@@ -246,7 +242,7 @@ def run(control_descriptor: int) -> int:
     if not can_start_thread():
         return EXIT_SHORTAGE
     child = Child(start, control)
-    setproctitle.setproctitle(f"serfmp: {child.name} ({child.config.node})")
+    set_title(f"serfmp: {child.name} ({child.config.node})")
     try:
         importlib.import_module(ROLES[start.role]).main(child)
     except Exception:  # noqa: BLE001  logged here; the supervisor then starts a new generation
@@ -255,24 +251,6 @@ def run(control_descriptor: int) -> int:
         return EXIT_CRASHED
     child.log_sink.flush()
     return 0
-
-
-def _set_priority(role: str) -> int:
-    """Set the nice value of this process. Return it relative to the agent's."""
-    agents = os.getpriority(os.PRIO_PROCESS, 0)
-    with contextlib.suppress(OSError):  # no privilege to lower it
-        os.setpriority(os.PRIO_PROCESS, 0, agents + NICE.get(role, DEFAULT_NICE))
-    return os.getpriority(os.PRIO_PROCESS, 0) - agents
-
-
-def _close_all_except(kept: set[int]) -> None:
-    """Close all other descriptors. Of those kept, only the standard ones are inherited by programs."""
-    for entry in os.listdir("/proc/self/fd"):  # noqa: PTH208  names of descriptors, not paths
-        if int(entry) not in kept:
-            with contextlib.suppress(OSError):  # that of the list itself
-                os.close(int(entry))
-    for number in kept - {0, 1, 2}:
-        os.set_inheritable(number, False)
 
 
 def _ignore(_number: int, _frame: object) -> None:
@@ -294,13 +272,6 @@ def _prepare_signals(*, has_scripts: bool) -> None:
     end_with(parent, signal.SIGTERM if has_scripts else signal.SIGKILL)
 
 
-def end_with(parent: int, number: signal.Signals = signal.SIGKILL) -> None:
-    """Make the kernel send this signal when the parent dies. Exit if it has died already."""
-    ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, number, 0, 0, 0)
-    if os.getppid() != parent:
-        os._exit(EXIT_CRASHED)
-
-
 def _end_scripts_after(parent: int) -> None:
     """Handle the parent-death signal of a worker: end its scripts if it has not done so itself in time."""
 
@@ -316,7 +287,3 @@ def _end_scripts_after(parent: int) -> None:
     for number in (signal.SIGTERM, signal.SIGALRM):
         signal.signal(number, on_signal)
         signal.siginterrupt(number, False)
-
-
-if __name__ == "__main__":
-    sys.exit(run(int(sys.argv[1])))

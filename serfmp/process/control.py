@@ -97,6 +97,10 @@ class ControlSocket:
     def _on_events(self, events: int) -> None:
         if events & WRITE:
             self.flush()
+        self.receive()
+
+    def receive(self) -> None:
+        """Handle the frames that have arrived, without waiting for the loop."""
         if self._closed:
             return
         try:

@@ -8,9 +8,7 @@ No call blocks: if a message cannot be sent, sending fails at once.
 
 from __future__ import annotations
 
-import ctypes
 import os
-import signal
 from pathlib import Path
 from typing import Final
 
@@ -18,6 +16,7 @@ import msgspec
 import zmq
 
 from serfmp.process.resources import EXIT_SHORTAGE
+from serfmp.system.children import exit_on_abort
 
 MESSAGE_LIMIT: Final = 48 * 1024 * 1024
 """Maximum size of a message in bytes: more than the longest push/pull with its frame."""
@@ -33,9 +32,6 @@ PACKET_HWM: Final = 4096
 
 CHANNEL_HWM: Final = 8192
 """Maximum number of messages that wait in a DEALER or ROUTER socket."""
-
-_SIGACTION_SIZE: Final = 256
-"""Bytes reserved for a `struct sigaction`, which has 152 on 64-bit Linux."""
 
 
 class Endpoints(msgspec.Struct, frozen=True):
@@ -75,20 +71,14 @@ def make_context() -> zmq.Context[zmq.Socket[bytes]]:
     ZeroMQ then prints a line and calls `abort()`, which the supervisor would count as a fault of this process. A check
     in advance cannot prevent that, because other processes take threads, too.
     """
-    libc = ctypes.CDLL(None)
-    # A handler of the module `signal` would run too late: `abort()` does not return to the interpreter.
-    on_abort = ctypes.CFUNCTYPE(None, ctypes.c_int)(lambda _number: os._exit(EXIT_SHORTAGE))
-    old_action = ctypes.create_string_buffer(_SIGACTION_SIZE)
-    libc.sigaction(signal.SIGABRT, None, old_action)
     context: zmq.Context[zmq.Socket[bytes]] = zmq.Context(io_threads=1)
     stderr = os.dup(2)
     try:
         with Path(os.devnull).open("wb") as null:
             os.dup2(null.fileno(), 2)
-        libc.signal(signal.SIGABRT, on_abort)
-        context.socket(zmq.PAIR).close()  # the first socket starts the threads
+        with exit_on_abort(EXIT_SHORTAGE):
+            context.socket(zmq.PAIR).close()  # the first socket starts the threads
     finally:
-        libc.sigaction(signal.SIGABRT, old_action, None)
         os.dup2(stderr, 2)
         os.close(stderr)
     return context

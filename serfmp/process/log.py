@@ -13,11 +13,8 @@ process is killed.
 
 from __future__ import annotations
 
-import fcntl
 import math
 import socket
-import struct
-import termios
 import time
 from datetime import UTC, datetime
 from functools import lru_cache, partial
@@ -29,6 +26,7 @@ from serfmp.config.settings import LOG_LEVELS
 from serfmp.escaping import json_text, log_text
 from serfmp.process.frames import LogLine
 from serfmp.process.packing import pack, unpack
+from serfmp.system.descriptors import unsent_bytes
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -184,7 +182,7 @@ class ChildLog:
         lines, self._batch, self._characters = self._batch, [], 0
         self._sent_at = self._loop.clock()
         logged = [line for line in lines if level_number(line[1]) >= self._threshold]
-        if len(logged) < len(lines) and self._used_buffer() > self._monitors_room:
+        if len(logged) < len(lines) and unsent_bytes(self._sock) > self._monitors_room:
             self.dropped_for_monitors += len(lines) - len(logged)
             lines = logged
         if logged and self._unreported:
@@ -200,10 +198,6 @@ class ChildLog:
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
-
-    def _used_buffer(self) -> int:
-        """Return how many bytes of the socket's buffer are in use."""
-        return int(struct.unpack("i", fcntl.ioctl(self._sock, termios.TIOCOUTQ, bytes(4)))[0])
 
     def _send(self, lines: list[Line]) -> bool:
         try:

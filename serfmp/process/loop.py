@@ -20,11 +20,12 @@ All times are in seconds of the monotonic clock.
 from __future__ import annotations
 
 import heapq
-import select
 import time
 from typing import TYPE_CHECKING
 
 import zmq
+
+from serfmp.system import polling
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -49,9 +50,9 @@ members, and a process whose event loop does not run for seconds is restarted.""
 EPOLL_BATCH = 256
 """Maximum number of descriptors handled per iteration."""
 
-READ = select.EPOLLIN
-WRITE = select.EPOLLOUT
-ERROR = select.EPOLLERR | select.EPOLLHUP
+READ = polling.READ
+WRITE = polling.WRITE
+ERROR = polling.ERROR
 
 # Plain integers, because arithmetic with pyzmq's flag types takes 1 µs and is needed several times per iteration.
 _EVENTS = int(zmq.EVENTS)
@@ -217,7 +218,7 @@ class Loop:
         """Called in order at the end of each iteration, to send what it has collected."""
         self.next_deadline: Callable[[], float | None] | None = None
         """Returns the earliest deadline of timers that are kept outside the loop. Called before each wait."""
-        self._epoll = select.epoll()
+        self._poller = polling.Poller()
         self._descriptors: dict[int, Callable[[int], None]] = {}
         self._sockets: dict[int, ZmqSocket] = {}
         self._timers: list[tuple[float, int, Timer]] = []
@@ -233,17 +234,17 @@ class Loop:
         """Call `callback(events)` whenever the descriptor has one of `events` (READ, WRITE) or an error."""
         number = source if isinstance(source, int) else source.fileno()
         self._descriptors[number] = callback
-        self._epoll.register(number, events)
+        self._poller.register(number, events)
 
     def change(self, source: FileDescriptorLike, events: int) -> None:
         """Replace the events that a descriptor is watched for."""
-        self._epoll.modify(source, events)
+        self._poller.modify(source, events)
 
     def remove(self, source: FileDescriptorLike) -> None:
         """Stop watching a descriptor. Call this before closing it. Unknown descriptors are ignored."""
         number = source if isinstance(source, int) else source.fileno()
         if self._descriptors.pop(number, None) is not None:
-            self._epoll.unregister(number)
+            self._poller.unregister(number)
 
     # --- ZeroMQ sockets -----------------------------------------------------------------------------------------------
 
@@ -257,13 +258,13 @@ class Loop:
         """Call `on_message(part)` with the first part of each message. Use the socket through the returned object."""
         number = _descriptor(socket)
         added = self._sockets[number] = ZmqSocket(self, socket, on_message, messages_per_iteration)
-        self._epoll.register(number, READ)
+        self._poller.register(number, READ)
         return added
 
     def remove_socket(self, number: int) -> None:
         """Stop watching the ZeroMQ socket with this descriptor. `ZmqSocket.close` does this."""
         del self._sockets[number]
-        self._epoll.unregister(number)
+        self._poller.unregister(number)
 
     # --- timers -------------------------------------------------------------------------------------------------------
 
@@ -325,7 +326,7 @@ class Loop:
         sockets = self._sockets
         ready = [number for number, known in sockets.items() if known.needs_check and known.check()]
         busy = bool(ready or self._soon or self._before_wait_once)
-        polled = self._epoll.poll(self._plan_wait(busy=busy), EPOLL_BATCH)
+        polled = self._poller.poll(self._plan_wait(busy=busy), EPOLL_BATCH)
         now = self.clock()
         if not polled and now >= self._next_full_check:
             # Safety net for callers that use a socket directly and forget to set `needs_check`.

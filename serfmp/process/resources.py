@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
-import ctypes
 import errno
-import os
-import resource
 import threading
-from contextlib import suppress
-from pathlib import Path
 from typing import Final
 
 from serfmp.errors import system_error_text
+from serfmp.system.descriptors import allow_descriptors as allow_descriptors  # noqa: PLC0414
+from serfmp.system.host import hard_limit, map_blocks_from, resident_memory, trim_heap
 
 DESCRIPTORS: Final = 1280
 """Open files that a process of the agent may need. The rpc process serves up to 1024 clients."""
@@ -37,10 +34,6 @@ _ADVICE: Final = {
     errno.EAGAIN: f"; no process is left, raise the limit ({PROCESS_LIMITS})",
 }
 
-_M_MMAP_THRESHOLD: Final = -3
-_STATM: Final = Path("/proc/self/statm")
-_PAGE: Final = os.sysconf("SC_PAGE_SIZE")
-
 
 def describe_shortage(error: OSError) -> str:
     """Return why a process or script could not be started, with advice if a limit was reached."""
@@ -58,31 +51,15 @@ def can_start_thread() -> bool:
     return True
 
 
-def allow_descriptors(wanted: int) -> int:
-    """Raise the soft limit of open files to `wanted`, if the hard limit allows it. Return the new limit."""
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if soft == resource.RLIM_INFINITY or soft >= wanted:
-        return wanted
-    allowed = wanted if hard == resource.RLIM_INFINITY else min(wanted, hard)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (allowed, hard))
-    return allowed
-
-
 def descriptor_warning() -> str:
     """Return a warning for the operator if the hard limit of open files is too low; otherwise an empty text."""
-    hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
-    if hard == resource.RLIM_INFINITY or hard >= DESCRIPTORS:
+    hard = hard_limit("open_files")
+    if hard is None or hard >= DESCRIPTORS:
         return ""
     return (
         f"a process may open {hard} files at most; beyond that connections and scripts wait; "
         f"{DESCRIPTORS} are enough (ulimit -n, or LimitNOFILE= of its service)"
     )
-
-
-def trim_heap() -> None:
-    """Return free pages of the heap to the host. Takes about 1 ms for some ten megabytes."""
-    with suppress(AttributeError):  # only glibc has it
-        ctypes.CDLL(None).malloc_trim(0)
 
 
 class HeapTrimmer:
@@ -115,13 +92,4 @@ def map_large_blocks() -> None:
     By default, glibc raises its threshold when the first large block is freed, up to 32 MiB. Later blocks then leave
     holes in the heap, and are copied when they grow.
     """
-    with suppress(AttributeError):  # only glibc has it
-        ctypes.CDLL(None).mallopt(_M_MMAP_THRESHOLD, MAPPED_SIZE)
-
-
-def resident_memory() -> int:
-    """Return the resident memory of this process in bytes, or 0 if the host does not show it."""
-    try:
-        return int(_STATM.read_bytes().split()[1]) * _PAGE
-    except OSError:
-        return 0
+    map_blocks_from(MAPPED_SIZE)

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
 BANK_SIZE: Final = 96 * 1024 * 1024
-"""Size of a bank in bytes. Only the part in use takes memory. A limit of file size (`ulimit -f`) makes banks smaller."""
+"""Size of a bank in bytes, unless `ulimit -f` is lower. Only the part in use takes memory."""
 
 SMALLEST_SIZE: Final = 1024 * 1024
 """Minimum size of a table in bytes. With a lower limit of file size, the agent does not start."""
@@ -119,7 +119,7 @@ class Table:
         at = self._start(self._bank) + self._used
         self._map[at : at + len(data)] = data
         self._used += len(data)
-        _WORD.pack_into(self._map, _USED_AT[self._bank], self._used)
+        self._write_word(_USED_AT[self._bank], self._used)
 
     def compact_some(self) -> bool:
         """Do one step of a compaction if the table needs one. Return True if further steps are needed.
@@ -158,9 +158,9 @@ class Table:
         # Records that were written since the compaction began.
         self._copy(start + used, self._used - used, self._start(other) + copied)
         copied += self._used - used
-        _WORD.pack_into(self._map, _USED_AT[other], copied)
-        _WORD.pack_into(self._map, _COMPACTED_AT[other], copied)
-        _WORD.pack_into(self._map, _BANK_AT, other)
+        self._write_word(_USED_AT[other], copied)
+        self._write_word(_COMPACTED_AT[other], copied)
+        self._write_word(_BANK_AT, other)
         self._bank, self._used, self._compact_at = other, copied, _compact_at(copied, self.capacity)
         memory.release(self._map, start, self.capacity)
 
@@ -186,6 +186,10 @@ class Table:
 
     def _copy(self, source: int, size: int, target: int) -> None:
         self._map[target : target + size] = self._map[source : source + size]
+
+    def _write_word(self, at: int, word: int) -> None:
+        # Not `pack_into`, which clears the word first: a kill at that instant would lose the table.
+        self._map[at : at + _WORD.size] = _WORD.pack(word)
 
     def _read_word(self, at: int) -> int:
         word: int = _WORD.unpack_from(self._map, at)[0]

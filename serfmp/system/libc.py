@@ -20,3 +20,12 @@ def call(name: str, *arguments: Any) -> int | None:
     """Call a function that returns an `int`. Return None if the C library lacks it, or Python lacks `ctypes`."""
     function = getattr(_library(), name, None)
     return None if function is None else int(function(*arguments))
+
+
+def buffer(size: int) -> Any:
+    """Return `size` zero bytes into which a function may write, or None if Python lacks `ctypes`."""
+    if _library() is None:
+        return None
+    import ctypes
+
+    return ctypes.create_string_buffer(size)

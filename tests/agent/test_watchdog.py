@@ -23,11 +23,10 @@ from serfmp.agent.watchdog import (
     STACK_TIME,
     STARVED_LIMIT,
     Watchdog,
-    read_cpu_times,
-    read_state,
 )
 from serfmp.process import heartbeat
 from serfmp.process.heartbeat import RUNNING_ITERATIONS, STALE_AFTER, HeartbeatPage
+from serfmp.system.host import read_cpu_times, read_state
 from tests.harness import eventually
 
 if TYPE_CHECKING:

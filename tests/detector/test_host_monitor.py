@@ -6,7 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from serfmp.detector.host_monitor import LEVELS, PRESSURE_FILES, SHORTEST_SUSPEND, WINDOW, Pressure, SuspendDetector
+from serfmp.detector.host_monitor import LEVELS, SHORTEST_SUSPEND, WINDOW, Pressure, SuspendDetector
+from serfmp.system.host import PRESSURE_FILES
 
 
 def write_pressure(path: Path, percent: float) -> None:

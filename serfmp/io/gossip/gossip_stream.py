@@ -26,10 +26,11 @@ from collections.abc import Callable, Iterable
 from typing import Final
 
 from serfmp.errors import system_error_text
-from serfmp.io.gossip.icmp_errors import queue_icmp_errors, take_error
 from serfmp.process.frames import StreamArrived
 from serfmp.process.loop import ERROR, READ, WRITE, Loop, Timer
-from serfmp.process.resources import TRIM_GROWTH, trim_heap
+from serfmp.process.resources import TRIM_GROWTH
+from serfmp.system.host import trim_heap
+from serfmp.system.sockets import queue_icmp_errors, take_error
 from serfmp.wire.errors import WireError
 from serfmp.wire.stream import StreamReader
 

@@ -5,15 +5,13 @@ Addresses of IPv4 members have their usual form, also if the socket is one for I
 
 from __future__ import annotations
 
-import math
 import socket
-import struct
 import time
 from collections import Counter
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
-from serfmp.io.gossip.icmp_errors import queue_icmp_errors, take_error
+from serfmp.system.sockets import STAMP_SPACE, queue_icmp_errors, read_stamp, stamp_packets, take_error
 from serfmp.wire.address import MAPPED_TEXT
 
 PACKET_SIZE: Final = 65536
@@ -24,12 +22,6 @@ REPORT_INTERVAL: Final = 0.1
 
 ERRORS_PER_READ: Final = 64
 """Maximum number of errors read from the socket's error queue at once."""
-
-_SO_TIMESTAMPNS: Final = 35
-"""A constant of Linux without a name in Python."""
-
-_TIMESPEC: Final = struct.Struct("qq")
-_TIMESTAMP_SPACE: Final = socket.CMSG_SPACE(_TIMESPEC.size)
 
 
 class Received(NamedTuple):
@@ -53,7 +45,7 @@ class UdpSocket:
     def __init__(self, descriptor: int, counters: Counter[str], on_closed_port: Callable[[str, int], None]) -> None:
         self._socket = socket.socket(fileno=descriptor)
         self._socket.setblocking(False)
-        self._socket.setsockopt(socket.SOL_SOCKET, _SO_TIMESTAMPNS, 1)
+        stamp_packets(self._socket)
         queue_icmp_errors(self._socket, is_on=True)
         self._prefix = MAPPED_TEXT if self._socket.family == socket.AF_INET6 else ""
         """What the socket needs before the address of an IPv4 member."""
@@ -76,16 +68,14 @@ class UdpSocket:
         """Return the next packet, or None if there is none."""
         before = time.monotonic()
         try:
-            data, ancillary, _flags, source = self._socket.recvmsg(PACKET_SIZE, _TIMESTAMP_SPACE)
+            data, ancillary, _flags, source = self._socket.recvmsg(PACKET_SIZE, STAMP_SPACE)
         except BlockingIOError:
             self._emptied_at = before
             return None
         now = time.monotonic()
-        stamp = -math.inf
-        if ancillary:
-            seconds, nanoseconds = _TIMESPEC.unpack(ancillary[0][2])
-            stamp = seconds + nanoseconds * 1e-9 + now - time.time()
-        arrival, is_exact = arrival_time(stamp, self._emptied_at, now)
+        stamp = read_stamp(ancillary)
+        # On a system without stamps the time of reading must do, as in Serf: otherwise there would be no coordinates.
+        arrival, is_exact = arrival_time(now if stamp is None else stamp + now - time.time(), self._emptied_at, now)
         return Received(data, source[0].removeprefix(MAPPED_TEXT), source[1], arrival, is_exact)
 
     def send(self, data: bytes, host: str, port: int) -> None:

@@ -1,4 +1,4 @@
-"""CPU time and memory of the agent's processes, from /proc.
+"""CPU time and memory of the agent's processes.
 
 Reading the CPU time of a process takes 30 µs. Reading its memory (PSS) takes about 1 ms, because the kernel walks its
 page tables, so each update reads that of one process only. Values that the kernel does not provide are None.
@@ -6,16 +6,12 @@ page tables, so each update reads that of one process only. Values that the kern
 
 from __future__ import annotations
 
-import os
-import re
 from collections.abc import Sequence
-from pathlib import Path
 from typing import Final
 
 import msgspec
 
-_TICKS: Final = os.sysconf("SC_CLK_TCK")
-_PSS: Final = re.compile(rb"^Pss: +(\d+) kB", re.MULTILINE)
+from serfmp.system.host import read_cpu_seconds, read_pss
 
 MEMORY_TIMEOUT: Final = 10.0
 """Seconds without an update after which the memory of all processes is read again."""
@@ -48,30 +44,13 @@ class ProcessUsage:
         previous, self._usage = self._usage, {}
         for pid in pids:
             before = previous.get(pid, Usage())
-            seconds = _read_cpu_seconds(pid)
+            seconds = read_cpu_seconds(pid)
             share = None
             if seconds is not None and before.cpu_seconds is not None and elapsed > 0:
                 share = max(0.0, seconds - before.cpu_seconds) / elapsed
             must_read = pid == next_pid or before.pss is None or elapsed > MEMORY_TIMEOUT
-            self._usage[pid] = Usage(share, seconds, _read_pss(pid) if must_read else before.pss)
+            self._usage[pid] = Usage(share, seconds, read_pss(pid) if must_read else before.pss)
 
     def of(self, pid: int) -> Usage:
         """Return the usage of a process as of the last update."""
         return self._usage.get(pid, Usage())
-
-
-def _read_cpu_seconds(pid: int) -> float | None:
-    try:
-        # The second field, the name, is in parentheses and may contain anything.
-        fields = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
-        return (int(fields[11]) + int(fields[12])) / _TICKS
-    except (OSError, IndexError, ValueError):
-        return None
-
-
-def _read_pss(pid: int) -> int | None:
-    try:
-        found = _PSS.search(Path(f"/proc/{pid}/smaps_rollup").read_bytes())
-    except OSError:
-        return None
-    return None if found is None else int(found[1]) * 1024

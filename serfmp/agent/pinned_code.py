@@ -1,0 +1,70 @@
+"""Keeps the code of the running version for modules that a process imports later.
+
+An agent imports only the modules that its configuration needs. A reload or a restarted process may need more, and the
+files may have been upgraded or removed by then. So the supervisor keeps the source text of the remaining modules, which
+takes less memory and time than importing them, and forked processes inherit it.
+
+A module whose file is unchanged is imported as usual, with its cached bytecode.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from contextlib import suppress
+from importlib.machinery import ModuleSpec, SourceFileLoader
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+if TYPE_CHECKING:
+    from types import CodeType
+
+_PACKAGE: Final = Path(__file__).absolute().parent.parent
+
+_NOT_IN_AGENTS: Final = frozenset({"cli", "client", "doctor", "render", "sim", "__pycache__"})
+
+
+def pin_code() -> None:
+    """Let later imports of the agent's modules use the files as they are now."""
+    sources: dict[str, _KeptSource] = {}
+    for directory, subdirectories, files in os.walk(_PACKAGE):
+        subdirectories[:] = set(subdirectories) - _NOT_IN_AGENTS
+        package = ".".join(Path(directory).relative_to(_PACKAGE.parent).parts)
+        for file in files:
+            name = f"{package}.{file.removesuffix('.py')}".removesuffix(".__init__")
+            if file.endswith(".py") and name not in sys.modules:
+                with suppress(OSError):
+                    sources[name] = _KeptSource(name, f"{directory}/{file}")
+    sys.meta_path.insert(0, _Finder(sources))
+
+
+class _KeptSource(SourceFileLoader):
+    """Loads a module from the text that its file had when this object was created."""
+
+    def __init__(self, name: str, path: str) -> None:
+        super().__init__(name, path)
+        self._text = self.get_data(path)
+
+    def has_changed(self) -> bool:
+        try:
+            return self.get_data(self.path) != self._text
+        except OSError:
+            return True
+
+    def get_code(self, fullname: str) -> CodeType:  # noqa: ARG002  the name in the base class
+        return self.source_to_code(self._text, self.path)
+
+
+class _Finder:
+    """Finds the modules whose files have changed."""
+
+    def __init__(self, sources: dict[str, _KeptSource]) -> None:
+        self._sources = sources
+
+    def find_spec(self, name: str, _path: object = None, _target: object = None, /) -> ModuleSpec | None:
+        source = self._sources.get(name)
+        if source is None or not source.has_changed():
+            return None
+        from importlib.util import spec_from_file_location
+
+        return spec_from_file_location(name, source.path, loader=source)

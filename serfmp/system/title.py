@@ -1,0 +1,47 @@
+"""The title of this process: the command line that `ps` shows to all users of the host."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from pathlib import Path
+
+from serfmp.system.host import read_stat
+
+
+def set_title(title: str, name: str = "") -> None:
+    """Replace the command line in process lists, and the short name with `name` or the beginning of the title.
+
+    Bytes that are not UTF-8 appear as escapes. A title that is longer than the command line may be cut off.
+    """
+    import setproctitle
+
+    title = _encodable(title)
+    before = _shown()
+    setproctitle.setproctitle(title)
+    setproctitle.setthreadtitle(_encodable(name) or title)
+    if before and _shown() == before:
+        # The library does nothing if it cannot find the arguments: with an empty or changed environment, or with
+        # several kilobytes of them.
+        _overwrite_arguments(title.encode(), before)
+
+
+def _encodable(text: str) -> str:
+    return text.encode(errors="surrogateescape").decode(errors="backslashreplace").replace("\0", "\\x00")
+
+
+def _shown() -> bytes:
+    try:
+        return Path("/proc/self/cmdline").read_bytes()
+    except OSError:
+        return b""
+
+
+def _overwrite_arguments(title: bytes, shown: bytes) -> None:
+    with suppress(OSError, KeyError, ImportError):
+        import ctypes
+
+        fields = read_stat(0)
+        start, size = int(fields[48]), int(fields[49]) - int(fields[48])
+        # An emulator or a sandbox may show other addresses than those of this process.
+        if start and size == len(shown):
+            ctypes.memmove(start, title[: size - 1].ljust(size, b"\0"), size)

@@ -1,0 +1,63 @@
+"""Shared memory, also where Python, the C library or the kernel lack a function."""
+
+import mmap
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from serfmp.system import memory
+
+ROOT = Path(__file__).parents[2]
+
+USE = """
+import os
+from serfmp.system import memory
+descriptor = memory.create("test", 1 << 20)
+memory.attach(descriptor)[-3:] = b"end"
+assert memory.attach(descriptor)[-3:] == b"end" and not os.get_inheritable(descriptor)
+memory.erase(descriptor)
+assert memory.attach(descriptor)[:] == bytes(1 << 20)
+with memory.readable_path("key", b"secret") as path:
+    assert open(path, "rb").read() == b"secret"
+assert not os.path.exists(path) and os.fstat(descriptor).st_nlink == 0
+print(os.readlink(f"/proc/self/fd/{descriptor}"))
+"""
+NO_FUNCTION = "import os; vars(os).pop('memfd_create', None)\n"
+
+
+@pytest.mark.parametrize(
+    ("prelude", "is_memfd"),
+    [
+        ("", True),
+        (NO_FUNCTION, True),
+        (NO_FUNCTION + "import sys; sys.modules['ctypes'] = None", False),
+        ("import resource; resource.setrlimit(resource.RLIMIT_FSIZE, (1, resource.RLIM_INFINITY))", True),
+    ],
+    ids=["ordinary", "without-memfd-create", "without-ctypes", "soft-limit-of-file-size"],
+)
+def test_memory_is_shared_and_has_no_name(prelude: str, is_memfd: bool) -> None:
+    command = [sys.executable, "-B", "-c", prelude + USE]
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False, timeout=60)
+    assert done.stderr == ""
+    assert done.stdout.startswith("/memfd:serfmp-test") == is_memfd
+
+
+def test_release_frees_the_whole_pages_of_any_range_and_keeps_their_neighbors() -> None:
+    page = mmap.PAGESIZE
+    descriptor = memory.create("test", 4 * page)
+    with memory.attach(descriptor) as mapping:
+        mapping[:] = b"x" * 4 * page
+        memory.release(mapping, 100, 3 * page)
+        memory.release(mapping, 1, 2)
+        assert mapping[:] == b"x" * page + bytes(2 * page) + b"x" * page
+    os.close(descriptor)
+
+
+def test_release_does_nothing_where_the_kernel_refuses() -> None:
+    with mmap.mmap(-1, mmap.PAGESIZE, flags=mmap.MAP_PRIVATE) as mapping:
+        mapping[0] = 1
+        memory.release(mapping, 0, mmap.PAGESIZE)
+        assert mapping[0] == 1
