@@ -1,7 +1,9 @@
 """One handler script from start to end. Nothing here blocks.
 
 A script has ended when its own process has exited. Background processes that keep its output open do not delay that:
-only what the pipe contains at this moment counts as output.
+only what the pipe contains at this moment counts as output. A `cat` then takes over the pipe and discards the rest,
+because writing to a pipe without a reader would kill them. It exits with the last of them, costs the worker no
+descriptor and no time, and also serves a daemon that outlives the worker or the agent.
 
 After its timeout the script's process group gets SIGTERM, and SIGKILL if processes of the group are left after the
 grace period.
@@ -10,12 +12,9 @@ grace period.
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import os
 import select
 import signal
-import struct
-import termios
 import time
 from collections.abc import Callable
 from typing import Final
@@ -27,6 +26,9 @@ from serfmp.events.invocation import Invocation
 from serfmp.events.results import Result
 from serfmp.events.spawn import Spawner
 from serfmp.process.loop import ERROR, WRITE, Loop
+from serfmp.process.resources import describe_shortage
+from serfmp.system.children import start_discarding
+from serfmp.system.descriptors import unread_bytes
 
 READ_SIZE: Final = 64 * 1024
 """Maximum number of bytes read from or written to a script per loop iteration."""
@@ -59,12 +61,17 @@ class Output:
         self._loop.add(self._descriptor, lambda _events: self._read(READ_SIZE))
 
     def finish(self) -> None:
-        """Read what the pipe contains now, and close it. Other processes may go on writing."""
-        if self._descriptor >= 0:
-            (available,) = struct.unpack("i", fcntl.ioctl(self._descriptor, termios.FIONREAD, bytes(4)))
-            if available:
+        """Read what the pipe contains now, and close it. What other processes write later is discarded.
+
+        Raise OSError if there are such processes and their output cannot be read.
+        """
+        try:
+            if self._descriptor >= 0 and (available := unread_bytes(self._descriptor)):
                 self._read(available)
-        self.close()
+            if self._descriptor >= 0 and self._has_writers():
+                start_discarding(self._descriptor)
+        finally:
+            self.close()
 
     def close(self) -> None:
         """Close our end. May be called again."""
@@ -72,6 +79,12 @@ class Output:
             self._loop.remove(self._descriptor)
             os.close(self._descriptor)
             self._descriptor = -1
+
+    def _has_writers(self) -> bool:
+        try:
+            return bool(os.read(self._descriptor, 1))
+        except BlockingIOError:
+            return True
 
     def _read(self, size: int) -> None:
         try:
@@ -154,7 +167,13 @@ class Script:
         if self._timeout_timer is not None and not (self._timed_out and group_exists(self.group)):
             self._timeout_timer.cancel()
         for output in self._outputs:
-            output.finish()
+            try:
+                output.finish()
+            except OSError as error:
+                self._log(
+                    f"Script '{self.invocation.spec.title}' left a background process, which will get SIGPIPE if it "
+                    f"prints: cannot start cat to discard its output: {describe_shortage(error)}"
+                )
         self._close_input()
         return replace(self.result, code=code if code >= 0 else None, signal=max(0, -code))
 
