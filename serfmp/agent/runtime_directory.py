@@ -13,14 +13,16 @@ writable by others, unless it is sticky like `/tmp`. Otherwise another user coul
 whose mode the agent would change and whose files it would remove.
 
 NAME contains the node name and a digest of node name and bind address, so that several agents can run on a host. If the
-path would be too long for a unix socket, it is only the digest. Forked children do not inherit the lock (`lockf`),
-so it ends with the supervisor. Each start removes the directories in BASE whose agents have ended.
+path would be too long for a unix socket, it is only the digest. If an agent in another network namespace has the same
+name and address, the digest of the later agent also covers its namespace.
+
+Forked children do not inherit the lock, so it ends with the supervisor. Each start removes the directories in BASE
+whose agents have ended.
 """
 
 from __future__ import annotations
 
 import errno
-import fcntl
 import os
 import re
 import stat
@@ -30,10 +32,13 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Final
 
+from serfmp.agent.sockets import bind_gossip
 from serfmp.config.build import default_runtime_dir, group_id
 from serfmp.digest import short_digest
 from serfmp.errors import UserError, system_error_text
 from serfmp.paths import PRIVATE_MODE, SOCKET_PATH_LIMIT, containing_directory, open_file
+from serfmp.system.descriptors import lock_for_process
+from serfmp.system.host import network_identity
 
 if TYPE_CHECKING:
     from serfmp.config.settings import AgentConfig
@@ -61,8 +66,16 @@ class RuntimeDirectory:
     """The directory of a running agent. The constructor creates, empties and locks it, and raises `UserError`."""
 
     def __init__(self, config: AgentConfig) -> None:
-        base = Path(config.runtime_dir or default_runtime_dir()).absolute()
         identity = f"{config.node}\n{config.bind_host}\n{config.bind_port}"
+        try:
+            self._open(config, identity)
+        except _LockedError:
+            if not _is_address_free(config):
+                raise
+            self._open(config, f"{identity}\n{network_identity()}")
+
+    def _open(self, config: AgentConfig, identity: str) -> None:
+        base = Path(config.runtime_dir or default_runtime_dir()).absolute()
         digest = short_digest(identity.encode(errors="surrogateescape"))
         name = f"{re.sub('[^A-Za-z0-9.-]', '_', config.node)[:24]}-{digest}"
         if len(os.fsencode(base / name)) + _LONGEST_SOCKET > SOCKET_PATH_LIMIT:
@@ -133,7 +146,7 @@ class RuntimeDirectory:
     def _acquire(self, directory: int) -> IO[str]:
         lock = _open_lock(directory, _LOCK)
         try:
-            fcntl.lockf(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            lock_for_process(lock)
         except OSError as error:
             lock.seek(0)
             owner = lock.read().strip() or "unknown"
@@ -179,13 +192,24 @@ class _LockedError(UserError):
     """Another process holds the lock of the directory."""
 
 
+def _is_address_free(config: AgentConfig) -> bool:
+    """Return whether the gossip port can be bound, although an agent may have it in another network namespace."""
+    try:
+        sockets = bind_gossip(config.bind_host, config.bind_port)
+    except UserError:
+        return False
+    sockets.udp.close()
+    sockets.tcp.close()
+    return True
+
+
 def _remove_agent(base: int, name: str) -> None:
     """Remove the directory of an agent that has ended. Raise OSError, also if the agent runs."""
     with _opened(name, base) as own:
         if os.fstat(own).st_uid != os.geteuid():
             return
         with _opened(_LOCK, own, os.O_RDWR) as lock:
-            fcntl.lockf(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            lock_for_process(lock)
             if not os.fstat(lock).st_nlink:
                 return  # a new agent may have created the directory again
             for part in ("bus", "public"):
@@ -264,7 +288,7 @@ def lock_snapshot(path: str) -> IO[str]:
     except OSError as error:
         raise UserError(f"{prefix}: open {path}: {system_error_text(error)}") from None
     try:
-        fcntl.lockf(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        lock_for_process(lock)
     except OSError:
         lock.close()
         raise UserError(f"{prefix}: another agent uses {path}; give each agent a snapshot of its own") from None
