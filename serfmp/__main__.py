@@ -14,12 +14,15 @@ import sys  # noqa: E402
 from typing import NoReturn  # noqa: E402
 
 from serfmp.cli.main import main  # noqa: E402
+from serfmp.cli.title import hide_secrets, show_command_line  # noqa: E402
 
 
 def program() -> NoReturn:
     """Run the command line of this process, and exit."""
     if sys.argv[1:2] == ["agent"] or os.getpid() == 1:
         _prepare_signals()
+    if hide_secrets(sys.argv) != sys.argv:
+        show_command_line()
     code = main()
     with contextlib.suppress(OSError):
         sys.stderr.flush()

@@ -1,0 +1,42 @@
+"""The command line in process lists, without keys and tokens."""
+
+from __future__ import annotations
+
+import os
+import sys
+from functools import cache
+from typing import TYPE_CHECKING, Final
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+SECRET_FLAGS: Final = frozenset({"encrypt", "rpc-auth", "install", "use", "remove"})
+"""Flags of any command whose value is a key or a token."""
+
+
+def hide_secrets(words: Sequence[str]) -> list[str]:
+    """Return the words of a command line, with `(secret)` for each key and token."""
+    hidden = list(words)
+    for index, word in enumerate(words):
+        flag, equals, _value = word.partition("=")
+        if flag.startswith("-") and flag.lstrip("-") in SECRET_FLAGS:
+            if not equals:
+                hidden[index + 1 : index + 2] = ["(secret)" for _ in words[index + 1 : index + 2]]
+            elif hidden[index] == word:
+                hidden[index] = f"{flag}=(secret)"
+    return hidden
+
+
+@cache
+def show_command_line() -> None:
+    """Make process lists show the program and its arguments as typed, without secrets. Later calls do nothing.
+
+    `pgrep -f`, `pidof` and `start-stop-daemon --name` find the agent by them. `scripts/serfmp` passes its name in the
+    environment, because the interpreter replaces it.
+    """
+    from serfmp.system.title import set_title
+
+    program = os.environ.get("SERFMP_PROGRAM", "" if sys.argv[0].endswith("__main__.py") else sys.argv[0]) or "serfmp"
+    set_title(" ".join([program, *hide_secrets(sys.argv[1:])]), program.rpartition("/")[2])
+    # Not earlier: the arguments are found by way of the first variable.
+    os.environ.pop("SERFMP_PROGRAM", None)
