@@ -1,4 +1,7 @@
-"""Packages import each other in one direction, and no modules import each other in a circle."""
+"""Packages import each other in one direction, and no modules import each other in a circle.
+
+Only `serfmp.system` uses what differs between systems.
+"""
 
 from __future__ import annotations
 
@@ -29,6 +32,38 @@ BELOW = {
 """Each package with those right below it. It may import them and everything below them. Modules such as
 `serfmp.escaping` belong to no package; all packages may import them, and they import only each other, `system` and
 `errors`."""
+
+SYSTEM_MODULES = {"ctypes", "fcntl", "grp", "pwd", "resource", "setproctitle", "termios"}
+SYSTEM_NAMES = {"sys.platform", "os.fork", "os.pipe2", "os.memfd_create", "os.eventfd", "select.epoll"}
+MISSING_IN_SOME_BUILDS = {"os.pidfd_open", "signal.pidfd_send_signal", "os.unshare", "os.setns", "os.splice"}
+
+EXCEPTIONS: dict[str, set[str]] = {
+    "cli/agent.py": {"setproctitle"},
+    "cli/reload.py": {"fcntl", "procfs"},
+    "cli/top.py": {"termios"},
+    "config/build.py": {"grp"},
+    "events/runner.py": {"os.pipe2"},
+    "io/rpc/commands.py": {"procfs"},
+    "render/destination.py": {"fcntl", "grp", "pwd"},
+    "render/renderer.py": {"os.pipe2"},
+}
+"""Uses of the system that have not moved to `serfmp.system` yet."""
+
+
+def find_system_uses(path: Path) -> set[str]:
+    """Return the modules, functions and file systems that a file uses and that differ between systems."""
+    found: set[str] = set()
+    for node in ast.walk(ast.parse(path.read_text())):
+        match node:
+            case ast.Import(names):
+                found |= {alias.name.partition(".")[0] for alias in names} & SYSTEM_MODULES
+            case ast.ImportFrom(module, names):
+                found |= {str(module), *(f"{module}.{alias.name}" for alias in names)}
+            case ast.Attribute(ast.Name(module), name):
+                found.add(f"{module}.{name}")
+            case ast.Constant(str(text)) if text == "/proc" or text.startswith(("/proc/", "/sys/")):
+                found.add("procfs")
+    return found & {"procfs", *SYSTEM_MODULES, *SYSTEM_NAMES, *MISSING_IN_SOME_BUILDS}
 
 
 def find_imports(path: Path, modules: dict[str, Path]) -> set[str]:
@@ -85,3 +120,16 @@ def test_no_modules_import_each_other_in_a_circle() -> None:
         TopologicalSorter(import_graph()).prepare()
     except CycleError as error:
         raise AssertionError(" -> ".join(error.args[1])) from None
+
+
+def test_only_the_system_package_uses_what_differs_between_systems() -> None:
+    paths = {str(path.relative_to(PACKAGE)): path for path in PACKAGE.rglob("*.py") if path.parent.name != "system"}
+    uses = {name: find_system_uses(path) - EXCEPTIONS.get(name, set()) for name, path in paths.items()}
+    assert {name: used for name, used in uses.items() if used} == {}
+
+
+def test_no_file_needs_a_function_that_some_builds_of_python_lack() -> None:
+    paths = [path for folder in ("serfmp", "scripts", "tests") for path in (PACKAGE.parent / folder).rglob("*.py")]
+    lacking = {*MISSING_IN_SOME_BUILDS, "os.memfd_create"}
+    users = {str(path.relative_to(PACKAGE.parent)) for path in paths if find_system_uses(path) & lacking}
+    assert users == {"serfmp/system/memory.py"}
