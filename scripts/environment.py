@@ -123,7 +123,10 @@ def install(lock: str) -> None:
     options = ["--quiet", "--no-input", "--no-deps", "--disable-pip-version-check", "--root-user-action=ignore"]
     command = [*pip_command(), "install", *options, "--require-hashes", "-r", str(ROOT / lock)]
     if subprocess.run(command, env=environment, stdout=sys.stderr, check=False).returncode != 0:
-        message = f"pip could not install the packages in {lock}; see its messages above"
+        message = (
+            f"pip could not install the packages in {lock}; see its messages above. If one of them has no wheel for "
+            "this Python yet, name an older one: PYTHON=/path/to/python3 scripts/setup"
+        )
         raise SetupError(message)
 
 
@@ -146,7 +149,10 @@ def set_up(kind: str) -> None:
         if is_current(kind):
             return
         started = time.monotonic()
-        if environment_version() is None:
+        # What a failed setup has left must not decide which Python the next one uses.
+        is_unfinished = not stamp(LOCKS["run"][0]).exists()
+        present = environment_version()
+        if present is None or (is_unfinished and present != sys.version_info[:2]):
             create_environment()
         version = environment_version()
         if version is None:
