@@ -14,6 +14,7 @@ from serfmp.events.invocation import Invocation
 from serfmp.events.lanes import Lanes
 from serfmp.model.handler_runs import handler_row
 from serfmp.model.handler_specs import HandlerSpec
+from serfmp.process.packing import pack
 
 ERRORS_SHOWN: Final = 512
 """Maximum bytes of a failed script's errors in the log and in a response, whose 1024 bytes also hold names."""
@@ -29,6 +30,11 @@ TAIL: Final = 512
 
 HANDLERS: Final = 1024
 """Maximum number of handlers whose results are kept. Beyond it, the oldest one is forgotten."""
+
+ROWS_SIZE_LIMIT: Final = 2 * 1024 * 1024
+"""Bytes of all rows of a worker above which they are shortened. The connection to the supervisor ends at 8 MiB."""
+
+_SHORT_COMMAND: Final = 200
 
 
 class Result(msgspec.Struct, frozen=True):
@@ -122,6 +128,17 @@ def outcome(invocation: Invocation, result: Result) -> dict[str, Any]:
         "seconds": result.seconds,
         "output_size": result.total_size,
     }
+
+
+def fit_rows(rows: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    """Return the rows of handlers; if they are too large, with only the last result and the beginning of commands."""
+    if len(pack(rows)) > ROWS_SIZE_LIMIT:
+        for row in rows:
+            row["last"] = row["last"][-1:]
+            if len(command := row["command"]) > _SHORT_COMMAND:
+                row["command"] = f"{command[:_SHORT_COMMAND]}…"
+                row["name"] = row["command"] if row["name"] == command else row["name"]
+    return rows
 
 
 class HandlerHistory(msgspec.Struct):

@@ -10,6 +10,7 @@ continues from there, and reports the runs that were interrupted.
 
 from __future__ import annotations
 
+import math
 from collections import Counter, OrderedDict, deque
 from collections.abc import Iterable
 from functools import partial
@@ -22,7 +23,7 @@ from serfmp.events.invocation import Invocation, script_input
 from serfmp.events.lanes import QUEUED_BYTES_LIMIT, SLOTS, Lanes
 from serfmp.events.ledger import NUMBER_STEP, Ledger
 from serfmp.events.query_answers import QueryAnswers
-from serfmp.events.results import Result, Results, log_lines, outcome
+from serfmp.events.results import Result, Results, fit_rows, log_lines, outcome
 from serfmp.events.runner import STOP_POLL, Runner
 from serfmp.model import plain
 from serfmp.model.events import Event, HandlersChanged, MemberEvent
@@ -37,6 +38,9 @@ from serfmp.process.table import Table
 
 INPUT_LIMIT: Final = 2 * 1024 * 1024
 """Maximum size of a script's standard input in bytes: more than ten thousand members in one event."""
+
+EVENTS_TIME: Final = 0.05
+"""Seconds per loop iteration for queuing events. With many handlers, a burst would alarm the watchdog."""
 
 DROP_REPORT_PERIOD: Final = 1.0
 """Seconds over which dropped invocations are counted for one log line."""
@@ -84,8 +88,13 @@ class Worker:
         self._input_limit = min(INPUT_LIMIT, self._table.capacity // 8)
         """Less than `INPUT_LIMIT` only if a limit of file size makes the table small."""
         self._lanes = Lanes()
+        self._received: deque[Event | HandlersChanged] = deque()
+        """Events that are not in the ledger yet. The detector's window of unacknowledged events limits them."""
+        # Before the channel subscribes again, which acknowledges all that it has received.
+        child.on_restart("detector", lambda _generation: self._take_events(math.inf))
+        after, events = self._ledger.last_event, self._wanted_events()
         self._detector = DetectorChannel(
-            child, members=False, on_event=self._on_event, after=self._ledger.last_event, events=self._wanted_events()
+            child, members=False, on_event=self._received.append, after=after, events=events
         )
         self._answers = QueryAnswers(self._detector, self._ledger.invocations, self._log)
         self._files = BackgroundThread(self._loop, "environment files", SLOTS)
@@ -93,6 +102,8 @@ class Worker:
         self._prepared: deque[Invocation] = deque()
         """Invocations in flight whose `env_file` has been read. Later ones of their groups wait until they start."""
         self._recover()
+        # Before the hook of the runner, which starts what this one queues.
+        self._loop.before_wait.append(self._take_events)
         self._runner = Runner(child, self)
         self._loop.before_wait.append(self._compact_ledger)
         child.on(frames.Stop, self._on_stop)
@@ -122,6 +133,16 @@ class Worker:
                 self._drop(self._lanes.push(invocation))
 
     # --- events -------------------------------------------------------------------------------------------------------
+
+    def _take_events(self, seconds: float = EVENTS_TIME) -> None:
+        if not self._received:
+            return
+        until = self._loop.clock() + seconds
+        while self._received:
+            self._on_event(self._received.popleft())
+            if self._loop.clock() > until:
+                self._loop.skip_wait()
+                return
 
     def _on_event(self, event: Event | HandlersChanged) -> None:
         if isinstance(event, HandlersChanged):
@@ -315,7 +336,7 @@ class Worker:
     def _handler_rows(self, _body: None) -> list[dict[str, Any]]:
         runs = self._runner.rows()
         rows = self._results.rows(self._ledger.handlers, self._lanes)
-        return [{**row, "runs": runs.get(row["id"], [])} for row in rows]
+        return fit_rows([{**row, "runs": runs.get(row["id"], [])} for row in rows])
 
     def _run_again(self, identity: str, given: list[Any] | None, default: list[Any]) -> dict[str, Any] | None:
         """Run a handler for the `given` event, or for its last one, or for the `default`.

@@ -9,8 +9,12 @@ from typing import Any
 import pytest
 
 from serfmp.events.environment import withheld_names
+from serfmp.events.results import ROWS_SIZE_LIMIT, fit_rows
 from serfmp.model.events import UserEventReceived
+from serfmp.model.handler_runs import handler_row
+from serfmp.model.handler_specs import parse_handlers
 from serfmp.process import table
+from serfmp.process.packing import pack
 from tests.events.stage import Stage, stage_config
 from tests.harness.files import lines
 
@@ -89,3 +93,21 @@ def test_a_full_ledger_drops_queued_runs_and_the_worker_continues(
     running.until(lambda: running.logged("script output: served"), "the other handler runs")
     running.until(lambda: running.logged("'exec sleep 600' is too slow", "dropped"), "the drops are logged")
     assert not running.statuses
+
+
+def test_a_burst_for_many_handlers_is_queued_completely_also_if_the_detector_restarts(stage: Start) -> None:
+    handlers = [f"user:burst=exec sleep 600 # {number}" for number in range(100)]
+    running = stage(stage_config(*handlers, "user=echo got $SERF_USER_EVENT", workers=1))
+    running.user_events(*["burst"] * 400, "last")
+    running.until(lambda: running.logged("script output: got"), "the worker has begun")
+    running.start_detector()
+    running.until(lambda: running.logged("script output: got last"), "all events are handled")
+    assert len(running.logged("script output: got burst")) == 400
+
+
+def test_rows_of_very_many_large_handlers_fit_into_a_frame() -> None:
+    specs = parse_handlers([f"echo {number} {'x' * 10_000}" for number in range(1000)])
+    rows = fit_rows([handler_row(spec) for spec in specs])
+    assert len(pack(rows)) < ROWS_SIZE_LIMIT
+    assert rows[7]["name"].startswith("echo 7 xxx")
+    assert fit_rows([handler_row(specs[7])])[0]["command"] == specs[7].command
