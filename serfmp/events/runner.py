@@ -30,8 +30,8 @@ from serfmp.events.windows_scripts import explain_failure
 from serfmp.plurals import counted
 from serfmp.process.child import Child
 from serfmp.process.loop import Loop
-from serfmp.process.orphans import become_subreaper
 from serfmp.process.resources import describe_shortage
+from serfmp.system.children import become_subreaper
 
 STARTS_PER_ITERATION: Final = 4
 """Scripts started per loop iteration: 3 ms of work."""

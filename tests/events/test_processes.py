@@ -153,13 +153,17 @@ def test_events_of_one_handler_run_in_order_and_a_slow_handler_delays_no_other(s
     assert on.logged("[WARN]", "199 invocations of handlers are given up")
 
 
-def test_scripts_do_not_get_the_secrets_of_the_agent(
+def test_secrets_of_the_agent_are_withheld_but_not_its_tags(
     stage: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("SERF_RPC_AUTH", "hidden")
     monkeypatch.setenv("CLOUD_token", "hidden")
     monkeypatch.setenv("PLAIN_SETTING", "shown")
-    on = stage(stage_config(f"env > {tmp_path}/e; mv {tmp_path}/e {tmp_path}/env", tags={"api-key": "mine"}))
+    on = stage(
+        stage_config(
+            f"env > {tmp_path}/e; mv {tmp_path}/e {tmp_path}/env", tags={"api-key": "mine"}, withhold_secrets=True
+        )
+    )
     on.user_events("a")
     on.until((tmp_path / "env").exists, "it ran")
     seen = lines(tmp_path / "env")

@@ -43,7 +43,7 @@ def test_the_log_reminds_of_a_run_after_1_5_and_15_minutes() -> None:
     advice = "see: serfmp handlers -verbose"
     assert log[0] == f"Script 'deploy' still runs after 1 min: pid 4711, event 'user:deploy'; {advice}"
     assert (
-        log[1] == f"Script 'sleep 600' still runs after 1 min: pid 4711, event 'user:deploy' and 1 more runs; {advice}"
+        log[1] == f"Script 'sleep 600' still runs after 1 min: pid 4711, event 'user:deploy' and 1 more run; {advice}"
     )
 
 
