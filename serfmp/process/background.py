@@ -35,8 +35,8 @@ class BackgroundThread:
     def submit(self, function: Callable[[], T], done: Callable[[T | None, str], None]) -> None:
         """Call `function()` on the thread, then `done(result, error)` on the event loop.
 
-        `error` is the reason if `function` raises OSError or `UserError`. `done` is called at once if too many calls
-        are waiting, or if the host has no thread left.
+        `error` is the reason if `function` raises an exception. `done` is called at once if too many calls are
+        waiting, or if the host has no thread left.
         """
         if self._thread is None:
             thread = threading.Thread(target=self._run, name=self._name, daemon=True)
@@ -75,6 +75,8 @@ class BackgroundThread:
             error = system_error_text(fault)
         except UserError as fault:
             error = str(fault)
+        except Exception as fault:  # noqa: BLE001  later calls need the thread
+            error = f"internal error: {type(fault).__name__}: {fault}"
         self.call_on_loop(lambda: done(result, error))
 
     def _run_callbacks(self, _events: int) -> None:

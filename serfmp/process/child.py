@@ -202,6 +202,9 @@ class Child:
                 value = callback(request.body)
             except UserError as fault:
                 error = str(fault)
+            except Exception as fault:  # noqa: BLE001  no request may end the process
+                self.log_exception()
+                error = f"internal error in {self.name}: {type(fault).__name__}; see the agent's log"
         self._control.send(frames.Response(request.number, value, error))
 
     # --- log, heartbeat and reports -----------------------------------------------------------------------------------
@@ -209,6 +212,11 @@ class Child:
     def log(self, level: str, component: str, text: str) -> None:
         """Write a log line. `level` is TRACE, DEBUG, INFO, WARN or ERR, `component` Serf's name for the part."""
         self.log_sink.write(level, component, text)
+
+    def log_exception(self) -> None:
+        """Log the traceback of the exception that is being handled."""
+        for line in traceback.format_exc().rstrip().splitlines():
+            self.log("ERR", "agent", f"{self.name}: {line}")
 
     @property
     def is_monitored(self) -> bool:
@@ -246,8 +254,7 @@ def run(control_descriptor: int) -> int:
     try:
         importlib.import_module(ROLES[start.role]).main(child)
     except Exception:  # noqa: BLE001  logged here; the supervisor then starts a new generation
-        for line in traceback.format_exc().rstrip().splitlines():
-            child.log("ERR", "agent", f"{child.name}: {line}")
+        child.log_exception()
         return EXIT_CRASHED
     child.log_sink.flush()
     return 0

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+from functools import partial
 
 import pytest
 
@@ -64,3 +65,12 @@ def test_a_call_fails_while_the_host_has_no_thread_left(monkeypatch: pytest.Monk
     loop.call_later(30, loop.stop)
     loop.run()
     assert results[1:] == [(2, "")]
+
+
+def test_a_call_with_an_unexpected_exception_does_not_end_the_thread() -> None:
+    background = BackgroundThread(Loop(), "disk")
+    results: list[tuple[int | None, str]] = []
+    for text in ("x", "1"):
+        background.submit(partial(int, text), lambda result, error: results.append((result, error[:26])))
+    background.finish(60)
+    assert results == [(None, "internal error: ValueError"), (1, "")]
