@@ -61,6 +61,9 @@ def build_config(given: GivenSettings, warn: Warn) -> AgentConfig:
     changes: dict[str, Any] = {"node": _node_name(config.node), "role": ""}
     with setting_errors("event_handlers"):
         changes["handlers"] = parse_handlers(config.event_handlers)
+    for key in sorted(given.values):
+        if SETTINGS[key].value in {"path", "group", "name"} and key != "node_name":
+            _check_encoding(key, given.values[key])
     if config.interface:
         with setting_errors("interface", "Invalid network interface: "):
             require_interface(config.interface)
@@ -123,10 +126,19 @@ def _node_name(name: str) -> str:
     if _CONTROL.search(name):
         text = f"Invalid node name: {name!r} contains control characters; choose another name with -node"
         raise SettingError("node_name", text)
-    length = len(os.fsencode(name))
+    length = len(name.encode("utf-8", "surrogateescape"))
     if length > NAME_MAX:
         raise SettingError("node_name", f"Invalid node name: it has {length} bytes, the maximum is {NAME_MAX}")
     return name
+
+
+def _check_encoding(key: str, value: str) -> None:
+    """Raise `SettingError` for a path or name that cannot be passed to the system."""
+    try:
+        os.fsencode(value)
+    except UnicodeEncodeError as error:
+        text = f"Invalid {key}: the locale's encoding, {error.encoding}, cannot write {value!a}; set PYTHONUTF8=1"
+        raise SettingError(key, text) from None
 
 
 def _check_mdns(config: AgentConfig) -> None:

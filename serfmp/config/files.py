@@ -118,9 +118,25 @@ def _parse_toml(text: str) -> tuple[Any, dict[str, int]]:
     try:
         value = tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
-        raise UserError(str(error)) from None
+        raise UserError(f"{error}{_toml_cause(text, str(error))}") from None
     found = toml_lines(text) if "\n" in text.rstrip() else {}
     return value, {_key(name): line for name, line in found.items()}
+
+
+def _toml_cause(text: str, error: str) -> str:
+    """Return the likely cause of an error of the parser, to follow its text; empty if none is known."""
+    place = re.search(r"line (\d+), column (\d+)", error)
+    if place is None:
+        return ""
+    rest = text.split("\n")[int(place[1]) - 1][int(place[2]) - 1 :]
+    causes = {
+        "\r": "lines must end with LF or CR LF, not with CR",
+        "//|/\\*|;": "comments begin with #",
+        "[\u2018\u2019\u201c\u201d\u201e]": 'TOML needs straight quotation marks (")',
+        "[\u00a0\u200b\ufeff]": "there is an invisible character; remove it",
+        "(?:True|False|TRUE|FALSE)\\b": "TOML writes true and false in lower case",
+    }
+    return next((f": {cause}" for pattern, cause in causes.items() if re.match(pattern, rest)), "")
 
 
 def _parse_json(text: str, path: str, warn: Callable[[str], None]) -> tuple[Any, dict[str, int]]:

@@ -234,7 +234,7 @@ class AgentConfig(Struct, frozen=True):
 
     event_handlers: Annotated[Handlers, Setting(
         "Script to run for events, optionally with filters: member-join,user:deploy=./x.sh. Can be repeated, "
-        "for up to 1024 handlers.",
+        "for up to 1024 handlers with 4 MiB in total.",
         flag="event-handler", value="[filters=]script", reload=True)] = ()
     workers: Annotated[int, Setting(
         "Number of processes that run handlers. 0: the default.",

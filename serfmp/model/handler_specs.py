@@ -55,6 +55,9 @@ CONCURRENCY: Final = 4
 HANDLERS_LIMIT: Final = 1024
 """Maximum number of handlers of an agent."""
 
+HANDLERS_SIZE_LIMIT: Final = 4 * 1024 * 1024
+"""Maximum bytes of all handlers of an agent, as JSON. The supervisor sends them to other processes in one frame."""
+
 CONCURRENCY_MAX: Final = 64
 RETRIES_MAX: Final = 100
 OUTPUT_MAX: Final = 1024 * 1024
@@ -166,6 +169,10 @@ def parse_handlers(entries: Iterable[object], where: str = "event_handlers") -> 
             faults += [f"{place}{line}" for line in str(error).split("\n")]
     names = Counter(spec.name for spec in specs if spec.name)
     faults += [f"{where}: {count} handlers have the name '{name}'" for name, count in names.items() if count > 1]
+    size = sum(len(json.dumps(spec.to_plain())) for spec in specs)
+    if size > HANDLERS_SIZE_LIMIT:
+        advice = "move long commands into script files"
+        faults.append(f"{where}: the handlers have {size} bytes, the maximum is {HANDLERS_SIZE_LIMIT}; {advice}")
     if faults:
         raise UserError("\n".join(faults))
     seen: Counter[str] = Counter()

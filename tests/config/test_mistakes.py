@@ -10,7 +10,7 @@ import pytest
 from serfmp.config.settings import SETTINGS, AgentConfig
 from serfmp.config.source import ConfigSource
 from serfmp.errors import UserError
-from serfmp.model.handler_specs import HANDLERS_LIMIT
+from serfmp.model.handler_specs import HANDLERS_LIMIT, HANDLERS_SIZE_LIMIT
 from serfmp.process.packing import pack, unpack
 
 
@@ -90,6 +90,21 @@ def test_nul_in_a_name_path_or_command_is_an_error(tmp_path: Path, key: str) -> 
         load(tmp_path / "c.json", f'{{\n"{key}": {value}}}')
 
 
+@pytest.mark.parametrize(
+    ("content", "cause"),
+    [
+        ("workers = 3\rlabel = 'a'", "not with CR"),
+        ("\nworkers = 3 // three", "comments begin with #"),
+        ("label = \u201ca\u201d", "straight quotation marks"),
+        ("label =\u00a0'a'", "invisible character"),
+        ("log_json = True", "lower case"),
+    ],
+)
+def test_an_error_in_toml_names_its_cause(tmp_path: Path, content: str, cause: str) -> None:
+    with pytest.raises(UserError, match=cause):
+        load(tmp_path / "c.toml", content)
+
+
 def test_toml_under_another_name_is_named_as_the_cause(tmp_path: Path) -> None:
     with pytest.raises(UserError, match=r"read as JSON, because its name does not end in \.toml"):
         load(tmp_path / "agent.conf", "# the agent\nworkers = 3\n")
@@ -110,6 +125,11 @@ def test_the_handlers_of_files_and_flags_together_have_a_limit(tmp_path: Path) -
     source.read()
     with pytest.raises(UserError, match=f"more than the maximum of {HANDLERS_LIMIT}"):
         source.build(pytest.fail)
+
+
+def test_the_size_of_all_handlers_has_a_limit(tmp_path: Path) -> None:
+    with pytest.raises(UserError, match=f"the maximum is {HANDLERS_SIZE_LIMIT}"):
+        load(tmp_path / "c.toml", f"event_handlers = {['x' * (HANDLERS_SIZE_LIMIT // 100)] * 101}")
 
 
 def test_only_rpc_gets_the_handlers_with_the_configuration(tmp_path: Path) -> None:
