@@ -23,6 +23,7 @@ from serfmp.config.interfaces import ANY_HOSTS, interface_address, require_inter
 from serfmp.config.keyring import decode_key, read_keyring_file
 from serfmp.config.settings import DEFAULT_PORT, SETTINGS, AgentConfig, Setting, SettingError, setting_errors
 from serfmp.config.tags_file import read_tags_file
+from serfmp.config.text_files import find_path_fault
 from serfmp.config.timing import timing_profile
 from serfmp.errors import UserError, missing_package
 from serfmp.model.core_config import (
@@ -62,8 +63,9 @@ def build_config(given: GivenSettings, warn: Warn) -> AgentConfig:
     with setting_errors("event_handlers"):
         changes["handlers"] = parse_handlers(config.event_handlers)
     for key in sorted(given.values):
-        if SETTINGS[key].value in {"path", "group", "name"} and key != "node_name":
-            _check_encoding(key, given.values[key])
+        is_for_system = SETTINGS[key].value == "path" or key in {"interface", "mdns.interface", "monitor_group"}
+        if is_for_system and (fault := find_path_fault(given.values[key])):
+            raise SettingError(key, f"Invalid {key}: {fault}")
     if config.interface:
         with setting_errors("interface", "Invalid network interface: "):
             require_interface(config.interface)
@@ -130,15 +132,6 @@ def _node_name(name: str) -> str:
     if length > NAME_MAX:
         raise SettingError("node_name", f"Invalid node name: it has {length} bytes, the maximum is {NAME_MAX}")
     return name
-
-
-def _check_encoding(key: str, value: str) -> None:
-    """Raise `SettingError` for a path or name that cannot be passed to the system."""
-    try:
-        os.fsencode(value)
-    except UnicodeEncodeError as error:
-        text = f"Invalid {key}: the locale's encoding, {error.encoding}, cannot write {value!a}; set PYTHONUTF8=1"
-        raise SettingError(key, text) from None
 
 
 def _check_mdns(config: AgentConfig) -> None:

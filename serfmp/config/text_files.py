@@ -31,6 +31,7 @@ __all__ = [
     "FILE_SIZE_LIMIT",
     "TextFileError",
     "decode_text",
+    "find_path_fault",
     "line_at",
     "read_bytes",
     "read_json",
@@ -66,8 +67,8 @@ def read_bytes(
     `opener` is that of `open`. `regular_only` refuses pipes and devices, for callers that must not wait for a writer.
     `timeout` is the maximum number of seconds to wait for all of their content.
     """
-    if "\0" in path:
-        raise TextFileError(path.replace("\0", "\\0"), "the path contains a NUL byte")
+    if fault := find_path_fault(path):
+        raise TextFileError(ascii(path), fault)
     extra = os.O_NONBLOCK if regular_only or timeout is not None else 0
     with open(path, "rb", opener=lambda name, flags: (opener or os.open)(name, flags | extra)) as file:
         status = os.fstat(file.fileno())
@@ -79,6 +80,14 @@ def read_bytes(
         elif status.st_size > limit:
             raise TextFileError(path, f"its size of {status.st_size} bytes exceeds the limit of {limit}")
         return read_stream(file, path, limit)
+
+
+def find_path_fault(path: str) -> str:
+    """Return why the system cannot take this path or name, or an empty text."""
+    try:
+        return "it contains a NUL byte" if b"\0" in os.fsencode(path) else ""
+    except UnicodeEncodeError as error:
+        return f"the encoding of the locale, {error.encoding}, lacks some of its characters; set PYTHONUTF8=1"
 
 
 def read_stream(file: IO[bytes], name: str, limit: int = FILE_SIZE_LIMIT) -> bytes:

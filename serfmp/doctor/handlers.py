@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from serfmp.agent.handler_warnings import SHOWN_NAME
 from serfmp.client import AgentError
+from serfmp.config.text_files import find_path_fault
 from serfmp.doctor.finding import Finding, Status
 from serfmp.errors import UserError, missing_package
 from serfmp.events.command import OF_SHELLS, find_program
@@ -75,6 +76,8 @@ def _check_program(spec: HandlerSpec, directory: str) -> Finding:
             seen, _, advice = missing_package("jinja2").partition(": ")
             return found(Status.ERROR, seen, advice)
         script = spec.template
+    if path_fault := find_path_fault(directory + program + script):
+        return found(Status.SKIPPED, f"its path cannot be checked: {path_fault}")
     relative = [path for path in (program if "/" in program else "", script) if path and not path.startswith("/")]
     if relative and not directory:
         seen = f"{relative[0]} is relative to the working directory of the agent"

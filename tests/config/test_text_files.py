@@ -64,6 +64,12 @@ def test_bytes_that_are_not_utf_8_get_a_warning_with_their_line(keep_bytes: bool
     assert "(line 2)" in warning
 
 
+def test_a_path_that_the_system_cannot_take_is_an_error() -> None:
+    for path, cause in (("a\0", "NUL byte"), ("a\ud800", "encoding of the locale")):
+        with pytest.raises(TextFileError, match=cause):
+            read_bytes(path)
+
+
 def test_nul_in_a_text_is_an_error_with_its_line(tmp_path: Path) -> None:
     (path := tmp_path / "f").write_bytes(b"A=1\n" + "B=2".encode("utf-16"))
     with pytest.raises(TextFileError, match=r"NUL byte \(line 2\)"):
