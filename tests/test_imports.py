@@ -38,12 +38,10 @@ SYSTEM_NAMES = {"sys.platform", "os.fork", "os.pipe2", "os.memfd_create", "os.ev
 MISSING_IN_SOME_BUILDS = {"os.pidfd_open", "signal.pidfd_send_signal", "os.unshare", "os.setns", "os.splice"}
 
 EXCEPTIONS: dict[str, set[str]] = {
-    "cli/agent.py": {"setproctitle"},
-    "cli/reload.py": {"fcntl", "procfs"},
+    "cli/reload.py": {"procfs"},
     "cli/top.py": {"termios"},
     "config/build.py": {"grp"},
     "events/runner.py": {"os.pipe2"},
-    "io/rpc/commands.py": {"procfs"},
     "render/destination.py": {"fcntl", "grp", "pwd"},
     "render/renderer.py": {"os.pipe2"},
 }

@@ -36,8 +36,8 @@ from serfmp.errors import UserError
 from serfmp.model.requests import AddressRequest, JoinRequest, LeaveRequest
 from serfmp.process import frames, table
 from serfmp.process.loop import Loop
-from serfmp.process.orphans import become_subreaper
 from serfmp.process.resources import describe_shortage, descriptor_warning
+from serfmp.system.children import become_subreaper
 from serfmp.wire.address import Networks, to_text
 
 if TYPE_CHECKING:

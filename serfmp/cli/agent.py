@@ -7,15 +7,13 @@ in Serf. Words after the flags are ignored.
 from __future__ import annotations
 
 import gc
-import os
-import re
-import sys
 from typing import TYPE_CHECKING, Any
 
 import click
 
 from serfmp.cli.flags import INTEGER, command, flag, parse_tags, switch
 from serfmp.cli.output import complain, say
+from serfmp.cli.title import show_command_line
 from serfmp.config.settings import (
     DEFAULT_RPC_ADDRESS,
     SETTINGS,
@@ -99,7 +97,7 @@ def run(values: dict[str, Any], _words: list[str]) -> int:
         raise
     from serfmp.agent.supervisor import run_agent
 
-    _show_command_line()
+    show_command_line()
     return run_agent(config, source, rpc)
 
 
@@ -224,17 +222,3 @@ def _print_configuration(source: ConfigSource, form: str) -> None:
         timing = check_timing(config)
         warn(f"==> {timing.check}: {timing.seen}")
     print_settings(source.rows(config), form)
-
-
-def _show_command_line() -> None:
-    """Make process lists show the program and its arguments as typed, without keys.
-
-    `pgrep -f`, `pidof` and `start-stop-daemon --name` find the agent by them. `scripts/serfmp` passes its name in the
-    environment, because the interpreter replaces it.
-    """
-    import setproctitle
-
-    program = os.environ.pop("SERFMP_PROGRAM", "" if sys.argv[0].endswith("__main__.py") else sys.argv[0]) or "serfmp"
-    title = " ".join([program, *sys.argv[1:]])
-    setproctitle.setproctitle(re.sub(r"(?<= )(--?encrypt[ =])\S+", r"\1(secret)", title))
-    setproctitle.setthreadtitle(os.path.basename(program))  # noqa: PTH119  a name, not a file

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import os
 import signal
 from pathlib import Path
@@ -15,6 +14,7 @@ from serfmp.cli.output import say
 from serfmp.client import UnsupportedError
 from serfmp.errors import UserError, system_error_text
 from serfmp.escaping import visible_lines
+from serfmp.system.descriptors import lock_for_process
 
 
 @command(
@@ -49,7 +49,7 @@ def running_pid(path: str) -> int:
     try:
         with Path(path).open("r+", encoding="ascii") as file:
             with contextlib.suppress(OSError):
-                fcntl.lockf(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                lock_for_process(file)
                 raise UserError(f"No running agent uses {path}")
             pid = int(file.read())
             # Other users can lock files of their own that contain any pid.

@@ -12,7 +12,6 @@ import platform
 import threading
 import time
 from collections.abc import Callable, Mapping
-from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from serfmp.config.keyring import decode_key
@@ -39,6 +38,7 @@ from serfmp.model.requests import (
 from serfmp.model.requests import Request as CoreRequest
 from serfmp.model.rpc_commands import COMMANDS, COORDINATE, RPC_VERSION
 from serfmp.process.endpoints import PUBLIC_EVENTS, PUBLIC_SNAPSHOT
+from serfmp.system.host import read_age
 from serfmp.wire.serf_messages import INTERNAL, PING
 
 if TYPE_CHECKING:
@@ -177,8 +177,7 @@ class Commands(ForwardedCommands):
         client.answer_with(request, f"{directory}/{PUBLIC_EVENTS}", f"{directory}/{PUBLIC_SNAPSHOT}")
 
     def _do_uptime(self, client: Connection, request: Request) -> None:
-        started = Path(f"/proc/{os.getppid()}/stat").read_bytes().rpartition(b")")[2].split()[19]
-        client.answer_with(request, time.clock_gettime(time.CLOCK_BOOTTIME) - int(started) / os.sysconf("SC_CLK_TCK"))
+        client.answer_with(request, read_age(os.getppid()) or 0.0)
 
     # --- subscriptions ------------------------------------------------------------------------------------------------
 

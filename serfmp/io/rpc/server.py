@@ -30,7 +30,8 @@ from serfmp.model.events import QueryReceived
 from serfmp.process import frames
 from serfmp.process.detector_channel import DetectorChannel
 from serfmp.process.log import LimitedLog
-from serfmp.process.resources import DESCRIPTORS, allow_descriptors
+from serfmp.process.resources import DESCRIPTORS
+from serfmp.system.descriptors import allow_descriptors
 from serfmp.wire.address import MAPPED_TEXT, join_host_port
 
 if TYPE_CHECKING:
