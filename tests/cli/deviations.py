@@ -9,7 +9,9 @@ from typing import Final
 
 _VERSION: Final = "the version is ours"
 _HELP: Final = "deviations: `-help`; tests/cli/test_help.py"
-_COMMANDS: Final = "agent event force-leave info join keygen keys leave members monitor query reachability rtt tags"
+_COMMANDS: Final = (
+    "agent event force-leave info join keygen keys leave members monitor query reachability rtt tags version"
+)
 _REGEX: Final = "deviations: a bad regular expression for `members`"
 _TAGS_FILE: Final = "deviations: the tags file; tests/config/test_tags_file.py"
 _REFUTED: Final = "a living node refutes a force-leave and stays alive; in Serf it stays `leaving`"
