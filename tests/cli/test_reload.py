@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 from serfmp.client import AgentError, Client, ReloadResult
-from tests.harness import Agent, Launcher, needs_serf
+from tests.harness import Agent, Launcher, eventually, needs_serf
 
 DEADLINE_S = 60.0
 
@@ -61,7 +61,7 @@ def test_the_configuration_has_origins_and_follows_reloads_and_tags(launch: Laun
         "Reloaded: log_level: INFO → DEBUG",
         "Reloaded: workers: 1 → 3 (needs a restart, not applied)",
     ]
-    assert "==> Asked to reload\n" in agent.log()
+    agent.wait_log("==> Asked to reload\n", DEADLINE_S)
     rows = shown(agent)
     assert rows["log_level"] == {"value": "debug", "origin": f"{file}:3"}
     assert rows["event_handlers"] == {"value": [], "origin": "default"}
@@ -88,6 +88,8 @@ def test_simultaneous_reloads_are_carried_out_one_after_another(launch: Launcher
     with ThreadPoolExecutor() as pool:
         # Both are answered, whether they arrive during the first reload or after it.
         assert [result.ok for result in pool.map(ask, range(2))] == [True, True]
+    # A thread of the harness copies the output, so it may arrive after the answers.
+    eventually(lambda: agent.log().count("==> Reloaded: ") >= 2, DEADLINE_S, "both reloads are printed")
     said = [line for line in agent.log().splitlines() if line.startswith("==> Reload")]
     assert said.count("==> Reloaded: log_level: INFO → DEBUG") == 1
     assert 2 <= said.count("==> Reloading configuration...") <= 3
