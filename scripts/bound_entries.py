@@ -157,12 +157,15 @@ BOUNDS: Final = (
         "without gossip or detector, the agent exits with code 70; others are restarted at longer intervals",
     ),
     Bound(
-        "config.files:FILE_SIZE_LIMIT",
+        "config.text_files:FILE_SIZE_LIMIT",
         "supervisor",
-        "Bytes of a configuration file",
+        "Bytes of a configuration file, keyring, tags file or template",
         "the file is rejected",
         memory="it * 4",
     ),
+    Bound("model.handler_specs:HANDLERS_LIMIT", "supervisor", "Handlers", "the start or the reload fails"),
+    Bound("model.handler_specs:HANDLERS_SIZE_LIMIT", "supervisor", "Bytes of all handlers as JSON", "the same"),
+    Bound("config.json_text:WARNINGS_LIMIT", "supervisor", "Warnings about repeated keys in a file", "no further ones"),
     Bound("config.certificates:FILE_LIMIT", "supervisor", "Bytes of a certificate or key file", "the file is rejected"),
     # --- gossip -------------------------------------------------------------------------------------------------------
     Bound(
@@ -665,11 +668,18 @@ BOUNDS: Final = (
         "serfmp.events.too_large",
     ),
     Bound(
-        "events.environment:FILE_LIMIT",
+        "events.environment_file:FILE_LIMIT",
         "worker",
         "Bytes of an `env_file`",
         "the run fails",
         memory="it * events.lanes:SLOTS",
+    ),
+    Bound("events.environment_file:WARNINGS_LIMIT", "worker", "Warnings about an `env_file`", "the others are counted"),
+    Bound(
+        "events.results:ROWS_SIZE_LIMIT",
+        "worker",
+        "Bytes of the answer to `serfmp handlers`",
+        "only the last result and the beginning of commands are shown",
     ),
     Bound("events.worker:TABLE_ROWS", "worker", "Handlers that monitors see", "the others are left out"),
     Bound(
@@ -704,8 +714,9 @@ BOUNDS: Final = (
         "process.table:BANK_SIZE",
         "worker",
         "Bytes of each of the ledger's two banks (shared memory)",
-        "the worker exits and is restarted",
-        memory="it * 2",
+        "above three quarters, the oldest run of the longest queue is dropped",
+        "serfmp.events.dropped",
+        "it * 2",
     ),
     # --- logger -------------------------------------------------------------------------------------------------------
     Bound(
@@ -726,6 +737,7 @@ HARMLESS: Final = {
         agent.logs.terminal:BATCH_BYTES detector.serf.reaping:AT_ONCE detector.serf.reaping:REAPED_AT_ONCE
         detector.swim.push_pull:ENCODED_AT_ONCE io.rpc.client_connection:_BUFFERS""",
     "Ranges of fields and settings": """
+        config.build:NUMBER_LIMIT config.json_text:DIGITS_LIMIT
         agent.supervisor:EXIT_RESTART_BUDGET process.endpoints:RECONNECT_LIMIT_MS
         model.core_config:SERF_PROTOCOL_MAX
         model.core_config:CoreConfig.query_response_size_limit model.core_config:CoreConfig.query_size_limit
@@ -748,7 +760,6 @@ HARMLESS: Final = {
         detector.records:_TAGS_CACHED io.monitor.public_socket:REQUEST_LIMIT
         wire.address:_CACHED
         wire.lzw:_ENTRY_BYTES io.rpc.penalties:SOURCE_LIMIT
-        events.ledger:CACHED_HANDLERS
         io.rpc.request_reader:_SPARE_BUFFER io.rpc.request_reader:_SPARE_LIMIT""",
     "Messages in sockets between processes, which the limits on their content bound": """
         process.endpoints:CHANNEL_HWM process.endpoints:MESSAGE_LIMIT process.endpoints:PACKET_HWM""",

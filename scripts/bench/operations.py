@@ -214,7 +214,7 @@ def run(place: Workplace, names: Sequence[str], rounds: int, progress: Progress)
             for kind, task in zip(KINDS, tasks, strict=True):
                 results[kind].append(task.result())
         failures = {kind: sum(count for count, _ in results[kind]) for kind in KINDS}
-        seconds = {kind: [taken for _, taken in results[kind]] for kind in KINDS}
+        seconds = {kind: [duration for _, duration in results[kind]] for kind in KINDS}
         for kind in KINDS:
             figures = (
                 ("false failures", failures[kind], failures[kind], failures["serf"]),

@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import contextlib
 import math
-import socket
 import sys
 import time
 from collections import Counter
@@ -27,7 +26,7 @@ from scripts.harness.command_line import parser, run_script
 from scripts.harness.event_load import HANDLED, EventLoad, Sent, outcome
 from scripts.harness.faults import STOPPED_S, Fault, environment, inject
 from scripts.harness.gossip_capture import Pinger, Watch, summarize
-from scripts.harness.mdns_neighbor import Neighbor, can_discover, loopback_name, new_cluster
+from scripts.harness.mdns_neighbor import find_agents, loopback_name, new_cluster
 from scripts.harness.mixed_cluster import JOINED_S, Cluster
 from scripts.harness.report import Progress, Report, quantile
 from tests.harness import (
@@ -46,13 +45,10 @@ PEERS = ("s2", "r1", "r2")
 ROLES = ("gossip", "detector", "rpc", "worker-0", "logger")
 
 DISCOVERS = "mdns"
-"""A further role, of agents with `-discover`. Needs the package zeroconf."""
+"""A further role, of agents with `-discover`."""
 
 SERVING_BAR_S = 1.0
 """Maximum seconds from the supervisor's log line until the process works again."""
-
-DISCOVERY_BAR_S = 15.0
-"""The same for mdns, which repeats its questions after 1, 2 and 4 s."""
 
 NOTICED_S = 20.0
 """Seconds within which the supervisor must notice a fault."""
@@ -84,7 +80,7 @@ T = TypeVar("T")
 class Options:
     """Times are in seconds, rates in events per second."""
 
-    roles: tuple[str, ...] = (*ROLES, DISCOVERS) if can_discover() else ROLES
+    roles: tuple[str, ...] = (*ROLES, DISCOVERS)
     faults: tuple[Fault, ...] = tuple(Fault)
     rounds: int = 1
     victim_rate: float = 40.0
@@ -255,14 +251,8 @@ def _service(victim: Agent, role: str, directory: Path, pinger: Pinger, watch: W
 
 
 def _discovery(victim: Agent, discovered: str) -> None:
-    """Wait until a newcomer sees the agent and is found by it. The agent cannot join it, because it has no listener."""
-    name = f"n{time.monotonic_ns()}"
-    with socket.create_server(("127.0.0.1", 0)) as taken:
-        port = taken.getsockname()[1]
-    with Neighbor(discovered) as neighbor:
-        eventually(lambda: neighbor.sees(victim.node), SERVED_S, "it is announced", interval_s=0.0)
-        neighbor.announce(name, port)
-        eventually(lambda: f"127.0.0.1:{port}" in victim.log(), SERVED_S, "others are found", interval_s=LOOK_EVERY_S)
+    """Wait until a newcomer finds the agent."""
+    eventually(lambda: str(victim.bind) in find_agents(discovered), SERVED_S, "it answers", interval_s=0.0)
 
 
 def _again(begin: Callable[[], list[T]], done: Callable[[list[T]], bool]) -> None:
@@ -325,7 +315,7 @@ def _judge_faults(report: Report, rows: list[Done], options: Options) -> None:
             noticed = max(row.noticed for row in found)
             served = max(row.served for row in found)
             report.add(f"{role} {fault.value}: noticed after, s", noticed)
-            bar = max(options.serving_bar, DISCOVERY_BAR_S) if role == DISCOVERS else options.serving_bar
+            bar = options.serving_bar
             report.require(f"{role} {fault.value}: serving again, s later", served, f"< {bar:g}", served < bar)
     report.add("all: serving again after the notice, s (median)", quantile([row.served for row in rows], 0.5))
 

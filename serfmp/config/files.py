@@ -17,7 +17,6 @@ from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any, Final
 
-from serfmp.config import text_files
 from serfmp.config.json_text import UNEXPECTED_END, entry_lines, parse_json
 from serfmp.config.settings import SETTINGS, Handlers, Tags, Texts
 from serfmp.config.text_files import TextFileError, decode_text, line_at, read_bytes
@@ -28,8 +27,6 @@ from serfmp.errors import UserError, suggestion, system_error_text
 SECTION: Final = "mdns"
 """The only key with a map of settings. Their keys are `mdns.NAME` in `SETTINGS`."""
 
-FILE_SIZE_LIMIT: Final = text_files.FILE_SIZE_LIMIT
-"""Maximum size of a configuration file in bytes."""
 
 _ENDINGS: Final = (".json", ".toml")
 
@@ -87,7 +84,7 @@ def read_file(
     A file of one line has no lines. `warn` gets warnings that begin with the path. `timeout` is that of `read_bytes`.
     """
     try:
-        text = decode_text(read_bytes(path, FILE_SIZE_LIMIT, timeout=timeout), path, warn)
+        text = decode_text(read_bytes(path, timeout=timeout), path, warn)
     except OSError as error:
         raise UserError(f"Error reading '{path}': open {path}: {system_error_text(error)}") from None
     except TextFileError as error:

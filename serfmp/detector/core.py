@@ -31,6 +31,7 @@ from serfmp.model.core_config import CoreConfig
 from serfmp.model.events import Event, HandlersChanged
 from serfmp.model.members import Lifecycle, Member, MemberStatus
 from serfmp.model.requests import Request, RequestId
+from serfmp.plurals import counted
 from serfmp.wire.messages import Message
 from serfmp.wire.msgpack_raw import Buffer
 from serfmp.wire.snapshot import SnapshotState
@@ -104,8 +105,8 @@ class Core:
         data = None if own_record is None else (own_record.address, own_record.port, own_record.meta)
         if own_record is not None and row is not None and row.data != data:
             serf.members.node_updated(own_record)
-        text = f"Recovered {serf.members.size()} members, and events up to {serf.outbox.sequence}, from the journal"
-        context.log("INFO", "agent", text)
+        members = counted(serf.members.size(), "member")
+        context.log("INFO", "agent", f"Recovered {members}, and events up to {serf.outbox.sequence}, from the journal")
         self._resyncs = True
         if serf.lifecycle is not Lifecycle.ALIVE:
             context.effects.append(LifecycleChanged(serf.lifecycle))

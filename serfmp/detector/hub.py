@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 import zmq
 
+from serfmp.detector.guarded_request import pass_request
 from serfmp.model import plain
 from serfmp.model.events import Event, HandlersChanged, MemberEvent
 from serfmp.process import frames
@@ -292,7 +293,8 @@ class Hub:
                 consumer.check_outbox = True
             case frames.Request(number, _, body):
                 key = consumer.name, consumer.generation, number
-                self._core.request(key, plain.from_plain(body), self._child.loop.clock())
+                if error := pass_request(self._child, self._core, key, body):
+                    consumer.after_events.append(frames.Response(number, None, error))
 
 
 def is_wanted(event: Event | HandlersChanged, patterns: frozenset[str]) -> bool:

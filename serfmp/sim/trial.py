@@ -157,7 +157,7 @@ class Trial(Cluster):
         for host in hosts:
             old = host.config.address
             self.move(host)
-            self.crash(self.add_rival("nobody", address=old), silent=True)
+            self.crash(self.add_rival("unused", address=old), silent=True)
 
     # --- measuring ----------------------------------------------------------------------------------------------------
 

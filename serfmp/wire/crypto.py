@@ -86,4 +86,5 @@ class Keyring:
                 return cipher.decrypt(nonce, sealed, aad)
             except InvalidTag:
                 continue
-        raise WireError(f"it does not decrypt with any of our {len(self)} keys; check the keys of the peer", "encrypt")
+        ours = "our key" if len(self) == 1 else f"any of our {len(self)} keys"
+        raise WireError(f"it does not decrypt with {ours}; check the keys of the peer", "encrypt")

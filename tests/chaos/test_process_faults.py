@@ -8,7 +8,6 @@ import pytest
 
 from scripts.chaos.process_faults import DISCOVERS, Options, run
 from scripts.harness.faults import Fault
-from scripts.harness.mdns_neighbor import can_discover
 from scripts.harness.report import Progress
 
 if TYPE_CHECKING:
@@ -37,7 +36,7 @@ def test_no_peer_notices_a_fault_of_a_process_and_no_event_is_lost(
 ) -> None:
     roles: tuple[str, ...] = ("gossip", "detector", "rpc", "worker-0")
     if faults == (Fault.KILL,):
-        roles = (*roles, "logger", *([DISCOVERS] if can_discover() else []))
+        roles = (*roles, "logger", DISCOVERS)
     options = Options(roles=roles, faults=faults, calm=0.5, serving_bar=SERVING_BAR_S)
     check(lambda place: run(place.launch, place.directory, options, Progress(quiet=True)))
 

@@ -24,7 +24,15 @@ FORBIDDEN = {
     "uuid",
     "zmq",
 }
-ALLOWED_OF_OURS = ("serfmp.wire", "serfmp.errors", "serfmp.escaping", "serfmp.model", "serfmp.detector")
+ALLOWED_OF_OURS = (
+    "serfmp.wire",
+    "serfmp.errors",
+    "serfmp.escaping",
+    "serfmp.filters",
+    "serfmp.plurals",
+    "serfmp.model",
+    "serfmp.detector",
+)
 PURE = sorted(
     [
         *PACKAGE.glob("wire/*.py"),

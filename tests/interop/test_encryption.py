@@ -82,7 +82,7 @@ def test_each_opens_what_the_other_seals_with_its_second_key(
 @pytest.mark.parametrize(
     ("key_one", "key_two", "seen"),
     [
-        pytest.param(KEYS[32], OTHER_KEY, "it does not decrypt with any of our 1 keys", id="another-key"),
+        pytest.param(KEYS[32], OTHER_KEY, "it does not decrypt with our key", id="another-key"),
         pytest.param(
             KEYS[32],
             "",

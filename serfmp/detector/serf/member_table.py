@@ -84,22 +84,6 @@ class RecentIntents:
 class Members:
     """The member table."""
 
-    __slots__ = (
-        "_broadcast_prune",
-        "_clock",
-        "_coalescing",
-        "_context",
-        "_own",
-        "_pruned",
-        "_refute",
-        "_rows",
-        "changed",
-        "counts",
-        "intents",
-        "on_failure",
-        "on_remove",
-    )
-
     def __init__(
         self,
         context: Context,

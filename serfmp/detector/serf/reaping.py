@@ -77,8 +77,6 @@ class _Place(msgspec.Struct):
 class Reaping:
     """The timers that remove members and look for others."""
 
-    __slots__ = ("_context", "_places", "_serf", "_swim")
-
     def __init__(
         self,
         context: Context,

@@ -19,6 +19,7 @@ from typing import Final, NamedTuple
 import zmq
 from msgspec import structs
 
+from serfmp.plurals import counted
 from serfmp.process import frames
 from serfmp.process.child import Child
 from serfmp.process.endpoints import PACKET_HWM, make_socket
@@ -84,7 +85,7 @@ class DetectorFeed:
         self.handled(min(self._last_sent))
         if dropped := before - len(self._sent):
             self._child.metrics.counters["serfmp.bus.suspect_frames"] += dropped
-            text = f"Dropped {dropped} received messages that {DETECTOR_DEATHS} detectors had when they ended"
+            text = f"Dropped {counted(dropped, 'message')} that {DETECTOR_DEATHS} detectors had when they ended"
             self._child.log("WARN", "memberlist", text)
         # `Streams` repeats the requests of streams.
         self._waiting = deque(entry for entry in (*self._sent, *self._waiting) if not entry.is_of_stream)
