@@ -2,6 +2,7 @@
 
     BASE/NAME/            0711   one agent
       agent.pid                  its pid, locked as long as it runs
+      network                    link whose text names its network namespace
       bus/                0700   sockets between its processes
       public/             0750   sockets for monitors, of the group `monitor_group`
 
@@ -32,7 +33,6 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Final
 
-from serfmp.agent.sockets import bind_gossip
 from serfmp.config.build import default_runtime_dir, group_id
 from serfmp.digest import short_digest
 from serfmp.errors import UserError, system_error_text
@@ -59,6 +59,7 @@ LOCKED_S: Final = 0.5
 
 _NAME: Final = re.compile(r"([A-Za-z0-9._-]{0,24}-)?[0-9a-f]{12}")
 _LOCK: Final = "agent.pid"
+_NETWORK: Final = "network"
 _LONGEST_SOCKET: Final = len("/bus/consumers.4294967295")
 
 
@@ -70,7 +71,7 @@ class RuntimeDirectory:
         try:
             self._open(config, identity)
         except _LockedError:
-            if not _is_address_free(config):
+            if not self._is_of_another_network():
                 raise
             self._open(config, f"{identity}\n{network_identity()}")
 
@@ -101,6 +102,13 @@ class RuntimeDirectory:
                 f"cannot use the runtime directory '{self.path}': {error.strerror}; choose another with -runtime-dir"
             ) from error
 
+    def _is_of_another_network(self) -> bool:
+        """Return whether the agent that has locked the directory may be in another network namespace."""
+        try:
+            return str((self.path / _NETWORK).readlink()) != network_identity()
+        except OSError:  # an older version; if it has our address, binding the sockets fails
+            return True
+
     def _make(self) -> None:
         """Create and lock the directory. Try again while another agent is removing it."""
         limit = time.monotonic() + LOCKED_S
@@ -111,6 +119,7 @@ class RuntimeDirectory:
                     if not (self.is_whole and os.fstat(self._lock.fileno()).st_nlink):
                         self._lock.close()
                         raise FileNotFoundError(errno.ENOENT, "another process removes it")
+                    _note_network(own)
                     _give_to_group(public, self.public, self._group)
                     return
             except (FileNotFoundError, _LockedError):
@@ -192,15 +201,12 @@ class _LockedError(UserError):
     """Another process holds the lock of the directory."""
 
 
-def _is_address_free(config: AgentConfig) -> bool:
-    """Return whether the gossip port can be bound, although an agent may have it in another network namespace."""
-    try:
-        sockets = bind_gossip(config.bind_host, config.bind_port)
-    except UserError:
-        return False
-    sockets.udp.close()
-    sockets.tcp.close()
-    return True
+def _note_network(directory: int) -> None:
+    """Record the network namespace of this agent. A link is written at once, and takes no block of a disk."""
+    with suppress(FileNotFoundError):
+        os.unlink(_NETWORK, dir_fd=directory)
+    with suppress(OSError):
+        os.symlink(network_identity(), _NETWORK, dir_fd=directory)
 
 
 def _remove_agent(base: int, name: str) -> None:
@@ -217,6 +223,8 @@ def _remove_agent(base: int, name: str) -> None:
                     with _opened(part, own) as directory:
                         _remove_files(directory)
                     os.rmdir(part, dir_fd=own)
+            with suppress(FileNotFoundError):
+                os.unlink(_NETWORK, dir_fd=own)
             os.unlink(_LOCK, dir_fd=own)
         os.rmdir(name, dir_fd=base)
 

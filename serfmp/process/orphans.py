@@ -11,7 +11,6 @@ import os
 import signal
 from contextlib import suppress
 
-from serfmp.system.children import become_subreaper as become_subreaper  # noqa: PLC0414
 from serfmp.system.children import list_children
 
 
