@@ -1,35 +1,20 @@
-"""An mDNS neighbor on the loopback device: it sees what an agent announces, and announces addresses to it.
+"""A newcomer on the loopback device, which asks for the agents of a cluster by multicast DNS.
 
-The neighbor has no cache, so every answer comes from a running process. It announces an address without a listener: an
-agent that finds it fails to join. Needs the package zeroconf; see `can_discover`.
+It has no cache, so every answer comes from a running process.
 """
 
 from __future__ import annotations
 
-import importlib
 import socket
 import uuid
-from types import TracebackType
-from typing import Any, Self
 
-import psutil
-
+from serfmp.config.interfaces import list_addresses
 from serfmp.io.mdns_link import GROUPS, PACKET_SIZE, PORT
 from serfmp.io.mdns_messages import Service
 
 LOOPBACK = "127.0.0.1"
 LOOK_S = 0.1
-LOOK_MS = 500
-"""Milliseconds for one query."""
-
-
-def can_discover() -> bool:
-    """Return whether zeroconf is installed. This also imports it, so that measurements do not include the import."""
-    try:
-        importlib.import_module("zeroconf")
-    except ImportError:
-        return False
-    return True
+"""Seconds to wait for an answer."""
 
 
 def new_cluster() -> str:
@@ -39,42 +24,7 @@ def new_cluster() -> str:
 
 def loopback_name() -> str:
     """Return the name of the loopback interface."""
-    for name, found in psutil.net_if_addrs().items():
-        if any(entry.address == LOOPBACK for entry in found):
-            return name
-    message = f"no interface has the address {LOOPBACK}"
-    raise OSError(message)
-
-
-class Neighbor:
-    """A neighbor that runs until `close`."""
-
-    def __init__(self, cluster: str) -> None:
-        import zeroconf
-
-        self._kind = f"_serf_{cluster}._tcp.local."
-        self._library = zeroconf
-        self._speaker: Any = zeroconf.Zeroconf(interfaces=[LOOPBACK], ip_version=zeroconf.IPVersion.V4Only)
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        self._speaker.close()
-
-    def sees(self, node: str) -> bool:
-        """Return whether an agent with this name answers within half a second."""
-        info = self._speaker.get_service_info(self._kind, f"{node}.{self._kind}", LOOK_MS)
-        return info is not None and bool(info.port)
-
-    def announce(self, node: str, port: int) -> None:
-        """Announce an agent of the cluster at this port of the loopback address."""
-        info = self._library.ServiceInfo(
-            self._kind, f"{node}.{self._kind}", port=port, addresses=[b"\x7f\0\0\1"], server=f"{node}.local."
-        )
-        self._speaker.register_service(info, cooperating_responders=True, strict=False)
+    return next(own.interface for own in list_addresses() if str(own.address) == LOOPBACK)
 
 
 def find_agents(cluster: str) -> list[str]:

@@ -64,7 +64,8 @@ def bind_gossip(host: str, port: int) -> GossipSockets:
             if not tries:
                 raise
             continue
-        udp.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, UDP_RECEIVE_BUFFER)
+        with suppress(OSError):  # the default size works, too
+            udp.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, UDP_RECEIVE_BUFFER)
         return GossipSockets(udp, tcp, host, bound)
 
 

@@ -2,36 +2,32 @@
 
 from __future__ import annotations
 
+import os
 import re
+import signal
+import socket
 import subprocess
 import sys
-import uuid
 from pathlib import Path
 
-import psutil
 import pytest
-from msgspec.structs import replace
 
+from scripts.harness.mdns_neighbor import find_agents, loopback_name, new_cluster
 from serfmp.cli.main import main
 from serfmp.config.settings import AgentConfig
 from serfmp.io import mdns
+from serfmp.io.mdns_link import GROUPS, PORT
+from serfmp.io.mdns_messages import Service
 from serfmp.model import plain
 from serfmp.process import frames
-from tests.harness import Agent, Launcher, LoopbackAllocator, needs_serf
+from serfmp.system.interfaces import join_group
+from tests.harness import Agent, Endpoint, Launcher, LoopbackAllocator, eventually, needs_serf
+from tests.harness.network import NetworkNamespace
 from tests.harness.role import Role
-
-zeroconf = pytest.importorskip("zeroconf")
 
 ROOT = Path(__file__).parent.parent.parent
 DEADLINE_S = 60.0
-LOOPBACK = next(
-    name for name, found in psutil.net_if_addrs().items() if any(entry.address == "127.0.0.1" for entry in found)
-)
-
-
-def cluster_name() -> str:
-    """Return a name that no other test on this host uses."""
-    return f"t{uuid.uuid4().hex[:10]}"
+LOOPBACK = loopback_name()
 
 
 def discovering(launch: Launcher, node: str, cluster: str) -> Agent:
@@ -39,13 +35,13 @@ def discovering(launch: Launcher, node: str, cluster: str) -> Agent:
 
 
 def test_agents_of_one_cluster_find_each_other_and_others_stay_away(launch: Launcher) -> None:
-    cluster = cluster_name()
+    cluster = f"{new_cluster()}--a.b"
+    other = discovering(launch, "other", cluster.upper())
     one, two = discovering(launch, "one", cluster), discovering(launch, "two words.x", cluster)
-    other = discovering(launch, "other", cluster_name())
     for agent in (one, two):
         agent.wait_statuses({"one": "alive", "two words.x": "alive"}, DEADLINE_S)
     assert f"                   mDNS cluster: {cluster}\n" in one.log()
-    assert "[INFO] agent.mdns: Joined 1 hosts" in one.log() + two.log()
+    two.wait_log("[INFO] agent.mdns: Joined 1 hosts", DEADLINE_S)
     assert other.statuses() == {"other": "alive"}
     assert "mdns" in one.pids_by_role()
     one.leave()
@@ -54,79 +50,149 @@ def test_agents_of_one_cluster_find_each_other_and_others_stay_away(launch: Laun
 
 @pytest.mark.interop
 @needs_serf
-def test_the_real_agent_is_found_and_finds(launch: Launcher, loopback: LoopbackAllocator) -> None:
-    cluster = cluster_name()
-    # Its interface has 127.0.0.1 only, to which it must be bound.
-    real = launch.serf(
-        "real", bind=loopback.endpoint("127.0.0.1"), extra=[f"-discover={cluster}", f"-iface={LOOPBACK}"]
-    )
-    ours = discovering(launch, "ours", cluster)
-    for agent in (real, ours):
-        agent.wait_statuses({"real": "alive", "ours": "alive"}, DEADLINE_S)
+@pytest.mark.parametrize("first", ["serf", "serfmp"])
+def test_the_real_agent_is_found_and_finds(launch: Launcher, loopback: LoopbackAllocator, first: str) -> None:
+    extra = [f"-discover={new_cluster()}.eu", f"-iface={LOOPBACK}"]
+    # The interface has 127.0.0.1 only, to which they must be bound.
+    agents = [
+        getattr(launch, kind)(kind, bind=loopback.endpoint("127.0.0.1"), extra=extra)
+        for kind in (first, "serf" if first == "serfmp" else "serfmp")
+    ]
+    for agent in agents:
+        agent.wait_statuses({"serf": "alive", "serfmp": "alive"}, DEADLINE_S)
 
 
 class Finder(Role):
-    """The mdns process for real; the test is its supervisor."""
+    """The mdns process for real. The test is its supervisor, and agents at `ports` that answer its questions."""
 
-    def __init__(self, cluster: str) -> None:
+    def __init__(self, ports: list[int]) -> None:
+        self.cluster = new_cluster()
+        self.ports = ports
+        self.questions = 0
+        self.multicast_answers = 0
+        self._listener = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
+        self._listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        self._listener.bind((GROUPS[4], PORT))
+        join_group(self._listener, GROUPS[4], socket.if_nametoindex(LOOPBACK))
         config = AgentConfig(
             node="finder",
-            discover=cluster,
+            discover=self.cluster,
             mdns_interface=LOOPBACK,
             mdns_disable_ipv6=True,
             advertise_address=b"\x7f\0\0\1",
             advertise_port=7946,
         )
         super().__init__("mdns", config, {}, {})
+        self.loop.add(self._listener, self._answer)
 
-    def asked(self) -> list[str]:
+    def _answer(self, _events: int) -> None:
+        packet, sender = self._listener.recvfrom(9000)
+        if self.cluster.encode() in packet:
+            self.multicast_answers += packet[2] >> 7
+            self.questions += 1
+            for port in self.ports:
+                service = Service(self.cluster, f"n{port}", "127.0.0.1", port)
+                self._listener.sendto(service.answer(packet, repeat_question=False), sender)
+
+    def asked(self) -> list[int]:
+        """Return the ports that the process has asked the detector to join."""
         requests = [plain.from_plain(frame.body) for frame in self.frames if isinstance(frame, frames.Request)]
-        return [address for request in requests for address in request.addresses]
+        return [int(address.removeprefix("127.0.0.1:")) for request in requests for address in request.addresses]
+
+    def finish_join(self, number: int, error: str = "") -> None:
+        self.until(lambda: len(self.asked()) == number, f"join {number} has begun")
+        self.process.send(frames.Response(number, None if error else 1, error))
+
+    def wait_polls(self, count: int) -> None:
+        expected = self.questions + count
+        self.until(lambda: self.questions >= expected, "it asks again")
+
+    def close(self) -> None:
+        super().close()
+        self._listener.close()
 
 
-def test_only_addresses_that_could_not_be_joined_are_tried_again(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(mdns, "RETRY_PERIOD", 0.3)
-    cluster = cluster_name()
-    kind = mdns.service_type(cluster)
-    finder = Finder(cluster)
-    speaker = zeroconf.Zeroconf(interfaces=["127.0.0.1"], ip_version=zeroconf.IPVersion.V4Only)
-    try:
-        for port in (1111, 7946):
-            info = zeroconf.ServiceInfo(
-                kind, f"n{port}.{kind}", port=port, addresses=[b"\x7f\0\0\1"], server=f"n{port}.local."
-            )
-            speaker.register_service(info, cooperating_responders=True, strict=False)
-        finder.until(lambda: finder.asked() == ["127.0.0.1:1111"], "it is found; the own address is not")
-        finder.process.send(frames.Response(1, None, "no route to host"))
-        finder.until(lambda: len(finder.asked()) == 2, "it is tried again")
-        finder.process.send(frames.Response(2, 1, ""))
-        finder.until(lambda: "[INFO] agent.mdns: Joined 1 hosts" in finder.log, "it was joined")
-        assert "[ERR] agent.mdns: Failed to join: no route to host" in finder.log
-        started = finder.loop.clock()
-        finder.until(lambda: finder.loop.clock() > started + 1, "three more tries would be due")
-        assert finder.asked() == ["127.0.0.1:1111"] * 2
-        assert finder.stop() == 0
-    finally:
-        speaker.close()
-        finder.close()
+@pytest.fixture
+def finder(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(mdns, "POLL_PERIOD", 0.2)
+    monkeypatch.setattr(mdns, "ADDRESS_LIMIT", 2)
+    made = Finder([7946])
+    yield made
+    made.close()
 
 
-def test_a_restarted_process_retries_if_it_cannot_announce_the_agent(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(mdns, "RETRY_PERIOD", 0.3)
-    finder = Finder(cluster_name())
-    try:
-        # The library refuses such a name, as it does what a host without a network brings.
-        finder.config = replace(finder.config, discover="a--b")
-        finder.kill()
-        finder.start()
-        failed = "[ERR] agent.mdns: Failed to poll for new hosts: "
-        finder.until(lambda: sum(line.startswith(failed) for line in finder.log) >= 3, "it tries again")
-        assert not any(isinstance(frame, frames.CannotStart) for frame in finder.frames)
-        assert finder.stop() == 0
-    finally:
-        finder.close()
+def test_only_addresses_that_could_not_be_joined_are_tried_again(finder: Finder) -> None:
+    finder.wait_polls(3)
+    finder.ports.append(1111)
+    finder.finish_join(1, "no route to host")
+    finder.finish_join(2)
+    finder.until(lambda: "[INFO] agent.mdns: Joined 1 hosts" in finder.log, "it was joined")
+    assert "[ERR] agent.mdns: Failed to join: no route to host" in finder.log
+    finder.wait_polls(3)
+    assert finder.asked() == [1111, 1111]
+    assert finder.stop() == 0
+
+
+def test_agents_that_are_gone_make_room_for_new_ones(finder: Finder) -> None:
+    finder.ports = [1, 2, 3]
+    finder.finish_join(1)
+    finder.finish_join(2)
+    finder.wait_polls(3)
+    assert len(finder.asked()) == 2
+    (ignored,) = {1, 2, 3} - set(finder.asked())
+    finder.ports = [ignored]
+    finder.until(lambda: finder.asked()[2:] == [ignored], "the third is joined")
+
+
+def test_no_answer_is_sent_by_multicast(finder: Finder) -> None:
+    eventually(lambda: find_agents(finder.cluster) == ["127.0.0.1:7946"], DEADLINE_S, "it answers the asker")
+    finder.wait_polls(5)
+    assert finder.multicast_answers == 0
+
+
+def start_in(launch: Launcher, network: NetworkNamespace, name: str, bind: Endpoint, *flags: str) -> Agent:
+    rpc = Endpoint("127.0.0.1", bind.port + 100)
+    return launch.serfmp(name, bind=bind, rpc=rpc, extra=["-discover=c", *flags], prefix=network.prefix, wait=False)
+
+
+@pytest.mark.root
+@pytest.mark.parametrize(
+    ("address", "flags"),
+    [
+        ("10.9.0.1/24", ["-mdns-disable-ipv6"]),
+        ("10.9.0.1/24", ["-mdns-disable-ipv6", "-mdns-iface=lan"]),
+        ("fd09::1/64 nodad", []),
+        ("fd09::1/64 nodad", ["-mdns-iface=lan"]),
+    ],
+)
+def test_one_version_of_ip_without_a_gateway_is_enough(launch: Launcher, address: str, flags: list[str]) -> None:
+    with NetworkNamespace() as network:
+        network.run("sh", "-c", "echo 0 > /proc/sys/net/ipv6/conf/default/accept_dad")
+        network.add_interface("lan")
+        network.ip(f"addr add {address} dev lan")
+        host = address.partition("/")[0]
+        one = start_in(launch, network, "one", Endpoint(host, 7001), *flags)
+        one.wait_log("Log data will now stream in", DEADLINE_S)
+        start_in(launch, network, "two", Endpoint(host, 7002), *flags)
+        one.wait_log("EventMemberJoin: two", DEADLINE_S)
+
+
+@pytest.mark.root
+def test_only_the_start_of_the_agent_needs_a_network(launch: Launcher) -> None:
+    cause = "IPv4: interface 'lan' has no IPv4 address"
+    with NetworkNamespace() as network:
+        network.add_interface("lan")
+        flags = "-mdns-iface=lan", "-mdns-disable-ipv6"
+        refused = start_in(launch, network, "refused", Endpoint("127.0.0.1", 7001), *flags)
+        assert refused.wait_exit(DEADLINE_S) == 1
+        assert f"==> Error starting mDNS listener: {cause}; name a network interface with -mdns-iface" in refused.log()
+        network.ip("addr add 10.9.0.1/24 dev lan")
+        agent = start_in(launch, network, "one", Endpoint("127.0.0.1", 7001), *flags)
+        agent.wait_log("Log data will now stream in", DEADLINE_S)
+        network.ip("addr flush dev lan")
+        os.kill(agent.pids_by_role()["mdns"][0], signal.SIGKILL)
+        agent.wait_log(f"[ERR] agent.mdns: Failed to poll for new hosts: {cause}", DEADLINE_S)
+        assert not agent.has_ended
 
 
 @pytest.mark.parametrize(
@@ -161,16 +227,12 @@ def test_errors_name_the_keys_of_the_section(tmp_path: Path, capsys: pytest.Capt
 def test_a_missing_library_is_reported_with_the_command_that_installs_it(
     loopback: LoopbackAllocator, tmp_path: Path
 ) -> None:
-    without = "import sys; sys.modules['zeroconf'] = None; from serfmp.cli.main import main; sys.exit(main())"
+    without = "import sys; sys.modules['dns'] = None; from serfmp.cli.main import main; sys.exit(main())"
     command = [sys.executable, "-c", without, "agent", "-node=n", "-bind=127.0.0.1", "-discover=c"]
     done = subprocess.run(command, capture_output=True, text=True, check=False, cwd=ROOT, timeout=DEADLINE_S)
     assert done.returncode == 1
-    advice = re.search(r"Error starting mDNS listener: zeroconf is not installed: (.+ install) zeroconf\n", done.stdout)
+    advice = re.search(
+        r"Error starting mDNS listener: dnspython is not installed: (.+ install) dnspython\n", done.stdout
+    )
     assert advice is not None, done.stdout
     assert subprocess.run([*advice[1].split(), "--help"], capture_output=True, check=False).returncode == 0
-
-
-def test_an_agent_with_an_invalid_cluster_name_does_not_start(launch: Launcher) -> None:
-    agent = launch.serfmp("one", extra=["-discover=a--b", f"-mdns-iface={LOOPBACK}"], wait=False)
-    assert agent.wait_exit(DEADLINE_S) == 1
-    assert "==> Error starting mDNS listener: Service name (serf_a--b) must not contain '--'\n" in agent.log()

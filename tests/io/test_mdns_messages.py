@@ -57,7 +57,7 @@ def test_an_answer_has_the_records_of_serf_and_claims_no_host_name() -> None:
     ],
 )
 def test_only_questions_about_this_agent_are_answered(name: str, kind: str, is_answered: bool) -> None:
-    question = dns.message.make_query(name, kind, 0x8001).to_wire()  # the class with which askers want unicast
+    question = dns.message.make_query(name, kind, "CLASS32769").to_wire()  # IN, with the bit for unicast
     assert bool(SERVICE.answer(question, repeat_question=False)) == is_answered
 
 
