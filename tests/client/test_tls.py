@@ -321,7 +321,7 @@ def test_doctor_uses_tls_and_checks_the_certificate(
 ) -> None:
     main(["doctor", f"-rpc-addr={agent.options.rpc}", f"-rpc-tls-ca={authority.ca}", "-rpc-tls-server-name=localhost"])
     out = capsys.readouterr().out
-    assert "'a' with 1 members" in out
+    assert "'a' with 1 member\n" in out
     assert "rpc-tls" in out
     main(["doctor", f"-rpc-addr={agent.options.rpc}"])
     assert "this agent's RPC needs TLS: use -rpc-tls" in capsys.readouterr().out

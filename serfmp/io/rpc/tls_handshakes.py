@@ -82,6 +82,8 @@ class TlsChannel:
             return self._sock.recv(size)
         except _WAITS:
             raise BlockingIOError from None
+        except BrokenPipeError:  # some builds of Python report that the alert about an early end cannot be sent
+            return b""
 
     def send(self, parts: Sequence[bytes | memoryview]) -> int:
         """Send one record. After BlockingIOError, the next call must begin with the same bytes."""
