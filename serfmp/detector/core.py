@@ -43,17 +43,6 @@ RESYNC_AFTER = 1.0
 class Core:
     """Membership, failure detection and events of one node."""
 
-    __slots__ = (
-        "_context",
-        "_handlers",
-        "_leaving",
-        "_requests",
-        "_resyncs",
-        "_saved_clocks",
-        "_serf",
-        "_swim",
-    )
-
     def __init__(
         self,
         config: CoreConfig,
@@ -77,6 +66,7 @@ class Core:
         self._handlers = self._swim.handlers
         self._leaving = Leaving(self._context, self._swim, self._serf)
         known = {} if found is None else found.alive
+        self._expects_peers = bool(config.seeds or config.discovers or known.keys() - {config.node})
         Reaping(self._context, self._swim, self._serf, saved.lost, known)
         FailedMembers(self._context, self._swim, self._serf)
         Rejoining(self._context, self._swim, self._serf, known)
@@ -298,6 +288,11 @@ class Core:
         """Iterate over the member table, with the local node. It may change meanwhile: each member is as it is then."""
         return self._serf.members.views()
 
+    @property
+    def _is_joining(self) -> bool:
+        """Whether there is a sign of a cluster, but no state was exchanged with it: then members may be unknown."""
+        return not self._serf.has_joined and (self._expects_peers or self._serf.members.size() > 1)
+
     def stats(self) -> dict[str, str]:
         """Return the statistics that the RPC command `stats` shows under `serf`."""
         serf = self._serf
@@ -315,6 +310,7 @@ class Core:
             "query_queue": str(queries.size),
             **({"coordinate_resets": str(serf.coordinates.resets)} if serf.coordinates.enabled else {}),
             "encrypted": "true" if self._context.config.keys else "false",
+            **({"joining": "true"} if self._is_joining else {}),
         }
 
     def queues(self) -> list[tuple[str, int, int]]:

@@ -283,6 +283,7 @@ def core_config(child: Child) -> CoreConfig:
         gossip_budget=config.gossip_budget,
         consumers=("rpc", *(name for name in child.generations if name.startswith("worker-"))),
         fast_fail_timeout=config.fast_fail_timeout,
+        discovers=bool(config.discover),
     )
 
 

@@ -218,6 +218,7 @@ class Recovered(msgspec.Struct):
     """Requests that were carried out."""
     lost: dict[str, tuple[str, float]] = msgspec.field(default_factory=dict)
     """Addresses where the cluster may be found again: name of the member that was last there, and when."""
+    has_joined: bool = False
 
     @property
     def sequence(self) -> int:

@@ -223,6 +223,8 @@ class CoreConfig(Struct, frozen=True):
     requests_kept: int = 4096
     """Number of answered requests that are stored, so that a repeated request is not executed twice."""
     departures: Departures = Departures()
+    discovers: bool = False
+    """Whether the agent looks for its cluster by multicast."""
 
     def __repr__(self) -> str:
         """Return a text without keys."""

@@ -74,8 +74,6 @@ Input = Callable[["ObservableCore"], None]
 class ObservableCore(Core):
     """The core, with access to its parts for observers."""
 
-    __slots__ = ()
-
     @property
     def swim(self) -> Swim:
         """The SWIM layer. Read only."""

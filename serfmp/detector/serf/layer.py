@@ -92,6 +92,8 @@ class Serf:
         self.clock, event_clock, query_clock = self._clocks
         self.lifecycle = saved.lifecycle
         self.leave_ltime = saved.leave_ltime
+        self.has_joined = saved.has_joined
+        """Whether state was exchanged with another node since the start of the agent."""
         self.ignore_old = False
         """Whether a join is running that ignores older events."""
         self.outbox = Outbox(context, saved)
@@ -374,6 +376,8 @@ class Serf:
             if slot.ltime <= latest_event:
                 self.events.replay(slot)
             yield len(slot.events)
+        if not self.has_joined and remote.status_ltimes.keys() - {self._context.config.node}:
+            self.has_joined = self._context.changes["has_joined"] = True
         return partners
 
     def _merge_clocks(self, remote: PushPullState, source: Endpoint, started: bool) -> bool:
