@@ -7,7 +7,6 @@ import threading
 from typing import Final
 
 from serfmp.errors import system_error_text
-from serfmp.system.descriptors import allow_descriptors as allow_descriptors  # noqa: PLC0414
 from serfmp.system.host import hard_limit, map_blocks_from, resident_memory, trim_heap
 
 DESCRIPTORS: Final = 1280

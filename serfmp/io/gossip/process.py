@@ -27,7 +27,8 @@ from serfmp.process.background import BackgroundThread
 from serfmp.process.child import Child
 from serfmp.process.endpoints import PACKET_HWM, make_socket
 from serfmp.process.loop import ERROR, READ, ZmqSocket
-from serfmp.process.resources import DESCRIPTORS, allow_descriptors, map_large_blocks
+from serfmp.process.resources import DESCRIPTORS, map_large_blocks
+from serfmp.system.descriptors import allow_descriptors
 from serfmp.wire.address import join_host_port
 from serfmp.wire.crypto import Keyring
 from serfmp.wire.errors import WireError
