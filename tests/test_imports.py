@@ -42,8 +42,6 @@ EXCEPTIONS: dict[str, set[str]] = {
     "cli/top.py": {"termios"},
     "config/build.py": {"grp"},
     "events/runner.py": {"os.pipe2"},
-    "render/destination.py": {"fcntl", "grp", "pwd"},
-    "render/renderer.py": {"os.pipe2"},
 }
 """Uses of the system that have not moved to `serfmp.system` yet."""
 

@@ -10,6 +10,7 @@ ends the agent: it is logged, and the reload fails.
 
 from __future__ import annotations
 
+import time
 import traceback
 from collections import deque
 from collections.abc import Callable
@@ -116,12 +117,13 @@ class Reload:
         except UserError as error:
             raise UserError(f"Failed to update tags: {error}") from None
         changes = describe_reloaded(running, read, tags) + describe_kept(self._started, read)
-        agent.reconfigure({name: getattr(read, name) for name in _RELOADED})
+        agent.reconfigure({name: getattr(read, name) for name in _RELOADED} | {"loaded_at": time.time()})
         self._given_tags = given
         self._source.apply_reload()
         if request.set or request.delete:
             agent.processes.ask_detector(request, self._on_tags_changed)
-        if read.handlers == running.handlers:
+        # Workers render all files again when they get their handlers.
+        if read.handlers == running.handlers and not any(spec.template for spec in read.handlers):
             on_applied(changes)
         else:
             agent.processes.assignment.assign(read.handlers)

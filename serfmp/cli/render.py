@@ -6,17 +6,22 @@ import signal
 import sys
 import time
 from contextlib import closing
-from typing import Any, Final
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
 
 from serfmp.cli.connection import connect, explained, rpc_flags
 from serfmp.cli.flags import command, flag, switch
 from serfmp.cli.output import complain, write
 from serfmp.client.watch import MemberWatch
-from serfmp.errors import UserError, missing_package
+from serfmp.errors import UserError
 from serfmp.escaping import log_text
 
-ONCE_LOCK_LIMIT_S: Final = 60.0
-"""Seconds for which `-once` waits for another renderer of the same file."""
+if TYPE_CHECKING:
+    from serfmp.model.template import Template
+    from serfmp.render.plan import Draft
+
+HELD_CODE: Final = 3
+"""Exit code if files stay as they are, because the agent may not know all members."""
 
 
 @command(
@@ -27,13 +32,15 @@ ONCE_LOCK_LIMIT_S: Final = 60.0
         many=True,
     ),
     flag("config=render.toml", "TOML file with a table [[template]] for each template."),
-    switch("once", "Render once, then exit."),
+    switch("once", "Render once, then exit: with code 3 if a file waits for the agent to join, 1 after an error."),
+    switch("handler", "The same after the quiet time. The agent starts its handlers so."),
     switch("dry-run", "Print what would change, as a diff, and exit: with code 0 if nothing would, 2 otherwise."),
     flag(
         "wait=min[:max]",
         "Quiet time after a change: render when nothing has changed for min, at the latest after max. "
         "Default: 250ms:5s.",
     ),
+    flag("join-timeout=10m", "Maximum time for which files stay as they are while the agent has not joined."),
     *rpc_flags(),
     examples=[
         "serfmp render -template='zone.j2:/etc/nsd/example.zone:nsd-control reload'",
@@ -45,49 +52,62 @@ def run(values: dict[str, Any], _words: list[str]) -> int:
     """Write configuration files from Jinja templates and the members of the cluster, and reload the services that read
     them. Runs until interrupted; SIGHUP reads templates and settings again.
     """
-    is_single = values["once"] or values["dry_run"]
+    is_single = values["once"] or values["handler"] or values["dry_run"]
     if not is_single:
         # It would end the process now. The renderer unblocks it.
         signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGHUP})
-    try:
-        from serfmp.render.renderer import Renderer
-    except ModuleNotFoundError as error:
-        raise UserError(missing_package(error.name or "jinja2")) from None
-    from serfmp.model.template import Template, parse_wait
+    from serfmp.render.cluster import Cluster
+    from serfmp.render.plan import HeldError, require_evidence
+    from serfmp.render.renderer import Mode, Renderer
+
+    with closing(MemberWatch(lambda: connect(values))) as watch:
+        renderer = Renderer(partial(_read_templates, values), Cluster(watch, _log), _log)
+        if is_single:
+            with explained("Error connecting to Serf agent"):
+                watch.connect()
+        if values["dry_run"]:
+            with explained("Error reading members"):
+                drafts = list(renderer.preview())
+            try:
+                for draft, view in drafts:
+                    require_evidence(draft, view)
+            except HeldError as error:
+                _log("WARN", str(error))
+                return HELD_CODE
+            diff = "".join(_diff(draft) for draft, _ in drafts)
+            write(diff)
+            return 2 if diff else 0
+        errors = renderer.run(Mode.HANDLER if values["handler"] else Mode.ONCE if is_single else Mode.FOLLOW)
+        return 0 if not errors else HELD_CODE if all(isinstance(error, HeldError) for error in errors) else 1
+
+
+def _read_templates(values: dict[str, Any]) -> list[Template]:
+    from msgspec.structs import replace
+
+    from serfmp.model.template import CHECKS
     from serfmp.render.settings import parse_template, read_templates
 
-    def read() -> list[Template]:
-        import msgspec
-
-        found = [parse_template(text) for text in values["template"]]
-        found += read_templates(values["config"]) if values["config"] else []
-        if not found:
-            raise UserError("Nothing to render: give -template or -config")
-        if values["wait"]:
+    found = [parse_template(text) for text in values["template"]]
+    found += read_templates(values["config"], partial(_log, "WARN")) if values["config"] else []
+    if not found:
+        raise UserError("Nothing to render: give -template or -config")
+    for name in ("wait", "join_timeout"):
+        if values[name]:
             try:
-                wait = parse_wait(values["wait"])
+                value = CHECKS[name](values[name])
             except UserError as error:
-                raise UserError(f"Invalid -wait: {error}") from None
-            found = [msgspec.structs.replace(template, wait=wait) for template in found]
-        return found
+                raise UserError(f"Invalid -{name.replace('_', '-')}: {error}") from None
+            found = [replace(template, **{name: value}) for template in found]
+    return found
 
-    # Concurrent runs with -once, such as those of a handler, wait for each other. A dry run needs no lock.
-    lock_limit_s = None if values["dry_run"] else ONCE_LOCK_LIMIT_S if values["once"] else 0.0
-    with (
-        closing(MemberWatch(lambda: connect(values))) as watch,
-        closing(Renderer(read, watch, _log, lock_limit_s=lock_limit_s)) as renderer,
-    ):
-        if not is_single:
-            renderer.run()
-            return 0
-        with explained("Error connecting to Serf agent"):
-            watch.connect()
-        with explained("Error reading members"):
-            if not values["dry_run"]:
-                return 0 if renderer.run_once() else 1
-            diff = renderer.diff()
-        write(diff)
-        return 2 if diff else 0
+
+def _diff(draft: Draft) -> str:
+    """Return what would change in a file, as a unified diff."""
+    from difflib import unified_diff
+
+    before, after = ((text or b"").decode(errors="replace").splitlines(True) for text in (draft.old, draft.new))
+    lines = unified_diff(before, after, draft.file.path, f"{draft.file.path} (new)")
+    return "".join(line if line.endswith("\n") else f"{line}\n\\ No newline at end of file\n" for line in lines)
 
 
 def _log(level: str, text: str) -> None:

@@ -11,9 +11,9 @@ import re
 import select
 import time
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
 
-from serfmp.client.errors import ClientError
+from serfmp.client.errors import AgentError, ClientError
 
 if TYPE_CHECKING:
     from serfmp.client import Client, Member, Stream
@@ -31,6 +31,8 @@ RETRY_LIMIT_S: Final = 5.0
 """Longest pause between two attempts, in seconds."""
 
 EVENTS: Final = "member-join,member-leave,member-failed,member-update,member-reap"
+
+_Answer = TypeVar("_Answer")
 
 _KINDS: Final = {"alive": "member-join", "left": "member-leave", "failed": "member-failed"}
 
@@ -74,6 +76,13 @@ class MemberWatch:
         """All members by name, as of the last `refresh`."""
         self.error: ClientError | None = None
         """Why there is no connection; None if there is one."""
+        self.connections = 0
+        """Number of connections so far."""
+
+    @property
+    def is_connected(self) -> bool:
+        """Whether there is a connection."""
+        return self._client is not None
 
     def close(self) -> None:
         """Close the connection."""
@@ -90,7 +99,7 @@ class MemberWatch:
             client.close()
             raise
         self._client, self.error = client, None
-        self._pause = RETRY_S
+        self.connections += 1
         self._read_all = True
 
     def wait(self, until: float | None = None, wake: int | None = None) -> bool:
@@ -107,52 +116,61 @@ class MemberWatch:
                     self._lose(error)
                 else:
                     return True
+                return False  # so that the caller sees the error before the pause
             self._sleep(self._retry_at if until is None else min(until, self._retry_at), wake)
             return False
-        if self._take_events():
-            return True
+        if self._take_events() or not self.is_connected:
+            return self.is_connected
         if now >= self._next_full_read:
             self._read_all = True
             return True
         self._sleep(self._next_full_read if until is None else min(until, self._next_full_read), wake)
         return self._take_events()
 
-    def refresh(self) -> list[Change]:
-        """Read what may have changed, and return the changes by name. Raise `ClientError` without a connection."""
+    def ask(self, call: Callable[[Client], _Answer]) -> _Answer:
+        """Make a call. Raise `ClientError`; the next `wait` connects again then."""
         if self._client is None:
             raise self.error or ClientError("not connected")
-        names, self._changed = self._changed, set()
         try:
-            if self._read_all or len(names) > NAMES_PER_READ or not all(map(str.isprintable, names)):
-                found = self._client.members()
-                names = {*self.members, *(member.name for member in found)}
-                self._read_all = False
-                self._next_full_read = time.monotonic() + FULL_READ_PERIOD_S
-            elif names:
-                found = self._client.members_filtered(name="|".join(map(re.escape, names)))
-            else:
-                return []
+            return call(self._client)
         except ClientError as error:
             self._lose(error)
             raise
+
+    def refresh(self, *, everything: bool = False) -> list[Change]:
+        """Read what may have changed, or all members, and return the changes by name. Raise `ClientError`."""
+        names, self._changed = self._changed, set()
+        if everything or self._read_all or len(names) > NAMES_PER_READ or not all(map(str.isprintable, names)):
+            found = self.ask(lambda client: client.members())
+            names = {*self.members, *(member.name for member in found)}
+            self._read_all, self._pause = False, RETRY_S
+            self._next_full_read = time.monotonic() + FULL_READ_PERIOD_S
+        else:
+            pattern = "|".join(map(re.escape, names))
+            found = self.ask(lambda client: client.members_filtered(name=pattern) if names else ())
         return self._apply(names, found)
 
-    def round_trip_s(self, node: str) -> float | None:
-        """Estimate the round trip between the agent and a member, in seconds; None if it is unknown."""
+    def round_trip_s(self, node: str, agent: str = "") -> float | None:
+        """Estimate the round trip between the agent and a member, in seconds; None if it is unknown.
+
+        `agent`: its name, if the caller knows it. Raise `ClientError` if the connection fails.
+        """
         from serfmp.wire.coordinate import distance_ns
 
-        if self._client is None:
-            return None
-        own, other = self._client.coordinate(self.agent_name()), self._client.coordinate(node)
-        if own is None or other is None or len(own.vec) != len(other.vec):
-            return None
-        return distance_ns(own, other) / 1e9
+        def estimate(client: Client) -> float | None:
+            try:
+                own, other = client.coordinate(agent or self.agent_name()), client.coordinate(node)
+            except AgentError:  # coordinates are disabled
+                return None
+            if own is None or other is None or len(own.vec) != len(other.vec):
+                return None
+            return distance_ns(own, other) / 1e9
+
+        return self.ask(estimate)
 
     def agent_name(self) -> str:
         """Return the name of the agent. Raise `ClientError`."""
-        if self._client is None:
-            raise self.error or ClientError("not connected")
-        return self._client.stats().get("agent", {}).get("name", "")
+        return self.ask(lambda client: client.stats()).get("agent", {}).get("name", "")
 
     def _apply(self, names: Iterable[str], found: Iterable[Member]) -> list[Change]:
         rows = {member.name: member for member in found}
@@ -184,6 +202,6 @@ class MemberWatch:
 
     def _lose(self, error: ClientError) -> None:
         self.close()
-        self.error, self._stream = error, None
+        self.error, self._stream, self._read_all = error, None, True
         self._retry_at = time.monotonic() + self._pause
         self._pause = min(RETRY_LIMIT_S, 2 * self._pause)

@@ -93,7 +93,10 @@ def read_file(
     is_toml = path.lower().endswith(".toml") and not text.lstrip().startswith("{")
     try:
         content, lines = _parse_toml(text) if is_toml else _parse_json(text, path, warn)
-        return decode(content, lines, lambda warning: warn(f"{path}: {warning}")), lines
+        values = decode(content, lines, lambda warning: warn(f"{path}: {warning}"))
+        for handler in values.get("event_handlers", ()):
+            _anchor_template(handler, Path(path).parent.absolute())
+        return values, lines
     except RecursionError:
         raise UserError(f"Error decoding '{path}': it is nested too deeply") from None
     except ValueError:
@@ -106,6 +109,15 @@ def read_file(
         raise FileError(f"Error decoding '{path}': {error}", error.values, error.lines) from None
     except UserError as error:
         raise UserError(f"Error decoding '{path}': {error}") from None
+
+
+def _anchor_template(handler: Any, directory: Path) -> None:
+    """Let the relative paths of a `render` handler start at `directory`, unless its template is found without that."""
+    render = handler.get("render") if isinstance(handler, dict) else None
+    if not render or Path(render["source"]).is_absolute():
+        return
+    if not os.path.exists(Path(handler.get("cwd") or "", render["source"])):  # noqa: PTH110  Path.exists may raise
+        render.update({key: str(directory / render[key]) for key in ("source", "destination")})
 
 
 def _parse_toml(text: str) -> tuple[Any, dict[str, int]]:

@@ -8,7 +8,6 @@ import re
 import shlex
 from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
-from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -16,7 +15,7 @@ from serfmp.agent.handler_warnings import SHOWN_NAME
 from serfmp.client import AgentError
 from serfmp.config.text_files import find_path_fault
 from serfmp.doctor.finding import Finding, Status
-from serfmp.errors import UserError, missing_package
+from serfmp.errors import UserError
 from serfmp.events.command import OF_SHELLS, find_program
 from serfmp.model.handler_specs import HandlerSpec, parse_handlers
 from serfmp.plurals import counted
@@ -72,9 +71,6 @@ def _check_program(spec: HandlerSpec, directory: str) -> Finding:
     if script.startswith("-") or set(script) & _SHELL_WORDS:
         script = ""
     if spec.template:
-        if find_spec("jinja2") is None:
-            seen, _, advice = missing_package("jinja2").partition(": ")
-            return found(Status.ERROR, seen, advice)
         script = spec.template
     if path_fault := find_path_fault(directory + program + script):
         return found(Status.SKIPPED, f"its path cannot be checked: {path_fault}")

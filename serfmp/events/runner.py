@@ -27,6 +27,7 @@ from serfmp.events.results import Result
 from serfmp.events.scripts import Script, group_exists
 from serfmp.events.spawn import SHELL, SHORTAGES, Spawner
 from serfmp.events.windows_scripts import explain_failure
+from serfmp.model.template import AGENT_NICE, LOADED_AT
 from serfmp.plurals import counted
 from serfmp.process.child import Child
 from serfmp.process.loop import Loop
@@ -89,7 +90,7 @@ class Runner:
         self._worker = worker
         config = child.config
         address = f"tls://{config.rpc_addr}" if config.rpc_tls_identity else config.rpc_addr
-        rpc_access = {"SERF_RPC_ADDR": address, "SERF_RPC_AUTH": config.rpc_auth}
+        rpc_access = self._for_renderers = {"SERF_RPC_ADDR": address, "SERF_RPC_AUTH": config.rpc_auth}
         self._environments = {flag: AgentEnvironment(os.environb, rpc_access, flag) for flag in (False, True)}
         """By whether they withhold secrets."""
         self._spawner = Spawner()
@@ -158,6 +159,8 @@ class Runner:
 
     def _start(self, invocation: Invocation) -> bool:
         """Start a script. Return False if the host has no resources for any script."""
+        if invocation.spec.template:
+            self._for_renderers.update({LOADED_AT: str(self._child.config.loaded_at), AGENT_NICE: str(self._nice)})
         environment = self._environments[
             invocation.spec.withholds_secrets(from_all=self._child.config.withhold_secrets)
         ]

@@ -138,6 +138,7 @@ class Script:
                 (stdin if given else spawner.null_device, self._outputs[0].script_end, self._outputs[-1].script_end),
                 limits=policy.limits,
                 directory=policy.directory,
+                raises_oom_score=not invocation.spec.template,  # its reload may start a daemon
             )
             """Its process group. The process itself has the same ID."""
         except (OSError, ValueError):

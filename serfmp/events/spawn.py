@@ -74,6 +74,7 @@ class Spawner:
         *,
         limits: Limits = NO_LIMITS,
         directory: str = "",
+        raises_oom_score: bool = True,
     ) -> int:
         """Start a command with these descriptors as 0, 1 and 2. Return its process ID, which is also its group's.
 
@@ -82,7 +83,10 @@ class Spawner:
         """
         if directory and not Path(directory).is_dir():
             raise OSError(errno.ENOENT, os.strerror(errno.ENOENT), directory)
-        self._raise_oom_score()
+        if raises_oom_score:
+            self._raise_oom_score()
+        else:
+            self.restore_oom_score()
         prelude = _prelude(limits, directory) if directory or limits != NO_LIMITS else b""
         found = self._without_shell(command, environment, directory)
         if found is None:

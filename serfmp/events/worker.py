@@ -24,11 +24,12 @@ from serfmp.events.lanes import QUEUED_BYTES_LIMIT, SLOTS, Lanes
 from serfmp.events.ledger import NUMBER_STEP, Ledger
 from serfmp.events.query_answers import QueryAnswers
 from serfmp.events.results import Result, Results, fit_rows, log_lines, outcome
+from serfmp.events.retries import Retries
 from serfmp.events.runner import STOP_POLL, Runner
 from serfmp.model import plain
 from serfmp.model.events import Event, HandlersChanged, MemberEvent
-from serfmp.model.handler_specs import HandlerSpec
-from serfmp.model.run_policy import BACKOFF_LIMIT, Overflow
+from serfmp.model.handler_specs import MEMBER_KINDS, HandlerSpec
+from serfmp.model.run_policy import UNTIL_DONE, Overflow
 from serfmp.plurals import counted
 from serfmp.process import frames
 from serfmp.process.background import BackgroundThread
@@ -101,7 +102,9 @@ class Worker:
         """Reads the `env_file` of handlers, so that a frozen disk delays no handler without one."""
         self._prepared: deque[Invocation] = deque()
         """Invocations in flight whose `env_file` has been read. Later ones of their groups wait until they start."""
+        self._retries = Retries(self._loop, self._ledger, self._lanes)
         self._recover()
+        self._render_all()
         # Before the hook of the runner, which starts what this one queues.
         self._loop.before_wait.append(self._take_events)
         self._runner = Runner(child, self)
@@ -127,8 +130,7 @@ class Worker:
         now = self._loop.clock()
         for invocation in list(self._ledger.invocations.values()):
             if invocation.retry_at > now:
-                self._lanes.adopt(invocation)
-                self._loop.call_at(invocation.retry_at, partial(self._lanes.requeue, invocation))
+                self._retries.adopt(invocation)
             else:
                 self._drop(self._lanes.push(invocation))
 
@@ -149,6 +151,8 @@ class Worker:
             specs = map(HandlerSpec.from_plain, event.handlers.get(self._child.name, ()))
             self._ledger.change_handlers(event.sequence, specs)
             self._detector.filter_events(self._wanted_events(), lambda _value, _error: None)
+            self._retries.drop_outdated()
+            self._render_all()
         else:
             matching = [spec for spec in self._ledger.handlers for _ in range(spec.runs(event))]
             self._keep_last_event(event, matching)
@@ -202,6 +206,17 @@ class Worker:
                 self._counters["serfmp.events.coalesced"] += 1
                 return
         self._drop(self._lanes.push(invocation))
+        if invocation.spec.template:
+            self._retries.drop_outdated()
+
+    def _render_all(self) -> None:
+        """Run the handlers that keep a file in step with the members: after a start, and after a reload."""
+        for spec in self._ledger.handlers:
+            kinds = [kind for kind in MEMBER_KINDS if spec.template and spec.runs(MemberEvent(0, kind, ()))]
+            if kinds:
+                event = MemberEvent(self._ledger.last_event, kinds[0], ())
+                for invocation in self._record(event, [spec], is_manual=True):
+                    self._queue(invocation, coalesce=False)
 
     def _make_room(self) -> None:
         """Drop queued invocations while the ledger is full.
@@ -299,7 +314,7 @@ class Worker:
         if self._child.is_monitored:
             body = outcome(invocation, result) | {"handler": invocation.spec.title, "event": invocation.given.kind}
             self._child.reporter.publish("handler.ended", body)
-        pause = self._schedule_retry(invocation) if result.reason else None
+        pause = self._retries.schedule(invocation) if result.reason and not self._stopping else None
         if pause is None:
             self._ledger.finish([invocation])
             self._lanes.finish(invocation)
@@ -309,23 +324,10 @@ class Worker:
         if pause is None:
             self._answers.on_result(invocation, result)
         else:
-            left = invocation.spec.queue.retries - invocation.attempt + 1
-            self._log("INFO", f"Script '{invocation.spec.title}' is tried again in {pause:g} s (tries left: {left})")
-
-    def _schedule_retry(self, invocation: Invocation) -> float | None:
-        """Plan the next attempt of a failed invocation. Return the seconds until then, or None if there is none."""
-        policy = invocation.spec.queue
-        if self._stopping or invocation.attempt >= policy.retries:
-            return None
-        pause: float = min(policy.backoff * 2**invocation.attempt, BACKOFF_LIMIT)
-        at = self._loop.clock() + pause
-        if 0.0 < invocation.given.deadline < at:
-            return None
-        self._ledger.retry(invocation, at)
-        self._lanes.hold_for_retry(invocation)
-        self._loop.call_at(at, partial(self._lanes.requeue, invocation))
-        self._counters["serfmp.events.retried"] += 1
-        return pause
+            self._counters["serfmp.events.retried"] += 1
+            retries = invocation.spec.queue.retries
+            left = "" if retries == UNTIL_DONE else f" (tries left: {retries - invocation.attempt + 1})"
+            self._log("INFO", f"Script '{invocation.spec.title}' is tried again in {pause:g} s{left}")
 
     def _compact_ledger(self) -> None:
         if self._table.compact_some():

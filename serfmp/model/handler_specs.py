@@ -41,6 +41,7 @@ from serfmp.model.run_policy import (
     OUTPUT_LIMIT,
     QUEUE_LIMIT,
     SCRIPT_NICE,
+    UNTIL_DONE,
     Limits,
     Order,
     Overflow,
@@ -89,7 +90,8 @@ class Pattern(msgspec.Struct, frozen=True, omit_defaults=True):
         return f"{label}:{self.name}" if self.name else label
 
 
-_MEMBER_EVENTS: Final = tuple(Pattern(kind) for kind in EventKind if kind not in _NAMED)
+MEMBER_KINDS: Final = tuple(kind for kind in EventKind if kind not in _NAMED)
+_MEMBER_EVENTS: Final = tuple(map(Pattern, MEMBER_KINDS))
 """Default filters of handlers that render a file."""
 
 
@@ -231,7 +233,7 @@ def parse_object(value: object) -> HandlerSpec:
     run = RunPolicy(
         timeout=given.get("timeout", OBJECT_TIMEOUT),
         grace=given.get("grace", GRACE),
-        nice=given.get("nice", SCRIPT_NICE),
+        nice=given.get("nice", 0 if is_template else SCRIPT_NICE),
         limits=Limits(**given.get("limits", {})),
         environment=given.get("env"),
         environment_file=given.get("env_file", ""),
@@ -246,7 +248,7 @@ def parse_object(value: object) -> HandlerSpec:
         concurrency=given.get("concurrency", 1 if order in {Order.HANDLER, Order.AGENT} else CONCURRENCY),
         limit=given.get("queue", {}).get("limit", 1 if is_template else QUEUE_LIMIT),
         overflow=policy,
-        retries=given.get("retries", 0),
+        retries=given.get("retries", UNTIL_DONE if is_template else 0),
         backoff=given.get("backoff", BACKOFF),
     )
     return HandlerSpec(patterns, command, name, True, run, queue, template=source)
@@ -326,7 +328,7 @@ def _render(value: object) -> tuple[str, str, tuple[str, ...]]:
     """Return the path of the template, the file to render, and the command that does it."""
     template = build_template(value)
     text = json.dumps(value, sort_keys=True)
-    command = (sys.executable, "-P", "-m", "serfmp", "render", "-once", f"-template={text}")
+    command = (sys.executable, "-P", "-m", "serfmp", "render", "-handler", f"-template={text}")
     return template.source, template.destination, command
 
 

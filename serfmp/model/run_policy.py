@@ -28,6 +28,9 @@ QUEUE_LIMIT: Final = 8192
 BACKOFF: Final = 1.0
 """Default delay before the first retry. It doubles with each further one."""
 
+UNTIL_DONE: Final = 1 << 62
+"""Default number of retries of a handler that renders a file."""
+
 BACKOFF_LIMIT: Final = 300.0
 """Longest delay before a retry."""
 

@@ -10,10 +10,17 @@ import msgspec
 
 from serfmp.durations import parse_duration
 from serfmp.errors import UserError
-from serfmp.model.objects import describe, read_flag, read_object, read_seconds, read_text
+from serfmp.model.objects import describe, read_flag, read_object, read_seconds, read_text, read_whole
 
 WAIT: Final = (0.25, 5.0)
 """Default quiet time after a change: minimum and maximum, in seconds."""
+
+LOADED_AT: Final = "SERFMP_LOADED_AT"
+AGENT_NICE: Final = "SERFMP_AGENT_NICE"
+"""Variables with which the agent starts a renderer: `AgentConfig.loaded_at`, and its own nice value."""
+
+RETRY_LIMIT: Final = 60.0
+"""Maximum seconds between two attempts to bring a file up to date."""
 
 
 class Template(msgspec.Struct, frozen=True):
@@ -38,6 +45,10 @@ class Template(msgspec.Struct, frozen=True):
     """Maximum random delay, so that not all hosts reload a service at the same time."""
     backup: bool = False
     """Whether the previous file is kept as `DESTINATION.bak`."""
+    min_members: int = 0
+    """Number of alive members, including the agent, below which the file stays as it is."""
+    join_timeout: float = 600.0
+    """Maximum time for which the file stays as it is while the agent has not joined its cluster."""
 
 
 def parse_wait(text: str) -> tuple[float, float]:
@@ -81,5 +92,7 @@ CHECKS: Final[dict[str, Any]] = {
     "wait": _wait,
     "splay": read_seconds,
     "backup": read_flag,
+    "min_members": lambda value: read_whole(value, 0, 1 << 20),
+    "join_timeout": read_seconds,
 }
 """Functions that check the values of the keys that are not plain text."""

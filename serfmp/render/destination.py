@@ -1,71 +1,91 @@
-"""Replaces a configuration file and reloads its service, all or nothing.
+"""A file that the renderer writes, with the same care as the agent writes its own (`serfmp.paths`).
 
-1. The new text is written to `.NAME.new` beside the file, with its owner and mode, and synced to the disk.
-2. The check gets this path. If it fails, nothing changes.
-3. The old file is kept as `.NAME.previous`, and the new one renamed into its place.
-4. The service is reloaded. If that fails, the previous file is restored and the service reloaded again.
-
-`.NAME.lock` belongs to one renderer at a time. While a reload is due, it holds the word `reload`: a renderer that finds
-it there follows one that was killed between steps 3 and 4, and reloads the service.
+`.NAME.lock` beside the file belongs to one renderer at a time, and contains the file's `Memory` as JSON. In the first
+format it was empty, or had the word `reload` while one was owed. `.NAME.new` exists while the check runs. If the
+directory cannot be written, both are in a private directory among the temporary files.
 """
 
 from __future__ import annotations
 
-import fcntl
-import grp
+import errno
+import json
 import os
-import pwd
-import signal
-import subprocess
+import stat
 import tempfile
-import time
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
+import msgspec
+
+from serfmp.config.text_files import read_bytes
+from serfmp.digest import short_digest
 from serfmp.errors import UserError
 from serfmp.model.template import Template
+from serfmp.paths import containing_directory, open_file, replace_file
+from serfmp.render.plan import Memory
+from serfmp.system.files import find_group, find_user, lock, read_attributes, write_attributes
 
-OUTPUT_LIMIT: Final = 2000
-"""Maximum number of characters that an error quotes from the output of a command."""
+SIZE_LIMIT: Final = 256 * 1024 * 1024
+"""Maximum size of a destination and of its memory, in bytes."""
 
-LOCK_PERIOD_S: Final = 0.05
-"""Seconds between two attempts to take the lock."""
+NEW_MODE: Final = 0o644
 
-_DUE: Final = b"reload"
+
+class LockedError(UserError):
+    """Another renderer has the lock."""
 
 
 class Destination:
-    """One file. Call `lock` before `update`."""
+    """See `serfmp.render.plan.File`. Call `open` before each attempt, because links and directories may change."""
 
     def __init__(self, path: str) -> None:
-        # A link stays a link: the file that it leads to is replaced.
-        self.path = Path(path).resolve()
-        self._new = self.path.with_name(f".{self.path.name}.new")
-        self._previous = self.path.with_name(f".{self.path.name}.previous")
+        self.path = path
+        self.memory = Memory()
         self._lock = -1
-        self._refused: bytes | None = None
-        """The text that was refused last, so that it is not tried at each change of members."""
+        self._stem = ""
+        """Path of the lock file without `.lock`."""
 
-    def lock(self, limit_s: float) -> None:
-        """Take the lock, and wait for it if another renderer has it. Raise `UserError` after so many seconds."""
-        path = self.path.with_name(f".{self.path.name}.lock")
+    def open(self, *, locks: bool = True) -> None:
+        """Find the file and its memory, and take the lock. Raise `LockedError` or `UserError`."""
+        with _explained("write", self.path), containing_directory(self.path) as (directory, name):
+            with suppress(FileNotFoundError):
+                if not stat.S_ISREG(os.stat(name, dir_fd=directory).st_mode):
+                    raise UserError(f"cannot write {self.path}: it is not a regular file")
+            real = Path(self.path).resolve()
+            stem = str(real.with_name(f".{real.name}"))
+            if not os.access(real.parent, os.W_OK) and not os.access(f"{stem}.lock", os.W_OK):
+                stem = f"{tempfile.gettempdir()}/serfmp-render-{os.geteuid()}/{short_digest(bytes(real))}"
+                with containing_directory(stem, make_mode=0o700, private=True):
+                    pass
+        with _explained("open", f"{stem}.lock"):
+            self._open_lock(stem, locks)
+
+    def _open_lock(self, stem: str, locks: bool) -> None:
+        flags = os.O_RDWR | os.O_CREAT if locks else os.O_RDONLY
         try:
-            self._lock = os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
-        except OSError as error:
-            raise UserError(f"cannot create {path}: {error.strerror}") from None
-        until = time.monotonic() + limit_s
-        while True:
-            try:
-                fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            except BlockingIOError:
-                if time.monotonic() >= until:
-                    self.close()
-                    raise UserError(f"{self.path}: another renderer keeps this file up to date") from None
-                time.sleep(LOCK_PERIOD_S)
-            else:
+            descriptor = open_file(f"{stem}.lock", flags | os.O_NONBLOCK)
+        except (FileNotFoundError, PermissionError):
+            if locks:
+                raise
+            return
+        with open(descriptor, "rb") as file:  # noqa: PTH123  a descriptor
+            if self._lock >= 0 and os.path.sameopenfile(descriptor, self._lock):
                 return
+            status = os.fstat(descriptor)
+            if not stat.S_ISREG(status.st_mode) or status.st_nlink > 1:
+                raise OSError(errno.EINVAL, "it is not a regular file with one name; remove it")
+            try:
+                if locks:
+                    lock(descriptor, wait=False)
+            except BlockingIOError:
+                raise LockedError(f"{self.path}: another renderer keeps this file up to date") from None
+            known, self.memory = self.memory, _decode(file.read(SIZE_LIMIT))
+            self.close()
+            self._lock, self._stem = os.dup(descriptor), stem
+        if locks and self.memory == Memory():
+            self.remember(known)  # the lock file was removed, or the path leads to a new directory
 
     def close(self) -> None:
         """Release the lock."""
@@ -73,156 +93,95 @@ class Destination:
             os.close(self._lock)
             self._lock = -1
 
-    def read(self) -> bytes | None:
-        """Return the present content; None if there is no file."""
+    def remember(self, memory: Memory) -> None:
+        """Store another memory."""
+        if memory != self.memory:
+            members = None if memory.members is None else sorted(memory.members)
+            data = json.dumps({**msgspec.structs.asdict(memory), "members": members}).encode()
+            with _explained("write", f"{self._stem}.lock"):
+                # It grows first, so that a full disk leaves the old memory. Blanks behind JSON are valid.
+                size = os.fstat(self._lock).st_size
+                for part, offset in ((b" " * (len(data) - size), size), (data.ljust(size), 0)):
+                    if os.pwrite(self._lock, part, offset) < len(part):
+                        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+                os.ftruncate(self._lock, len(data))
+            self.memory = memory
+
+    def read(self) -> tuple[bytes | None, int]:
+        """Return the content, or None without a file, and the serial. Without a memory that is the file's time."""
+        with _explained("read", self.path), suppress(FileNotFoundError):
+            content = read_bytes(self.path, SIZE_LIMIT, opener=open_file, regular_only=True)
+            return content, self.memory.serial or int(Path(self.path).stat().st_mtime)
+        return None, self.memory.serial or 0
+
+    def has_rights(self, template: Template) -> bool:
+        """Return whether mode and owner are those of the template."""
+        with _explained("read", self.path):
+            status = Path(self.path).stat()
+        user, group = find_owner(template.owner)
+        has_owner = user in {-1, status.st_uid} and group in {-1, status.st_gid}
+        return has_owner and template.mode in {None, stat.S_IMODE(status.st_mode)}
+
+    def write(self, content: bytes, template: Template) -> None:
+        """Replace the file."""
+        uid, gid = find_owner(template.owner)
+        with _explained("write" if not template.owner else f"write with the owner {template.owner}", self.path):
+            os.close(replace_file(self.path, content, mode=template.mode, uid=uid, gid=gid, default_mode=NEW_MODE))
+
+    def back_up(self, content: bytes, template: Template) -> None:
+        """Write `NAME.bak`."""
+        self._write_beside(f"{Path(self.path).resolve()}.bak", content, template)
+
+    def _write_beside(self, path: str, content: bytes, template: Template) -> None:
+        """Write a new file with the rights that the destination has or gets. If that is not allowed, it is private."""
+        (uid, gid), mode = find_owner(template.owner), NEW_MODE
+        with _explained("write", path), ExitStack() as stack:
+            Path(path).unlink(missing_ok=True)
+            new = replace_file(path, content)
+            stack.callback(os.close, new)
+            with suppress(PermissionError):
+                with suppress(FileNotFoundError):
+                    old = open_file(self.path, os.O_RDONLY | os.O_NONBLOCK)
+                    stack.callback(os.close, old)
+                    status = os.fstat(old)
+                    mode = status.st_mode & 0o777
+                    os.fchown(new, status.st_uid, status.st_gid)
+                    write_attributes(new, read_attributes(old))
+                os.fchown(new, uid, gid)
+                os.fchmod(new, mode if template.mode is None else template.mode)
+
+    @contextmanager
+    def stage(self, content: bytes, template: Template) -> Iterator[str]:
+        """Provide the path of a temporary file with this content, and the rights that the file will have."""
+        path = Path(f"{self._stem}.new")
         try:
-            return self.path.read_bytes()
-        except FileNotFoundError:
-            return None
-        except OSError as error:
-            raise UserError(f"cannot read {self.path}: {error.strerror}") from None
-
-    @property
-    def serial(self) -> int:
-        """A number that grows with each change of the file: the Unix time of its last change; 0 without a file."""
-        try:
-            return int(self.path.stat().st_mtime)
-        except OSError:
-            return 0
-
-    def update(self, render: Callable[[int], bytes], template: Template) -> bool:
-        """Make what `render` returns the content of the file, and reload the service if it changed.
-
-        `render` gets the serial for the new file. A file that would differ in its serial alone does not change. Return
-        whether the file changed. Raise `UserError` if the old file stays or was restored.
-        """
-        serial = self.serial
-        content = render(serial)
-        if content == self._refused:
-            return False
-        is_same = self.read() == content
-        is_due = os.pread(self._lock, len(_DUE), 0) == _DUE
-        if is_same and not is_due:
-            return False
-        if not is_same:
-            new_serial = max(serial + 1, int(time.time()))
-            # Most files do not show their serial, and rendering takes time.
-            new = render(new_serial) if str(serial).encode() in content else content
-            try:
-                self._replace(new, new_serial, template)
-            except OSError as error:
-                raise UserError(f"cannot replace {self.path}: {error.strerror}") from None
-            except UserError:
-                self._refused = content
-                raise
-        if template.reload:
-            self._refused = content
-            self._reload(template)
-        self._refused = None
-        with suppress(FileNotFoundError):
-            if template.backup:
-                self._previous.replace(f"{self.path}.bak")
-            else:
-                self._previous.unlink()
-        return True
-
-    def _replace(self, content: bytes, serial: int, template: Template) -> None:
-        with suppress(FileNotFoundError):
-            self._new.unlink()
-        descriptor = os.open(self._new, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
-        with open(descriptor, "wb") as file:  # noqa: PTH123  a descriptor
-            file.write(content)
-            file.flush()
-            self._set_rights(descriptor, template)
-            os.utime(descriptor, (serial, serial))
-            os.fsync(descriptor)
-        if template.check:
-            failure = run(template.check, template.check_timeout, str(self._new))
-            if failure:
-                self._new.unlink()
-                raise UserError(f"{self.path} is unchanged: the check of the new file {failure}")
-        with suppress(FileNotFoundError):
-            self._previous.unlink()
-        with suppress(FileNotFoundError):
-            os.link(self.path, self._previous)
-        self._set_due(bool(template.reload))
-        self._new.replace(self.path)
-        directory = os.open(self.path.parent, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-        try:
-            os.fsync(directory)
+            self._write_beside(str(path), content, template)
+            yield str(path)
         finally:
-            os.close(directory)
-
-    def _reload(self, template: Template) -> None:
-        failure = run(template.reload, template.reload_timeout)
-        if not failure:
-            self._set_due(False)
-            return
-        try:
-            self._previous.replace(self.path)
-        except FileNotFoundError:
-            self._set_due(False)
-            raise UserError(f"{self.path} was written, but the reload {failure}") from None
-        second = run(template.reload, template.reload_timeout)
-        self._set_due(False)
-        result = f"the reload with it {second}" if second else "the service was reloaded with it"
-        raise UserError(f"{self.path}: the reload {failure}\nThe previous file was restored, and {result}")
-
-    def _set_due(self, is_due: bool) -> None:
-        if is_due:
-            os.pwrite(self._lock, _DUE, 0)
-        else:
-            os.ftruncate(self._lock, 0)
-
-    def _set_rights(self, descriptor: int, template: Template) -> None:
-        try:
-            status = self.path.stat()
-            user, group, mode = status.st_uid, status.st_gid, status.st_mode & 0o777
-        except FileNotFoundError:
-            user, group, mode = -1, -1, 0o644
-        if template.owner:
-            user, group = _owner(template.owner, user, group)
-        os.fchown(descriptor, user, group)
-        os.fchmod(descriptor, mode if template.mode is None else template.mode)
+            with suppress(OSError):
+                path.unlink()
 
 
-def run(command: str, timeout_s: float, *arguments: str) -> str:
-    """Run a shell command with further arguments, and return why it failed; empty if it did not.
-
-    Its output goes to a file, because a service that the command starts may keep it open.
-    """
-    words = f'{command} "$@"' if arguments else command
-    with tempfile.TemporaryFile() as output:
-        process = subprocess.Popen(
-            ["/bin/sh", "-c", words, "sh", *arguments],
-            stdin=subprocess.DEVNULL,
-            stdout=output,
-            stderr=subprocess.STDOUT,
-            start_new_session=True,
-        )
-        try:
-            code = process.wait(timeout_s)
-            failure = f"failed with exit code {code}" if code > 0 else f"was killed by signal {-code}" if code else ""
-        except subprocess.TimeoutExpired:
-            with suppress(ProcessLookupError):
-                os.killpg(process.pid, signal.SIGKILL)
-            process.wait()
-            failure = f"did not end within {timeout_s:g} s"
-        if not failure:
-            return ""
-        end = output.seek(0, os.SEEK_END)
-        output.seek(max(0, end - OUTPUT_LIMIT))
-        text = output.read().decode(errors="replace").strip()
-    return f"{failure} ({command})" + (f":\n{text}" if text else "")
-
-
-def _owner(text: str, user: int, group: int) -> tuple[int, int]:
-    name, _, group_name = text.partition(":")
+def find_owner(text: str) -> tuple[int, int]:
+    """Return the numbers of `USER:GROUP`, with -1 for a missing part. Raise `UserError`."""
+    user, _, group = text.partition(":")
     try:
-        if name:
-            user = int(name) if name.isdigit() else pwd.getpwnam(name).pw_uid
-        if group_name:
-            group = int(group_name) if group_name.isdigit() else grp.getgrnam(group_name).gr_gid
+        return find_user(user) if user else -1, find_group(group) if group else -1
     except KeyError:
         raise UserError(f"owner '{text}': there is no such user or group") from None
-    return user, group
+
+
+def _decode(stored: bytes) -> Memory:
+    """Return a stored memory. One that is damaged, or has the first format, shows only that a reload may be owed."""
+    try:
+        return msgspec.convert(json.loads(stored), Memory)
+    except (ValueError, RecursionError):
+        return Memory(is_owed=bool(stored.strip()))
+
+
+@contextmanager
+def _explained(action: str, path: str) -> Iterator[None]:
+    try:
+        yield
+    except (OSError, OverflowError) as error:
+        raise UserError(f"cannot {action} {path}: {getattr(error, 'strerror', None) or error}") from None

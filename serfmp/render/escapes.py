@@ -4,7 +4,8 @@ Every node chooses its own name and tags. A template that inserts them as they a
 the file. Each filter here returns text that cannot end the word, string or label in which the template inserts it.
 
 `haproxy_name` and `zone_label` replace characters. Different names must not become the same label, so a label that
-differs from its name ends in a digest of the name.
+differs from its name ends in a digest of the name. A node can still choose the name that another one's label has; the
+filter `labeled` separates them.
 """
 
 from __future__ import annotations
@@ -26,6 +27,8 @@ LABEL_LIMIT: Final = 63
 ADDRESSES_CACHED: Final = 16384
 """Maximum number of addresses that are remembered as valid: checking one takes 10 µs."""
 
+_ZONE: Final = re.compile(r"[A-Za-z0-9_.-]+")
+"""The interface behind the `%` of an IPv6 address. Python accepts any text there."""
 _NOT_HAPROXY: Final = re.compile(r"[^A-Za-z0-9_.:-]")
 _NOT_LABEL: Final = re.compile(r"[^a-z0-9-]")
 _NOT_YAML: Final = re.compile(r"[\x7f-\x9f\u2028\u2029\ufeff\ufffe\uffff]")
@@ -36,7 +39,7 @@ def haproxy_name(value: object) -> str:
     """Return a name for a server, backend or frontend of haproxy."""
     text = str(value)
     name = _NOT_HAPROXY.sub("_", text)
-    return name if name == text and name else f"{name}-{_digest(text)}"
+    return name if name == text and name else f"{name}-{digest(text)}"
 
 
 def zone_label(value: object) -> str:
@@ -45,8 +48,8 @@ def zone_label(value: object) -> str:
     label = _NOT_LABEL.sub("-", text.lower()).strip("-")
     if label == text.lower() and 0 < len(label) <= LABEL_LIMIT:
         return label
-    digest = _digest(text)
-    return f"{label[: LABEL_LIMIT - len(digest) - 1].rstrip('-')}-{digest}".lstrip("-")
+    suffix = digest(text)
+    return f"{label[: LABEL_LIMIT - len(suffix) - 1].rstrip('-')}-{suffix}".lstrip("-")
 
 
 def shell(value: object) -> str:
@@ -72,22 +75,28 @@ def to_yaml(value: object) -> str:
 def is_port(value: object) -> bool:
     """Return whether the value is a port number, also as text. An undefined value is none."""
     text = str(value) if isinstance(value, str | int) and not isinstance(value, bool) else ""
-    return text.isascii() and text.isdigit() and 0 < int(text) < 65536
+    return text.isascii() and text.isdigit() and len(text) <= 16 and 0 < int(text) < 65536
+
+
+def is_ip(value: object) -> bool:
+    """Return whether the value is an IP address as text, without an interface. An undefined value is none."""
+    return isinstance(value, str) and _is_address(value)
 
 
 def is_ipv6(value: object) -> bool:
-    """Return whether the value is an IPv6 address as text. An undefined value is none."""
-    try:
-        return isinstance(value, str) and ipaddress.ip_address(value).version == 6
-    except ValueError:
-        return False
+    """Return whether the value is such an address of IPv6."""
+    return is_ip(value) and ":" in str(value)
 
 
-def host_port(address: str, port: object) -> str:
+def host_port(address: object, port: object) -> str:
     """Return `address:port`, with brackets around an IPv6 address. Raise `UserError` if they are none."""
     if not is_port(port):
-        raise UserError(f"{port!r} is not a port number (1 to 65535)")
-    return f"{_host(address)}:{port}"
+        raise UserError(f"{str(port)!r} is not a port number (1 to 65535)")
+    text = str(address)
+    host, percent, zone = text.partition("%")
+    if not is_ip(host) or (percent and not (":" in host and _ZONE.fullmatch(zone))):
+        raise UserError(f"{text!r} is not an IP address")
+    return f"{f'[{text}]' if ':' in host else text}:{int(str(port))}"
 
 
 ESCAPES: Final[Mapping[str, Callable[..., str]]] = {
@@ -100,17 +109,20 @@ ESCAPES: Final[Mapping[str, Callable[..., str]]] = {
 }
 """The filters by their names in templates."""
 
+TESTS: Final[Mapping[str, Callable[[object], bool]]] = {"ip": is_ip, "ipv6": is_ipv6, "port": is_port}
+
 
 @lru_cache(maxsize=ADDRESSES_CACHED)
-def _host(address: str) -> str:
+def _is_address(text: str) -> bool:
     try:
-        ipaddress.ip_address(address)
+        ipaddress.ip_address(text)
     except ValueError:
-        raise UserError(f"{address!r} is not an IP address") from None
-    return f"[{address}]" if is_ipv6(address) else address
+        return False
+    return "%" not in text
 
 
-def _digest(text: str) -> str:
+def digest(text: str) -> str:
+    """Return eight characters that depend on the text."""
     return f"{zlib.crc32(text.encode(errors='surrogateescape')):08x}"
 
 

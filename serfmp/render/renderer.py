@@ -1,276 +1,289 @@
-"""Keeps the files of some templates up to date, for as long as it runs.
+"""Drives the core (`serfmp.render.plan`) with the members of an agent, real files, commands and signals.
 
-Everything happens on one thread. While a check or a reload runs, events wait in the connection; the next rendering
-includes them, because it reads the members again.
+Everything happens on one thread, which waits for the agent, for the next attempt, and for signals. The end of a command
+is a signal, too. All ended children are collected, because the renderer may be the first process of a container.
 """
 
 from __future__ import annotations
 
-import contextlib
-import difflib
 import math
 import os
-import random
+import select
 import signal
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Generator, Iterator
+from contextlib import contextmanager, suppress
+from enum import Enum
 from functools import partial
 from pathlib import Path
-from typing import Any, Final
+from random import Random
+from typing import Final
 
-from serfmp.client import ClientError, Member
-from serfmp.client.watch import Change, MemberWatch
+from msgspec.structs import replace
+
+from serfmp.client import ClientError
 from serfmp.errors import UserError
-from serfmp.model.template import Template
-from serfmp.render.destination import Destination
-from serfmp.render.templates import Node, RoundTrip, Source, TextMap
+from serfmp.model.template import LOADED_AT, Template
+from serfmp.plurals import counted
+from serfmp.render.cluster import Cluster, describe_changes
+from serfmp.render.commands import RunningCommand
+from serfmp.render.destination import Destination, LockedError
+from serfmp.render.plan import Command, Draft, HeldError, Schedule, View, change, draft
+from serfmp.render.templates import Source
 
-NAMES_SHOWN: Final = 10
-"""Maximum number of members of each kind in a log line."""
+LOCK_WAIT: Final = 60.0
+"""Seconds for which a single run waits for another renderer of the same file."""
 
-_VERBS: Final = {
-    "member-join": "joined",
-    "member-leave": "left",
-    "member-failed": "failed",
-    "member-reap": "removed",
-}
-"""Words for changes in a log line."""
+HELD_WAIT: Final = 2.5
+"""Seconds for which a single run waits for a join, which takes a moment after the start of an agent."""
+
+STOP_WAIT: Final = 1.0
+"""Seconds that commands have to end after SIGTERM."""
 
 Log = Callable[[str, str], None]
 """Writes a line: level and text."""
 
 
-class QuietTime:
-    """Decides when a template is rendered after members have changed, which often happens together.
+class Mode(Enum):
+    """How long the renderer runs."""
 
-    It is rendered when nothing has changed for the time `minimum`, and at the latest `maximum` after the first change.
-    Times are seconds of a monotonic clock.
-    """
-
-    def __init__(self, minimum: float, maximum: float, splay: float = 0.0) -> None:
-        self._minimum = minimum
-        self._maximum = maximum
-        self._splay = splay
-        self._latest = self._delay = 0.0
-        self.due = 0.0
-        """When to render: at once at first, later infinity if nothing has changed."""
-
-    def change(self, now: float, *, is_gap: bool = False) -> None:
-        """Note a change of members at this time.
-
-        `is_gap`: members are missing without having left or failed. An agent that was restarted has not joined the
-        cluster again yet, so wait for the maximum time.
-        """
-        if self.due == math.inf:
-            self._latest = now + self._maximum
-            self._delay = random.uniform(0.0, self._splay)
-        self.due = (self._latest if is_gap else min(now + self._minimum, self._latest)) + self._delay
-
-    def reset(self) -> None:
-        """Wait for the next change."""
-        self.due = math.inf
+    FOLLOW = "until it is stopped"
+    ONCE = "one attempt for each group, at once"
+    HANDLER = "one attempt for each group, after its quiet time"
 
 
-class _Task:
-    """A template, its file, and the changes of members since it was rendered."""
+class _Stopped(BaseException):
+    """SIGTERM has interrupted a call to the agent, or a template."""
 
-    def __init__(self, template: Template, destination: Destination, round_trip_s: RoundTrip) -> None:
-        self.template = template
-        self.destination = destination
-        self.source = Source(template.source, round_trip_s)
-        self.quiet = QuietTime(*template.wait, template.splay)
-        self.changes: dict[str, Change] = {}
+
+class _Group:
+    """Templates with one reload command, and the attempt that is running."""
+
+    def __init__(self, parts: list[tuple[Template, Source, Destination]]) -> None:
+        self.parts = parts
+        self.files = {file for _, _, file in parts}
+        self.schedule = Schedule([template for template, _, _ in parts], Random())
+        self.steps: Generator[Command, str, None] | None = None
+        self.command: RunningCommand | None = None
+        self.error: UserError | None = None
+        self.shown: dict[str, str] | None = None
+        """Statuses of the members in the last attempt that succeeded."""
 
 
 class Renderer:
-    """Renders templates with the members that `watch` follows.
+    """Renders the templates that `read` returns, at the start and after each SIGHUP."""
 
-    `read` returns the templates, at the start and at each reload of the settings. `lock_limit_s` is how long to wait
-    for another renderer of the same file; None takes no lock, for `diff`.
-    """
-
-    def __init__(
-        self, read: Callable[[], list[Template]], watch: MemberWatch, log: Log, *, lock_limit_s: float | None = 0.0
-    ) -> None:
+    def __init__(self, read: Callable[[], list[Template]], cluster: Cluster, log: Log) -> None:
         self._read = read
-        self._watch = watch
+        self._cluster = cluster
         self._log = log
-        self._lock_limit_s = lock_limit_s
-        self._nodes: dict[str, Node] = {}
-        self._own = ""
-        self._destinations: dict[Path, Destination] = {}
-        self._tasks: list[_Task] = []
-        self._is_stopping = self._must_read = False
-        self._is_connected = True
-        self._set_templates(read())
+        self._files: dict[str, Destination] = {}
+        self._groups = self._make_groups(is_strict=False)
+        self._running: list[_Group] = []
+        self._mode = Mode.FOLLOW
+        self._began = time.monotonic()
+        self._errors: list[UserError] = []
+        """Errors with which the groups of a single run have ended."""
+        self._stop_at = math.inf
+        self._must_read = self._is_interruptible = False
 
-    def close(self) -> None:
-        """Release the locks of all files."""
-        for destination in self._destinations.values():
-            destination.close()
-        self._destinations.clear()
+    def _make_groups(self, *, is_strict: bool) -> list[_Group]:
+        """Read settings and templates. `is_strict`: raise the mistake of a template, instead of keeping it."""
+        groups: dict[object, list[tuple[Template, Source, Destination]]] = {}
+        seen: set[str] = set()
+        for template in self._read():
+            real = os.path.realpath(template.destination)
+            if real in seen:
+                raise UserError(f"two templates have the destination {real}")
+            seen.add(real)
+            source = Source(template.source, self._cluster.round_trip_s, partial(self._log, "WARN"))
+            if is_strict and source.error is not None:
+                raise source.error
+            path = str(Path(template.destination).absolute())
+            file = self._files.setdefault(path, Destination(path))
+            groups.setdefault(template.reload.strip() or file, []).append((template, source, file))
+        return [_Group(parts) for parts in groups.values()]
 
-    # --- once ---------------------------------------------------------------------------------------------------------
-
-    def run_once(self) -> bool:
-        """Render everything now. Return whether all went well. Raise `ClientError` if the agent does not answer."""
-        self._refresh()
-        results = [self._update(task) for task in self._tasks]
-        return all(results)
-
-    def diff(self) -> str:
-        """Return what would change in the files, as a unified diff. Raise errors of the agent and of templates."""
-        self._refresh()
-        parts = []
-        for task in self._tasks:
-            path = task.destination.path
-            old, new = task.destination.read() or b"", self._render(task, task.destination.serial)
-            before = old.decode(errors="replace").splitlines(keepends=True)
-            after = new.decode(errors="replace").splitlines(keepends=True)
-            parts += [
-                line if line.endswith("\n") else f"{line}\n\\ No newline at end of file\n"
-                for line in difflib.unified_diff(before, after, str(path), f"{path} (new)")
+    def _draft(self, group: _Group, *, locks: bool = True) -> tuple[list[Draft], View]:
+        """Render the files of a group. Raise `UserError` or `ClientError`."""
+        for file in group.files:
+            file.open(locks=locks)
+        if self._mode is Mode.HANDLER:
+            group.parts = [(part[0], self._keep_source(*part), part[2]) for part in group.parts]
+        with self._interruptible():
+            view, nodes = self._cluster.look()
+            drafts = [
+                draft(template, file, partial(source.render, nodes, view.own), view.now)
+                for template, source, file in group.parts
             ]
-        return "".join(parts)
+        return drafts, view
 
-    # --- until it is stopped ------------------------------------------------------------------------------------------
+    def _keep_source(self, template: Template, source: Source, file: Destination) -> Source:
+        """Return the template of a handler as it was at the agent's start, or at its last reload without a mistake."""
+        memory, loaded_at = file.memory, os.environ.get(LOADED_AT, "")
+        if not loaded_at or memory.loaded_at != loaded_at or not memory.texts:
+            texts = source.texts if source.error is None else memory.texts
+            file.remember(replace(memory, loaded_at=loaded_at, texts=dict(texts)))
+            return source  # a mistake fails this run, so that the agent logs it; the retry has the old template
+        return Source(template.source, self._cluster.round_trip_s, partial(self._log, "WARN"), memory.texts)
 
-    def run(self) -> None:
-        """Follow the cluster until SIGTERM or SIGINT. SIGHUP reads settings and templates again."""
-        wake, write = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
+    def preview(self) -> Iterator[tuple[Draft, View]]:
+        """Render all files, and change nothing. Raise `UserError` or `ClientError`."""
+        for group in self._groups:
+            drafts, view = self._draft(group, locks=False)
+            yield from ((item, view) for item in drafts)
+
+    # --- the loop -----------------------------------------------------------------------------------------------------
+
+    def run(self, mode: Mode) -> list[UserError]:
+        """Run until SIGTERM or SIGINT, or the end of a single run. Return its errors, which were logged."""
+        self._mode = mode
+        wake, write = os.pipe()
+        for descriptor in (wake, write):
+            os.set_blocking(descriptor, False)
         signal.set_wakeup_fd(write, warn_on_full_buffer=False)
-        for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
+        for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGCHLD):
             signal.signal(number, self._on_signal)
-        signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGHUP})
-        while not self._is_stopping:
-            if self._must_read:
-                self._reload()
-            due = self._next_due()
-            if due is not None and due <= time.monotonic():
-                self._render_due()
-            elif self._watch.wait(due, wake):
-                self._take_changes()
-            with contextlib.suppress(BlockingIOError):
-                os.read(wake, 4096)
-            self._report_connection()
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGHUP, signal.SIGCHLD})
+        for group in self._groups:
+            if mode is Mode.HANDLER:
+                group.schedule.begin()
+                group.schedule.note_change(time.monotonic())
+            elif mode is Mode.FOLLOW:
+                self._refuse_second_renderer(group)
+        while self._running or (self._groups and self._stop_at == math.inf):
+            with suppress(_Stopped):
+                self._iterate(wake)
+        return self._errors if mode is Mode.FOLLOW or not self._groups else [UserError("interrupted")]
 
-    def _on_signal(self, number: int, _frame: Any) -> None:
-        if number == signal.SIGHUP:
-            self._must_read = True
+    def _refuse_second_renderer(self, group: _Group) -> None:
+        for file in group.files:
+            try:
+                file.open()
+            except LockedError:
+                raise
+            except UserError:
+                continue  # the first attempt logs it
+
+    def _iterate(self, wake: int) -> None:
+        now, is_stopping = time.monotonic(), self._stop_at < math.inf
+        if self._must_read:
+            self._reload()
+        busy = {file for group in self._running for file in group.files}
+        can_start = self._cluster.is_connected or self._mode is not Mode.FOLLOW
+        idle = [group for group in self._groups if can_start and not is_stopping and not group.files & busy]
+        first = min(idle, key=lambda group: group.schedule.due, default=None)
+        deadlines = [min(group.command.deadline, self._stop_at) for group in self._running if group.command]
+        until = min([math.inf if first is None else first.schedule.due, *deadlines])
+        if first is not None and first.schedule.due <= now:
+            first.schedule.begin()
+            first.steps = self._attempt(first)
+            self._advance(first, None)
+        elif is_stopping:
+            select.select([wake], [], [], max(0.0, min(until, self._stop_at) - now))
         else:
-            self._is_stopping = True
+            with self._interruptible():
+                self._cluster.wait(until, wake)
+        if self._cluster.take_change():
+            for group in self._groups:
+                group.schedule.note_change(time.monotonic())
+        with suppress(BlockingIOError):
+            os.read(wake, 4096)
+        self._collect()
 
-    def _next_due(self) -> float | None:
-        """Return when to render next; None while the members are unknown."""
-        if self._watch.error is not None or not self._watch.members:
-            return None
-        return min(task.quiet.due for task in self._tasks)
+    def _on_signal(self, number: int, _frame: object) -> None:
+        if number == signal.SIGHUP:
+            self._must_read = self._mode is Mode.FOLLOW
+        elif number != signal.SIGCHLD:
+            self._stop_at = min(self._stop_at, time.monotonic() + STOP_WAIT)
+            if self._is_interruptible:
+                self._is_interruptible = False
+                raise _Stopped
 
-    def _take_changes(self) -> None:
+    @contextmanager
+    def _interruptible(self) -> Iterator[None]:
         try:
-            changes = self._refresh()
-        except ClientError:
-            return
-        now = time.monotonic()
-        for task in self._tasks:
-            for change in changes:
-                first = task.changes.get(change.name)
-                task.changes[change.name] = change._replace(before=first.before) if first else change
-            if changes:
-                task.quiet.change(now, is_gap=any(change.after is None for change in changes))
-
-    def _render_due(self) -> None:
-        now = time.monotonic()
-        for task in self._tasks:
-            if task.quiet.due <= now:
-                task.quiet.reset()
-                self._update(task)
-
-    def _update(self, task: _Task) -> bool:
-        """Render one template. Return False, and log why, if that failed."""
-        changes, task.changes = task.changes, {}
-        try:
-            if task.destination.update(partial(self._render, task), task.template):
-                done = "written, and its service reloaded" if task.template.reload else "written"
-                self._log("INFO", f"{task.destination.path}: {done}{describe_changes(changes.values())}")
-        except UserError as error:
-            self._log("ERR", str(error))
-            return False
-        return True
-
-    def _render(self, task: _Task, serial: int) -> bytes:
-        text = task.source.render(self._nodes.values(), self._nodes.get(self._own), serial)
-        return text.encode(errors="surrogateescape")
-
-    def _refresh(self) -> list[Change]:
-        changes = self._watch.refresh()
-        for change in changes:
-            if change.after is None:
-                self._nodes.pop(change.name, None)
-            else:
-                self._nodes[change.name] = _node(change.after)
-        if any(change.before is None or change.after is None for change in changes):
-            self._nodes = dict(sorted(self._nodes.items()))
-        if not self._own or self._own not in self._nodes:
-            self._own = self._watch.agent_name()
-        return changes
+            self._is_interruptible = True
+            if self._stop_at < math.inf:
+                raise _Stopped
+            yield
+        finally:
+            self._is_interruptible = False
 
     def _reload(self) -> None:
         self._must_read = False
         try:
-            self._set_templates(self._read())
+            self._groups = self._make_groups(is_strict=True)
         except UserError as error:
             self._log("ERR", f"the settings are unchanged: {error}")
-            return
-        self._log("INFO", f"settings and {len(self._tasks)} templates were read again")
-
-    def _set_templates(self, templates: list[Template]) -> None:
-        paths = [Path(template.destination).resolve() for template in templates]
-        for path in paths:
-            if paths.count(path) > 1:
-                raise UserError(f"two templates have the destination {path}")
-        opened: dict[Path, Destination] = {}
-        with contextlib.ExitStack() as on_error:
-            for path in paths:
-                destination = self._destinations.get(path) or Destination(str(path))
-                if path not in self._destinations and self._lock_limit_s is not None:
-                    destination.lock(self._lock_limit_s)
-                    on_error.callback(destination.close)
-                opened[path] = destination
-            on_error.pop_all()
-        for path, destination in self._destinations.items():
-            if path not in opened:
-                destination.close()
-        self._destinations = opened
-        self._tasks = [
-            _Task(template, opened[path], self._watch.round_trip_s)
-            for template, path in zip(templates, paths, strict=True)
-        ]
-
-    def _report_connection(self) -> None:
-        error = self._watch.error
-        if (error is None) == self._is_connected:
-            return
-        self._is_connected = error is None
-        if error is None:
-            self._log("INFO", "connected to the agent again")
+            self._groups = [_Group(group.parts) for group in self._groups]  # they are due at once
         else:
-            self._log("WARN", f"no connection to the agent, trying again: {error}")
+            count = counted(sum(len(group.parts) for group in self._groups), "template")
+            self._log("INFO", f"settings and {count} were read again")
 
+    def _collect(self) -> None:
+        """Continue the attempts whose commands have ended or are too late, and release files that are not used."""
+        statuses = {}
+        with suppress(ChildProcessError):
+            while (ended := os.waitpid(-1, os.WNOHANG))[0]:
+                statuses[ended[0]] = ended[1]
+        for group in list(self._running):
+            command, now = group.command, time.monotonic()
+            if command is not None and (command.pid in statuses or now >= min(command.deadline, self._stop_at)):
+                self._running.remove(group)
+                failure = command.end(statuses.get(command.pid))
+                if command.pid in statuses or now < self._stop_at:
+                    self._advance(group, failure)
+                elif group.steps is not None:
+                    group.steps.close()  # the reload stays owed
+        used = {file for group in (*self._groups, *self._running) for file in group.files}
+        for path in [path for path, file in self._files.items() if file not in used]:
+            self._files.pop(path).close()
 
-def describe_changes(changes: Iterable[Change]) -> str:
-    """Return which members came and went, such as ` (joined: web3; failed: web1)`; empty without a change."""
-    names: dict[str, list[str]] = {}
-    for change in changes:
-        if change.before == change.after:
-            continue
-        names.setdefault(_VERBS.get(change.kind, "changed"), []).append(change.name)
-    parts = []
-    for verb, found in names.items():
-        rest = len(found) - NAMES_SHOWN
-        parts.append(f"{verb}: {', '.join(found[:NAMES_SHOWN])}{f' and {rest} more' if rest > 0 else ''}")
-    return f" ({'; '.join(parts)})" if parts else ""
+    # --- attempts -----------------------------------------------------------------------------------------------------
 
+    def _attempt(self, group: _Group) -> Generator[Command, str, None]:
+        try:
+            drafts, view = self._draft(group)
+        except ClientError as error:
+            raise UserError(f"cannot read the members: {error}") from None
+        was_reloaded = yield from change(drafts, view)
+        changes = describe_changes(group.shown, view.statuses)
+        group.shown = dict(view.statuses)
+        written = ", ".join(item.file.path for item in drafts if item.new != item.old)
+        if written:
+            self._log("INFO", f"{written}: written{', and its service reloaded' if was_reloaded else ''}{changes}")
+        elif was_reloaded:
+            self._log("INFO", f"{drafts[0].file.path}: its service was reloaded")
 
-def _node(member: Member) -> Node:
-    return Node(member.name, member.address, member.port, member.status, TextMap(member.tags))
+    def _advance(self, group: _Group, failure: str | None) -> None:
+        """Continue an attempt with the result of its last command, until its next command runs or it ends."""
+        error = None
+        try:
+            while group.steps is not None:
+                command = next(group.steps) if failure is None else group.steps.send(failure)
+                try:
+                    group.command = RunningCommand(command)
+                except (OSError, ValueError) as fault:
+                    failure = f"could not be started: {fault}"
+                else:
+                    self._running.append(group)
+                    return
+        except StopIteration:
+            pass
+        except UserError as fault:
+            error = fault
+        self._end(group, error)
+
+    def _end(self, group: _Group, error: UserError | None) -> None:
+        now, is_held = time.monotonic(), isinstance(error, HeldError)
+        if self._mode is not Mode.FOLLOW:
+            if now < self._began + (HELD_WAIT if is_held else LOCK_WAIT if isinstance(error, LockedError) else 0):
+                group.schedule.end(now, HeldError())
+                return
+            self._groups.remove(group)
+            self._errors += [] if error is None else [error]
+        if error is not None and not (is_held and str(error) == str(group.error)):
+            self._log("WARN" if is_held else "ERR", str(error))
+        group.error = error
+        group.schedule.end(now, error)

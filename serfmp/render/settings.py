@@ -1,6 +1,6 @@
 """Reads the templates of `serfmp render` from flags and from a TOML file.
 
-A file has one table `[[template]]` for each template, and may set `wait` and `splay` for all of them before the first
+A file has one table `[[template]]` for each template, and may set `SHARED` keys for all of them before the first
 table. Every error names the file, the line and the key.
 """
 
@@ -9,17 +9,18 @@ from __future__ import annotations
 import json
 import re
 import tomllib
-from collections.abc import Iterator
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final
 
 import msgspec
 
+from serfmp.config.text_files import read_text
 from serfmp.config.toml_lines import toml_lines
 from serfmp.errors import UserError
 from serfmp.model.template import CHECKS, Template, build_template
 
-_TABLE: Final = re.compile(r"^\s*\[\[\s*template\s*\]\]")
+SHARED: Final = ("wait", "splay", "join_timeout")
 
 
 def parse_template(text: str) -> Template:
@@ -27,7 +28,7 @@ def parse_template(text: str) -> Template:
     if text.lstrip().startswith("{"):
         try:
             values = json.loads(text)
-        except ValueError as error:
+        except (ValueError, RecursionError) as error:
             raise UserError(f"-template: not a JSON object: {error}") from None
         try:
             return build_template(values)
@@ -40,36 +41,38 @@ def parse_template(text: str) -> Template:
     return Template(source, destination, reload=reload)
 
 
-def read_templates(path: str) -> list[Template]:
+def read_templates(path: str, warn: Callable[[str], None]) -> list[Template]:
     """Return the templates of a TOML file. Relative paths in it are relative to its directory."""
     try:
-        text = Path(path).read_text(encoding="utf-8")
+        text = read_text(path, warn)
         values = tomllib.loads(text)
     except OSError as error:
         raise UserError(f"{path}: {error.strerror}") from None
-    except (UnicodeDecodeError, tomllib.TOMLDecodeError) as error:
+    except (ValueError, RecursionError) as error:
         raise UserError(f"{path}: {error}") from None
     faults: list[str] = []
     defaults: dict[str, Any] = {}
     lines = toml_lines(text)
     for key, value in values.items():
-        if key in {"wait", "splay"}:
+        if key in SHARED:
             try:
                 defaults[key] = CHECKS[key](value)
             except UserError as error:
                 faults.append(f"{path}:{lines.get(key, 1)}: {key}: {error}")
         elif key != "template":
-            faults.append(f"{path}:{lines.get(key, 1)}: {key}: unknown key; known are template, wait, splay")
+            faults.append(f"{path}:{lines.get(key, 1)}: {key}: unknown key; known are template, {', '.join(SHARED)}")
     tables = values.get("template")
+    tables = [tables] if isinstance(tables, dict) else tables
     if not isinstance(tables, list) or not tables:
         faults.append(f"{path}: there is no table [[template]]")
         tables = []
     found = []
-    for number, (table, place) in enumerate(zip(tables, _places(text), strict=False), 1):
+    for number, table in enumerate(tables):
         try:
             template = build_template(table, defaults)
         except UserError as error:
-            faults += [f"{path}:{_line(place, fault)}: template[{number}]{fault}" for fault in str(error).split("\n")]
+            own = str(error).split("\n")
+            faults += [f"{path}:{_line(text, lines, number, fault)}: template[{number + 1}]{fault}" for fault in own]
             continue
         base = Path(path).parent
         source, destination = str(base / template.source), str(base / template.destination)
@@ -79,15 +82,10 @@ def read_templates(path: str) -> list[Template]:
     return found
 
 
-def _places(text: str) -> Iterator[tuple[int, dict[str, int]]]:
-    """Yield the line of each table `[[template]]`, and the lines of its keys."""
-    lines = text.split("\n")
-    starts = [number for number, line in enumerate(lines) if _TABLE.match(line)]
-    for start, end in zip(starts, [*starts[1:], len(lines)], strict=True):
-        keys = toml_lines("\n".join(lines[start + 1 : end]))
-        yield start + 1, {key: start + 1 + line for key, line in keys.items()}
-
-
-def _line(place: tuple[int, dict[str, int]], fault: str) -> int:
-    key = fault.partition(": ")[0].partition(".")[2]
-    return place[1].get(key, place[0])
+def _line(text: str, lines: dict[str, int], number: int, fault: str) -> int:
+    """Return the line of the key that a fault of this table names, or else that of the table."""
+    start = lines.get(f"template.{number}") or lines.get("template", 1)
+    key = re.escape(fault.partition(": ")[0].partition(".")[2])
+    own = text.split("\n")[start - 1 : lines.get(f"template.{number + 1}")]
+    found = [offset for offset, line in enumerate(own) if key and re.search(rf"""(^|[\s{{,."']){key}["']?\s*=""", line)]
+    return start + (found[0] if found else 0)

@@ -1,167 +1,183 @@
-"""Renders Jinja templates with the members of a cluster.
+"""Reads and renders Jinja templates.
 
-A template sees `members` (all members, by name), `self` (the agent's own member), `env` (the environment variables of
-this process) and `serial` (a number that grows with each change of the file). Undefined names are errors. Templates run
-in the sandbox of Jinja: they can only read these values.
+A template sees `members` (a list, by name), `self` (the agent's own member), `env` (the environment variables of this
+process) and `serial` (a number that grows with each change of the file). Undefined names are errors. Templates run in
+the sandbox of Jinja: they can only read these values.
+
+Each file is read once, so a template that is being edited has no effect. Files that a template names are read with it,
+and may be anywhere. A name that is computed may come from the network: it must be below the template's directory, and
+is read at its first use.
 """
 
 from __future__ import annotations
 
 import os
+import re
 import traceback
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
 import jinja2
 import jinja2.ext
-import jinja2.lexer
 import jinja2.sandbox
-import msgspec
+from jinja2 import nodes as syntax
+from jinja2.lexer import Token, TokenStream
 
+from serfmp.client import ClientError
+from serfmp.config.text_files import read_text
 from serfmp.errors import UserError
-from serfmp.render.escapes import ESCAPES, is_ipv6, is_port
+from serfmp.render.escapes import ESCAPES, TESTS
+from serfmp.render.filters import Node, RoundTrip, TextMap, alive, by_rtt, group_by_tag, labeled, require_status, where
 
 _SELF: Final = "_self"
 """Name of the variable `self` in the compiled template, where Jinja itself uses `self` for blocks."""
 
-
-class TextMap(dict[str, str]):
-    """Tags of a member, or environment variables: `map.NAME` is always an entry, never a method."""
-
-
-class Node(msgspec.Struct, frozen=True):
-    """A member as templates see it."""
-
-    name: str
-    address: str
-    port: int
-    """Port of the agent, not of a service."""
-    status: str
-    """alive, leaving, left or failed."""
-    tags: TextMap
-
-    def as_map(self) -> dict[str, Any]:
-        """Return the fields by name, for JSON and YAML."""
-        return msgspec.structs.asdict(self)
-
-
-RoundTrip = Callable[[str], float | None]
-"""Returns the estimated round trip to a member in seconds, or None."""
+_INCLUDES: Final = (syntax.Include, syntax.Import, syntax.FromImport, syntax.Extends)
 
 
 class Source:
-    """The file of a template. It can include others of its directory."""
+    """A template with the files that it includes. `error` is why it does not compile, or None.
 
-    def __init__(self, path: str, round_trip_s: RoundTrip) -> None:
-        self._name = Path(path).name
-        self._environment = _Environment(
-            loader=jinja2.FileSystemLoader(Path(path).parent),
+    `texts` has the files by name. Those that the caller passes are not read again.
+    """
+
+    def __init__(
+        self, path: str, round_trip_s: RoundTrip, warn: Callable[[str], None], texts: Mapping[str, str] | None = None
+    ) -> None:
+        self._path = Path(path)
+        self._warn = warn
+        self.texts: dict[str, str] = dict(texts or {})
+        self._environment = environment = _Environment(
+            loader=jinja2.FunctionLoader(self._load),
             undefined=jinja2.StrictUndefined,
-            extensions=[_SelfVariable],
+            extensions=[_Tokens],
             trim_blocks=True,
             lstrip_blocks=True,
             keep_trailing_newline=True,
+            cache_size=-1,
         )
-        self._environment.filters.update(
-            ESCAPES,
-            alive=alive,
-            where=where,
-            group_by_tag=group_by_tag,
-            by_rtt=lambda nodes: by_rtt(nodes, round_trip_s),
-        )
-        self._environment.tests.update(port=is_port, ipv6=is_ipv6)
-
-    def render(self, members: Iterable[Node], own: Node | None, serial: int) -> str:
-        """Return the text. Raise a `UserError` that names file and line."""
-        name = self._name
+        environment.filters.update(ESCAPES, alive=alive, where=where, group_by_tag=group_by_tag, labeled=labeled)
+        environment.filters["by_rtt"] = lambda nodes: by_rtt(nodes, round_trip_s)
+        environment.tests.update(TESTS)
+        environment.texts = self.texts
+        self.error: UserError | None = None
         try:
-            template = self._environment.get_template(name)
-            return template.render({"members": members, _SELF: own, "env": TextMap(os.environ), "serial": serial})
-        except jinja2.TemplateNotFound as error:
-            raise UserError(f"{name}: there is no template '{error.name}'") from None
-        except jinja2.TemplateSyntaxError as error:
-            raise UserError(f"{error.filename or name}:{error.lineno}: {error.message}") from None
-        except (
-            jinja2.TemplateError,
-            UserError,
-            TypeError,
-            ValueError,
-            ArithmeticError,
-            LookupError,
-            AttributeError,
-        ) as error:
-            raise UserError(f"{_place(error, name)}: {error}") from None
+            self._compile(self._path.name, is_needed=True)
+        except Exception as error:  # noqa: BLE001  see `render`
+            self.error = self._explain(error)
 
+    def _compile(self, name: str, *, is_needed: bool) -> None:
+        """Read and compile a file, and those that it names."""
+        path = self._path.parent / name.lstrip("/")
+        if name.startswith("/") and not path.exists():
+            path = Path(name)
+        if name in self.texts or not (is_needed or path.exists()):
+            return
+        text = self._read(name, path)
+        self._check(self._environment.parse(text, name, str(path)), str(path), is_needed=True)
+        self._environment.get_template(name)
 
-def alive(nodes: Iterable[Node]) -> list[Node]:
-    """Return the members that are alive."""
-    return where(nodes, status="alive")
+    def _check(self, node: syntax.Node, path: str, *, is_needed: bool) -> None:
+        """Find mistakes that Jinja finds late or without a line, and compile the included files."""
+        try:
+            keywords = getattr(node, "kwargs", ())
+            if len({keyword.key for keyword in keywords}) < len(keywords):
+                raise UserError("an argument is given twice; for several tags, write where(tag=['a=1', 'b=2'])")
+            for keyword in keywords if isinstance(node, syntax.Filter) and node.name == "where" else ():
+                if keyword.key == "status" and isinstance(keyword.value, syntax.Const) and keyword.value.value:
+                    require_status(keyword.value.value)
+            if isinstance(node, _INCLUDES):
+                is_one = isinstance(node.template, syntax.Const) and not getattr(node, "ignore_missing", False)
+                for name in getattr(node.template, "items", [node.template]):
+                    if isinstance(name, syntax.Const) and isinstance(name.value, str):
+                        self._compile(name.value, is_needed=is_needed and is_one)
+        except UserError as error:
+            raise jinja2.TemplateSyntaxError(str(error), node.lineno, filename=path) from None
+        for child in node.iter_child_nodes():
+            self._check(child, path, is_needed=is_needed and not isinstance(node, syntax.If))
 
+    def _read(self, name: str, path: Path) -> str:
+        try:
+            text = self.texts[name] = read_text(str(path), self._warn, regular_only=True, keep_bytes=True)
+        except FileNotFoundError:
+            raise UserError(f"there is no template '{name}' ({path.absolute()})") from None
+        except OSError as error:
+            raise UserError(f"cannot read {path.absolute()}: {error.strerror}") from None
+        return text
 
-def where(nodes: Iterable[Node], tag: str | Mapping[str, str] = "", status: str = "") -> list[Node]:
-    """Return the members with this status and this tag: `role=web`, `role` with any value, or a map of tags."""
-    if isinstance(tag, str):
-        key, equals, value = tag.partition("=")
-        wanted = {key: value if equals else None} if key else {}
-    else:
-        wanted = dict(tag)
-    return [
-        node
-        for node in nodes
-        if (not status or node.status == status)
-        and all(key in node.tags and value in {None, node.tags[key]} for key, value in wanted.items())
-    ]
+    def _load(self, name: str) -> tuple[str, str, None] | None:
+        path = self._path.parent / name.lstrip("/")
+        if name not in self.texts:
+            if ".." in name.split("/"):
+                raise UserError(f"there is no template '{name}'; a computed name must not lead to a parent directory")
+            if not path.is_file():
+                return None
+            self._read(name, path)
+        return self.texts[name], str(path), None
 
+    def render(self, members: Sequence[Node], own: str, serial: int) -> bytes:
+        """Return the content of the file. Raise a `UserError` that names file and line, or `ClientError`."""
+        if self.error is not None:
+            raise UserError(str(self.error))
+        me = next((member for member in members if member.name == own), None)
+        values = {"members": members, _SELF: me, "env": TextMap(os.environ), "serial": serial}
+        try:
+            return self._environment.get_template(self._path.name).render(values).encode(errors="surrogateescape")
+        except ClientError:
+            raise
+        except Exception as error:  # noqa: BLE001  a template can cause any error, and must not end the renderer
+            raise self._explain(error) from None
 
-def group_by_tag(nodes: Iterable[Node], tag: str) -> list[tuple[str, list[Node]]]:
-    """Return each value of a tag with its members, by value. Members without the tag are under the empty value."""
-    groups: dict[str, list[Node]] = {}
-    for node in nodes:
-        groups.setdefault(node.tags.get(tag, ""), []).append(node)
-    return sorted(groups.items())
-
-
-def by_rtt(nodes: Iterable[Node], round_trip_s: RoundTrip) -> list[Node]:
-    """Return the members with the nearest first, and those at an unknown distance last.
-
-    Distances are compared in whole milliseconds, then members by name, so that noise does not change a file.
-    """
-
-    def distance(node: Node) -> tuple[bool, int, str]:
-        seconds = round_trip_s(node.name)
-        return seconds is None, round(1000 * (seconds or 0.0)), node.name
-
-    return sorted(nodes, key=distance)
+    def _explain(self, error: Exception) -> UserError:
+        if isinstance(error, jinja2.TemplateSyntaxError):
+            return UserError(f"{error.filename or self._path}:{error.lineno}: {error.message}")
+        text = str(error) or type(error).__name__
+        if isinstance(error, jinja2.TemplateNotFound):
+            text = f"there is no template '{error.name}'"
+        elif isinstance(error, RecursionError):
+            text = "a template or macro uses itself without end"
+        paths = {str(self._path.parent / name.lstrip("/")) for name in self.texts}
+        frames = [frame for frame in traceback.extract_tb(error.__traceback__) if frame.filename in paths]
+        place = f"{frames[-1].filename}:{frames[-1].lineno}" if frames else str(self._path)
+        return UserError(text if text.startswith(f"{place}:") else f"{place}: {text}")
 
 
 class _Environment(jinja2.sandbox.ImmutableSandboxedEnvironment):
     """The sandbox, with a short way to the fields of members: its general checks take most of the time."""
 
+    texts: dict[str, str]
+    """The files by name."""
+
     def getattr(self, obj: Any, attribute: str) -> Any:
         """Return a field or a tag; see the base class for everything else."""
-        if type(obj) is TextMap:
-            return obj[attribute] if attribute in obj else self.undefined(f"'{attribute}' is not set")
         if type(obj) is Node and attribute in Node.__struct_fields__:
             return getattr(obj, attribute)
-        return super().getattr(obj, attribute)
+        return self.getitem(obj, attribute) if type(obj) is TextMap else super().getattr(obj, attribute)
+
+    def getitem(self, obj: Any, argument: Any) -> Any:
+        """Return a tag, and never a method of the same name."""
+        if type(obj) is TextMap:
+            return obj[argument] if argument in obj else self.undefined(f"'{argument}' is not set")
+        return super().getitem(obj, argument)
 
 
-class _SelfVariable(jinja2.ext.Extension):
-    """Lets templates use the variable `self`."""
+class _Tokens(jinja2.ext.Extension):
+    """Lets templates use the variable `self`, and keeps their line ends, which Jinja makes all the same."""
 
-    def filter_stream(self, stream: jinja2.lexer.TokenStream) -> Iterator[jinja2.lexer.Token]:
-        """Rename the variable; a field `x.self` keeps its name."""
+    environment: _Environment
+
+    def filter_stream(self, stream: TokenStream) -> Iterator[Token]:
+        """Rename the variable, but not a field `x.self`. Give each line of text its original end."""
+        ends = re.findall(r"\r\n|\r|\n", self.environment.texts[stream.name or ""])
         after_dot = False
         for token in stream:
             if token.type == "name" and token.value == "self" and not after_dot:
-                yield jinja2.lexer.Token(token.lineno, "name", _SELF)
+                yield Token(token.lineno, "name", _SELF)
+            elif token.type == "data":
+                *lines, last = token.value.split("\n")
+                own_ends = ends[token.lineno - 1 : token.lineno - 1 + len(lines)]
+                yield Token(token.lineno, "data", "".join(map(str.__add__, lines, own_ends)) + last)
             else:
                 yield token
             after_dot = token.type == "dot"
-
-
-def _place(error: BaseException, name: str) -> str:
-    """Return file and line of the template where an error arose."""
-    frames = [frame for frame in traceback.extract_tb(error.__traceback__) if not frame.filename.endswith(".py")]
-    return f"{frames[-1].filename}:{frames[-1].lineno}" if frames else name

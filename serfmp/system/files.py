@@ -60,6 +60,16 @@ def unmapped_user() -> int | None:
     return None if is_mapped else unmapped
 
 
+def find_user(name: str) -> int:
+    """Return the uid of a name or a number. Raise KeyError."""
+    return int(name) if name.isdecimal() else pwd.getpwnam(name).pw_uid
+
+
+def find_group(name: str) -> int:
+    """Return the gid of a name or a number. Raise KeyError."""
+    return int(name) if name.isdecimal() else grp.getgrnam(name).gr_gid
+
+
 def has_other_members(group: int) -> bool:
     """Return whether a group has other members than root and the user of this process.
 

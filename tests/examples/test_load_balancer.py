@@ -5,12 +5,15 @@ from __future__ import annotations
 import contextlib
 import http.client
 import os
+import random
 import re
 import shutil
+import signal
 import subprocess
 import sys
 import threading
 from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -18,6 +21,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from tests.harness import Agent, Endpoint, Launcher, eventually
+from tests.harness.waiting import holds_throughout
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -62,6 +66,7 @@ class Balancer:
         self.directory = directory
         self.front = launch.options("front").bind
         self.agent = launch.serfmp("balancer")
+        self.renderer: subprocess.Popen[bytes] | None = None
         self.statuses: Counter[int] = Counter()
 
     def render(self, *words: str, reload: str = "") -> subprocess.Popen[bytes]:
@@ -70,6 +75,10 @@ class Balancer:
         program = [sys.executable, "-m", "serfmp", "render", f"-rpc-addr={self.agent.options.rpc}"]
         environment = {**os.environ, "DIR": str(self.directory), "BIND": str(self.front)}
         return subprocess.Popen([*program, f"-template={template}", *words], env=environment)
+
+    def follow(self) -> None:
+        """Start the renderer that reloads haproxy."""
+        self.renderer = self.render(reload=f"kill -USR2 $(cat {self.directory}/haproxy.pid)")
 
     @property
     def configuration(self) -> str:
@@ -105,14 +114,13 @@ def balancer(launch: Launcher, tmp_path_factory: pytest.TempPathFactory) -> Iter
         stdout=subprocess.DEVNULL,
         stderr=subprocess.DEVNULL,
     )
-    renderer = None
     try:
         eventually(lambda: pid_file.exists() and pid_file.read_text().strip(), DEADLINE_S, "haproxy runs")
         eventually(lambda: found.ask() is not None, DEADLINE_S, "haproxy answers", ignoring=(OSError,))
-        renderer = found.render(reload=f"kill -USR2 $(cat {pid_file})")
+        found.follow()
         yield found
     finally:
-        for process in (renderer, haproxy):
+        for process in (found.renderer, haproxy):
             if process is not None:
                 process.terminate()
                 process.wait(DEADLINE_S)
@@ -154,3 +162,46 @@ def test_members_with_invalid_ports_and_odd_names_leave_a_valid_configuration(
         web(launch, "odd name; x", balancer, stack)
         balancer.until_answered_by("good", "odd name; x")
         assert [re.sub("-[0-9a-f]{8}$", "", name) for name in balancer.servers] == ["good", "odd_name__x"]
+
+
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("restarts", [6, pytest.param(30, marks=pytest.mark.soak)])
+def test_no_request_fails_while_agent_renderer_and_seed_restart(launch, balancer, restarts) -> None:
+    rng, done = random.Random(restarts), threading.Event()
+
+    def restart(agent: Agent, *extra: str) -> Agent:
+        return launch.serfmp(agent.node, bind=agent.bind, rpc=agent.options.rpc, extra=extra)
+
+    def keep_asking() -> None:
+        while not done.wait(0.01):
+            assert balancer.ask() in {"one", "two"}
+            assert balancer.servers == ["one", "two"]
+
+    with contextlib.ExitStack() as stack, ThreadPoolExecutor() as pool:
+        stack.callback(done.set)
+        for name in ("one", "two"):
+            web(launch, name, balancer, stack)
+        seed = launch.serfmp("seed", join=[balancer.agent])
+        balancer.until_answered_by("one", "two")
+        asking = pool.submit(keep_asking)
+        try:
+            for _ in range(restarts):
+                if seed.has_ended and rng.random() < 0.5:
+                    seed = restart(seed)  # it knows no member until one finds it
+                elif rng.random() < 0.4:
+                    seed.kill()
+                for part in rng.sample(["agent", "renderer"], rng.randint(1, 2)):
+                    number = rng.choice([signal.SIGINT, signal.SIGTERM, signal.SIGKILL])
+                    if part == "agent":
+                        balancer.agent.signal(number)
+                        balancer.agent.wait_exit(DEADLINE_S)
+                        balancer.agent.close()
+                        balancer.agent = restart(balancer.agent, f"-retry-join={seed.bind}", "-retry-interval=1s")
+                    else:
+                        balancer.renderer.send_signal(number)
+                        balancer.renderer.wait(DEADLINE_S)
+                        balancer.follow()
+                holds_throughout(lambda: not asking.done() or asking.result(), rng.uniform(1, 7), "requests succeed")
+        finally:
+            done.set()
+        asking.result()

@@ -1,152 +1,125 @@
-from __future__ import annotations
+"""Destinations on a real disk, and the text of checks."""
 
-import contextlib
-import ctypes
 import os
-import random
-import signal
-import time
-from pathlib import Path
+import subprocess
 
 import pytest
 
 from serfmp.errors import UserError
 from serfmp.model.template import Template
-from serfmp.render.destination import Destination
-from tests.harness.waiting import eventually, holds_throughout
+from serfmp.render.commands import with_argument
+from serfmp.render.destination import Destination, LockedError
+from serfmp.render.plan import Memory, View, change, draft
 
-PR_SET_CHILD_SUBREAPER = 36
-
-
-def make(path: Path, **fields: object) -> tuple[Destination, Template]:
-    destination = Destination(str(path))
-    destination.lock(0.0)
-    return destination, Template("t", str(path), **fields)  # type: ignore[arg-type]
+needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
 
 
-def update(destination: Destination, content: bytes, template: Template) -> bool:
-    return destination.update(lambda _serial: content, template)
-
-
-def wait_for_children() -> None:
-    with contextlib.suppress(ChildProcessError):
+def update(path, content, **fields):
+    """Carry out an attempt in which all commands succeed. Return what they saw."""
+    file, template, seen = Destination(str(path)), Template("t", str(path), **fields), []
+    try:
+        file.open()
+        render = content if callable(content) else lambda _serial: content
+        steps = change([draft(template, file, render, 1000.0)], View(1000.0, "own", {"own": "alive"}, 1, 1.0, False))
+        command = next(steps)
         while True:
-            os.waitpid(-1, 0)
+            seen.append((command.text, oct(os.stat(command.path or path).st_mode)[-3:]))  # noqa: PTH116
+            command = steps.send("")
+    except StopIteration:
+        return seen
+    finally:
+        file.close()
 
 
-def test_a_changed_file_is_replaced_and_its_service_reloaded_once(tmp_path: Path) -> None:
-    path, log = tmp_path / "a.conf", tmp_path / "log"
-    destination, template = make(path, reload=f"cat {path} >> {log}", mode=0o640)
-    assert update(destination, b"one\n", template)
-    assert not update(destination, b"one\n", template)
-    assert update(destination, b"two\n", template)
-    assert (path.read_text(), log.read_text(), path.stat().st_mode & 0o777) == ("two\n", "one\ntwo\n", 0o640)
-    assert sorted(path.name for path in tmp_path.iterdir()) == [".a.conf.lock", "a.conf", "log"]
+def test_a_changed_file_is_checked_with_its_rights_and_reloaded_once(tmp_path):
+    path, fields = tmp_path / "a.conf", {"check": "check", "reload": "reload", "mode": 0o640, "backup": True}
+    assert update(path, b"one", **fields) == [("check", "640"), ("reload", "640")]
+    assert update(path, b"one", **fields) == []
+    assert len(update(path, b"", **fields)) == 2
+    assert {file.name: file.read_bytes() for file in tmp_path.glob("a*")} == {"a.conf": b"", "a.conf.bak": b"one"}
+    assert [file.name for file in tmp_path.glob(".*")] == [".a.conf.lock"]
 
 
-def test_a_file_that_fails_its_check_is_not_put_in_place(tmp_path: Path) -> None:
-    path = tmp_path / "a.conf"
-    path.write_text("old\n")
-    destination, template = make(path, check="echo bad; ! grep -q bad", reload="false")
-    with pytest.raises(UserError, match=r"unchanged: the check of the new file failed with exit code 1 .*\nbad"):
-        update(destination, b"bad\n", template)
-    assert path.read_text() == "old\n"
-    assert not update(destination, b"bad\n", template), "the same text is not tried again"
-
-
-def test_the_previous_file_is_restored_if_the_reload_fails(tmp_path: Path) -> None:
-    path, log = tmp_path / "a.conf", tmp_path / "log"
-    path.write_text("old\n")
-    destination, template = make(path, reload=f"cat {path} >> {log}; grep -q old {path}")
-    with pytest.raises(UserError, match="The previous file was restored, and the service was reloaded with it"):
-        update(destination, b"new\n", template)
-    assert (path.read_text(), log.read_text()) == ("old\n", "new\nold\n")
-
-
-def test_a_command_that_hangs_is_killed_with_its_children(tmp_path: Path) -> None:
-    destination, template = make(tmp_path / "a", check="sleep 600 & wait; :", check_timeout=0.2)
-    with pytest.raises(UserError, match=r"did not end within 0\.2 s"):
-        update(destination, b"new", template)
-
-
-def test_a_reload_may_start_a_service_that_goes_on_running(tmp_path: Path) -> None:
-    pid = tmp_path / "pid"
-    destination, template = make(tmp_path / "a", reload=f"sleep 60 & echo $! > {pid}", reload_timeout=30.0)
-    started = time.monotonic()
-    assert update(destination, b"new", template)
-    os.kill(int(pid.read_text()), signal.SIGKILL)
-    assert time.monotonic() - started < 30.0
-
-
-def test_the_previous_file_can_be_kept(tmp_path: Path) -> None:
+@needs_root
+def test_a_changed_mode_or_owner_is_applied_though_the_text_is_the_same(tmp_path):
     path = tmp_path / "a"
-    destination, template = make(path, backup=True)
-    for text in (b"one", b"two"):
-        update(destination, text, template)
-    assert (tmp_path / "a.bak").read_bytes() == b"one"
+    update(path, b"one")
+    assert update(path, b"one", mode=0o600, owner="1234:1235", reload="reload") == []
+    assert (path.stat().st_mode & 0o777, path.stat().st_uid, path.stat().st_gid) == (0o600, 1234, 1235)
 
 
-def test_a_link_is_kept_and_the_file_behind_it_replaced(tmp_path: Path) -> None:
-    (tmp_path / "link").symlink_to(tmp_path / "file")
-    destination, template = make(tmp_path / "link")
-    update(destination, b"new", template)
-    assert (tmp_path / "link").is_symlink()
-    assert (tmp_path / "file").read_bytes() == b"new"
-
-
-def test_a_second_renderer_of_a_file_is_refused(tmp_path: Path) -> None:
-    first, _ = make(tmp_path / "a")
-    with pytest.raises(UserError, match="another renderer"):
-        make(tmp_path / "a")
-    first.close()
-    make(tmp_path / "a")[0].close()
-
-
-def test_a_killed_renderer_leaves_a_whole_file_and_its_successor_reloads_the_service(tmp_path: Path) -> None:
-    path, service = tmp_path / "a.conf", tmp_path / "service"
-    texts = [bytes([letter]) * 20_000 + b"end" for letter in b"ab"]
-    check, reload = "tail -c 3", f"cp {path} {service}"
-    chance = random.Random(7)
-    # The check or reload of a killed renderer runs on. Inherit it, to wait for its end.
-    ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
-
-    def is_whole() -> bool:
-        return not path.exists() or path.read_bytes() in texts
-
-    for number in range(200):
-        child = os.fork()
-        if child == 0:
-            try:
-                destination, template = make(path, check=check, reload=reload)
-                while True:
-                    for text in texts:
-                        update(destination, text, template)
-            finally:
-                os._exit(1)
-        if not number:
-            eventually(path.exists, 60.0, "the first file")
-        holds_throughout(is_whole, chance.uniform(0.0, 0.02), "the file is whole", interval_s=0.001)
-        os.kill(child, signal.SIGKILL)
-        wait_for_children()
-        assert is_whole()
-    destination = Destination(str(path))
-    destination.lock(10.0)
-    update(destination, path.read_bytes(), Template("t", str(path), reload=reload))
-    assert service.read_bytes() == path.read_bytes()
-
-
-def test_the_serial_grows_with_each_change_and_is_no_change_by_itself(tmp_path: Path) -> None:
-    destination, template = make(tmp_path / "zone")
+def test_the_serial_grows_with_each_change_and_is_no_change_by_itself(tmp_path):
     serials = []
-    for text in ("one", "one", "two"):
-        destination.update(lambda serial, text=text: f"{serial} {text}".encode(), template)  # type: ignore[misc]
+    for text in ("one", "one", "two", "three"):
+        update(tmp_path / "zone", lambda serial, text=text: f"{serial} {text}".encode())
         serials.append(int((tmp_path / "zone").read_text().split()[0]))
-    assert serials[0] == serials[1] < serials[2]
+    assert serials == [1000, 1000, 1001, 1002]
 
 
-def test_a_file_becomes_empty_when_no_member_is_left(tmp_path: Path) -> None:
-    path = tmp_path / "servers"
-    path.write_text("web1\n")
-    destination, template = make(path)
-    assert update(destination, b"", template)
-    assert path.read_bytes() == b""
+@pytest.mark.parametrize(("stored", "reloads"), [(b"", 0), (b"reload", 1), (b'{"is_owed": fal', 1), (b"[1]", 1)])
+def test_a_lock_file_of_the_first_format_or_a_damaged_one_loses_no_reload(tmp_path, stored, reloads):
+    (tmp_path / "a").write_text("77")
+    os.utime(tmp_path / "a", (77, 77))
+    (tmp_path / ".a.lock").write_bytes(stored)
+    assert len(update(tmp_path / "a", lambda serial: b"%d" % serial, reload="reload")) == reloads
+    assert (tmp_path / "a").read_text() == "77"
+
+
+def test_the_memory_outlives_the_renderer_and_the_removal_of_the_lock_file(tmp_path):
+    memory, file = Memory(True, 5, frozenset({"a", "k\udcf6ln"}), 7, 1.5), Destination(str(tmp_path / "a"))
+    file.open()
+    file.remember(memory)
+    (tmp_path / ".a.lock").unlink()
+    file.open()
+    following = Destination(file.path)
+    with pytest.raises(LockedError, match="another renderer"):
+        following.open()
+    file.close()
+    following.open()
+    following.close()
+    assert following.memory == memory
+
+
+def test_links_are_followed_again_for_each_write(tmp_path):
+    file = Destination(str(tmp_path / "current/a"))
+    for release in ("one", "two"):
+        (tmp_path / release).mkdir()
+        (tmp_path / "current").unlink(missing_ok=True)
+        (tmp_path / "current").symlink_to(release)
+        file.open()
+        file.write(release.encode(), Template("t", file.path))
+    file.close()
+    assert [(tmp_path / release / "a").read_text() for release in ("one", "two")] == ["one", "two"]
+
+
+@needs_root
+@pytest.mark.parametrize("name", ["a", ".a.lock"])
+@pytest.mark.parametrize("kind", ["link", "pipe", "directory"])
+def test_links_of_other_users_and_special_files_are_refused(tmp_path, name, kind):
+    precious, path = tmp_path / "precious", tmp_path / name
+    precious.write_text("precious")
+    {"link": lambda: path.symlink_to(precious), "pipe": lambda: os.mkfifo(path), "directory": path.mkdir}[kind]()
+    os.lchown(path, 1234, 1234)
+    with pytest.raises(UserError, match=f"cannot (write|open) {path}: "):
+        update(tmp_path / "a", b"new", check="check")
+    assert precious.read_text() == "precious"
+
+
+@pytest.mark.parametrize(
+    ("text", "words"),
+    [
+        ("echo a", "a"),
+        ("\necho a\n\n", "a"),
+        ("echo a;", "a"),
+        ("echo a ; # it's a comment\n# and another\n", "a"),
+        ("true # first\necho a#b", "a#b"),
+        ('echo \'a; #\' "b\\" #"', 'a; # b" #'),
+        ("echo a \\\n", "a"),
+        ("echo a\\;", "a;"),
+        ("echo $# ${#1}", "1 4"),
+        ("echo a\r\n", "a"),
+    ],
+)
+def test_the_path_is_the_last_argument_of_a_check_however_the_check_ends(text, words):
+    ran = subprocess.run(["sh", "-c", with_argument(text), "sh", "FILE"], capture_output=True, text=True, check=True)
+    assert ran.stdout == f"{words} FILE\n"

@@ -12,11 +12,13 @@ import sys
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+import psutil
 import pytest
 
 from tests.harness import Agent, Launcher, eventually
 from tests.harness.commands import run_command
 from tests.harness.launcher import needs_serf
+from tests.harness.processes import is_running
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -142,3 +144,202 @@ def test_a_handler_renders_a_file_after_each_member_event(launch: Launcher, sour
     eventually(lambda: out.exists() and "alpha" in out.read_text(), DEADLINE_S, "the file shows the agent itself")
     launch.serfmp("beta", tags={"role": "web"}, join=[alpha])
     eventually(lambda: "beta" in out.read_text(), DEADLINE_S, "the file shows the new member")
+
+
+def wait_for_line(process: subprocess.Popen[str], text: str) -> None:
+    """Read the log until a line has this text. The time limit of the test is the deadline."""
+    assert process.stderr is not None
+    assert any(text in line for line in process.stderr), f"the renderer ended without '{text}'"
+
+
+@pytest.mark.parametrize("kind", ["serfmp", pytest.param("serf", marks=needs_serf)])
+def test_a_file_keeps_its_members_until_a_restarted_agent_has_joined(launch, source, tmp_path, kind) -> None:
+    out, start = tmp_path / "out", getattr(launch, kind)
+    template = f"-template={source}:{out}"
+    web = launch.serfmp("web", tags={"role": "web"})
+    balancer = start("balancer", join=[web])
+    with renderer(balancer, template) as process:
+        wait_for_line(process, "written")
+        balancer.leave()
+        balancer.wait_exit(DEADLINE_S)
+        balancer = start("balancer", rpc=balancer.options.rpc, extra=[f"-retry-join={launch.options('down').bind}"])
+        wait_for_line(process, "has not joined its cluster")
+    for flag in ("-once", "-dry-run"):
+        result = run_command(balancer, "render", template, flag, program=(sys.executable, "-m", "serfmp"))
+        assert (result.returncode, "has not joined" in result.stderr) == (3, True)
+    assert out.read_text().startswith("web ")
+    with renderer(balancer, template) as process:
+        wait_for_line(process, "has not joined its cluster")
+        launch.serfmp("second", tags={"role": "web"}, join=[web])
+        balancer.join(web)
+        wait_for_line(process, "written")
+    assert [line.split()[0] for line in out.read_text().splitlines()] == ["second", "web"]
+
+
+def test_a_file_of_unknown_origin_waits_for_the_join_until_the_timeout(launch, source, tmp_path) -> None:
+    out = tmp_path / "out"
+    out.write_text("web 10.0.0.1\n")
+    agent = launch.serfmp("balancer", extra=[f"-retry-join={launch.options('down').bind}"])
+    words = ["render", "-once", f"-template={source}:{out}"]
+    assert (run_command(agent, *words).returncode, out.read_text()) == (3, "web 10.0.0.1\n")
+    assert (run_command(agent, *words, "-join-timeout=1ms").returncode, out.read_text()) == (0, "")
+
+
+def test_a_failed_reload_is_owed_to_the_next_renderer_and_repeated(launch, source, tmp_path) -> None:
+    out, service = tmp_path / "out", tmp_path / "service"
+    agent = launch.serfmp("alpha", tags={"role": "web"})
+    template = f"-template={source}:{out}:cp {out} {service}/"
+    assert run_command(agent, "render", "-once", template).returncode == 1
+    with renderer(agent, template) as process:
+        wait_for_line(process, "the reload failed")
+        service.mkdir()
+        wait_for_line(process, "its service was reloaded")
+    assert (service / "out").read_text() == out.read_text()
+
+
+def test_files_with_one_reload_are_restored_together(launch, source, tmp_path) -> None:
+    one, two, log = (tmp_path / name for name in ("one", "two", "log"))
+    for path in (one, two):
+        path.write_text("old\n")
+    reload = f"cut -c1-3 {one} {two} >> {log}; grep -q old {one}"
+    agent = launch.serfmp("alpha", tags={"role": "web"})
+    result = run_command(agent, "render", "-once", *(f"-template={source}:{path}:{reload}" for path in (one, two)))
+    assert "The previous files were restored, and the service was reloaded" in result.stderr
+    assert log.read_text().split() == ["alp", "alp", "old", "old"]
+
+
+def test_a_reload_that_hangs_and_a_broken_template_delay_neither_other_files_nor_sigterm(
+    launch, source, tmp_path
+) -> None:
+    (tmp_path / "broken.j2").write_text("{% for %}")
+    agent, out = launch.serfmp("alpha", tags={"role": "web"}), tmp_path / "out"
+    hanging = json.dumps(
+        {"source": str(source), "destination": f"{out}.hangs", "reload": "sleep 9999", "reload_timeout": "3h"}
+    )
+    templates = (hanging, f"{tmp_path}/broken.j2:{out}.broken", f"{source}:{out}")
+    with renderer(agent, *(f"-template={text}" for text in templates)) as process:
+        wait_for_line(process, "broken.j2:1: ")
+        launch.serfmp("beta", tags={"role": "web"}, join=[agent])
+        eventually(lambda: out.exists() and "beta" in out.read_text(), DEADLINE_S, "the other file follows")
+        commands = psutil.Process(process.pid).children(recursive=True)
+        assert commands
+        process.terminate()
+        assert process.wait(DEADLINE_S) == 0
+    eventually(lambda: not any(map(is_running, commands)), DEADLINE_S, "the reload has ended")
+    assert json.loads((tmp_path / ".out.hangs.lock").read_text())["is_owed"]
+
+
+def test_a_check_that_hangs_is_killed_and_leaves_no_file(launch, source, tmp_path) -> None:
+    template = {"source": str(source), "destination": f"{tmp_path}/out", "check": "sleep 999; :", "check_timeout": 0.2}
+    result = run_command(launch.serfmp("alpha"), "render", "-once", f"-template={json.dumps(template)}")
+    assert "is unchanged: the check of the new file did not end within 0.2 s" in result.stderr
+    assert [path.name for path in tmp_path.glob("*out*")] == [".out.lock"]
+
+
+def test_sigterm_ends_a_renderer_whose_agent_does_not_answer(launch, source, tmp_path) -> None:
+    agent = launch.serfmp("alpha")
+    with renderer(agent, f"-template={source}:{tmp_path}/out", "-rpc-timeout=0") as process:
+        wait_for_line(process, "written")
+        agent.pause_tree()
+        process.send_signal(signal.SIGHUP)
+        wait_for_line(process, "read again")
+        process.terminate()
+        assert process.wait(DEADLINE_S) == 0
+
+
+def test_a_full_disk_changes_nothing_and_the_file_follows_when_there_is_room(launch, source, tmp_path) -> None:
+    if os.geteuid():
+        pytest.skip("mounting a small disk needs root")
+    disk, agent = tmp_path / "disk", launch.serfmp("alpha", tags={"role": "web"})
+    disk.mkdir()
+    subprocess.run(["mount", "-t", "tmpfs", "-o", "size=64k", "none", disk], check=True)
+    try:
+        with renderer(agent, f"-template={source}:{disk}/out") as process:
+            wait_for_line(process, "written")
+            with contextlib.suppress(OSError):
+                (disk / "filler").write_bytes(bytes(1 << 20))
+            launch.serfmp("beta", tags={"role": "web"}, join=[agent])
+            wait_for_line(process, "No space left")
+            assert sorted(path.name for path in disk.iterdir()) == [".out.lock", "filler", "out"]
+            (disk / "filler").unlink()
+            wait_for_line(process, "written (joined: beta)")
+    finally:
+        subprocess.run(["umount", disk], check=True)
+
+
+def test_a_killed_renderer_leaves_a_whole_file_and_its_successor_reloads_the_service(launch, source, tmp_path) -> None:
+    out, service = tmp_path / "out", tmp_path / "service"
+    agent = launch.serfmp("alpha", tags={"role": "web"})
+    assert run_command(agent, "render", "-once", f"-template={source}:{out}:kill -KILL $PPID").returncode == -9
+    assert run_command(agent, "render", "-once", f"-template={source}:{out}:cp {out} {service}").returncode == 0
+    assert service.read_text() == f"alpha {agent.bind.host}\n"
+
+
+def start_with_handler(launch, tmp_path, handler=(), agent=(), **render):
+    """Start an agent whose handler renders `t.j2` to `out`, both relative to its configuration file."""
+    settings = tmp_path / "agent.json"
+    handler = {"render": {"source": "t.j2", "destination": "out", **render}, **dict(handler)}
+    settings.write_text(json.dumps({"event_handlers": [handler], **dict(agent)}))
+    return launch.serfmp("alpha", tags={"role": "web"}, extra=[f"-config-file={settings}"], wait=False)
+
+
+def wait_for_text(path: Path, text: str) -> None:
+    eventually(lambda: path.exists() and text in path.read_text(), DEADLINE_S, f"'{text}' is in {path.name}")
+
+
+def test_a_handler_reads_its_template_only_at_the_start_and_at_a_reload_without_mistakes(
+    launch, source, tmp_path
+) -> None:
+    out = tmp_path / "out"
+    alpha = start_with_handler(launch, tmp_path)
+    wait_for_text(out, "alpha")
+    source.write_text("{% for")
+    launch.serfmp("beta", tags={"role": "web"}, join=[alpha])
+    wait_for_text(out, "beta")
+    alpha.signal(signal.SIGHUP)
+    alpha.wait_log("t.j2:1: ", DEADLINE_S)
+    launch.serfmp("gamma", tags={"role": "web"}, join=[alpha])
+    wait_for_text(out, "gamma")
+    source.write_text("edited")
+    alpha.signal(signal.SIGHUP)
+    wait_for_text(out, "edited")
+
+
+@pytest.mark.parametrize("backoff", ["1s", "1h"])
+def test_a_handler_repeats_a_failed_reload_by_itself_and_at_once_after_sighup(
+    launch, source, tmp_path, backoff
+) -> None:
+    alpha = start_with_handler(launch, tmp_path, {"backoff": backoff}, reload=f"cp {tmp_path}/out {tmp_path}/service/")
+    alpha.wait_log("is tried again in", DEADLINE_S)
+    (tmp_path / "service").mkdir()
+    if backoff == "1h":
+        alpha.signal(signal.SIGHUP)
+    wait_for_text(tmp_path / "service/out", "alpha")
+
+
+def test_a_handler_keeps_the_file_until_its_agent_has_joined(launch, source, tmp_path) -> None:
+    out, seed = tmp_path / "out", launch.options("web").bind
+    out.write_text("web\n")
+    alpha = start_with_handler(launch, tmp_path, agent={"retry_join": [str(seed)], "retry_interval": "1s"})
+    alpha.wait_log("has not joined its cluster", DEADLINE_S)
+    assert out.read_text() == "web\n"
+    launch.serfmp("web", bind=seed, tags={"role": "web"})
+    wait_for_text(out, f"alpha {alpha.bind.host}\nweb ")
+
+
+def test_relative_paths_of_a_handler_start_at_its_working_directory_if_the_template_is_there(
+    launch, source, tmp_path
+) -> None:
+    (tmp_path / "cwd").mkdir()
+    (tmp_path / "cwd/t.j2").write_text("found there")
+    start_with_handler(launch, tmp_path, {"cwd": f"{tmp_path}/cwd"})
+    wait_for_text(tmp_path / "cwd/out", "found there")
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="lowering a nice value needs root")
+def test_a_reload_has_the_priority_of_the_agent_and_no_token(launch, source, tmp_path) -> None:
+    seen = tmp_path / "seen"
+    reload = f"echo $(nice) $(cat /proc/self/oom_score_adj) ${{SERF_RPC_AUTH-none}} > {seen}"
+    start_with_handler(launch, tmp_path, {"nice": 15}, {"rpc_auth": "token"}, reload=reload)
+    wait_for_text(seen, "\n")
+    assert seen.read_text().split() == [str(os.nice(0)), Path("/proc/self/oom_score_adj").read_text().strip(), "none"]

@@ -1,0 +1,99 @@
+"""The members of an agent as templates and the core see them. Errors of the connection are logged once."""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from typing import Final
+
+from serfmp.client import ClientError
+from serfmp.client.watch import MemberWatch
+from serfmp.render.filters import Node, Status, TextMap
+from serfmp.render.plan import View
+
+NAMES_SHOWN: Final = 10
+"""Maximum number of members of each kind in a log line."""
+
+
+class Cluster:
+    """Follows the members with `watch`."""
+
+    def __init__(self, watch: MemberWatch, log: Callable[[str, str], None]) -> None:
+        self._watch = watch
+        self._log = log
+        self._nodes: dict[str, Node] = {}
+        self._own = ""
+        self._has_changed = self._was_lost = False
+        self._connected_at = (0, 0.0)
+        """Number of the watch's connection, and the wall time at which it was first used."""
+
+    @property
+    def is_connected(self) -> bool:
+        """Whether the agent can be asked."""
+        return self._watch.is_connected
+
+    def wait(self, until: float, wake: int) -> None:
+        """Wait for changes until this monotonic time, or until `wake` is readable. Connect again if necessary."""
+        with suppress(ClientError):
+            if self._watch.wait(None if until == math.inf else until, wake):
+                self._refresh()
+        error = self._watch.error
+        if (error is not None) != self._was_lost:
+            self._was_lost = error is not None
+            if error is None:
+                self._has_changed = True  # the agent may have another name, or have joined
+                self._log("INFO", "connected to the agent again")
+            else:
+                self._log("WARN", f"no connection to the agent, trying again: {error}")
+
+    def take_change(self) -> bool:
+        """Return whether members have changed since the last call."""
+        has_changed, self._has_changed = self._has_changed, False
+        return has_changed
+
+    def look(self) -> tuple[View, list[Node]]:
+        """Return what the agent shows now, and its members by name. Raise `ClientError`."""
+        watch, stats = self._watch, self._watch.ask(lambda client: client.stats())
+        serf, self._own = stats.get("serf", {}), stats.get("agent", {}).get("name", "")
+        is_ours = stats.get("runtime", {}).get("version", "").startswith("python")
+        if self._connected_at[0] != watch.connections:
+            uptime = watch.ask(lambda client: client.uptime()) if is_ours else 0.0
+            self._connected_at = watch.connections, time.time() - uptime
+        # Events come up to 3 s after a join. The list must not be older than the statistics, which show that join.
+        self._refresh(everything=serf.get("members") != str(len(self._nodes)))
+        is_joining = "joining" in serf or "member_time" not in serf if is_ours else None
+        statuses = {name: str.__str__(node.status) for name, node in self._nodes.items()}
+        clock = int(serf.get("member_time", 0))
+        view = View(time.time(), self._own, statuses, clock, self._connected_at[1], is_joining)
+        return view, list(self._nodes.values())
+
+    def round_trip_s(self, name: str) -> float | None:
+        """Estimate the round trip from the agent to a member; None if it is unknown. Raise `ClientError`."""
+        return self._watch.round_trip_s(name, self._own)
+
+    def _refresh(self, *, everything: bool = False) -> None:
+        changes = self._watch.refresh(everything=everything)
+        for change in changes:
+            if (member := change.after) is None:
+                del self._nodes[change.name]
+            else:
+                status, tags = Status(member.status), TextMap(member.tags)
+                self._nodes[member.name] = Node(member.name, member.address, member.port, status, tags)
+        if any(change.before is None for change in changes):
+            self._nodes = dict(sorted(self._nodes.items()))
+        self._has_changed |= bool(changes)
+
+
+def describe_changes(before: Mapping[str, str] | None, after: Mapping[str, str]) -> str:
+    """Return which members came and went, such as ` (joined: web3; failed: web1)`; empty without such a change."""
+    names: dict[str, list[str]] = {}
+    for name in sorted({*before, *after}) if before is not None else ():
+        if (status := after.get(name, "removed")) != (before or {}).get(name):
+            names.setdefault("joined" if status == "alive" else status, []).append(name)
+    parts = []
+    for verb, found in names.items():
+        rest = len(found) - NAMES_SHOWN
+        parts.append(f"{verb}: {', '.join(found[:NAMES_SHOWN])}{f' and {rest} more' if rest > 0 else ''}")
+    return f" ({'; '.join(parts)})" if parts else ""

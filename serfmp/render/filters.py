@@ -1,0 +1,118 @@
+"""Members as templates see them, and the filters that select, order and name them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any, Final
+
+import msgspec
+
+from serfmp.errors import UserError, suggestion
+from serfmp.render.escapes import digest, haproxy_name, zone_label
+
+STATUSES: Final = ("alive", "leaving", "left", "failed", "none")
+
+RoundTrip = Callable[[str], float | None]
+"""Returns the estimated round trip to a member in seconds, or None."""
+
+
+class TextMap(dict[str, str]):
+    """Tags of a member, or environment variables: `map.NAME` is always an entry, never a method."""
+
+
+def require_status(text: str) -> None:
+    """Raise `UserError` unless this is a status: a typo must not look like "no such members"."""
+    if text not in STATUSES:
+        raise UserError(f"unknown status '{text}'{suggestion(text, STATUSES)}; known are {', '.join(STATUSES[:-1])}")
+
+
+class Status(str):
+    """The status of a member. Comparing it with an unknown status is an error."""
+
+    __slots__ = ()
+    __hash__ = str.__hash__
+
+    def __eq__(self, other: object) -> bool:
+        if type(other) is str and other:
+            require_status(other)
+        return str.__eq__(self, other) is True
+
+    def __ne__(self, other: object) -> bool:
+        return not self == other
+
+
+class Node(msgspec.Struct, frozen=True):
+    """A member."""
+
+    name: str
+    address: str
+    port: int
+    """Port of the agent, not of a service."""
+    status: str
+    tags: TextMap
+
+    def as_map(self) -> dict[str, Any]:
+        """Return the fields by name, for JSON and YAML."""
+        return msgspec.structs.asdict(self)
+
+
+def alive(nodes: Iterable[Node]) -> list[Node]:
+    """Return the members that are alive."""
+    return where(nodes, status="alive")
+
+
+def where(nodes: Iterable[Node], tag: str | Iterable[str] | Mapping[str, object] = "", status: str = "") -> list[Node]:
+    """Return the members with this status and all these tags: `role=web`, `role` with any value, a list, or a map."""
+    if isinstance(tag, Mapping):
+        wanted = [(key, None if value is None else str(value)) for key, value in tag.items()]
+    else:
+        parts = [text.partition("=") for text in ([tag] if isinstance(tag, str) else tag)]
+        wanted = [(key, value if equals else None) for key, equals, value in parts if key]
+    if status:
+        require_status(status)
+    return [
+        node
+        for node in nodes
+        if (not status or str.__eq__(node.status, status))
+        and all(key in node.tags and value in {None, node.tags[key]} for key, value in wanted)
+    ]
+
+
+def group_by_tag(nodes: Iterable[Node], tag: str) -> list[tuple[str, list[Node]]]:
+    """Return each value of a tag with its members, by value. Members without the tag are under the empty value."""
+    groups: dict[str, list[Node]] = {}
+    for node in nodes:
+        groups.setdefault(node.tags.get(tag, ""), []).append(node)
+    return sorted(groups.items())
+
+
+def by_rtt(nodes: Iterable[Node], round_trip_s: RoundTrip) -> list[Node]:
+    """Return the members with the nearest first, and those at an unknown distance last.
+
+    Distances are compared in whole milliseconds, then members by name, so that noise does not change a file.
+    """
+
+    def distance(node: Node) -> tuple[bool, int, str]:
+        seconds = round_trip_s(node.name)
+        return seconds is None, round(1000 * (seconds or 0.0)), node.name
+
+    return sorted(nodes, key=distance)
+
+
+def labeled(nodes: Iterable[Node], kind: str, taken: Iterable[str] = ()) -> list[tuple[str, Node]]:
+    """Return each member with a `haproxy_name` or `zone_label` that no other one has, and that is not `taken`.
+
+    A member whose name needs no change keeps it. Others get a digest if their label is in use.
+    """
+    escape = {"haproxy_name": haproxy_name, "zone_label": zone_label}.get(kind)
+    if escape is None:
+        raise UserError(f"labeled needs 'haproxy_name' or 'zone_label', not {kind!r}")
+    pairs = [(escape(node.name), node) for node in nodes]
+    used, labels = {taken} if isinstance(taken, str) else set(taken), {}
+    for plain, node in sorted(pairs, key=lambda pair: pair[0] != pair[1].name):
+        label = plain
+        while label in used:
+            label = f"{plain[:54].rstrip('-')}-{digest(f'{node.name} {label}')}"
+        used.add(label)
+        labels[node.name] = label
+    return [(labels[node.name], node) for _, node in pairs]

@@ -1,0 +1,261 @@
+"""The core of the renderer: when files are rendered, and what is written and run then. It does no I/O of its own.
+
+Templates with the same reload command form a *group*. Its `Schedule` says when to try, and `change` is one attempt:
+render all files, check them, write them, reload once, and restore them if that fails. Two rules hold:
+
+1. A member leaves a file only on evidence. A restarted agent knows no members until it has joined, so the `Memory` of
+   each file has the members with which it was made. `require_evidence` compares them with those of the agent.
+2. The files converge. Every failed attempt is repeated. A reload is *owed* from before the first write until it has
+   succeeded, and the memory keeps that for the next renderer.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Generator, Mapping, Sequence
+from contextlib import AbstractContextManager
+from random import Random
+from typing import Final, NamedTuple, Protocol
+
+import msgspec
+from msgspec.structs import replace
+
+from serfmp.errors import UserError
+from serfmp.model.template import RETRY_LIMIT, Template
+from serfmp.plurals import counted
+
+RETRY: Final = 1.0
+"""Seconds until a failed attempt is repeated, doubled for each further one; also between two looks at a held group."""
+
+PARTIAL_WAIT: Final = 60.0
+"""Maximum seconds to wait for missing members if the agent has joined others. Their next reconnect is due by then."""
+
+SAME_START: Final = 0.1
+"""Seconds by which two measurements of the start of one agent may differ."""
+
+
+class View(NamedTuple):
+    """What the agent shows. Times are seconds since the epoch."""
+
+    now: float
+    own: str
+    statuses: Mapping[str, str]
+    clock: int
+    """Lamport time of members. Each join and leave in the cluster raises it."""
+    started: float
+    """Start of the agent. An agent of Serf does not show it: then it is the start of the connection."""
+    is_joining: bool | None
+    """Whether the agent has yet to exchange state with its cluster. None for an agent of Serf."""
+
+
+class Memory(msgspec.Struct, frozen=True):
+    """What a renderer leaves to the next one about a file. It is stored as JSON: add fields only with defaults."""
+
+    is_owed: bool = False
+    serial: int | None = None
+    members: frozenset[str] | None = None
+    """The other members that were alive when the file was made; None if no renderer made it."""
+    clock: int = 0
+    started: float = 0.0
+    """These two are those of the view from which the file was made."""
+    held_since: float | None = None
+    loaded_at: str = ""
+    texts: dict[str, str] = {}
+    """For a handler: the template and its includes by name, as of this start or reload of the agent."""
+
+
+class Command(NamedTuple):
+    """A shell command to run, with the path of the file that it checks."""
+
+    text: str
+    timeout: float
+    path: str = ""
+
+
+class HeldError(UserError):
+    """The files stay as they are, because the agent may not know all members."""
+
+
+class File(Protocol):
+    """A destination. All methods raise `UserError`, and then have changed nothing."""
+
+    path: str
+    memory: Memory
+
+    def remember(self, memory: Memory) -> None:
+        """Store another memory."""
+
+    def read(self) -> tuple[bytes | None, int]:
+        """Return the content, or None without a file, and the serial."""
+
+    def has_rights(self, template: Template) -> bool:
+        """Return whether mode and owner are those of the template."""
+
+    def write(self, content: bytes, template: Template) -> None:
+        """Replace the file."""
+
+    def back_up(self, content: bytes, template: Template) -> None:
+        """Keep this former content beside the file."""
+
+    def stage(self, content: bytes, template: Template) -> AbstractContextManager[str]:
+        """Provide the path of a temporary file with this content."""
+
+
+class Draft(NamedTuple):
+    """A file before and after an attempt."""
+
+    template: Template
+    file: File
+    old: bytes | None
+    old_serial: int
+    new: bytes
+    serial: int
+
+
+class Schedule:
+    """When a group is tried: at once at first, then after changes and failures. Times are of a monotonic clock.
+
+    Members often change together. So the group waits until nothing has changed for the minimum of its quiet time, and
+    at most for the maximum after the first change.
+    """
+
+    def __init__(self, templates: Sequence[Template], rng: Random) -> None:
+        self._minimum, self._maximum = (max(template.wait[end] for template in templates) for end in (0, 1))
+        self._splay = max(template.splay for template in templates)
+        self._rng = rng
+        self._quiet = self._latest = math.inf
+        self._retry_at = self._delay = 0.0
+        self._pause = RETRY
+
+    @property
+    def due(self) -> float:
+        """The time of the next attempt; infinite while the files are right."""
+        return min(self._quiet + self._delay, self._retry_at)
+
+    def note_change(self, now: float) -> None:
+        """Note that members have changed."""
+        if self._latest == math.inf:
+            self._latest, self._delay = now + self._maximum, self._rng.uniform(0.0, self._splay)
+        self._quiet = min(now + self._minimum, self._latest)
+
+    def begin(self) -> None:
+        """Note that an attempt begins. It includes all changes so far."""
+        self._quiet = self._latest = self._retry_at = math.inf
+
+    def end(self, now: float, error: UserError | None) -> None:
+        """Note how the attempt has ended."""
+        if error is None:
+            self._pause = RETRY
+        elif isinstance(error, HeldError):
+            self._retry_at = now + RETRY
+        else:
+            self._retry_at, self._pause = now + self._pause, min(2 * self._pause, RETRY_LIMIT)
+
+
+def draft(template: Template, file: File, render: Callable[[int], bytes], now: float) -> Draft:
+    """Render a file with `render(serial)`. One that would differ only in its serial stays. Raise `UserError`."""
+    old, serial = file.read()
+    new = render(serial)
+    if new == old:
+        return Draft(template, file, old, serial, new, serial)
+    following = max(serial + 1, int(now))
+    return Draft(template, file, old, serial, render(following), following)
+
+
+def require_evidence(item: Draft, view: View) -> None:
+    """Raise `HeldError` if the new content may lack members that only this agent does not know."""
+    template, memory = item.template, item.file.memory
+    alive = sum(status == "alive" for status in view.statuses.values())
+    if alive < template.min_members:
+        verb = "is" if alive == 1 else "are"
+        reason = f"{counted(alive, 'member')} {verb} alive, and min_members is {template.min_members}"
+        raise HeldError(f"{item.file.path} stays as it is: {reason}")
+    if item.old is None or abs(view.started - memory.started) <= (0 if view.is_joining is None else SAME_START):
+        return  # no member can leave the file, or this very agent has forgotten it
+    is_alone = len(view.statuses) < 2
+    if memory.members is None:
+        shrinks = item.new.count(b"\n") < item.old.count(b"\n")
+        is_doubtful = item.new != item.old and (is_alone and shrinks if view.is_joining is None else view.is_joining)
+    else:
+        missing, known = len(memory.members - view.statuses.keys()), len(memory.members)
+        # An agent that joined the same cluster learns nothing of members that went meanwhile, but its clock.
+        is_same_cluster = 2 * missing < known or (missing < known and view.clock > memory.clock)
+        is_doubtful = missing > 0 and bool(view.is_joining or not is_same_cluster)
+    has_joined = not (is_alone or view.is_joining)
+    limit = min(template.join_timeout, PARTIAL_WAIT) if has_joined else template.join_timeout
+    since = min(view.started, memory.held_since or math.inf) if view.is_joining is None else view.started
+    if is_doubtful and view.now < since + limit:
+        reason = "does not know most of its former members" if has_joined else "has not joined its cluster"
+        raise HeldError(f"{item.file.path} stays as it is for up to {limit:g}s (join_timeout): the agent {reason}")
+
+
+def change(drafts: Sequence[Draft], view: View) -> Generator[Command, str, bool]:
+    """Bring the files of a group up to date. Return whether the service was reloaded. Raise `UserError`.
+
+    The caller runs each command, and sends why it failed, or an empty text.
+    """
+    for item in drafts:
+        try:
+            require_evidence(item, view)
+        except HeldError:
+            item.file.remember(replace(item.file.memory, held_since=item.file.memory.held_since or view.now))
+            raise
+    changed = [item for item in drafts if item.new != item.old]
+    for item in changed:
+        if item.template.check:
+            with item.file.stage(item.new, item.template) as path:
+                if failure := (yield Command(item.template.check, item.template.check_timeout, path)):
+                    raise UserError(f"{item.file.path} is unchanged: the check of the new file {failure}")
+    members = frozenset(name for name, status in view.statuses.items() if status == "alive" and name != view.own)
+    reload = Command(drafts[0].template.reload, max(item.template.reload_timeout for item in drafts))
+    must_reload = bool(reload.text and (changed or any(item.file.memory.is_owed for item in drafts)))
+    _write(changed, members, is_owed=must_reload)
+    if must_reload and (failure := (yield reload)):
+        yield from _undo(drafts, reload, failure)
+    for item in drafts:
+        made = replace(item.file.memory, serial=item.serial, members=members, clock=view.clock, started=view.started)
+        item.file.remember(replace(made, is_owed=False, held_since=None))
+    for item in drafts:
+        if item.new == item.old and not item.file.has_rights(item.template):
+            item.file.write(item.new, item.template)
+        elif item.new != item.old and item.old is not None and item.template.backup:
+            item.file.back_up(item.old, item.template)
+    return must_reload
+
+
+def _write(changed: Sequence[Draft], members: frozenset[str], is_owed: bool) -> None:
+    """Write all files or none. Until the attempt has succeeded, a file may have the old members or the new ones."""
+    for number, item in enumerate(changed):
+        memory = item.file.memory
+        both = members if item.old is None else None if memory.members is None else memory.members | members
+        try:
+            item.file.remember(replace(memory, is_owed=is_owed, serial=item.serial, members=both))
+            item.file.write(item.new, item.template)
+        except UserError:
+            _restore(changed[:number])
+            item.file.remember(memory)
+            raise
+
+
+def _restore(drafts: Sequence[Draft]) -> list[Draft]:
+    """Write the old content of the files that had one. Return these."""
+    restored = [item for item in drafts if item.old is not None and item.old != item.new]
+    for item in restored:
+        item.file.write(item.old or b"", item.template)
+        item.file.remember(replace(item.file.memory, serial=item.old_serial))
+    return restored
+
+
+def _undo(drafts: Sequence[Draft], reload: Command, failure: str) -> Generator[Command, str, None]:
+    """Give the service its previous files after a failed reload, and raise `UserError`."""
+    text = f"{', '.join(item.file.path for item in drafts)}: the reload {failure}"
+    restored = _restore(drafts)
+    if not restored:
+        raise UserError(text)
+    second = yield reload
+    if not second:
+        for item in drafts:
+            item.file.remember(replace(item.file.memory, is_owed=False))
+    files = "file was" if len(restored) == 1 else "files were"
+    result = f"the next reload {second}" if second else "the service was reloaded"
+    raise UserError(f"{text}\nThe previous {files} restored, and {result}")

@@ -1,0 +1,239 @@
+"""The core of the renderer: its schedule, and random histories against its two rules."""
+
+import math
+from contextlib import contextmanager
+from random import Random
+
+import pytest
+
+from serfmp.errors import UserError
+from serfmp.model.template import RETRY_LIMIT, Template
+from serfmp.render.plan import HeldError, Memory, Schedule, View, change, draft, require_evidence
+
+
+def schedule(**fields):
+    made = Schedule([Template("t", "f", wait=(1.0, 3.0), **fields)], Random(1))
+    assert made.due == 0.0, "a new group is tried at once"
+    made.begin()
+    assert made.due == math.inf
+    return made
+
+
+def test_a_group_is_tried_after_a_quiet_time_and_at_the_latest_after_the_maximum():
+    group, due = schedule(), []
+    for now in (10.0, 10.9, 11.8, 12.7):
+        group.note_change(now)
+        due.append(group.due)
+    assert due == [11.0, 11.9, 12.8, 13.0]
+
+
+def test_the_splay_delays_an_attempt_by_at_most_its_length():
+    group, delays = schedule(splay=5.0), set()
+    for _ in range(50):
+        group.begin()
+        group.note_change(0.0)
+        delays.add(group.due)
+    assert len(delays) > 1
+    assert all(1.0 <= delay <= 6.0 for delay in delays)
+
+
+def test_the_pause_after_failures_grows_until_an_attempt_succeeds():
+    group, pauses = schedule(), []
+    for error in [UserError()] * 8 + [None, UserError()]:
+        group.begin()
+        group.end(0.0, error)
+        pauses.append(group.due)
+    assert pauses == [1, 2, 4, 8, 16, 32, 60, 60, math.inf, 1]
+
+
+class Killed(BaseException):
+    pass
+
+
+class Disk:
+    """A `File` in memory. Before each write, `fault` may raise."""
+
+    def __init__(self, path, fault=lambda: None, content=None, memory=None):
+        self.path, self.fault, self.content, self.memory = path, fault, content, memory or Memory()
+
+    def remember(self, memory):
+        if memory != self.memory:
+            self.fault()
+            self.memory = memory
+
+    def read(self):
+        return self.content, self.memory.serial or 0
+
+    def has_rights(self, _template):
+        return True
+
+    def write(self, content, _template):
+        self.fault()
+        self.content = content
+
+    def back_up(self, _content, _template):
+        self.fault()
+
+    @contextmanager
+    def stage(self, _content, _template):
+        self.fault()
+        yield "staged"
+
+
+KNOWN = Memory(members=frozenset("abcd"), clock=9, started=1.0)
+
+
+@pytest.mark.parametrize(
+    ("memory", "shown", "is_joining", "clock", "held_for"),
+    [
+        (KNOWN, "", True, 1, 600),
+        (KNOWN, "", False, 1, 600),
+        (KNOWN, "", None, 1, 600),
+        (KNOWN, "abc", True, 10, 600),
+        (KNOWN, "abcd", True, 1, 0),
+        (KNOWN, "abc", False, 1, 0),
+        (KNOWN, "a", False, 10, 0),
+        (KNOWN, "a", False, 2, 60),
+        (KNOWN, "x", None, 10, 60),
+        (Memory(members=frozenset("abcd"), started=1000.0), "", False, 1, 0),
+        (Memory(members=frozenset()), "", True, 1, 0),
+        (Memory(), "", True, 1, 600),
+        (Memory(), "", False, 1, 0),
+        (Memory(), "", None, 1, 600),
+        (Memory(), "a", None, 1, 0),
+    ],
+)
+def test_a_file_is_held_while_missing_members_may_only_be_unknown(memory, shown, is_joining, clock, held_for):
+    item = draft(Template("t", "f"), Disk("f", content=b"a\nb\n", memory=memory), lambda _serial: b"", 0.0)
+
+    def is_held(seconds):
+        try:
+            require_evidence(
+                item, View(1000 + seconds, "own", dict.fromkeys(["own", *shown], "alive"), clock, 1000, is_joining)
+            )
+        except HeldError:
+            return True
+        return False
+
+    assert sum(map(is_held, range(1000))) == held_for
+
+
+def test_a_file_with_too_few_members_is_held_without_end():
+    item = draft(Template("t", "f", min_members=2), Disk("f"), lambda _serial: b"", 0.0)
+    with pytest.raises(HeldError, match="1 member is alive, and min_members is 2"):
+        require_evidence(item, View(1e9, "own", {"own": "alive", "a": "failed"}, 1, 0.0, False))
+    require_evidence(item, View(1e9, "own", {"own": "alive", "a": "alive"}, 1, 0.0, False))
+
+
+class History:
+    """Servers come and go, agent and renderer restart, and disk, check and service fail, all at random."""
+
+    def __init__(self, seed):
+        self.rng = rng = Random(seed)
+        self.is_serf = seed % 3 == 0
+        self.now, self.clock, self.faults = 1000.0, 5, 0.0
+        self.servers = {f"web{number}": "alive" for number in range(rng.randint(1, 6))}
+        self.started, self.is_joining, self.known = self.now, False, set(self.servers)
+        self.files = [Disk(name, self.fault) for name in "xy"[: rng.randint(1, 2)]]
+        self.template = Template("t", "f", check=rng.choice(["", "check"]), reload="reload", backup=True)
+        self.loaded = None
+        self.holds = 0
+        self.start_renderer()
+        self.run(1)
+
+    def fault(self):
+        if self.rng.random() < self.faults:
+            raise self.rng.choice([UserError("the disk is full"), Killed()])
+
+    def start_renderer(self):
+        self.schedule = Schedule([self.template], self.rng)
+        self.connected = self.now
+
+    def view(self):
+        statuses = {"own": "alive", **{name: self.servers[name] for name in self.known}}
+        clock = 1 if self.is_joining else self.clock
+        if self.is_serf:
+            return View(self.now, "own", statuses, clock, max(self.started, self.connected), None)
+        return View(self.now, "own", statuses, clock, self.started, self.is_joining)
+
+    def text(self):
+        return "".join(f"{name}\n" for name in sorted(self.known) if self.servers[name] == "alive").encode()
+
+    def attempt(self):
+        steps = change(
+            [draft(self.template, file, lambda _: self.text(), self.now) for file in self.files], self.view()
+        )
+        failure = None
+        try:
+            while True:
+                command = steps.send(failure)
+                failure = "failed" if self.rng.random() < 2 * self.faults else ""
+                if command.text == "reload" and not failure:
+                    self.loaded = [file.content for file in self.files]
+                if self.rng.random() < self.faults:
+                    raise Killed
+        except StopIteration:
+            return
+
+    def run(self, seconds):
+        end = self.now + seconds
+        while self.schedule.due <= end:
+            self.now = max(self.now, self.schedule.due)
+            before = [set((file.content or b"").decode().split()) for file in self.files]
+            self.schedule.begin()
+            try:
+                self.attempt()
+                self.schedule.end(self.now, None)
+            except UserError as error:
+                self.holds += isinstance(error, HeldError)
+                self.schedule.end(self.now, error)
+            except Killed:
+                self.start_renderer()
+            for file, names in zip(self.files, before, strict=True):
+                removed = names - set((file.content or b"").decode().split())
+                assert not [name for name in removed if self.servers[name] == "alive"], "rule 1"
+        self.now = end
+
+    def step(self):
+        rng, is_alone = self.rng, self.is_joining and self.is_serf
+        action = rng.choice(["server", "server", "restart agent", "join", "join", "restart renderer", "faults"])
+        if action == "server":
+            name = f"web{rng.randrange(8)}"
+            self.servers[name] = rng.choice(["failed", "left"]) if self.servers.get(name) == "alive" else "alive"
+            self.clock += 1
+            # Gossip may reach an agent that has not joined. Serf does not show that, so it is not protected then.
+            if self.servers[name] == "alive" and not is_alone:
+                self.known.add(name)
+        elif action == "restart agent":
+            self.started, self.is_joining, self.known = self.now, True, set()
+        elif action == "join":
+            self.join()
+        elif action == "restart renderer":
+            self.start_renderer()
+        else:
+            self.faults = rng.choice([0.0, 0.05, 0.3])
+        self.schedule.note_change(self.now)
+
+    def join(self):
+        if self.is_joining:
+            self.is_joining, self.clock = False, self.clock + 1
+            self.known |= {name for name, status in self.servers.items() if status == "alive"}
+            self.schedule.note_change(self.now)
+
+
+@pytest.mark.parametrize("block", range(10))
+def test_random_histories_lose_no_running_member_and_converge(block):
+    holds = 0
+    for seed in range(100 * block, 100 * (block + 1)):
+        history = History(seed)
+        for _ in range(25):  # they end before any wait for a join does
+            history.step()
+            history.run(history.rng.choice([0.6, 2, 20]))
+        history.faults = 0.0
+        history.join()
+        history.run(history.template.join_timeout + 2 * RETRY_LIMIT)
+        right = [history.text()] * len(history.files)
+        assert [file.content for file in history.files] == right == history.loaded, f"rule 2, seed {seed}"
+        assert history.schedule.due == math.inf
+        holds += history.holds
+    assert holds
