@@ -728,7 +728,9 @@ BOUNDS: Final = (
         "it",
     ),
     # --- mdns ---------------------------------------------------------------------------------------------------------
-    Bound("io.mdns:ADDRESS_LIMIT", "mdns", "Addresses found by mDNS", "further ones are ignored"),
+    Bound(
+        "io.mdns:ADDRESS_LIMIT", "mdns", "Addresses found by mDNS", "others are ignored until some fall silent"
+    ),
 )
 
 HARMLESS: Final = {
