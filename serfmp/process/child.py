@@ -10,12 +10,14 @@ role does not handle is logged and ends the process; the supervisor starts it ag
 
 from __future__ import annotations
 
+import errno
 import faulthandler
 import gc
 import importlib
 import os
 import signal
 import socket
+import sys
 import time
 import traceback
 from functools import cached_property
@@ -31,7 +33,7 @@ from serfmp.process.log import ChildLog
 from serfmp.process.loop import Loop
 from serfmp.process.orphans import end_orphans
 from serfmp.process.reports import Reporter
-from serfmp.process.resources import EXIT_SHORTAGE, TRIM_PERIOD, HeapTrimmer, can_start_thread
+from serfmp.process.resources import EXIT_SHORTAGE, TRIM_PERIOD, HeapTrimmer, can_start_thread, describe_shortage
 from serfmp.system.children import end_with
 from serfmp.system.descriptors import close_all_except
 from serfmp.system.host import add_nice
@@ -214,7 +216,11 @@ class Child:
         self.log_sink.write(level, component, text)
 
     def log_exception(self) -> None:
-        """Log the traceback of the exception that is being handled."""
+        """Log the traceback of the exception that is being handled; for a lack of open files only the remedy."""
+        if getattr(sys.exception(), "errno", None) == errno.EMFILE:  # also of ZeroMQ, whose errors are no OSError
+            shortage = OSError(errno.EMFILE, os.strerror(errno.EMFILE))
+            self.log("ERR", "agent", f"{self.name}: {describe_shortage(shortage)}")
+            return
         for line in traceback.format_exc().rstrip().splitlines():
             self.log("ERR", "agent", f"{self.name}: {line}")
 
