@@ -10,7 +10,7 @@ ends the agent: it is logged, and the reload fails.
 
 from __future__ import annotations
 
-import time
+import os
 import traceback
 from collections import deque
 from collections.abc import Callable
@@ -117,7 +117,7 @@ class Reload:
         except UserError as error:
             raise UserError(f"Failed to update tags: {error}") from None
         changes = describe_reloaded(running, read, tags) + describe_kept(self._started, read)
-        agent.reconfigure({name: getattr(read, name) for name in _RELOADED} | {"loaded_at": time.time()})
+        agent.reconfigure({name: getattr(read, name) for name in _RELOADED} | {"load_id": os.urandom(8).hex()})
         self._given_tags = given
         self._source.apply_reload()
         if request.set or request.delete:

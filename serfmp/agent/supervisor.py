@@ -131,7 +131,7 @@ class Supervisor:
     def start(self) -> None:
         """Bind the sockets and start all processes; `loop` must run afterwards. Raise `UserError` or OSError."""
         self.terminal.output("Starting Serf agent...")
-        self.config = self.config.changed({"loaded_at": time.time()})
+        self.config = self.config.changed({"load_id": os.urandom(8).hex()})
         self._runtime = RuntimeDirectory(self.config)
         if self.config.snapshot_path:
             self._snapshot_lock = lock_snapshot(self.config.snapshot_path)

@@ -326,8 +326,8 @@ class AgentConfig(Struct, frozen=True):
         flag="withhold-secrets", reload=True, in_serf=False)] = False
     handlers: "tuple[HandlerSpec, ...]" = ()
     """The parsed `event_handlers`. Of the other processes only rpc has them here: workers get their share."""
-    loaded_at: float = 0.0
-    """Wall time of the start or of the last reload. Handlers that render read their templates when it has changed."""
+    load_id: str = ""
+    """A random text, new at each start and reload. Handlers that render read their templates when it has changed."""
     # fmt: on
 
     def __repr__(self) -> str:

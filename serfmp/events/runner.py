@@ -27,7 +27,7 @@ from serfmp.events.results import Result
 from serfmp.events.scripts import Script, group_exists
 from serfmp.events.spawn import SHELL, SHORTAGES, Spawner
 from serfmp.events.windows_scripts import explain_failure
-from serfmp.model.template import AGENT_NICE, LOADED_AT
+from serfmp.model.template import AGENT_NICE, LOAD_ID
 from serfmp.plurals import counted
 from serfmp.process.child import Child
 from serfmp.process.loop import Loop
@@ -160,7 +160,7 @@ class Runner:
     def _start(self, invocation: Invocation) -> bool:
         """Start a script. Return False if the host has no resources for any script."""
         if invocation.spec.template:
-            self._for_renderers.update({LOADED_AT: str(self._child.config.loaded_at), AGENT_NICE: str(self._nice)})
+            self._for_renderers.update({LOAD_ID: self._child.config.load_id, AGENT_NICE: str(self._nice)})
         environment = self._environments[
             invocation.spec.withholds_secrets(from_all=self._child.config.withhold_secrets)
         ]

@@ -15,9 +15,9 @@ from serfmp.model.objects import describe, read_flag, read_object, read_seconds,
 WAIT: Final = (0.25, 5.0)
 """Default quiet time after a change: minimum and maximum, in seconds."""
 
-LOADED_AT: Final = "SERFMP_LOADED_AT"
+LOAD_ID: Final = "SERFMP_LOAD_ID"
 AGENT_NICE: Final = "SERFMP_AGENT_NICE"
-"""Variables with which the agent starts a renderer: `AgentConfig.loaded_at`, and its own nice value."""
+"""Variables with which the agent starts a renderer: `AgentConfig.load_id`, and its own nice value."""
 
 RETRY_LIMIT: Final = 60.0
 """Maximum seconds between two attempts to bring a file up to date."""

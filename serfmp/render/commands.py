@@ -10,13 +10,13 @@ import time
 from contextlib import suppress
 from typing import Final
 
-from serfmp.model.template import AGENT_NICE, LOADED_AT
+from serfmp.model.template import AGENT_NICE, LOAD_ID
 from serfmp.render.plan import Command
 
 OUTPUT_LIMIT: Final = 2000
 """Maximum number of bytes that an error quotes from the output of a command."""
 
-WITHHELD: Final = frozenset({"SERF_RPC_AUTH", AGENT_NICE, LOADED_AT})
+WITHHELD: Final = frozenset({"SERF_RPC_AUTH", AGENT_NICE, LOAD_ID})
 """Variables that commands do not get, because a daemon that they start would keep them."""
 
 

@@ -59,7 +59,7 @@ class Memory(msgspec.Struct, frozen=True):
     started: float = 0.0
     """These two are those of the view from which the file was made."""
     held_since: float | None = None
-    loaded_at: str = ""
+    load_id: str = ""
     texts: dict[str, str] = {}
     """For a handler: the template and its includes by name, as of this start or reload of the agent."""
 

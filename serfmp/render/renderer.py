@@ -23,7 +23,7 @@ from msgspec.structs import replace
 
 from serfmp.client import ClientError
 from serfmp.errors import UserError
-from serfmp.model.template import LOADED_AT, Template
+from serfmp.model.template import LOAD_ID, Template
 from serfmp.plurals import counted
 from serfmp.render.cluster import Cluster, describe_changes
 from serfmp.render.commands import RunningCommand
@@ -120,10 +120,10 @@ class Renderer:
 
     def _keep_source(self, template: Template, source: Source, file: Destination) -> Source:
         """Return the template of a handler as it was at the agent's start, or at its last reload without a mistake."""
-        memory, loaded_at = file.memory, os.environ.get(LOADED_AT, "")
-        if not loaded_at or memory.loaded_at != loaded_at or not memory.texts:
+        memory, load_id = file.memory, os.environ.get(LOAD_ID, "")
+        if not load_id or memory.load_id != load_id or not memory.texts:
             texts = source.texts if source.error is None else memory.texts
-            file.remember(replace(memory, loaded_at=loaded_at, texts=dict(texts)))
+            file.remember(replace(memory, load_id=load_id, texts=dict(texts)))
             return source  # a mistake fails this run, so that the agent logs it; the retry has the old template
         return Source(template.source, self._cluster.round_trip_s, partial(self._log, "WARN"), memory.texts)
 
