@@ -728,9 +728,7 @@ BOUNDS: Final = (
         "it",
     ),
     # --- mdns ---------------------------------------------------------------------------------------------------------
-    Bound(
-        "io.mdns:ADDRESS_LIMIT", "mdns", "Addresses found by mDNS", "others are ignored until some fall silent"
-    ),
+    Bound("io.mdns:ADDRESS_LIMIT", "mdns", "Addresses found by mDNS", "others are ignored until some fall silent"),
 )
 
 HARMLESS: Final = {

@@ -206,7 +206,7 @@ def test_all_mistakes_are_reported_at_once_each_with_its_place(
     [
         (["-rpc-tls-cert=/no/cert", "-rpc-tls-key=/no/key", "-rpc-tls-ca=/no/ca"], 1),
         (["-profile=moon", "-config-file=c.json"], 1),
-        (["-snapshot=x", "-rejoin", "-workers=0", "-protocol=9"], 2),
+        (["-snapshot=x", "-rejoin", "-workers=-1", "-protocol=9"], 2),
     ],
 )
 def test_a_mistake_causes_no_other_errors_or_warnings(

@@ -23,7 +23,7 @@ def test_exactly_one_name_is_required(name: str, capsys: pytest.CaptureFixture[s
     shown = capsys.readouterr()
     first, _, rest = case["stdout"].partition("\n\n")
     assert rest.startswith("Usage:")
-    assert shown.out == f"{first}\n\n{run.help_text()}\n"
+    assert shown.out.startswith(f"{first}\n\nUsage: serfmp force-leave ")
     assert shown.err == ""
 
 

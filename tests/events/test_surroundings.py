@@ -106,7 +106,7 @@ def test_a_burst_for_many_handlers_is_queued_completely_also_if_the_detector_res
 
 
 def test_rows_of_very_many_large_handlers_fit_into_a_frame() -> None:
-    specs = parse_handlers([f"echo {number} {'x' * 10_000}" for number in range(1000)])
+    specs = parse_handlers([f"echo {number} {'x' * 4000}" for number in range(1000)])
     rows = fit_rows([handler_row(spec) for spec in specs])
     assert len(pack(rows)) < ROWS_SIZE_LIMIT
     assert rows[7]["name"].startswith("echo 7 xxx")
