@@ -69,7 +69,7 @@ class Options:
     traffic_s: float = 300.0
     parts: tuple[str, ...] = PARTS
     against: Path | None = None
-    """Another checkout whose idle agents are measured, too."""
+    """Another checkout whose starts, idle agents and acks are measured, too."""
 
 
 SHORT = Options(starts=3, commands=5, idle_s=10.0, rounds=2, seconds=0.5, crowds=CROWDS[:2], traffic_s=10.0)
@@ -88,11 +88,24 @@ def alternate(takers: Mapping[str, Callable[[], float]], rounds: int) -> Values:
     return found
 
 
+def environments(options: Options, env: dict[str, str]) -> dict[str, dict[str, str]]:
+    """Return the variables for each kind of agent: this version, the real one, and that of another checkout."""
+    kinds = {"serfmp": env, "serf": {}}
+    if options.against is not None:
+        kinds["earlier"] = {**env, "PYTHONPATH": str(options.against)}
+    return kinds
+
+
+def starter(launch: Launcher, kind: str) -> Callable[..., Agent]:
+    """Return the function that starts an agent of a kind."""
+    return launch.serf if kind == "serf" else launch.serfmp
+
+
 def starting(launch: Launcher, kind: str, env: dict[str, str], used: list[float]) -> float:
     """Return the seconds from the start of an agent to its first answer, and add its CPU time to `used`."""
     options = {"wait": False, "profile": "lan", "log_level": "INFO", "env": env}
     began = time.perf_counter()
-    agent: Agent = getattr(launch, kind)("start", **options)
+    agent: Agent = starter(launch, kind)("start", **options)
     while True:
         try:
             with RpcClient(agent.options.rpc):
@@ -128,12 +141,13 @@ def run(launch: Launcher, options: Options, progress: Progress, env: dict[str, s
     """Measure all parts."""
     report = Report(f"an agent beside the real one; {psutil.cpu_count()} processors; median (smallest-largest)")
     report.add("load of the machine before", load())
-    starting(launch, "serfmp", env, [])
+    for kind, variables in environments(options, env).items():
+        starting(launch, kind, variables, [])  # fills the cache of bytecode
     parts: dict[str, Callable[[], None]] = {
         "starts": lambda: _starts(launch, options, report, progress, env),
         "commands": lambda: _commands(launch, options, report, progress, env),
         "idle": lambda: _idle(launch, options, report, progress, env),
-        "acks": lambda: _acks(launch, options, report, progress),
+        "acks": lambda: _acks(launch, options, report, progress, env),
         "rpc": lambda: _rpc(launch, options, report, progress),
         "memory": lambda: _memory(launch, options, report, progress),
     }
@@ -144,14 +158,17 @@ def run(launch: Launcher, options: Options, progress: Progress, env: dict[str, s
 
 
 def _starts(launch: Launcher, options: Options, report: Report, progress: Progress, env: dict[str, str]) -> None:
-    kinds = ("serfmp", "serf")
+    kinds = environments(options, env)
     used: Values = {kind: [] for kind in kinds}
-    takers = {kind: partial(starting, launch, kind, env, used[kind]) for kind in kinds}
+    takers = {kind: partial(starting, launch, kind, kinds[kind], used[kind]) for kind in kinds}
     found = alternate(takers, options.starts)
     progress.log("starts were timed")
     ready = statistics.median(found["serfmp"])
     report.require("ready, s: serfmp", spread(found["serfmp"]), f"<= {READY_BAR_S:g}", ready <= READY_BAR_S)
-    report.add("ready, s: serf", spread(found["serf"]))
+    for kind in list(kinds)[1:]:
+        report.add(f"ready, s: {kind}", spread(found[kind]))
+    if "earlier" in kinds:
+        report.add("  serfmp over earlier", ready / statistics.median(found["earlier"]))
     for kind, values in used.items():
         report.add(f"  CPU time until ready, s: {kind}", spread(values))
 
@@ -185,15 +202,12 @@ def _commands(launch: Launcher, options: Options, report: Report, progress: Prog
 
 def _idle(launch: Launcher, options: Options, report: Report, progress: Progress, env: dict[str, str]) -> None:
     """Measure clusters of three agents at the same time: of this version, of another checkout, and of the real one."""
-    kinds = {"serfmp": env, "serf": {}}
-    if options.against is not None:
-        kinds["earlier serfmp"] = {**env, "PYTHONPATH": str(options.against)}
+    kinds = environments(options, env)
     clusters: dict[str, list[Agent]] = {kind: [] for kind in kinds}
     for kind, agents in clusters.items():
-        begin = launch.serf if kind == "serf" else launch.serfmp
+        begin = starter(launch, kind)
         for number in range(3):
-            name = f"{kind.replace(' ', '-')}-{number}"
-            agents.append(begin(name, profile="lan", log_level="INFO", env=kinds[kind], join=agents[:1]))
+            agents.append(begin(f"{kind}-{number}", profile="lan", log_level="INFO", env=kinds[kind], join=agents[:1]))
     for agents in clusters.values():
         for agent in agents:
             agent.wait_statuses({other.node: "alive" for other in agents}, 60)
@@ -226,9 +240,10 @@ def _idle(launch: Launcher, options: Options, report: Report, progress: Progress
     report.require("  packets, serfmp over serf", ratio, f"<= {LOUDER:g}", ratio <= LOUDER)
 
 
-def _acks(launch: Launcher, options: Options, report: Report, progress: Progress) -> None:
+def _acks(launch: Launcher, options: Options, report: Report, progress: Progress, env: dict[str, str]) -> None:
     agents = {
-        kind: getattr(launch, kind)(f"acks-{kind}", profile="lan", log_level="INFO") for kind in ("serfmp", "serf")
+        kind: starter(launch, kind)(f"acks-{kind}", profile="lan", log_level="INFO", env=variables)
+        for kind, variables in environments(options, env).items()
     }
 
     def rate(agent: Agent, outstanding: int) -> float:
@@ -340,7 +355,7 @@ def main() -> int:
     arguments.add_argument("--seconds", type=float, default=None, help="seconds of such a round (2; short: 0.5)")
     arguments.add_argument("--minutes", type=float, default=None, help="minutes of traffic (5; short: 10 s)")
     arguments.add_argument("--only", choices=PARTS, nargs="+", default=None, help="measure only these parts")
-    arguments.add_argument("--against", type=Path, default=None, help="also measure idle agents of this checkout")
+    arguments.add_argument("--against", type=Path, default=None, help="another checkout for starts, idle and acks")
     given = arguments.parse_args()
     options = SHORT if given.short else Options()
     options = replace(options, rounds=given.rounds or options.rounds, seconds=given.seconds or options.seconds)
