@@ -65,8 +65,7 @@ class Cluster:
         self._refresh(everything=serf.get("members") != str(len(self._nodes)))
         is_joining = "joining" in serf or "member_time" not in serf if is_ours else None
         statuses = {name: str.__str__(node.status) for name, node in self._nodes.items()}
-        clock = int(serf.get("member_time", 0))
-        view = View(time.time(), self._own, statuses, clock, self._connected_at[1], is_joining)
+        view = View(time.time(), self._own, statuses, self._connected_at[1], is_joining)
         return view, list(self._nodes.values())
 
     def round_trip_s(self, name: str) -> float | None:

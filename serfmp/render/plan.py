@@ -40,12 +40,15 @@ class View(NamedTuple):
     now: float
     own: str
     statuses: Mapping[str, str]
-    clock: int
-    """Lamport time of members. Each join and leave in the cluster raises it."""
     started: float
     """Start of the agent. An agent of Serf does not show it: then it is the start of the connection."""
     is_joining: bool | None
     """Whether the agent has yet to exchange state with its cluster. None for an agent of Serf."""
+
+    @property
+    def has_joined(self) -> bool:
+        """Whether the agent has joined others. They may be only a part of the cluster, such as a restarted seed."""
+        return len(self.statuses) > 1 and not self.is_joining
 
 
 class Memory(msgspec.Struct, frozen=True):
@@ -55,10 +58,11 @@ class Memory(msgspec.Struct, frozen=True):
     serial: int | None = None
     members: frozenset[str] | None = None
     """The other members that were alive when the file was made; None if no renderer made it."""
-    clock: int = 0
     started: float = 0.0
-    """These two are those of the view from which the file was made."""
+    """That of the view from which the file was made."""
     held_since: float | None = None
+    joined_at: float | None = None
+    """When the file was first held although the agent had joined others."""
     load_id: str = ""
     texts: dict[str, str] = {}
     """For a handler: the template and its includes by name, as of this start or reload of the agent."""
@@ -178,15 +182,23 @@ def require_evidence(item: Draft, view: View) -> None:
         is_doubtful = item.new != item.old and (is_alone and shrinks if view.is_joining is None else view.is_joining)
     else:
         missing, known = len(memory.members - view.statuses.keys()), len(memory.members)
-        # An agent that joined the same cluster learns nothing of members that went meanwhile, but its clock.
-        is_same_cluster = 2 * missing < known or (missing < known and view.clock > memory.clock)
-        is_doubtful = missing > 0 and bool(view.is_joining or not is_same_cluster)
-    has_joined = not (is_alone or view.is_joining)
-    limit = min(template.join_timeout, PARTIAL_WAIT) if has_joined else template.join_timeout
+        # An agent that has joined learns nothing of members that went while it was down, so some may be missing.
+        is_doubtful = missing > 0 and bool(view.is_joining or 2 * missing >= known)
     since = min(view.started, memory.held_since or math.inf) if view.is_joining is None else view.started
-    if is_doubtful and view.now < since + limit:
-        reason = "does not know most of its former members" if has_joined else "has not joined its cluster"
-        raise HeldError(f"{item.file.path} stays as it is for up to {limit:g}s (join_timeout): the agent {reason}")
+    if not is_doubtful or view.now >= since + template.join_timeout:
+        return
+    if not view.has_joined:
+        reason = f"{template.join_timeout:g}s (join_timeout): the agent has not joined its cluster"
+    elif view.now < _joined_at(memory, view) + PARTIAL_WAIT:
+        reason = f"{min(template.join_timeout, PARTIAL_WAIT):g}s: the agent does not know most of its former members"
+    else:
+        return
+    raise HeldError(f"{item.file.path} stays as it is for up to {reason}")
+
+
+def _joined_at(memory: Memory, view: View) -> float:
+    is_of_former_agent = view.is_joining is not None and (memory.joined_at or 0.0) < view.started
+    return view.now if is_of_former_agent else memory.joined_at or view.now
 
 
 def change(drafts: Sequence[Draft], view: View) -> Generator[Command, str, bool]:
@@ -198,7 +210,9 @@ def change(drafts: Sequence[Draft], view: View) -> Generator[Command, str, bool]
         try:
             require_evidence(item, view)
         except HeldError:
-            item.file.remember(replace(item.file.memory, held_since=item.file.memory.held_since or view.now))
+            memory = item.file.memory
+            joined_at = _joined_at(memory, view) if view.has_joined else None
+            item.file.remember(replace(memory, held_since=memory.held_since or view.now, joined_at=joined_at))
             raise
     changed = [item for item in drafts if item.new != item.old]
     for item in changed:
@@ -213,8 +227,8 @@ def change(drafts: Sequence[Draft], view: View) -> Generator[Command, str, bool]
     if must_reload and (failure := (yield reload)):
         yield from _undo(drafts, reload, failure)
     for item in drafts:
-        made = replace(item.file.memory, serial=item.serial, members=members, clock=view.clock, started=view.started)
-        item.file.remember(replace(made, is_owed=False, held_since=None))
+        made = replace(item.file.memory, serial=item.serial, members=members, started=view.started)
+        item.file.remember(replace(made, is_owed=False, held_since=None, joined_at=None))
     for item in drafts:
         if item.new == item.old and not item.file.has_rights(item.template):
             item.file.write(item.new, item.template)

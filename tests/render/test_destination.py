@@ -20,7 +20,7 @@ def update(path, content, **fields):
     try:
         file.open()
         render = content if callable(content) else lambda _serial: content
-        steps = change([draft(template, file, render, 1000.0)], View(1000.0, "own", {"own": "alive"}, 1, 1.0, False))
+        steps = change([draft(template, file, render, 1000.0)], View(1000.0, "own", {"own": "alive"}, 1.0, False))
         command = next(steps)
         while True:
             seen.append((command.text, oct(os.stat(command.path or path).st_mode)[-3:]))  # noqa: PTH116

@@ -1,7 +1,7 @@
 """The core of the renderer: its schedule, and random histories against its two rules."""
 
 import math
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from random import Random
 
 import pytest
@@ -80,49 +80,57 @@ class Disk:
         yield "staged"
 
 
-KNOWN = Memory(members=frozenset("abcd"), clock=9, started=1.0)
+KNOWN = Memory(members=frozenset("abcd"), started=1.0)
+
+
+def seconds_held(memory, view_at):
+    """Return for how many seconds after the start of the agent the file is not emptied."""
+    disk = Disk("f", content=b"a\nb\n", memory=memory)
+    for seconds in range(1000):
+        shown, is_joining = view_at(seconds)
+        view = View(1000 + seconds, "own", dict.fromkeys(["own", *shown], "alive"), 1000, is_joining)
+        with suppress(HeldError):
+            list(change([draft(Template("t", "f"), disk, lambda _serial: b"", 0.0)], view))
+        if not disk.content:
+            return seconds
+    return None
 
 
 @pytest.mark.parametrize(
-    ("memory", "shown", "is_joining", "clock", "held_for"),
+    ("memory", "shown", "is_joining", "held_for"),
     [
-        (KNOWN, "", True, 1, 600),
-        (KNOWN, "", False, 1, 600),
-        (KNOWN, "", None, 1, 600),
-        (KNOWN, "abc", True, 10, 600),
-        (KNOWN, "abcd", True, 1, 0),
-        (KNOWN, "abc", False, 1, 0),
-        (KNOWN, "a", False, 10, 0),
-        (KNOWN, "a", False, 2, 60),
-        (KNOWN, "x", None, 10, 60),
-        (Memory(members=frozenset("abcd"), started=1000.0), "", False, 1, 0),
-        (Memory(members=frozenset()), "", True, 1, 0),
-        (Memory(), "", True, 1, 600),
-        (Memory(), "", False, 1, 0),
-        (Memory(), "", None, 1, 600),
-        (Memory(), "a", None, 1, 0),
+        (KNOWN, "", True, 600),
+        (KNOWN, "", False, 600),
+        (KNOWN, "", None, 600),
+        (KNOWN, "abc", True, 600),
+        (KNOWN, "abcd", True, 0),
+        (KNOWN, "abc", False, 0),
+        (KNOWN, "ab", False, 60),
+        (KNOWN, "x", None, 60),
+        (Memory(members=frozenset("abcd"), started=1.0, joined_at=2.0), "a", False, 60),
+        (Memory(members=frozenset("abcd"), started=1000.0), "", False, 0),
+        (Memory(members=frozenset()), "", True, 0),
+        (Memory(), "", True, 600),
+        (Memory(), "", False, 0),
+        (Memory(), "", None, 600),
+        (Memory(), "a", None, 0),
     ],
 )
-def test_a_file_is_held_while_missing_members_may_only_be_unknown(memory, shown, is_joining, clock, held_for):
-    item = draft(Template("t", "f"), Disk("f", content=b"a\nb\n", memory=memory), lambda _serial: b"", 0.0)
+def test_a_file_is_held_while_missing_members_may_only_be_unknown(memory, shown, is_joining, held_for):
+    assert seconds_held(memory, lambda _seconds: (shown, is_joining)) == held_for
 
-    def is_held(seconds):
-        try:
-            require_evidence(
-                item, View(1000 + seconds, "own", dict.fromkeys(["own", *shown], "alive"), clock, 1000, is_joining)
-            )
-        except HeldError:
-            return True
-        return False
 
-    assert sum(map(is_held, range(1000))) == held_for
+@pytest.mark.parametrize(("before", "after"), [(True, False), (None, None)], ids=["serfmp", "serf"])
+@pytest.mark.parametrize(("joined_at", "held_for"), [(200, 260), (590, 600)])
+def test_a_late_join_with_a_restarted_seed_does_not_end_the_wait(before, after, joined_at, held_for):
+    assert seconds_held(KNOWN, lambda seconds: ("", before) if seconds < joined_at else ("a", after)) == held_for
 
 
 def test_a_file_with_too_few_members_is_held_without_end():
     item = draft(Template("t", "f", min_members=2), Disk("f"), lambda _serial: b"", 0.0)
     with pytest.raises(HeldError, match="1 member is alive, and min_members is 2"):
-        require_evidence(item, View(1e9, "own", {"own": "alive", "a": "failed"}, 1, 0.0, False))
-    require_evidence(item, View(1e9, "own", {"own": "alive", "a": "alive"}, 1, 0.0, False))
+        require_evidence(item, View(1e9, "own", {"own": "alive", "a": "failed"}, 0.0, False))
+    require_evidence(item, View(1e9, "own", {"own": "alive", "a": "alive"}, 0.0, False))
 
 
 class History:
@@ -131,7 +139,7 @@ class History:
     def __init__(self, seed):
         self.rng = rng = Random(seed)
         self.is_serf = seed % 3 == 0
-        self.now, self.clock, self.faults = 1000.0, 5, 0.0
+        self.now, self.faults = 1000.0, 0.0
         self.servers = {f"web{number}": "alive" for number in range(rng.randint(1, 6))}
         self.started, self.is_joining, self.known = self.now, False, set(self.servers)
         self.files = [Disk(name, self.fault) for name in "xy"[: rng.randint(1, 2)]]
@@ -151,10 +159,9 @@ class History:
 
     def view(self):
         statuses = {"own": "alive", **{name: self.servers[name] for name in self.known}}
-        clock = 1 if self.is_joining else self.clock
         if self.is_serf:
-            return View(self.now, "own", statuses, clock, max(self.started, self.connected), None)
-        return View(self.now, "own", statuses, clock, self.started, self.is_joining)
+            return View(self.now, "own", statuses, max(self.started, self.connected), None)
+        return View(self.now, "own", statuses, self.started, self.is_joining)
 
     def text(self):
         return "".join(f"{name}\n" for name in sorted(self.known) if self.servers[name] == "alive").encode()
@@ -200,7 +207,6 @@ class History:
         if action == "server":
             name = f"web{rng.randrange(8)}"
             self.servers[name] = rng.choice(["failed", "left"]) if self.servers.get(name) == "alive" else "alive"
-            self.clock += 1
             # Gossip may reach an agent that has not joined. Serf does not show that, so it is not protected then.
             if self.servers[name] == "alive" and not is_alone:
                 self.known.add(name)
@@ -216,7 +222,7 @@ class History:
 
     def join(self):
         if self.is_joining:
-            self.is_joining, self.clock = False, self.clock + 1
+            self.is_joining = False
             self.known |= {name for name, status in self.servers.items() if status == "alive"}
             self.schedule.note_change(self.now)
 
