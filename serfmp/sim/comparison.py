@@ -31,6 +31,9 @@ FACTORS: Final = Figures(false_failures=1.25, seconds=1.25, packets=3.0)
 MARGINS: Final = Figures(false_failures=0.25, seconds=2.0, packets=1.0)
 """Differences that chance explains. That of the seconds is in probe periods."""
 
+RUNS: Final = 5
+"""Seeds of a small cluster, and of any row that is clearly worse with fewer: one run can be chance."""
+
 _COLUMNS: Final = "{:58} {:7} {:>7}  {:>14}  {:>15}  {:>13}  {}"
 HEADING: Final = "\n".join(
     _COLUMNS.format(*cells).rstrip()
@@ -88,7 +91,7 @@ def _show(value: float) -> str:
 
 def count_runs(size: int) -> int:
     """Return the number of seeds for a size. Large clusters take long, and vary less."""
-    return 5 if size <= SIZES[1] else 3 if size <= SIZES[2] else 1
+    return RUNS if size <= SIZES[1] else 3 if size <= SIZES[2] else 1
 
 
 def measure(case: Case, **config: Any) -> Figures:
@@ -101,4 +104,7 @@ def measure(case: Case, **config: Any) -> Figures:
 def compare(case: Case, without: str | None = None) -> Row:
     """Run a case as shipped, and without one departure; by default without all."""
     config = SERF_RULES if without is None else {"departures": Departures(**{without: False})}
-    return Row(case, measure(case), measure(case, **config))
+    row = Row(case, measure(case), measure(case, **config))
+    if row.worse and len(case.seeds) < RUNS:
+        return compare(case._replace(seeds=range(case.seeds.start, case.seeds.start + RUNS)), without)
+    return row
