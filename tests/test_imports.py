@@ -41,7 +41,6 @@ EXCEPTIONS: dict[str, set[str]] = {
     "cli/reload.py": {"procfs"},
     "cli/top.py": {"termios"},
     "config/build.py": {"grp"},
-    "events/runner.py": {"os.pipe2"},
 }
 """Uses of the system that have not moved to `serfmp.system` yet."""
 

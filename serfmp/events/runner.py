@@ -295,7 +295,9 @@ class Children:
     def __init__(self, loop: Loop, on_exit: Callable[[int, int], None]) -> None:
         self._loop = loop
         self._on_exit = on_exit
-        self._reader, writer = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
+        self._reader, writer = os.pipe()
+        for end in (self._reader, writer):
+            os.set_blocking(end, False)
         # Before the handler: otherwise a signal between the two statements would not wake the loop.
         signal.set_wakeup_fd(writer, warn_on_full_buffer=False)
         signal.signal(signal.SIGCHLD, lambda _number, _frame: None)
