@@ -13,7 +13,7 @@ structures, because some clients send lists; answers and records have them in al
 
 from __future__ import annotations
 
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from serfmp.model.rpc_types import (
     ANY,
@@ -29,6 +29,10 @@ from serfmp.model.rpc_types import (
     map_of,
 )
 from serfmp.wire.msgpack_raw import integer
+
+if TYPE_CHECKING:
+    from serfmp.model.members import Member
+    from serfmp.model.rpc_types import Packable
 
 RPC_VERSION: Final = 1
 
@@ -164,3 +168,21 @@ COMMANDS: Final = {
     ),
 }
 """Commands by name."""
+
+
+def member_map(member: Member) -> Packable:
+    """Return a member as a `MEMBER`."""
+    low, high, current, serf_low, serf_high, serf_current = member.versions
+    return MEMBER.write(
+        member.address,
+        serf_current,
+        serf_high,
+        serf_low,
+        member.name,
+        member.port,
+        current,
+        high,
+        low,
+        member.status.label,
+        dict(sorted(member.tags.items())),
+    )

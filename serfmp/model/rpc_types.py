@@ -12,10 +12,13 @@ Anything else raises `WireError`. Text that is not UTF-8 has surrogate escapes.
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import Any, Final
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, Final, TypeAlias
 
 from serfmp.wire.msgpack_raw import flag, integer, items, mapping, raw, real, text
+
+Packable: TypeAlias = "bool | int | float | str | bytes | Sequence[Packable] | Mapping[str, Packable] | None"
+"""A value that MessagePack encodes or has decoded."""
 
 
 class ValueType:

@@ -20,9 +20,9 @@ from serfmp.io.monitor.metrics_http import MetricsServer, Page
 from serfmp.io.monitor.monitor_state import MonitorState
 from serfmp.io.monitor.prometheus import Family
 from serfmp.io.monitor.server_name import ServerName
-from serfmp.io.rpc.replica import Replica
 from serfmp.model.members import MemberStatus
 from serfmp.process.child import Child
+from serfmp.process.replica import Replica
 
 STALE: Final = 5.0
 """Seconds without a heartbeat of the detector after which the agent is not healthy."""

@@ -19,14 +19,13 @@ from msgspec.structs import asdict
 from serfmp.io.monitor.metrics_store import MetricsStore
 from serfmp.io.monitor.monitor_bus import MonitorBus
 from serfmp.io.monitor.process_usage import ProcessUsage
-from serfmp.io.rpc.replica import Replica
 from serfmp.io.rpc.subscriptions import LogReceiver
-from serfmp.model import plain
 from serfmp.model.events import Event, MemberEvent, QueryReceived
 from serfmp.model.members import Member
 from serfmp.process import frames
 from serfmp.process.child import Child
 from serfmp.process.packing import pack, unpack
+from serfmp.process.replica import Replica
 from serfmp.wire.address import to_text
 
 HISTORY_LENGTH: Final = 50
@@ -93,6 +92,8 @@ class MonitorState:
         self._replica = replica
         self._logs = logs
         logs.on_line.append(self._handle_line)
+        replica.on_change.append(self._on_member)
+        replica.on_table.append(lambda: self._publish("member.table", {"members": len(self._since)}))
         self.metrics = MetricsStore()
         self._usage = ProcessUsage()
         self._processes: list[Any] = []
@@ -143,23 +144,17 @@ class MonitorState:
             body["coalesce"] = event.coalesce
         self._publish(f"{event.kind.label}.{event.name}", body, event.ltime)
 
-    def handle_frame(self, frame: Any) -> None:
-        """Publish a change of the member table that the replica already has."""
-        match frame:
-            case frames.MemberRows(_, last, rows):
-                for row in rows:
-                    self._update_member(plain.from_plain(row))
-                if last:
-                    for name in set(self._since) - set(self._replica.names()):
-                        self._forget_member(name)
-                    self._publish("member.table", {"members": len(self._since)})
-            case frames.MemberRow(row):
-                member = plain.from_plain(row)
-                self._update_member(member)
-                self._publish("member.row", {**describe_member(member), "since": self._since[member.name][1]})
-            case frames.MemberRemoved(name):
-                self._forget_member(name)
-                self._publish("member.gone", {"name": name})
+    def _on_member(self, name: str, member: Member | None) -> None:
+        if member is None:
+            self._forget_member(name)
+        else:
+            self._update_member(member)
+        if self._replica.is_loading:
+            return
+        if member is None:
+            self._publish("member.gone", {"name": name})
+        else:
+            self._publish("member.row", {**describe_member(member), "since": self._since[name][1]})
 
     def _update_member(self, member: Member) -> None:
         status = member.status.label

@@ -21,6 +21,7 @@ from serfmp.escaping import visible
 from serfmp.io.rpc.client_queries import SentQueries
 from serfmp.io.rpc.encoding import evidence_map
 from serfmp.io.rpc.forwarded_commands import ForwardedCommands, fail_without_body
+from serfmp.io.rpc.member_answers import MemberAnswers
 from serfmp.io.rpc.penalties import Penalties
 from serfmp.io.rpc.subscriptions import EventStream, LogMonitor, parse_filters
 from serfmp.model.requests import (
@@ -43,12 +44,12 @@ from serfmp.wire.serf_messages import INTERNAL, PING
 
 if TYPE_CHECKING:
     from serfmp.io.rpc.client_connection import Connection
-    from serfmp.io.rpc.replica import Replica
     from serfmp.io.rpc.request_reader import Request
     from serfmp.io.rpc.subscriptions import LogReceiver
     from serfmp.process.child import Child
     from serfmp.process.detector_channel import DetectorChannel
     from serfmp.process.log import LimitedLog
+    from serfmp.process.replica import Replica
 
 DETECTOR_TIMEOUT: Final = 30.0
 """Seconds for a response of the detector."""
@@ -82,6 +83,7 @@ class Commands(ForwardedCommands):
         super().__init__(child, replica, limited_log)
         self._detector = detector
         self._logs = logs
+        self._members = MemberAnswers(replica)
         self._token = child.config.rpc_auth.encode("utf-8", "surrogateescape")
         self._penalties = Penalties(child.loop.clock)
         self.sent_queries = SentQueries(child.loop)
@@ -138,13 +140,13 @@ class Commands(ForwardedCommands):
     # --- reads --------------------------------------------------------------------------------------------------------
 
     def _do_members(self, client: Connection, request: Request) -> None:
-        client.answer(request, body=self._replica.encode_members())
+        client.answer(request, body=self._members.encode({}, "", ""))
 
     def _do_members_filtered(
         self, client: Connection, request: Request, tags: Mapping[str, str], status: str, name: str
     ) -> None:
         try:
-            body = self._replica.encode_filtered(tags, status, name)
+            body = self._members.encode(tags, status, name)
         except UserError as error:
             fail_without_body(client, request, str(error))
         else:
@@ -162,13 +164,13 @@ class Commands(ForwardedCommands):
             "goroutines": str(threading.active_count()),
             "max_procs": str(len(os.sched_getaffinity(0))),
         }
-        tags = self._replica.tags(config.node)
+        own = self._replica.member(config.node)
         sections = {
             "agent": {"name": config.node},
             "event_handlers": handlers,
             "runtime": dict(sorted(runtime.items())),
             "serf": dict(sorted(self._replica.serf_stats().items())),
-            "tags": dict(sorted(config.tags.items())) if tags is None else tags,
+            "tags": dict(sorted((own or config).tags.items())),
         }
         client.answer_with(request, sections)
 

@@ -11,18 +11,17 @@ from typing import Any, Final
 import msgpack
 
 from serfmp.model.events import MemberEvent, QueryReceived, UserEventReceived
-from serfmp.model.members import Member, MemberStatus
 from serfmp.model.rpc_commands import (
     COMMANDS,
     EVIDENCE,
     HEADER,
-    MEMBER,
     MEMBER_EVENT,
     QUERY_EVENT,
     QUERY_RECORD,
     USER_EVENT,
+    member_map,
 )
-from serfmp.process.packing import pack, unpack
+from serfmp.process.packing import pack
 from serfmp.wire.address import join_host_port
 
 _array_packer: Final = msgpack.Packer()
@@ -39,20 +38,6 @@ def encode_answer(command: str, *values: Any) -> bytes:
     return b"" if answer is None else pack(answer.write(*values))
 
 
-def encode_member(member: Member) -> bytes:
-    """Encode a member."""
-    return pack(_member_map(member))
-
-
-def decode_member(encoded: bytes) -> Member:
-    """Return the member that `encode_member` has encoded."""
-    address, serf_current, serf_high, serf_low, name, port, current, high, low, status, tags = MEMBER.read(
-        unpack(encoded)
-    )
-    versions = (low, high, current, serf_low, serf_high, serf_current)
-    return Member(name, address, port, tags, MemberStatus[status.upper()], versions)
-
-
 def encode_members(members: Sequence[bytes]) -> bytes:
     """Encode the answer to `members` from encoded members."""
     return b"".join((b"\x81\xa7Members", _array_packer.pack_array_header(len(members)), *members))
@@ -62,7 +47,7 @@ def encode_event(event: MemberEvent | UserEventReceived) -> bytes:
     """Encode the record of an event."""
     label = event.kind.label
     if isinstance(event, MemberEvent):
-        return pack(MEMBER_EVENT.write(label, [_member_map(member) for member in event.members]))
+        return pack(MEMBER_EVENT.write(label, [member_map(member) for member in event.members]))
     return pack(USER_EVENT.write(event.coalesce, label, event.ltime, event.name, event.payload or None))
 
 
@@ -81,21 +66,4 @@ def evidence_map(entry: Mapping[str, Any]) -> dict[str, Any]:
     source = join_host_port(*entry["source"]) if entry["source"] else ""
     return EVIDENCE.write(
         entry["at"], entry["by"], entry["facts"], entry["finding"], entry["late"], entry["score"], source
-    )
-
-
-def _member_map(member: Member) -> dict[str, Any]:
-    low, high, current, serf_low, serf_high, serf_current = member.versions
-    return MEMBER.write(
-        member.address,
-        serf_current,
-        serf_high,
-        serf_low,
-        member.name,
-        member.port,
-        current,
-        high,
-        low,
-        member.status.label,
-        dict(sorted(member.tags.items())),
     )

@@ -17,10 +17,10 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from serfmp.io.rpc.client_connection import Connection
-    from serfmp.io.rpc.replica import Replica
     from serfmp.io.rpc.request_reader import Request
     from serfmp.process.child import Child
     from serfmp.process.log import LimitedLog
+    from serfmp.process.replica import Replica
 
 TIMEOUT: Final = 5.0
 """Seconds for the response of another process."""

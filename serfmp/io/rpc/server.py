@@ -23,13 +23,13 @@ from serfmp.io.monitor.monitor_state import MonitorState
 from serfmp.io.rpc.client_connection import PREAUTH_TIMEOUT_S, Connection
 from serfmp.io.rpc.commands import LINES, Commands
 from serfmp.io.rpc.encoding import encode_event, encode_query_event
-from serfmp.io.rpc.replica import Replica
 from serfmp.io.rpc.subscriptions import LogReceiver, encode_line
 from serfmp.io.rpc.transport import Channel, Peer, PlainChannel
 from serfmp.model.events import QueryReceived
 from serfmp.process import frames
 from serfmp.process.detector_channel import DetectorChannel
 from serfmp.process.log import LimitedLog
+from serfmp.process.replica import Replica
 from serfmp.process.resources import DESCRIPTORS
 from serfmp.system.descriptors import allow_descriptors
 from serfmp.wire.address import MAPPED_TEXT, join_host_port
@@ -122,7 +122,6 @@ class Server:
             self._monitor_state.handle_report(frame)
             return
         self._replica.update(frame)
-        self._monitor_state.handle_frame(frame)
         if self._replica.complete and not self._is_serving:
             self._is_serving = True
             if not self._is_stopping:

@@ -1,0 +1,53 @@
+"""The answers to `members` and `members-filtered`, joined from the encoded members of the replica."""
+
+from __future__ import annotations
+
+from functools import cache
+from typing import TYPE_CHECKING
+
+from serfmp.filters import member_filter
+from serfmp.io.rpc.encoding import encode_members
+from serfmp.model.members import Member, MemberStatus
+from serfmp.process.packing import unpack
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from serfmp.process.replica import Replica
+
+
+class MemberAnswers:
+    """Encodes the answers. That with all members is kept until a member changes."""
+
+    def __init__(self, replica: Replica) -> None:
+        self._rows = replica.rows
+        self._all = b""
+        replica.on_change.append(self._forget)
+
+    def encode(self, tags: Mapping[str, str], status: str, name: str) -> bytes:
+        """Return the members that match all expressions. Raise `UserError` for an invalid one."""
+        if not (tags or status or name):
+            self._all = self._all or encode_members([encoded for encoded, _, _ in self._rows.values()])
+            return self._all
+        name_pattern = member_filter(name) if name else None
+        status_pattern = member_filter(status) if status else None
+        tag_patterns = [(key, member_filter(expression)) for key, expression in tags.items()]
+        statuses = {item for item in MemberStatus if status_pattern is None or status_pattern.matches(item.label)}
+
+        @cache  # many members have equal tags
+        def has_tags(encoded: bytes) -> bool:
+            found = unpack(encoded)
+            return all(pattern.matches(found.get(key, "")) for key, pattern in tag_patterns)
+
+        return encode_members(
+            [
+                encoded
+                for node, (encoded, node_status, node_tags) in self._rows.items()
+                if node_status in statuses
+                and (not tag_patterns or has_tags(node_tags))
+                and (name_pattern is None or name_pattern.matches(node))
+            ]
+        )
+
+    def _forget(self, _name: str, _member: Member | None) -> None:
+        self._all = b""

@@ -1,0 +1,128 @@
+"""A copy of the detector's member table and statistics, from which another process answers reads.
+
+Pass `Replica.update` every frame of a `DetectorChannel` with `members=True`. The copy changes in the order in which the
+detector's state changed, together with events and responses: a client that has the answer to a request also sees its
+effects. After a restart of the detector the whole table arrives again, and only the differences are reported.
+
+Members are kept encoded, as RPC clients get them, because objects would take several times as much memory.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from functools import lru_cache
+from typing import TYPE_CHECKING, Final, TypeAlias
+
+from serfmp.model import plain
+from serfmp.model.members import Member, MemberStatus
+from serfmp.model.rpc_commands import MEMBER, member_map
+from serfmp.process import frames
+from serfmp.process.packing import pack, unpack
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+_SHARED_TAGS: Final = 512
+"""Number of different encoded tags that are kept to share them among members."""
+
+Row: TypeAlias = tuple[bytes, MemberStatus, bytes]
+"""An encoded member, followed by its status and its encoded tags, which filters need."""
+
+
+class Replica:
+    """The copy of one process."""
+
+    def __init__(self) -> None:
+        self.complete = False
+        """Whether a complete member table has been received."""
+        self.lifecycle = ""
+        self.rows: dict[str, Row] = {}
+        """Members by name, in the order in which they became known."""
+        self.on_change: list[Callable[[str, Member | None], None]] = []
+        """Called with the name and the new state of each member that has changed; None if it was removed."""
+        self.on_table: list[Callable[[], None]] = []
+        """Called when a whole member table has arrived."""
+        self._stats: dict[str, str] = {}
+        self._unconfirmed: set[str] | None = None
+        """While a whole table arrives: the known members that it has not listed yet."""
+        self._counts: Counter[MemberStatus] | None = None
+
+    @property
+    def is_loading(self) -> bool:
+        """Whether a whole member table is arriving."""
+        return self._unconfirmed is not None
+
+    def update(self, frame: frames.Frame) -> None:
+        """Apply a frame of the detector. Frames that are not about its state are ignored."""
+        match frame:
+            case frames.DetectorState(lifecycle, stats):
+                self.lifecycle, self._stats = lifecycle, stats
+            case frames.MemberRows(first, last, rows):
+                self._load([plain.from_plain(row) for row in rows], first=first, last=last)
+            case frames.MemberRow(row):
+                self._set(plain.from_plain(row))
+            case frames.MemberRemoved(name):
+                self._remove(name)
+
+    def member(self, name: str) -> Member | None:
+        """Return the member with this name."""
+        return _decode(self.rows[name]) if name in self.rows else None
+
+    def members(self) -> Iterator[Member]:
+        """Yield all members. Each is decoded, so keep an index with `on_change` instead of calling this often."""
+        return map(_decode, self.rows.values())
+
+    def counts(self) -> Counter[MemberStatus]:
+        """Return the number of members by status."""
+        if self._counts is None:
+            self._counts = Counter(status for _, status, _ in self.rows.values())
+        return self._counts
+
+    def serf_stats(self) -> dict[str, str]:
+        """Return the section `serf` of `stats`. Members are counted here, so that it agrees with `members`."""
+        counts = self.counts()
+        return {
+            **self._stats,
+            "members": str(len(self.rows)),
+            "failed": str(counts[MemberStatus.FAILED]),
+            "left": str(counts[MemberStatus.LEFT]),
+        }
+
+    def _load(self, members: list[Member], *, first: bool, last: bool) -> None:
+        if first or self._unconfirmed is None:
+            self._unconfirmed = set(self.rows)
+        for member in members:
+            self._unconfirmed.discard(member.name)
+            self._set(member)
+        if last:
+            for name in sorted(self._unconfirmed):
+                self._remove(name)
+            self._unconfirmed, self.complete = None, True
+            for callback in self.on_table:
+                callback()
+
+    def _set(self, member: Member) -> None:
+        row = pack(member_map(member)), member.status, _share(pack(dict(sorted(member.tags.items()))))
+        if self.rows.get(member.name) != row:
+            self.rows[member.name] = row
+            self._report(member.name, member)
+
+    def _remove(self, name: str) -> None:
+        if self.rows.pop(name, None) is not None:
+            self._report(name, None)
+
+    def _report(self, name: str, member: Member | None) -> None:
+        self._counts = None
+        for callback in self.on_change:
+            callback(name, member)
+
+
+def _decode(row: Row) -> Member:
+    address, serf_current, serf_high, serf_low, name, port, current, high, low, _, tags = MEMBER.read(unpack(row[0]))
+    return Member(name, address, port, tags, row[1], (low, high, current, serf_low, serf_high, serf_current))
+
+
+@lru_cache(maxsize=_SHARED_TAGS)
+def _share(encoded: bytes) -> bytes:
+    """Return an earlier object with the same bytes, if there is one."""
+    return encoded
