@@ -1,9 +1,9 @@
 """Writes docs/bounds.md: the limits of the program, and the memory that they allow each process.
 
     .venv/bin/python -m scripts.bounds --write    # after a change of a limit
-    .venv/bin/python -m scripts.bounds --check    # exit code 1 if the page or the list is out of date
+    .venv/bin/python -m scripts.bounds --check    # exit code 1 if the page is out of date, or a limit is not declared
 
-The limits are listed in `scripts/bound_entries.py`; their values are read from the program.
+Each limit is declared at its constant, with `serfmp.bound.Bound`.
 """
 
 from __future__ import annotations
@@ -15,18 +15,64 @@ import math
 import re
 import sys
 from collections.abc import Iterator
+from functools import cache
+from itertools import zip_longest
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from msgspec import structs
 
-from scripts.bound_entries import BOUNDS, HARMLESS, PROCESSES, Bound
+from serfmp.bound import Bound
 
 ROOT: Final = Path(__file__).resolve().parent.parent
 PAGE: Final = ROOT / "docs" / "bounds.md"
 MIB: Final = 1024 * 1024
-PACKAGES: Final = ("agent", "process", "model", "config", "detector", "events", "io", "wire")
-"""Packages whose constants must be listed: those of the agent's processes."""
+PROCESSES: Final = {
+    "every process": ("process",),
+    "supervisor": ("agent", "config"),
+    "gossip": ("io.gossip", "wire"),
+    "detector": ("detector", "model.core_config"),
+    "rpc": ("io",),
+    "worker": ("events", "model"),
+    "logger": ("agent.logs.logger",),
+    "mdns": ("io.mdns",),
+}
+"""Each process with the packages and modules whose limits it has. The longest name that fits a module decides."""
+
+HARMLESS: Final = {
+    "Work done in one loop iteration": """
+        detector.process:MERGE_BUDGET io.gossip.process:DRAIN_BYTES
+        agent.logs.terminal:BATCH_BYTES detector.serf.reaping:AT_ONCE detector.serf.reaping:REAPED_AT_ONCE
+        detector.swim.push_pull:ENCODED_AT_ONCE io.rpc.client_connection:_BUFFERS""",
+    "Ranges of fields and settings": """
+        config.build:NUMBER_LIMIT config.json_text:DIGITS_LIMIT
+        agent.supervisor:EXIT_RESTART_BUDGET process.endpoints:RECONNECT_LIMIT_MS
+        model.core_config:SERF_PROTOCOL_MAX
+        model.core_config:CoreConfig.query_response_size_limit model.core_config:CoreConfig.query_size_limit
+        model.core_config:CoreConfig.user_event_size_limit model.core_config:CoreConfig.queue_depth_warning
+        detector.serf.sent_queries:RELAY_FACTOR_MAX detector.serf.cluster_keys:ROOM_PER_KEY
+        detector.swim.join:PORT_LIMIT detector.swim.membership:INCARNATION_LIMIT detector.swim.broadcast_queue:NO_LIMIT
+        events.scripts:NICE_MAX events.spawn:OOM_SCORE_MAX model.handler_specs:CONCURRENCY_MAX
+        model.handler_specs:NICE_MAX model.handler_specs:OUTPUT_MAX model.handler_specs:QUEUE_MAX
+        model.handler_specs:RETRIES_MAX
+        wire.coordinate:_MAX_DIMENSIONS wire.lzw:MAX_WIDTH wire.messages:META_MAX wire.messages:NAME_MAX
+        wire.messages:MESSAGE_MAX
+        wire.msgpack_raw:LTIME_MAX wire.snapshot:CLOCK_MAX detector.swim.local_node:LARGEST_STEP""",
+    "Parts of a packet or stream whose size is limited": """
+        wire.msgpack_raw:MAX_ARRAY wire.msgpack_raw:MAX_ODD_FIELDS wire.packet:MAX_PARTS wire.push_pull:MAX_NODES
+        wire.push_pull:MAX_USER wire.serf_state:MAX_EVENT wire.serf_state:MAX_EVENTS wire.serf_state:MAX_MEMBERS
+        wire.serf_state:MAX_SLOTS wire.stream:MAX_MAP wire.stream:MAX_FIELDS wire.stream:MAX_SHORT_MEMBERS
+        wire.stream:MAX_USER_MESSAGE detector.serf.layer:GOSSIP_LIMIT""",
+    "Buffers and caches below 1 MiB": """
+        process.log:LINE_BYTES agent.sockets:BACKLOG detector.host_monitor:WINDOW
+        detector.records:_TAGS_CACHED io.monitor.public_socket:REQUEST_LIMIT
+        wire.address:_CACHED
+        wire.lzw:_ENTRY_BYTES io.rpc.penalties:SOURCE_LIMIT
+        io.rpc.request_reader:_SPARE_BUFFER io.rpc.request_reader:_SPARE_LIMIT""",
+    "Messages in sockets between processes, which the limits on their content bound": """
+        process.endpoints:CHANNEL_HWM process.endpoints:MESSAGE_LIMIT process.endpoints:PACKET_HWM""",
+}
+"""Constants that look like limits of memory and are none, by the reason."""
 
 LOOKS_LIKE_LIMIT: Final = re.compile(
     "limit|max|largest|at_once|hwm|waiting|queue|buffer|backlog|window|cached|bytes|room|credits|recent|budget|places",
@@ -36,7 +82,7 @@ LOOKS_LIKE_LIMIT: Final = re.compile(
 INTRODUCTION: Final = """\
 # Limits
 
-<!-- Written by scripts/bounds.py from scripts/bound_entries.py: change those, not this page. -->
+<!-- Written by scripts/bounds.py from the constants: change those, not this page. -->
 
 Everything that an agent stores or queues has a limit. This page lists the limits, what happens beyond them, and how
 much memory they allow. Use it to set memory limits for the agent, and to find out why a counter rises.
@@ -59,62 +105,98 @@ def value(name: str) -> Any:
     return next(field.default for field in structs.fields(found) if field.name == field_name)
 
 
-def memory(bound: Bound) -> int:
-    """Return the largest memory in bytes."""
-    if not bound.memory:
-        return 0
-    names = (bound.constant if factor == "it" else factor for factor in bound.memory.split(" * "))
-    return math.prod(int(name) if name.isdigit() else value(name) for name in names)
+class Limit(NamedTuple):
+    """A constant that is marked as a limit."""
+
+    constant: str
+    """`module:NAME` below `serfmp`, or `module:Class.field` for the default of a field."""
+    subject: str
+    process: str
+    bound: Bound
+
+    @property
+    def memory(self) -> int:
+        """The largest memory in bytes."""
+        factors = self.bound.memory.split(" * ") if self.bound.memory else ["0"]
+        names = (self.constant if factor == "it" else factor for factor in factors)
+        module = self.constant.partition(":")[0]
+        return math.prod(
+            int(name) if name.isdigit() else value(name if ":" in name else f"{module}:{name}") for name in names
+        )
 
 
-def limits_in_code() -> Iterator[str]:
-    """Return the names of all whole numbers in the program that look like limits."""
-    for path in sorted(path for package in PACKAGES for path in (ROOT / "serfmp" / package).rglob("*.py")):
+def constants() -> Iterator[tuple[str, str, ast.AnnAssign, str]]:
+    """Return process, name, definition and docstring of each constant of the agent and each field of `CoreConfig`."""
+    homes = {package: process for process, packages in PROCESSES.items() for package in packages}
+    for path in sorted((ROOT / "serfmp").rglob("*.py")):
         module = ".".join(path.relative_to(ROOT / "serfmp").with_suffix("").parts)
-        for node in ast.parse(path.read_text()).body:
-            targets = node.targets if isinstance(node, ast.Assign) else [getattr(node, "target", None)]
-            names = [target.id for target in targets if isinstance(target, ast.Name) and target.id.isupper()]
-            if isinstance(node, ast.ClassDef) and node.name == "CoreConfig":
-                names = [f"CoreConfig.{field.name}" for field in structs.fields(value(f"{module}:CoreConfig"))]
-            for name in names:
-                if LOOKS_LIKE_LIMIT.search(name) and type(value(f"{module}:{name}")) is int:
-                    yield f"{module}:{name}"
+        if not (fitting := [package for package in homes if f"{module}.".startswith(f"{package}.")]):
+            continue
+        body = ast.parse(path.read_text()).body
+        fields = [("CoreConfig.", n.body) for n in body if isinstance(n, ast.ClassDef) and n.name == "CoreConfig"]
+        for scope, nodes in [("", body), *fields]:
+            for node, after in zip_longest(nodes, nodes[1:]):
+                if isinstance(node, ast.AnnAssign) and node.value:
+                    text = (
+                        ast.literal_eval(after.value)
+                        if isinstance(after, ast.Expr) and isinstance(after.value, ast.Constant)
+                        else ""
+                    )
+                    yield homes[max(fitting, key=len)], f"{module}:{scope}{ast.unparse(node.target)}", node, text
+
+
+@cache
+def limits() -> list[Limit]:
+    """Return all limits that are declared."""
+    found = []
+    for process, name, node, docstring in constants():
+        subject = re.split(r"\.(?:\s|$)", docstring)[0].removeprefix("Maximum ").removeprefix("number of ")
+        for call in ast.walk(node.annotation):
+            if isinstance(call, ast.Call):
+                options = {str(keyword.arg): ast.literal_eval(keyword.value) for keyword in call.keywords}
+                bound = Bound(*map(ast.literal_eval, call.args), **options)
+                found.append(Limit(name, subject[:1].upper() + subject[1:], bound.process or process, bound))
+    return found
 
 
 def faults() -> list[str]:
-    """Return what is wrong with the list of limits."""
+    """Return the whole numbers that look like limits and are not declared, and other faults of the declarations."""
     harmless = {name for names in HARMLESS.values() for name in names.split()}
-    listed, in_code = {bound.constant for bound in BOUNDS}, set(limits_in_code())
+    named = [name for _, name, _, _ in constants() if LOOKS_LIKE_LIMIT.search(name.partition(":")[2])]
+    in_code, declared = {name for name in named if type(value(name)) is int}, {limit.constant for limit in limits()}
     return [
-        *(f"{name}: add it to BOUNDS or HARMLESS" for name in sorted(in_code - listed - harmless)),
+        *(f"{name}: mark it with a Bound, or add it to HARMLESS" for name in sorted(in_code - declared - harmless)),
         *(f"{name}: remove it from HARMLESS; there is no such limit" for name in sorted(harmless - in_code)),
+        *(f"{limit.constant}: its docstring must say what is limited" for limit in limits() if not limit.subject),
+        *(f"{limit.constant}: there is no such process" for limit in limits() if limit.process not in PROCESSES),
     ]
 
 
 def page() -> str:
     """Return the content of docs/bounds.md."""
     lines = [INTRODUCTION, "| process | MiB | MiB without the largest limit | largest limit |", "|---|---|---|---|"]
-    common = sum(memory(bound) for bound in BOUNDS if bound.process == PROCESSES[0])
-    for process in PROCESSES[1:]:
-        own = [bound for bound in BOUNDS if bound.process == process]
-        total, largest = common + sum(map(memory, own)), max(own, key=memory)
-        row = (
-            f"| {process} | {_mib(total)} | {_mib(total - memory(largest))} | `{largest.constant.partition(':')[2]}` |"
-        )
-        lines.append(row)
-    for process in PROCESSES:
+    of_process = {process: [limit for limit in limits() if limit.process == process] for process in PROCESSES}
+    (_, common), *others = of_process.items()
+    for process, own in others:
+        total, largest = sum(limit.memory for limit in common + own), max(own, key=lambda limit: limit.memory)
+        name = largest.constant.partition(":")[2]
+        lines.append(f"| {process} | {_mib(total)} | {_mib(total - largest.memory)} | `{name}` |")
+    for process, own in of_process.items():
         lines += ["", f"## Limits: {process}", ""]
-        lines += ["| limit | value | beyond it | counter | MiB | constant |", "|---|---|---|---|---|---|"]
-        lines += [_row(bound) for bound in BOUNDS if bound.process == process]
+        lines += [
+            "| limit | value | beyond it | counter | MiB | constant |",
+            "|---|---|---|---|---|---|",
+            *map(_row, own),
+        ]
     return "\n".join(lines) + "\n"
 
 
-def _row(bound: Bound) -> str:
-    number, module, name = value(bound.constant), *bound.constant.split(":")
-    shown = _size(number) if bound.limits.startswith("Bytes") else f"{number:,}"
-    counter = f"`{bound.counter}`" if bound.counter else ""
-    size = _mib(memory(bound)) if bound.memory else ""
-    return f"| {bound.limits} | {shown} | {bound.beyond} | {counter} | {size} | `{module}` `{name}` |"
+def _row(limit: Limit) -> str:
+    number, module, name = value(limit.constant), *limit.constant.split(":")
+    shown = _size(number) if re.match("Bytes|.* in bytes", limit.subject) else f"{number:,}"
+    counter = f"`{limit.bound.counter}`" if limit.bound.counter else ""
+    size = _mib(limit.memory) if limit.memory else ""
+    return f"| {limit.subject} | {shown} | {limit.bound.beyond} | {counter} | {size} | `{module}` `{name}` |"
 
 
 def _size(number: int) -> str:
@@ -130,7 +212,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(description="Writes or checks docs/bounds.md.")
     task = parser.add_mutually_exclusive_group(required=True)
     task.add_argument("--write", action="store_true", help="write the page")
-    task.add_argument("--check", action="store_true", help="exit with 1 if the page or the list is out of date")
+    task.add_argument("--check", action="store_true", help="exit with 1 if the page is out of date")
     found = faults()
     if parser.parse_args().write:
         PAGE.write_text(page())

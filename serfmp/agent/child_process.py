@@ -15,8 +15,9 @@ import sys
 import time
 import traceback
 from enum import Enum
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Annotated, Any, Final
 
+from serfmp.bound import Bound
 from serfmp.errors import system_error_text
 from serfmp.process import child, frames
 from serfmp.process.control import ControlSocket, send_blocking
@@ -30,8 +31,10 @@ if TYPE_CHECKING:
 
     from serfmp.process.loop import Loop
 
-LOG_BUFFER: Final = 256 * 1024
-"""Bytes of log lines that the kernel queues between a child and the supervisor."""
+LOG_BUFFER: Final[
+    Annotated[int, Bound("lines are dropped", "serfmp.log.dropped.process", "it", process="every process")]
+] = 256 * 1024
+"""Maximum number of bytes of log lines queued for the supervisor; half of it for lines below the agent's level."""
 
 EXIT_POLL: Final = 0.01
 EXIT_POLL_LIMIT: Final = 1.0

@@ -8,9 +8,10 @@ from __future__ import annotations
 
 import os
 from collections import deque
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Annotated, Final
 
 from serfmp.agent.child_process import Process, ProcessState
+from serfmp.bound import Bound
 from serfmp.process import frames
 from serfmp.process.reports import Reporter
 
@@ -24,8 +25,12 @@ if TYPE_CHECKING:
 SELF: Final = "agent"
 """Name of the supervisor in the table of processes."""
 
-QUEUE_LIMIT: Final = 64
-"""Maximum number of reports queued for the rpc process."""
+QUEUE_LIMIT: Final[
+    Annotated[
+        int, Bound("the oldest is dropped", "serfmp.watching.reports_lost", "it * process.reports:MESSAGE_LIMIT * 1024")
+    ]
+] = 64
+"""Maximum number of reports queued for rpc."""
 
 
 class ReportRelay:

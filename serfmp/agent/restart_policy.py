@@ -14,8 +14,9 @@ from __future__ import annotations
 import os
 import signal
 import time
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Annotated, Final
 
+from serfmp.bound import Bound
 from serfmp.process.resources import EXIT_SHORTAGE
 
 if TYPE_CHECKING:
@@ -28,8 +29,12 @@ killed once a second from outside does not exhaust the budget."""
 JOURNAL_TRIES: Final = 3
 """Consecutive quick crashes by its own fault after which a process starts without the state of its predecessors."""
 
-RESTART_BUDGET: Final = 8
-"""Consecutive quick crashes after which the agent stops, or restarts the process at longer intervals."""
+RESTART_BUDGET: Final[
+    Annotated[
+        int, Bound("without gossip or detector, the agent exits with code 70; others are restarted at longer intervals")
+    ]
+] = 8
+"""Maximum number of restarts of a process in a row, each right after its start."""
 
 ESSENTIAL: Final = frozenset({"gossip", "detector"})
 """Roles without which the agent stops."""

@@ -13,8 +13,9 @@ import socket
 import time
 from collections import deque
 from collections.abc import Callable, MutableMapping
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Annotated, Final
 
+from serfmp.bound import Bound
 from serfmp.errors import system_error_text
 from serfmp.wire.address import join_host_port
 
@@ -22,8 +23,8 @@ if TYPE_CHECKING:
     from serfmp.config.settings import AgentConfig
     from serfmp.process.loop import Loop
 
-QUEUE_LIMIT: Final = 16
-"""Maximum number of queued messages; then the oldest is dropped."""
+QUEUE_LIMIT: Final[Annotated[int, Bound("the oldest is dropped")]] = 16
+"""Maximum number of messages queued for the service manager."""
 
 
 class ServiceManager:

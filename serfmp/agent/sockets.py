@@ -15,16 +15,19 @@ import os
 import socket
 from contextlib import suppress
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Annotated, Final, NamedTuple
 
 from serfmp.address_text import unix_path
+from serfmp.bound import Bound
 from serfmp.config.interfaces import ANY_HOSTS, private_addresses
 from serfmp.errors import UserError, system_error_text
 from serfmp.paths import SOCKET_PATH_LIMIT, containing_directory
 from serfmp.wire.address import join_host_port
 
-UDP_RECEIVE_BUFFER: Final = 2 * 1024 * 1024
-"""Bytes of receive buffer requested for the UDP socket. The kernel may give less."""
+UDP_RECEIVE_BUFFER: Final[Annotated[int, Bound("the kernel drops packets", memory="it", process="gossip")]] = (
+    2 * 1024 * 1024
+)
+"""Maximum number of bytes of UDP packets in the kernel, if the host allows so many. The kernel may give less."""
 
 BACKLOG: Final = 512
 """Maximum number of connections waiting to be accepted."""

@@ -17,7 +17,7 @@ import textwrap
 from collections.abc import Callable
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Annotated, Final, NamedTuple
 
 from cryptography import x509
 from cryptography.exceptions import UnsupportedAlgorithm
@@ -31,14 +31,15 @@ from cryptography.hazmat.primitives.serialization import (
     load_pem_private_key,
 )
 
+from serfmp.bound import Bound
 from serfmp.config.settings import SettingError
 from serfmp.config.text_files import TextFileError, decode_text, read_bytes
 from serfmp.errors import system_error_text
 from serfmp.plurals import counted
 from serfmp.system import memory
 
-FILE_LIMIT: Final = 1024 * 1024
-"""Maximum size of a file in bytes."""
+FILE_LIMIT: Final[Annotated[int, Bound("the file is rejected")]] = 1024 * 1024
+"""Maximum number of bytes of a certificate or key file."""
 
 RENEW_DAYS: Final = 14
 """Days before the expiry of a certificate from which on a warning is printed."""

@@ -10,8 +10,9 @@ from __future__ import annotations
 
 import json
 import re
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Annotated, Any, Final
 
+from serfmp.bound import Bound
 from serfmp.config.text_errors import TextFileError, line_at
 
 if TYPE_CHECKING:
@@ -20,8 +21,8 @@ if TYPE_CHECKING:
 DIGITS_LIMIT: Final = 100
 """Maximum length of a number that is read as an integer. Python refuses to convert very long ones."""
 
-WARNINGS_LIMIT: Final = 20
-"""Maximum number of repeated keys of a file that get a warning."""
+WARNINGS_LIMIT: Final[Annotated[int, Bound("no further ones")]] = 20
+"""Maximum number of warnings about repeated keys in a file."""
 
 UNEXPECTED_END: Final = "unexpected end of JSON input"
 

@@ -16,8 +16,9 @@ import codecs
 import os
 import stat
 import time
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Annotated, Any, Final
 
+from serfmp.bound import Bound
 from serfmp.config.text_errors import TextFileError, line_at
 
 if TYPE_CHECKING:
@@ -39,8 +40,8 @@ __all__ = [
     "read_text",
 ]
 
-FILE_SIZE_LIMIT: Final = 16 * 1024 * 1024
-"""Maximum size of a file in bytes, unless its kind has a lower limit."""
+FILE_SIZE_LIMIT: Final[Annotated[int, Bound("the file is rejected", memory="it * 4")]] = 16 * 1024 * 1024
+"""Maximum number of bytes of a configuration file, keyring, tags file or template."""
 
 _CHUNK: Final = 64 * 1024
 

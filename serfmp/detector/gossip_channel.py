@@ -12,11 +12,12 @@ A fence is a number that gossip returns after everything that had reached this h
 from __future__ import annotations
 
 from collections import deque
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import zmq
 from msgspec import structs
 
+from serfmp.bound import Bound
 from serfmp.process import frames, loop
 from serfmp.process.endpoints import PACKET_HWM, make_socket
 from serfmp.process.log import LimitedLog
@@ -38,8 +39,8 @@ FRAMES_PER_ITERATION: Final = 16
 CONNECT_POLL: Final = 0.005
 """Seconds between checks whether a gossip process that has sent a frame can be reached."""
 
-WAITING_LIMIT: Final = 1024
-"""Maximum number of frames without packets that wait for the gossip process."""
+WAITING_LIMIT: Final[Annotated[int, Bound("the oldest is dropped", "serfmp.bus.gossip_dropped")]] = 1024
+"""Maximum number of streams and names queued while gossip restarts."""
 
 UNACKNOWLEDGED_FRAMES: Final = 16
 """Number of frames with packets after which they are acknowledged at once: up to 4 MiB, half of what gossip keeps."""

@@ -16,11 +16,12 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterator
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import msgspec
 import zmq
 
+from serfmp.bound import Bound
 from serfmp.detector.guarded_request import pass_request
 from serfmp.model import plain
 from serfmp.model.events import Event, HandlersChanged, MemberEvent
@@ -35,8 +36,10 @@ if TYPE_CHECKING:
     from serfmp.process.child import Child
     from serfmp.process.loop import Timer
 
-EVENT_WINDOW: Final = 1024
-"""Maximum number of unacknowledged events per consumer."""
+EVENT_WINDOW: Final[
+    Annotated[int, Bound("the next ones stay in the outbox", memory="it * 2 * model.core_config:USER_EVENT_SIZE_CAP")]
+] = 1024
+"""Maximum number of unacknowledged events sent to a consumer."""
 
 EVENTS_PER_FRAME: Final = 64
 

@@ -20,8 +20,9 @@ from __future__ import annotations
 import contextlib
 import os
 import time
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Annotated, Any, Final
 
+from serfmp.bound import Bound
 from serfmp.errors import system_error_text
 from serfmp.model.members import Lifecycle, MemberStatus
 from serfmp.paths import containing_directory, is_own_file, open_file, replace_file
@@ -45,11 +46,10 @@ COMPACT_PER_MEMBER: Final = 256
 """The same for each member that is alive."""
 COMPACT_GROWTH: Final = 2
 """A file is replaced only when it is this many times as large as after the last time."""
-LARGEST: Final = 256 * 1024 * 1024
-"""Maximum size of a snapshot that is read, in bytes."""
-EARLY_LIMIT: Final = 128 * 1024
-"""Number of changes that wait for the file to be read, above which members that were forgotten are not removed from
-it."""
+LARGEST: Final[Annotated[int, Bound("the rest is ignored")]] = 256 * 1024 * 1024
+"""Maximum number of bytes of a snapshot file that is read."""
+EARLY_LIMIT: Final[Annotated[int, Bound("members that were forgotten stay in it")]] = 128 * 1024
+"""Maximum number of changes that wait until the snapshot can be read."""
 
 _THERE: Final = frozenset({MemberStatus.ALIVE, MemberStatus.LEAVING})
 _KEYS: Final = frozenset({"clocks", "lifecycle"})

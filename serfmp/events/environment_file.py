@@ -8,15 +8,16 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterator
-from typing import Final
+from typing import Annotated, Final
 
+from serfmp.bound import Bound
 from serfmp.config.text_files import line_at, read_text
 
-FILE_LIMIT: Final = 64 * 1024
-"""Maximum size of an environment file in bytes."""
+FILE_LIMIT: Final[Annotated[int, Bound("the run fails", memory="it * events.lanes:SLOTS")]] = 64 * 1024
+"""Maximum number of bytes of an `env_file`."""
 
-WARNINGS_LIMIT: Final = 20
-"""Maximum number of lines of a file that get a warning of their own."""
+WARNINGS_LIMIT: Final[Annotated[int, Bound("the others are counted")]] = 20
+"""Maximum number of warnings about an `env_file`."""
 
 _LINE: Final = (
     r"^[ \t]*+(?:(?P<export>export[ \t]+)?(?P<name>[A-Za-z_][A-Za-z0-9_]*)[ \t]*=[ \t]*"

@@ -14,21 +14,24 @@ Terms:
 from __future__ import annotations
 
 from collections import OrderedDict, deque
-from typing import Final
+from typing import Annotated, Final
 
 import msgspec
 
+from serfmp.bound import Bound
 from serfmp.events.invocation import Invocation
 from serfmp.model.run_policy import Order, Overflow, QueuePolicy
 
-SLOTS: Final = 320
-"""Maximum number of scripts that a worker runs at once. They use two or three descriptors each, of the usual 1024."""
+SLOTS: Final[Annotated[int, Bound("the others stay queued", memory="it * events.worker:INPUT_LIMIT")]] = 320
+"""Maximum number of running scripts. They use two or three descriptors each, of the usual 1024."""
 
 RESERVED_SLOTS: Final = 64
 """Slots for groups of which nothing runs."""
 
-QUEUED_BYTES_LIMIT: Final = 24 * 1024 * 1024
-"""Maximum size of all queued invocations of a worker: a quarter of a bank of the ledger, which stores them."""
+QUEUED_BYTES_LIMIT: Final[
+    Annotated[int, Bound("the oldest of the longest queue is dropped; logged", "serfmp.events.dropped", "it * 2")]
+] = 24 * 1024 * 1024
+"""Maximum number of bytes of all queued invocations."""
 
 
 class _Group(msgspec.Struct, eq=False):

@@ -11,15 +11,16 @@ standard error if the handler has `report_errors`. Without that option no text o
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import Any, Final
+from typing import Annotated, Any, Final
 
+from serfmp.bound import Bound
 from serfmp.events.invocation import Invocation
 from serfmp.events.results import Result, last_errors
 from serfmp.model.requests import FailureRequest, RespondRequest
 from serfmp.process.detector_channel import DetectorChannel
 
-REPORTS: Final = 256
-"""Maximum number of failures held until the other handlers of the query end. Beyond it, the oldest is not reported."""
+REPORTS: Final[Annotated[int, Bound("the oldest is not reported", memory="it * 1024")]] = 256
+"""Maximum number of failures of queries that other handlers may still answer."""
 
 
 class QueryAnswers:

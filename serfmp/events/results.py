@@ -6,10 +6,11 @@ import signal
 import time
 from collections import OrderedDict, deque
 from collections.abc import Iterable, Iterator
-from typing import Any, Final
+from typing import Annotated, Any, Final
 
 import msgspec
 
+from serfmp.bound import Bound
 from serfmp.events.invocation import Invocation
 from serfmp.events.lanes import Lanes
 from serfmp.model.handler_runs import handler_row
@@ -28,11 +29,13 @@ RESULTS: Final = 10
 TAIL: Final = 512
 """Maximum bytes of output that `serfmp handlers` shows of a run."""
 
-HANDLERS: Final = 1024
-"""Maximum number of handlers whose results are kept. Beyond it, the oldest one is forgotten."""
+HANDLERS: Final[Annotated[int, Bound("the oldest is forgotten", memory="it * RESULTS * 1024")]] = 1024
+"""Maximum number of handlers whose last runs `serfmp handlers` shows."""
 
-ROWS_SIZE_LIMIT: Final = 2 * 1024 * 1024
-"""Bytes of all rows of a worker above which they are shortened. The connection to the supervisor ends at 8 MiB."""
+ROWS_SIZE_LIMIT: Final[Annotated[int, Bound("only the last result and the beginning of commands are shown")]] = (
+    2 * 1024 * 1024
+)
+"""Maximum number of bytes of the answer to `serfmp handlers`. The connection to the supervisor ends at 8 MiB."""
 
 _SHORT_COMMAND: Final = 200
 

@@ -14,10 +14,11 @@ import math
 from collections import Counter, OrderedDict, deque
 from collections.abc import Iterable
 from functools import partial
-from typing import Any, Final
+from typing import Annotated, Any, Final
 
 from msgspec.structs import replace
 
+from serfmp.bound import Bound
 from serfmp.events.environment_file import read_variables
 from serfmp.events.invocation import Invocation, script_input
 from serfmp.events.lanes import QUEUED_BYTES_LIMIT, SLOTS, Lanes
@@ -37,8 +38,10 @@ from serfmp.process.child import Child
 from serfmp.process.detector_channel import DetectorChannel
 from serfmp.process.table import Table
 
-INPUT_LIMIT: Final = 2 * 1024 * 1024
-"""Maximum size of a script's standard input in bytes: more than ten thousand members in one event."""
+INPUT_LIMIT: Final[Annotated[int, Bound("the event is not handled; logged", "serfmp.events.too_large")]] = (
+    2 * 1024 * 1024
+)
+"""Maximum number of bytes of input of an invocation."""
 
 EVENTS_TIME: Final = 0.05
 """Seconds per loop iteration for queuing events. With many handlers, a burst would alarm the watchdog."""
@@ -46,14 +49,16 @@ EVENTS_TIME: Final = 0.05
 DROP_REPORT_PERIOD: Final = 1.0
 """Seconds over which dropped invocations are counted for one log line."""
 
-TABLE_ROWS: Final = 256
+TABLE_ROWS: Final[Annotated[int, Bound("the others are left out")]] = 256
 """Maximum number of handlers that monitors see."""
 
 TABLE_PERIOD: Final = 5.0
 """Seconds after which the handler table is reported again, because rpc may have been restarted."""
 
-LAST_EVENTS: Final = 256
-"""Maximum number of handlers whose last event is kept. Beyond it, the handler with the oldest event loses it."""
+LAST_EVENTS: Final[Annotated[int, Bound("the oldest event is forgotten", memory="it * LAST_EVENT_MEMBERS * 1024")]] = (
+    256
+)
+"""Maximum number of handlers whose last event is kept for `serfmp handlers run`."""
 
 LAST_EVENT_MEMBERS: Final = 64
 """Maximum number of members in an event that is kept: with 512 bytes of tags each, 32 KiB."""

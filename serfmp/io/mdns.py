@@ -12,8 +12,9 @@ Each address is joined once, through the supervisor. If that fails, it is tried 
 
 from __future__ import annotations
 
-from typing import Any, Final
+from typing import Annotated, Any, Final
 
+from serfmp.bound import Bound
 from serfmp.config.interfaces import list_addresses
 from serfmp.errors import system_error_text
 from serfmp.io.mdns_link import Link
@@ -27,8 +28,8 @@ from serfmp.wire.address import join_host_port, to_text
 POLL_PERIOD: Final = 60.0
 """Seconds between questions."""
 
-ADDRESS_LIMIT: Final = 1024
-"""Maximum number of addresses that are remembered. Further ones are ignored until some stop answering."""
+ADDRESS_LIMIT: Final[Annotated[int, Bound("others are ignored until some fall silent")]] = 1024
+"""Maximum number of addresses found by mDNS."""
 
 
 class Discovery:

@@ -7,10 +7,11 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from typing import Final
+from typing import Annotated, Final
 
 from msgspec import Struct, field
 
+from serfmp.bound import Bound
 from serfmp.wire.crypto import OVERHEAD
 from serfmp.wire.packet import PacketFormat
 from serfmp.wire.tags import encode_tags
@@ -144,12 +145,12 @@ class CoreConfig(Struct, frozen=True):
     validate_node_names: bool = False
     """Whether nodes with names against `NAME_RULE` are refused."""
     label: str = ""
-    event_buffer: int = 4096
-    """Lamport times by which a user event may be late. Serf has 512."""
+    event_buffer: Annotated[int, Bound("older events are refused", "serfmp.event.old")] = 4096
+    """Maximum number of Lamport times whose user events are remembered. Serf has 512."""
     event_replay: int = 512
     """Number of latest Lamport times whose events a push/pull contains."""
-    query_buffer: int = 512
-    """Lamport times by which a query may be late."""
+    query_buffer: Annotated[int, Bound("older queries are refused", "serfmp.query.old")] = 512
+    """Maximum number of Lamport times whose queries are remembered."""
     user_event_size_limit: int = 512
     """Maximum size of a user event in bytes, before and after encoding."""
     coordinates: bool = True
@@ -162,12 +163,12 @@ class CoreConfig(Struct, frozen=True):
     """Default timeout of queries, in gossip intervals per digit of the cluster's size."""
     resolve_name_conflicts: bool = True
     """Whether the agent that loses the vote on its name shuts down."""
-    query_limit: int = 1024
-    """Maximum number of own queries at the same time."""
-    open_query_limit: int = 4096
+    query_limit: Annotated[int, Bound("new ones fail with an error", "serfmp.query.limit", "it * 8192")] = 1024
+    """Maximum number of running queries of this agent's clients."""
+    open_query_limit: Annotated[int, Bound("the oldest is forgotten", "serfmp.query.forgotten", "it * 2048")] = 4096
     """Maximum number of received queries that can still be answered."""
-    relay_rate: int = 1000
-    """Maximum number of relay messages per second, for own responses and those of others."""
+    relay_rate: Annotated[int, Bound("further ones are dropped", "serfmp.query.relay_refused")] = 1000
+    """Maximum number of query responses relayed for others per second."""
     fast_fail_timeout: float = 1.0
     """Seconds that a suspect has to refute if its host refused a connection; 0: as long as any other suspect."""
     coalesce_period: float = 0.0
@@ -198,28 +199,42 @@ class CoreConfig(Struct, frozen=True):
     """Time between checks of the queue depths."""
     queue_depth_warning: int = 128
     """Queue depth at which a warning is logged."""
-    queue_depth_limit: int = 4096
-    """Maximum number of messages in each of Serf's queues, enforced with each new message."""
+    queue_depth_limit: Annotated[
+        int, Bound("the one sent most often is dropped", "serfmp.queue.dropped.Event", "it * 3 * 1400")
+    ] = 4096
+    """Maximum number of messages in each of the three broadcast queues."""
     prompt_delay: float = 0.010
     """Time between transmissions of new messages and of a deep queue, so that bursts share packets."""
     prompt_packets: int = 4
     """Maximum number of packets to a target in such a transmission."""
     tick_packets: int = 4
     """Maximum number of packets to a target in a gossip interval."""
-    gossip_budget: int = 1024 * 1024
-    """Bytes per second that gossip may send beyond one packet to each target per gossip interval."""
-    node_limit: int = 32768
-    """Maximum number of nodes in the table of SWIM, and of members in that of Serf."""
-    stranger_limit: int = 16384
-    """Maximum number of nodes that never answered a probe; beyond it, a new node must answer a ping first."""
-    intent_limit: int = 16384
-    """Maximum number of stored intents about unknown nodes."""
-    slot_limit: int = 1024
-    """Maximum number of different events, or queries, with the same Lamport time."""
+    gossip_budget: Annotated[int, Bound("messages stay queued; logged once a minute", "serfmp.gossip.budget")] = (
+        1024 * 1024
+    )
+    """Maximum number of bytes per second of gossip beyond one packet to each target."""
+    node_limit: Annotated[
+        int,
+        Bound(
+            "new members are refused, unless one that never answered a probe can make room",
+            "serfmp.node.refused",
+            "it * 7168",
+        ),
+        Bound("the detector refuses new members", "serfmp.node.refused", "it * 4096", process="rpc"),
+    ] = 32768
+    """Maximum number of members, with those that have failed or left."""
+    stranger_limit: Annotated[int, Bound("new members must answer a ping first", "serfmp.node.refused")] = 16384
+    """Maximum number of members that have never answered a probe of this agent, without a gossip key."""
+    intent_limit: Annotated[int, Bound("the oldest is forgotten", "serfmp.intent.forgotten", "it * 1024")] = 16384
+    """Maximum number of join and leave messages about unknown members."""
+    slot_limit: Annotated[int, Bound("new ones are refused", "serfmp.event.refused")] = 1024
+    """Maximum number of events, or queries, with the same Lamport time."""
     consumers: tuple[str, ...] = CONSUMERS
     """Processes that get events. Events before their first subscription are kept for them."""
-    outbox_limit: int = 65536
-    """Maximum number of events stored for consumers that have not acknowledged them."""
+    outbox_limit: Annotated[
+        int, Bound("the oldest is dropped for this process", "serfmp.outbox.dropped", "it * USER_EVENT_SIZE_CAP")
+    ] = 65536
+    """Maximum number of events that rpc or a worker has not acknowledged."""
     requests_kept: int = 4096
     """Number of answered requests that are stored, so that a repeated request is not executed twice."""
     departures: Departures = Departures()

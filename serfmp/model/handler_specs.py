@@ -23,11 +23,12 @@ from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from enum import StrEnum
 from functools import cached_property
-from typing import Any, Final
+from typing import Annotated, Any, Final
 
 import msgspec
 from msgspec import structs
 
+from serfmp.bound import Bound
 from serfmp.digest import short_digest
 from serfmp.errors import UserError, suggestion
 from serfmp.model.events import Event, EventKind, MemberEvent
@@ -53,11 +54,13 @@ from serfmp.model.template import build_template
 CONCURRENCY: Final = 4
 """Default of handlers whose runs may overlap."""
 
-HANDLERS_LIMIT: Final = 1024
-"""Maximum number of handlers of an agent."""
+HANDLERS_LIMIT: Final[Annotated[int, Bound("the start or the reload fails", process="supervisor")]] = 1024
+"""Maximum number of handlers."""
 
-HANDLERS_SIZE_LIMIT: Final = 4 * 1024 * 1024
-"""Maximum bytes of all handlers of an agent, as JSON. The supervisor sends them to other processes in one frame."""
+HANDLERS_SIZE_LIMIT: Final[Annotated[int, Bound("the start or the reload fails", process="supervisor")]] = (
+    4 * 1024 * 1024
+)
+"""Maximum number of bytes of all handlers as JSON. The supervisor sends them to other processes in one frame."""
 
 CONCURRENCY_MAX: Final = 64
 RETRIES_MAX: Final = 100

@@ -6,12 +6,14 @@ Times are in seconds, sizes in bytes; 0 means no limit.
 from __future__ import annotations
 
 from enum import StrEnum
-from typing import Final
+from typing import Annotated, Final
 
 import msgspec
 
-OUTPUT_LIMIT: Final = 8192
-"""Bytes of output that are kept by default, as in Serf."""
+from serfmp.bound import Bound
+
+OUTPUT_LIMIT: Final[Annotated[int, Bound("the last bytes are kept; logged", memory="it * events.lanes:SLOTS")]] = 8192
+"""Maximum number of bytes of output kept of a script, unless its handler has an `output` limit."""
 
 SCRIPT_NICE: Final = 10
 """Default increment to the agent's nice value, so that scripts do not delay the response to a ping."""
@@ -22,8 +24,10 @@ GRACE: Final = 5.0
 OBJECT_TIMEOUT: Final = 300.0
 """Default timeout of handlers in object form."""
 
-QUEUE_LIMIT: Final = 8192
-"""Default number of queued invocations of a handler."""
+QUEUE_LIMIT: Final[
+    Annotated[int, Bound("its `queue.policy` applies: by default the oldest is dropped", "serfmp.events.dropped")]
+] = 8192
+"""Maximum number of queued invocations of a handler, unless it has a `queue.limit`."""
 
 BACKOFF: Final = 1.0
 """Default delay before the first retry. It doubles with each further one."""

@@ -5,8 +5,9 @@ from __future__ import annotations
 import queue
 import threading
 from collections import deque
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Annotated, Any, Final, TypeVar
 
+from serfmp.bound import Bound
 from serfmp.errors import UserError, system_error_text
 from serfmp.system.polling import Waker
 
@@ -17,8 +18,8 @@ if TYPE_CHECKING:
 
     T = TypeVar("T")
 
-WAITING_LIMIT: Final = 64
-"""Default limit of calls that wait for the thread."""
+WAITING_LIMIT: Final[Annotated[int, Bound("new ones fail with an error", process="detector")]] = 64
+"""Maximum number of changes queued for the keyring and tags files."""
 
 
 class BackgroundThread:

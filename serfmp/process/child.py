@@ -21,8 +21,9 @@ import sys
 import time
 import traceback
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Annotated, Any, Final, TypeVar
 
+from serfmp.bound import Bound
 from serfmp.config.settings import AgentConfig
 from serfmp.errors import UserError
 from serfmp.process import frames
@@ -56,8 +57,8 @@ ROLES: Final = {
 }
 """Names of roles, and the modules whose `main(child)` runs them."""
 
-PENDING_REQUESTS: Final = 256
-"""Maximum number of requests to other processes that wait for a response. For one more, the oldest is forgotten."""
+PENDING_REQUESTS: Final[Annotated[int, Bound("the oldest is forgotten")]] = 256
+"""Maximum number of unanswered requests to the supervisor."""
 
 GC_THRESHOLDS: Final = (20_000, 50, 100)
 """Thresholds of Python's garbage collector. A full collection with ten thousand members takes 140 ms."""

@@ -6,8 +6,9 @@ Each frame is preceded by its length. The end of the stream shows each side that
 from __future__ import annotations
 
 import struct
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Annotated, Any, Final
 
+from serfmp.bound import Bound
 from serfmp.process import frames
 from serfmp.process.loop import READ, WRITE
 
@@ -19,11 +20,13 @@ if TYPE_CHECKING:
 
 _LENGTH: Final = struct.Struct(">I")
 
-BACKLOG_LIMIT: Final = 8 * 1024 * 1024
-"""Maximum number of bytes that wait for the other side. Beyond that, it counts as ended."""
+BACKLOG_LIMIT: Final[Annotated[int, Bound("the connection is closed, and the process is restarted", memory="it")]] = (
+    8 * 1024 * 1024
+)
+"""Maximum number of bytes queued for the supervisor, and in the supervisor for each process."""
 
-OFFER_LIMIT: Final = 64 * 1024
-"""Number of waiting bytes above which `ControlSocket.offer` sends nothing."""
+OFFER_LIMIT: Final[Annotated[int, Bound("metrics and events for monitors wait for the next report")]] = 64 * 1024
+"""Maximum number of bytes queued for a process, above which it gets no reports."""
 
 READ_SIZE: Final = 256 * 1024
 """Maximum number of bytes read per loop iteration."""

@@ -10,10 +10,11 @@ frames of that process are dropped with its socket. Both sides drop frames from 
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import zmq
 
+from serfmp.bound import Bound
 from serfmp.model import plain
 from serfmp.process import frames
 from serfmp.process.endpoints import CHANNEL_HWM, make_socket
@@ -31,8 +32,10 @@ ACKNOWLEDGE_PERIOD: Final = 1.0
 ACKNOWLEDGE_EVENTS: Final = 256
 """Number of events that are acknowledged at once. The detector sends at most 1024 that are not acknowledged."""
 
-PENDING_LIMIT: Final = 65536
-"""Maximum number of requests that wait for a response; further ones fail."""
+PENDING_LIMIT: Final[Annotated[int, Bound("new requests fail with an error", memory="it * 1024", process="rpc")]] = (
+    65536
+)
+"""Maximum number of requests that the detector has not answered."""
 
 
 class DetectorChannel:

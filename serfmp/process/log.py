@@ -18,10 +18,11 @@ import socket
 import time
 from datetime import UTC, datetime
 from functools import lru_cache, partial
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Annotated, Final
 
 from msgspec import Struct
 
+from serfmp.bound import Bound
 from serfmp.config.settings import LOG_LEVELS
 from serfmp.escaping import json_text, log_text
 from serfmp.process.frames import LogLine
@@ -37,11 +38,13 @@ if TYPE_CHECKING:
 _RANKS: Final = {level: rank for rank, level in enumerate(LOG_LEVELS)}
 _INFO: Final = LOG_LEVELS.index("INFO")
 
-LINE_LIMIT: Final = 12 * 1024
-"""Maximum number of characters of a line; longer ones are cut. A script's output of 8 KiB fits."""
+LINE_LIMIT: Final[Annotated[int, Bound("the line is cut and says so")]] = 12 * 1024
+"""Maximum number of characters of a log line. A script's output of 8 KiB fits."""
 
-RING_LINES: Final = 512
-"""Number of past lines that a new monitor gets."""
+RING_LINES: Final[Annotated[int, Bound("the oldest is forgotten", memory="it * LINE_LIMIT", process="supervisor")]] = (
+    512
+)
+"""Maximum number of log lines kept for new monitors; rpc keeps as many."""
 
 RING_LEVEL: Final = "DEBUG"
 """Lowest level that is sent to the supervisor, whatever the agent's level is."""
@@ -70,9 +73,11 @@ MESSAGES_PER_ITERATION: Final = 16
 LIMITED_PERIOD: Final = 10.0
 """Default period of a `LimitedLog` in seconds."""
 
-KIND_LIMIT: Final = 256
-"""Maximum number of kinds that a `LimitedLog` remembers. A kind may contain the address of a peer, which can be
-forged."""
+KIND_LIMIT: Final[Annotated[int, Bound("the counts of all are forgotten")]] = 256
+"""Maximum number of kinds of log lines about strangers, such as a peer with another key, that are counted.
+
+A kind may contain the address of a peer, which can be forged.
+"""
 
 Line = tuple[float, str, str, str]
 """Wall time, level, component and text."""

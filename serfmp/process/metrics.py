@@ -9,10 +9,16 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections import Counter
 from collections.abc import Iterable
-from typing import Any, Final
+from typing import Annotated, Any, Final
 
-NAME_LIMIT: Final = 1024
-"""Maximum number of names per process and kind."""
+from serfmp.bound import Bound
+
+NAME_LIMIT: Final[
+    Annotated[
+        int, Bound("values of further names are counted under one name", "serfmp.metrics.refused", "it * 3 * 2048")
+    ]
+] = 1024
+"""Maximum number of names of metrics of each kind."""
 
 OVERFLOW: Final = "serfmp.metrics.refused"
 """Counter of values whose name was beyond the limit."""

@@ -3,12 +3,17 @@
 from __future__ import annotations
 
 from functools import partial
-from typing import Final
+from typing import Annotated, Final
 
 import msgpack
 
-KEPT_BUFFER: Final = 1024 * 1024
-"""Size in bytes of a value after which its buffer is freed. Otherwise the buffer is reused, which saves time."""
+from serfmp.bound import Bound
+
+KEPT_BUFFER: Final[Annotated[int, Bound("a larger buffer is freed after use", memory="it")]] = 1024 * 1024
+"""Maximum number of bytes of the buffer that is reused for messages.
+
+Otherwise the buffer is reused, which saves time.
+"""
 
 _new_packer: Final = partial(msgpack.Packer, unicode_errors="surrogateescape")
 

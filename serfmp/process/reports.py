@@ -13,8 +13,9 @@ one.
 from __future__ import annotations
 
 import time
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Annotated, Any, Final
 
+from serfmp.bound import Bound
 from serfmp.process import frames
 from serfmp.process.metrics import Metrics
 
@@ -36,8 +37,10 @@ UNMONITORED_PERIOD: Final = 5.0
 MONITOR_CHECK_PERIOD: Final = 0.05
 """Minimum seconds between checks for monitors."""
 
-MESSAGE_LIMIT: Final = 256
-"""Maximum number of messages in a report."""
+MESSAGE_LIMIT: Final[
+    Annotated[int, Bound("the newest are dropped", "serfmp.watching.happenings_lost", "it * 4096")]
+] = 256
+"""Maximum number of events for monitors between two reports."""
 
 
 class Reporter:

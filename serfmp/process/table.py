@@ -15,10 +15,11 @@ record without a value.
 from __future__ import annotations
 
 import struct
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import msgpack
 
+from serfmp.bound import Bound
 from serfmp.errors import InternalError
 from serfmp.process.packing import pack
 from serfmp.system import memory
@@ -26,8 +27,22 @@ from serfmp.system import memory
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
-BANK_SIZE: Final = 96 * 1024 * 1024
-"""Size of a bank in bytes, unless `ulimit -f` is lower. Only the part in use takes memory."""
+BANK_SIZE: Final[
+    Annotated[
+        int,
+        Bound("the detector exits and is restarted", memory="it * 2", process="detector"),
+        Bound(
+            "above three quarters, the oldest run of the longest queue is dropped",
+            "serfmp.events.dropped",
+            "it * 2",
+            process="worker",
+        ),
+    ]
+] = 96 * 1024 * 1024
+"""Maximum number of bytes of each of the two banks of shared memory, for the journal or a ledger.
+
+Only the part in use takes memory.
+"""
 
 SMALLEST_SIZE: Final = 1024 * 1024
 """Minimum size of a table in bytes. With a lower limit of file size, the agent does not start."""

@@ -10,10 +10,11 @@ A length in the data never reserves memory: arrays are limited before they are c
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Annotated, Any, Final
 
 from msgpack import BufferFull, ExtraData, Packer, Unpacker, UnpackException, unpackb
 
+from serfmp.bound import Bound
 from serfmp.errors import UserError
 from serfmp.wire.errors import WireError
 
@@ -29,8 +30,8 @@ MAX_ARRAY: Final = 1024
 MAX_ODD_FIELDS: Final = 256
 """Maximum number of fields in a record that the fast parser rejects. Real records have up to eleven."""
 
-MAX_STRING: Final = 256 << 10
-"""Maximum length of a string in the message of a stream, in bytes. The parser copies a string even to skip it."""
+MAX_STRING: Final[Annotated[int, Bound("it is not merged; logged", process="detector")]] = 256 << 10
+"""Maximum number of bytes of a string in Serf's state. The parser copies a string even to skip it."""
 
 PIECE: Final = 64 << 10
 """Bytes of long data that the parser copies at a time."""

@@ -10,11 +10,12 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Sequence
-from typing import Final
+from typing import Annotated, Final
 from zlib import crc32
 
 import msgspec
 
+from serfmp.bound import Bound
 from serfmp.errors import InternalError, UserError
 from serfmp.wire import lzw
 from serfmp.wire.crypto import OVERHEAD, Keyring
@@ -25,14 +26,14 @@ from serfmp.wire.msgpack_raw import new_packer, raw, read_record, u8
 MAX_PARTS: Final = 255
 """Maximum number of messages in a compound, whose count is one byte."""
 
-MAX_OPENED: Final = 1024
-"""Maximum number of messages read from a packet. Further ones count as truncated, a compound as one message."""
+MAX_OPENED: Final[Annotated[int, Bound("the further ones are dropped; logged")]] = 1024
+"""Maximum number of messages of a packet."""
 
-MAX_DEPTH: Final = 3
-"""Maximum depth of nested compounds. Real agents nest none."""
+MAX_DEPTH: Final[Annotated[int, Bound("the packet is dropped", "serfmp.udp.bad_packets")]] = 3
+"""Maximum number of nested layers of a packet. Real agents nest none."""
 
-MAX_DECOMPRESSED: Final = 256 << 10
-"""Maximum size of a decompressed packet in bytes: four times the largest datagram."""
+MAX_DECOMPRESSED: Final[Annotated[int, Bound("the packet is dropped", "serfmp.udp.bad_packets")]] = 256 << 10
+"""Maximum number of bytes of a decompressed packet."""
 
 # Integers, because access to members of an enum is slow.
 _COMPOUND: Final = int(MessageType.COMPOUND)

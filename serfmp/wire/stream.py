@@ -10,10 +10,11 @@ expands: reading stops at the first invalid byte, and at the end of the message.
 from __future__ import annotations
 
 from collections.abc import Generator, Iterator
-from typing import Any, Final
+from typing import Annotated, Any, Final
 
 from msgpack import OutOfData
 
+from serfmp.bound import Bound
 from serfmp.wire import lzw
 from serfmp.wire.crypto import OVERHEAD
 from serfmp.wire.errors import WireError
@@ -32,11 +33,11 @@ from serfmp.wire.msgpack_raw import (
 from serfmp.wire.packet import PacketFormat, compressed_if_shorter, open_compress
 from serfmp.wire.push_pull import PushPullReader, claimed_counts
 
-MAX_FRAME: Final = 20 << 20
-"""Maximum length of an encrypted frame in bytes."""
+MAX_FRAME: Final[Annotated[int, Bound("the connection is closed")]] = 20 << 20
+"""Maximum number of bytes of an encrypted stream."""
 
-MAX_MESSAGE: Final = 30 << 20
-"""Maximum number of bytes of a message and of a connection: enough for 65,536 members with 480 bytes each."""
+MAX_MESSAGE: Final[Annotated[int, Bound("the connection is closed")]] = 30 << 20
+"""Maximum number of bytes of the message of a stream."""
 
 MAX_USER_MESSAGE: Final = 1 << 20
 """Maximum length of a user message on a stream in bytes. Serf sends none, and those in packets are below 64 KiB."""

@@ -13,8 +13,9 @@ from __future__ import annotations
 
 import socket
 from collections import deque
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Annotated, Final
 
+from serfmp.bound import Bound
 from serfmp.process import frames
 from serfmp.process.log import BATCH_CHARACTERS, BATCH_LINES, level_number
 from serfmp.process.loop import WRITE
@@ -24,11 +25,13 @@ if TYPE_CHECKING:
 
     from serfmp.process.loop import Loop, Timer
 
-QUEUE_LIMIT: Final = 1024
-"""Maximum number of queued lines: those that a new rpc process gets first, and as many again."""
+QUEUE_LIMIT: Final[
+    Annotated[int, Bound("the oldest is dropped", "serfmp.log.dropped.rpc", "it * 2 * process.log:LINE_LIMIT")]
+] = 1024
+"""Maximum number of log lines queued for rpc, and for the log file."""
 
-FEED_BUFFER: Final = 256 * 1024
-"""Bytes of lines that the kernel queues."""
+FEED_BUFFER: Final[Annotated[int, Bound("they are queued in the supervisor", memory="it * 2")]] = 256 * 1024
+"""Maximum number of bytes of log lines in the kernel, for rpc and for the log file each."""
 
 INTERVAL: Final = 0.05
 """Seconds between two messages with few lines."""

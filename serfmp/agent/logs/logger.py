@@ -17,9 +17,10 @@ import os
 import socket
 import time
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Annotated, Final
 
 from serfmp.agent.logs.syslog import SyslogConnection
+from serfmp.bound import Bound
 from serfmp.errors import UserError, system_error_text
 from serfmp.paths import containing_directory, open_file
 from serfmp.process import frames
@@ -32,8 +33,10 @@ if TYPE_CHECKING:
 
     from serfmp.process.child import Child
 
-QUEUE_CHARACTERS: Final = 1024 * 1024
-"""Characters of the lines that are queued for one destination."""
+QUEUE_CHARACTERS: Final[
+    Annotated[int, Bound("lines are dropped; the file says how many", "serfmp.log.dropped.disk", "it")]
+] = 1024 * 1024
+"""Maximum number of characters of log lines queued for the log file; as many for syslog."""
 
 PATH_CHECK_INTERVAL: Final = 1.0
 """Seconds between two checks whether the path still names the open log file."""

@@ -15,8 +15,9 @@ import os
 import select
 import time
 from collections import deque
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Annotated, Final
 
+from serfmp.bound import Bound
 from serfmp.process.frames import LogLine
 from serfmp.process.log import level_number, line_format
 from serfmp.process.loop import WRITE
@@ -26,14 +27,16 @@ if TYPE_CHECKING:
     from serfmp.config.settings import AgentConfig
     from serfmp.process.loop import Loop
 
-QUEUE_LIMIT: Final = 1024 * 1024
-"""Maximum bytes queued for a slow terminal or pipe."""
+QUEUE_LIMIT: Final[
+    Annotated[int, Bound("lines are dropped; the log says how many", "serfmp.log.dropped.stdout", "it")]
+] = 1024 * 1024
+"""Maximum number of bytes queued for standard output."""
 
 BATCH_BYTES: Final = 64 * 1024
 """Bytes of log lines that are written before the end of the loop iteration."""
 
-HELD_LIMIT: Final = 4096
-"""Maximum number of log lines held back until the banner is written."""
+HELD_LIMIT: Final[Annotated[int, Bound("the oldest is dropped", memory="it * 512")]] = 4096
+"""Maximum number of log lines held back until the agent has started."""
 
 INDENT: Final = "    "
 _CHUNK: Final = select.PIPE_BUF

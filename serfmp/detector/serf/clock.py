@@ -20,10 +20,11 @@ message before any rule can drop it.
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from typing import Final, Generic, TypeVar
+from typing import Annotated, Final, Generic, TypeVar
 
 from msgspec.structs import astuple
 
+from serfmp.bound import Bound
 from serfmp.detector.records import KnownEvent, KnownQuery
 from serfmp.detector.swim.context import Context
 from serfmp.wire.msgpack_raw import LTIME_MAX
@@ -37,9 +38,10 @@ STEP: Final = 2**24
 LEAP: Final = 2**52
 """A node catches up with 2^28 steps at once; 1024 leaps lead from `HALF` to `CLOCK_MAX`."""
 
-RING_BYTES: Final = 32 * 1024 * 1024
-"""Maximum size of the messages in a ring. Beyond it, the oldest Lamport times are removed, and late messages with these
-times are dropped."""
+RING_BYTES: Final[
+    Annotated[int, Bound("the oldest Lamport times are forgotten", "serfmp.event.forgotten", "it * 2")]
+] = 32 * 1024 * 1024
+"""Maximum number of bytes of these events, and of the remembered queries."""
 
 RING_LOG_INTERVAL: Final = 10.0
 """Minimum seconds between log lines about removed times."""

@@ -15,11 +15,12 @@ import base64
 from collections import Counter, deque
 from collections.abc import Callable
 from functools import partial
-from typing import Final
+from typing import Annotated, Final
 
 import msgspec
 from msgspec.structs import replace
 
+from serfmp.bound import Bound
 from serfmp.detector.effects import Answer, KeysChanged, StoreKeys
 from serfmp.detector.serf.member_table import Members
 from serfmp.detector.serf.received_queries import ReceivedQueries, Respond
@@ -32,8 +33,8 @@ from serfmp.wire.serf_messages import INTERNAL, KeyRequest, KeyResponse, Query, 
 
 ROOM_PER_KEY: Final = 25
 """Minimum size of a key in a response, in bytes."""
-WAITING: Final = 64
-"""Maximum number of waiting changes of the local keyring, and of all keyrings."""
+WAITING: Final[Annotated[int, Bound("new ones fail with an error")]] = 64
+"""Maximum number of queued changes of keys."""
 
 _TITLES: Final = {"install": "installation", "use": "primary key change", "remove": "removal", "list": "listing"}
 

@@ -14,29 +14,38 @@ What waits is in the journal, so a restarted detector publishes it.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from typing import Final
+from typing import Annotated, Final
 
 import msgspec
 from msgspec.structs import astuple
 
+from serfmp.bound import Bound
 from serfmp.detector.records import KnownEvent, MemberRow, PendingMember, Recovered
 from serfmp.detector.serf.outbox import Outbox
 from serfmp.detector.swim.context import Context
 from serfmp.model.events import EventKind
 from serfmp.model.members import MemberStatus
 
-EVENT_BYTES: Final = 256 * 1024
-"""Maximum size of names and tags in one member event, in bytes."""
+EVENT_BYTES: Final[Annotated[int, Bound("the remaining members follow in further events")]] = 256 * 1024
+"""Maximum number of bytes of names and tags in a member event."""
 
 ROW_OVERHEAD: Final = 64
 """Approximate size of a member without its name and tags, in bytes."""
 
-USER_EVENTS_LIMIT: Final = 1024
-"""Maximum number of waiting user events. One more removes superseded ones. If more than half are left, all are
-published at once, which is counted."""
+USER_EVENTS_LIMIT: Final[
+    Annotated[
+        int,
+        Bound(
+            "superseded ones are removed; if more than half are left, all are delivered at once",
+            "serfmp.coalesce.early",
+            "it * model.core_config:USER_EVENT_SIZE_CAP",
+        ),
+    ]
+] = 1024
+"""Maximum number of user events that are being collected."""
 
-MEMBERS_LIMIT: Final = 4096
-"""Maximum number of members with waiting events. One more publishes all at once, which is counted."""
+MEMBERS_LIMIT: Final[Annotated[int, Bound("all are delivered at once", "serfmp.coalesce.early", "it * 2048")]] = 4096
+"""Maximum number of members whose events are being collected."""
 
 _ORDER: Final = (
     EventKind.MEMBER_JOIN,

@@ -15,8 +15,9 @@ would also be about the other node. The differences from Serf (docs/protocol/ser
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Final
+from typing import Annotated, Final
 
+from serfmp.bound import Bound
 from serfmp.detector.serf.member_table import Members
 from serfmp.detector.serf.received_queries import Respond
 from serfmp.detector.serf.sent_queries import SentQueries
@@ -34,10 +35,10 @@ LONGEST_PAUSE: Final = 300.0
 """Maximum seconds between two votes."""
 LONGEST_DELAY: Final = 10.0
 """Maximum seconds for which a vote waits for an ack or a new address."""
-DELAYED_VOTES: Final = 64
-"""Maximum number of votes that wait; further questions get no response."""
-PINGED_VOTERS: Final = 64
-"""Maximum number of voters that the local node pings in a vote, because they never answered a probe."""
+DELAYED_VOTES: Final[Annotated[int, Bound("further votes are sent at once")]] = 64
+"""Maximum number of votes in name conflicts that wait until the member is probed."""
+PINGED_VOTERS: Final[Annotated[int, Bound("further ones count only if a probe finds them in time")]] = 64
+"""Maximum number of voters in a name conflict that are pinged because they never answered a probe."""
 PING_INTERVAL: Final = 0.2
 """Seconds until a ping is repeated, because it may be lost."""
 

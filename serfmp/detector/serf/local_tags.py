@@ -13,10 +13,11 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Mapping
 from functools import partial
-from typing import Final
+from typing import Annotated, Final
 
 import msgspec
 
+from serfmp.bound import Bound
 from serfmp.detector.effects import Answer, StoreTags
 from serfmp.detector.serf.layer import Serf
 from serfmp.detector.swim.context import Context
@@ -25,8 +26,8 @@ from serfmp.errors import UserError
 from serfmp.model.requests import RequestId
 from serfmp.wire.tags import encode_tags
 
-WAITING: Final = 64
-"""Maximum number of changes that wait for the tags file. Further ones are refused."""
+WAITING: Final[Annotated[int, Bound("new ones fail with an error")]] = 64
+"""Maximum number of queued changes of tags."""
 
 STORE_LIMIT: Final = 5.0
 """Seconds after which a request is answered though its change still waits for the tags file, because the disk hangs."""

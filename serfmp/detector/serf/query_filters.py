@@ -11,8 +11,9 @@ one.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Final, NamedTuple
+from typing import Annotated, Final, NamedTuple
 
+from serfmp.bound import Bound
 from serfmp.detector.swim.context import Context
 from serfmp.errors import RemoteError
 from serfmp.filters import Filter, FilterError, free_unused
@@ -24,8 +25,8 @@ FILTERS: Final = 64
 EXPRESSION_MEMORY: Final = 512 * 1024
 """Maximum size of a compiled expression, in bytes. One that needs more does not match."""
 
-EXPRESSIONS: Final = 64
-"""Maximum number of compiled expressions that are kept for later queries."""
+EXPRESSIONS: Final[Annotated[int, Bound("the least recently used is freed", memory="it * EXPRESSION_MEMORY")]] = 64
+"""Maximum number of regular expressions of query filters that are cached."""
 
 TIME_SHARE: Final = 0.1
 """Maximum seconds per second spent on expressions. Until the second is over, further tag filters do not match."""

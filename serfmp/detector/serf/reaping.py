@@ -24,10 +24,11 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from itertools import islice
-from typing import Final
+from typing import Annotated, Final
 
 import msgspec
 
+from serfmp.bound import Bound
 from serfmp.detector.records import MemberRow
 from serfmp.detector.serf.layer import Serf
 from serfmp.detector.swim.context import Context, Ticker
@@ -37,7 +38,7 @@ from serfmp.errors import UserError
 from serfmp.model.members import Lifecycle, MemberStatus
 from serfmp.wire.address import join_host_port, to_text
 
-SEEDS: Final = 64
+SEEDS: Final[Annotated[int, Bound("the oldest is forgotten", "serfmp.seeds.forgotten")]] = 64
 """Maximum number of addresses of lost members that are tried again."""
 
 SEARCH_PERIOD: Final = 7 * 86400.0

@@ -17,10 +17,11 @@ import math
 from collections import defaultdict
 from collections.abc import Callable, Generator
 from random import Random
-from typing import Protocol
+from typing import Annotated, Protocol
 
 import msgspec
 
+from serfmp.bound import Bound
 from serfmp.detector.effects import Count, Effect, Endpoint, Gauge, Log, OpenStream, Report, SendPacket
 from serfmp.detector.records import Changes
 from serfmp.detector.swim.evidence import Finding, Histories
@@ -39,8 +40,8 @@ TOKEN_SHIFT = 40
 LOG_LIMIT_INTERVAL = 1.0
 """Default minimum seconds between two log lines with the same key."""
 
-LOG_LIMIT_KEYS = 1024
-"""Maximum number of remembered keys; beyond it, all are forgotten."""
+LOG_LIMIT_KEYS: Final[Annotated[int, Bound("all are logged again")]] = 1024
+"""Maximum number of repeated log lines that are suppressed."""
 
 CONNECTION_LOST = "the connection was lost"
 """Error text of streams that were open when the gossip process ended."""

@@ -12,19 +12,20 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from enum import StrEnum
-from typing import Final
+from typing import Annotated, Final
 
 import msgspec
 from msgspec.structs import asdict
 
+from serfmp.bound import Bound
 from serfmp.detector.effects import Endpoint
 from serfmp.model.requests import Plain
 
 PER_NODE: Final = 64
 """Maximum number of entries about one node; the oldest are dropped."""
 
-NODES: Final = 1024
-"""Maximum number of nodes with a history; the one without news for the longest time is dropped."""
+NODES: Final[Annotated[int, Bound("the oldest is forgotten", memory="it * PER_NODE * 512")]] = 1024
+"""Maximum number of members whose history `serfmp why` shows."""
 
 LATE_FOR: Final = 10.0
 """Seconds for which entries mention that the local process had been stopped."""

@@ -18,10 +18,11 @@ that the process has not read yet is never overlooked.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Final
+from typing import Annotated, Final
 
 import msgspec
 
+from serfmp.bound import Bound
 from serfmp.detector.effects import Endpoint, Report, SendPacket
 from serfmp.detector.swim.context import NO_TIMER, REFUSED, Context, SentPing, Ticker, Timer
 from serfmp.detector.swim.evidence import Finding
@@ -49,8 +50,8 @@ SUSPECT_PROBERS: Final = 10
 """Average number of members that probe a suspect at once because its host reported a closed port."""
 REPORT_TIME: Final = 1.0
 """Seconds before a round from which a report of a closed port counts. Linux may send only one report per second."""
-URGENT_LIMIT: Final = 64
-"""Maximum number of members that wait for a probe in addition to the regular rounds."""
+URGENT_LIMIT: Final[Annotated[int, Bound("further ones wait for their turn")]] = 64
+"""Maximum number of members that wait for a probe in addition to the regular ones."""
 
 
 class ProbeRound(msgspec.Struct, eq=False):

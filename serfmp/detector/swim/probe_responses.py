@@ -13,8 +13,9 @@ healthy prober to receive it in time.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Final
+from typing import Annotated, Final
 
+from serfmp.bound import Bound
 from serfmp.detector.effects import AnswerStream, CloseStream, Endpoint, SendPacket
 from serfmp.detector.swim.context import NO_TIMER, Context
 from serfmp.detector.swim.gossip import Gossip
@@ -27,8 +28,8 @@ NACK_SHARE: Final = 0.8
 """Part of the time left to the prober after which a helper sends a nack, as in the Lifeguard paper."""
 NAMELESS_INTERVAL: Final = 0.1
 """Minimum seconds between two acks with gossip for pings without a source. Agents of Serf always name theirs."""
-RELAY_LIMIT: Final = 4096
-"""Maximum number of probes for others at a time; further requests are ignored and counted."""
+RELAY_LIMIT: Final[Annotated[int, Bound("the request is refused", "serfmp.relay.refused", "it * 1024")]] = 4096
+"""Maximum number of probes in flight for other members."""
 
 
 def nack_delay(config: CoreConfig) -> float:

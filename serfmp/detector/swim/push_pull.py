@@ -18,8 +18,9 @@ from __future__ import annotations
 import math
 from collections import deque
 from collections.abc import Callable, Generator, Iterator
-from typing import Final
+from typing import Annotated, Final
 
+from serfmp.bound import Bound
 from serfmp.detector.effects import AnswerStream, CloseStream, Endpoint
 from serfmp.detector.swim.admission import Admission
 from serfmp.detector.swim.context import CONNECTION_LOST, Context
@@ -37,12 +38,16 @@ from serfmp.wire.packet import compress_message
 from serfmp.wire.push_pull import PushPullReader, push_pull_header
 from serfmp.wire.stream import MAX_FRAME, decode_stream_message
 
-INBOUND_LIMIT: Final = 127
-"""Maximum number of inbound exchanges at a time, as in Serf; further ones are closed without an answer."""
+INBOUND_LIMIT: Final[
+    Annotated[
+        int, Bound("the connection is closed", "serfmp.push_pull.refused", "io.gossip.streams:DETECTOR_LIMIT * 2")
+    ]
+] = 127
+"""Maximum number of inbound push/pulls at once."""
 SLICE: Final = 16
 """Entries decoded or encoded at a time."""
-MAX_VERSIONS: Final = 256
-"""Maximum number of combinations of protocol versions in an exchange. A cluster during an upgrade has a few."""
+MAX_VERSIONS: Final[Annotated[int, Bound("the exchange fails with an error")]] = 256
+"""Maximum number of combinations of protocol versions in a push/pull. A cluster during an upgrade has a few."""
 ENCODED_AT_ONCE: Final = 256
 """Largest table that is encoded without slices: it takes a millisecond or two."""
 STATE_PIECE_COST: Final = 64

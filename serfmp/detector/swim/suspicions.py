@@ -13,10 +13,11 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from typing import Final
+from typing import Annotated, Final
 
 import msgspec
 
+from serfmp.bound import Bound
 from serfmp.detector.swim.context import NO_TIMER, REFUSED, Context, Timer
 from serfmp.detector.swim.evidence import Finding
 from serfmp.detector.swim.gossip import Gossip
@@ -49,8 +50,8 @@ PINGS: Final = 3
 Each ping by TCP opens a connection, because Linux repeats the lost first packet of a connection only after a second.
 """
 
-STREAM_LIMIT: Final = 96
-"""Number of open outbound streams from which on a final check uses only UDP: enough for 32 suspects at once."""
+STREAM_LIMIT: Final[Annotated[int, Bound("the suspect is pinged by UDP only")]] = 96
+"""Maximum number of open streams with which a final check opens another one."""
 
 REFUSED_TIME: Final = 0.1
 """Seconds that a suspect whose host refused the connection still has to answer by UDP."""

@@ -9,8 +9,9 @@ with whether the ping was answered.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import Final
+from typing import Annotated, Final
 
+from serfmp.bound import Bound
 from serfmp.detector.swim.context import Context, SentPing
 from serfmp.detector.swim.node_table import NodeRecord, NodeState
 from serfmp.model.core_config import NAME_RULE, is_valid_name
@@ -32,8 +33,8 @@ The probe that finds this out can take 8 intervals, if the local node has been s
 VERIFICATION_INTERVAL: Final = 1.0
 """Minimum seconds between two verifications of one member, so that forged messages cost a ping per second."""
 
-VERIFICATION_LIMIT: Final = 64
-"""Maximum number of verifications at a time; further messages are ignored and counted."""
+VERIFICATION_LIMIT: Final[Annotated[int, Bound("further reports are ignored", "serfmp.claim.refused")]] = 64
+"""Maximum number of members that are pinged because others report another address or incarnation."""
 
 NETWORK_LOG_INTERVAL: Final = 10.0
 """Minimum seconds between two log lines about members outside `allowed_networks`."""

@@ -14,11 +14,12 @@ limits here, so that streams cannot stop packets; `serfmp.io.gossip.gossip_strea
 from __future__ import annotations
 
 from collections import deque
-from typing import Final, NamedTuple
+from typing import Annotated, Final, NamedTuple
 
 import zmq
 from msgspec import structs
 
+from serfmp.bound import Bound
 from serfmp.plurals import counted
 from serfmp.process import frames
 from serfmp.process.child import Child
@@ -26,11 +27,15 @@ from serfmp.process.endpoints import PACKET_HWM, make_socket
 from serfmp.process.loop import ZmqSocket
 from serfmp.wire.msgpack_raw import Buffer
 
-WINDOW_FRAMES: Final = 1024
-"""Maximum number of frames that the detector has not handled."""
+WINDOW_FRAMES: Final[
+    Annotated[int, Bound("gossip stops reading UDP; the kernel's buffer fills and then drops packets")]
+] = 1024
+"""Maximum number of frames sent to the detector and not yet handled."""
 
-WINDOW_BYTES: Final = 8 * 1024 * 1024
-"""Maximum size of these frames in bytes."""
+WINDOW_BYTES: Final[
+    Annotated[int, Bound("gossip stops reading UDP; the kernel's buffer fills and then drops packets")]
+] = 8 * 1024 * 1024
+"""Maximum number of bytes of these frames."""
 
 DETECTOR_DEATHS: Final = 2
 """Number of detectors that may end while they have a frame. The next one starts without it."""

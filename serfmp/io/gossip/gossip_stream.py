@@ -23,8 +23,9 @@ import socket
 import time
 from collections import Counter, deque
 from collections.abc import Callable, Iterable
-from typing import Final
+from typing import Annotated, Final
 
+from serfmp.bound import Bound
 from serfmp.errors import system_error_text
 from serfmp.process.frames import StreamArrived
 from serfmp.process.loop import ERROR, READ, WRITE, Loop, Timer
@@ -34,9 +35,14 @@ from serfmp.system.sockets import queue_icmp_errors, take_error
 from serfmp.wire.errors import WireError
 from serfmp.wire.stream import StreamReader
 
-HELD_LIMIT: Final = 44 * 1024 * 1024
-"""Maximum size of what streams and packets hold together, in bytes. The largest message needs 30 MiB, and an encrypted
-one also its compressed form. While it is sent to the detector it exceeds the limit, because ZeroMQ copies it."""
+HELD_LIMIT: Final[Annotated[int, Bound("the slowest stream is closed", "serfmp.tcp.memory_full", "it")]] = (
+    44 * 1024 * 1024
+)
+"""Maximum number of bytes of all streams, of packets that are being decompressed, and of frames for the detector.
+
+The largest message needs 30 MiB, and an encrypted one also its compressed form. While it is sent to the detector it
+exceeds the limit, because ZeroMQ copies it.
+"""
 
 SMALL: Final = 16 * 1024
 """Bytes below which a stream is never closed for the memory that it holds: 127 of them hold 2 MiB."""

@@ -11,10 +11,11 @@ import math
 import socket
 from collections import deque
 from collections.abc import Sequence
-from typing import Any, Final
+from typing import Annotated, Any, Final
 
 import zmq
 
+from serfmp.bound import Bound
 from serfmp.config.interfaces import ANY_HOSTS
 from serfmp.io.gossip.ack_responder import AckResponder
 from serfmp.io.gossip.detector_feed import DetectorFeed
@@ -52,8 +53,8 @@ FENCE_DRAINS: Final = 64
 DECODE_SLICE: Final = 8 * 1024
 """Bytes that a packet may decompress at once, more than real packets have. Longer ones continue in later iterations."""
 
-PENDING_LIMIT: Final = 16
-"""Maximum number of packets that are being decompressed. Further ones are dropped."""
+PENDING_LIMIT: Final[Annotated[int, Bound("the packet is dropped", "serfmp.udp.decompress_overflow")]] = 16
+"""Maximum number of packets that are being decompressed in several steps."""
 
 COMPRESSED_PER_FRAME: Final = 2
 """Maximum number of packets compressed per frame of the detector: each takes 0.1 ms in Python."""
@@ -61,11 +62,13 @@ COMPRESSED_PER_FRAME: Final = 2
 COMPRESSED_PER_SECOND: Final = 5
 """Only so many packets of each second may be compressed, the first ones. A quiet agent does not send more."""
 
-RECENT_BYTES: Final = 256 * 1024
-"""Size of the user events that are remembered at least, to recognize copies; at most twice as much."""
+RECENT_BYTES: Final[Annotated[int, Bound("copies of older ones are sent to the detector", memory="it * 4")]] = (
+    256 * 1024
+)
+"""Maximum number of bytes of recent user events; copies of them are dropped."""
 
-NAMES_LIMIT: Final = 256
-"""Maximum number of names that wait to be resolved. Further ones fail."""
+NAMES_LIMIT: Final[Annotated[int, Bound("the join of this name fails with an error")]] = 256
+"""Maximum number of names queued for the resolver."""
 
 _PRIORITY: Final = {MessageType.ACK: 0, MessageType.NACK: 0, MessageType.PING: 1}
 """Order of packets for the detector, by the type of the first message. All others are last."""

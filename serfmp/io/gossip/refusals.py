@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import lru_cache
-from typing import Final
+from typing import Annotated, Final
 
+from serfmp.bound import Bound
 from serfmp.errors import UserError
 from serfmp.process.log import LimitedLog
 from serfmp.wire.address import Networks, from_text, join_host_port
@@ -18,9 +19,11 @@ SETTING_PERIOD: Final = 60.0
 PERIOD: Final = 1.0
 """Seconds between other log lines about packets that cannot be read."""
 
-CACHED_SOURCES: Final = 4096
-"""Maximum number of source addresses whose result is cached, about 200 bytes each. Forged sources can replace all of
-them; a packet of an address that is not cached costs some microseconds more."""
+CACHED_SOURCES: Final[Annotated[int, Bound("the least recently used is forgotten", memory="it * 256")]] = 4096
+"""Maximum number of addresses whose result for `allowed_networks` is cached.
+
+Forged sources can replace all of them; a packet of an address that is not cached costs some microseconds more.
+"""
 
 
 class RefusalLog(LimitedLog):

@@ -10,8 +10,9 @@ from __future__ import annotations
 
 import socket
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Annotated, Any, Final
 
+from serfmp.bound import Bound
 from serfmp.config.timing import timing_profile
 from serfmp.errors import system_error_text
 from serfmp.io.gossip.ack_responder import AckResponder
@@ -26,8 +27,15 @@ from serfmp.wire.messages import MESSAGE_MAX
 from serfmp.wire.packet import PacketFormat
 from serfmp.wire.stream import StreamReader, seal_stream
 
-INBOUND_LIMIT: Final = 127
-"""Maximum number of inbound connections. For one more, the slowest that does not wait for the detector is closed."""
+INBOUND_LIMIT: Final[
+    Annotated[
+        int,
+        Bound(
+            "the slowest incomplete one is closed; if all wait for the detector, the new one", "serfmp.tcp.displaced"
+        ),
+    ]
+] = 127
+"""Maximum number of inbound TCP connections."""
 
 FIRST_BYTES: Final = 3.0
 """Seconds within which an inbound connection must send something. Honest peers send at once, and starved ones in
@@ -36,9 +44,11 @@ time."""
 FIRST_BYTES_SHARE: Final = 0.3
 """The same as a share of the deadline for the whole connection, if that is longer: for slow networks."""
 
-DETECTOR_LIMIT: Final = 32 * 1024 * 1024
-"""Maximum size of the messages that the detector has not answered, in bytes. A message that needs more than half of the
-free part waits, so that long ones leave room for short ones."""
+DETECTOR_LIMIT: Final[Annotated[int, Bound("further ones wait")]] = 32 * 1024 * 1024
+"""Maximum number of bytes of messages of streams that the detector has not answered.
+
+A message that needs more than half of the free part waits, so that long ones leave room for short ones.
+"""
 
 MESSAGE_COST: Final = 64 * 1024
 """Bytes that a message counts in addition to its length and to that of the answer. So the detector has 512 at most, and

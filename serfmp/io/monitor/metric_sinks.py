@@ -17,8 +17,9 @@ import threading
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import suppress
-from typing import Final
+from typing import Annotated, Final
 
+from serfmp.bound import Bound
 from serfmp.io.monitor.metrics_store import SERVICE
 from serfmp.process.background import BackgroundThread
 from serfmp.process.frames import Report
@@ -27,8 +28,8 @@ from serfmp.process.loop import Loop
 DATAGRAM: Final = 1400
 """Maximum size of a packet in bytes."""
 
-BUFFER_LIMIT: Final = 256 * 1024
-"""Maximum number of bytes that wait for statsite."""
+BUFFER_LIMIT: Final[Annotated[int, Bound("lines are dropped", "serfmp.statsite.lost", "it")]] = 256 * 1024
+"""Maximum number of bytes queued for statsite."""
 
 RETRY_FIRST: Final = 0.5
 """Seconds until the second attempt to connect; doubled for each further one."""

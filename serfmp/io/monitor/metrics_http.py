@@ -10,19 +10,20 @@ from __future__ import annotations
 import socket
 from collections import Counter
 from collections.abc import Callable, Mapping
-from typing import Final
+from typing import Annotated, Final
 
 import msgspec
 
+from serfmp.bound import Bound
 from serfmp.io.connection_slots import ConnectionSlots
 from serfmp.io.listener import Listener
 from serfmp.process.loop import READ, WRITE, Loop
 
-CLIENT_LIMIT: Final = 32
-"""Maximum number of connections."""
+CLIENT_LIMIT: Final[Annotated[int, Bound("new connections are closed", "serfmp.http.refused")]] = 32
+"""Maximum number of connections to the metrics server."""
 
-HEAD_LIMIT: Final = 8192
-"""Maximum size of a request with its headers, in bytes. Bodies are not read."""
+HEAD_LIMIT: Final[Annotated[int, Bound("the connection is closed", "serfmp.http.refused")]] = 8192
+"""Maximum number of bytes of a request to the metrics server. Bodies are not read."""
 
 FIRST_BYTES_LIMIT: Final = 2.0
 """Seconds within which a request must begin."""

@@ -9,10 +9,11 @@ from __future__ import annotations
 import time
 from collections import Counter, deque
 from collections.abc import Iterator
-from typing import Any, Final
+from typing import Annotated, Any, Final
 
 import msgspec
 
+from serfmp.bound import Bound
 from serfmp.escaping import visible
 from serfmp.process.frames import Report
 from serfmp.process.metrics import NAME_LIMIT, OVERFLOW, Sample
@@ -26,8 +27,12 @@ INTERVAL: Final = 10
 INTERVALS: Final = 6
 """Number of complete intervals that are kept."""
 
-STORE_LIMIT: Final = 4 * NAME_LIMIT
-"""Maximum number of names of each kind."""
+STORE_LIMIT: Final[
+    Annotated[
+        int, Bound("values of further names are counted under one name", "serfmp.metrics.refused", "it * 3 * 4096")
+    ]
+] = 4 * NAME_LIMIT
+"""Maximum number of names of metrics of each kind, of all processes."""
 
 
 class Interval(msgspec.Struct):

@@ -18,11 +18,12 @@ import time
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Any, Final
+from typing import Annotated, Any, Final
 
 import msgpack
 import zmq
 
+from serfmp.bound import Bound
 from serfmp.io.monitor.public_socket import PublicSocket
 from serfmp.process.endpoints import PUBLIC_EVENTS, PUBLIC_SNAPSHOT, make_context
 from serfmp.process.loop import Loop
@@ -33,11 +34,19 @@ State = Callable[[], tuple[dict[str, Any], Sequence[bytes]]]
 VERSION: Final = 1
 """Version of headers, bodies and snapshots. Raise it when something is removed or changes its meaning."""
 
-EVENTS_HWM: Final = 4096
-"""Maximum number of messages that wait for one subscriber."""
+EVENTS_HWM: Final[
+    Annotated[
+        int,
+        Bound(
+            "further ones are dropped for this monitor, which sees the gap",
+            memory="it * 512 * io.monitor.public_socket:CONNECTION_LIMIT",
+        ),
+    ]
+] = 4096
+"""Maximum number of messages queued for a monitor of the bus."""
 
-SNAPSHOT_HWM: Final = 4
-"""Maximum number of snapshots that wait for one client."""
+SNAPSHOT_HWM: Final[Annotated[int, Bound("further ones are dropped", "serfmp.monitors.snapshots_dropped")]] = 4
+"""Maximum number of snapshots queued for a monitor; monitors share them."""
 
 SNAPSHOT_AGE: Final = 0.2
 """Minimum seconds for which a snapshot is sent to all clients; longer if it took long to build."""
@@ -45,8 +54,17 @@ SNAPSHOT_AGE: Final = 0.2
 SUBSCRIPTIONS_COMPARED: Final = 64
 """Number of subscriptions above which topics are no longer compared with them, and everything is sent."""
 
-SUBSCRIPTION_LIMIT: Final = 1024
-"""Maximum number of different subscriptions. Beyond that, all connections are closed; ZeroMQ would keep any number."""
+SUBSCRIPTION_LIMIT: Final[
+    Annotated[
+        int,
+        Bound(
+            "all are disconnected for a second",
+            "serfmp.monitors.overruns",
+            "it * io.monitor.public_socket:REQUEST_LIMIT",
+        ),
+    ]
+] = 1024
+"""Maximum number of different subscriptions of all monitors."""
 
 BEAT_PERIOD: Final = 1.0
 """Seconds between messages with the last numbers."""

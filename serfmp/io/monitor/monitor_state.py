@@ -12,10 +12,11 @@ import time
 from collections import deque
 from collections.abc import Callable
 from itertools import chain
-from typing import Any, Final
+from typing import Annotated, Any, Final
 
 from msgspec.structs import asdict
 
+from serfmp.bound import Bound
 from serfmp.io.monitor.metrics_store import MetricsStore
 from serfmp.io.monitor.monitor_bus import MonitorBus
 from serfmp.io.monitor.process_usage import ProcessUsage
@@ -31,9 +32,8 @@ from serfmp.wire.address import to_text
 HISTORY_LENGTH: Final = 50
 """Maximum number of past messages in a snapshot."""
 
-HISTORY_BYTES: Final = 256 * 1024
-"""Maximum size of these messages together: one may contain a thousand members. The last one is kept whatever its
-size."""
+HISTORY_BYTES: Final[Annotated[int, Bound("the oldest are forgotten", memory="it * 2")]] = 256 * 1024
+"""Maximum number of bytes of recent events in a monitor's snapshot. The last one is kept whatever its size."""
 
 PUBLISH_PERIOD: Final = 1.0
 """Seconds between messages about processes and metrics."""

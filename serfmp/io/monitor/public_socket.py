@@ -17,14 +17,15 @@ from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
-from typing import Final
+from typing import Annotated, Final
 
 import zmq
 
+from serfmp.bound import Bound
 from serfmp.process.loop import Loop
 
-CONNECTION_LIMIT: Final = 256
-"""Maximum number of connections to one socket."""
+CONNECTION_LIMIT: Final[Annotated[int, Bound("all are disconnected for a second", "serfmp.monitors.overruns")]] = 256
+"""Maximum number of monitors connected to each socket of the bus."""
 
 UNREAD_REPORTS: Final = 1001
 """Connections that ZeroMQ may accept before this process sees them: its default of 1000, and one on our side."""

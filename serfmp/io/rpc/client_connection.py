@@ -14,8 +14,9 @@ from __future__ import annotations
 
 from collections import deque
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Annotated, Any, Final
 
+from serfmp.bound import Bound
 from serfmp.errors import system_error_text
 from serfmp.io.rpc.client_queries import AnswerableQueries
 from serfmp.io.rpc.encoding import encode_answer, encode_header
@@ -29,8 +30,10 @@ if TYPE_CHECKING:
     from serfmp.io.rpc.transport import Channel, Peer
     from serfmp.process.loop import Loop, Timer
 
-OUT_LIMIT: Final = 1024 * 1024
-"""Bytes of unread answers from which on no further request is executed."""
+OUT_LIMIT: Final[
+    Annotated[int, Bound("its next request is not executed", memory="it * io.rpc.server:CLIENT_LIMIT")]
+] = 1024 * 1024
+"""Maximum number of bytes of answers that a client has not read."""
 
 OUT_PARTS: Final = 512
 """The same as a number of headers and bodies, because small ones take more memory than their bytes."""
@@ -38,12 +41,14 @@ OUT_PARTS: Final = 512
 PREAUTH_TIMEOUT_S: Final = 10.0
 """Seconds for handshake and authentication."""
 
-PREAUTH_VALUE_LIMIT: Final = 16 * 1024
-"""Maximum size of a header or body before authentication, in bytes. The largest event fits, so that a client without a
-token gets an error for it."""
+PREAUTH_VALUE_LIMIT: Final[Annotated[int, Bound("the connection is closed")]] = 16 * 1024
+"""Maximum number of bytes of a request before authentication.
 
-STREAM_ROOM: Final = 64 * 1024
-"""Bytes of output from which on no further records are added."""
+The largest event fits, so that a client without a token gets an error for it.
+"""
+
+STREAM_ROOM: Final[Annotated[int, Bound("events stay queued")]] = 64 * 1024
+"""Maximum number of bytes of output of a client, above which no events are added."""
 
 READ_SIZE: Final = 16 * 1024
 """Bytes read per loop iteration."""

@@ -7,8 +7,9 @@ sends `done`, `GRACE` after the query's timeout.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Annotated, Final
 
+from serfmp.bound import Bound
 from serfmp.io.rpc.encoding import encode_query_record
 from serfmp.io.rpc.subscriptions import RecordQueue
 
@@ -21,8 +22,8 @@ if TYPE_CHECKING:
 GRACE: Final = 5.0
 """Seconds after a query's timeout within which the detector must report its end."""
 
-ANSWERABLE: Final = 1024
-"""Maximum number of received queries that a client may respond to; the oldest is forgotten."""
+ANSWERABLE: Final[Annotated[int, Bound("the oldest is forgotten")]] = 1024
+"""Maximum number of received queries that a client can answer."""
 
 
 class _SentQuery(RecordQueue):

@@ -12,8 +12,9 @@ import platform
 import threading
 import time
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Annotated, Any, Final
 
+from serfmp.bound import Bound
 from serfmp.config.keyring import decode_key
 from serfmp.config.settings import LOG_LEVELS
 from serfmp.errors import UserError
@@ -60,8 +61,8 @@ JOIN_TIMEOUT: Final = 60.0
 KEYS_TIMEOUT: Final = 120.0
 """Seconds for a change of keys, which takes two queries and waits for earlier changes."""
 
-STREAM_LIMIT: Final = 64
-"""Maximum number of event streams of a client: each event is compared with all of them."""
+STREAM_LIMIT: Final[Annotated[int, Bound("the next one fails with an error")]] = 64
+"""Maximum number of event streams of a client."""
 
 LINES: Final = 20
 """Maximum number of log lines of one kind in 10 s that clients can cause without authentication."""

@@ -9,19 +9,20 @@ value that is longer than the limit, or is not MessagePack, raises `WireError`.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import msgpack
 import msgspec
 
+from serfmp.bound import Bound
 from serfmp.model.rpc_commands import COMMANDS, REQUEST_HEADER
 from serfmp.wire.errors import WireError
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-VALUE_LIMIT: Final = 1024 * 1024
-"""Maximum size of a header or body, in bytes."""
+VALUE_LIMIT: Final[Annotated[int, Bound("the connection is closed")]] = 1024 * 1024
+"""Maximum number of bytes of a request."""
 
 _READ_SIZE: Final = 4096
 """Initial size of a scanner's buffer, in bytes. msgpack's default is 1 MiB."""

@@ -13,8 +13,9 @@ from __future__ import annotations
 
 import socket
 import struct
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Annotated, Any, Final
 
+from serfmp.bound import Bound
 from serfmp.io.connection_slots import ConnectionSlots
 from serfmp.io.listener import Listener
 from serfmp.io.monitor import public_socket
@@ -44,15 +45,27 @@ if TYPE_CHECKING:
     from serfmp.process.child import Child
     from serfmp.process.frames import LogLine
 
-CLIENT_LIMIT: Final = 1024
-"""Maximum number of clients. A new one then replaces the idlest (see `serfmp.io.connection_slots`), unless all wait for
-answers or events."""
+CLIENT_LIMIT: Final[
+    Annotated[
+        int,
+        Bound(
+            "the idlest one is closed, first without authentication; if none is idle, the new one",
+            "serfmp.rpc.refused.crowd",
+        ),
+    ]
+] = 1024
+"""Maximum number of clients.
+
+A new one then replaces the idlest (see `serfmp.io.connection_slots`), unless all wait for answers or events.
+"""
 
 LOCAL_RESERVE: Final = 64
 """Slots reserved for clients on this host."""
 
-REQUEST_MEMORY: Final = 32 * 1024 * 1024
-"""Maximum memory of the requests of all clients, in bytes. Beyond it, the client that uses most is disconnected."""
+REQUEST_MEMORY: Final[
+    Annotated[int, Bound("the client with the largest requests is closed", "serfmp.rpc.refused.memory", "it")]
+] = 32 * 1024 * 1024
+"""Maximum number of bytes of the requests of all clients."""
 
 WORK_TIME_S: Final = 0.005
 """Maximum seconds per loop iteration for the requests of one client."""

@@ -9,8 +9,9 @@ from __future__ import annotations
 import socket
 import time
 from collections import deque
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Annotated, Final
 
+from serfmp.bound import Bound
 from serfmp.io.rpc.encoding import encode_header
 from serfmp.model.handler_specs import Pattern, parse_pattern
 from serfmp.model.rpc_commands import LOG_RECORD
@@ -25,11 +26,22 @@ if TYPE_CHECKING:
     from serfmp.model.events import Event
     from serfmp.process.child import Child
 
-QUEUE_LIMIT: Final = 512
-"""Maximum number of records in a queue."""
+QUEUE_LIMIT: Final[
+    Annotated[int, Bound("new events are dropped; logged", memory="it * 8 * io.rpc.server:CLIENT_LIMIT")]
+] = 512
+"""Maximum number of events queued for a stream; all streams share the encoded events."""
 
-MONITOR_LIMIT: Final = RING_LINES + QUEUE_LIMIT
-"""The same for a log monitor, which begins with up to `RING_LINES` records."""
+MONITOR_LIMIT: Final[
+    Annotated[
+        int,
+        Bound(
+            "new lines are dropped; the log and the monitor say how many",
+            "serfmp.log.dropped.monitor",
+            "it * 8 * io.rpc.server:CLIENT_LIMIT",
+        ),
+    ]
+] = RING_LINES + QUEUE_LIMIT
+"""Maximum number of log lines queued for a monitor; all monitors share the encoded lines."""
 
 
 def parse_filters(text: str) -> tuple[Pattern, ...] | None:

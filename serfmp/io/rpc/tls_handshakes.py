@@ -15,10 +15,11 @@ import contextlib
 import socket
 import ssl
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import msgpack
 
+from serfmp.bound import Bound
 from serfmp.errors import system_error_text
 from serfmp.io.connection_slots import ConnectionSlots
 from serfmp.io.rpc.encoding import encode_header
@@ -31,8 +32,12 @@ if TYPE_CHECKING:
     from serfmp.io.rpc.transport import Peer
     from serfmp.process.loop import Loop, Timer
 
-HANDSHAKE_LIMIT: Final = 128
-"""Maximum number of handshakes in progress, including refused clients that have not closed their connection."""
+HANDSHAKE_LIMIT: Final[
+    Annotated[
+        int, Bound("the client that has sent least is disconnected", "serfmp.rpc.tls_refused.crowd", "it * 65536")
+    ]
+] = 128
+"""Maximum number of TLS handshakes at once."""
 
 LOCAL_RESERVE: Final = 16
 """Handshakes reserved for clients on this host."""
