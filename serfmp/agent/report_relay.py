@@ -81,7 +81,7 @@ class ReportRelay:
     def _send_queue(self) -> None:
         while self._queue and self._offer(self._queue[0]):
             self._queue.popleft()
-        if self.table_changed and self._offer(frames.ProcessTable(self._table())):
+        if self.table_changed and self._offer(frames.ProcessList(self._table())):
             self.table_changed = False
 
     def _table(self) -> list[list[object]]:

@@ -56,12 +56,12 @@ def run(values: dict[str, Any], _words: list[str]) -> int:
     if not is_single:
         # It would end the process now. The renderer unblocks it.
         signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGHUP})
-    from serfmp.render.cluster import Cluster
+    from serfmp.render.cluster import FollowedCluster
     from serfmp.render.plan import HeldError, require_evidence
     from serfmp.render.renderer import Mode, Renderer
 
     with closing(MemberWatch(lambda: connect(values))) as watch:
-        renderer = Renderer(partial(_read_templates, values), Cluster(watch, _log), _log)
+        renderer = Renderer(partial(_read_templates, values), FollowedCluster(watch, _log), _log)
         if is_single:
             with explained("Error connecting to Serf agent"):
                 watch.connect()

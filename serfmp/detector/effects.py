@@ -169,7 +169,7 @@ class Samples(msgspec.Struct, frozen=True):
     values: tuple[float, ...]
 
 
-class Report(msgspec.Struct, frozen=True):
+class ToMonitors(msgspec.Struct, frozen=True):
     """Publish a message to monitors (docs/monitor-bus.md)."""
 
     topic: str
@@ -195,5 +195,5 @@ Effect = (
     | Count
     | Gauge
     | Samples
-    | Report
+    | ToMonitors
 )

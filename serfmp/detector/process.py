@@ -194,7 +194,7 @@ class Detector:
             fx.Count: lambda effect: metrics.count(effect.name, effect.amount),
             fx.Gauge: lambda effect: metrics.gauge(effect.name, effect.value),
             fx.Samples: lambda effect: metrics.samples(effect.name, effect.values),
-            fx.Report: lambda effect: child.reporter.publish(effect.topic, effect.body),
+            fx.ToMonitors: lambda effect: child.reporter.publish(effect.topic, effect.body),
         }
 
     def _send_packet(self, effect: fx.SendPacket) -> None:

@@ -58,7 +58,7 @@ class Prune(IntEnum):
     """Remove it, and broadcast the prune."""
 
 
-class MemberRow(msgspec.Struct, array_like=True):
+class SerfMember(msgspec.Struct, array_like=True):
     """A row of Serf's table."""
 
     name: str
@@ -102,9 +102,9 @@ def decode_cached(meta: bytes) -> Mapping[str, str]:
 class PendingMember(msgspec.Struct, frozen=True, array_like=True):
     """A member whose events wait to be published (see `serfmp.detector.serf.coalescing`)."""
 
-    before: MemberRow | None
+    before: SerfMember | None
     """The row when the last event about the member was published; None if there was none."""
-    row: MemberRow
+    row: SerfMember
     updated: bool
     reaped: bool
 
@@ -199,7 +199,7 @@ class Recovered(msgspec.Struct):
     """The keyring, primary key first, if it was changed."""
     coordinate: Coordinate | None = None
     node: dict[str, SavedNode] = msgspec.field(default_factory=dict)
-    member: dict[str, MemberRow] = msgspec.field(default_factory=dict)
+    member: dict[str, SerfMember] = msgspec.field(default_factory=dict)
     intent: dict[str, SavedIntent] = msgspec.field(default_factory=dict)
     known_event: dict[tuple[int, int], KnownEvent] = msgspec.field(default_factory=dict)
     """By place in the ring of Lamport times, and place among the events with the same time."""

@@ -1,8 +1,8 @@
 """Defines the commands of the RPC protocol: the keys of their bodies, answers and records, and the types of the values.
 
 A request is a header and, for most commands, a body. An answer is a header with the same sequence number, and a body if
-`Command.answer` is set. After some commands, records follow: each a header with the sequence number of the request, and
-a body. See docs/protocol/agent.md, RPC.
+`RpcCommand.answer` is set. After some commands, records follow: each a header with the sequence number of the request,
+and a body. See docs/protocol/agent.md, RPC.
 
 To add a command, define it here, write a method of `serfmp.io.rpc.commands.Commands` that answers it, and a function in
 `serfmp.client.calls`, which `serfmp.client.protocol.BaseClient` makes a method of both clients.
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 RPC_VERSION: Final = 1
 
 
-class Command:
+class RpcCommand:
     """A command of the protocol."""
 
     __slots__ = ("answer", "answer_with_error", "body", "is_extension")
@@ -124,19 +124,19 @@ _KEY_RESULT: Final = Fields(
 )
 
 COMMANDS: Final = {
-    "handshake": Command(Fields(Version=ValueType(integer(-(2**31), 2**31 - 1)))),
-    "auth": Command(Fields(AuthKey=TEXT)),
-    "event": Command(Fields(Name=TEXT, Payload=BYTES, Coalesce=BOOLEAN)),
-    "force-leave": Command(Fields(Node=TEXT, Prune=BOOLEAN)),
-    "join": Command(Fields(Existing=list_of(TEXT), Replay=BOOLEAN), Fields(Num=INTEGER), answer_with_error=True),
-    "members": Command(answer=_MEMBERS),
-    "members-filtered": Command(Fields(Tags=map_of(TEXT), Status=TEXT, Name=TEXT), _MEMBERS),
-    "tags": Command(Fields(Tags=map_of(TEXT), DeleteTags=list_of(TEXT))),
-    "stream": Command(Fields(Type=TEXT)),
-    "monitor": Command(Fields(LogLevel=TEXT)),
-    "stop": Command(Fields(Stop=UNSIGNED)),
-    "leave": Command(),
-    "query": Command(
+    "handshake": RpcCommand(Fields(Version=ValueType(integer(-(2**31), 2**31 - 1)))),
+    "auth": RpcCommand(Fields(AuthKey=TEXT)),
+    "event": RpcCommand(Fields(Name=TEXT, Payload=BYTES, Coalesce=BOOLEAN)),
+    "force-leave": RpcCommand(Fields(Node=TEXT, Prune=BOOLEAN)),
+    "join": RpcCommand(Fields(Existing=list_of(TEXT), Replay=BOOLEAN), Fields(Num=INTEGER), answer_with_error=True),
+    "members": RpcCommand(answer=_MEMBERS),
+    "members-filtered": RpcCommand(Fields(Tags=map_of(TEXT), Status=TEXT, Name=TEXT), _MEMBERS),
+    "tags": RpcCommand(Fields(Tags=map_of(TEXT), DeleteTags=list_of(TEXT))),
+    "stream": RpcCommand(Fields(Type=TEXT)),
+    "monitor": RpcCommand(Fields(LogLevel=TEXT)),
+    "stop": RpcCommand(Fields(Stop=UNSIGNED)),
+    "leave": RpcCommand(),
+    "query": RpcCommand(
         Fields(
             FilterNodes=list_of(TEXT),
             FilterTags=map_of(TEXT),
@@ -148,22 +148,22 @@ COMMANDS: Final = {
             Failures=BOOLEAN,
         ),
     ),
-    "respond": Command(Fields(ID=UNSIGNED, Payload=BYTES)),
-    "install-key": Command(_KEY, _KEY_RESULT, answer_with_error=True),
-    "use-key": Command(_KEY, _KEY_RESULT, answer_with_error=True),
-    "remove-key": Command(_KEY, _KEY_RESULT, answer_with_error=True),
-    "list-keys": Command(answer=_KEY_RESULT, answer_with_error=True),
-    "stats": Command(answer=map_of(map_of(TEXT))),
-    "get-coordinate": Command(Fields(Node=TEXT), Fields(Coord=COORDINATE, Ok=BOOLEAN)),
-    "bus": Command(answer=Fields(Events=TEXT, Snapshot=TEXT), is_extension=True),
-    "config": Command(answer=Fields(Settings=list_of(SETTING)), is_extension=True),
-    "handlers": Command(answer=Fields(Handlers=list_of(HANDLER)), is_extension=True),
-    "reload": Command(answer=Fields(Lines=list_of(TEXT), Ok=BOOLEAN), is_extension=True),
-    "run-handler": Command(
+    "respond": RpcCommand(Fields(ID=UNSIGNED, Payload=BYTES)),
+    "install-key": RpcCommand(_KEY, _KEY_RESULT, answer_with_error=True),
+    "use-key": RpcCommand(_KEY, _KEY_RESULT, answer_with_error=True),
+    "remove-key": RpcCommand(_KEY, _KEY_RESULT, answer_with_error=True),
+    "list-keys": RpcCommand(answer=_KEY_RESULT, answer_with_error=True),
+    "stats": RpcCommand(answer=map_of(map_of(TEXT))),
+    "get-coordinate": RpcCommand(Fields(Node=TEXT), Fields(Coord=COORDINATE, Ok=BOOLEAN)),
+    "bus": RpcCommand(answer=Fields(Events=TEXT, Snapshot=TEXT), is_extension=True),
+    "config": RpcCommand(answer=Fields(Settings=list_of(SETTING)), is_extension=True),
+    "handlers": RpcCommand(answer=Fields(Handlers=list_of(HANDLER)), is_extension=True),
+    "reload": RpcCommand(answer=Fields(Lines=list_of(TEXT), Ok=BOOLEAN), is_extension=True),
+    "run-handler": RpcCommand(
         Fields(Name=TEXT, Event=TEXT, Payload=BYTES), Fields(Invocation=INTEGER, LastEvent=BOOLEAN), is_extension=True
     ),
-    "uptime": Command(answer=Fields(Seconds=REAL), is_extension=True),
-    "why": Command(
+    "uptime": RpcCommand(answer=Fields(Seconds=REAL), is_extension=True),
+    "why": RpcCommand(
         Fields(Node=TEXT), Fields(Entries=list_of(EVIDENCE), Node=TEXT, Now=REAL, Status=TEXT), is_extension=True
     ),
 }

@@ -143,7 +143,7 @@ class Report(Frame, frozen=True):
     """Topic, wall time, Lamport time or None, and body of each message."""
 
 
-class ProcessTable(Frame, frozen=True):
+class ProcessList(Frame, frozen=True):
     """The processes of the agent, the supervisor first."""
 
     rows: list[Any]

@@ -10,14 +10,14 @@ from typing import Final
 
 from serfmp.client import ClientError
 from serfmp.client.watch import MemberWatch
-from serfmp.render.filters import Node, Status, TextMap
+from serfmp.render.filters import Node, StatusText, TextMap
 from serfmp.render.plan import View
 
 NAMES_SHOWN: Final = 10
 """Maximum number of members of each kind in a log line."""
 
 
-class Cluster:
+class FollowedCluster:
     """Follows the members with `watch`."""
 
     def __init__(self, watch: MemberWatch, log: Callable[[str, str], None]) -> None:
@@ -78,7 +78,7 @@ class Cluster:
             if (member := change.after) is None:
                 del self._nodes[change.name]
             else:
-                status, tags = Status(member.status), TextMap(member.tags)
+                status, tags = StatusText(member.status), TextMap(member.tags)
                 self._nodes[member.name] = Node(member.name, member.address, member.port, status, tags)
         if any(change.before is None for change in changes):
             self._nodes = dict(sorted(self._nodes.items()))

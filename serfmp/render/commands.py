@@ -11,7 +11,7 @@ from contextlib import suppress
 from typing import Final
 
 from serfmp.model.template import AGENT_NICE, LOAD_ID
-from serfmp.render.plan import Command
+from serfmp.render.plan import ShellCommand
 
 OUTPUT_LIMIT: Final = 2000
 """Maximum number of bytes that an error quotes from the output of a command."""
@@ -26,7 +26,7 @@ class RunningCommand:
     Its output goes to a file, because a service that the command starts may keep it open.
     """
 
-    def __init__(self, command: Command) -> None:
+    def __init__(self, command: ShellCommand) -> None:
         self._command = command
         self.deadline = time.monotonic() + command.timeout
         self._output = tempfile.TemporaryFile()  # noqa: SIM115  `end` closes it

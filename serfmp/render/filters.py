@@ -26,7 +26,7 @@ def require_status(text: str) -> None:
         raise UserError(f"unknown status '{text}'{suggestion(text, STATUSES)}; known are {', '.join(STATUSES[:-1])}")
 
 
-class Status(str):
+class StatusText(str):
     """The status of a member. Comparing it with an unknown status is an error."""
 
     __slots__ = ()

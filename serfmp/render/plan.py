@@ -68,7 +68,7 @@ class Memory(msgspec.Struct, frozen=True):
     """For a handler: the template and its includes by name, as of this start or reload of the agent."""
 
 
-class Command(NamedTuple):
+class ShellCommand(NamedTuple):
     """A shell command to run, with the path of the file that it checks."""
 
     text: str
@@ -201,7 +201,7 @@ def _joined_at(memory: Memory, view: View) -> float:
     return view.now if is_of_former_agent else memory.joined_at or view.now
 
 
-def change(drafts: Sequence[Draft], view: View) -> Generator[Command, str, bool]:
+def change(drafts: Sequence[Draft], view: View) -> Generator[ShellCommand, str, bool]:
     """Bring the files of a group up to date. Return whether the service was reloaded. Raise `UserError`.
 
     The caller runs each command, and sends why it failed, or an empty text.
@@ -218,10 +218,10 @@ def change(drafts: Sequence[Draft], view: View) -> Generator[Command, str, bool]
     for item in changed:
         if item.template.check:
             with item.file.stage(item.new, item.template) as path:
-                if failure := (yield Command(item.template.check, item.template.check_timeout, path)):
+                if failure := (yield ShellCommand(item.template.check, item.template.check_timeout, path)):
                     raise UserError(f"{item.file.path} is unchanged: the check of the new file {failure}")
     members = frozenset(name for name, status in view.statuses.items() if status == "alive" and name != view.own)
-    reload = Command(drafts[0].template.reload, max(item.template.reload_timeout for item in drafts))
+    reload = ShellCommand(drafts[0].template.reload, max(item.template.reload_timeout for item in drafts))
     must_reload = bool(reload.text and (changed or any(item.file.memory.is_owed for item in drafts)))
     _write(changed, members, is_owed=must_reload)
     if must_reload and (failure := (yield reload)):
@@ -260,7 +260,7 @@ def _restore(drafts: Sequence[Draft]) -> list[Draft]:
     return restored
 
 
-def _undo(drafts: Sequence[Draft], reload: Command, failure: str) -> Generator[Command, str, None]:
+def _undo(drafts: Sequence[Draft], reload: ShellCommand, failure: str) -> Generator[ShellCommand, str, None]:
     """Give the service its previous files after a failed reload, and raise `UserError`."""
     text = f"{', '.join(item.file.path for item in drafts)}: the reload {failure}"
     restored = _restore(drafts)

@@ -25,10 +25,10 @@ from serfmp.client import ClientError
 from serfmp.errors import UserError
 from serfmp.model.template import LOAD_ID, Template
 from serfmp.plurals import counted
-from serfmp.render.cluster import Cluster, describe_changes
+from serfmp.render.cluster import FollowedCluster, describe_changes
 from serfmp.render.commands import RunningCommand
 from serfmp.render.destination import Destination, LockedError
-from serfmp.render.plan import Command, Draft, HeldError, Schedule, View, change, draft
+from serfmp.render.plan import Draft, HeldError, Schedule, ShellCommand, View, change, draft
 from serfmp.render.templates import Source
 
 LOCK_WAIT: Final = 60.0
@@ -63,7 +63,7 @@ class _Group:
         self.parts = parts
         self.files = {file for _, _, file in parts}
         self.schedule = Schedule([template for template, _, _ in parts], Random())
-        self.steps: Generator[Command, str, None] | None = None
+        self.steps: Generator[ShellCommand, str, None] | None = None
         self.command: RunningCommand | None = None
         self.error: UserError | None = None
         self.shown: dict[str, str] | None = None
@@ -73,7 +73,7 @@ class _Group:
 class Renderer:
     """Renders the templates that `read` returns, at the start and after each SIGHUP."""
 
-    def __init__(self, read: Callable[[], list[Template]], cluster: Cluster, log: Log) -> None:
+    def __init__(self, read: Callable[[], list[Template]], cluster: FollowedCluster, log: Log) -> None:
         self._read = read
         self._cluster = cluster
         self._log = log
@@ -242,7 +242,7 @@ class Renderer:
 
     # --- attempts -----------------------------------------------------------------------------------------------------
 
-    def _attempt(self, group: _Group) -> Generator[Command, str, None]:
+    def _attempt(self, group: _Group) -> Generator[ShellCommand, str, None]:
         try:
             drafts, view = self._draft(group)
         except ClientError as error:

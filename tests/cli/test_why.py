@@ -11,7 +11,7 @@ import pytest
 
 from serfmp.cli.observations import cause, sentence
 from serfmp.client import Client, Evidence, History
-from serfmp.detector.swim.evidence import Finding
+from serfmp.detector.swim.evidence import Sign
 from tests.harness import Agent, Launcher, eventually, needs_serf
 from tests.harness.commands import SERFMP, run_command
 
@@ -107,8 +107,8 @@ def test_an_unknown_node_is_an_error(launch: Launcher) -> None:
     assert why(launch.serfmp("one"), "unknown", code=1).startswith("unknown is unknown to this agent.\n")
 
 
-@pytest.mark.parametrize("finding", list(Finding))
-def test_every_observation_has_a_sentence(finding: Finding) -> None:
+@pytest.mark.parametrize("finding", list(Sign))
+def test_every_observation_has_a_sentence(finding: Sign) -> None:
     entry = Evidence(1.5, finding.value, "other", "127.0.0.2:7946", 1, 0.5, {})
     text = sentence(entry)
     assert text.endswith("(health score 1, this agent was late by 0.5 s)")

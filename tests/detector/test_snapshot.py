@@ -17,7 +17,7 @@ from msgspec.structs import astuple
 
 from serfmp.agent.runtime_directory import lock_snapshot
 from serfmp.detector import snapshot
-from serfmp.detector.records import Changes, MemberRow
+from serfmp.detector.records import Changes, SerfMember
 from serfmp.detector.snapshot import SnapshotWriter, load, snapshot_lines
 from serfmp.model.members import Lifecycle, MemberStatus
 from serfmp.model.requests import LeaveRequest
@@ -59,7 +59,7 @@ class Writing:
 
 
 def member(name: str, port: int = 5) -> Changes:
-    return {("member", name): astuple(MemberRow(name, bytes((1, 2, 3, 4)), port))}
+    return {("member", name): astuple(SerfMember(name, bytes((1, 2, 3, 4)), port))}
 
 
 def take_lines(rig: Rig) -> list[str]:
@@ -148,7 +148,7 @@ def test_a_successor_does_not_wait_for_the_disk_and_keeps_members_of_an_earlier_
 def test_a_successor_after_a_leave_keeps_members_that_left_later(tmp_path: Path) -> None:
     path = tmp_path / "s"
     path.write_text("alive: a 1.2.3.4:5\nleave\n")
-    gone = {("member", "a"): astuple(MemberRow("a", bytes(4), 5, status=MemberStatus.LEFT))}
+    gone = {("member", "a"): astuple(SerfMember("a", bytes(4), 5, status=MemberStatus.LEFT))}
     Writing(path, {**gone, "clocks": (9, 1, 1), "lifecycle": Lifecycle.LEFT.value}, rejoin=True).writer.close(5)
     assert lines(path) == ["alive: a 1.2.3.4:5", "clock: 8", *CLOCKS[1:], "leave"]
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from serfmp.render.escapes import haproxy_name, zone_label
-from serfmp.render.filters import Node, Status, TextMap
+from serfmp.render.filters import Node, StatusText, TextMap
 from serfmp.render.templates import Source
 
 EXAMPLES = Path(__file__).resolve().parents[2] / "examples"
@@ -29,10 +29,10 @@ def render(template, role, tmp_path):
     tags = [{"role": role, "port": "080"}] * len(NAMES) + [{"role": role, **bad} for bad in BAD_TAGS]
     names = [*NAMES, *(f"bad{number}" for number in range(len(BAD_TAGS)))]
     members = [
-        Node(name, f"127.0.1.{number}", 7946, Status("alive"), TextMap(own))
+        Node(name, f"127.0.1.{number}", 7946, StatusText("alive"), TextMap(own))
         for number, (name, own) in enumerate(zip(names, tags, strict=True), 1)
     ]
-    members.append(Node("cache", "127.0.2.1", 7946, Status("alive"), TextMap(role="memcached", port="1")))
+    members.append(Node("cache", "127.0.2.1", 7946, StatusText("alive"), TextMap(role="memcached", port="1")))
     path = tmp_path / "out"
     path.write_bytes(Source(str(EXAMPLES / template), lambda _name: None, print).render(members, "web1", 1))
     return path

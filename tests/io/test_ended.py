@@ -16,7 +16,7 @@ import pytest
 
 from serfmp.io.gossip.gossip_stream import GossipStream
 from serfmp.io.rpc.client_connection import Connection
-from serfmp.io.rpc.request_reader import Request
+from serfmp.io.rpc.request_reader import ClientRequest
 from serfmp.io.rpc.transport import Peer, PlainChannel
 from serfmp.process import frames
 from serfmp.process.loop import Loop
@@ -128,7 +128,7 @@ class Server:
         self._loop = loop
         self.clients: set[Connection] = set()
 
-    def execute(self, client: Connection, request: Request) -> None:
+    def execute(self, client: Connection, request: ClientRequest) -> None:
         client.answer(request)
 
     def schedule_flush(self, client: Connection) -> None:

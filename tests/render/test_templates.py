@@ -5,12 +5,12 @@ from pathlib import Path
 import pytest
 
 from serfmp.errors import UserError
-from serfmp.render.filters import Node, Status, TextMap
+from serfmp.render.filters import Node, StatusText, TextMap
 from serfmp.render.templates import Source
 
 
 def node(name: str, status: str = "alive", **tags: str) -> Node:
-    return Node(name, f"127.0.0.{len(name)}", 7946, Status(status), TextMap(tags))
+    return Node(name, f"127.0.0.{len(name)}", 7946, StatusText(status), TextMap(tags))
 
 
 NODES = [node("a", role="web", dc="x"), node("bb", role="db"), node("ccc", "failed", role="web", dc="x")]

@@ -20,7 +20,7 @@ import msgspec
 from msgspec.structs import astuple
 
 from serfmp.bound import Bound
-from serfmp.detector.records import KnownEvent, MemberRow, PendingMember, Recovered
+from serfmp.detector.records import KnownEvent, PendingMember, Recovered, SerfMember
 from serfmp.detector.serf.outbox import Outbox
 from serfmp.detector.swim.context import Context
 from serfmp.model.events import EventKind
@@ -112,7 +112,7 @@ class Coalescing:
 
     # --- members ------------------------------------------------------------------------------------------------------
 
-    def member(self, kind: EventKind, before: MemberRow | None, row: MemberRow) -> None:
+    def member(self, kind: EventKind, before: SerfMember | None, row: SerfMember) -> None:
         """Note a change of a member. `before` is None for a new member. The rows must not change afterwards."""
         if not self._enabled:
             self._outbox.member_event(kind, (row,))
@@ -131,7 +131,7 @@ class Coalescing:
     def _publish_members(self) -> None:
         waiting, self.members = self.members, {}
         unchanged = 0
-        groups: dict[EventKind, list[MemberRow]] = {kind: [] for kind in _ORDER}
+        groups: dict[EventKind, list[SerfMember]] = {kind: [] for kind in _ORDER}
         for name in sorted(waiting):
             self._context.changes["pending_member", name] = None
             kinds = list(pending_kinds(waiting[name]))
@@ -209,9 +209,9 @@ def pending_kinds(member: PendingMember) -> Iterator[EventKind]:
         yield EventKind.MEMBER_REAP
 
 
-def _chunks(rows: list[MemberRow]) -> Iterator[list[MemberRow]]:
+def _chunks(rows: list[SerfMember]) -> Iterator[list[SerfMember]]:
     """Divide members into groups of at most `EVENT_BYTES`."""
-    chunk: list[MemberRow] = []
+    chunk: list[SerfMember] = []
     size = 0
     for row in rows:
         row_size = len(row.name) + len(row.meta) + ROW_OVERHEAD

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from serfmp.detector.records import MemberRow
+from serfmp.detector.records import SerfMember
 from serfmp.detector.serf.layer import Serf
 from serfmp.detector.swim.context import NO_TIMER, Context, SentPing
 from serfmp.detector.swim.suspicions import SuspicionWindow
@@ -70,7 +70,7 @@ class FailedMembers:
         if turn < len(failed) and context.departures.reminders:
             self._accuse(failed[sorted(failed)[turn]])
 
-    def _accuse(self, row: MemberRow) -> None:
+    def _accuse(self, row: SerfMember) -> None:
         context, record = self._context, self._context.table.get(row.name)
         accusation = Suspect(0 if record is None else record.incarnation, row.name, context.config.node)
         context.send((to_text(row.address), row.port), encode(accusation))
@@ -92,7 +92,7 @@ class FailedMembers:
             self._ping = context.create_ping(accuser, lambda *_: self._exchange(row))
             context.send((to_text(row.address), row.port), self._ping.message, self._swim.local.alive_message())
 
-    def _exchange(self, row: MemberRow) -> None:
+    def _exchange(self, row: SerfMember) -> None:
         def end(_error: str) -> None:
             self._is_exchanging = False
 

@@ -19,7 +19,7 @@ from typing import Final
 from msgspec.structs import astuple
 
 from serfmp.detector.effects import MemberChanged, MemberForgotten
-from serfmp.detector.records import MemberRow, Prune, Recovered, SavedIntent
+from serfmp.detector.records import Prune, Recovered, SavedIntent, SerfMember
 from serfmp.detector.serf.clock import LamportClock
 from serfmp.detector.serf.coalescing import Coalescing
 from serfmp.detector.swim.context import Context
@@ -115,12 +115,12 @@ class Members:
             row.meta, row.versions = shared(row.meta), shared(row.versions)
         self.on_failure: Callable[[], None] = lambda: None
         """Called when a member has failed."""
-        self.on_remove: Callable[[MemberRow], None] = lambda _row: None
+        self.on_remove: Callable[[SerfMember], None] = lambda _row: None
         """Called with each row that is removed."""
         self.changed: dict[str, None] = {}
         """Names of rows that changed in this batch."""
 
-    def __iter__(self) -> Iterator[MemberRow]:
+    def __iter__(self) -> Iterator[SerfMember]:
         """Iterate over all rows, in the order in which they were added."""
         return iter(self._rows.values())
 
@@ -128,7 +128,7 @@ class Members:
         """Return the number of members of any status, on which the retransmit limits of Serf's queues depend."""
         return len(self._rows)
 
-    def get(self, name: str) -> MemberRow | None:
+    def get(self, name: str) -> SerfMember | None:
         """Return the row of a member."""
         return self._rows.get(name)
 
@@ -164,7 +164,7 @@ class Members:
             self._pruned.pop(record.name, None)
             if len(self._rows) >= self._context.config.node_limit:
                 self._make_room()
-            row = self._rows[record.name] = MemberRow(record.name)
+            row = self._rows[record.name] = SerfMember(record.name)
             intent = self.intents.get(record.name)
             if intent is not None:
                 row.status_ltime = intent.ltime
@@ -287,13 +287,13 @@ class Members:
             row.prune = Prune.BROADCAST
             self.changed[name] = None
 
-    def _prune(self, row: MemberRow) -> None:
+    def _prune(self, row: SerfMember) -> None:
         if row.status is not MemberStatus.LEAVING:
             self._remove(row)
         elif row.name != self._own:
             row.prune = max(row.prune, Prune.REMOVE)
 
-    def reap(self, row: MemberRow) -> None:
+    def reap(self, row: SerfMember) -> None:
         """Remove a member that has been gone for too long."""
         self._remove(row, f"EventMemberReap: {row.name}")
 
@@ -311,7 +311,7 @@ class Members:
             self._context.count("serfmp.member.evicted")
             self.reap(row)
 
-    def _remove(self, row: MemberRow, text: str = "") -> None:
+    def _remove(self, row: SerfMember, text: str = "") -> None:
         """Remove a member. `text`: the line to log, by default that of a prune."""
         self.on_remove(row)
         del self._rows[row.name]
@@ -328,19 +328,19 @@ class Members:
 
     # --- publishing ---------------------------------------------------------------------------------------------------
 
-    def _set_status(self, row: MemberRow, status: MemberStatus) -> None:
+    def _set_status(self, row: SerfMember, status: MemberStatus) -> None:
         self.counts[row.status] -= 1
         self.counts[status] += 1
         row.status = status
         row.just_failed = status is MemberStatus.FAILED and self._context.departures.fast_failure
 
-    def _publish(self, row: MemberRow, before: MemberRow | None, kind: EventKind, text: str) -> None:
+    def _publish(self, row: SerfMember, before: SerfMember | None, kind: EventKind, text: str) -> None:
         self._context.log("INFO", "serf", text)
         self._context.effects.append(MemberChanged(row.view()))
         self._coalescing.member(kind, before, copy(row))
         self.changed[row.name] = None
 
 
-def _copy_node(record: NodeRecord, row: MemberRow) -> None:
+def _copy_node(record: NodeRecord, row: SerfMember) -> None:
     """Copy address, tags and versions from SWIM."""
     row.address, row.port, row.meta, row.versions = record.address, record.port, record.meta, record.versions

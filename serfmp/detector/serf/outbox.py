@@ -14,7 +14,7 @@ from itertools import islice
 from typing import Any
 
 from serfmp.detector.effects import Publish
-from serfmp.detector.records import KnownEvent, MemberRow, Recovered
+from serfmp.detector.records import KnownEvent, Recovered, SerfMember
 from serfmp.detector.swim.context import TOKEN_SHIFT, Context
 from serfmp.model import plain
 from serfmp.model.events import Event, EventKind, HandlersChanged, MemberEvent, QueryReceived, UserEventReceived
@@ -42,7 +42,7 @@ class Outbox:
         """Number of events that not all consumers have acknowledged."""
         return len(self._events)
 
-    def member_event(self, kind: EventKind, rows: Iterable[MemberRow]) -> None:
+    def member_event(self, kind: EventKind, rows: Iterable[SerfMember]) -> None:
         """Publish an event about these members, as they are after it."""
         self._publish(MemberEvent(self.sequence + 1, kind, tuple(row.view() for row in rows)))
 

@@ -29,7 +29,7 @@ from typing import Annotated, Final
 import msgspec
 
 from serfmp.bound import Bound
-from serfmp.detector.records import MemberRow
+from serfmp.detector.records import SerfMember
 from serfmp.detector.serf.layer import Serf
 from serfmp.detector.swim.context import Context, Ticker
 from serfmp.detector.swim.join import parse_join_address
@@ -120,7 +120,7 @@ class Reaping:
         if len(due) == REAPED_AT_ONCE:
             self._context.after(REAP_PAUSE, self._reap)
 
-    def _note_removal(self, row: MemberRow) -> None:
+    def _note_removal(self, row: SerfMember) -> None:
         """Store the address of a failed member that is removed from the table."""
         address = _address(row)
         place = self._places.get(address)
@@ -136,7 +136,7 @@ class Reaping:
             self._places[address] = _Place(row.name, row.left_at)
             self._context.changes["lost", address] = row.name, row.left_at
 
-    def _note_seed(self, seed: _Place, row: MemberRow) -> None:
+    def _note_seed(self, seed: _Place, row: SerfMember) -> None:
         """Note that a member is, or was, at the address of a seed.
 
         A member that never answered may be invented: it does not replace another one.
@@ -287,7 +287,7 @@ class Rejoining:
             self._swim.push_pull.exchange((parsed.host, parsed.port), done, join=True, name=name)
 
 
-def _address(row: MemberRow) -> str:
+def _address(row: SerfMember) -> str:
     return join_host_port(to_text(row.address), row.port)
 
 

@@ -20,7 +20,7 @@ from typing import Final
 
 from msgspec.structs import astuple, replace
 
-from serfmp.detector.records import KnownQuery, MemberRow, OpenQuery, Recovered
+from serfmp.detector.records import KnownQuery, OpenQuery, Recovered, SerfMember
 from serfmp.detector.serf.clock import LamportClock, MessageRing
 from serfmp.detector.serf.member_table import Members
 from serfmp.detector.serf.outbox import Outbox
@@ -250,7 +250,7 @@ class ReceivedQueries:
 
     # --- relaying -----------------------------------------------------------------------------------------------------
 
-    def _choose_helpers(self, query: OpenQuery) -> list[MemberRow]:
+    def _choose_helpers(self, query: OpenQuery) -> list[SerfMember]:
         """Return the members that shall relay a response."""
         factor = query.relay_factor
         if not factor or self._members.size() < factor + 1 or not self._may_relay(factor):

@@ -22,7 +22,7 @@ from msgspec.structs import astuple
 from serfmp.detector.effects import Answer, QueryProgress
 from serfmp.detector.records import ClientQuery, Recovered
 from serfmp.detector.serf.received_queries import ACK, FAILURES, ReceivedQueries
-from serfmp.detector.swim.context import Context, Timer
+from serfmp.detector.swim.context import Context, CoreTimer
 from serfmp.errors import UserError
 from serfmp.model.requests import Plain, QueryRequest, RequestId
 from serfmp.wire.serf_messages import NodeFilter, Query, QueryResponse, TagFilter, encode_filter, encode_serf
@@ -45,7 +45,7 @@ class SentQuery(msgspec.Struct):
     receiver: RequestId | Report
     """Who gets the results: the client with this request, or a part of the core."""
     deadline: float
-    timer: Timer
+    timer: CoreTimer
     acks: set[str] = msgspec.field(default_factory=set)
     failures: set[str] = msgspec.field(default_factory=set)
     responses: dict[str, int | None] = msgspec.field(default_factory=dict)

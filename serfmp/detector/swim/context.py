@@ -17,14 +17,14 @@ import math
 from collections import defaultdict
 from collections.abc import Callable, Generator
 from random import Random
-from typing import Annotated, Protocol
+from typing import Annotated, Final, Protocol
 
 import msgspec
 
 from serfmp.bound import Bound
-from serfmp.detector.effects import Count, Effect, Endpoint, Gauge, Log, OpenStream, Report, SendPacket
+from serfmp.detector.effects import Count, Effect, Endpoint, Gauge, Log, OpenStream, SendPacket, ToMonitors
 from serfmp.detector.records import Changes
-from serfmp.detector.swim.evidence import Finding, Histories
+from serfmp.detector.swim.evidence import Histories, Sign
 from serfmp.detector.swim.node_table import NodeRecord, NodeTable
 from serfmp.errors import RemoteError
 from serfmp.model.core_config import CoreConfig
@@ -112,7 +112,7 @@ class SentPing(msgspec.Struct, eq=False):
     answered: bool = False
 
 
-class Timer:
+class CoreTimer:
     """A deadline with a callback. `Timers.at` creates it."""
 
     __slots__ = ("callback", "deadline")
@@ -126,10 +126,10 @@ class Timer:
         self.callback = None
 
 
-NO_TIMER = Timer(math.inf, None)
+NO_TIMER = CoreTimer(math.inf, None)
 """A timer that never fires, as a first value."""
 
-_Heap = list[tuple[float, int, Timer]]
+_Heap = list[tuple[float, int, CoreTimer]]
 
 
 class Timers:
@@ -140,9 +140,9 @@ class Timers:
         self._blaming: _Heap = []
         self._number = 0
 
-    def at(self, deadline: float, callback: Callable[[], None], blames: bool = False) -> Timer:
+    def at(self, deadline: float, callback: Callable[[], None], blames: bool = False) -> CoreTimer:
         """Call back at `deadline`. `blames`: the callback may accuse a node."""
-        timer = Timer(deadline, callback)
+        timer = CoreTimer(deadline, callback)
         self._number += 1
         heapq.heappush(self._blaming if blames else self._plain, (deadline, self._number, timer))
         return timer
@@ -310,7 +310,7 @@ class Context:
 
         return self.open_stream(destination, ping.message, timeout, answered)
 
-    def after(self, seconds: float, callback: Callable[[], None], blames: bool = False) -> Timer:
+    def after(self, seconds: float, callback: Callable[[], None], blames: bool = False) -> CoreTimer:
         """Call back in `seconds`. `blames`: see `Timers.at`."""
         return self.timers.at(self.now + seconds, callback, blames)
 
@@ -340,12 +340,12 @@ class Context:
             record.answered = True
             self.mark_changed(record.name)
 
-    def note(self, node: str, finding: Finding, by: str = "", **facts: Plain) -> None:
+    def note(self, node: str, finding: Sign, by: str = "", **facts: Plain) -> None:
         """Add evidence about a node, reported by another node or, by default, by the local one."""
         by = by or self.config.node
         self.histories.note(self.now, self.wall_time(), node, finding, by, self.source, **facts)
         body: dict[str, Plain] = {"node": node, "by": by, "source": self.source, "facts": facts}
-        self.effects.append(Report(f"suspicion.{finding.value}", body))
+        self.effects.append(ToMonitors(f"suspicion.{finding.value}", body))
 
     def is_repeated(self, key: str, interval: float = LOG_LIMIT_INTERVAL) -> bool:
         """Return False at most once every `interval` seconds for this key: to limit log lines and messages."""
@@ -373,7 +373,7 @@ class Ticker:
         """Largest distance of a tick from its time in seconds."""
         self._next = context.now + context.rng.random() * period
         """Time of the next tick, without jitter."""
-        self._timer: Timer | None = None
+        self._timer: CoreTimer | None = None
         self._set_timer()
 
     def rest(self) -> None:

@@ -31,7 +31,7 @@ LATE_FOR: Final = 10.0
 """Seconds for which entries mention that the local process had been stopped."""
 
 
-class Finding(StrEnum):
+class Sign(StrEnum):
     """What was observed. `serfmp why` has a sentence for each."""
 
     PROBE_TIMED_OUT = "probe-timed-out"
@@ -83,7 +83,7 @@ class Evidence(msgspec.Struct, frozen=True):
     """
 
     at: float
-    finding: Finding
+    finding: Sign
     by: str
     source: Endpoint | None
     score: int
@@ -110,7 +110,7 @@ class Histories:
         now: float,
         at: float,
         node: str,
-        finding: Finding,
+        finding: Sign,
         by: str,
         source: Endpoint | None = None,
         **facts: Plain,

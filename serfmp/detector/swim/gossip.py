@@ -24,7 +24,7 @@ from typing import Final
 
 from serfmp.detector.effects import Endpoint, SendPacket
 from serfmp.detector.swim.broadcast_queue import NO_LIMIT, TransmitQueue
-from serfmp.detector.swim.context import NO_TIMER, Context, Ticker, Timer
+from serfmp.detector.swim.context import NO_TIMER, Context, CoreTimer, Ticker
 from serfmp.detector.swim.node_table import NodeRecord, NodeState
 
 COMPOUND_HEADER: Final = 2
@@ -65,7 +65,7 @@ class Gossip:
         self._context = context
         self._own = context.config.node
         self._room = context.config.packet_budget - COMPOUND_HEADER
-        self._flush_timer: Timer | None = None
+        self._flush_timer: CoreTimer | None = None
         self._sender: Endpoint | None = None
         """The node from which all messages for the next flush were received; None if there is no such node."""
         self._next_flush = -math.inf

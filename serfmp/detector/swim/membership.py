@@ -22,7 +22,7 @@ from typing import Final
 from msgspec.structs import asdict
 
 from serfmp.detector.swim.context import Context
-from serfmp.detector.swim.evidence import Finding
+from serfmp.detector.swim.evidence import Sign
 from serfmp.detector.swim.gossip import Gossip
 from serfmp.detector.swim.local_node import INCARNATION_COUNT, LARGEST_STEP, LocalNode, compare_incarnations
 from serfmp.detector.swim.node_table import NodeRecord, NodeState
@@ -149,7 +149,7 @@ class Membership:
             text = f"Updating address for left or failed node {record.name} from {old} to {new}"
             self._context.log("INFO", "memberlist", text)
         if record.suspicion is not None:
-            self._context.note(record.name, Finding.REFUTED, record.name, incarnation=message.incarnation)
+            self._context.note(record.name, Sign.REFUTED, record.name, incarnation=message.incarnation)
         record.forget_suspicion()  # A9
         was_gone, old_meta = record.gone, record.meta
         if own and not bootstrap:
@@ -162,7 +162,7 @@ class Membership:
         else:  # A12
             self._gossip.broadcast(encode(message), record.name, finished)
             if was_gone and record.incarnation:
-                self._context.note(record.name, Finding.ALIVE, record.name, incarnation=message.incarnation)
+                self._context.note(record.name, Sign.ALIVE, record.name, incarnation=message.incarnation)
             record.incarnation = message.incarnation
             record.describe(message.meta, message.versions)
             record.move(message.address, port)
@@ -329,7 +329,7 @@ class Membership:
         suspicion = self.suspicions.start(record, *(() if from_push_pull else (message.sender,)))
         self._context.note(
             record.name,
-            Finding.SUSPECTED,
+            Sign.SUSPECTED,
             message.sender,
             incarnation=message.incarnation,
             **asdict(suspicion.window),
@@ -345,7 +345,7 @@ class Membership:
         if self._local.left or self._local.moving:
             return
         self._context.log("WARN", "memberlist", f"Refuting a {kind} message (from: {message.sender})")
-        self._context.note(self._own, Finding.ACCUSED, message.sender, of=kind, incarnation=message.incarnation)
+        self._context.note(self._own, Sign.ACCUSED, message.sender, of=kind, incarnation=message.incarnation)
         self._local.refute(message.incarnation, message.sender)
 
     # --- dead ---------------------------------------------------------------------------------------------------------
@@ -370,7 +370,7 @@ class Membership:
         may_be_forged = left and not own and not self._context.config.trusts_peers
         if may_be_forged and self._context.rng.random() * len(self._table) < LEAVE_COPIES:
             self._context.send(record.endpoint, encode(message))
-        finding = Finding.LEFT if left else Finding.DEAD
+        finding = Sign.LEFT if left else Sign.DEAD
         self._context.note(record.name, finding, message.sender, incarnation=message.incarnation)
         self._context.mark_changed(record.name)
         self._context.delegate.node_gone(record)

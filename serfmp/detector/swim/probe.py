@@ -23,9 +23,9 @@ from typing import Annotated, Final
 import msgspec
 
 from serfmp.bound import Bound
-from serfmp.detector.effects import Endpoint, Report, SendPacket
-from serfmp.detector.swim.context import NO_TIMER, REFUSED, Context, SentPing, Ticker, Timer
-from serfmp.detector.swim.evidence import Finding
+from serfmp.detector.effects import Endpoint, SendPacket, ToMonitors
+from serfmp.detector.swim.context import NO_TIMER, REFUSED, Context, CoreTimer, SentPing, Ticker
+from serfmp.detector.swim.evidence import Sign
 from serfmp.detector.swim.gossip import Gossip
 from serfmp.detector.swim.local_node import Awareness
 from serfmp.detector.swim.membership import Membership
@@ -65,7 +65,7 @@ class ProbeRound(msgspec.Struct, eq=False):
     packet: int
     """Token of the packet with the ping."""
     ping: SentPing
-    timer: Timer = NO_TIMER
+    timer: CoreTimer = NO_TIMER
     indirect: bool = False
     """Whether helpers were asked, and the target was pinged by TCP."""
     asked_at: float = 0.0
@@ -78,7 +78,7 @@ class ProbeRound(msgspec.Struct, eq=False):
     """Whether the host of the target reset the connection."""
     score_change: int = -1
 
-    def set_timer(self, timer: Timer) -> None:
+    def set_timer(self, timer: CoreTimer) -> None:
         """Replace the timer."""
         self.timer.cancel()
         self.timer = timer
@@ -196,7 +196,7 @@ class Prober:
             self._mark_answered(probe)
             self._finish(probe, "acked", seconds, timed)
         else:
-            self._context.note(probe.target.name, Finding.INDIRECT_ACK, after=seconds)
+            self._context.note(probe.target.name, Sign.INDIRECT_ACK, after=seconds)
             self._finish(probe, "indirect", seconds)
 
     def _mark_answered(self, probe: ProbeRound) -> None:
@@ -208,7 +208,7 @@ class Prober:
         probe = self._round
         if probe is not None and probe.ping.sequence == nack.sequence:
             probe.nacks += 1
-            self._context.note(probe.target.name, Finding.NACKED)
+            self._context.note(probe.target.name, Sign.NACKED)
             self._add_answer()
             self._end_early(probe)
 
@@ -218,7 +218,7 @@ class Prober:
         if probe is None or probe.packet != token or probe.indirect:
             return
         self._context.log("ERR", "memberlist", f"Failed to send UDP ping: {error}")
-        self._context.note(probe.target.name, Finding.PROBE_UNSENDABLE, error=error)
+        self._context.note(probe.target.name, Sign.PROBE_UNSENDABLE, error=error)
         probe.score_change = 0
         if remote:
             self._probe_indirectly(probe)
@@ -228,7 +228,7 @@ class Prober:
     def _time_out(self, probe: ProbeRound) -> None:
         name = probe.target.name
         self._context.log("DEBUG", "memberlist", f"Failed UDP ping: {name} (timeout reached)")
-        self._context.note(name, Finding.PROBE_TIMED_OUT, waited=self._context.now - probe.started)
+        self._context.note(name, Sign.PROBE_TIMED_OUT, waited=self._context.now - probe.started)
         self._probe_indirectly(probe)
 
     def _probe_indirectly(self, probe: ProbeRound) -> None:
@@ -257,7 +257,7 @@ class Prober:
             context.send(helper.endpoint, *self._gossip.piggyback(encode(message)))
         left = probe.deadline - context.now
         by_stream = target.protocol_max >= STREAM_PROTOCOL and left > 0
-        context.note(target.name, Finding.HELPERS_ASKED, helpers=[helper.name for helper in helpers], stream=by_stream)
+        context.note(target.name, Sign.HELPERS_ASKED, helpers=[helper.name for helper in helpers], stream=by_stream)
         if by_stream:
             probe.stream = context.ping_by_stream(
                 probe.ping, probe.endpoint, left, lambda error: self._handle_stream(probe, error)
@@ -270,9 +270,9 @@ class Prober:
             probe.stream_answered = True
             self._mark_answered(probe)
             self._add_answer()
-            self._context.note(name, Finding.STREAM_ANSWERED)
+            self._context.note(name, Sign.STREAM_ANSWERED)
             return
-        self._context.note(name, Finding.STREAM_FAILED, error=error)
+        self._context.note(name, Sign.STREAM_FAILED, error=error)
         if error.endswith(REFUSED):
             probe.refused = True
             self._end_early(probe)
@@ -302,7 +302,7 @@ class Prober:
             return
         probe.score_change = max(0, probe.expected_nacks - probe.nacks) if probe.expected_nacks else 1
         lasted = context.now - probe.started
-        context.note(name, Finding.UNANSWERED, nacks=probe.nacks, expected=probe.expected_nacks, lasted=lasted)
+        context.note(name, Sign.UNANSWERED, nacks=probe.nacks, expected=probe.expected_nacks, lasted=lasted)
         if not probe.nacks:
             isolation.add_failure(name)
         if isolation.active and not context.is_repeated("isolated", ISOLATION_LOG_INTERVAL):
@@ -331,7 +331,7 @@ class Prober:
             "timed": timed,
             "score": self._awareness.score,
         }
-        context.effects.append(Report(f"probe.{outcome}", body))
+        context.effects.append(ToMonitors(f"probe.{outcome}", body))
         self._drop(probe)
         self._awareness.apply(probe.score_change)
         if self._pending:

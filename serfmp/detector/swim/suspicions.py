@@ -18,8 +18,8 @@ from typing import Annotated, Final
 import msgspec
 
 from serfmp.bound import Bound
-from serfmp.detector.swim.context import NO_TIMER, REFUSED, Context, Timer
-from serfmp.detector.swim.evidence import Finding
+from serfmp.detector.swim.context import NO_TIMER, REFUSED, Context, CoreTimer
+from serfmp.detector.swim.evidence import Sign
 from serfmp.detector.swim.gossip import Gossip
 from serfmp.detector.swim.local_node import Isolation
 from serfmp.detector.swim.node_table import NodeRecord
@@ -94,9 +94,9 @@ class Suspicion(msgspec.Struct, eq=False):
     confirmations: int = 0
     latest: float = math.inf
     """Time at which the suspicion ends, however few members confirm it."""
-    timer: Timer = NO_TIMER
+    timer: CoreTimer = NO_TIMER
     """Ends the suspicion, or sends the next ping of the final check."""
-    reminder: Timer = NO_TIMER
+    reminder: CoreTimer = NO_TIMER
     """Repeats the accusation to the suspect."""
     end_check: Callable[[], None] | None = None
     """Ends the final check while one is running."""
@@ -122,7 +122,7 @@ class Suspicion(msgspec.Struct, eq=False):
         self.accusers.add(accuser)
         return True
 
-    def set_timer(self, timer: Timer) -> None:
+    def set_timer(self, timer: CoreTimer) -> None:
         """Replace the timer."""
         self.timer.cancel()
         self.timer = timer
@@ -241,7 +241,7 @@ class Suspicions:
             self._start_timer(record, suspicion)
         self._context.note(
             record.name,
-            Finding.CONFIRMED,
+            Sign.CONFIRMED,
             message.sender,
             confirmations=suspicion.confirmations,
             wanted=suspicion.window.wanted,
@@ -255,7 +255,7 @@ class Suspicions:
             return
         suspicion.latest = min(suspicion.latest, self._context.now + timeout)
         self._context.count("serfmp.fast_fail")
-        self._context.note(record.name, Finding.REFUSED, timeout=timeout)
+        self._context.note(record.name, Sign.REFUSED, timeout=timeout)
         if suspicion.end_check is None:
             self._start_timer(record, suspicion)
 
@@ -275,7 +275,7 @@ class Suspicions:
         """Declare a suspect dead. If it answered the final check, start again: its refutation is on the way."""
         if answered:
             self._context.count("serfmp.final_check.answered")
-            self._context.note(record.name, Finding.CHECK_ANSWERED)
+            self._context.note(record.name, Sign.CHECK_ANSWERED)
             record.forget_suspicion()
             self.start(record, self._own)
             if not self._context.is_repeated("exchange with suspect", EXCHANGE_INTERVAL):
@@ -287,7 +287,7 @@ class Suspicions:
         text = f"Marking {record.name} as failed, suspect timeout reached ({confirmed} peer confirmations)"
         self._context.log("INFO", "memberlist", text)
         lasted = self._context.now - suspicion.started
-        self._context.note(record.name, Finding.EXPIRED, confirmations=confirmed, wanted=wanted, lasted=lasted)
+        self._context.note(record.name, Sign.EXPIRED, confirmations=confirmed, wanted=wanted, lasted=lasted)
         self.declare_dead(Dead(record.incarnation, record.name, self._own))
 
     def extend(self, seconds: float = 0.0) -> None:

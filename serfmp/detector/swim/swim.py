@@ -11,7 +11,7 @@ from serfmp.detector.effects import CloseStream, Endpoint
 from serfmp.detector.records import SavedNode
 from serfmp.detector.swim.admission import Admission
 from serfmp.detector.swim.context import CONNECTION_LOST, Context, Delegate
-from serfmp.detector.swim.evidence import Finding
+from serfmp.detector.swim.evidence import Sign
 from serfmp.detector.swim.gossip import Gossip
 from serfmp.detector.swim.join import Joiner
 from serfmp.detector.swim.local_node import Awareness, LocalNode
@@ -125,9 +125,9 @@ class Swim:
         postponed = min(lost, RESUME_GRACE * context.profile.probe_interval) if suspended else lost
         context.histories.record_stop(context.now, lost)
         if suspended:
-            context.note(context.config.node, Finding.STALLED, lost=lost, suspended=True)
+            context.note(context.config.node, Sign.STALLED, lost=lost, suspended=True)
         else:
-            context.note(context.config.node, Finding.STALLED, lost=lost)
+            context.note(context.config.node, Sign.STALLED, lost=lost)
         context.timers.postpone_blame(postponed)
         self.membership.suspicions.extend(postponed)
         self.awareness.apply(int(lost // context.profile.probe_interval))
@@ -136,7 +136,7 @@ class Swim:
     def pressed(self, level: int, late: float, waiting: float | None) -> None:
         """Set how much the host delays this node, from 0 to 3."""
         if self.awareness.set_pressure(level):
-            self._context.note(self._context.config.node, Finding.PRESSED, level=level, late=late, waiting=waiting)
+            self._context.note(self._context.config.node, Sign.PRESSED, level=level, late=late, waiting=waiting)
 
     def gossip_lost(self) -> None:
         """Handle the loss of the gossip process: no packet can be sent, and answers in flight are lost."""

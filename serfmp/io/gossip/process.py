@@ -95,7 +95,7 @@ class RecentMessages:
         return message in self._new or message in self._old
 
 
-class Gossip:
+class GossipProcess:
     """Connects the network and the detector."""
 
     def __init__(self, child: Child) -> None:
@@ -365,6 +365,6 @@ def main(child: Child) -> None:
     """Run the gossip process."""
     allow_descriptors(DESCRIPTORS)
     map_large_blocks()
-    Gossip(child)
+    GossipProcess(child)
     child.ready()
     child.loop.run()

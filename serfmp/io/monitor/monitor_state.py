@@ -58,7 +58,7 @@ _IN_HISTORY: Final = frozenset({"member", "user", "query", "suspicion", "process
 _TABLES: Final = frozenset({"member.table", "member.row", "process.table"})
 
 
-class History:
+class MessageHistory:
     """The last messages, for snapshots.
 
     Those about a thousand members take megabytes as maps, so they are encoded. Events with a payload are not: they are
@@ -107,7 +107,7 @@ class MonitorState:
         """Status of each member, and since when it has it."""
         self._rows: dict[str, bytes] = {}
         """Members as in a snapshot. Encoding ten thousand of them at once would take too long."""
-        self._history = History()
+        self._history = MessageHistory()
         self.on_report: list[Callable[[frames.Report], None]] = []
         """Called with each report: sends it to statsd or statsite."""
         self._scraped_until = 0.0
@@ -125,7 +125,7 @@ class MonitorState:
             )
         child.reporter.send = self._handle_own_report
         child.on(frames.Report, self.handle_report)
-        child.on(frames.ProcessTable, self._on_process_table)
+        child.on(frames.ProcessList, self._on_process_table)
         child.loop.call_every(PUBLISH_PERIOD, self._publish_periodically)
 
     # --- the detector's stream ----------------------------------------------------------------------------------------
@@ -213,7 +213,7 @@ class MonitorState:
         self.handle_report(report)
         return True
 
-    def _on_process_table(self, table: frames.ProcessTable) -> None:
+    def _on_process_table(self, table: frames.ProcessList) -> None:
         self._processes = table.rows
 
     # --- monitors -----------------------------------------------------------------------------------------------------

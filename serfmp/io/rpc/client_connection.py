@@ -20,7 +20,7 @@ from serfmp.bound import Bound
 from serfmp.errors import system_error_text
 from serfmp.io.rpc.client_queries import AnswerableQueries
 from serfmp.io.rpc.encoding import encode_answer, encode_header
-from serfmp.io.rpc.request_reader import VALUE_LIMIT, Request, RequestReader
+from serfmp.io.rpc.request_reader import VALUE_LIMIT, ClientRequest, RequestReader
 from serfmp.io.rpc.subscriptions import EventStream, LogMonitor, RecordQueue
 from serfmp.process.loop import ERROR, READ, WRITE
 from serfmp.wire.errors import WireError
@@ -87,7 +87,7 @@ class Connection:
         self._channel = channel
         self._server = server
         self._reader = RequestReader(PREAUTH_VALUE_LIMIT)
-        self._in_flight: Request | None = None
+        self._in_flight: ClientRequest | None = None
         """The request that is being executed."""
         self._ending = False
         """Whether the connection is closed after the last answer has been read."""
@@ -124,22 +124,22 @@ class Connection:
         self._deadline.cancel()
         self._reader.limit = VALUE_LIMIT
 
-    def answer(self, request: Request, error: str = "", body: bytes = b"") -> None:
+    def answer(self, request: ClientRequest, error: str = "", body: bytes = b"") -> None:
         """Answer the request in flight. The next one may then be executed."""
         self._in_flight = None
         if self.open:
             self._write(encode_header(request.sequence, error), body)
             self._server.schedule_flush(self)
 
-    def awaits(self, request: Request) -> bool:
+    def awaits(self, request: ClientRequest) -> bool:
         """Return whether this request is in flight."""
         return self._in_flight is request
 
-    def answer_with(self, request: Request, *values: Any, error: str = "") -> None:
+    def answer_with(self, request: ClientRequest, *values: Any, error: str = "") -> None:
         """Answer with a body; `values` are in the order of the command's answer in `serfmp.model.rpc_commands`."""
         self.answer(request, error, encode_answer(request.command, *values))
 
-    def answer_later(self, delay: float, request: Request, error: str) -> None:
+    def answer_later(self, delay: float, request: ClientRequest, error: str) -> None:
         """Answer with an error after `delay` seconds."""
         self._delayed_answer = self._loop.call_later(delay, lambda: self.answer(request, error))
 

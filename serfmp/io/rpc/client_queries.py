@@ -40,7 +40,7 @@ class _SentQuery(RecordQueue):
         """Kind and node of each record."""
 
 
-class SentQueries:
+class ClientQueries:
     """The running queries of all clients, by the number of the request to the detector that started them."""
 
     def __init__(self, loop: Loop) -> None:

@@ -19,7 +19,7 @@ from serfmp.config.keyring import decode_key
 from serfmp.config.settings import LOG_LEVELS
 from serfmp.errors import UserError
 from serfmp.escaping import visible
-from serfmp.io.rpc.client_queries import SentQueries
+from serfmp.io.rpc.client_queries import ClientQueries
 from serfmp.io.rpc.encoding import evidence_map
 from serfmp.io.rpc.forwarded_commands import ForwardedCommands, fail_without_body
 from serfmp.io.rpc.member_answers import MemberAnswers
@@ -45,7 +45,7 @@ from serfmp.wire.serf_messages import INTERNAL, PING
 
 if TYPE_CHECKING:
     from serfmp.io.rpc.client_connection import Connection
-    from serfmp.io.rpc.request_reader import Request
+    from serfmp.io.rpc.request_reader import ClientRequest
     from serfmp.io.rpc.subscriptions import LogReceiver
     from serfmp.process.child import Child
     from serfmp.process.detector_channel import DetectorChannel
@@ -87,14 +87,14 @@ class Commands(ForwardedCommands):
         self._members = MemberAnswers(replica)
         self._token = child.config.rpc_auth.encode("utf-8", "surrogateescape")
         self._penalties = Penalties(child.loop.clock)
-        self.sent_queries = SentQueries(child.loop)
+        self.sent_queries = ClientQueries(child.loop)
         self.events_may_delay = True
         """Whether events may arrive late, because no client has a stream that gets them."""
         self._methods: Final[Mapping[str, Callable[..., None]]] = {
             name: getattr(self, f"_do_{name.replace('-', '_')}") for name in COMMANDS
         }
 
-    def execute(self, client: Connection, request: Request) -> None:
+    def execute(self, client: Connection, request: ClientRequest) -> None:
         """Carry out a request, and call `client.answer` now or later."""
         self._child.metrics.counters["agent.ipc.command"] += 1
         if not client.handshaken and request.command != "handshake":
@@ -109,7 +109,7 @@ class Commands(ForwardedCommands):
 
     # --- connection ---------------------------------------------------------------------------------------------------
 
-    def _do_handshake(self, client: Connection, request: Request, version: int) -> None:
+    def _do_handshake(self, client: Connection, request: ClientRequest, version: int) -> None:
         if version != RPC_VERSION:
             self._refuse(client, request, "Unsupported IPC version")
         elif client.handshaken:
@@ -120,7 +120,7 @@ class Commands(ForwardedCommands):
                 client.admit()
             client.answer(request)
 
-    def _do_auth(self, client: Connection, request: Request, key: str) -> None:
+    def _do_auth(self, client: Connection, request: ClientRequest, key: str) -> None:
         if _is_equal(key.encode("utf-8", "surrogateescape"), self._token):
             client.admit()
             client.answer(request)
@@ -129,22 +129,22 @@ class Commands(ForwardedCommands):
             self._limited_log.write("token", "WARN", f"Wrong authentication token from client: {client.name}")
             self._refuse(client, request, "Invalid authentication token")
 
-    def _refuse(self, client: Connection, request: Request, error: str) -> None:
+    def _refuse(self, client: Connection, request: ClientRequest, error: str) -> None:
         """Answer a request that did not authenticate the client, after a delay."""
         client.answer_later(self._penalties.next_delay(client.peer.source), request, error)
 
-    def _disconnect(self, client: Connection, request: Request, error: str, log: str) -> None:
+    def _disconnect(self, client: Connection, request: ClientRequest, error: str, log: str) -> None:
         self._limited_log.write("request", "ERR", f"Failed to evaluate request: {log}", LINES)
         client.answer(request, error)
         client.end()
 
     # --- reads --------------------------------------------------------------------------------------------------------
 
-    def _do_members(self, client: Connection, request: Request) -> None:
+    def _do_members(self, client: Connection, request: ClientRequest) -> None:
         client.answer(request, body=self._members.encode({}, "", ""))
 
     def _do_members_filtered(
-        self, client: Connection, request: Request, tags: Mapping[str, str], status: str, name: str
+        self, client: Connection, request: ClientRequest, tags: Mapping[str, str], status: str, name: str
     ) -> None:
         try:
             body = self._members.encode(tags, status, name)
@@ -153,7 +153,7 @@ class Commands(ForwardedCommands):
         else:
             client.answer(request, body=body)
 
-    def _do_stats(self, client: Connection, request: Request) -> None:
+    def _do_stats(self, client: Connection, request: ClientRequest) -> None:
         config = self._child.config
         handlers = {
             f"{pattern.kind.label if pattern.kind is not None else '*'}:{pattern.name}": spec.title
@@ -175,16 +175,16 @@ class Commands(ForwardedCommands):
         }
         client.answer_with(request, sections)
 
-    def _do_bus(self, client: Connection, request: Request) -> None:
+    def _do_bus(self, client: Connection, request: ClientRequest) -> None:
         directory = f"ipc://{self._child.start.public}"
         client.answer_with(request, f"{directory}/{PUBLIC_EVENTS}", f"{directory}/{PUBLIC_SNAPSHOT}")
 
-    def _do_uptime(self, client: Connection, request: Request) -> None:
+    def _do_uptime(self, client: Connection, request: ClientRequest) -> None:
         client.answer_with(request, read_age(os.getppid()) or 0.0)
 
     # --- subscriptions ------------------------------------------------------------------------------------------------
 
-    def _do_stream(self, client: Connection, request: Request, filters_text: str) -> None:
+    def _do_stream(self, client: Connection, request: ClientRequest, filters_text: str) -> None:
         filters = parse_filters(filters_text)
         if request.sequence in client.streams or request.sequence in client.queries:
             client.answer(request, "Stream with given sequence exists")
@@ -214,7 +214,7 @@ class Commands(ForwardedCommands):
             self.events_may_delay = True
             self._detector.filter_events(["*"], lambda _value, _error: None, may_delay=True)
 
-    def _do_monitor(self, client: Connection, request: Request, level_text: str) -> None:
+    def _do_monitor(self, client: Connection, request: ClientRequest, level_text: str) -> None:
         level = level_text.upper()
         if level not in LOG_LEVELS:
             client.answer(request, f"Unknown log level: {level}")
@@ -225,7 +225,7 @@ class Commands(ForwardedCommands):
             client.monitor = LogMonitor(request.sequence, level, self._logs.ring)
             self._logs.set_readers(True)
 
-    def _do_stop(self, client: Connection, request: Request, sequence: int) -> None:
+    def _do_stop(self, client: Connection, request: ClientRequest, sequence: int) -> None:
         client.streams.pop(sequence, None)
         if client.monitor is not None and client.monitor.sequence == sequence:
             client.monitor = None
@@ -233,7 +233,7 @@ class Commands(ForwardedCommands):
 
     # --- requests to the detector -------------------------------------------------------------------------------------
 
-    def _do_event(self, client: Connection, request: Request, name: str, payload: bytes, coalesce: bool) -> None:
+    def _do_event(self, client: Connection, request: ClientRequest, name: str, payload: bytes, coalesce: bool) -> None:
         if self._child.log_sink.enabled("DEBUG"):
             text = f"Requesting user event send: {name}. Coalesced: {str(coalesce).lower()}. Payload: {_quote(payload)}"
             self._log("DEBUG", text)
@@ -245,7 +245,7 @@ class Commands(ForwardedCommands):
 
         self._ask(client, request, EventRequest(name, payload, coalesce), DETECTOR_TIMEOUT, respond)
 
-    def _do_join(self, client: Connection, request: Request, addresses: tuple[str, ...], replay: bool) -> None:
+    def _do_join(self, client: Connection, request: ClientRequest, addresses: tuple[str, ...], replay: bool) -> None:
         self._log("INFO", f"joining: [{' '.join(addresses)}] replay: {str(replay).lower()}")
 
         def respond(value: Any, error: str) -> None:
@@ -261,19 +261,23 @@ class Commands(ForwardedCommands):
         else:
             respond(0, "")
 
-    def _do_leave(self, client: Connection, request: Request) -> None:
+    def _do_leave(self, client: Connection, request: ClientRequest) -> None:
         self._child.log("INFO", "agent.ipc", "Graceful leave triggered")
         self._log("INFO", "requesting graceful leave from Serf")
         self._forward(client, request, LeaveRequest(), broadcasts=2)
 
-    def _do_force_leave(self, client: Connection, request: Request, node: str, prune: bool) -> None:
+    def _do_force_leave(self, client: Connection, request: ClientRequest, node: str, prune: bool) -> None:
         self._log("INFO", f"Force leaving node{' (prune)' if prune else ''}: {node}")
         self._forward(client, request, ForceLeaveRequest(node, prune))
 
-    def _do_tags(self, client: Connection, request: Request, tags: Mapping[str, str], delete: tuple[str, ...]) -> None:
+    def _do_tags(
+        self, client: Connection, request: ClientRequest, tags: Mapping[str, str], delete: tuple[str, ...]
+    ) -> None:
         self._forward(client, request, TagsRequest(tags, delete))
 
-    def _keys(self, operation: str, client: Connection, request: Request, key: str = "", force: bool = False) -> None:
+    def _keys(
+        self, operation: str, client: Connection, request: ClientRequest, key: str = "", force: bool = False
+    ) -> None:
         def respond(value: Any, error: str) -> None:
             result = value if isinstance(value, dict) else {}
             client.answer_with(
@@ -298,7 +302,7 @@ class Commands(ForwardedCommands):
     _do_remove_key = functools.partialmethod(_keys, "remove")
     _do_list_keys = functools.partialmethod(_keys, "list")
 
-    def _do_get_coordinate(self, client: Connection, request: Request, node: str) -> None:
+    def _do_get_coordinate(self, client: Connection, request: ClientRequest, node: str) -> None:
         def respond(value: Any, error: str) -> None:
             if error:
                 fail_without_body(client, request, error)
@@ -312,7 +316,7 @@ class Commands(ForwardedCommands):
     def _do_query(
         self,
         client: Connection,
-        request: Request,
+        request: ClientRequest,
         nodes: tuple[str, ...],
         tags: Mapping[str, str],
         ack: bool,
@@ -343,7 +347,7 @@ class Commands(ForwardedCommands):
         query = QueryRequest(name, payload, nodes, tags, ack, relay_factor, timeout, failures)
         number = self._ask(client, request, query, DETECTOR_TIMEOUT, respond)
 
-    def _do_respond(self, client: Connection, request: Request, id: int, payload: bytes) -> None:
+    def _do_respond(self, client: Connection, request: ClientRequest, id: int, payload: bytes) -> None:
         query = client.answerable.find(id, self._child.loop.clock())
         if query is None:
             client.answer(request, "No pending queries matching ID")
@@ -354,7 +358,7 @@ class Commands(ForwardedCommands):
 
         self._ask(client, request, RespondRequest(query.ltime, query.id, payload), DETECTOR_TIMEOUT, respond)
 
-    def _do_why(self, client: Connection, request: Request, node: str) -> None:
+    def _do_why(self, client: Connection, request: ClientRequest, node: str) -> None:
         name = node or self._child.config.node
         member = self._replica.member(name)
 
@@ -367,7 +371,9 @@ class Commands(ForwardedCommands):
 
         self._ask(client, request, WhyRequest(name), DETECTOR_TIMEOUT, respond)
 
-    def _forward(self, client: Connection, request: Request, core_request: CoreRequest, broadcasts: int = 1) -> None:
+    def _forward(
+        self, client: Connection, request: ClientRequest, core_request: CoreRequest, broadcasts: int = 1
+    ) -> None:
         """Send a request to the detector that has no result and waits for this number of broadcasts."""
         timeout = DETECTOR_TIMEOUT + broadcasts * self._child.config.broadcast_timeout
         self._ask(client, request, core_request, timeout, lambda _value, error: client.answer(request, error))
@@ -375,7 +381,7 @@ class Commands(ForwardedCommands):
     def _ask(
         self,
         client: Connection,
-        request: Request,
+        request: ClientRequest,
         asked: CoreRequest,
         timeout: float,
         callback: Callable[[Any, str], None],

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from serfmp.io.rpc.client_connection import Connection
-    from serfmp.io.rpc.request_reader import Request
+    from serfmp.io.rpc.request_reader import ClientRequest
     from serfmp.process.child import Child
     from serfmp.process.log import LimitedLog
     from serfmp.process.replica import Replica
@@ -40,7 +40,7 @@ class ForwardedCommands:
         self._replica = replica
         self._limited_log = limited_log
 
-    def _guard(self, client: Connection, request: Request, step: Callable[..., None], *arguments: Any) -> None:
+    def _guard(self, client: Connection, request: ClientRequest, step: Callable[..., None], *arguments: Any) -> None:
         """Call `step(*arguments)`, a part of a request. An exception fails this request, not the process."""
         try:
             step(*arguments)
@@ -52,7 +52,7 @@ class ForwardedCommands:
             if client.awaits(request):
                 fail_without_body(client, request, text)
 
-    def _do_handlers(self, client: Connection, request: Request) -> None:
+    def _do_handlers(self, client: Connection, request: ClientRequest) -> None:
         # If a worker does not respond, its handlers are shown as if they had never run.
         rows = {spec.identity: handler_row(spec) for spec in self._child.config.handlers}
 
@@ -62,7 +62,9 @@ class ForwardedCommands:
 
         self._ask_processes(client, request, self._workers(), "handlers", None, WORKERS_TIMEOUT, "", respond)
 
-    def _do_run_handler(self, client: Connection, request: Request, name: str, event_name: str, payload: bytes) -> None:
+    def _do_run_handler(
+        self, client: Connection, request: ClientRequest, name: str, event_name: str, payload: bytes
+    ) -> None:
         """Run a handler for its last event, or for an event made from the request."""
         try:
             spec = find_handler(self._child.config.handlers, name)
@@ -80,14 +82,14 @@ class ForwardedCommands:
         failure = "the handler cannot run now; see the agent's log"
         self._ask_processes(client, request, self._workers(), "run", body, TIMEOUT, failure, respond)
 
-    def _do_config(self, client: Connection, request: Request) -> None:
+    def _do_config(self, client: Connection, request: ClientRequest) -> None:
         def respond(values: list[Any]) -> None:
             client.answer_with(request, [SETTING.write(key, origin, value) for key, value, origin in values[0]])
 
         failure = "the supervisor does not respond; try again"
         self._ask_processes(client, request, ["supervisor"], "config", None, TIMEOUT, failure, respond)
 
-    def _do_reload(self, client: Connection, request: Request) -> None:
+    def _do_reload(self, client: Connection, request: ClientRequest) -> None:
         self._child.log("INFO", "agent.ipc", f"Reload requested by {client.name}")
 
         def respond(values: list[Any]) -> None:
@@ -102,7 +104,7 @@ class ForwardedCommands:
     def _ask_processes(
         self,
         client: Connection,
-        request: Request,
+        request: ClientRequest,
         processes: list[str],
         kind: str,
         body: Any,
@@ -143,7 +145,7 @@ class ForwardedCommands:
             self._child.request(process, kind, partial(receive, process), body)
 
 
-def fail_without_body(client: Connection, request: Request, error: str) -> None:
+def fail_without_body(client: Connection, request: ClientRequest, error: str) -> None:
     """Answer with an error a command whose answer has a body only if it succeeds.
 
     Serf's client expects a body after this error too, other clients do not. So the header is sent twice: the former

@@ -42,7 +42,7 @@ SMALL_BODY: Final = 512
 """Largest body whose memory is not counted, in bytes."""
 
 
-class Request(msgspec.Struct, frozen=True):
+class ClientRequest(msgspec.Struct, frozen=True):
     """A complete request."""
 
     sequence: int
@@ -108,7 +108,7 @@ class RequestReader:
             self._scanner_start = int(self._scanner.tell())
         self._scanner.feed(data)
 
-    def take(self) -> Request | None:
+    def take(self) -> ClientRequest | None:
         """Return the next request if it is complete."""
         if self._header is None:
             complete, value = self._take_value()
@@ -122,7 +122,7 @@ class RequestReader:
             command = COMMANDS.get(name)
             if command is None or command.body is None:
                 self._after_bodiless = command is not None
-                return Request(sequence, name)
+                return ClientRequest(sequence, name)
             self._header = name, sequence
         complete, value = self._take_value()
         if not complete:
@@ -131,7 +131,7 @@ class RequestReader:
         body = COMMANDS[name].body
         values = () if body is None else body.read(value)
         self._header = None
-        return Request(sequence, name, values, self._size if self._size > SMALL_BODY else 0)
+        return ClientRequest(sequence, name, values, self._size if self._size > SMALL_BODY else 0)
 
     def _take_value(self) -> tuple[bool, Any]:
         """Return whether there is a complete value, and the value."""

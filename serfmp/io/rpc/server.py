@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     import ssl
 
     from serfmp.config.settings import AgentConfig
-    from serfmp.io.rpc.request_reader import Request
+    from serfmp.io.rpc.request_reader import ClientRequest
     from serfmp.io.rpc.tls_handshakes import Handshakes, TlsChannel
     from serfmp.model.events import Event
     from serfmp.process.child import Child
@@ -234,7 +234,7 @@ class Server:
 
     # --- for connections ----------------------------------------------------------------------------------------------
 
-    def execute(self, client: Connection, request: Request) -> None:
+    def execute(self, client: Connection, request: ClientRequest) -> None:
         """Carry out a request, and call `client.answer` now or later."""
         was_authenticated = client.authenticated
         self._commands.execute(client, request)

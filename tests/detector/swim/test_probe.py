@@ -9,7 +9,7 @@ from typing import Any, cast
 import pytest
 
 from serfmp.detector.core import Core
-from serfmp.detector.effects import AnswerStream, CloseStream, OpenStream, Report, SendPacket
+from serfmp.detector.effects import AnswerStream, CloseStream, OpenStream, SendPacket, ToMonitors
 from serfmp.detector.swim.node_table import NodeState
 from serfmp.detector.swim.swim import RESUME_GRACE
 from serfmp.model.core_config import LAN, CoreConfig
@@ -216,7 +216,7 @@ def test_pressure_adds_to_the_score_while_it_lasts() -> None:
     rig.take()
     for level in (0, 2, 2, 3, 0, 0):
         rig.core.pressed(rig.now, level, 0.2, 40.0)
-    reports = [effect for effect in rig.take() if isinstance(effect, Report)]
+    reports = [effect for effect in rig.take() if isinstance(effect, ToMonitors)]
     assert [cast("Any", report.body["facts"])["level"] for report in reports] == [2, 3, 0]
     rig.core.pressed(rig.now, 3, 0.2, None)
     assert rig.score == 3

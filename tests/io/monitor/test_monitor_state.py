@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from serfmp.io.monitor.monitor_state import HISTORY_BYTES, HISTORY_LENGTH, History
+from serfmp.io.monitor.monitor_state import HISTORY_BYTES, HISTORY_LENGTH, MessageHistory
 
 
 def test_the_last_messages_are_kept_unchanged() -> None:
-    history = History()
+    history = MessageHistory()
     for number in range(HISTORY_LENGTH + 3):
         history.add({"topic": "user.a", "time": 1.5, "ltime": number, "body": {"name": "a\udcff", "payload": b"\xff"}})
     kept = history.messages()
@@ -15,7 +15,7 @@ def test_the_last_messages_are_kept_unchanged() -> None:
 
 
 def test_fewer_long_messages_are_kept_but_always_the_last_one() -> None:
-    history = History()
+    history = MessageHistory()
     for number in range(20):
         history.add({"topic": "member.join", "ltime": number, "body": {"members": ["m" * (HISTORY_BYTES // 10)]}})
     assert [message["ltime"] for message in history.messages()] == list(range(11, 20))

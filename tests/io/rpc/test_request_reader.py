@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from serfmp.io.rpc.request_reader import VALUE_LIMIT, Request, RequestReader
+from serfmp.io.rpc.request_reader import VALUE_LIMIT, ClientRequest, RequestReader
 from serfmp.wire.errors import WireError
 
 
@@ -18,7 +18,7 @@ def bytes_of(*values: Any) -> bytes:
     return b"".join(msgpack.packb(value) for value in values)
 
 
-def read(*values: Any) -> Request | None:
+def read(*values: Any) -> ClientRequest | None:
     reader = RequestReader()
     reader.feed(bytes_of(*values))
     return reader.take()
@@ -34,7 +34,7 @@ TALK = bytes_of(
 )
 
 
-def requests(reader: RequestReader, pieces: list[bytes]) -> list[Request]:
+def requests(reader: RequestReader, pieces: list[bytes]) -> list[ClientRequest]:
     found = []
     for piece in pieces:
         reader.feed(piece)
@@ -54,10 +54,10 @@ def test_requests_byte_by_byte() -> None:
     reader = RequestReader()
     found = requests(reader, [TALK[at : at + 1] for at in range(len(TALK))])
     assert found == [
-        Request(0, "handshake", [1]),
-        Request(1, "members"),
-        Request(2, "event", ["deploy", b"\xff" * 300, True]),
-        Request(3, "bogus"),
+        ClientRequest(0, "handshake", [1]),
+        ClientRequest(1, "members"),
+        ClientRequest(2, "event", ["deploy", b"\xff" * 300, True]),
+        ClientRequest(3, "bogus"),
     ]
     assert not reader.has_partial
 
@@ -86,15 +86,15 @@ def test_any_body_is_accepted_or_refused(body: Any) -> None:
 @pytest.mark.parametrize(
     ("header", "request_"),
     [
-        (None, Request(0, "")),
-        ({}, Request(0, "")),
-        ({"command": "members", "seq": 4}, Request(0, "")),
-        ({"Command": "stats", "Seq": None}, Request(0, "stats")),
-        ({"Command": b"stats", "Seq": 2**64 - 1, "More": [1]}, Request(2**64 - 1, "stats")),
-        (["leave", 4], Request(4, "leave")),
+        (None, ClientRequest(0, "")),
+        ({}, ClientRequest(0, "")),
+        ({"command": "members", "seq": 4}, ClientRequest(0, "")),
+        ({"Command": "stats", "Seq": None}, ClientRequest(0, "stats")),
+        ({"Command": b"stats", "Seq": 2**64 - 1, "More": [1]}, ClientRequest(2**64 - 1, "stats")),
+        (["leave", 4], ClientRequest(4, "leave")),
     ],
 )
-def test_headers(header: Any, request_: Request) -> None:
+def test_headers(header: Any, request_: ClientRequest) -> None:
     assert read(header) == request_
 
 
