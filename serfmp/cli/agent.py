@@ -7,11 +7,9 @@ in Serf. Words after the flags are ignored.
 from __future__ import annotations
 
 import gc
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
-import click
-
-from serfmp.cli.flags import INTEGER, command, flag, parse_tags, switch
+from serfmp.cli.flags import Flag, Options, command, flag, integer, parse_tags, repeated, switch
 from serfmp.cli.output import complain, say
 from serfmp.cli.title import show_command_line
 from serfmp.config.settings import (
@@ -36,56 +34,62 @@ if TYPE_CHECKING:
     from serfmp.config.source import ConfigSource
 
 
-def _option(setting: Setting) -> click.Option:
+def _setting_flag(setting: Setting) -> Flag[bool | int | str | Texts]:
     if setting.type is bool:
         return switch(setting.flag, setting.help)
     value = setting.value or (f"{setting.default:g}s" if setting.type is float else setting.default)
-    return flag(
-        f"{setting.flag} {value}" if setting.type == Tags else f"{setting.flag}={value}",
-        setting.help,
-        INTEGER if setting.type is int else click.STRING,
-        default=None,
-        many=setting.type in {Texts, Handlers} or setting.type == Tags,
-    )
+    shown = f"{setting.flag} {value}" if setting.type == Tags else f"{setting.flag}={value}"
+    if setting.type is int:
+        return integer(shown, setting.help)
+    if setting.type in {Texts, Handlers} or setting.type == Tags:
+        return repeated(shown, setting.help)
+    return flag(shown, setting.help, choices=[choice.lower() for choice in setting.choices])
 
 
-def _options() -> list[click.Option]:
-    """Return the options of the command, sorted by name."""
-    files = flag(
-        "config-file=path",
-        "JSON or TOML file, or a directory, whose .json and .toml files are read in alphabetical order. Can be "
-        "repeated; later values win.",
-        many=True,
-    )
-    files.opts.append("-config-dir")
+_SETTING_FLAGS: Final = {key: _setting_flag(setting) for key, setting in SETTINGS.items() if setting.flag}
+
+
+class AgentOptions(Options):
+    """The flags of `agent`, with one for each setting that has one."""
+
     check = switch(
         "check",
         "Print the merged configuration with the source of each value, and warnings, for example about ports in use, "
         "then exit.",
     )
-    output = flag("format=text", "Output format of -check: text or json.", default="text")
-    options = [check, files, output, *(_option(setting) for setting in SETTINGS.values() if setting.flag)]
-    return sorted(options, key=lambda option: option.opts[0])
+    config_file = repeated(
+        "config-file=path",
+        "JSON or TOML file, or a directory, whose .json and .toml files are read in alphabetical order. Can be "
+        "repeated; later values win.",
+        alias="config-dir",
+    )
+    format = flag("format=text", "Output format of -check: text or json.", "text", choices=("text", "json"))
+
+    @classmethod
+    def flags(cls) -> list[Flag[object]]:
+        """Return the flags, sorted by name."""
+        return sorted([*super().flags(), *_SETTING_FLAGS.values()], key=lambda found: found.name)
 
 
 @command(
     "agent [options]",
-    *_options(),
+    AgentOptions,
+    flags_first=True,
     prefix="==> ",
     examples=[
         "serfmp agent -node=web1 -join=10.0.0.5 -event-handler=user:deploy=./deploy.sh",
         "serfmp agent -config-file=/etc/serfmp.json -check",
     ],
 )
-def run(values: dict[str, Any], _words: list[str]) -> int:
+def run(options: AgentOptions, _words: list[str]) -> int:
     """Start an agent and run it until it is interrupted or leaves the cluster. An agent is one node of a cluster."""
     from serfmp.config.source import ConfigSource
 
     # The supervisor enables it when all modules are loaded: they create no garbage.
     gc.disable()
-    source = ConfigSource(values["config_file"], *_settings(values))
-    if values["check"]:
-        _print_configuration(source, values["format"])
+    source = ConfigSource(options.config_file, *_settings(options))
+    if options.check:
+        _print_configuration(source, options.format)
         return 0
     given = source.read()
     rpc = None if given.errors else _listen_early(given.values.get("rpc_addr", DEFAULT_RPC_ADDRESS))
@@ -114,16 +118,17 @@ def _listen_early(address: str) -> ListeningSocket | None:
         return None
 
 
-def _settings(values: dict[str, Any]) -> tuple[dict[str, Any], list[UserError]]:
+def _settings(options: AgentOptions) -> tuple[dict[str, Any], list[UserError]]:
     """Return the values of the given flags by the keys of their settings, and the errors of the invalid ones."""
     found: dict[str, Any] = {}
     errors: list[UserError] = []
-    for key, setting in SETTINGS.items():
-        value = values.get(setting.flag.replace("-", "_"))
+    for key, declared in _SETTING_FLAGS.items():
+        setting, texts = SETTINGS[key], options.texts.get(declared.name, ())
+        value = declared.value(texts)
         if setting.type is bool:
             if value:
                 found[key] = not setting.default
-        elif value not in {None, "", ()}:
+        elif texts and value != "":
             try:
                 with setting_errors(key):
                     found[key] = _parse(setting, value)
@@ -132,13 +137,13 @@ def _settings(values: dict[str, Any]) -> tuple[dict[str, Any], list[UserError]]:
     return found, errors
 
 
-def _parse(setting: Setting, value: Any) -> Any:
-    if setting.type is float:
+def _parse(setting: Setting, value: int | str | Texts) -> float | str | Texts | Tags:
+    if setting.type is float and isinstance(value, str):
         try:
             return parse_duration(value)
         except UserError as error:
             raise UserError(f"Error: {error}") from None
-    return parse_tags(value) if setting.type == Tags else value
+    return parse_tags(value) if setting.type == Tags and isinstance(value, tuple) else value
 
 
 def configure(source: ConfigSource, warn: Callable[[str], None], *, starts: bool) -> AgentConfig:

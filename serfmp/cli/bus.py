@@ -2,30 +2,28 @@
 
 from __future__ import annotations
 
-from typing import Any
-
-from serfmp.cli.connection import connected, explained, rpc_flags
+from serfmp.cli.connection import RpcOptions, connected, explained
 from serfmp.cli.flags import UsageError, command, switch
 from serfmp.cli.output import accept_interrupts, flush, say, table, with_text
 from serfmp.escaping import json_text
 
 
-@command(
-    "bus [options] [topic ...]",
-    switch("follow", "Print messages until interrupted."),
-    *rpc_flags(),
-    flags_anywhere=True,
-    examples=["serfmp bus -follow member"],
-)
-def run(values: dict[str, Any], words: list[str]) -> None:
+class BusOptions(RpcOptions):
+    """The flags of `bus`."""
+
+    follow = switch("follow", "Print messages until interrupted.")
+
+
+@command("bus [options] [topic ...]", BusOptions, examples=["serfmp bus -follow member"])
+def run(options: BusOptions, words: list[str]) -> None:
     """Print the addresses of the agent's monitor bus, which publishes what happens in the agent. With -follow, print
     each message as a line of JSON: all messages, or those whose topic begins with one of the arguments.
     """
-    if words and not values["follow"]:
+    if words and not options.follow:
         raise UsageError("Topics need the flag -follow.")
-    with connected(values) as client, explained("Error querying agent"):
+    with connected(options) as client, explained("Error querying agent"):
         addresses = client.bus()
-    if not values["follow"]:
+    if not options.follow:
         say(table([["events", addresses[0]], ["snapshot", addresses[1]]]))
         return
     from serfmp.client.bus_monitor import BusMonitor, Gap
@@ -34,9 +32,8 @@ def run(values: dict[str, Any], words: list[str]) -> None:
     with explained("Error reading the monitor bus"), BusMonitor(*addresses, topics=words or ("",)) as monitor:
         for item in monitor:
             if isinstance(item, Gap):
-                message = {"gap": item.family or "all", "missed": item.missed}
+                say(json_text({"gap": item.family or "all", "missed": item.missed}))
             else:
                 names = ("topic", "number", "node", "time", "ltime", "body")
-                message = with_text({name: getattr(item, name) for name in names})
-            say(json_text(message))
+                say(json_text(with_text({name: getattr(item, name) for name in names})))
             flush()

@@ -8,19 +8,19 @@ from __future__ import annotations
 
 import re
 from glob import glob
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
+import click
 from click.shell_completion import CompletionItem, get_completion_class
 
-from serfmp.cli.flags import BOOLEAN, FORMATS, GoCommand, UsageError, command
-from serfmp.cli.main import COMMANDS, COMPLETION_VARIABLE, load_command
+from serfmp.cli.catalog import COMMANDS, COMPLETION_VARIABLE, load_command
+from serfmp.cli.flags import Options, Subcommand, UsageError, command
 from serfmp.cli.output import say
 from serfmp.errors import SerfmpError, UserError
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
-    import click
     from click.shell_completion import ShellComplete
 
 SHELLS: Final = ("bash", "zsh", "fish")
@@ -40,10 +40,10 @@ _SAFE_NAME: Final = r"[\w.][\w.:@+-]*"
 
 @command(
     "completion bash|zsh|fish",
-    flags_anywhere=True,
+    Options,
     examples=['eval "$(serfmp completion bash)"', "serfmp completion fish | source"],
 )
-def run(_values: dict[str, Any], words: list[str]) -> None:
+def run(_options: Options, words: list[str]) -> None:
     """Print a script with which the shell completes commands, flags, values and names of members. Load it as below, or
     save it where the shell looks for such scripts: /etc/bash_completion.d/serfmp, _serfmp in a directory of $fpath, or
     ~/.config/fish/completions/serfmp.fish.
@@ -75,7 +75,7 @@ def _protocol(shell: str) -> ShellComplete:
     found = get_completion_class(shell)
     if found is None:
         raise UserError(f"Unknown shell: {shell}")
-    return found(run, {}, "serfmp", COMPLETION_VARIABLE)
+    return found(click.Command("serfmp"), {}, "serfmp", COMPLETION_VARIABLE)
 
 
 def suggest(words: Sequence[str], typed: str, *, can_list_files: bool) -> Iterable[CompletionItem[str]]:
@@ -101,38 +101,24 @@ def suggest(words: Sequence[str], typed: str, *, can_list_files: bool) -> Iterab
         ]
     else:
         option, prefix = flags.get(words[-1].lstrip("-")) if words[-1].startswith("-") else None, ""
-    if option is None or option.type is BOOLEAN:
+    if option is None or option.is_boolean:
         values = _member_names(target, words[1:]) if words[0] in MEMBER_COMMANDS else WORDS.get(words[0], ())
-    elif (option.metavar or "").endswith("=path"):
+    elif option.shown.endswith("=path"):
         if can_list_files or not prefix:
             return [CompletionItem(typed, type="file")]
         values = glob(f"{typed.removeprefix(prefix)}*")  # noqa: PTH207  a path as typed
     else:
         known = words[1:] if prefix else words[1:-1]
-        values = _member_names(target, known) if option.opts[0] == "-node" else _choices(option)
+        values = _member_names(target, known) if option.name == "node" else option.choices
     return [CompletionItem(prefix + value) for value in values if (prefix + value).startswith(typed)]
 
 
-def _choices(option: click.Option) -> Sequence[str]:
-    """Return the possible values of a flag if they are few."""
-    from serfmp.config.settings import SETTINGS
-
-    name = option.opts[0][1:]
-    if name == "format":
-        return FORMATS
-    if name == "status":
-        from serfmp.cli.members import STATUSES
-
-        return STATUSES
-    return [choice.lower() for setting in SETTINGS.values() if setting.flag == name for choice in setting.choices]
-
-
-def _member_names(target: GoCommand, words: Sequence[str]) -> Sequence[str]:
-    from serfmp.cli.connection import connected
+def _member_names(target: Subcommand[Options], words: Sequence[str]) -> Sequence[str]:
+    from serfmp.cli.connection import RpcOptions, connected
 
     try:
-        values, _words = target.values(list(words))
-        with connected({**values, "rpc_timeout": REQUEST_LIMIT_S}) as client:
+        given, _words = target.parse(words)
+        with connected(RpcOptions({**given.texts, "rpc-timeout": [f"{REQUEST_LIMIT_S}s"]})) as client:
             return [member.name for member in client.members() if re.fullmatch(_SAFE_NAME, member.name)]
     except SerfmpError:
         return []

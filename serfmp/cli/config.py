@@ -4,36 +4,39 @@ from __future__ import annotations
 
 import json
 from collections.abc import Sequence
-from typing import Any, Final
+from typing import TYPE_CHECKING, Final
 
-from serfmp.cli.connection import connected, explained, require_format, rpc_flags
+from serfmp.cli.connection import RpcOptions, connected, explained, require_format
 from serfmp.cli.flags import UsageError, command, format_flag
 from serfmp.cli.output import go_json, say
 from serfmp.config.settings import SETTINGS
 from serfmp.escaping import visible
 
+if TYPE_CHECKING:
+    from serfmp.cli.output import Plain
+
 ALIGNED: Final = 40
 """Maximum length of a value that makes the column wider. Otherwise one long list would fill all lines with blanks."""
 
 
-@command(
-    "config show [options]",
-    format_flag(("text", "json")),
-    *rpc_flags(),
-    flags_anywhere=True,
-    examples=["serfmp config show"],
-)
-def run(values: dict[str, Any], words: list[str]) -> None:
+class ConfigOptions(RpcOptions):
+    """The flags of `config`."""
+
+    format = format_flag(("text", "json"))
+
+
+@command("config show [options]", ConfigOptions, examples=["serfmp config show"])
+def run(options: ConfigOptions, words: list[str]) -> None:
     """Show the configuration of the running agent, with the source of each value."""
     if words != ["show"]:
         raise UsageError("Expected: serfmp config show")
-    require_format(values, ("text", "json"))
-    with connected(values) as client, explained("Error querying agent"):
+    require_format(options.format, ("text", "json"))
+    with connected(options) as client, explained("Error querying agent"):
         settings = client.config()
-    print_settings([(setting.key, setting.value, setting.origin) for setting in settings], values["format"])
+    print_settings([(setting.key, setting.value, setting.origin) for setting in settings], options.format)
 
 
-def print_settings(rows: Sequence[tuple[str, Any, str]], form: str) -> None:
+def print_settings(rows: Sequence[tuple[str, Plain, str]], form: str) -> None:
     """Print keys, values and sources of settings as text or json."""
     if form == "json":
         say(go_json({key: {"value": value, "origin": source} for key, value, source in rows}))
@@ -45,7 +48,7 @@ def print_settings(rows: Sequence[tuple[str, Any, str]], form: str) -> None:
             say(f"{key:{key_width}}  {text:{width}}  {source}")
 
 
-def _value_text(key: str, value: Any) -> str:
+def _value_text(key: str, value: Plain) -> str:
     if value is None:
         return "-"
     if key in SETTINGS and SETTINGS[key].type is float:

@@ -8,45 +8,54 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Collection, Iterator
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from serfmp.address_text import TLS_SCHEME
-from serfmp.cli.flags import BOOLEAN, DURATION, FORMATS, flag
+from serfmp.cli.flags import FORMATS, Flag, Options, duration, flag, last_boolean
 from serfmp.client import Client, ClientError, DeadlineError
 from serfmp.client.dial import DEFAULT_ADDRESS
 from serfmp.errors import UserError
 
 if TYPE_CHECKING:
-    import click
-
     from serfmp.client import Query, QueryAnswer, Tls
 
 TIMEOUT_S: Final = 120.0
 """Default of `-rpc-timeout` in seconds. An agent answers even a join within 60 s."""
 
-TLS_FLAGS: Final = {
-    "rpc-tls-ca=path": "PEM file of authorities that may sign the agent's certificate. Default: the system's",
-    "rpc-tls-cert=path": "PEM certificate of this client, for agents that require one",
-    "rpc-tls-key=path": "PEM private key of this certificate. Default: in the same file",
-    "rpc-tls-server-name=name": "Host name that the agent's certificate must have. Default: the host of -rpc-addr",
-}
 
+class RpcOptions(Options):
+    """The flags that name the agent and secure the connection. `serfmp help rpc` lists them."""
 
-def rpc_flags(*, hidden: bool = True) -> list[click.Option]:
-    """Return the flags that name the agent and secure the connection. `serfmp help rpc` lists them."""
-    address = "Address of the agent's RPC server: host:port, tls://host:port or unix:///path"
-    timeout = "Maximum time to wait for each answer of the agent. 0: unlimited. Default: 2m."
-    tls = "Use TLS. An address tls://host:port and the flags below imply it"
-    options = [
-        flag(f"rpc-addr={DEFAULT_ADDRESS}", address, default=DEFAULT_ADDRESS, env=True),
-        flag('rpc-auth=""', "Token that the agent requires (its rpc_auth)", env=True),
-        flag("rpc-timeout=2m", timeout, DURATION, default=TIMEOUT_S),
-        flag("rpc-tls", tls, BOOLEAN, default=None, env=True),
-        *(flag(shown, text, env=True) for shown, text in TLS_FLAGS.items()),
-    ]
-    for option in options:
-        option.hidden = hidden
-    return options
+    rpc_addr = flag(
+        f"rpc-addr={DEFAULT_ADDRESS}",
+        "Address of the agent's RPC server: host:port, tls://host:port or unix:///path",
+        DEFAULT_ADDRESS,
+        env=True,
+    )
+    rpc_auth = flag('rpc-auth=""', "Token that the agent requires (its rpc_auth)", env=True)
+    rpc_timeout = duration(
+        "rpc-timeout=2m", "Maximum time to wait for each answer of the agent. 0: unlimited. Default: 2m.", TIMEOUT_S
+    )
+    rpc_tls = Flag[bool | None](
+        "rpc-tls", "Use TLS. An address tls://host:port and the flags below imply it", last_boolean, None, env=True
+    )
+    rpc_tls_ca = flag(
+        "rpc-tls-ca=path",
+        "PEM file of authorities that may sign the agent's certificate. Default: the system's",
+        env=True,
+    )
+    rpc_tls_cert = flag("rpc-tls-cert=path", "PEM certificate of this client, for agents that require one", env=True)
+    rpc_tls_key = flag("rpc-tls-key=path", "PEM private key of this certificate. Default: in the same file", env=True)
+    rpc_tls_server_name = flag(
+        "rpc-tls-server-name=name",
+        "Host name that the agent's certificate must have. Default: the host of -rpc-addr",
+        env=True,
+    )
+
+    @classmethod
+    def hidden(cls) -> list[Flag[object]]:
+        """Return the flags of this class, without those of a command."""
+        return RpcOptions.flags()
 
 
 @contextlib.contextmanager
@@ -58,26 +67,26 @@ def explained(action: str) -> Iterator[None]:
         raise UserError(f"{action}: {error}") from error
 
 
-def require_format(values: dict[str, Any], known: Collection[str] = FORMATS) -> None:
+def require_format(form: str, known: Collection[str] = FORMATS) -> None:
     """Raise `UserError` if the command does not have this format."""
-    if values["format"] not in known:
-        raise UserError(f"Invalid format: {values['format']}")
+    if form not in known:
+        raise UserError(f"Invalid format: {form}")
 
 
-def limit_of(values: dict[str, Any]) -> float | None:
+def limit_of(options: RpcOptions) -> float | None:
     """Return the seconds to wait for an answer, or None for no limit. Raise `UserError` if they are negative."""
-    limit: float = values["rpc_timeout"]
+    limit = options.rpc_timeout
     if limit < 0:
         raise UserError(f"Invalid -rpc-timeout: {limit:g}s is negative; use 0 for no limit")
     return limit or None
 
 
-def tls_of(values: dict[str, Any]) -> Tls | None:
+def tls_of(options: RpcOptions) -> Tls | None:
     """Return the TLS settings, or None without TLS. Raise `UserError` if flags and address disagree."""
-    given = [values[f"rpc_tls_{name}"] for name in ("ca", "cert", "key", "server_name")]
-    wanted: bool | None = values["rpc_tls"]
-    if wanted is False and values["rpc_addr"].startswith(TLS_SCHEME):
-        raise UserError(f"Invalid -rpc-tls: the address '{values['rpc_addr']}' needs TLS; write host:port")
+    given = options.rpc_tls_ca, options.rpc_tls_cert, options.rpc_tls_key, options.rpc_tls_server_name
+    wanted = options.rpc_tls
+    if wanted is False and options.rpc_addr.startswith(TLS_SCHEME):
+        raise UserError(f"Invalid -rpc-tls: the address '{options.rpc_addr}' needs TLS; write host:port")
     if not (any(given) if wanted is None else wanted):
         return None
     from serfmp.client.tls import Tls
@@ -85,16 +94,16 @@ def tls_of(values: dict[str, Any]) -> Tls | None:
     return Tls(*given)
 
 
-def connect(values: dict[str, Any]) -> Client:
+def connect(options: RpcOptions) -> Client:
     """Connect to the agent that the flags name. Raise `ClientError` if that fails."""
-    return Client(values["rpc_addr"], auth=values["rpc_auth"], limit_s=limit_of(values), tls=tls_of(values))
+    return Client(options.rpc_addr, auth=options.rpc_auth, limit_s=limit_of(options), tls=tls_of(options))
 
 
 @contextlib.contextmanager
-def connected(values: dict[str, Any]) -> Iterator[Client]:
+def connected(options: RpcOptions) -> Iterator[Client]:
     """Yield a connection to the agent that the flags name. Raise `UserError` if that fails."""
     with explained("Error connecting to Serf agent"):
-        client = connect(values)
+        client = connect(options)
     with client:
         yield client
 

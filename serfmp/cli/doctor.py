@@ -13,8 +13,8 @@ from functools import partial
 from typing import Any, Final
 
 from serfmp.cli.agent import configure
-from serfmp.cli.connection import connected, require_format, rpc_flags
-from serfmp.cli.flags import INTEGER, command, flag, format_flag
+from serfmp.cli.connection import RpcOptions, connected, require_format
+from serfmp.cli.flags import command, flag, format_flag, integer, repeated
 from serfmp.cli.output import say, show
 from serfmp.client import ClientError
 from serfmp.config.source import ConfigSource, read_files
@@ -32,53 +32,55 @@ PEERS: Final = 16
 PEERS_MAX: Final = 1000
 
 
-@command(
-    "doctor [options]",
-    flag("config-file=path", "Configuration file to check if no serfmp agent is running. Can be repeated.", many=True),
-    format_flag(),
-    flag("keyring-file=path", "Keys of encrypted gossip. Default: the keyring file of the agent."),
-    flag("label=text", "Label of gossip. Default: the label of the agent."),
-    flag("peers=16", f"Maximum number of members to check. Default: {PEERS}.", INTEGER, default=PEERS),
-    *rpc_flags(),
-    flags_anywhere=True,
-    examples=["serfmp doctor", "serfmp doctor -config-file=/etc/serfmp.json"],
-)
-def run(values: dict[str, Any], _words: list[str]) -> int:
+class DoctorOptions(RpcOptions):
+    """The flags of `doctor`."""
+
+    config_file = repeated(
+        "config-file=path", "Configuration file to check if no serfmp agent is running. Can be repeated."
+    )
+    format = format_flag()
+    keyring_file = flag("keyring-file=path", "Keys of encrypted gossip. Default: the keyring file of the agent.")
+    label = flag("label=text", "Label of gossip. Default: the label of the agent.")
+    peers = integer("peers=16", f"Maximum number of members to check. Default: {PEERS}.", PEERS)
+
+
+@command("doctor [options]", DoctorOptions, examples=["serfmp doctor", "serfmp doctor -config-file=/etc/serfmp.json"])
+def run(options: DoctorOptions, _words: list[str]) -> int:
     """Find out why an agent cannot reach its cluster. With a running agent, check ports in both directions by UDP and
     TCP, packet size, addresses, keys and names. Without one, check whether an agent can start with the given
     configuration files. Always check the host's clock and limits, and the programs of handlers.
     """
-    require_format(values)
-    if not 1 <= values["peers"] <= PEERS_MAX:
-        raise UserError(f"Invalid number of peers: {values['peers']}. It must be between 1 and {PEERS_MAX}")
-    found = partial(Finding, "rpc", f"connected to the agent at {values['rpc_addr']}")
+    require_format(options.format)
+    if not 1 <= options.peers <= PEERS_MAX:
+        raise UserError(f"Invalid number of peers: {options.peers}. It must be between 1 and {PEERS_MAX}")
+    found = partial(Finding, "rpc", f"connected to the agent at {options.rpc_addr}")
     try:
-        with connected(values) as client:
+        with connected(options) as client:
             subject = query_agent(client)
             findings = [found(Status.OK, f"'{subject.own.name}' with {counted(len(subject.members), 'member')}")]
-            findings += check_cluster(subject, client, values["peers"], values["keyring_file"], values["label"])
+            findings += check_cluster(subject, client, options.peers, options.keyring_file, options.label)
             settings = subject.settings
             if settings is not None:
                 findings += check_all_runs(client)
     except (UserError, ClientError) as error:
         advice = "check that an agent is running, -rpc-addr, and whether it requires -rpc-auth or -rpc-tls"
-        findings, settings = _check_files(values["config_file"])
+        findings, settings = _check_files(options.config_file)
         findings = [found(Status.ERROR, str(error), advice), *findings]
     else:
-        if settings is None and values["config_file"]:
-            given = read_files(values["config_file"])
+        if settings is None and options.config_file:
+            given = read_files(options.config_file)
             settings = given.values
             if given.errors:
-                tried = f"read the configuration in {', '.join(values['config_file'])}"
+                tried = f"read the configuration in {', '.join(options.config_file)}"
                 findings.append(Finding("configuration", tried, Status.ERROR, given.error_text()))
     findings += check_host(settings)
-    if values["format"] == "text":
+    if options.format == "text":
         _print(findings)
     else:
         columns = ("check", "status", "tried", "seen", "advice")
         rows = [(f.check, f.status.value, f.tried, f.seen, f.advice) for f in findings]
         maps = [dict(zip(columns, row, strict=True)) for row in rows]
-        show(values["format"], {"findings": maps, "verdict": verdict(findings)}, columns, rows)
+        show(options.format, {"findings": maps, "verdict": verdict(findings)}, columns, rows)
     return 1 if any(finding.status is Status.ERROR for finding in findings) else 0
 
 

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import os
 import sys
-from typing import Any, Final
+from typing import Final
 
-from serfmp.cli.connection import connected, explained, rpc_flags
-from serfmp.cli.flags import BOOLEAN, UsageError, command, flag
+from serfmp.cli.connection import RpcOptions, connected, explained
+from serfmp.cli.flags import UsageError, command, flag, switch
 from serfmp.cli.output import say
 from serfmp.errors import UserError
 from serfmp.escaping import visible
@@ -15,29 +15,33 @@ from serfmp.escaping import visible
 PAYLOAD_LIMIT: Final = 64 * 1024
 """Maximum size of a payload file in bytes. No UDP packet holds more; below it, the agent reports its own limit."""
 
-PAYLOAD_FILE: Final = ("payload-file=path", "Read the payload from a file; -: from standard input.")
-"""Arguments of `flag`."""
+PAYLOAD_FILE: Final = flag("payload-file=path", "Read the payload from a file; -: from standard input.")
+
+
+class EventOptions(RpcOptions):
+    """The flags of `event`."""
+
+    coalesce = switch(
+        "coalesce=true/false",
+        "Whether a node may deliver only the last of several events with this name that arrive within a short time. "
+        "Default: true.",
+        default=True,
+    )
+    payload_file = PAYLOAD_FILE
 
 
 @command(
     "event [options] name [payload]",
-    flag(
-        "coalesce=true/false",
-        "Whether a node may deliver only the last of several events with this name that arrive within a short time. "
-        "Default: true.",
-        BOOLEAN,
-        default=True,
-    ),
-    flag(*PAYLOAD_FILE),
-    *rpc_flags(),
+    EventOptions,
+    flags_first=True,
     examples=["serfmp event deploy v1.2.3", "serfmp event -payload-file=settings.json config"],
 )
-def run(values: dict[str, Any], words: list[str]) -> None:
+def run(options: EventOptions, words: list[str]) -> None:
     """Send a user event to all nodes of the cluster. Their handlers for user events run."""
-    name, payload = name_and_payload(words, "An event name must be specified.", values["payload_file"])
-    with connected(values) as client, explained("Error sending event"):
-        client.event(name, payload, coalesce=values["coalesce"])
-    say(f"Event '{visible(name)}' dispatched! Coalescing enabled: {'true' if values['coalesce'] else 'false'}")
+    name, payload = name_and_payload(words, "An event name must be specified.", options.payload_file)
+    with connected(options) as client, explained("Error sending event"):
+        client.event(name, payload, coalesce=options.coalesce)
+    say(f"Event '{visible(name)}' dispatched! Coalescing enabled: {'true' if options.coalesce else 'false'}")
 
 
 def name_and_payload(words: list[str], error: str, path: str = "") -> tuple[str, bytes]:

@@ -16,11 +16,14 @@ import re
 import shutil
 import sys
 from collections.abc import Collection, Mapping, Sequence
-from typing import Any, Final
+from typing import TYPE_CHECKING, Final
 
 from rich.cells import cell_len, set_cell_size
 
 from serfmp.escaping import json_text, visible
+
+if TYPE_CHECKING:
+    from serfmp.cli.output import Plain
 
 _GAP: Final = "  "
 WHOLE: Final = frozenset({"name", "node", "address", "status", "pid", "key", "time"})
@@ -43,8 +46,8 @@ _COLORS: Final = {
 def format_rows(
     form: str,
     columns: Sequence[str],
-    cells: Sequence[Sequence[Any]],
-    objects: Sequence[Mapping[str, Any]] | None = None,
+    cells: Sequence[Sequence[Plain]],
+    objects: Sequence[Plain] | None = None,
 ) -> str:
     """Return rows as `jsonl`, `csv` or `table`; see `serfmp.cli.output.show`."""
     if form == "jsonl":
@@ -58,7 +61,7 @@ def format_rows(
     return table_text([columns, *cells], width, colored=colored) + "\n"
 
 
-def csv_text(rows: Sequence[Sequence[Any]]) -> str:
+def csv_text(rows: Sequence[Sequence[Plain]]) -> str:
     """Return rows as CSV."""
     target = io.StringIO()
     texts = [[cell_text(cell) for cell in row] for row in rows]
@@ -67,7 +70,7 @@ def csv_text(rows: Sequence[Sequence[Any]]) -> str:
     return target.getvalue()
 
 
-def cell_text(cell: Any) -> str:
+def cell_text(cell: Plain) -> str:
     """Return a cell as text, such as `true`, `a,b` or `key=value,…`; empty for None."""
     match cell:
         case None:
@@ -83,7 +86,7 @@ def cell_text(cell: Any) -> str:
     return visible(text)
 
 
-def table_text(rows: Sequence[Sequence[Any]], width: int | None, *, colored: bool) -> str:
+def table_text(rows: Sequence[Sequence[Plain]], width: int | None, *, colored: bool) -> str:
     """Return a table that is at most `width` wide (None: any width), unless the columns of `WHOLE` alone are wider.
 
     The first row has the names of the columns.

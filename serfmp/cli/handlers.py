@@ -10,14 +10,17 @@ import contextlib
 import os
 import time
 from dataclasses import asdict
-from typing import Any, Final
+from typing import TYPE_CHECKING, Final
 
-from serfmp.cli.connection import connected, explained, require_format, rpc_flags
+from serfmp.cli.connection import RpcOptions, connected, explained, require_format
 from serfmp.cli.flags import UsageError, command, format_flag, switch
 from serfmp.cli.output import OutputError, complain, flush, go_json, say, show, table, with_text
 from serfmp.client import Client, Handler, HandlerResult, HandlerRun
 from serfmp.errors import UserError
 from serfmp.escaping import visible
+
+if TYPE_CHECKING:
+    from serfmp.cli.output import Plain
 
 COLUMNS: Final = ("handler", "on", "queued", "running", "ended", "failed", "dropped", "last")
 
@@ -34,15 +37,19 @@ BUSY_S: Final = 1.0
 """Seconds after which the user learns that earlier runs delay this one."""
 
 
+class HandlersOptions(RpcOptions):
+    """The flags of `handlers`."""
+
+    format = format_flag()
+    verbose = switch("verbose", "Also show the current and the last runs of all handlers.")
+
+
 @command(
     "handlers [options] [name | run name [event [payload]]]",
-    format_flag(),
-    switch("verbose", "Also show the current and the last runs of all handlers."),
-    *rpc_flags(),
-    flags_anywhere=True,
+    HandlersOptions,
     examples=["serfmp handlers deploy", "serfmp handlers run deploy user:deploy v1.2.3"],
 )
-def run(values: dict[str, Any], words: list[str]) -> int:
+def run(options: HandlersOptions, words: list[str]) -> int:
     """Show the agent's event handlers: numbers of queued, running and failed runs, and the last result. With a name,
     show only this handler, with its last runs. Handlers without a configured name are named after their command.
 
@@ -50,11 +57,11 @@ def run(values: dict[str, Any], words: list[str]) -> int:
     member event, the payload is the name of the member. The exit code is 1 if the handler fails.
     """
     if words[:1] == ["run"] and len(words) in RUN_WORDS:
-        return _run_again(values, *words[1:])
+        return _run_again(options, *words[1:])
     if len(words) > 1:
         raise UsageError("Specify at most one handler.")
-    require_format(values)
-    with connected(values) as client, explained("Error querying agent"):
+    require_format(options.format)
+    with connected(options) as client, explained("Error querying agent"):
         handlers = client.handlers()
     if words:
         names = [handler.name for handler in handlers]
@@ -65,15 +72,15 @@ def run(values: dict[str, Any], words: list[str]) -> int:
             from serfmp.model.handler_runs import unknown_handler
 
             raise UserError(visible(unknown_handler(words[0], names)))
-    if values["format"] != "text":
+    if options.format != "text":
         maps = [_map(handler) for handler in handlers]
-        show(values["format"], {"handlers": maps}, COLUMNS, [_cells(handler) for handler in handlers], maps)
+        show(options.format, {"handlers": maps}, COLUMNS, [_cells(handler) for handler in handlers], maps)
         return 0
     if not handlers:
         say("The agent has no handlers.")
         return 0
     say(table([COLUMNS, *(_row(handler) for handler in handlers)]))
-    for handler in handlers if words or values["verbose"] else ():
+    for handler in handlers if words or options.verbose else ():
         say(f"\n{visible(handler.name)}")
         for current in reversed(handler.runs):
             ltime = f" (Lamport time {current.ltime})" if current.ltime else ""
@@ -86,19 +93,19 @@ def run(values: dict[str, Any], words: list[str]) -> int:
     return 0
 
 
-def _run_again(values: dict[str, Any], name: str, event: str = "", payload: str = "") -> int:
+def _run_again(options: HandlersOptions, name: str, event: str = "", payload: str = "") -> int:
     """Run a handler and print its result. Return the exit code."""
-    require_format(values, ("text", "json"))
-    with connected(values) as client, explained("Error running the handler"):
+    require_format(options.format, ("text", "json"))
+    with connected(options) as client, explained("Error running the handler"):
         asked_at = time.monotonic()
         number, is_last = client.run_handler(name, event, os.fsencode(payload))
-        if values["format"] == "text":
+        if options.format == "text":
             reason = visible(event) or ("its last event" if is_last else "an example event")
             say(f"Running '{visible(name)}' for {reason}")
             with contextlib.suppress(OutputError):  # the exit code is that of the run
                 flush()
         result = _wait_for_result(client, name, number, asked_at)
-    if values["format"] == "json":
+    if options.format == "json":
         say(go_json(_result_map(result)))
     else:
         _print_result(result)
@@ -130,7 +137,7 @@ def _wait_for_result(client: Client, name: str, number: int, asked_at: float) ->
         time.sleep(POLL_S)
 
 
-def _cells(handler: Handler) -> list[Any]:
+def _cells(handler: Handler) -> list[Plain]:
     last = (handler.last[-1].error or "ok") if handler.last else None
     numbers = [handler.queued, handler.running, handler.ended, handler.failed, handler.dropped]
     return [handler.name, handler.on, *numbers, last]
@@ -159,12 +166,9 @@ def _print_output(run: HandlerRun | HandlerResult) -> None:
         mark = ""  # only the beginning is missing
 
 
-def _map(handler: Handler) -> dict[str, Any]:
-    fields = with_text(asdict(handler))
-    return {**fields, "last": [_result_map(result) for result in handler.last]}
+def _map(handler: Handler) -> Plain:
+    return with_text({**asdict(handler), "last": [_result_map(result) for result in handler.last]})
 
 
-def _result_map(result: HandlerResult) -> dict[str, Any]:
-    fields: dict[str, Any] = with_text(asdict(result))
-    del fields["invocation"]
-    return fields
+def _result_map(result: HandlerResult) -> Plain:
+    return with_text({key: value for key, value in asdict(result).items() if key != "invocation"})

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Final
 
-from serfmp.cli.connection import connected, require_format, rpc_flags
+from serfmp.cli.connection import RpcOptions, connected, require_format
 from serfmp.cli.flags import UsageError, command, flag, format_flag, switch
 from serfmp.cli.output import complain, say, show, table
 from serfmp.client import ClientError, KeyResult, KeysError
@@ -29,37 +29,40 @@ TEXTS: Final = {
 """What is printed before an operation, after it, and before the reason of a failure."""
 
 
+class KeysOptions(RpcOptions):
+    """The flags of `keys`."""
+
+    force = switch("force", "With -remove: remove the key even if a node may still need it.")
+    format = format_flag()
+    install = flag("install=key", "Add this key to all nodes. They can decrypt with it from then on.")
+    list = switch("list", "Show all keys, and the number of nodes that have each.")
+    remove = flag("remove=key", "Remove this key from all nodes. The primary key cannot be removed.")
+    use = flag("use=key", "Make this key, which all nodes have, the primary one: they encrypt with it.")
+
+
 @command(
-    "keys [options]",
-    switch("force", "With -remove: remove the key even if a node may still need it."),
-    format_flag(),
-    flag("install=key", "Add this key to all nodes. They can decrypt with it from then on."),
-    switch("list", "Show all keys, and the number of nodes that have each."),
-    flag("remove=key", "Remove this key from all nodes. The primary key cannot be removed."),
-    flag("use=key", "Make this key, which all nodes have, the primary one: they encrypt with it."),
-    *rpc_flags(),
-    examples=["serfmp keys -list", 'serfmp keys -install="$NEW_KEY"'],
+    "keys [options]", KeysOptions, flags_first=True, examples=["serfmp keys -list", 'serfmp keys -install="$NEW_KEY"']
 )
-def run(values: dict[str, Any], _words: list[str]) -> int:
+def run(options: KeysOptions, _words: list[str]) -> int:
     """Manage the keys that encrypt gossip, on all living nodes at once. To change the key of a cluster, install the new
     key, use it, then remove the old one. Each step can be repeated.
     """
-    operations = [operation for operation in TEXTS if values[operation]]
+    operations = [operation for operation in TEXTS if getattr(options, operation)]
     if not operations:
         raise UsageError
     if len(operations) > 1:
         raise UserError("Only one of -install, -use, -remove, or -list allowed")
     (operation,) = operations
     begins, done, failure = TEXTS[operation]
-    require_format(values)
-    as_text = values["format"] == "text"
+    require_format(options.format)
+    as_text = options.format == "text"
     failed = ""
-    with connected(values) as client:
+    with connected(options) as client:
         calls: dict[str, Callable[[], KeyResult]] = {
             "list": client.list_keys,
-            "install": lambda: client.install_key(values["install"]),
-            "use": lambda: client.use_key(values["use"]),
-            "remove": lambda: client.remove_key(values["remove"], force=values["force"]),
+            "install": lambda: client.install_key(options.install),
+            "use": lambda: client.use_key(options.use),
+            "remove": lambda: client.remove_key(options.remove, force=options.force),
         }
         if as_text:
             say(f"==> {begins}")
@@ -88,9 +91,9 @@ def run(values: dict[str, Any], _words: list[str]) -> int:
             shown["keys"] = dict(keys)
         if operation == "list" and not failed:
             rows = [(key, count, result.nodes) for key, count in keys]
-            show(values["format"], shown, ("key", "holders", "nodes"), rows)
+            show(options.format, shown, ("key", "holders", "nodes"), rows)
         else:
-            show(values["format"], shown, ("node", "message"), messages)
-        if failed and values["format"] != "json":
+            show(options.format, shown, ("node", "message"), messages)
+        if failed and options.format != "json":
             complain(f"{failure}: {visible(failed)}")
     return 1 if failed else 0

@@ -11,47 +11,17 @@
 from __future__ import annotations
 
 import gc
-import importlib
 import os
 import sys
 from typing import TYPE_CHECKING, Final
 
+from serfmp.cli.catalog import COMMANDS, COMPLETION_VARIABLE, command_list, load_command
 from serfmp.cli.output import OutputError, complain, flush, open_streams, say
 from serfmp.errors import UserError, suggestion
 from serfmp.escaping import visible, visible_lines
 
 if TYPE_CHECKING:
-    from serfmp.cli.flags import GoCommand
-
-COMMANDS: Final = {
-    "agent": "Run an agent: one node of a cluster",
-    "bus": "Print the addresses or the messages of the monitor bus",
-    "completion": "Print a script with which the shell completes commands",
-    "config": "Show the configuration of the running agent",
-    "doctor": "Find out why an agent cannot reach its cluster",
-    "event": "Send a user event to all nodes",
-    "force-leave": "Change the state of a failed node to left",
-    "handlers": "Show event handlers and the results of their last runs",
-    "help": "Print the help of a command",
-    "info": "Show name, handlers, times and queues of the agent",
-    "join": "Join a cluster",
-    "keygen": "Print a new gossip encryption key",
-    "keys": "List, install, use and remove keys of the whole cluster",
-    "leave": "Leave the cluster and stop the agent",
-    "members": "List the members of the cluster",
-    "monitor": "Print the agent's log and events until interrupted",
-    "query": "Send a query to the cluster and print the responses",
-    "reachability": "Check whether gossip reaches all nodes",
-    "reload": "Read the agent's configuration files again",
-    "render": "Write configuration files from the members of the cluster",
-    "rtt": "Estimate the round-trip time between two nodes",
-    "tags": "Change the tags of the agent's node",
-    "top": "Show a live view of an agent",
-    "uptime": "Print the time since the start of the agent",
-    "version": "Print the version",
-    "why": "Show the observations that led to a node's state",
-}
-"""Commands with their descriptions. Each is a module of this package, with `_` for `-`."""
+    from serfmp.cli.flags import Options, Subcommand
 
 ACTIONS: Final = frozenset(
     {"agent", "event", "force-leave", "join", "keys", "leave", "query", "reload", "render", "tags"}
@@ -59,9 +29,6 @@ ACTIONS: Final = frozenset(
 """Commands that do more than print, as does `handlers run`. Lost output does not change their exit code."""
 
 EXIT_NO_COMMAND: Final = 127
-
-COMPLETION_VARIABLE: Final = "_SERFMP_COMPLETE"
-"""Set by the script of `serfmp completion` when the shell wants to complete a command line."""
 
 _VERSION_FLAGS: Final = frozenset({"-v", "--version"})
 _HELP_FLAGS: Final = frozenset({"-h", "-help", "--help"})
@@ -87,23 +54,11 @@ def main(argv: list[str] | None = None) -> int:
     return code
 
 
-def command_list() -> str:
-    """Return the list of commands."""
-    width = max(map(len, COMMANDS))
-    rows = [f"    {name:{width}}    {text}" for name, text in COMMANDS.items()]
-    return "\n".join(["Usage: serfmp [--version] [--help] <command> [<args>]", "", "Available commands are:", *rows])
-
-
-def load_command(name: str) -> GoCommand:
-    """Import the module of a command, and return the command."""
-    command: GoCommand = importlib.import_module(f"serfmp.cli.{name.replace('-', '_')}").run
-    return command
-
-
 def _dispatch(words: list[str]) -> int:
     if COMPLETION_VARIABLE in os.environ:
-        completion = importlib.import_module("serfmp.cli.completion")
-        completion.complete(os.environ[COMPLETION_VARIABLE].removesuffix("_complete"))
+        from serfmp.cli.completion import complete
+
+        complete(os.environ[COMPLETION_VARIABLE].removesuffix("_complete"))
         return 0
     before = words[: words.index("--")] if "--" in words else words
     wants_help = any(word in _HELP_FLAGS for word in before)
@@ -142,14 +97,14 @@ def _find_command(words: list[str]) -> tuple[str, list[str], list[str]]:
     return "", [], []
 
 
-def _run(command: GoCommand, words: list[str]) -> int:
+def _run(command: Subcommand[Options], words: list[str]) -> int:
     from serfmp.cli.flags import FlagError, UsageError
 
     try:
-        values, rest = command.values(words)
+        options, rest = command.parse(words)
         for text in command.warnings(words, rest):
             complain(visible(f"Warning: {text}"))
-        return command.callback(values, rest) or 0
+        return command.run(options, rest) or 0
     except FlagError as error:
         say(f"{command.prefix}{command.help_text()}\n")
         complain(visible_lines(str(error)))

@@ -7,10 +7,10 @@ from __future__ import annotations
 
 import contextlib
 import time
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
-from serfmp.cli.connection import connect, connected, explained, rpc_flags
-from serfmp.cli.flags import command, flag, format_flag, parse_tags, switch
+from serfmp.cli.connection import RpcOptions, connect, connected, explained
+from serfmp.cli.flags import command, flag, format_flag, parse_tags, repeated, switch
 from serfmp.cli.output import accept_interrupts, complain, flush, iso_time, say, show, table
 from serfmp.client import ClientError
 from serfmp.errors import UserError, suggestion
@@ -20,69 +20,76 @@ from serfmp.wire.address import join_host_port
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
+    from serfmp.cli.output import Plain
     from serfmp.client import Member
 
 STATUSES: Final = ("alive", "leaving", "left", "failed")
 COLUMNS: Final = ("name", "address", "status", "tags", "protocol", "protocol_min", "protocol_max")
 
 
+class MembersOptions(RpcOptions):
+    """The flags of `members`."""
+
+    detailed = switch("detailed", "Also show protocol versions. For -format=text.")
+    format = format_flag()
+    name = flag("name=<regexp>", "Only members whose name matches.")
+    role = flag("role=<regexp>", "Deprecated: use -tag role=<regexp>.")
+    status = flag(
+        "status=<regexp>", "Only members whose status matches: alive, leaving, left, failed.", choices=STATUSES
+    )
+    tag = repeated(
+        "tag <key>=<regexp>", "Only members whose tag matches. A missing tag counts as empty. Can be repeated."
+    )
+    watch = switch(
+        "watch", "Print all members, then a line for each change (a JSON object with -format=json), until interrupted."
+    )
+
+
 @command(
     "members [options]",
-    switch("detailed", "Also show protocol versions. For -format=text."),
-    format_flag(),
-    flag("name=<regexp>", "Only members whose name matches."),
-    flag("role=<regexp>", "Deprecated: use -tag role=<regexp>."),
-    flag("status=<regexp>", "Only members whose status matches: alive, leaving, left, failed."),
-    flag(
-        "tag <key>=<regexp>",
-        "Only members whose tag matches. A missing tag counts as empty. Can be repeated.",
-        many=True,
-    ),
-    switch(
-        "watch", "Print all members, then a line for each change (a JSON object with -format=json), until interrupted."
-    ),
-    *rpc_flags(),
+    MembersOptions,
+    flags_first=True,
     examples=["serfmp members -status=alive -tag role=web", "serfmp members -watch -format=json"],
 )
-def run(values: dict[str, Any], _words: list[str]) -> None:
+def run(options: MembersOptions, _words: list[str]) -> None:
     """List the members that the agent knows. Filters are RE2 expressions that must match the whole value. A member is
     shown if all filters match.
     """
-    tags = parse_tags(values["tag"])
-    if values["role"]:
+    tags = parse_tags(options.tag)
+    if options.role:
         say("Deprecation warning: 'Role' has been replaced with 'Tags'")
-        tags["role"] = values["role"]
-    status = values["status"]
+        tags["role"] = options.role
+    status = options.status
     if status.isalpha() and status not in {*STATUSES, "none"}:
         raise UserError(f"Unknown status: {status}{suggestion(status.lower(), STATUSES)}")
-    if values["watch"]:
-        _watch(values, tags)
+    if options.watch:
+        _watch(options, tags)
         return
-    with connected(values) as client, explained("Error retrieving members"):
-        found = client.members_filtered(name=values["name"], status=status, tags=tags)
+    with connected(options) as client, explained("Error retrieving members"):
+        found = client.members_filtered(name=options.name, status=status, tags=tags)
     if status and not status.isalpha() and not found:
         from serfmp.filters import member_filter  # only here, because the import takes longer than the request
 
         if not any(map(member_filter(status).matches, (*STATUSES, "none"))):
             raise UserError(f"Unknown status: {status}")
     members = sorted(found, key=lambda member: member.name)
-    if values["format"] == "text":
-        say(table(_row(member, detailed=values["detailed"]) for member in members))
+    if options.format == "text":
+        say(table(_row(member, detailed=options.detailed) for member in members))
         return
     maps = [_map(member) for member in members]
-    show(values["format"], {"members": maps or None}, COLUMNS, [_cells(member) for member in members], maps)
+    show(options.format, {"members": maps or None}, COLUMNS, [_cells(member) for member in members], maps)
 
 
-def _watch(values: dict[str, Any], tags: dict[str, str]) -> None:
+def _watch(options: MembersOptions, tags: dict[str, str]) -> None:
     """Print all members that match, then each change, until interrupted. Only the first connection must succeed."""
     from serfmp.client.watch import MemberWatch
 
-    if values["format"] not in {"text", "json", "jsonl"}:
-        raise UserError(f"-watch has the formats text and json, not {values['format']}")
-    matches = _selector(values["name"], values["status"], tags)
+    if options.format not in {"text", "json", "jsonl"}:
+        raise UserError(f"-watch has the formats text and json, not {options.format}")
+    matches = _selector(options.name, options.status, tags)
     accept_interrupts()
     is_lost = False
-    with contextlib.closing(MemberWatch(lambda: connect(values))) as watch:
+    with contextlib.closing(MemberWatch(lambda: connect(options))) as watch:
         with explained("Error connecting to Serf agent"):
             watch.connect()
         while True:
@@ -91,8 +98,8 @@ def _watch(values: dict[str, Any], tags: dict[str, str]) -> None:
                     member = change.after or change.before
                     if member is None or not matches(member):
                         continue
-                    if values["format"] == "text":
-                        row = [f"{change.kind:13}", *_row(member, detailed=values["detailed"])]
+                    if options.format == "text":
+                        row = [f"{change.kind:13}", *_row(member, detailed=options.detailed)]
                         say("  ".join([time.strftime("%Y/%m/%d %H:%M:%S"), *row]))
                     else:
                         say(json_text({"time": iso_time(time.time()), "event": change.kind, "member": _map(member)}))
@@ -126,13 +133,13 @@ def _row(member: Member, *, detailed: bool) -> list[str]:
     return row
 
 
-def _cells(member: Member) -> list[Any]:
+def _cells(member: Member) -> list[Plain]:
     address = join_host_port(member.address, member.port)
     versions = [member.delegate_cur, member.delegate_min, member.delegate_max]
     return [member.name, address, member.status, member.tags, *versions]
 
 
-def _map(member: Member) -> dict[str, Any]:
+def _map(member: Member) -> dict[str, Plain]:
     return {
         "name": member.name,
         "addr": join_host_port(member.address, member.port),

@@ -8,9 +8,9 @@ The exit code is 0 after an interrupt, and 1 if the agent stops.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
-from serfmp.cli.connection import connected, explained, rpc_flags
+from serfmp.cli.connection import RpcOptions, connected, explained
 from serfmp.cli.flags import command, flag
 from serfmp.cli.output import accept_interrupts, flush, say
 from serfmp.client import ClientError, MemberEvent, UserEvent
@@ -18,26 +18,33 @@ from serfmp.escaping import escape, log_text
 from serfmp.wire.address import from_text
 
 if TYPE_CHECKING:
+    from serfmp.cli.output import Plain
     from serfmp.client import Event, Member
 
 _SHORT_MAX: Final = 127
 """Largest number that MessagePack encodes in one byte. Serf's client prints larger ones in hexadecimal."""
 
 
-@command(
-    "monitor [options]",
-    flag("log-level=info", "Minimum level to print: trace, debug, info, warn or err.", default="INFO"),
-    *rpc_flags(),
-    examples=["serfmp monitor -log-level=debug"],
-)
-def run(values: dict[str, Any], _words: list[str]) -> int:
+class MonitorOptions(RpcOptions):
+    """The flags of `monitor`."""
+
+    log_level = flag(
+        "log-level=info",
+        "Minimum level to print: trace, debug, info, warn or err.",
+        "INFO",
+        choices=("trace", "debug", "info", "warn", "err"),
+    )
+
+
+@command("monitor [options]", MonitorOptions, flags_first=True, examples=["serfmp monitor -log-level=debug"])
+def run(options: MonitorOptions, _words: list[str]) -> int:
     """Print the agent's log, beginning with its last lines, and the events that it receives, until interrupted."""
     accept_interrupts()
-    with connected(values) as client:
+    with connected(options) as client:
         with explained("Error starting stream"):
             stream = client.stream("*")
         with explained("Error starting monitor"):
-            monitor = client.monitor(values["log_level"])
+            monitor = client.monitor(options.log_level)
         try:
             for item in client.either(stream, monitor):
                 say(log_text(item) if isinstance(item, str) else describe_event(item))
@@ -53,7 +60,7 @@ def run(values: dict[str, Any], _words: list[str]) -> int:
 
 def describe_event(event: Event) -> str:
     """Return an event as `serf monitor` prints it."""
-    fields: dict[str, Any]
+    fields: dict[str, Plain]
     if isinstance(event, MemberEvent):
         fields = {"Event": event.kind, "Members": [_fields(member) for member in event.members]}
     else:
@@ -65,7 +72,7 @@ def describe_event(event: Event) -> str:
     return "\n".join(["Event Info:", *(f"\t{name}: {in_go(value, 'byte')}" for name, value in fields.items())])
 
 
-def in_go(value: Any, byte: str = "uint8") -> str:
+def in_go(value: Plain, byte: str = "uint8") -> str:
     """Return a value in Go's notation. `byte` is the name of the type of bytes, which differs within other values."""
     match value:
         case bool():
@@ -79,7 +86,7 @@ def in_go(value: Any, byte: str = "uint8") -> str:
             return f"map[interface {{}}]interface {{}}{{{items}}}"
         case list():
             return f"[]interface {{}}{{{', '.join(map(in_go, value))}}}"
-    return f'"{"".join(map(_quoted, value))}"'
+    return f'"{"".join(map(_quoted, str(value)))}"'
 
 
 def _quoted(character: str) -> str:
@@ -88,7 +95,7 @@ def _quoted(character: str) -> str:
     return character if character.isprintable() else escape(character)
 
 
-def _fields(member: Member) -> dict[str, Any]:
+def _fields(member: Member) -> dict[str, Plain]:
     return {
         "Addr": from_text(member.address) if member.address else b"",
         "DelegateCur": member.delegate_cur,

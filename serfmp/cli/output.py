@@ -11,13 +11,16 @@ import os
 import re
 import sys
 import time
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final, TypeAlias
 
 from serfmp.errors import UserError
 from serfmp.escaping import json_text
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
+
+    Plain: TypeAlias = bool | int | float | str | bytes | Sequence["Plain"] | Mapping[str, "Plain"] | None
+    """A value that a command prints: a cell of a table, or JSON after `with_text`."""
 
 _JSON_ESCAPE: Final = r"\\(u[0-9a-f]{4}|.)"
 _JSON_LONG: Final = {"b": "\\u0008", "f": "\\u000c"}
@@ -92,10 +95,10 @@ def accept_interrupts() -> None:
 
 def show(
     form: str,
-    value: Any,
+    value: Plain,
     columns: Sequence[str],
-    cells: Sequence[Sequence[Any]],
-    objects: Sequence[Mapping[str, Any]] | None = None,
+    cells: Sequence[Sequence[Plain]],
+    objects: Sequence[Plain] | None = None,
 ) -> None:
     """Print a result in a format other than text: `value` as json, or `cells` as jsonl, csv or table.
 
@@ -127,7 +130,7 @@ def table(rows: Iterable[Sequence[str]]) -> str:
     return "\n".join(lines).strip()
 
 
-def go_json(value: Any) -> str:
+def go_json(value: Plain) -> str:
     """Return JSON as Serf writes it: indented, with `<`, `>` and `&` escaped, and U+FFFD for invalid UTF-8."""
     text = re.sub(_JSON_ESCAPE, lambda found: _JSON_LONG.get(found[1], found[0]), json_text(value, indent=2))
     return re.sub("[<>&]", lambda found: f"\\u{ord(found[0]):04x}", text)
@@ -138,13 +141,13 @@ def iso_time(at: float) -> str:
     return time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(at)) + f".{int(at % 1 * 1000):03d}Z"
 
 
-def with_text(value: Any) -> Any:
+def with_text(value: Plain) -> Plain:
     """Return a value for JSON, in which bytes are text. U+FFFD replaces invalid UTF-8."""
     match value:
         case bytes():
             return value.decode("utf-8", "replace")
         case dict():
-            return {with_text(key): with_text(item) for key, item in value.items()}
+            return {key: with_text(item) for key, item in value.items()}
         case list() | tuple():
             return [with_text(item) for item in value]
     return value

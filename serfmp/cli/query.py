@@ -10,11 +10,11 @@ from __future__ import annotations
 import contextlib
 import re
 import sys
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
-from serfmp.cli.connection import answers, connected, explained, limit_of, require_format, rpc_flags
+from serfmp.cli.connection import RpcOptions, answers, connected, explained, limit_of, require_format
 from serfmp.cli.event import PAYLOAD_FILE, name_and_payload
-from serfmp.cli.flags import DURATION, INTEGER, command, flag, format_flag, parse_tags, switch
+from serfmp.cli.flags import command, duration, flag, format_flag, integer, parse_tags, repeated, switch
 from serfmp.cli.output import OutputError, complain, flush, say, show, with_text
 from serfmp.cli.query_targets import Targets, find_targets
 from serfmp.client import ClientError
@@ -25,6 +25,7 @@ from serfmp.plurals import counted
 if TYPE_CHECKING:
     from collections.abc import Collection
 
+    from serfmp.cli.output import Plain
     from serfmp.client import Query, QueryAnswer
 
 RELAY_FACTOR_MAX: Final = 255
@@ -33,74 +34,69 @@ _FORGED: Final = r"\n(?=Ack from '|Response from '|Failure from '|Total (?:Acks|
 """A line break in a response before text that looks like a line of this command."""
 
 
-@command(
-    "query [options] name [payload]",
-    flag(
+class QueryOptions(RpcOptions):
+    """The flags of `query`."""
+
+    expect = flag(
         "expect=N|all",
         "Exit with code 1 if fewer nodes respond: a number, or 'all' for every node that -node names, and without "
         "-node for all living members that match.",
-    ),
-    format_flag(),
-    switch("no-ack", "Do not request acks."),
-    flag("node=name", "Send the query only to this node. Can be repeated.", many=True),
-    flag(*PAYLOAD_FILE),
-    flag("relay-factor=0", "Number of other nodes that also relay each response (0 to 255).", INTEGER, default=0),
-    flag(
+    )
+    format = format_flag()
+    no_ack = switch("no-ack", "Do not request acks.")
+    node = repeated("node=name", "Send the query only to this node. Can be repeated.")
+    payload_file = PAYLOAD_FILE
+    relay_factor = integer("relay-factor=0", "Number of other nodes that also relay each response (0 to 255).")
+    tag = repeated(
         "tag <key>=<regexp>",
         "Send the query only to nodes whose tag matches. An RE2 expression, which may match a part of the value: "
         "^web$ matches only web. Can be repeated.",
-        many=True,
-    ),
-    flag(
-        "timeout=15s",
-        "Time to wait for responses. Default: depends on the size of the cluster.",
-        DURATION,
-        default=0.0,
-    ),
-    switch("wait", "Wait for the timeout even if all nodes have responded."),
-    *rpc_flags(),
-    examples=["serfmp query -tag role=web load"],
-)
-def run(values: dict[str, Any], words: list[str]) -> int:
+    )
+    timeout = duration("timeout=15s", "Time to wait for responses. Default: depends on the size of the cluster.")
+    wait = switch("wait", "Wait for the timeout even if all nodes have responded.")
+
+
+@command("query [options] name [payload]", QueryOptions, flags_first=True, examples=["serfmp query -tag role=web load"])
+def run(options: QueryOptions, words: list[str]) -> int:
     """Send a query to all nodes, or to those that match the filters, and print acks and responses. Ends when every
     living member has responded, at the latest after the timeout.
     """
-    name, payload = name_and_payload(words, "A query name must be specified.", values["payload_file"])
-    if not 0 <= values["relay_factor"] <= RELAY_FACTOR_MAX:
+    name, payload = name_and_payload(words, "A query name must be specified.", options.payload_file)
+    if not 0 <= options.relay_factor <= RELAY_FACTOR_MAX:
         raise UserError(f"Relay factor must be between 0 and {RELAY_FACTOR_MAX}")
-    require_format(values)
-    form, expect = values["format"], values["expect"]
+    require_format(options.format)
+    form, expect = options.format, options.expect
     if expect not in {"", "all"} and not expect.isdecimal():
         raise UserError(f"Invalid -expect: '{expect}' is neither a number nor 'all'")
-    tags = parse_tags(values["tag"])
-    with connected(values) as client, explained("Error sending query"):
-        targets = find_targets(client.members(), values["node"], tags)
+    tags = parse_tags(options.tag)
+    with connected(options) as client, explained("Error sending query"):
+        targets = find_targets(client.members(), options.node, tags)
         for text in targets.warnings:
             complain(visible(f"Warning: {text}"))
         query = client.query(
             name,
             payload,
-            nodes=values["node"],
+            nodes=options.node,
             tags=tags,
-            ack=not values["no_ack"],
-            relay_factor=values["relay_factor"],
-            timeout_s=values["timeout"],
+            ack=not options.no_ack,
+            relay_factor=options.relay_factor,
+            timeout_s=options.timeout,
             failures=True,
         )
         if form == "text":
             say(f"Query '{visible(name)}' dispatched")
-        limit_s = limit_of(values)
-        limit_s = None if limit_s is None else limit_s + values["timeout"]
-        received, lost = collect(query, None if values["wait"] else targets.living, form, limit_s)
+        limit_s = limit_of(options)
+        limit_s = None if limit_s is None else limit_s + options.timeout
+        received, lost = collect(query, None if options.wait else targets.living, form, limit_s)
     responses, failures = received["response"], received["failure"]
     if form == "text":
-        if not values["no_ack"]:
+        if not options.no_ack:
             say(f"Total Acks: {len(received['ack'])}")
         say(f"Total Responses: {len(responses)}")
         if failures:
             say(f"Total Failures: {len(failures)}")
     elif form != "jsonl":
-        shown: dict[str, Any] = {"Acks": list(received["ack"]) or None, "Responses": responses}
+        shown: dict[str, Plain] = {"Acks": list(received["ack"]) or None, "Responses": responses}
         if failures:
             shown["Failures"] = failures
         rows = [
@@ -126,7 +122,7 @@ def collect(
     responses, failures = received["response"], received["failure"]
     try:
         for answer in answers(query, limit_s):
-            received.setdefault(answer.kind, {})[answer.node] = with_text(answer.payload)
+            received.setdefault(answer.kind, {})[answer.node] = answer.payload.decode(errors="replace")
             if answer.kind == "response":
                 failures.pop(answer.node, None)
             _print(answer, form)
@@ -148,7 +144,7 @@ def _print(answer: QueryAnswer, form: str) -> None:
     elif form == "text" and answer.kind == "ack":
         say(f"Ack from '{visible(answer.node)}'")
     elif form == "text":
-        text = re.sub(_FORGED, "\n\t| ", with_text(answer.payload.removesuffix(b"\n")))
+        text = re.sub(_FORGED, "\n\t| ", answer.payload.removesuffix(b"\n").decode(errors="replace"))
         if sys.stdout.isatty():  # programs get what was sent, as from Serf
             text = visible_lines(text)
         say(f"{answer.kind.capitalize()} from '{visible(answer.node)}': {text}")

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import time
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
-from serfmp.cli.connection import answers, connected, explained, limit_of, require_format, rpc_flags
+from serfmp.cli.connection import RpcOptions, answers, connected, explained, limit_of, require_format
 from serfmp.cli.flags import command, format_flag, switch
 from serfmp.cli.output import say, show
 from serfmp.escaping import visible
@@ -23,27 +23,28 @@ Troubleshooting tips:
 * Verify networking equipment is functional"""
 
 
-@command(
-    "reachability [options]",
-    format_flag(),
-    switch("verbose", "Print each ack and the duration."),
-    *rpc_flags(),
-    examples=["serfmp reachability -verbose"],
-)
-def run(values: dict[str, Any], _words: list[str]) -> int:
+class ReachabilityOptions(RpcOptions):
+    """The flags of `reachability`."""
+
+    format = format_flag()
+    verbose = switch("verbose", "Print each ack and the duration.")
+
+
+@command("reachability [options]", ReachabilityOptions, flags_first=True, examples=["serfmp reachability -verbose"])
+def run(options: ReachabilityOptions, _words: list[str]) -> int:
     """Send a query to all nodes, and compare the acks with the list of living members."""
-    require_format(values)
+    require_format(options.format)
     try:
-        with connected(values) as client:
-            return _test(client, values)
+        with connected(options) as client:
+            return _test(client, options)
     except KeyboardInterrupt:
         say("Test interrupted")
         return 1
 
 
-def _test(client: Client, values: dict[str, Any]) -> int:
+def _test(client: Client, options: ReachabilityOptions) -> int:
     def report(text: str) -> None:
-        if values["format"] == "text":
+        if options.format == "text":
             say(text)
 
     with explained("Error getting members"):
@@ -54,16 +55,16 @@ def _test(client: Client, values: dict[str, Any]) -> int:
     began = last = time.monotonic()
     acks: dict[str, list[float]] = {}
     with explained("Error sending query"):
-        for answer in answers(client.query(PING, ack=True), limit_of(values)):
+        for answer in answers(client.query(PING, ack=True), limit_of(options)):
             if answer.kind != "ack":
                 continue
             if answer.node in acks:
                 report(f"Duplicate response from '{visible(answer.node)}'")
             last = time.monotonic()
             acks.setdefault(answer.node, []).append(last - began)
-            if values["verbose"]:
+            if options.verbose:
                 report(f"\tAck from '{visible(answer.node)}'")
-    if values["verbose"]:
+    if options.verbose:
         took = time.monotonic() - began
         report(f"Query time: {took:.2f} sec, time to last response: {last - began:.2f} sec")
     rows = []
@@ -74,12 +75,12 @@ def _test(client: Client, values: dict[str, Any]) -> int:
             outcome = "duplicate"
         rows.append((node, statuses.get(node, "none"), outcome, len(times), round(times[0], 3) if times else None))
     is_reached = all(outcome == "answered" for _, _, outcome, _, _ in rows)
-    if values["format"] == "text":
+    if options.format == "text":
         _explain({node: outcome for node, _, outcome, _, _ in rows}, has_copies=any(row[3] > 1 for row in rows))
     else:
         columns = ("node", "status", "outcome", "acks", "seconds")
         nodes = [dict(zip(columns, row, strict=True)) for row in rows]
-        show(values["format"], {"members": len(statuses), "reached": is_reached, "nodes": nodes}, columns, rows)
+        show(options.format, {"members": len(statuses), "reached": is_reached, "nodes": nodes}, columns, rows)
     return 0 if is_reached else 1
 
 

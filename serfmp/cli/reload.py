@@ -6,9 +6,8 @@ import contextlib
 import os
 import signal
 from pathlib import Path
-from typing import Any
 
-from serfmp.cli.connection import connected, explained, rpc_flags
+from serfmp.cli.connection import RpcOptions, connected, explained
 from serfmp.cli.flags import command, flag
 from serfmp.cli.output import say
 from serfmp.client import UnsupportedError
@@ -17,24 +16,24 @@ from serfmp.escaping import visible_lines
 from serfmp.system.descriptors import lock_for_process
 
 
-@command(
-    "reload [options]",
-    flag(
+class ReloadOptions(RpcOptions):
+    """The flags of `reload`."""
+
+    pid_file = flag(
         "pid-file=path",
         "Send SIGHUP to the agent with this agent.pid, a file in its runtime directory, instead of using RPC.",
-    ),
-    *rpc_flags(),
-    flags_anywhere=True,
-    examples=["serfmp reload"],
-)
-def run(values: dict[str, Any], _words: list[str]) -> int:
+    )
+
+
+@command("reload [options]", ReloadOptions, examples=["serfmp reload"])
+def run(options: ReloadOptions, _words: list[str]) -> int:
     """Read the agent's configuration files again. Print the changes, and those that need a restart."""
-    if values["pid_file"]:
-        pid = running_pid(values["pid_file"])
+    if options.pid_file:
+        pid = running_pid(options.pid_file)
         os.kill(pid, signal.SIGHUP)
         say(f"Sent SIGHUP to the agent (pid {pid}); its log has the changes")
         return 0
-    with connected(values) as client, explained("Error reloading"):
+    with connected(options) as client, explained("Error reloading"):
         try:
             result = client.reload()
         except UnsupportedError as error:

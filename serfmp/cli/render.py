@@ -7,10 +7,10 @@ import sys
 import time
 from contextlib import closing
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
-from serfmp.cli.connection import connect, explained, rpc_flags
-from serfmp.cli.flags import command, flag, switch
+from serfmp.cli.connection import RpcOptions, connect, explained
+from serfmp.cli.flags import command, flag, repeated, switch
 from serfmp.cli.output import complain, write
 from serfmp.client.watch import MemberWatch
 from serfmp.errors import UserError
@@ -24,35 +24,43 @@ HELD_CODE: Final = 3
 """Exit code if files stay as they are, because the agent may not know all members."""
 
 
-@command(
-    "render [options]",
-    flag(
-        "template=src:dst[:cmd]",
-        "A template, its file, and a command that reloads the service. Can be repeated.",
-        many=True,
-    ),
-    flag("config=render.toml", "TOML file with a table [[template]] for each template."),
-    switch("once", "Render once, then exit: with code 3 if a file waits for the agent to join, 1 after an error."),
-    switch("handler", "The same after the quiet time. The agent starts its handlers so."),
-    switch("dry-run", "Print what would change, as a diff, and exit: with code 0 if nothing would, 2 otherwise."),
-    flag(
+class RenderOptions(RpcOptions):
+    """The flags of `render`."""
+
+    template = repeated(
+        "template=src:dst[:cmd]", "A template, its file, and a command that reloads the service. Can be repeated."
+    )
+    config = flag("config=render.toml", "TOML file with a table [[template]] for each template.")
+    once = switch(
+        "once", "Render once, then exit: with code 3 if a file waits for the agent to join, 1 after an error."
+    )
+    handler = switch("handler", "The same after the quiet time. The agent starts its handlers so.")
+    dry_run = switch(
+        "dry-run", "Print what would change, as a diff, and exit: with code 0 if nothing would, 2 otherwise."
+    )
+    wait = flag(
         "wait=min[:max]",
         "Quiet time after a change: render when nothing has changed for min, at the latest after max. "
         "Default: 250ms:5s.",
-    ),
-    flag("join-timeout=10m", "Maximum time for which files stay as they are while the agent has not joined."),
-    *rpc_flags(),
+    )
+    join_timeout = flag(
+        "join-timeout=10m", "Maximum time for which files stay as they are while the agent has not joined."
+    )
+
+
+@command(
+    "render [options]",
+    RenderOptions,
     examples=[
         "serfmp render -template='zone.j2:/etc/nsd/example.zone:nsd-control reload'",
         "serfmp render -config=render.toml -dry-run",
     ],
-    flags_anywhere=True,
 )
-def run(values: dict[str, Any], _words: list[str]) -> int:
+def run(options: RenderOptions, _words: list[str]) -> int:
     """Write configuration files from Jinja templates and the members of the cluster, and reload the services that read
     them. Runs until interrupted; SIGHUP reads templates and settings again.
     """
-    is_single = values["once"] or values["handler"] or values["dry_run"]
+    is_single = options.once or options.handler or options.dry_run
     if not is_single:
         # It would end the process now. The renderer unblocks it.
         signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGHUP})
@@ -60,12 +68,12 @@ def run(values: dict[str, Any], _words: list[str]) -> int:
     from serfmp.render.plan import HeldError, require_evidence
     from serfmp.render.renderer import Mode, Renderer
 
-    with closing(MemberWatch(lambda: connect(values))) as watch:
-        renderer = Renderer(partial(_read_templates, values), FollowedCluster(watch, _log), _log)
+    with closing(MemberWatch(lambda: connect(options))) as watch:
+        renderer = Renderer(partial(_read_templates, options), FollowedCluster(watch, _log), _log)
         if is_single:
             with explained("Error connecting to Serf agent"):
                 watch.connect()
-        if values["dry_run"]:
+        if options.dry_run:
             with explained("Error reading members"):
                 drafts = list(renderer.preview())
             try:
@@ -77,24 +85,24 @@ def run(values: dict[str, Any], _words: list[str]) -> int:
             diff = "".join(_diff(draft) for draft, _ in drafts)
             write(diff)
             return 2 if diff else 0
-        errors = renderer.run(Mode.HANDLER if values["handler"] else Mode.ONCE if is_single else Mode.FOLLOW)
+        errors = renderer.run(Mode.HANDLER if options.handler else Mode.ONCE if is_single else Mode.FOLLOW)
         return 0 if not errors else HELD_CODE if all(isinstance(error, HeldError) for error in errors) else 1
 
 
-def _read_templates(values: dict[str, Any]) -> list[Template]:
+def _read_templates(options: RenderOptions) -> list[Template]:
     from msgspec.structs import replace
 
     from serfmp.model.template import CHECKS
     from serfmp.render.settings import parse_template, read_templates
 
-    found = [parse_template(text) for text in values["template"]]
-    found += read_templates(values["config"], partial(_log, "WARN")) if values["config"] else []
+    found = [parse_template(text) for text in options.template]
+    found += read_templates(options.config, partial(_log, "WARN")) if options.config else []
     if not found:
         raise UserError("Nothing to render: give -template or -config")
-    for name in ("wait", "join_timeout"):
-        if values[name]:
+    for name, text in (("wait", options.wait), ("join_timeout", options.join_timeout)):
+        if text:
             try:
-                value = CHECKS[name](values[name])
+                value = CHECKS[name](text)
             except UserError as error:
                 raise UserError(f"Invalid -{name.replace('_', '-')}: {error}") from None
             found = [replace(template, **{name: value}) for template in found]

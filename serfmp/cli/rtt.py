@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any
-
-from serfmp.cli.connection import connected, explained, require_format, rpc_flags
+from serfmp.cli.connection import RpcOptions, connected, explained, require_format
 from serfmp.cli.flags import UsageError, command, format_flag
 from serfmp.cli.output import say, show
 from serfmp.errors import UserError
@@ -12,13 +10,19 @@ from serfmp.escaping import visible
 from serfmp.wire.coordinate import distance_ns
 
 
-@command("rtt [options] node1 [node2]", format_flag(), *rpc_flags(), examples=["serfmp rtt web1 web2"])
-def run(values: dict[str, Any], words: list[str]) -> None:
+class RttOptions(RpcOptions):
+    """The flags of `rtt`."""
+
+    format = format_flag()
+
+
+@command("rtt [options] node1 [node2]", RttOptions, flags_first=True, examples=["serfmp rtt web1 web2"])
+def run(options: RttOptions, words: list[str]) -> None:
     """Estimate the round-trip time between two nodes, by default between a node and the agent's own. It is computed
     from the network coordinates that agents learn from their probes; nothing is sent to the nodes.
     """
-    require_format(values)
-    with connected(values) as client:
+    require_format(options.format)
+    with connected(options) as client:
         if not 1 <= len(words) <= 2:
             raise UsageError("One or two node names must be specified")
         if len(words) == 1:
@@ -35,8 +39,8 @@ def run(values: dict[str, Any], words: list[str]) -> None:
     if len(coordinates[0].vec) != len(coordinates[1].vec):
         raise UserError(f"The coordinates of {visible(first)} and {visible(second)} have different dimensions")
     milliseconds = round(distance_ns(*coordinates) / 1e6, 3)
-    if values["format"] == "text":
+    if options.format == "text":
         say(f"Estimated {visible(first)} <-> {visible(second)} rtt: {milliseconds:.3f} ms")
     else:
-        row = {"from": first, "to": second, "rtt_ms": milliseconds}
-        show(values["format"], row, tuple(row), [tuple(row.values())])
+        row: dict[str, str | float] = {"from": first, "to": second, "rtt_ms": milliseconds}
+        show(options.format, row, tuple(row), [tuple(row.values())])

@@ -8,9 +8,9 @@ import re
 import select
 import sys
 import time
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
-from serfmp.cli.connection import connected, explained, require_format, rpc_flags
+from serfmp.cli.connection import RpcOptions, connected, explained, require_format
 from serfmp.cli.flags import command, flag, switch
 from serfmp.cli.output import go_json, say, with_text, write
 from serfmp.errors import UserError
@@ -42,40 +42,44 @@ _KEYS: Final = {
 }
 
 
-@command(
-    "top [options]",
-    flag("filter=text", "Show only members whose name or tags contain this text."),
-    flag("format=text", "text (default) or json, which implies -once.", default="text"),
-    switch("once", "Print the view once, then exit."),
-    flag("sort=status", "Order of members: status (failed ones first), name, rtt or age. JSON is by name by default."),
-    flag("svg=path", "Write the view to this SVG file, then exit."),
-    *rpc_flags(),
-    flags_anywhere=True,
-    examples=["serfmp top -sort=rtt", "serfmp top -once"],
-)
-def run(values: dict[str, Any], _words: list[str]) -> None:
+class TopOptions(RpcOptions):
+    """The flags of `top`."""
+
+    filter = flag("filter=text", "Show only members whose name or tags contain this text.")
+    format = flag("format=text", "text (default) or json, which implies -once.", "text", choices=("text", "json"))
+    once = switch("once", "Print the view once, then exit.")
+    sort = flag(
+        "sort=status",
+        "Order of members: status (failed ones first), name, rtt or age. JSON is by name by default.",
+        choices=SORTS,
+    )
+    svg = flag("svg=path", "Write the view to this SVG file, then exit.")
+
+
+@command("top [options]", TopOptions, examples=["serfmp top -sort=rtt", "serfmp top -once"])
+def run(options: TopOptions, _words: list[str]) -> None:
     """Show a live view of an agent: members with round-trip times, the last events, probes, queues, handlers, and
     processes with CPU time and memory. Press ? for the keys, q to quit.
     """
-    require_format(values, ("text", "json"))
-    sort = values["sort"] or ("name" if values["format"] == "json" else "status")
+    require_format(options.format, ("text", "json"))
+    sort = options.sort or ("name" if options.format == "json" else "status")
     if sort not in SORTS:
         raise UserError(f"Invalid -sort: {sort}; use one of {', '.join(SORTS)}")
-    with connected(values) as client, explained("Error querying agent"):
+    with connected(options) as client, explained("Error querying agent"):
         addresses = client.bus()
     from serfmp.cli.top_state import TopState
     from serfmp.client.bus_monitor import BusMonitor
 
-    is_single = values["once"] or values["svg"] or values["format"] == "json"
+    is_single = options.once or options.svg or options.format == "json"
     try:
         with explained("Error reading the monitor bus"), BusMonitor(*addresses) as monitor:
-            state = TopState(monitor, sort, values["filter"])
+            state = TopState(monitor, sort, options.filter)
             if is_single:
                 _collect(state)
-            if values["format"] == "json":
+            if options.format == "json":
                 say(go_json(with_text(state.to_map())))
             elif is_single:
-                _draw_once(state, values["svg"])
+                _draw_once(state, options.svg)
             elif sys.stdin.isatty() and sys.stdout.isatty():
                 _live(state)
             else:

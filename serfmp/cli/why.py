@@ -6,9 +6,9 @@ The agent keeps them from the first suspicion on, within limits.
 from __future__ import annotations
 
 import time
-from typing import Any, Final
+from typing import Final
 
-from serfmp.cli.connection import connected, explained, require_format, rpc_flags
+from serfmp.cli.connection import RpcOptions, connected, explained, require_format
 from serfmp.cli.flags import UsageError, command, format_flag, switch
 from serfmp.cli.observations import cause, sentence
 from serfmp.cli.output import iso_time, say, show
@@ -17,26 +17,26 @@ from serfmp.escaping import visible
 _STATES: Final = {"none": "is unknown to this agent", "left": "has left"}
 
 
-@command(
-    "why [options] [node]",
-    format_flag(),
-    switch("self", "Show why other nodes suspected the agent's own node."),
-    *rpc_flags(),
-    flags_anywhere=True,
-    examples=["serfmp why web2"],
-)
-def run(values: dict[str, Any], words: list[str]) -> int:
+class WhyOptions(RpcOptions):
+    """The flags of `why`."""
+
+    format = format_flag()
+    self = switch("self", "Show why other nodes suspected the agent's own node.")
+
+
+@command("why [options] [node]", WhyOptions, examples=["serfmp why web2"])
+def run(options: WhyOptions, words: list[str]) -> int:
     """Show the cause of a node's state (alive, failed or left), then the observations that led to it: failed probes,
     suspicions and confirmations of other nodes, and the node's own messages. Without a name, or with -self: why other
     nodes suspected the agent's own node.
     """
-    if len(words) > 1 or (words and values["self"]):
+    if len(words) > 1 or (words and options.self):
         raise UsageError("Specify at most one node, and none with -self.")
-    require_format(values)
-    with connected(values) as client, explained("Error querying agent"):
+    require_format(options.format)
+    with connected(options) as client, explained("Error querying agent"):
         history = client.why(words[0] if words else "")
     reason = cause(history)
-    if values["format"] == "text":
+    if options.format == "text":
         state = _STATES.get(history.status, f"is {history.status}")
         say(f"{visible(history.node)} {state}{f': {reason}' if reason else ''}.")
         if not history.entries:
@@ -52,7 +52,7 @@ def run(values: dict[str, Any], words: list[str]) -> int:
             for row, entry in zip(rows, history.entries, strict=True)
         ]
         show(
-            values["format"],
+            options.format,
             {"node": history.node, "status": history.status, "entries": entries, "cause": reason},
             ("time", *names, "sentence"),
             [[*row, sentence(entry)] for row, entry in zip(rows, history.entries, strict=True)],

@@ -38,6 +38,7 @@ def test_zsh_and_fish_get_whole_words(tmp_path: Path, monkeypatch: pytest.Monkey
     assert suggested("members", "-format=j") == ["-format=json", "-format=jsonl"]
     assert suggested("members", "--rpc-a") == ["--rpc-addr", "--rpc-auth"]
     assert suggested("agent", "-config-file=c") == ["-config-file=c.json"]
+    assert suggested("agent", "-rpc-addr=127.0.0.1:1", "-node=") == []
     assert suggested("unknown", "") == []
 
 

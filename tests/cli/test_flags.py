@@ -9,23 +9,23 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from serfmp.cli.flags import DURATION, INTEGER, FlagError, command, flag, switch
+from serfmp.cli.flags import FlagError, Options, command, duration, flag, integer, repeated, switch
 from serfmp.cli.output import go_json, table
 from serfmp.durations import parse_duration
 from serfmp.errors import UserError
 
 
-@command(
-    "c [options] word...",
-    flag("x", "Text."),
-    flag("two-words=d", "More text", default="d", env=True),
-    switch("yes", "Boolean."),
-    flag("many <key>=<value>", "List.", many=True),
-    flag("count", "Number.", INTEGER, default=3),
-    flag("wait", "Duration.", DURATION, default=1.5),
-    examples=["c -x=1 word"],
-)
-def run(_values: dict[str, Any], _words: list[str]) -> None:
+class Flags(Options):
+    x = flag("x", "Text.")
+    two_words = flag("two-words=d", "More text", "d", env=True)
+    yes = switch("yes", "Boolean.")
+    many = repeated("many <key>=<value>", "List.")
+    count = integer("count", "Number.", 3)
+    wait = duration("wait", "Duration.", 1.5)
+
+
+@command("c [options] word...", Flags, flags_first=True, examples=["c -x=1 word"])
+def run(_options, _words):
     """One sentence.
 
     Another paragraph.
@@ -60,7 +60,8 @@ DEFAULTS = {"x": "", "two_words": "d", "yes": False, "many": (), "count": 3, "wa
     ],
 )
 def test_flags(line: str, values: dict[str, object], words: list[str]) -> None:
-    assert run.values(line.split()) == ({**DEFAULTS, **values}, words)
+    options, rest = run.parse(line.split())
+    assert ({name: getattr(options, name) for name in DEFAULTS}, rest) == ({**DEFAULTS, **values}, words)
 
 
 @pytest.mark.parametrize(
@@ -83,16 +84,16 @@ def test_flags(line: str, values: dict[str, object], words: list[str]) -> None:
 )
 def test_all_invalid_flags_are_reported(line: str, text: str) -> None:
     with pytest.raises(FlagError) as failed:
-        run.values(line.split())
+        run.parse(line.split())
     assert str(failed.value) == text
 
 
 def test_the_environment_stands_between_flag_and_default(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("SERF_TWO_WORDS", "env")
-    assert run.values([])[0]["two_words"] == "env"
-    assert run.values(["-two-words", "flag"])[0]["two_words"] == "flag"
+    assert run.parse([])[0].two_words == "env"
+    assert run.parse(["-two-words", "flag"])[0].two_words == "flag"
     monkeypatch.setenv("SERF_TWO_WORDS", "")
-    assert run.values([])[0]["two_words"] == "d"
+    assert run.parse([])[0].two_words == "d"
 
 
 def test_help_names_every_flag_in_lines_that_fit() -> None:

@@ -36,5 +36,5 @@ def test_a_missing_agent_is_an_error(capsys: pytest.CaptureFixture[str]) -> None
 
 def test_it_has_serfs_flags() -> None:
     serfs = {line.split()[0].partition("=")[0] for line in CASES["none"]["stdout"].splitlines() if line[:3] == "  -"}
-    ours = {option.opts[0] for option in run.params if not option.opts[0].startswith("-rpc-tls")}
+    ours = {f"-{name}" for name in run.flags if not name.startswith("rpc-tls")}
     assert ours == serfs | {"-rpc-timeout"}

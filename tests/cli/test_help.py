@@ -7,8 +7,9 @@ import subprocess
 
 import pytest
 
+from serfmp.cli.catalog import COMMANDS, load_command
 from serfmp.cli.flags import HELP_WIDTH
-from serfmp.cli.main import COMMANDS, load_command, main
+from serfmp.cli.main import main
 from tests.harness.commands import SERFMP
 
 
@@ -25,7 +26,7 @@ def test_each_command_has_examples_that_it_accepts(name: str) -> None:
     for example in load_command(name).examples:
         words = shlex.split(example.removeprefix('eval "$(').partition("|")[0].removesuffix(')"'))
         assert words[:2] == ["serfmp", name]
-        _, rest = load_command(name).values(words[2:])
+        _, rest = load_command(name).parse(words[2:])
         assert not any(word.startswith("-") for word in rest if name != "config"), "a flag behind a word"
 
 
@@ -36,7 +37,7 @@ def test_help_of_a_command_fits_80_columns_and_names_the_page_for_rpc_flags(
     text = printed(capsys, "help", name)
     assert printed(capsys, name, "-help") == text
     assert max(map(len, text.splitlines())) <= HELP_WIDTH
-    flags = {flag for option in load_command(name).params for flag in option.opts}
+    flags = {f"-{flag}" for flag in load_command(name).flags}
     assert ("serfmp help rpc" in text) == ("-rpc-timeout" in flags or name == "help")
     shown = {line.split()[0].partition("=")[0] for line in text.splitlines() if line.startswith("  -")}
     assert shown == {flag for flag in flags if name == "agent" or not flag.startswith("-rpc-")}
@@ -44,9 +45,9 @@ def test_help_of_a_command_fits_80_columns_and_names_the_page_for_rpc_flags(
 
 def test_help_rpc_describes_each_flag_for_the_connection(capsys: pytest.CaptureFixture[str]) -> None:
     text = printed(capsys, "help", "rpc")
-    for option in load_command("members").params:
-        if option.opts[0].startswith("-rpc-"):
-            assert f"\n  {option.opts[0]}" in text
+    flags = [flag for flag in load_command("members").flags if flag.startswith("rpc-")]
+    assert len(flags) == 8
+    assert all(f"\n  -{flag}" in text for flag in flags)
 
 
 def test_help_lists_the_commands_and_refuses_unknown_ones(capsys: pytest.CaptureFixture[str]) -> None:

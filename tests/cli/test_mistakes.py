@@ -7,7 +7,8 @@ from typing import Final
 
 import pytest
 
-from serfmp.cli.main import COMMANDS, load_command, main
+from serfmp.cli.catalog import COMMANDS, load_command
+from serfmp.cli.main import main
 from serfmp.errors import suggestion
 from tests.harness import Launcher, needs_serf
 from tests.harness.commands import SERFMP, run_command
@@ -112,12 +113,12 @@ def test_invalid_arguments_are_refused_without_an_agent(
 @pytest.mark.parametrize("name", OURS)
 def test_commands_that_serf_does_not_have_accept_flags_anywhere(name: str) -> None:
     command = load_command(name)
-    flags = [f"-{option.name.replace('_', '-')}=x" for option in command.params if option.name == "rpc_addr"]
+    flags = ["-rpc-addr=x"] if "rpc-addr" in command.flags else []
     for words in (["a", *flags, "b"], [*flags, "a", "b"], ["a", "b", *flags]):
-        values, rest = command.values(words)
-        assert (values.get("rpc_addr", "x"), rest) == ("x", ["a", "b"])
+        options, rest = command.parse(words)
+        assert (getattr(options, "rpc_addr", "x"), rest) == ("x", ["a", "b"])
         assert command.unread_flags(words, rest) == []
-    assert command.values(["a", "--", "-b"])[1] == ["a", "-b"]
+    assert command.parse(["a", "--", "-b"])[1] == ["a", "-b"]
 
 
 @pytest.mark.parametrize("kind", ["serfmp", pytest.param("serf", marks=[pytest.mark.interop, needs_serf])])
