@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import Final
 
 from serfmp.detector.swim.push_pull import interval_factor
-from serfmp.detector.swim.suspicions import SuspicionWindow
+from serfmp.detector.swim.suspicion import SuspicionWindow
 from serfmp.model.core_config import Profile
 from serfmp.model.members import Lifecycle, MemberStatus
 from serfmp.sim.cluster import Cluster

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from random import Random
 from typing import Final
 
-from serfmp.detector.swim.suspicions import SuspicionWindow
+from serfmp.detector.swim.suspicion import SuspicionWindow
 from serfmp.model.core_config import LAN
 from serfmp.model.events import EventKind
 from serfmp.model.members import MemberStatus

@@ -11,7 +11,7 @@ from random import Random
 from statistics import mean, median
 from typing import Final, NamedTuple
 
-from serfmp.detector.swim.suspicions import SuspicionWindow
+from serfmp.detector.swim.suspicion import SuspicionWindow
 from serfmp.errors import InternalError
 from serfmp.model.core_config import LAN, WAN, Profile
 from serfmp.model.events import EventKind

@@ -16,7 +16,7 @@ from typing import Any, Final
 from serfmp.detector.effects import Effect, Log, SendPacket
 from serfmp.detector.records import Changes, Recovered
 from serfmp.detector.swim.node_table import NodeState
-from serfmp.detector.swim.suspicions import Suspicion
+from serfmp.detector.swim.suspicion import Suspicion
 from serfmp.errors import InternalError
 from serfmp.model.core_config import CONSUMERS
 from serfmp.model.events import Event, EventKind, MemberEvent, QueryReceived, UserEventReceived

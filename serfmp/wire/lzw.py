@@ -24,7 +24,7 @@ STEP: Final = 65536
 """Bytes that are compressed in a step, which takes 8 ms."""
 
 _CLEAR_COST: Final = 4
-"""What a clear code uses of the budget, so that many of them cannot make a step long."""
+"""Cost of a clear code in the budget of a step. Without it, many clear codes would make one step long."""
 
 _ENTRY_BYTES: Final = 48
 """Memory of a table entry in addition to its content, in bytes."""
@@ -113,7 +113,7 @@ class Decompressor:
         self._data_size = len(data)
         self._table: list[bytes] = [*_LITERALS, b"", b""]
         self._since_clear = 0
-        """Bytes of output since the last clear, which are about the size of the table entries, or more."""
+        """Bytes of output since the last clear code. They are an upper estimate of the size of the table."""
         self._steps = _decompress(data, limit, self._table, self.output)
         next(self._steps)
 

@@ -16,7 +16,7 @@ import msgspec
 
 from serfmp.errors import InternalError
 from serfmp.wire.errors import WireError
-from serfmp.wire.msgpack_raw import address, flag, integer, pack, raw, read_record, text, u16, u32
+from serfmp.wire.msgpack_raw import Decoded, Record, address, flag, integer, pack, raw, read_record, text, u16, u32
 
 NAME_MAX: Final = 1024
 """Maximum length of a name in bytes. An alive message with a longer one would not fit into a packet."""
@@ -25,9 +25,10 @@ META_MAX: Final = 512
 """Maximum length of a member's metadata in bytes."""
 
 MESSAGE_MAX: Final = 4096
-"""Maximum length of an encoded message in bytes, except those of Serf. Real ones have up to 2,200.
+"""Maximum length in bytes of an encoded message of SWIM. Real messages have up to 2,200.
 
-A long one can consist of empty lists in an unknown field, and then takes 0.2 ms per 1,000 bytes to decode."""
+The limit bounds the time to decode: empty lists in an unknown field cost 0.2 ms per 1,000 bytes.
+"""
 
 VERSIONS_LENGTH: Final = 6
 """Length of a version vector: minimum, maximum and current gossip protocol, then the same of Serf."""
@@ -167,11 +168,11 @@ def encode_push_pull_node(node: PushPullNode) -> bytes:
     )
 
 
-def _accusation(message: Suspect | Dead) -> dict[bytes, Any]:
+def _accusation(message: Suspect | Dead) -> Record:
     return {b"From": message.sender, b"Incarnation": message.incarnation, b"Node": message.node}
 
 
-_BODIES: Final[dict[type, tuple[bytes, Callable[[Any], dict[bytes, Any]]]]] = {
+_BODIES: Final[dict[type, tuple[bytes, Callable[[Any], Record]]]] = {
     Ping: (
         b"\x00",
         lambda message: {
@@ -217,7 +218,7 @@ _BODIES: Final[dict[type, tuple[bytes, Callable[[Any], dict[bytes, Any]]]]] = {
 
 # --- decoding ---------------------------------------------------------------------------------------------------------
 
-Get = Callable[[bytes], Any]
+Get = Callable[[bytes], Decoded]
 """Returns a field of a record, or None if it is missing."""
 
 
@@ -255,7 +256,7 @@ def _read_member(get: Get, name_key: bytes) -> Alive:
     """Raise `WireError` if no agent could use the member."""
     encoded = get(name_key)
     name, place, meta, versions = text(encoded), raw(get(b"Addr")), raw(get(b"Meta")), raw(get(b"Vsn"))
-    if not name or "\n" in name or len(encoded) > NAME_MAX:
+    if not name or "\n" in name or type(encoded) is not bytes or len(encoded) > NAME_MAX:
         fault = f"the name is empty, contains a newline, or has more than {NAME_MAX} bytes"
     elif len(place) not in {4, 16}:
         fault = f"the address has {len(place)} bytes instead of 4 or 16"
@@ -280,7 +281,7 @@ def version_fault(versions: bytes) -> str:
     return ""
 
 
-def _optional_address(value: Any) -> bytes:
+def _optional_address(value: Decoded) -> bytes:
     return address(value) if value else raw(value)
 
 

@@ -9,8 +9,9 @@ A length in the data never reserves memory: arrays are limited before they are c
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import Annotated, Any, Final
+from collections.abc import Callable, Sequence
+from types import EllipsisType
+from typing import Annotated, Final, TypeAlias
 
 from msgpack import BufferFull, ExtraData, Packer, Unpacker, UnpackException, unpackb
 
@@ -18,8 +19,11 @@ from serfmp.bound import Bound
 from serfmp.errors import UserError
 from serfmp.wire.errors import WireError
 
-Record = dict[Any, Any]
-"""A decoded body. The values are not checked yet."""
+Decoded: TypeAlias = "bool | int | float | bytes | str | Sequence[Decoded] | Record | EllipsisType | None"
+"""A value of MessagePack whose type is not checked yet. An ellipsis stands for a value that cannot be parsed."""
+
+Record = dict[bytes | str, "Decoded"]
+"""The body of a message. Its keys are bytes in gossip, and text in RPC."""
 
 Buffer = bytes | bytearray | memoryview
 """Encoded data. Long messages of streams are not copied, so they stay in the memory in which they arrived."""
@@ -46,7 +50,7 @@ PARSER_ERRORS: Final = (ValueError, TypeError, OverflowError, UnpackException)
 # --- writing ----------------------------------------------------------------------------------------------------------
 
 
-def new_packer() -> Any:
+def new_packer() -> Packer:
     """Return an encoder, which keeps a buffer for its largest value."""
     return Packer(use_bin_type=False, unicode_errors="surrogateescape")
 
@@ -89,7 +93,7 @@ def _read_odd_record(data: Buffer) -> Record:
         try:
             body[key] = unpackb(data[start:end], raw=True, max_array_len=MAX_ARRAY)
         except PARSER_ERRORS:
-            body[key] = Ellipsis  # accepted by none of the functions that check fields
+            body[key] = Ellipsis
     return body
 
 
@@ -115,14 +119,15 @@ def read_extents(data: Buffer) -> dict[bytes, tuple[int, int]]:
     return extents
 
 
-def read_value(data: bytes | memoryview) -> Any:
+def read_value(data: bytes | memoryview) -> Decoded:
     """Return the value at the beginning of `data`, of any type. Raise `WireError`."""
     try:
-        return unpackb(data, raw=True, max_array_len=MAX_ARRAY)
+        value: Decoded = unpackb(data, raw=True, max_array_len=MAX_ARRAY)
     except ExtraData as error:
-        return error.unpacked
+        value = error.unpacked
     except PARSER_ERRORS as error:
         raise unparsable(error) from None
+    return value
 
 
 def unparsable(error: Exception) -> WireError:
@@ -142,12 +147,12 @@ def record_length(data: bytes | memoryview) -> int:
     return int(unpacker.tell())
 
 
-def new_unpacker() -> Any:
+def new_unpacker() -> Unpacker:
     """Return an incremental parser, which reserves no memory beyond its input. It can skip lists, but creates none."""
     return Unpacker(raw=True, strict_map_key=True, max_array_len=0, max_map_len=0, max_buffer_size=0, read_size=64)
 
 
-def open_unpacker(data: Buffer) -> Any:
+def open_unpacker(data: Buffer) -> Unpacker:
     """Return a parser of complete data, which is like `new_unpacker` but copies only a piece at a time."""
     if len(data) > PIECE:
         file = _BufferFile(data)
@@ -171,7 +176,7 @@ class _BufferFile:
 # --- checking fields: a missing field, or nil, is the zero value ------------------------------------------------------
 
 
-def text(value: Any) -> str:
+def text(value: Decoded) -> str:
     """Check text, which RPC has decoded already."""
     if type(value) is bytes:
         return value.decode("utf-8", "surrogateescape")
@@ -182,7 +187,7 @@ def text(value: Any) -> str:
     raise _wrong(value, "text")
 
 
-def raw(value: Any) -> bytes:
+def raw(value: Decoded) -> bytes:
     """Check bytes. An array of small integers is accepted."""
     if type(value) is bytes:
         return value
@@ -196,7 +201,7 @@ def raw(value: Any) -> bytes:
     raise _wrong(value, "bytes")
 
 
-def address(value: Any) -> bytes:
+def address(value: Decoded) -> bytes:
     """Check the 4 or 16 bytes of an IP address."""
     data = raw(value)
     if len(data) not in {4, 16}:
@@ -204,10 +209,10 @@ def address(value: Any) -> bytes:
     return data
 
 
-def integer(lowest: int, highest: int) -> Callable[[Any], int]:
+def integer(lowest: int, highest: int) -> Callable[[Decoded], int]:
     """Return a function that checks an integer in this range."""
 
-    def check(value: Any) -> int:
+    def check(value: Decoded) -> int:
         if type(value) is int and lowest <= value <= highest:
             return value
         if value is None:
@@ -225,7 +230,7 @@ i64: Final = integer(-(2**63), 2**63 - 1)
 ltime: Final = integer(0, LTIME_MAX)
 
 
-def flag(value: Any) -> bool:
+def flag(value: Decoded) -> bool:
     """Check a boolean; 1 and 0 are accepted."""
     if type(value) is bool:
         return value
@@ -234,29 +239,29 @@ def flag(value: Any) -> bool:
     raise _wrong(value, "true or false")
 
 
-def real(value: Any) -> float:
+def real(value: Decoded) -> float:
     """Check a floating-point number; integers are accepted."""
     if value is None:
         return 0.0
-    if type(value) in {float, int}:
+    if type(value) is float or type(value) is int:
         return float(value)
     raise _wrong(value, "a number")
 
 
-def items(value: Any) -> list[Any]:
+def items(value: Decoded) -> list[Decoded]:
     """Check a list, but not its elements."""
     if value is None or type(value) is list:
         return value or []
     raise _wrong(value, "a list")
 
 
-def mapping(value: Any) -> Record:
+def mapping(value: Decoded) -> Record:
     """Check a map, but not its values."""
     if value is None or type(value) is dict:
         return value or {}
     raise _wrong(value, "a map")
 
 
-def _wrong(value: Any, wanted: str) -> WireError:
+def _wrong(value: Decoded, wanted: str) -> WireError:
     shown = value if type(value) in {int, float, bool} else type(value).__name__
     return WireError(f"a field is {shown} instead of {wanted}")

@@ -16,6 +16,7 @@ import msgspec
 from serfmp.wire.errors import WireError
 from serfmp.wire.messages import Get, MessageType
 from serfmp.wire.msgpack_raw import (
+    Record,
     address,
     flag,
     i64,
@@ -152,7 +153,7 @@ def encode_serf(message: SerfMessage) -> bytes:
     return data + message.inner if type(message) is Relay else data
 
 
-def _describe_member(message: ConflictResponse) -> dict[bytes, Any] | None:
+def _describe_member(message: ConflictResponse) -> Record | None:
     if not message.name:
         return None
     low, high, current, serf_low, serf_high, serf_current = message.versions
@@ -167,11 +168,11 @@ def _describe_member(message: ConflictResponse) -> dict[bytes, Any] | None:
         b"ProtocolMax": high,
         b"ProtocolMin": low,
         b"Status": message.status,
-        b"Tags": dict(message.tags),
+        b"Tags": dict(message.tags.items()),
     }
 
 
-_BODIES: Final[dict[type, tuple[bytes, Callable[[Any], dict[bytes, Any] | None]]]] = {
+_BODIES: Final[dict[type, tuple[bytes, Callable[[Any], Record | None]]]] = {
     LeaveIntent: (
         b"\x00",
         lambda message: {b"LTime": message.ltime, b"Node": message.node, b"Prune": message.prune},

@@ -21,7 +21,7 @@ import msgspec
 from serfmp.errors import UserError
 
 CLOCK_MAX: Final = 2**64 - 2**62
-"""The highest clock that is accepted from a snapshot or another node. Higher ones would exhaust the Lamport times."""
+"""Highest Lamport time that is accepted from a snapshot or another node. It leaves room for the clock to advance."""
 
 LEAVE: Final = "leave"
 _CLOCKS: Final = {"clock": "clock", "event-clock": "event_clock", "query-clock": "query_clock"}

@@ -10,9 +10,9 @@ expands: reading stops at the first invalid byte, and at the end of the message.
 from __future__ import annotations
 
 from collections.abc import Generator, Iterator
-from typing import Annotated, Any, Final
+from typing import Annotated, Final
 
-from msgpack import OutOfData
+from msgpack import OutOfData, Unpacker
 
 from serfmp.bound import Bound
 from serfmp.wire import lzw
@@ -40,7 +40,7 @@ MAX_MESSAGE: Final[Annotated[int, Bound("the connection is closed")]] = 30 << 20
 """Maximum number of bytes of the message of a stream."""
 
 MAX_USER_MESSAGE: Final = 1 << 20
-"""Maximum length of a user message on a stream in bytes. Serf sends none, and those in packets are below 64 KiB."""
+"""Maximum length of a user message on a stream in bytes. Serf sends user messages only in packets."""
 
 MAX_MAP: Final = 64 << 10
 """Maximum length of a header, member or message body in bytes. Real ones have less than 2,000."""
@@ -49,7 +49,7 @@ SHORTEST_MEMBER: Final = 29
 """Length of the shortest valid member in bytes."""
 
 MAX_SHORT_MEMBERS: Final = 1024
-"""Maximum number of shorter entries. They are invalid, but take as much time as valid ones."""
+"""Maximum number of entries that are too short to be valid. They cost as much time to parse as valid entries."""
 
 MAX_FIELDS: Final = 16
 """Maximum number of fields of a compress message. Real ones have two."""
@@ -61,14 +61,16 @@ WORK_PER_FEED: Final = 64 << 10
 """Budget of `feed` in bytes."""
 
 LONG_ENTRY: Final = 32
-"""Mean length of the entries of a decompressor's table in bytes that only long runs of one byte reach, not text. They
-reach it after 16 KiB, before the table is large."""
+"""Mean length in bytes of a decompressor's table entries above which the content counts as repetitive.
+
+Text stays below it. Long runs of one byte exceed it after 16 KiB, before the table takes much memory.
+"""
 
 _FRAME_HEADER: Final = 5
 _INBOUND_TYPES: Final = frozenset({MessageType.PUSH_PULL, MessageType.PING, MessageType.USER})
 _REPLY_TYPES: Final = frozenset({MessageType.PUSH_PULL, MessageType.ACK, MessageType.ERROR})
 _LENGTH_BYTES: Final = {0xC4: 1, 0xC5: 2, 0xC6: 4, 0xD9: 1, 0xDA: 2, 0xDB: 4}
-"""The first bytes of long strings, with the size of the length that follows."""
+"""Size of the length field of a long string, by the first byte of the string."""
 _user_length: Final = integer(0, MAX_USER_MESSAGE)
 
 
@@ -111,7 +113,7 @@ class _Content:
     def __init__(self) -> None:
         self.buffer: bytes | bytearray = bytearray()
         self.is_received = True
-        """Whether received bytes belong to this layer. Those after an outer layer are ignored."""
+        """Whether bytes from the network belong to this layer. Bytes that follow an outer layer are ignored."""
         self.is_message = False
         """Whether all outer layers are open."""
         self.frame_end = 0
@@ -342,7 +344,7 @@ def _find_end(content: _Content, layers: Iterator[bool]) -> Generator[bool, None
     return end + rest
 
 
-def _skip_map(unpacker: Any, scanned: int) -> int:
+def _skip_map(unpacker: Unpacker, scanned: int) -> int:
     """Return the end of the next map, or 0 if it is incomplete after `scanned` bytes."""
     try:
         unpacker.skip()

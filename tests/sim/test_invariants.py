@@ -13,7 +13,7 @@ from serfmp.detector.serf.user_events import UserEvents
 from serfmp.detector.swim.context import Context
 from serfmp.detector.swim.local_node import LocalNode
 from serfmp.detector.swim.membership import Membership
-from serfmp.detector.swim.suspicions import Suspicion
+from serfmp.detector.swim.suspicion import Suspicion
 from serfmp.sim.histories import History
 from serfmp.sim.invariants import BrokenError
 

@@ -16,9 +16,10 @@ from typing import Final
 
 from serfmp.detector.records import SerfMember
 from serfmp.detector.serf.layer import Serf
-from serfmp.detector.swim.context import NO_TIMER, Context, SentPing
-from serfmp.detector.swim.suspicions import SuspicionWindow
+from serfmp.detector.swim.context import Context, SentPing
+from serfmp.detector.swim.suspicion import SuspicionWindow
 from serfmp.detector.swim.swim import Swim
+from serfmp.detector.swim.timers import NO_TIMER
 from serfmp.model.members import Lifecycle, MemberStatus
 from serfmp.wire.address import to_text
 from serfmp.wire.messages import Suspect, encode

@@ -22,7 +22,8 @@ from msgspec.structs import astuple
 from serfmp.detector.effects import Answer, QueryProgress
 from serfmp.detector.records import ClientQuery, Recovered
 from serfmp.detector.serf.received_queries import ACK, FAILURES, ReceivedQueries
-from serfmp.detector.swim.context import Context, CoreTimer
+from serfmp.detector.swim.context import Context
+from serfmp.detector.swim.timers import CoreTimer
 from serfmp.errors import UserError
 from serfmp.model.requests import Plain, QueryRequest, RequestId
 from serfmp.wire.serf_messages import NodeFilter, Query, QueryResponse, TagFilter, encode_filter, encode_serf

@@ -21,23 +21,26 @@ from serfmp.wire.address import to_text
 from serfmp.wire.messages import Alive
 
 INTERVAL: Final = 1.0
-"""Seconds between two counts of the unverified nodes, and for which a ping counts towards `NEWCOMERS`."""
+"""Seconds between two counts of the unverified nodes. It is also the period to which `NEWCOMERS` applies."""
 
 NEWCOMERS: Final = 64
-"""Maximum number of unknown nodes that are pinged in a second, separately for each way in which they became known."""
+"""Maximum number of unknown nodes that are pinged per `INTERVAL`, for each of the three ways to become known."""
 
 FEW_MEMBERS: Final = 4
-"""Maximum length of a peer's list of members with which the peer counts as a node that joins its first cluster.
+"""Maximum number of members that a peer may list and still count as a node that joins its first cluster.
 
-Such a node may connect from another address than its own: its host has several addresses, or is behind a router.
+Such a node is pinged even if it connects from another address than it advertises: its host may have several addresses,
+or be behind NAT.
 """
 
 NEWCOMER_TIME: Final = 5.0
-"""Seconds in which the answer of an unknown node counts: both hosts may be busy."""
+"""Seconds that an unknown node has to answer its ping. They are long, because both hosts may be busy."""
 
 CONNECTED_TIME: Final = 30.0
-"""The same for a node that connected to this agent. It is pinged up to five times, because packets may be lost, and its
-next push/pull can be minutes away."""
+"""Seconds that an unknown node has to answer if it connected to this agent.
+
+It is pinged up to five times, because packets may be lost and its next push/pull can be minutes away.
+"""
 
 
 class Admission:
@@ -52,14 +55,14 @@ class Admission:
         config = context.config
         self._limit = config.node_limit if config.trusts_peers else min(config.stranger_limit, config.node_limit)
         self._room = 0
-        """Number of unverified nodes that the table still accepts: as of the last count, less those accepted since."""
+        """Number of unverified nodes that the table still accepts. Each count sets it, and each new node lowers it."""
         self._counted_at = -math.inf
         self._reported: dict[str, SentPing] = {}
         """Unanswered pings to unknown nodes that other members reported, by name."""
         self._joining: dict[str, SentPing] = {}
-        """The same for nodes in the lists of peers that know few members."""
+        """Unanswered pings to unknown nodes in the push/pull of a peer that lists few members, by name."""
         self._connected: dict[str, SentPing] = {}
-        """The same for nodes that connected from their own address."""
+        """Unanswered pings to unknown nodes that connected from their advertised address, by name."""
         membership.has_room = self.has_room
 
     def has_room(self, alive: Alive) -> bool:

@@ -23,7 +23,10 @@ from typing import Final
 
 NO_LIMIT: Final = 1 << 62
 EXTRA_TRANSMITS: Final = 4
-"""Added because the limit of Serf is too low just below powers of ten: of 9 nodes, one misses 7 % of the messages."""
+"""Transmissions that are added to Serf's retransmit limit.
+
+That limit is too low for clusters just below a power of ten: with 9 nodes, 7 % of the messages miss one node.
+"""
 
 
 class _Item:

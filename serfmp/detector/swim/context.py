@@ -3,17 +3,10 @@
 The core sets `now` whenever it is entered; time never goes back. Parts append effects in the order in which things
 happen. Only the journal records of changed nodes are merged: one for each node and batch, made when the core hands the
 batch out.
-
-A timer fires once, at or after its deadline. Timers fire in the order of their deadlines, those with equal deadlines in
-the order in which they were set. A callback may set and cancel timers. A timer that *blames* accuses a node when it
-fires. Such timers fire only up to a time by which all received input was handled, so that no ack is overlooked; and
-they are all postponed when the process was stopped for a while.
 """
 
 from __future__ import annotations
 
-import heapq
-import math
 from collections import defaultdict
 from collections.abc import Callable, Generator
 from random import Random
@@ -26,6 +19,7 @@ from serfmp.detector.effects import Count, Effect, Endpoint, Gauge, Log, OpenStr
 from serfmp.detector.records import Changes
 from serfmp.detector.swim.evidence import Histories, Sign
 from serfmp.detector.swim.node_table import NodeRecord, NodeTable
+from serfmp.detector.swim.timers import CoreTimer, Timers
 from serfmp.errors import RemoteError
 from serfmp.model.core_config import CoreConfig
 from serfmp.model.requests import Plain
@@ -35,7 +29,7 @@ from serfmp.wire.msgpack_raw import Buffer
 from serfmp.wire.stream import decode_stream_message
 
 TOKEN_SHIFT = 40
-"""Tokens are `generation << TOKEN_SHIFT` + a number, so an answer for a dead detector matches no token of this one."""
+"""Position of the detector's generation in a token. So an answer for an earlier generation matches no token."""
 
 LOG_LIMIT_INTERVAL = 1.0
 """Default minimum seconds between two log lines with the same key."""
@@ -112,88 +106,6 @@ class SentPing(msgspec.Struct, eq=False):
     answered: bool = False
 
 
-class CoreTimer:
-    """A deadline with a callback. `Timers.at` creates it."""
-
-    __slots__ = ("callback", "deadline")
-
-    def __init__(self, deadline: float, callback: Callable[[], None] | None) -> None:
-        self.deadline = deadline
-        self.callback = callback
-
-    def cancel(self) -> None:
-        """Prevent the callback. Allowed at any time, also after the timer fired."""
-        self.callback = None
-
-
-NO_TIMER = CoreTimer(math.inf, None)
-"""A timer that never fires, as a first value."""
-
-_Heap = list[tuple[float, int, CoreTimer]]
-
-
-class Timers:
-    """All timers of one core."""
-
-    def __init__(self) -> None:
-        self._plain: _Heap = []
-        self._blaming: _Heap = []
-        self._number = 0
-
-    def at(self, deadline: float, callback: Callable[[], None], blames: bool = False) -> CoreTimer:
-        """Call back at `deadline`. `blames`: the callback may accuse a node."""
-        timer = CoreTimer(deadline, callback)
-        self._number += 1
-        heapq.heappush(self._blaming if blames else self._plain, (deadline, self._number, timer))
-        return timer
-
-    def next_deadline(self) -> float | None:
-        """Return the earliest deadline, or None without timers."""
-        deadline = min(_first(self._plain), _first(self._blaming))
-        return None if deadline == math.inf else deadline
-
-    @property
-    def may_blame(self) -> bool:
-        """Whether there is a timer that blames, due or not."""
-        return _first(self._blaming) < math.inf
-
-    def blame_due(self, now: float) -> bool:
-        """Return whether a timer that blames is due."""
-        return _first(self._blaming) <= now
-
-    def fire(self, now: float, blame_until: float) -> None:
-        """Fire all timers due at `now`; those that blame only if they are due at `blame_until`."""
-        blame_until = min(blame_until, now)
-        while True:
-            plain, blaming = _first(self._plain), _first(self._blaming)
-            if blaming <= blame_until and blaming < plain:
-                heap = self._blaming
-            elif plain <= now:
-                heap = self._plain
-            else:
-                return
-            timer = heapq.heappop(heap)[2]
-            callback, timer.callback = timer.callback, None
-            if callback is not None:
-                callback()
-
-    def postpone_blame(self, seconds: float) -> None:
-        """Postpone all timers that blame."""
-        for _, _, timer in self._blaming:
-            timer.deadline += seconds
-        self._blaming = [(timer.deadline, number, timer) for _, number, timer in self._blaming]
-
-
-def _first(heap: _Heap) -> float:
-    """Return the earliest deadline of a timer that is not canceled, or infinity."""
-    while heap:
-        deadline, _, timer = heap[0]
-        if timer.callback is not None:
-            return deadline
-        heapq.heappop(heap)
-    return math.inf
-
-
 class Context:
     """The shared state of one core."""
 
@@ -227,7 +139,7 @@ class Context:
         self.changes: Changes = {}
         """Changed records of this batch (`serfmp.detector.records`), saved before the effects are carried out."""
         self.samples: defaultdict[str, list[float]] = defaultdict(list)
-        """Measured values of this batch by name: they are many, so they become one effect for each name."""
+        """Measured values of this batch, by the name of the metric. Each name becomes one effect, not each value."""
         self.changed_nodes: dict[str, None] = {}
         """Names of the nodes whose record changed in this batch, in the order of the first change."""
         self.pings: dict[int, SentPing] = {}

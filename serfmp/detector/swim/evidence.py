@@ -73,7 +73,7 @@ class Sign(StrEnum):
     STALLED = "stalled"
     """The local process was stopped or starved, or the host was suspended. Facts: `lost` seconds, `suspended`."""
     PRESSED = "pressed"
-    """The host delays the local node. Facts: `level` (0: no longer), `late` seconds, `waiting` percent or None."""
+    """The host delays the local node. Facts: `level` (0 at the end), `late` seconds, `waiting` percent or None."""
 
 
 class Evidence(msgspec.Struct, frozen=True):

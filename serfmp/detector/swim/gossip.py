@@ -24,8 +24,9 @@ from typing import Final
 
 from serfmp.detector.effects import Endpoint, SendPacket
 from serfmp.detector.swim.broadcast_queue import NO_LIMIT, TransmitQueue
-from serfmp.detector.swim.context import NO_TIMER, Context, CoreTimer, Ticker
+from serfmp.detector.swim.context import Context, Ticker
 from serfmp.detector.swim.node_table import NodeRecord, NodeState
+from serfmp.detector.swim.timers import NO_TIMER, CoreTimer
 
 COMPOUND_HEADER: Final = 2
 """Bytes before the messages of a packet: type and count."""
@@ -67,12 +68,12 @@ class Gossip:
         self._room = context.config.packet_budget - COMPOUND_HEADER
         self._flush_timer: CoreTimer | None = None
         self._sender: Endpoint | None = None
-        """The node from which all messages for the next flush were received; None if there is no such node."""
+        """The node that sent all messages of the next flush. None if they have several senders, or are our own."""
         self._next_flush = -math.inf
         """Earliest time of the next flush."""
         self._retransmit_timer = NO_TIMER
         self._remaining = 0
-        """Messages that the present tick still has to send, counted for each target."""
+        """Number of messages that the present tick still has to send. A message counts once for each target."""
         self._budget = ByteBudget(context.config.gossip_budget, context.now)
         self._urgent = False
         self._reverse = False

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Generator
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from serfmp.detector.effects import Endpoint, Resolve
 from serfmp.detector.swim.context import Context
@@ -82,13 +82,20 @@ def combine_errors(errors: list[str]) -> str:
     return f"{count} occurred:\n" + "".join(f"\t* {visible(error)}\n" for error in errors) + "\n"
 
 
+class _Outcome(NamedTuple):
+    """The result of an exchange of state, or of the resolution of a name."""
+
+    error: str
+    addresses: tuple[str, ...] = ()
+
+
 class Joiner:
     """Carries out joins, one at a time."""
 
     def __init__(self, context: Context, push_pull: PushPull) -> None:
         self._context = context
         self._push_pull = push_pull
-        self._joins: deque[Generator[None, Any, None]] = deque()
+        self._joins: deque[Generator[None, _Outcome, None]] = deque()
         """The running join, and those that wait for its end."""
         self._resolving: Resolve | None = None
 
@@ -98,11 +105,14 @@ class Joiner:
         if len(self._joins) == 1:
             self._continue(None)
 
-    def _continue(self, result: Any) -> None:
+    def _continue(self, result: _Outcome | None) -> None:
         """Continue the running join with the result for which it waits. After its end, start the next one."""
         while self._joins:
             try:
-                self._joins[0].send(result)
+                if result is None:
+                    next(self._joins[0])
+                else:
+                    self._joins[0].send(result)
                 return
             except StopIteration:
                 self._joins.popleft()
@@ -110,7 +120,7 @@ class Joiner:
 
     def _run(
         self, addresses: tuple[str, ...], started: Callable[[], None], joined: Joined
-    ) -> Generator[None, Any, None]:
+    ) -> Generator[None, _Outcome, None]:
         """Carry out a join. Each `yield` waits for the result of a request."""
         started()
         contacted, errors = 0, []
@@ -122,8 +132,8 @@ class Joiner:
                 self._context.log("WARN", "memberlist", errors[-1])
                 continue
             for host, port in endpoints:
-                self._push_pull.exchange((host, port), self._continue, join=True)
-                error = yield
+                self._push_pull.exchange((host, port), lambda error: self._continue(_Outcome(error)), join=True)
+                error, _ = yield
                 if error:
                     self._context.log("DEBUG", "memberlist", f"Failed to join {host}:{port}: {error}")
                     errors.append(f"Failed to join {host}: {error}")
@@ -131,13 +141,13 @@ class Joiner:
                     contacted += 1
         joined(contacted, "" if contacted else combine_errors(errors))
 
-    def _find_endpoints(self, text: str) -> Generator[None, Any, list[Endpoint]]:
+    def _find_endpoints(self, text: str) -> Generator[None, _Outcome, list[Endpoint]]:
         """Return the endpoints of an address. Raise `UserError` if there are none."""
         host, port, literal = parse_join_address(text, self._context.config.port)
         if literal:
             return [(host, port)]
         self._resolve(host, port)
-        found, error = yield
+        error, found = yield
         if not found:
             raise UserError(error or "no address")
         if host.startswith(SRV_SCHEME):
@@ -152,7 +162,7 @@ class Joiner:
         """Handle the addresses of a name, or the error."""
         if self._resolving is not None and self._resolving.token == token:
             self._resolving = None
-            self._continue((addresses, error))
+            self._continue(_Outcome(error, addresses))
 
     def resolve_again(self) -> None:
         """Resolve the present name again, because the process that resolved it has ended."""

@@ -24,10 +24,10 @@ from serfmp.wire.messages import Alive, encode
 INCARNATION_COUNT: Final = 1 << 32
 
 LARGEST_STEP: Final = 1 << 16
-"""Largest rise of a member's incarnation that others may report. For a larger one, the member itself has to confirm it.
+"""Largest rise of a member's incarnation that other nodes may report. The member must confirm a larger one.
 
-No member refutes so often between two messages that arrive. Without the limit, one forged message takes a member near
-the end of the numbers, where it cannot refute the next one.
+No member refutes so often between two of its messages. Without the limit, one forged message could raise the
+incarnation so far that the member has no higher one left to refute with.
 """
 
 REPEAT_INTERVAL: Final = 1.0
@@ -37,10 +37,10 @@ DIRECT_INTERVAL: Final = 0.2
 """Minimum seconds between two refutations that are sent directly to the same accuser."""
 
 ISOLATED_AFTER: Final = 2
-"""Number of members whose probes fail, with no answer in between, after which the local node is isolated."""
+"""Number of members whose probes must fail in a row until the local node counts as isolated."""
 
 UNHEARD_PERIODS: Final = 60
-"""Probe periods after it last heard a member for which an isolated node declares no member dead."""
+"""Probe periods for which an isolated node declares no member dead, counted from the last message of a member."""
 
 
 def compare_incarnations(new: int, old: int) -> int:
@@ -138,11 +138,11 @@ class LocalNode:
         self.left = False
         """Whether the local node has left: it neither accepts nor refutes messages about itself any more."""
         self.moving = False
-        """Whether the leave from a former address is being broadcast. A refutation would overtake it."""
+        """Whether the leave from a former address is being broadcast. Refutations wait, or they would overtake it."""
         self.refutations = 0
         """Number of refutations since the start."""
         self.urgent_alive = b""
-        """The alive message, if the local node was accused in this batch: acks carry it first."""
+        """The refutation, if the local node was accused in this batch. Acks carry it before other messages."""
 
     def advance(self, accused_at: int) -> None:
         """Take the next incarnation, above the present one and above that of an accusation."""

@@ -32,19 +32,19 @@ from serfmp.wire.address import MAPPED_PREFIX, from_text, to_text
 from serfmp.wire.messages import Alive, Dead, Suspect, encode
 
 INCARNATION_LIMIT: Final = INCARNATION_COUNT - LARGEST_STEP
-"""Incarnation from which the local node does not follow an accusation far above its own incarnation.
+"""Incarnation from which the local node ignores an accusation that is far above its own incarnation.
 
-Its refutations would soon reach the last number and start again at 1, which agents of Serf accept only after they have
-forgotten the member.
+Its refutations would soon wrap around to 1. Agents of Serf accept that only after they have forgotten the member.
 """
 
 SOURCE_CHECK_INTERVAL: Final = 0.1
-"""Minimum seconds between two searches of the table for the sender of an accusation far above the own incarnation."""
+"""Minimum seconds between two searches of the table for the sender of an accusation with a far higher incarnation."""
 
 LEAVE_COPIES: Final = 8
-"""Average number of members that send an accepted leave back to the member that it is about.
+"""Average number of members that forward a leave to the member that it names.
 
-A member that has left gets no gossip. Without these copies it learned of a forged leave by chance, 7 to 48 s later.
+A member that has left gets no gossip. Without these copies, it would learn of a forged leave only by chance, up to a
+minute later.
 """
 
 LEAVE_PERIODS: Final = 5

@@ -17,17 +17,15 @@ from enum import IntEnum
 from functools import lru_cache
 from operator import attrgetter
 from random import Random
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import Final, TypeVar
 
 import msgspec
 from msgspec.structs import astuple
 
 from serfmp.detector.effects import Endpoint
 from serfmp.detector.records import SavedNode
+from serfmp.detector.swim.suspicion import Suspicion
 from serfmp.wire.address import to_text
-
-if TYPE_CHECKING:
-    from serfmp.detector.swim.suspicions import Suspicion
 
 SAVED_FIELDS: Final = 9
 """Number of fields of a `NodeRecord` that are saved."""

@@ -24,13 +24,14 @@ import msgspec
 
 from serfmp.bound import Bound
 from serfmp.detector.effects import Endpoint, SendPacket, ToMonitors
-from serfmp.detector.swim.context import NO_TIMER, REFUSED, Context, CoreTimer, SentPing, Ticker
+from serfmp.detector.swim.context import REFUSED, Context, SentPing, Ticker
 from serfmp.detector.swim.evidence import Sign
 from serfmp.detector.swim.gossip import Gossip
 from serfmp.detector.swim.local_node import Awareness
 from serfmp.detector.swim.membership import Membership
 from serfmp.detector.swim.node_table import NodeRecord, NodeState
 from serfmp.detector.swim.probe_responses import nack_delay
+from serfmp.detector.swim.timers import NO_TIMER, CoreTimer
 from serfmp.model.requests import Plain
 from serfmp.wire.messages import Ack, IndirectPing, Nack, Suspect, encode
 
@@ -45,11 +46,14 @@ ISOLATION_LOG_INTERVAL: Final = 60.0
 HINT_INTERVAL: Final = 0.1
 """Minimum seconds between two reports of closed ports that start a probe."""
 HINT_PERIODS: Final = 30
-"""Minimum periods between two such probes of one member, because a firewall may report a closed port all the time."""
+"""Minimum periods between two probes of one member that start because of a closed port.
+
+A firewall may report a closed port for every packet.
+"""
 SUSPECT_PROBERS: Final = 10
 """Average number of members that probe a suspect at once because its host reported a closed port."""
 REPORT_TIME: Final = 1.0
-"""Seconds before a round from which a report of a closed port counts. Linux may send only one report per second."""
+"""Seconds for which a report of a closed port stays valid for a new probe. Linux may send only one per second."""
 URGENT_LIMIT: Final[Annotated[int, Bound("further ones wait for their turn")]] = 64
 """Maximum number of members that wait for a probe in addition to the regular ones."""
 

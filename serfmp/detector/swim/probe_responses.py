@@ -17,17 +17,18 @@ from typing import Annotated, Final
 
 from serfmp.bound import Bound
 from serfmp.detector.effects import AnswerStream, CloseStream, Endpoint, SendPacket
-from serfmp.detector.swim.context import NO_TIMER, Context
+from serfmp.detector.swim.context import Context
 from serfmp.detector.swim.gossip import Gossip
 from serfmp.detector.swim.local_node import LocalNode
+from serfmp.detector.swim.timers import NO_TIMER
 from serfmp.model.core_config import CoreConfig
 from serfmp.wire.address import to_text
 from serfmp.wire.messages import Ack, IndirectPing, Nack, Ping, encode
 
 NACK_SHARE: Final = 0.8
-"""Part of the time left to the prober after which a helper sends a nack, as in the Lifeguard paper."""
+"""Share of the prober's remaining time that a helper waits before it sends a nack, as in the Lifeguard paper."""
 NAMELESS_INTERVAL: Final = 0.1
-"""Minimum seconds between two acks with gossip for pings without a source. Agents of Serf always name theirs."""
+"""Minimum seconds between two acks that carry gossip, for pings without a source. Serf's pings always have one."""
 RELAY_LIMIT: Final[Annotated[int, Bound("the request is refused", "serfmp.relay.refused", "it * 1024")]] = 4096
 """Maximum number of probes in flight for other members."""
 
@@ -47,9 +48,9 @@ class ProbeResponder:
         self._local = local
         self._own = context.config.node
         self._pings: list[tuple[int, Endpoint, str | None]] = []
-        """For each ack of this batch: sequence number, destination, and the member there, None if it is the sender."""
+        """The acks to send in this batch: sequence number, destination, and the member there (None for the sender)."""
         self._relays: dict[int, Callable[[], None]] = {}
-        """For each probe for another member the function that ends it, by the sequence number of the ping."""
+        """Functions that end the probes for other members, by the sequence number of the ping."""
 
     def handle_ping(self, ping: Ping, source: Endpoint, *_: object) -> None:
         """Plan the ack for a ping by UDP: to the source that it names, or else to its sender."""

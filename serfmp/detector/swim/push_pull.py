@@ -51,9 +51,9 @@ MAX_VERSIONS: Final[Annotated[int, Bound("the exchange fails with an error")]] =
 ENCODED_AT_ONCE: Final = 256
 """Largest table that is encoded without slices: it takes a millisecond or two."""
 STATE_PIECE_COST: Final = 64
-"""Entries for which a piece of the state of the layer above counts."""
+"""Cost of one piece of the delegate's state in the budget of `PushPull.work`. One node costs 1."""
 SCALE_THRESHOLD: Final = 32
-"""Largest cluster with the profile's interval; larger ones exchange less often."""
+"""Largest cluster that exchanges state at the profile's interval. Larger clusters exchange it less often."""
 
 
 def interval_factor(size: int) -> int:
@@ -78,7 +78,7 @@ class PushPull:
         """Exchanges that need the local state: whether it is a join, and the function that sends the message."""
         self._encoding = False
         self._known: dict[bytes, NodeRecord] = {}
-        """Alive nodes by their entries in the last local state. Most entries of a peer are the same."""
+        """Alive nodes, by their encoded entry in the last local state. An equal entry of a peer need not be decoded."""
         membership.suspicions.exchange_state = self.exchange_with
         context.after(context.rng.random() * context.profile.push_pull_interval, self._schedule)
 
@@ -274,7 +274,7 @@ class PushPull:
         """Merge the state of a peer. Return an error text, which is empty after a success."""
         context, alone = self._context, not self._choose_partners(1)
         by_versions: dict[bytes, str] = {}
-        """Name of one node with each combination of protocol versions: nodes are many, and their versions few."""
+        """One node's name for each combination of protocol versions. So each combination is checked only once."""
         try:
             while reader.remaining:
                 # The versions are the last field of an entry, so most need not be decoded to know them.

@@ -11,31 +11,28 @@ pings carry the accusation, so a suspect that answers also refutes. While the lo
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable
 from typing import Annotated, Final
 
-import msgspec
-
 from serfmp.bound import Bound
-from serfmp.detector.swim.context import NO_TIMER, REFUSED, Context, CoreTimer
+from serfmp.detector.swim.context import REFUSED, Context
 from serfmp.detector.swim.evidence import Sign
 from serfmp.detector.swim.gossip import Gossip
 from serfmp.detector.swim.local_node import Isolation
 from serfmp.detector.swim.node_table import NodeRecord
-from serfmp.model.core_config import Profile
+from serfmp.detector.swim.suspicion import Suspicion, SuspicionWindow
 from serfmp.wire.messages import Dead, Suspect, encode
 
 REMINDERS_PER_SECOND: Final = 100
-"""Accusations that a suspect gets per second, from all members. In small clusters, each sends one per period."""
+"""Accusations per second that all members together send to a suspect. Each sends at most one per period."""
 
 REMINDED_SUSPECTS: Final = 4
-"""Maximum number of accusations of other members that the local node repeats in that time."""
+"""Maximum number of accusations by other members that the local node repeats in one interval."""
 
 CHECKS_PER_SECOND: Final = 100
-"""Final checks of one suspect per second, by all members together, in clusters of more than `SMALL_CLUSTER` nodes.
+"""Final checks per second that all members together start for one suspect, in clusters above `SMALL_CLUSTER`.
 
-The first member to declare the suspect dead saves the others their check.
+Members delay their checks at random. Once one has declared the suspect dead, the others skip theirs.
 """
 
 SMALL_CLUSTER: Final = 32
@@ -54,85 +51,7 @@ STREAM_LIMIT: Final[Annotated[int, Bound("the suspect is pinged by UDP only")]] 
 """Maximum number of open streams with which a final check opens another one."""
 
 REFUSED_TIME: Final = 0.1
-"""Seconds that a suspect whose host refused the connection still has to answer by UDP."""
-
-
-class SuspicionWindow(msgspec.Struct, frozen=True):
-    """Wanted confirmations (k of Lifeguard), shortest and longest timeout in seconds."""
-
-    wanted: int
-    shortest: float
-    longest: float
-
-    @classmethod
-    def for_cluster(cls, size: int, profile: Profile) -> SuspicionWindow:
-        """Return the window for a cluster of `size` nodes, rounded as Serf does: the logarithm to three decimals."""
-        wanted = profile.suspicion_mult - 2
-        if size - 2 < wanted:
-            wanted = 0
-        scale = max(1.0, math.log10(max(1, size)))
-        shortest = profile.suspicion_mult * math.trunc(scale * 1000) * profile.probe_interval / 1000
-        return cls(wanted, shortest, profile.suspicion_max_timeout_mult * shortest)
-
-    def timeout(self, confirmations: int) -> float:
-        """Return the seconds from the start of a suspicion until the suspect is declared dead."""
-        if self.wanted < 1:
-            return self.shortest
-        if confirmations < 1:
-            return self.longest
-        share = math.log(confirmations + 1) / math.log(self.wanted + 1)
-        raw = self.longest - share * (self.longest - self.shortest)
-        return max(self.shortest, math.floor(raw * 1000) / 1000)
-
-
-class Suspicion(msgspec.Struct, eq=False):
-    """A running suspicion. `Suspicions` sets its timers."""
-
-    window: SuspicionWindow
-    accusers: set[str]
-    started: float
-    confirmations: int = 0
-    latest: float = math.inf
-    """Time at which the suspicion ends, however few members confirm it."""
-    timer: CoreTimer = NO_TIMER
-    """Ends the suspicion, or sends the next ping of the final check."""
-    reminder: CoreTimer = NO_TIMER
-    """Repeats the accusation to the suspect."""
-    end_check: Callable[[], None] | None = None
-    """Ends the final check while one is running."""
-
-    @property
-    def deadline(self) -> float:
-        """Time at which the suspect is declared dead unless it refutes or is accused again."""
-        return min(self.started + self.window.timeout(self.confirmations), self.latest)
-
-    @property
-    def refused(self) -> bool:
-        """Whether the suspect's host refused a connection, so that the suspicion is short."""
-        return self.latest < math.inf
-
-    def confirm(self, accuser: str) -> bool:
-        """Add an accuser. Return whether it is a new one while more are wanted: then the accusation is broadcast.
-
-        The first accuser does not confirm the suspicion, even if the suspicion was learned from a push/pull before.
-        """
-        if self.confirmations >= self.window.wanted or accuser in self.accusers:
-            return False
-        self.confirmations += bool(self.accusers)
-        self.accusers.add(accuser)
-        return True
-
-    def set_timer(self, timer: CoreTimer) -> None:
-        """Replace the timer."""
-        self.timer.cancel()
-        self.timer = timer
-
-    def cancel(self) -> None:
-        """Stop the timers and the final check."""
-        self.timer.cancel()
-        self.reminder.cancel()
-        if self.end_check is not None:
-            self.end_check()
+"""Seconds that a suspect still has to answer by UDP after its host refused the TCP connection."""
 
 
 class FinalCheck:

@@ -22,12 +22,12 @@ ANSWER_TIME: Final = 0.5
 """Seconds that a member has to answer; less if the profile's probe timeout is shorter."""
 
 SILENT_PINGS: Final = 4
-"""Unanswered pings in a row after which a member that has answered before is silent: 2 seconds."""
+"""Number of unanswered pings in a row after which a member counts as silent. They take 2 seconds."""
 
 LONGEST_VERIFICATION: Final = 10
-"""Probe intervals after which a member that is silent but still alive keeps its name: others can reach it.
+"""Probe intervals after which a verification ends, and a silent member that is still alive keeps its name.
 
-The probe that finds this out can take 8 intervals, if the local node has been suspended before.
+Other members can evidently reach it. A probe can take 8 intervals to show that, if the local node was suspended.
 """
 
 VERIFICATION_INTERVAL: Final = 1.0

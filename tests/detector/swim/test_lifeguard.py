@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from serfmp.detector.swim.suspicions import Suspicion, SuspicionWindow
+from serfmp.detector.swim.suspicion import Suspicion, SuspicionWindow
 from serfmp.model.core_config import LAN, LOCAL, WAN, Profile
 
 

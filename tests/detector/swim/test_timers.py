@@ -5,7 +5,8 @@ from __future__ import annotations
 import random
 from itertools import pairwise
 
-from serfmp.detector.swim.context import Context, Ticker, Timers
+from serfmp.detector.swim.context import Context, Ticker
+from serfmp.detector.swim.timers import Timers
 from serfmp.model.core_config import CoreConfig
 
 
