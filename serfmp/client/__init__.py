@@ -1,7 +1,7 @@
 """Clients for agents: RPC, blocking and with asyncio, and the monitor bus. See docs/client.md."""
 
 import importlib
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from serfmp.client.errors import (
     AgentError,
@@ -91,7 +91,7 @@ _MODULES = {
 """Modules of names that are not in `records`."""
 
 
-def __getattr__(name: str) -> Any:
+def __getattr__(name: str) -> object:
     """Import a name when it is first used, because most programs need only a few modules."""
     if name in __all__:
         return getattr(importlib.import_module(f"serfmp.client.{_MODULES.get(name, 'records')}"), name)

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from typing import TYPE_CHECKING, Any, ClassVar, Final, Self, TypeVar
+from typing import TYPE_CHECKING, ClassVar, Final, Self, TypeVar
 
 from serfmp.client import calls
 from serfmp.client.calls import CALL_LIMIT_S, Request
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from serfmp.client.tls import Tls
 
 TLS_SHUTDOWN_TIMEOUT_S: Final = 2.0
-"""Seconds to wait for the agent's closing message."""
+"""Seconds to wait for the agent's TLS `close_notify` when the client closes."""
 
 A = TypeVar("A")
 T = TypeVar("T")
@@ -77,7 +77,7 @@ class AsyncQuery(AsyncRecords[QueryAnswer]):
 class AsyncClient(BaseClient):
     """A connection to an agent, opened and closed by `async with`. It has the methods of `Client`, as coroutines."""
 
-    record_types: ClassVar[dict[str, type[Records[Any]]]] = {
+    record_types: ClassVar[dict[str, type[Records[object]]]] = {
         "stream": AsyncRecords,
         "monitor": AsyncRecords,
         "query": AsyncQuery,
@@ -129,7 +129,7 @@ class AsyncClient(BaseClient):
             with contextlib.suppress(OSError):
                 await self._writer.wait_closed()
 
-    async def do(self, request: Request[Any, A]) -> A:
+    async def do(self, request: Request[object, A]) -> A:
         """Send a request and return its result."""
         data = self._begin(request)
         try:
@@ -144,7 +144,7 @@ class AsyncClient(BaseClient):
         result: A = request.finish()
         return result
 
-    async def wait(self, expected: Request[Any, Any] | Records[Any]) -> None:
+    async def wait(self, expected: Request[object, object] | Records[object]) -> None:
         """Wait until an answer or a record has arrived."""
         while not expected.is_ready:
             if self.lost is not None:

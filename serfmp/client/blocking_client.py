@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from serfmp.client.tls import Tls
 
 SHORTEST_WAIT_S: Final = 0.001
-"""Shortest timeout of the socket in seconds. With 0 it would not block, and TLS has other errors then."""
+"""Minimum timeout of the socket in seconds. With 0 it would be non-blocking, and TLS would raise other errors."""
 
 S = TypeVar("S")
 T = TypeVar("T")
@@ -83,7 +83,7 @@ class Query(_Records["QueryAnswer"]):
 class Client(BaseClient):
     """A connection to an agent. The constructor connects and authenticates. Errors are subclasses of `ClientError`."""
 
-    record_types: ClassVar[dict[str, type[Records[Any]]]] = {"stream": Stream, "monitor": Monitor, "query": Query}
+    record_types: ClassVar[dict[str, type[Records[object]]]] = {"stream": Stream, "monitor": Monitor, "query": Query}
 
     def __init__(
         self,
@@ -125,7 +125,7 @@ class Client(BaseClient):
         stream.queue = merged
         return monitor
 
-    def do(self, request: Request[S, Any]) -> S:
+    def do(self, request: Request[S, object]) -> S:
         """Send a request and return its result."""
         data = self._begin(request)
         try:
@@ -137,7 +137,7 @@ class Client(BaseClient):
         result: S = request.finish()
         return result
 
-    def wait(self, expected: Request[Any, Any] | Records[Any], limit_s: float | None) -> bool:
+    def wait(self, expected: Request[object, object] | Records[object], limit_s: float | None) -> bool:
         """Process data until an answer or a record has arrived. Return False after `limit_s` seconds."""
         until = None if limit_s is None else time.monotonic() + limit_s
         while not expected.is_ready:

@@ -15,7 +15,7 @@ from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from math import ceil, inf
-from typing import Any, Final, Self
+from typing import Any, Final, Self, TypeAlias
 
 import msgpack
 import zmq
@@ -30,14 +30,17 @@ RECEIVE_HWM: Final = 50_000
 """Maximum number of messages queued while the program is busy."""
 
 LIMIT_S: Final = 5.0
-"""Seconds to wait for a snapshot, and for a message: the bus sends one each second, whatever the topics."""
+"""Seconds to wait for a snapshot or for the next message. Every monitor gets a heartbeat message once a second."""
 
 MESSAGE_LIMIT: Final = 64 * 1024 * 1024
 """Maximum size of a message in bytes."""
 
 BUS_FAMILY: Final = "bus"
 MEMBER_TABLE: Final = "member.table"
-"""The agent has replaced its member table, so a new snapshot is needed."""
+"""Topic that announces a new member table. The monitor then requests a new snapshot."""
+
+Body: TypeAlias = dict[str, Any]
+"""A map of the bus. Its keys depend on the topic, and later agents may add keys."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,22 +49,22 @@ class BusMessage:
 
     topic: str
     number: int
-    """Counts all messages since the bus was started."""
+    """Number of the message among all messages since the bus was started."""
     family_number: int
-    """Counts those whose topic has the same first part."""
+    """Number of the message within its family, which is the part of the topic before the first dot."""
     node: str
     time: float
     """Seconds since the epoch."""
     ltime: int | None
     """Lamport time of a user event or query; None for other messages."""
-    body: Mapping[str, Any]
+    body: Body
 
 
 @dataclass(frozen=True, slots=True)
 class Gap:
     """Messages are missing. The monitor already has a new snapshot when it returns this.
 
-    `family` is the first part of their topics, `missed` their number. Both are empty after a restart or a silence.
+    `missed` is the number of messages lost from `family`. They are 0 and empty if the bus was restarted or silent.
     """
 
     family: str
@@ -104,13 +107,13 @@ class BusMonitor:
         """When the last message or snapshot arrived, on the monotonic clock."""
         self._topics = tuple(as_list(topics))
         self._subscribed = tuple("".join(topic.partition(".")[:2]) for topic in self._topics)
-        """The prefixes up to their first dot."""
-        self.table: dict[str, Any] = {}
-        """The rest of the last snapshot, such as lifecycle, stats and recent messages."""
-        self.members: dict[str, dict[str, Any]] = {}
+        """The families of `topics`, as prefixes for the subscriptions."""
+        self.table: Body = {}
+        """The keys of the last snapshot that have no attribute here, such as `lifecycle`, `stats` and `recent`."""
+        self.members: dict[str, Body] = {}
         """Members by name. `since` is the time of their last change of status, `probe` the last probe."""
-        self.handlers: list[dict[str, Any]] = []
-        self.processes: list[dict[str, Any]] = []
+        self.handlers: list[Body] = []
+        self.processes: list[Body] = []
         self.counters: dict[str, int] = {}
         self.gauges: dict[str, float] = {}
         self.samples: dict[str, dict[str, float]] = {}
@@ -244,7 +247,7 @@ class BusMonitor:
         self.handlers, self.processes = body.pop("handlers"), body.pop("processes")
         self.table = body
 
-    def _apply(self, topic: str, body: Mapping[str, Any]) -> None:
+    def _apply(self, topic: str, body: Body) -> None:
         family, _, rest = topic.partition(".")
         match family, rest:
             case "member", "row":
@@ -267,7 +270,7 @@ class BusMonitor:
                 self.samples.update(body["samples"])
 
 
-def _unpack(data: bytes) -> dict[str, Any]:
+def _unpack(data: bytes) -> Body:
     try:
         body = msgpack.unpackb(data, unicode_errors="surrogateescape")
     except (ValueError, msgpack.exceptions.UnpackException) as error:

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, TypeAlias, TypeVar
 
 from serfmp.client.errors import AgentError, DeadlineError, JoinError, KeysError, UnsupportedError
 from serfmp.client.members import Member, make_members
-from serfmp.model.rpc_commands import COMMANDS, LOG_RECORD, RPC_VERSION
+from serfmp.model.rpc_commands import COMMANDS, LOG_RECORD, RPC_VERSION, STATS
 
 if TYPE_CHECKING:
     import asyncio
@@ -21,7 +21,9 @@ if TYPE_CHECKING:
     from serfmp.client.blocking_client import Monitor, Query, Stream
     from serfmp.client.protocol import Records
     from serfmp.client.records import Event, Handler, History, KeyResult, QueryEvent, ReloadResult, Setting
+    from serfmp.model.questions import Body
     from serfmp.wire.coordinate import Coordinate
+    from serfmp.wire.msgpack_raw import Decoded
 
 CALL_LIMIT_S: Final = 30.0
 """Default time limit of a call, in seconds."""
@@ -35,16 +37,16 @@ PAYLOAD_LIMIT: Final = 1_000_000
 LIMIT_OF_CLIENT: Final = -1.0
 """Value of `Request.limit_s` that selects the time limit of the client."""
 
-A = TypeVar("A")
-S = TypeVar("S")
+A_co = TypeVar("A_co", covariant=True)
+S_co = TypeVar("S_co", covariant=True)
 T = TypeVar("T")
 
 
 class Expected:
-    """An answer, or the records of a subscription: something that a client waits for."""
+    """Base class of the things that a client waits for: an answer, or the records of a subscription."""
 
     changed: asyncio.Event | None = None
-    """For tasks of `AsyncClient` that wait for this."""
+    """Set by `wake`. `AsyncClient` creates it when a task has to wait."""
 
     def wake(self) -> None:
         """Wake the tasks that wait for this."""
@@ -52,39 +54,39 @@ class Expected:
             self.changed.set()
 
 
-class Request(Expected, Generic[S, A]):
-    """A request and its answer. The result is an `S` in `Client`, and an `A` in `AsyncClient`."""
+class Request(Expected, Generic[S_co, A_co]):
+    """A request and its answer. The result is an `S_co` in `Client`, and an `A_co` in `AsyncClient`."""
 
     def __init__(
         self,
         command: str,
-        *values: Any,
-        make: Callable[[Any], Any] = lambda body: body,
+        *values: Body,
+        make: Callable[..., Any] = lambda *values: values,
         limit_s: float | None = LIMIT_OF_CLIENT,
-        error_type: Callable[[str, Any], AgentError] | None = None,
+        error_type: Callable[..., AgentError] | None = None,
     ) -> None:
         self.command = command
         self.values = values
         """Values of the body. Missing ones at the end are not sent."""
         self.make = make
-        """Makes the result from the body of the answer. For a subscription: a record from its body."""
+        """Converts the values of the answer to the result. For a subscription, it converts a body to a record."""
         self.limit_s = limit_s
         """Seconds to wait for the answer; None: no limit."""
         self.sequence = -1
-        self.records: Records[Any] | None = None
+        self.records: Records[object] | None = None
         """For a subscription: its records."""
         self.is_ready = False
         """Whether the answer has arrived."""
         self._error_type = error_type
-        """For commands whose errors have a result too."""
+        """Class of the error to raise if the agent sends both an error and a result."""
         self._error = ""
-        self._result: Any = None
+        self._result: object = None
 
-    def take_answer(self, error: str, body: Any) -> None:
+    def take_answer(self, error: str, body: Decoded) -> None:
         """Store the answer. After an error, `body` is None if there is none."""
         answer = COMMANDS[self.command].answer
         if answer is not None and (body is not None or not error):
-            self._result = self.make(answer.read(body))
+            self._result = self.make(*answer.read(body)) if answer.keys else self.make(body)
         self._error = error
         self.is_ready = True
         self.wake()
@@ -108,7 +110,7 @@ Call: TypeAlias = Request[T, T]
 
 
 def as_list(texts: Sequence[str]) -> list[str]:
-    """Return the texts as a list. A single string, which is a sequence of its characters, counts as one text."""
+    """Return the texts as a list. A single string becomes a list of one text, instead of its characters."""
     return [texts] if isinstance(texts, str) else list(texts)
 
 
@@ -130,14 +132,14 @@ def auth(token: str) -> Call[None]:
 
 def members() -> Call[tuple[Member, ...]]:
     """Return all members that the agent knows."""
-    return Request("members", make=lambda body: make_members(body[0]))
+    return Request("members", make=make_members)
 
 
 def members_filtered(
     *, name: str = "", status: str = "", tags: Mapping[str, str] | None = None
 ) -> Call[tuple[Member, ...]]:
     """Return the members that match all expressions. These are in RE2 syntax and must match the whole value."""
-    return Request("members-filtered", dict(tags or {}), status, name, make=lambda body: make_members(body[0]))
+    return Request("members-filtered", dict(tags or {}), status, name, make=make_members)
 
 
 def join(addresses: Sequence[str], *, replay: bool = False, limit_s: float | None = SLOW_CALL_LIMIT_S) -> Call[int]:
@@ -145,9 +147,7 @@ def join(addresses: Sequence[str], *, replay: bool = False, limit_s: float | Non
 
     With `replay`, the agent also delivers earlier user events. Raise `JoinError` if no agent was reached.
     """
-    return Request(
-        "join", as_list(addresses), replay, make=lambda body: int(body[0]), limit_s=limit_s, error_type=JoinError
-    )
+    return Request("join", as_list(addresses), replay, make=int, limit_s=limit_s, error_type=JoinError)
 
 
 def event(name: str, payload: bytes = b"", *, coalesce: bool = True) -> Call[None]:
@@ -173,7 +173,7 @@ def force_leave(node: str, *, prune: bool = False) -> Call[None]:
 
 def stats() -> Call[dict[str, dict[str, str]]]:
     """Return information about the agent, by section and name."""
-    return Request("stats")
+    return Request("stats", make=STATS.read)
 
 
 def handlers() -> Call[tuple[Handler, ...]]:
@@ -186,34 +186,34 @@ def handlers() -> Call[tuple[Handler, ...]]:
 def run_handler(name: str, event: str = "", payload: bytes = b"") -> Call[tuple[int, bool]]:
     """Run a handler for an event such as `user:deploy`. Only for serfmp agents.
 
-    Without an event, it runs for its last event, or for an example event that matches its filter. Return the number of
-    the invocation, which is also in its result in `handlers()`, and whether it is for the last event.
+    Without `event`, the handler runs for its last event again, or for an example event if it has not run yet. Return
+    the number of the invocation, and whether the last event was used. `handlers()` shows the result under that number.
     """
-    return Request("run-handler", name, event, _checked(payload), make=tuple)
+    return Request("run-handler", name, event, _checked(payload))
 
 
 def bus() -> Call[tuple[str, str]]:
     """Return the ZeroMQ addresses of the agent's monitor bus, for `BusMonitor`. Only for serfmp agents."""
-    return Request("bus", make=tuple)
+    return Request("bus")
 
 
 def uptime() -> Call[float]:
     """Return the seconds since the start of the agent. Only for serfmp agents."""
-    return Request("uptime", make=lambda body: float(body[0]))
+    return Request("uptime", make=float)
 
 
 def config() -> Call[tuple[Setting, ...]]:
     """Return the agent's configuration without secrets. Only for serfmp agents."""
     from serfmp.client.records import Setting
 
-    return Request("config", make=lambda body: tuple(Setting(key, value, origin) for key, origin, value in body[0]))
+    return Request("config", make=lambda rows: tuple(Setting(key, value, origin) for key, origin, value in rows))
 
 
 def reload() -> Call[ReloadResult]:
     """Make the agent read its configuration files again. Only for serfmp agents."""
     from serfmp.client.records import ReloadResult
 
-    return Request("reload", make=lambda body: ReloadResult(lines=body[0], ok=body[1]))
+    return Request("reload", make=lambda lines, ok: ReloadResult(ok, lines))
 
 
 def why(node: str = "") -> Call[History]:
@@ -249,7 +249,7 @@ def list_keys() -> Call[KeyResult]:
     return _keys("list-keys")
 
 
-def _keys(command: str, *values: Any) -> Call[KeyResult]:
+def _keys(command: str, *values: Body) -> Call[KeyResult]:
     from serfmp.client.records import make_key_result
 
     return Request(command, *values, make=make_key_result, error_type=KeysError)
@@ -263,7 +263,7 @@ def coordinate(node: str) -> Call[Coordinate | None]:
 
 
 def respond(query: QueryEvent | int, payload: bytes) -> Call[None]:
-    """Respond to a query that was received on this connection, given by its event or its ID."""
+    """Respond to a query that was received on this connection. `query` is the event or its ID."""
     return Request("respond", query if isinstance(query, int) else query.id, _checked(payload))
 
 
@@ -275,9 +275,9 @@ def stream(filters: str = "*") -> Request[Stream, AsyncRecords[Event]]:
 
 
 def monitor(level: str = "INFO") -> Request[Monitor, AsyncRecords[str]]:
-    """Subscribe to the agent's log from a level on (trace, debug, info, warn, err), beginning with its last lines.
+    """Subscribe to the agent's log. `level` is the minimum level: trace, debug, info, warn or err.
 
-    A connection can have one such subscription.
+    The agent first sends its most recent lines. A connection can have one such subscription.
     """
     return Request("monitor", level, make=lambda record: LOG_RECORD.read(record)[0])
 
@@ -306,6 +306,7 @@ def query(
     """
     from serfmp.client.records import read_query_answer
 
+    values: list[Body]
     values = [as_list(nodes), dict(tags or {}), ack, relay_factor, int(timeout_s * 1e9), name, _checked(payload)]
     if failures:  # Serf does not have this field
         values.append(True)

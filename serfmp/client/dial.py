@@ -6,7 +6,7 @@ Errors have Serf's wording, because scripts depend on it.
 from __future__ import annotations
 
 import socket
-from typing import Any, Final
+from typing import Final
 
 from serfmp.address_text import TLS_SCHEME, port_number, split_host_port, unix_path
 from serfmp.client.errors import ConnectError
@@ -40,7 +40,7 @@ def dial(address: str) -> socket.socket:
     raise failures[0]
 
 
-def _resolve(address: str) -> list[tuple[int, Any, str]]:
+def _resolve(address: str) -> list[tuple[int, str | tuple[object, ...], str]]:
     """Return the addresses to try, IPv4 first: family, address for the socket, and address for errors."""
     try:
         path = unix_path(address)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from serfmp.errors import RemoteError
 
@@ -39,22 +39,22 @@ class UnsupportedError(AgentError):
 
 
 class JoinError(AgentError):
-    """The join has failed; `reached` is the number of agents that were reached before."""
+    """The join has failed. `reached` is the number of agents that were contacted nevertheless."""
 
     def __init__(self, text: str, reached: int) -> None:
         super().__init__(text)
         self.reached = reached
 
-    def __reduce__(self) -> tuple[Any, ...]:
+    def __reduce__(self) -> tuple[type[JoinError], tuple[str, int], dict[str, object]]:
         return type(self), (str(self), self.reached), self.__dict__
 
 
 class KeysError(AgentError):
-    """Some nodes have not carried out a command about keys; `result` has their errors."""
+    """A change or listing of the gossip keys has failed on some nodes. `result` has their errors."""
 
     def __init__(self, text: str, result: KeyResult) -> None:
         super().__init__(text)
         self.result = result
 
-    def __reduce__(self) -> tuple[Any, ...]:
+    def __reduce__(self) -> tuple[type[KeysError], tuple[str, KeyResult], dict[str, object]]:
         return type(self), (str(self), self.result), self.__dict__

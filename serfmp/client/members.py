@@ -4,9 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import TypeAlias
 
 from serfmp.wire.address import to_text
+
+MemberValues: TypeAlias = tuple[bytes, int, int, int, str, int, int, int, int, str, Mapping[str, str]]
+"""The values of `serfmp.model.rpc_commands.MEMBER`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,8 +31,8 @@ class Member:
     delegate_cur: int
 
 
-def make_members(rows: Sequence[Sequence[Any]]) -> tuple[Member, ...]:
-    """Return members from the values of `serfmp.model.rpc_commands.MEMBER`, in the same order."""
+def make_members(rows: Sequence[MemberValues]) -> tuple[Member, ...]:
+    """Return the members of an answer or an event, in the same order."""
     return tuple(
         [
             Member(name, to_text(ip) if ip else "", port, tags, status, p_min, p_max, p_cur, d_min, d_max, d_cur)

@@ -1,4 +1,4 @@
-"""What both clients share: their methods, and the RPC protocol without input and output.
+"""The base of both clients: their methods, and the RPC protocol without input and output.
 
 The protocol has no lengths: whether a body follows a header depends on the command and on the error. The records of
 subscriptions arrive between answers, and have the sequence numbers of their requests.
@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     from serfmp.client.asyncio_client import AsyncClient
     from serfmp.client.blocking_client import Client
     from serfmp.client.tls import Tls
+    from serfmp.wire.msgpack_raw import Decoded
 
 READ_SIZE: Final = 256 * 1024
 """Maximum number of bytes that a client reads at once."""
@@ -42,24 +43,24 @@ WITHOUT_BODY: Final = frozenset({"Authentication required", "Handshake required"
 P = ParamSpec("P")
 A = TypeVar("A")
 S = TypeVar("S")
-T = TypeVar("T")
+T_co = TypeVar("T_co", covariant=True)
 
 
-class Records(Expected, Generic[T]):
-    """The records of a subscription that the program has not taken."""
+class Records(Expected, Generic[T_co]):
+    """A subscription, with a queue of the records that the program has not read yet."""
 
-    def __init__(self, client: Any, request: Request[Any, Any]) -> None:
+    def __init__(self, client: BaseClient, request: Request[object, object]) -> None:
         self.sequence = request.sequence
         self._client = client
         self._request = request
         self._ended = False
-        self.queue: deque[T] = deque()
+        self.queue: deque[T_co] = deque()
         self.dropped = 0
         """Number of records that were dropped because the queue was full."""
 
     @property
     def is_ready(self) -> bool:
-        """Whether there is a record, or will never be one."""
+        """Whether a reader need not wait: a record is queued, or the subscription has ended."""
         return self._ended or bool(self.queue)
 
     @property
@@ -67,11 +68,11 @@ class Records(Expected, Generic[T]):
         """Whether all records have been taken and no further ones can arrive."""
         return self._ended and not self.queue
 
-    def take(self) -> T | None:
+    def take(self) -> T_co | None:
         """Remove and return the oldest record, or None if there is none."""
         return self.queue.popleft() if self.queue else None
 
-    def add(self, body: Any) -> None:
+    def add(self, body: Decoded) -> None:
         """Add a received record."""
         record = self._request.make(body)
         if self._request.command == "query" and not record.node:
@@ -86,7 +87,7 @@ class Records(Expected, Generic[T]):
         self.wake()
 
     def end(self) -> bool:
-        """Accept no further records. Return whether the agent must end the subscription too: a query ends itself."""
+        """Accept no further records. Return True if the caller must send `stop`, which queries do not need."""
         was_open, self._ended = not self._ended, True
         self._client.subscriptions.pop(self.sequence, None)
         self.wake()
@@ -102,14 +103,14 @@ class Method(Generic[P, S, A]):
     @overload
     def __get__(self, client: Client, owner: type[BaseClient]) -> Callable[P, S]: ...
     @overload
-    def __get__(self, client: AsyncClient, owner: type[BaseClient]) -> Callable[P, Coroutine[Any, Any, A]]: ...
-    def __get__(self, client: Any, owner: type[BaseClient]) -> Any:
+    def __get__(self, client: AsyncClient, owner: type[BaseClient]) -> Callable[P, Coroutine[None, None, A]]: ...
+    def __get__(self, client: Any, owner: type[BaseClient]) -> Callable[P, object]:
         @functools.wraps(self._make_request)
-        def method(*args: P.args, **kwargs: P.kwargs) -> Any:
+        def method(*args: P.args, **kwargs: P.kwargs) -> object:
             return client.do(self._make_request(*args, **kwargs))
 
         @functools.wraps(self._make_request)
-        async def coroutine_function(*args: P.args, **kwargs: P.kwargs) -> Any:
+        async def coroutine_function(*args: P.args, **kwargs: P.kwargs) -> object:
             return await client.do(self._make_request(*args, **kwargs))
 
         # `unittest.mock` and decorators for retries treat the two differently.
@@ -119,23 +120,23 @@ class Method(Generic[P, S, A]):
 class BaseClient:
     """A connection to an agent. Subclasses send, receive and wait; their method `do` carries out a request."""
 
-    record_types: ClassVar[dict[str, type[Records[Any]]]]
+    record_types: ClassVar[dict[str, type[Records[object]]]]
     """Classes of the subscriptions, by command."""
     is_async: ClassVar[bool] = False
     """Whether the methods are coroutine functions."""
 
     def __init__(self, address: str, limit_s: float | None, tls: Tls | ssl.SSLContext | None) -> None:
-        self.subscriptions: dict[int, Records[Any]] = {}
+        self.subscriptions: dict[int, Records[object]] = {}
         """Open subscriptions by the sequence numbers of their requests."""
         self.lost: ClientError | None = None
-        """Why the connection cannot be used."""
+        """The error that all further calls raise. None while the connection works."""
         self._address = address
         self._limit_s = limit_s
         self._tls = tls
         self._uses_tls = address.startswith(TLS_SCHEME) or (tls is not None and not address.startswith("unix:"))
         self._has_received = False
         self._last_sequence = -1
-        self._requests: dict[int, Request[Any, Any]] = {}
+        self._requests: dict[int, Request[object, object]] = {}
         """Requests that have not been answered."""
         self._header: tuple[int, str] | None = None
         """Sequence number and error of a message whose body has not arrived."""
@@ -166,8 +167,8 @@ class BaseClient:
     monitor = Method(calls.monitor)
     query = Method(calls.query)
 
-    def _begin(self, request: Request[Any, Any]) -> bytes:
-        """Return the bytes of a request. Raise the reason if the connection is lost."""
+    def _begin(self, request: Request[object, object]) -> bytes:
+        """Register a request and return its bytes. Raise `lost` if the connection has ended."""
         if self.lost is not None:
             raise self.lost
         if request.limit_s == LIMIT_OF_CLIENT:
@@ -210,7 +211,7 @@ class BaseClient:
         command = COMMANDS[request.command]
         return command.answer is not None and (not error or (command.answer_with_error and error not in WITHOUT_BODY))
 
-    def _take(self, sequence: int, error: str, body: Any) -> None:
+    def _take(self, sequence: int, error: str, body: Decoded) -> None:
         request = self._requests.pop(sequence, None)
         if request is not None:
             request.take_answer(error, body)
@@ -220,7 +221,7 @@ class BaseClient:
             self.subscriptions[sequence].add(body)
 
     def _explain_end(self, error: Exception | None) -> ClientError:
-        """Return the reason for the end of the connection, which is lost because of this error."""
+        """Return the error to raise after the connection was lost. `error` is None if the agent closed it."""
         if isinstance(error, ClientError):
             return error
         if not self._uses_tls:

@@ -7,12 +7,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any, TypeAlias, TypeVar
 
 from serfmp.client.members import Member, make_members
 from serfmp.model.rpc_commands import (
     EVIDENCE,
-    HANDLER,
     HANDLER_RESULT,
     HANDLER_RUN,
     MEMBER_EVENT,
@@ -22,8 +21,14 @@ from serfmp.model.rpc_commands import (
 )
 from serfmp.model.rpc_types import Fields
 from serfmp.wire.coordinate import Coordinate
+from serfmp.wire.msgpack_raw import Decoded
 
 T = TypeVar("T")
+
+Rows: TypeAlias = Sequence[Sequence[object]]
+"""A list of maps, each as `Fields.read` has returned it."""
+
+_HandlerValues: TypeAlias = tuple[str, int, int, int, Rows, str, tuple[str, ...], int, int, Rows]
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,12 +73,12 @@ class QueryAnswer:
 
 @dataclass(frozen=True, slots=True)
 class KeyResult:
-    """The result of a command about keys."""
+    """The result of `install_key`, `use_key`, `remove_key` or `list_keys`."""
 
     messages: Mapping[str, str]
     """Errors and notes by node."""
     keys: Mapping[str, int]
-    """For `list_keys`: the number of nodes that have each key, which is in base64."""
+    """Number of nodes that have a key, by the key in base64. Only `list_keys` fills it."""
     nodes: int
     """Number of living nodes."""
     responses: int
@@ -103,7 +108,7 @@ class HandlerResult:
 
     invocation: int
     at: float
-    """Time of its end, in seconds since the epoch."""
+    """Time at which the run ended, in seconds since the epoch."""
     event: str
     attempt: int
     """Number of earlier attempts."""
@@ -114,13 +119,14 @@ class HandlerResult:
     """Why it failed; empty if it succeeded."""
     seconds: float
     output: bytes
-    """The end of its output."""
+    """The last bytes of its output."""
     output_size: int
+    """Size of its whole output, in bytes."""
 
 
 @dataclass(frozen=True, slots=True)
 class HandlerRun:
-    """A current run of a handler. `ltime` is 0 for member events; `output` is the end of its output."""
+    """A run of a handler that has not ended. `ltime` is 0 for member events. `output` is as in `HandlerResult`."""
 
     event: str
     ltime: int
@@ -147,7 +153,7 @@ class Handler:
 
     @property
     def text(self) -> str:
-        """The handler as in `-event-handler`, which distinguishes handlers with the same command."""
+        """The handler in the form of `-event-handler`. Use it to distinguish handlers with the same command."""
         return f"{','.join(self.on)}={self.command}"
 
 
@@ -161,11 +167,11 @@ class Evidence:
     by: str
     """The node that made the observation."""
     source: str
-    """The address from which the agent received it; empty if it is the agent's own."""
+    """Address of the node that reported the observation. Empty if the agent made the observation itself."""
     score: int
     """Health score of the agent at that time."""
     late: float
-    """Lateness of the agent at that time, in seconds."""
+    """Seconds for which the agent's event loop was delayed at that time."""
     facts: Mapping[str, Any]
 
 
@@ -180,41 +186,40 @@ class History:
     entries: tuple[Evidence, ...]
 
 
-def make_key_result(body: Sequence[Any]) -> KeyResult:
+def make_key_result(
+    keys: Mapping[str, int], messages: Mapping[str, str], errors: int, nodes: int, responses: int
+) -> KeyResult:
     """Return the result of a command about keys."""
-    keys, messages, errors, nodes, responses = body
     return KeyResult(messages, keys, nodes, responses, errors)
 
 
-def make_coordinate(body: Sequence[Any]) -> Coordinate | None:
+def make_coordinate(values: tuple[float, float, float, tuple[float, ...]], is_known: bool) -> Coordinate | None:
     """Return the coordinate, or None if the agent does not know it."""
-    (adjustment, error, height, vector), is_known = body
+    adjustment, error, height, vector = values
     return Coordinate(vector, error, adjustment, height) if is_known else None
 
 
-def make_history(body: Sequence[Any]) -> History:
+def make_history(entries: Rows, node: str, now: float, status: str) -> History:
     """Return the history of a node."""
-    entries, node, now, status = body
-    return History(node, status, now, tuple(_make(Evidence, EVIDENCE, entry) for entry in entries))
+    return History(node, status, now, make_all(Evidence, EVIDENCE, entries))
 
 
-def make_handlers(body: Sequence[Any]) -> tuple[Handler, ...]:
+def make_handlers(rows: Sequence[_HandlerValues]) -> tuple[Handler, ...]:
     """Return the handlers of an agent."""
     handlers = []
-    for values in body[0]:
-        fields = dict(zip(HANDLER.keys, values, strict=True))
-        fields["last"] = tuple(_make(HandlerResult, HANDLER_RESULT, result) for result in fields["last"])
-        fields["runs"] = tuple(_make(HandlerRun, HANDLER_RUN, run) for run in fields["runs"])
-        handlers.append(Handler(**fields))
+    for command, dropped, ended, failed, last, name, on, queued, running, current in rows:
+        results, runs = make_all(HandlerResult, HANDLER_RESULT, last), make_all(HandlerRun, HANDLER_RUN, current)
+        handlers.append(Handler(name, on, command, queued, running, ended, failed, dropped, results, runs))
     return tuple(handlers)
 
 
-def _make(record: Callable[..., T], fields: Fields, values: Sequence[Any]) -> T:
-    """Return a record whose attributes are named like the keys on the wire."""
-    return record(**{key.lower(): value for key, value in zip(fields.keys, values, strict=True)})
+def make_all(record: Callable[..., T], fields: Fields, rows: Rows) -> tuple[T, ...]:
+    """Return records whose attributes are named like the keys of `fields`, in lower case."""
+    names = [key.lower() for key in fields.keys]
+    return tuple([record(**dict(zip(names, row, strict=True))) for row in rows])
 
 
-def read_event(record: Any) -> Event:
+def read_event(record: Decoded) -> Event:
     """Return the event in a record after `stream`."""
     kind, members = MEMBER_EVENT.read(record)
     if kind == "user":
@@ -226,7 +231,7 @@ def read_event(record: Any) -> Event:
     return MemberEvent(kind, make_members(members))
 
 
-def read_query_answer(record: Any) -> QueryAnswer:
+def read_query_answer(record: Decoded) -> QueryAnswer:
     """Return the answer in a record after `query`."""
     node, payload, kind = QUERY_RECORD.read(record)
     return QueryAnswer(kind, node, payload)

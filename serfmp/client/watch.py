@@ -25,7 +25,7 @@ NAMES_PER_READ: Final = 64
 """Maximum number of changed members that are read by name; for more, all members are read."""
 
 RETRY_S: Final = 0.25
-"""Seconds until the second attempt to connect; each further pause is twice as long."""
+"""Seconds between the first two attempts to connect. The pause doubles after each failure."""
 
 RETRY_LIMIT_S: Final = 5.0
 """Longest pause between two attempts, in seconds."""
@@ -153,7 +153,7 @@ class MemberWatch:
     def round_trip_s(self, node: str, agent: str = "") -> float | None:
         """Estimate the round trip between the agent and a member, in seconds; None if it is unknown.
 
-        `agent`: its name, if the caller knows it. Raise `ClientError` if the connection fails.
+        `agent` is the name of the agent; passing it saves a call. Raise `ClientError` if the connection fails.
         """
         from serfmp.wire.coordinate import distance_ns
 

@@ -4,7 +4,7 @@ A request is a header and, for most commands, a body. An answer is a header with
 `RpcCommand.answer` is set. After some commands, records follow: each a header with the sequence number of the request,
 and a body. See docs/protocol/agent.md, RPC.
 
-To add a command, define it here, write a method of `serfmp.io.rpc.commands.Commands` that answers it, and a function in
+To add a command, define it here, write a method that answers it (see `serfmp.io.rpc.commands`), and a function in
 `serfmp.client.calls`, which `serfmp.client.protocol.BaseClient` makes a method of both clients.
 
 Keys are those of Serf, except `Failures` and `Force`, which are extensions. Bodies have them in the order of Serf's
@@ -32,7 +32,7 @@ from serfmp.wire.msgpack_raw import integer
 
 if TYPE_CHECKING:
     from serfmp.model.members import Member
-    from serfmp.model.rpc_types import Packable
+    from serfmp.model.questions import Body
 
 RPC_VERSION: Final = 1
 
@@ -45,7 +45,7 @@ class RpcCommand:
     def __init__(
         self,
         body: Fields | None = None,
-        answer: ValueType | None = None,
+        answer: Fields | None = None,
         *,
         answer_with_error: bool = False,
         is_extension: bool = False,
@@ -90,6 +90,7 @@ QUERY_RECORD: Final = Fields(From=TEXT, Payload=BYTES, Type=TEXT)
 EVIDENCE: Final = Fields(At=REAL, By=TEXT, Facts=map_of(ANY), Finding=TEXT, Late=REAL, Score=INTEGER, Source=TEXT)
 SETTING: Final = Fields(Key=TEXT, Origin=TEXT, Value=ANY)
 COORDINATE: Final = Fields(Adjustment=REAL, Error=REAL, Height=REAL, Vec=list_of(REAL))
+STATS: Final = map_of(map_of(TEXT))
 
 HANDLER_RUN: Final = Fields(event=TEXT, ltime=UNSIGNED, output=BYTES, output_size=INTEGER, pid=INTEGER, seconds=REAL)
 HANDLER_RESULT: Final = Fields(
@@ -153,7 +154,7 @@ COMMANDS: Final = {
     "use-key": RpcCommand(_KEY, _KEY_RESULT, answer_with_error=True),
     "remove-key": RpcCommand(_KEY, _KEY_RESULT, answer_with_error=True),
     "list-keys": RpcCommand(answer=_KEY_RESULT, answer_with_error=True),
-    "stats": RpcCommand(answer=map_of(map_of(TEXT))),
+    "stats": RpcCommand(answer=Fields()),  # its keys are not fixed: see `STATS`
     "get-coordinate": RpcCommand(Fields(Node=TEXT), Fields(Coord=COORDINATE, Ok=BOOLEAN)),
     "bus": RpcCommand(answer=Fields(Events=TEXT, Snapshot=TEXT), is_extension=True),
     "config": RpcCommand(answer=Fields(Settings=list_of(SETTING)), is_extension=True),
@@ -170,7 +171,7 @@ COMMANDS: Final = {
 """Commands by name."""
 
 
-def member_map(member: Member) -> Packable:
+def member_map(member: Member) -> Body:
     """Return a member as a `MEMBER`."""
     low, high, current, serf_low, serf_high, serf_current = member.versions
     return MEMBER.write(

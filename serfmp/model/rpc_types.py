@@ -12,55 +12,50 @@ Anything else raises `WireError`. Text that is not UTF-8 has surrogate escapes.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Final, TypeAlias
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 
-from serfmp.wire.msgpack_raw import flag, integer, items, mapping, raw, real, text
+from serfmp.wire.msgpack_raw import Decoded, flag, integer, items, mapping, raw, real, text
 
-Packable: TypeAlias = "bool | int | float | str | bytes | Sequence[Packable] | Mapping[str, Packable] | None"
-"""A value that MessagePack encodes or has decoded."""
+if TYPE_CHECKING:
+    from serfmp.model.questions import Body
+
+T_co = TypeVar("T_co", covariant=True)
 
 
-class ValueType:
-    """A type of values. `read` checks and converts a received one."""
+class ValueType(Generic[T_co]):
+    """A type of values. `read` checks and converts a received value."""
 
     __slots__ = ("read",)
 
-    def __init__(self, read: Callable[[Any], Any]) -> None:
+    def __init__(self, read: Callable[[Decoded], T_co]) -> None:
         self.read = read
 
-    def write(self, *values: Any) -> Any:
-        """Return the value to send."""
-        return values[0]
 
-
-class Fields(ValueType):
-    """The type of a map: its keys and the types of their values, such as `Fields(Node=TEXT, Prune=BOOLEAN)`.
-
-    `read` returns the values as a list, in the order of the keys.
-    """
+class Fields:
+    """The type of a map: its keys and the types of their values, such as `Fields(Node=TEXT, Prune=BOOLEAN)`."""
 
     __slots__ = ("_types", "keys")
 
-    def __init__(self, **types: ValueType) -> None:
-        super().__init__(self._read)
+    def __init__(self, **types: ValueType[object] | Fields) -> None:
         self.keys = tuple(types)
         self._types = [(key, kind.read) for key, kind in types.items()]
 
-    def write(self, *values: Any) -> dict[str, Any]:
+    def write(self, *values: Body) -> dict[str, Body]:
         """Return the map with these values, which are in the order of the keys. Keys without a value are left out."""
         return dict(zip(self.keys, values, strict=False))
 
-    def _read(self, value: Any) -> list[Any]:
+    def read(self, value: Decoded) -> tuple[Any, ...]:
+        """Check a received map. Return its values in the order of the keys."""
         get = mapping(dict(zip(self.keys, value, strict=False)) if isinstance(value, list) else value).get
-        return [read(get(key)) for key, read in self._types]
+        return tuple([read(get(key)) for key, read in self._types])
 
 
-def list_of(item_type: ValueType) -> ValueType:
+def list_of(item_type: ValueType[object] | Fields) -> ValueType[tuple[object, ...]]:
     """Return the type of lists, which `read` returns as tuples."""
     read_item = item_type.read
 
-    def read(value: Any) -> tuple[Any, ...]:
+    def read(value: Decoded) -> tuple[object, ...]:
         if isinstance(value, dict):
             value = [part for item in value.items() for part in item]
         return tuple([read_item(item) for item in items(value)])
@@ -68,13 +63,13 @@ def list_of(item_type: ValueType) -> ValueType:
     return ValueType(read)
 
 
-def map_of(value_type: ValueType) -> ValueType:
+def map_of(value_type: ValueType[T_co]) -> ValueType[dict[str, T_co]]:
     """Return the type of maps with any keys, which are texts."""
     read_value = value_type.read
     return ValueType(lambda value: {text(key): read_value(item) for key, item in mapping(value).items()})
 
 
-def _read_bytes(value: Any) -> bytes:
+def _read_bytes(value: Decoded) -> bytes:
     if isinstance(value, str):
         return value.encode("utf-8", "surrogateescape")
     if isinstance(value, list) or value == {}:
@@ -88,4 +83,4 @@ BOOLEAN: Final = ValueType(flag)
 INTEGER: Final = ValueType(integer(-(2**63), 2**64 - 1))
 UNSIGNED: Final = ValueType(integer(0, 2**64 - 1))
 REAL: Final = ValueType(real)
-ANY: Final = ValueType(lambda value: value)
+ANY: Final[ValueType[Decoded]] = ValueType(lambda value: value)

@@ -9,12 +9,13 @@ from __future__ import annotations
 import time
 from collections import Counter, deque
 from collections.abc import Iterator
-from typing import Annotated, Any, Final
+from typing import Annotated, Final
 
 import msgspec
 
 from serfmp.bound import Bound
 from serfmp.escaping import visible
+from serfmp.model.questions import Body
 from serfmp.process.frames import Report
 from serfmp.process.metrics import NAME_LIMIT, OVERFLOW, Sample
 
@@ -102,7 +103,7 @@ class MetricsStore:
         complete = [interval for interval in self._intervals if interval is not current]
         return "".join(f"{line}\n" for interval in complete for line in interval.lines())
 
-    def to_plain(self) -> dict[str, Any]:
+    def to_plain(self) -> dict[str, Body]:
         """Return the totals as monitors see them."""
         return {
             "counters": dict(self.counters),

@@ -18,18 +18,19 @@ import time
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Annotated, Any, Final
+from typing import Annotated, Final
 
 import msgpack
 import zmq
 
 from serfmp.bound import Bound
 from serfmp.io.monitor.public_socket import PublicSocket
+from serfmp.model.questions import Body
 from serfmp.process.endpoints import PUBLIC_EVENTS, PUBLIC_SNAPSHOT, make_context
 from serfmp.process.loop import Loop
 from serfmp.process.packing import pack
 
-State = Callable[[], tuple[dict[str, Any], Sequence[bytes]]]
+State = Callable[[], tuple[dict[str, Body], Sequence[bytes]]]
 
 VERSION: Final = 1
 """Version of headers, bodies and snapshots. Raise it when something is removed or changes its meaning."""
@@ -115,7 +116,7 @@ class MonitorBus:
         """Number of connections to both sockets."""
         return self._events.connected + self._snapshots.connected
 
-    def publish(self, topic: str, body: Mapping[str, Any], ltime: int | None = None, at: float | None = None) -> None:
+    def publish(self, topic: str, body: Mapping[str, Body], ltime: int | None = None, at: float | None = None) -> None:
         """Send a message to the subscribers of a prefix of `topic`. `at` is its wall time, by default now."""
         family = topic.partition(".")[0]
         self._number += 1
@@ -191,7 +192,7 @@ class MonitorBus:
         return cached[1]
 
 
-def _with_members(body: Mapping[str, Any], members: Sequence[bytes]) -> bytes:
+def _with_members(body: Mapping[str, Body], members: Sequence[bytes]) -> bytes:
     """Return an encoded map with the additional key `members`, whose rows are already encoded."""
     nothing = pack(None)
     head = pack({**body, "members": None}).removesuffix(nothing)

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from collections import deque
 from itertools import islice
-from typing import TYPE_CHECKING, Annotated, Any, Final
+from typing import TYPE_CHECKING, Annotated, Final, Protocol
 
 from serfmp.bound import Bound
 from serfmp.errors import system_error_text
@@ -26,8 +26,8 @@ from serfmp.process.loop import ERROR, READ, WRITE
 from serfmp.wire.errors import WireError
 
 if TYPE_CHECKING:
-    from serfmp.io.rpc.server import Server
     from serfmp.io.rpc.transport import Channel, Peer
+    from serfmp.model.questions import Body
     from serfmp.process.loop import Loop, Timer
 
 OUT_LIMIT: Final[
@@ -65,10 +65,38 @@ _TLS_HELLO: Final = b"\x16\x03"
 """First bytes of a TLS handshake. No request begins with them: they would be a number."""
 
 
+class ConnectionOwner(Protocol):
+    """The server, as a connection sees it."""
+
+    work_time: float
+    """Seconds for which one connection may execute requests in this loop iteration."""
+
+    def execute(self, client: Connection, request: ClientRequest) -> None:
+        """Carry out a request, and call `client.answer` now or later."""
+
+    def schedule_flush(self, client: Connection) -> None:
+        """Call `client.flush` at the end of the iteration."""
+
+    def update_memory(self, client: Connection, memory: int) -> None:
+        """Set `client.memory`. This may close the connection."""
+
+    def on_auth_timeout(self, client: Connection) -> None:
+        """Disconnect a client that has not authenticated in time."""
+
+    def on_close(self, client: Connection) -> None:
+        """Forget a client."""
+
+    def log_error(self, text: str) -> None:
+        """Log invalid input or a failed write."""
+
+    def log_drop(self, client: Connection, what: str) -> None:
+        """Log that a client reads too slowly and has lost a record."""
+
+
 class Connection:
     """A client. `channel` is its socket, with or without TLS."""
 
-    def __init__(self, loop: Loop, channel: Channel, peer: Peer, server: Server) -> None:
+    def __init__(self, loop: Loop, channel: Channel, peer: Peer, server: ConnectionOwner) -> None:
         self.peer = peer
         self.name = peer.name
         self.handshaken = False
@@ -135,7 +163,7 @@ class Connection:
         """Return whether this request is in flight."""
         return self._in_flight is request
 
-    def answer_with(self, request: ClientRequest, *values: Any, error: str = "") -> None:
+    def answer_with(self, request: ClientRequest, *values: Body, error: str = "") -> None:
         """Answer with a body; `values` are in the order of the command's answer in `serfmp.model.rpc_commands`."""
         self.answer(request, error, encode_answer(request.command, *values))
 

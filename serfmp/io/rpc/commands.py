@@ -1,7 +1,8 @@
 """Carries out the requests of RPC clients.
 
-Reads are answered at once from the replica of the detector's state. Other requests are sent to the detector, and
-answered when it responds or after a timeout. If it restarts meanwhile, the next detector responds.
+`Commands` checks that a client may send a request, and calls the method of the group that has its command
+(`serfmp.io.rpc.command_group`). It is itself the group for the connection, for subscriptions, and for the reads that
+the replica answers at once.
 """
 
 from __future__ import annotations
@@ -10,38 +11,20 @@ import functools
 import os
 import platform
 import threading
-import time
-from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, Annotated, Any, Final
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING, Annotated, Final
 
 from serfmp.bound import Bound
-from serfmp.config.keyring import decode_key
 from serfmp.config.settings import LOG_LEVELS
 from serfmp.errors import UserError
-from serfmp.escaping import visible
-from serfmp.io.rpc.client_queries import ClientQueries
-from serfmp.io.rpc.encoding import evidence_map
-from serfmp.io.rpc.forwarded_commands import ForwardedCommands, fail_without_body
+from serfmp.io.rpc.command_group import CommandGroup, fail_without_body
 from serfmp.io.rpc.member_answers import MemberAnswers
 from serfmp.io.rpc.penalties import Penalties
 from serfmp.io.rpc.subscriptions import EventStream, LogMonitor, parse_filters
-from serfmp.model.requests import (
-    CoordinateRequest,
-    EventRequest,
-    ForceLeaveRequest,
-    JoinRequest,
-    KeysRequest,
-    LeaveRequest,
-    QueryRequest,
-    RespondRequest,
-    TagsRequest,
-    WhyRequest,
-)
-from serfmp.model.requests import Request as CoreRequest
-from serfmp.model.rpc_commands import COMMANDS, COORDINATE, RPC_VERSION
+from serfmp.model.rpc_commands import COMMANDS, RPC_VERSION
 from serfmp.process.endpoints import PUBLIC_EVENTS, PUBLIC_SNAPSHOT
+from serfmp.process.packing import pack
 from serfmp.system.host import read_age
-from serfmp.wire.serf_messages import INTERNAL, PING
 
 if TYPE_CHECKING:
     from serfmp.io.rpc.client_connection import Connection
@@ -51,15 +34,6 @@ if TYPE_CHECKING:
     from serfmp.process.detector_channel import DetectorChannel
     from serfmp.process.log import LimitedLog
     from serfmp.process.replica import Replica
-
-DETECTOR_TIMEOUT: Final = 30.0
-"""Seconds for a response of the detector."""
-
-JOIN_TIMEOUT: Final = 60.0
-"""Seconds for a join, which waits for other nodes."""
-
-KEYS_TIMEOUT: Final = 120.0
-"""Seconds for a change of keys, which takes two queries and waits for earlier changes."""
 
 STREAM_LIMIT: Final[Annotated[int, Bound("the next one fails with an error")]] = 64
 """Maximum number of event streams of a client."""
@@ -72,26 +46,27 @@ _ALLOWED_WITHOUT_AUTH: Final = frozenset({"handshake", "auth"})
 _ARCHITECTURES: Final = {"x86_64": "amd64", "aarch64": "arm64"}
 
 
-class Commands(ForwardedCommands):
-    """Answers the commands of `serfmp.model.rpc_commands`.
-
-    The method for `force-leave` is `_do_force_leave`. It gets the client, the request and the values of its body.
-    """
+class Commands(CommandGroup):
+    """Answers all commands, with the help of the other `groups`."""
 
     def __init__(
-        self, child: Child, detector: DetectorChannel, replica: Replica, logs: LogReceiver, limited_log: LimitedLog
+        self,
+        child: Child,
+        detector: DetectorChannel,
+        replica: Replica,
+        limited_log: LimitedLog,
+        logs: LogReceiver,
+        groups: Sequence[CommandGroup],
     ) -> None:
-        super().__init__(child, replica, limited_log)
-        self._detector = detector
+        super().__init__(child, detector, replica, limited_log)
         self._logs = logs
         self._members = MemberAnswers(replica)
         self._token = child.config.rpc_auth.encode("utf-8", "surrogateescape")
         self._penalties = Penalties(child.loop.clock)
-        self.sent_queries = ClientQueries(child.loop)
         self.events_may_delay = True
         """Whether events may arrive late, because no client has a stream that gets them."""
-        self._methods: Final[Mapping[str, Callable[..., None]]] = {
-            name: getattr(self, f"_do_{name.replace('-', '_')}") for name in COMMANDS
+        self._methods = {
+            name: method for name in COMMANDS for group in (self, *groups) if (method := group.find_method(name))
         }
 
     def execute(self, client: Connection, request: ClientRequest) -> None:
@@ -173,7 +148,7 @@ class Commands(ForwardedCommands):
             "serf": dict(sorted(self._replica.serf_stats().items())),
             "tags": dict(sorted((own or config).tags.items())),
         }
-        client.answer_with(request, sections)
+        client.answer(request, body=pack(sections))
 
     def _do_bus(self, client: Connection, request: ClientRequest) -> None:
         directory = f"ipc://{self._child.start.public}"
@@ -195,7 +170,7 @@ class Commands(ForwardedCommands):
         else:
             stream = client.streams[request.sequence] = EventStream(request.sequence, filters)
 
-            def start(_value: Any, _error: str) -> None:
+            def start(_value: None, _error: str) -> None:
                 self.events_may_delay = False
                 # The answer comes before the first record.
                 client.answer(request)
@@ -231,181 +206,6 @@ class Commands(ForwardedCommands):
             client.monitor = None
         client.answer(request)
 
-    # --- requests to the detector -------------------------------------------------------------------------------------
-
-    def _do_event(self, client: Connection, request: ClientRequest, name: str, payload: bytes, coalesce: bool) -> None:
-        if self._child.log_sink.enabled("DEBUG"):
-            text = f"Requesting user event send: {name}. Coalesced: {str(coalesce).lower()}. Payload: {_quote(payload)}"
-            self._log("DEBUG", text)
-
-        def respond(_value: Any, error: str) -> None:
-            if error:
-                self._log("WARN", f"failed to send user event: {error}")
-            client.answer(request, error)
-
-        self._ask(client, request, EventRequest(name, payload, coalesce), DETECTOR_TIMEOUT, respond)
-
-    def _do_join(self, client: Connection, request: ClientRequest, addresses: tuple[str, ...], replay: bool) -> None:
-        self._log("INFO", f"joining: [{' '.join(addresses)}] replay: {str(replay).lower()}")
-
-        def respond(value: Any, error: str) -> None:
-            reached = value if isinstance(value, int) else 0
-            if reached:
-                self._log("INFO", f"joined: {reached} nodes")
-            if error:
-                self._log("WARN", f"error joining: {error}")
-            client.answer_with(request, reached, error=error)
-
-        if addresses:
-            self._ask(client, request, JoinRequest(addresses, replay), JOIN_TIMEOUT, respond)
-        else:
-            respond(0, "")
-
-    def _do_leave(self, client: Connection, request: ClientRequest) -> None:
-        self._child.log("INFO", "agent.ipc", "Graceful leave triggered")
-        self._log("INFO", "requesting graceful leave from Serf")
-        self._forward(client, request, LeaveRequest(), broadcasts=2)
-
-    def _do_force_leave(self, client: Connection, request: ClientRequest, node: str, prune: bool) -> None:
-        self._log("INFO", f"Force leaving node{' (prune)' if prune else ''}: {node}")
-        self._forward(client, request, ForceLeaveRequest(node, prune))
-
-    def _do_tags(
-        self, client: Connection, request: ClientRequest, tags: Mapping[str, str], delete: tuple[str, ...]
-    ) -> None:
-        self._forward(client, request, TagsRequest(tags, delete))
-
-    def _keys(
-        self, operation: str, client: Connection, request: ClientRequest, key: str = "", force: bool = False
-    ) -> None:
-        def respond(value: Any, error: str) -> None:
-            result = value if isinstance(value, dict) else {}
-            client.answer_with(
-                request,
-                result.get("keys", {}) if operation == "list" else None,
-                result.get("messages", {}),
-                result.get("errors", 0),
-                result.get("nodes", 0),
-                result.get("responses", 0),
-                error=error,
-            )
-
-        try:
-            decode_key(key)
-        except UserError as error:
-            respond(None, str(error))
-        else:
-            self._ask(client, request, KeysRequest(operation, key, 0, force), KEYS_TIMEOUT, respond)
-
-    _do_install_key = functools.partialmethod(_keys, "install")
-    _do_use_key = functools.partialmethod(_keys, "use")
-    _do_remove_key = functools.partialmethod(_keys, "remove")
-    _do_list_keys = functools.partialmethod(_keys, "list")
-
-    def _do_get_coordinate(self, client: Connection, request: ClientRequest, node: str) -> None:
-        def respond(value: Any, error: str) -> None:
-            if error:
-                fail_without_body(client, request, error)
-                return
-            vector, deviation, adjustment, height = value or (None, 0.0, 0.0, 0.0)
-            coordinate = COORDINATE.write(adjustment, deviation, height, vector)
-            client.answer_with(request, coordinate, value is not None)
-
-        self._ask(client, request, CoordinateRequest(node), DETECTOR_TIMEOUT, respond)
-
-    def _do_query(
-        self,
-        client: Connection,
-        request: ClientRequest,
-        nodes: tuple[str, ...],
-        tags: Mapping[str, str],
-        ack: bool,
-        relay_factor: int,
-        timeout_ns: int,
-        name: str,
-        payload: bytes,
-        failures: bool,
-    ) -> None:
-        if self._child.log_sink.enabled("DEBUG"):
-            self._log("DEBUG", f"Requesting query send: {name}. Payload: {_quote(payload)}")
-        if name.startswith(INTERNAL) and (name != PING or payload):
-            client.answer(request, f"Queries cannot contain the '{INTERNAL}' prefix")
-            return
-        if request.sequence in client.streams or request.sequence in client.queries:
-            client.answer(request, "Stream with given sequence exists")
-            return
-
-        def respond(value: Any, error: str) -> None:
-            if error:
-                self._log("WARN", f"failed to start user query: {error}")
-            # The answer comes before the first record.
-            client.answer(request, error)
-            if not error and client.open:
-                self.sent_queries.start(number, client, request.sequence, value["seconds"], wants_failures=failures)
-
-        timeout = max(0.0, timeout_ns / 1e9)
-        query = QueryRequest(name, payload, nodes, tags, ack, relay_factor, timeout, failures)
-        number = self._ask(client, request, query, DETECTOR_TIMEOUT, respond)
-
-    def _do_respond(self, client: Connection, request: ClientRequest, id: int, payload: bytes) -> None:
-        query = client.answerable.find(id, self._child.loop.clock())
-        if query is None:
-            client.answer(request, "No pending queries matching ID")
-            return
-
-        def respond(_value: Any, error: str) -> None:
-            client.answer(request, error and f"failed to respond to key query: {error}")
-
-        self._ask(client, request, RespondRequest(query.ltime, query.id, payload), DETECTOR_TIMEOUT, respond)
-
-    def _do_why(self, client: Connection, request: ClientRequest, node: str) -> None:
-        name = node or self._child.config.node
-        member = self._replica.member(name)
-
-        def respond(value: Any, error: str) -> None:
-            if error:
-                client.answer(request, error)
-            else:
-                status = "none" if member is None else member.status.label
-                client.answer_with(request, [evidence_map(entry) for entry in value], name, time.time(), status)
-
-        self._ask(client, request, WhyRequest(name), DETECTOR_TIMEOUT, respond)
-
-    def _forward(
-        self, client: Connection, request: ClientRequest, core_request: CoreRequest, broadcasts: int = 1
-    ) -> None:
-        """Send a request to the detector that has no result and waits for this number of broadcasts."""
-        timeout = DETECTOR_TIMEOUT + broadcasts * self._child.config.broadcast_timeout
-        self._ask(client, request, core_request, timeout, lambda _value, error: client.answer(request, error))
-
-    def _ask(
-        self,
-        client: Connection,
-        request: ClientRequest,
-        asked: CoreRequest,
-        timeout: float,
-        callback: Callable[[Any, str], None],
-    ) -> int:
-        """Send `asked` to the detector for the request of a client, and return its number.
-
-        `callback(value, error)` is called once, after `timeout` seconds with an error.
-        """
-        waiting = [callback]
-
-        def respond(value: Any, error: str) -> None:
-            if waiting:
-                timer.cancel()
-                self._guard(client, request, waiting.pop(), value, error)
-
-        error = f"the detector did not answer within {timeout:g} s"
-        timer = self._child.loop.call_later(timeout, lambda: respond(None, error))
-        return self._detector.ask(asked, respond)
-
-    # --- log ----------------------------------------------------------------------------------------------------------
-
-    def _log(self, level: str, text: str) -> None:
-        self._child.log(level, "agent", text)
-
 
 def _is_equal(key: bytes, token: bytes) -> bool:
     """Compare in a time that does not depend on how much of the key is right."""
@@ -415,10 +215,6 @@ def _is_equal(key: bytes, token: bytes) -> bool:
     from hmac import compare_digest
 
     return compare_digest(key, token)
-
-
-def _quote(payload: bytes) -> str:
-    return f'"{visible(payload.decode("utf-8", "surrogateescape"))}"'
 
 
 @functools.cache

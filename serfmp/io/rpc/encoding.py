@@ -11,6 +11,7 @@ from typing import Any, Final
 import msgpack
 
 from serfmp.model.events import MemberEvent, QueryReceived, UserEventReceived
+from serfmp.model.questions import Body
 from serfmp.model.rpc_commands import (
     COMMANDS,
     EVIDENCE,
@@ -32,7 +33,7 @@ def encode_header(sequence: int, error: str = "") -> bytes:
     return pack(HEADER.write(error, sequence))
 
 
-def encode_answer(command: str, *values: Any) -> bytes:
+def encode_answer(command: str, *values: Body) -> bytes:
     """Encode the body of an answer; `values` are in the order of `COMMANDS[command].answer`."""
     answer = COMMANDS[command].answer
     return b"" if answer is None else pack(answer.write(*values))
@@ -61,7 +62,7 @@ def encode_query_record(kind: str, node: str, payload: bytes) -> bytes:
     return pack(QUERY_RECORD.write(node, payload or None, kind))
 
 
-def evidence_map(entry: Mapping[str, Any]) -> dict[str, Any]:
+def evidence_map(entry: Mapping[str, Any]) -> Body:
     """Return an entry of a node's history, as the detector sends it, in the form for clients."""
     source = join_host_port(*entry["source"]) if entry["source"] else ""
     return EVIDENCE.write(

@@ -2,25 +2,18 @@
 
 from __future__ import annotations
 
-import traceback
-from functools import partial
 from itertools import chain
 from typing import TYPE_CHECKING, Any, Final
 
 from serfmp.errors import UserError
-from serfmp.io.rpc.encoding import encode_header
+from serfmp.io.rpc.command_group import CommandGroup
 from serfmp.model.handler_runs import build_event, find_handler, handler_row
 from serfmp.model.plain import to_plain
 from serfmp.model.rpc_commands import SETTING
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
     from serfmp.io.rpc.client_connection import Connection
     from serfmp.io.rpc.request_reader import ClientRequest
-    from serfmp.process.child import Child
-    from serfmp.process.log import LimitedLog
-    from serfmp.process.replica import Replica
 
 TIMEOUT: Final = 5.0
 """Seconds for the response of another process."""
@@ -32,25 +25,8 @@ RELOAD_TIMEOUT: Final = 20.0
 """Seconds for a reload, which reads files and involves all processes."""
 
 
-class ForwardedCommands:
-    """The base class of `serfmp.io.rpc.commands.Commands`."""
-
-    def __init__(self, child: Child, replica: Replica, limited_log: LimitedLog) -> None:
-        self._child = child
-        self._replica = replica
-        self._limited_log = limited_log
-
-    def _guard(self, client: Connection, request: ClientRequest, step: Callable[..., None], *arguments: Any) -> None:
-        """Call `step(*arguments)`, a part of a request. An exception fails this request, not the process."""
-        try:
-            step(*arguments)
-        except Exception as error:  # noqa: BLE001  the other clients keep their connections
-            self._child.metrics.counters["serfmp.rpc.internal_errors"] += 1
-            places = ", ".join(f"{call.name}:{call.lineno}" for call in traceback.extract_tb(error.__traceback__))
-            text = f"internal error: {type(error).__name__}: {error}"
-            self._limited_log.write("internal", "ERR", f"Request '{request.command}' failed: {text} (in {places})")
-            if client.awaits(request):
-                fail_without_body(client, request, text)
+class ForwardedCommands(CommandGroup):
+    """The commands that the supervisor and the workers answer."""
 
     def _do_handlers(self, client: Connection, request: ClientRequest) -> None:
         # If a worker does not respond, its handlers are shown as if they had never run.
@@ -100,56 +76,3 @@ class ForwardedCommands:
 
     def _workers(self) -> list[str]:
         return [name for name in self._child.generations if name.startswith("worker-")]
-
-    def _ask_processes(
-        self,
-        client: Connection,
-        request: ClientRequest,
-        processes: list[str],
-        kind: str,
-        body: Any,
-        timeout: float,
-        failure: str,
-        callback: Callable[[list[Any]], None],
-    ) -> None:
-        """Send a request to processes. Call `callback` with the values that they return within `timeout` seconds.
-
-        If there are none, the client gets the error `failure`, unless that is empty, or the supervisor's error.
-        """
-        values: list[Any] = []
-        errors: list[str] = []
-        missing = set(processes)
-
-        def finish() -> None:
-            missing.clear()
-            timer.cancel()
-            if values or not failure:
-                self._guard(client, request, callback, values)
-            else:
-                client.answer(request, errors[0] if errors else failure)
-
-        def receive(process: str, value: Any, error: str) -> None:
-            if process in missing:
-                missing.remove(process)
-                if value is not None:
-                    values.append(value)
-                elif error and process == "supervisor":
-                    errors.append(error)
-                if not missing:
-                    finish()
-
-        timer = self._child.loop.call_later(timeout, finish)
-        if not processes:
-            finish()
-        for process in processes:
-            self._child.request(process, kind, partial(receive, process), body)
-
-
-def fail_without_body(client: Connection, request: ClientRequest, error: str) -> None:
-    """Answer with an error a command whose answer has a body only if it succeeds.
-
-    Serf's client expects a body after this error too, other clients do not. So the header is sent twice: the former
-    takes the second one for a body with unknown keys, the others ignore it as a repeated error, which Serf's agent
-    sends as well.
-    """
-    client.answer(request, error, encode_header(request.sequence, error))

@@ -9,7 +9,7 @@ value that is longer than the limit, or is not MessagePack, raises `WireError`.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Annotated, Any, Final
+from typing import TYPE_CHECKING, Annotated, Final
 
 import msgpack
 import msgspec
@@ -20,6 +20,8 @@ from serfmp.wire.errors import WireError
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
+
+    from serfmp.wire.msgpack_raw import Decoded
 
 VALUE_LIMIT: Final[Annotated[int, Bound("the connection is closed")]] = 1024 * 1024
 """Maximum number of bytes of a request."""
@@ -33,7 +35,7 @@ _SPARE_LIMIT: Final = 8
 _SPARE_BUFFER: Final = 64 * 1024
 """A scanner is not kept if more bytes than this were fed to it at once, because its buffer has grown."""
 
-_spare: Final[list[Any]] = []
+_spare: Final[list[msgpack.Unpacker]] = []
 
 SCANNER_MEMORY: Final = 45 * 1024
 """Memory of a scanner without data, in bytes."""
@@ -47,7 +49,7 @@ class ClientRequest(msgspec.Struct, frozen=True):
 
     sequence: int
     command: str
-    values: Sequence[Any] = ()
+    values: Sequence[object] = ()
     """The values of the body, in the order of `COMMANDS[command].body`."""
     size: int = 0
     """Size of the body in bytes; 0 for a small one."""
@@ -71,7 +73,7 @@ class RequestReader:
         """Position of the next value in the buffer."""
         self._size = 0
         """Size of the last value, in bytes."""
-        self._scanner: Any = None
+        self._scanner: msgpack.Unpacker | None = None
         self._scanner_start = 0
         """Position of the buffer's beginning, as the scanner counts bytes."""
         self._header: tuple[str, int] | None = None
@@ -133,9 +135,9 @@ class RequestReader:
         self._header = None
         return ClientRequest(sequence, name, values, self._size if self._size > SMALL_BODY else 0)
 
-    def _take_value(self) -> tuple[bool, Any]:
+    def _take_value(self) -> tuple[bool, Decoded]:
         """Return whether there is a complete value, and the value."""
-        if self.is_drained:
+        if self.is_drained or self._scanner is None:
             return False, None
         try:
             self._scanner.skip()
@@ -171,6 +173,6 @@ class RequestReader:
         self._start = 0
 
 
-def _is_stray_body(value: Any) -> bool:
+def _is_stray_body(value: Decoded) -> bool:
     """Return whether a value in the place of a header can only be a body."""
     return value == [] or (isinstance(value, dict) and "Command" not in value and "Seq" not in value)

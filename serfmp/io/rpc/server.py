@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import socket
 import struct
-from typing import TYPE_CHECKING, Annotated, Any, Final
+from typing import TYPE_CHECKING, Annotated, Final
 
 from serfmp.bound import Bound
 from serfmp.io.connection_slots import ConnectionSlots
@@ -22,8 +22,10 @@ from serfmp.io.monitor import public_socket
 from serfmp.io.monitor.metrics_outlets import MetricsOutlets
 from serfmp.io.monitor.monitor_state import MonitorState
 from serfmp.io.rpc.client_connection import PREAUTH_TIMEOUT_S, Connection
+from serfmp.io.rpc.cluster_commands import ClusterCommands
 from serfmp.io.rpc.commands import LINES, Commands
 from serfmp.io.rpc.encoding import encode_event, encode_query_event
+from serfmp.io.rpc.forwarded_commands import ForwardedCommands
 from serfmp.io.rpc.subscriptions import LogReceiver, encode_line
 from serfmp.io.rpc.transport import Channel, Peer, PlainChannel
 from serfmp.model.events import QueryReceived
@@ -110,7 +112,9 @@ class Server:
         )
         self._logs = LogReceiver(child)
         self._logs.on_line.append(self._on_line)
-        self._commands = Commands(child, self._detector, self._replica, self._logs, self._limited_log)
+        shared = child, self._detector, self._replica, self._limited_log
+        self._cluster_commands = ClusterCommands(*shared)
+        self._commands = Commands(*shared, self._logs, [self._cluster_commands, ForwardedCommands(*shared)])
         self._monitor_state = MonitorState(child, self._replica, self._logs)
         MetricsOutlets(child, self._monitor_state, self._replica)
         listener = socket.socket(fileno=child.descriptors["rpc"])
@@ -127,9 +131,9 @@ class Server:
 
     # --- events and log lines -----------------------------------------------------------------------------------------
 
-    def _on_frame(self, frame: Any) -> None:
+    def _on_frame(self, frame: frames.Frame) -> None:
         if isinstance(frame, frames.QueryUpdate):
-            self._commands.sent_queries.update(frame)
+            self._cluster_commands.sent_queries.update(frame)
             return
         if isinstance(frame, frames.Report):
             self._monitor_state.handle_report(frame)
@@ -177,7 +181,7 @@ class Server:
 
     # --- clients ------------------------------------------------------------------------------------------------------
 
-    def _accept(self, sock: socket.socket, address: Any) -> None:
+    def _accept(self, sock: socket.socket, address: tuple[str, int] | str) -> None:
         peer = _identify(sock, address)
         if sock.family != socket.AF_UNIX:
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -309,12 +313,12 @@ class Server:
         check()
 
 
-def _identify(sock: socket.socket, address: Any) -> Peer:
+def _identify(sock: socket.socket, address: tuple[str, int] | str) -> Peer:
     """Return the client's end of a connection. An IPv6 host has all addresses of its /64, this host all of 127/8."""
-    if sock.family == socket.AF_UNIX:
+    if not isinstance(address, tuple):
         pid, uid, gid = _CREDENTIALS.unpack(sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size))
         return Peer(f"unix pid={pid} uid={uid} gid={gid}", f"uid={uid}", local=True)
-    host = str(address[0]).removeprefix(MAPPED_TEXT)
+    host = address[0].removeprefix(MAPPED_TEXT)
     name = join_host_port(host, address[1])
     if host.startswith("127.") or host == "::1" or address[0] == sock.getsockname()[0]:
         return Peer(name, "localhost", local=True)

@@ -252,7 +252,7 @@ def encode_plain_answer(received: bytes) -> bytes:
     unpacker = msgpack.Unpacker(raw=False, max_buffer_size=READ_SIZE)
     try:
         unpacker.feed(received)
-        request: Any = unpacker.unpack()
+        request = unpacker.unpack()
         if not isinstance(request, dict) or request.get("Seq") is None:
             return b""
         _, sequence = REQUEST_HEADER.read(request)

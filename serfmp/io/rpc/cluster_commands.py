@@ -1,0 +1,190 @@
+"""Answers the RPC commands that need the detector. If it restarts meanwhile, the next detector responds."""
+
+from __future__ import annotations
+
+import functools
+import time
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any, Final
+
+from serfmp.config.keyring import decode_key
+from serfmp.errors import UserError
+from serfmp.escaping import visible
+from serfmp.io.rpc.client_queries import ClientQueries
+from serfmp.io.rpc.command_group import DETECTOR_TIMEOUT, CommandGroup, fail_without_body
+from serfmp.io.rpc.encoding import evidence_map
+from serfmp.model.requests import (
+    CoordinateRequest,
+    EventRequest,
+    ForceLeaveRequest,
+    JoinRequest,
+    KeysRequest,
+    LeaveRequest,
+    QueryRequest,
+    RespondRequest,
+    TagsRequest,
+    WhyRequest,
+)
+from serfmp.model.rpc_commands import COORDINATE
+from serfmp.wire.serf_messages import INTERNAL, PING
+
+if TYPE_CHECKING:
+    from serfmp.io.rpc.client_connection import Connection
+    from serfmp.io.rpc.request_reader import ClientRequest
+
+JOIN_TIMEOUT: Final = 60.0
+"""Seconds for a join, which waits for other nodes."""
+
+KEYS_TIMEOUT: Final = 120.0
+"""Seconds for a change of keys, which takes two queries and waits for earlier changes."""
+
+
+class ClusterCommands(CommandGroup):
+    """The commands that change the cluster, or need more than the replica has."""
+
+    @functools.cached_property
+    def sent_queries(self) -> ClientQueries:
+        """The running queries of all clients."""
+        return ClientQueries(self._child.loop)
+
+    def _do_event(self, client: Connection, request: ClientRequest, name: str, payload: bytes, coalesce: bool) -> None:
+        if self._child.log_sink.enabled("DEBUG"):
+            text = f"Requesting user event send: {name}. Coalesced: {str(coalesce).lower()}. Payload: {_quote(payload)}"
+            self._log("DEBUG", text)
+
+        def respond(_value: Any, error: str) -> None:
+            if error:
+                self._log("WARN", f"failed to send user event: {error}")
+            client.answer(request, error)
+
+        self._ask(client, request, EventRequest(name, payload, coalesce), DETECTOR_TIMEOUT, respond)
+
+    def _do_join(self, client: Connection, request: ClientRequest, addresses: tuple[str, ...], replay: bool) -> None:
+        self._log("INFO", f"joining: [{' '.join(addresses)}] replay: {str(replay).lower()}")
+
+        def respond(value: Any, error: str) -> None:
+            reached = value if isinstance(value, int) else 0
+            if reached:
+                self._log("INFO", f"joined: {reached} nodes")
+            if error:
+                self._log("WARN", f"error joining: {error}")
+            client.answer_with(request, reached, error=error)
+
+        if addresses:
+            self._ask(client, request, JoinRequest(addresses, replay), JOIN_TIMEOUT, respond)
+        else:
+            respond(0, "")
+
+    def _do_leave(self, client: Connection, request: ClientRequest) -> None:
+        self._child.log("INFO", "agent.ipc", "Graceful leave triggered")
+        self._log("INFO", "requesting graceful leave from Serf")
+        self._forward(client, request, LeaveRequest(), broadcasts=2)
+
+    def _do_force_leave(self, client: Connection, request: ClientRequest, node: str, prune: bool) -> None:
+        self._log("INFO", f"Force leaving node{' (prune)' if prune else ''}: {node}")
+        self._forward(client, request, ForceLeaveRequest(node, prune))
+
+    def _do_tags(
+        self, client: Connection, request: ClientRequest, tags: Mapping[str, str], delete: tuple[str, ...]
+    ) -> None:
+        self._forward(client, request, TagsRequest(tags, delete))
+
+    def _keys(
+        self, operation: str, client: Connection, request: ClientRequest, key: str = "", force: bool = False
+    ) -> None:
+        def respond(value: Any, error: str) -> None:
+            result = value if isinstance(value, dict) else {}
+            client.answer_with(
+                request,
+                result.get("keys", {}) if operation == "list" else None,
+                result.get("messages", {}),
+                result.get("errors", 0),
+                result.get("nodes", 0),
+                result.get("responses", 0),
+                error=error,
+            )
+
+        try:
+            decode_key(key)
+        except UserError as error:
+            respond(None, str(error))
+        else:
+            self._ask(client, request, KeysRequest(operation, key, 0, force), KEYS_TIMEOUT, respond)
+
+    _do_install_key = functools.partialmethod(_keys, "install")
+    _do_use_key = functools.partialmethod(_keys, "use")
+    _do_remove_key = functools.partialmethod(_keys, "remove")
+    _do_list_keys = functools.partialmethod(_keys, "list")
+
+    def _do_get_coordinate(self, client: Connection, request: ClientRequest, node: str) -> None:
+        def respond(value: Any, error: str) -> None:
+            if error:
+                fail_without_body(client, request, error)
+                return
+            vector, deviation, adjustment, height = value or (None, 0.0, 0.0, 0.0)
+            coordinate = COORDINATE.write(adjustment, deviation, height, vector)
+            client.answer_with(request, coordinate, value is not None)
+
+        self._ask(client, request, CoordinateRequest(node), DETECTOR_TIMEOUT, respond)
+
+    def _do_query(
+        self,
+        client: Connection,
+        request: ClientRequest,
+        nodes: tuple[str, ...],
+        tags: Mapping[str, str],
+        ack: bool,
+        relay_factor: int,
+        timeout_ns: int,
+        name: str,
+        payload: bytes,
+        failures: bool,
+    ) -> None:
+        if self._child.log_sink.enabled("DEBUG"):
+            self._log("DEBUG", f"Requesting query send: {name}. Payload: {_quote(payload)}")
+        if name.startswith(INTERNAL) and (name != PING or payload):
+            client.answer(request, f"Queries cannot contain the '{INTERNAL}' prefix")
+            return
+        if request.sequence in client.streams or request.sequence in client.queries:
+            client.answer(request, "Stream with given sequence exists")
+            return
+
+        def respond(value: Any, error: str) -> None:
+            if error:
+                self._log("WARN", f"failed to start user query: {error}")
+            # The answer comes before the first record.
+            client.answer(request, error)
+            if not error and client.open:
+                self.sent_queries.start(number, client, request.sequence, value["seconds"], wants_failures=failures)
+
+        timeout = max(0.0, timeout_ns / 1e9)
+        query = QueryRequest(name, payload, nodes, tags, ack, relay_factor, timeout, failures)
+        number = self._ask(client, request, query, DETECTOR_TIMEOUT, respond)
+
+    def _do_respond(self, client: Connection, request: ClientRequest, id: int, payload: bytes) -> None:
+        query = client.answerable.find(id, self._child.loop.clock())
+        if query is None:
+            client.answer(request, "No pending queries matching ID")
+            return
+
+        def respond(_value: Any, error: str) -> None:
+            client.answer(request, error and f"failed to respond to key query: {error}")
+
+        self._ask(client, request, RespondRequest(query.ltime, query.id, payload), DETECTOR_TIMEOUT, respond)
+
+    def _do_why(self, client: Connection, request: ClientRequest, node: str) -> None:
+        name = node or self._child.config.node
+        member = self._replica.member(name)
+
+        def respond(value: Any, error: str) -> None:
+            if error:
+                client.answer(request, error)
+            else:
+                status = "none" if member is None else member.status.label
+                client.answer_with(request, [evidence_map(entry) for entry in value], name, time.time(), status)
+
+        self._ask(client, request, WhyRequest(name), DETECTOR_TIMEOUT, respond)
+
+
+def _quote(payload: bytes) -> str:
+    return f'"{visible(payload.decode("utf-8", "surrogateescape"))}"'

@@ -1,0 +1,139 @@
+"""The base of the classes that answer RPC commands, and their ways to ask the agent's other processes.
+
+The method for the command `force-leave` is `_do_force_leave`. It gets the client, the request and the values of its
+body, and must answer the request once, now or later.
+"""
+
+from __future__ import annotations
+
+import traceback
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
+
+from serfmp.io.rpc.encoding import encode_header
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from serfmp.io.rpc.client_connection import Connection
+    from serfmp.io.rpc.request_reader import ClientRequest
+    from serfmp.model.requests import Request as CoreRequest
+    from serfmp.process.child import Child
+    from serfmp.process.detector_channel import DetectorChannel
+    from serfmp.process.log import LimitedLog
+    from serfmp.process.replica import Replica
+
+DETECTOR_TIMEOUT: Final = 30.0
+"""Seconds for a response of the detector."""
+
+
+class CommandGroup:
+    """Some commands of `serfmp.model.rpc_commands`."""
+
+    def __init__(self, child: Child, detector: DetectorChannel, replica: Replica, limited_log: LimitedLog) -> None:
+        self._child = child
+        self._detector = detector
+        self._replica = replica
+        self._limited_log = limited_log
+
+    def find_method(self, command: str) -> Callable[..., None] | None:
+        """Return the method that answers a command, if this group has it."""
+        return getattr(self, f"_do_{command.replace('-', '_')}", None)
+
+    def _guard(self, client: Connection, request: ClientRequest, step: Callable[..., None], *arguments: object) -> None:
+        """Call `step(*arguments)`, a part of a request. An exception fails this request, not the process."""
+        try:
+            step(*arguments)
+        except Exception as error:  # noqa: BLE001  the other clients keep their connections
+            self._child.metrics.counters["serfmp.rpc.internal_errors"] += 1
+            places = ", ".join(f"{call.name}:{call.lineno}" for call in traceback.extract_tb(error.__traceback__))
+            text = f"internal error: {type(error).__name__}: {error}"
+            self._limited_log.write("internal", "ERR", f"Request '{request.command}' failed: {text} (in {places})")
+            if client.awaits(request):
+                fail_without_body(client, request, text)
+
+    def _forward(
+        self, client: Connection, request: ClientRequest, core_request: CoreRequest, broadcasts: int = 1
+    ) -> None:
+        """Send a request to the detector that has no result and waits for this number of broadcasts."""
+        timeout = DETECTOR_TIMEOUT + broadcasts * self._child.config.broadcast_timeout
+        self._ask(client, request, core_request, timeout, lambda _value, error: client.answer(request, error))
+
+    def _ask(
+        self,
+        client: Connection,
+        request: ClientRequest,
+        asked: CoreRequest,
+        timeout: float,
+        callback: Callable[[Any, str], None],
+    ) -> int:
+        """Send `asked` to the detector for the request of a client, and return its number.
+
+        `callback(value, error)` is called once, after `timeout` seconds with an error.
+        """
+        waiting = [callback]
+
+        def respond(value: Any, error: str) -> None:
+            if waiting:
+                timer.cancel()
+                self._guard(client, request, waiting.pop(), value, error)
+
+        error = f"the detector did not answer within {timeout:g} s"
+        timer = self._child.loop.call_later(timeout, lambda: respond(None, error))
+        return self._detector.ask(asked, respond)
+
+    def _log(self, level: str, text: str) -> None:
+        self._child.log(level, "agent", text)
+
+    def _ask_processes(
+        self,
+        client: Connection,
+        request: ClientRequest,
+        processes: list[str],
+        kind: str,
+        body: Any,
+        timeout: float,
+        failure: str,
+        callback: Callable[[list[Any]], None],
+    ) -> None:
+        """Send a request to processes. Call `callback` with the values that they return within `timeout` seconds.
+
+        If there are none, the client gets the error `failure`, unless that is empty, or the supervisor's error.
+        """
+        values: list[Any] = []
+        errors: list[str] = []
+        missing = set(processes)
+
+        def finish() -> None:
+            missing.clear()
+            timer.cancel()
+            if values or not failure:
+                self._guard(client, request, callback, values)
+            else:
+                client.answer(request, errors[0] if errors else failure)
+
+        def receive(process: str, value: Any, error: str) -> None:
+            if process in missing:
+                missing.remove(process)
+                if value is not None:
+                    values.append(value)
+                elif error and process == "supervisor":
+                    errors.append(error)
+                if not missing:
+                    finish()
+
+        timer = self._child.loop.call_later(timeout, finish)
+        if not processes:
+            finish()
+        for process in processes:
+            self._child.request(process, kind, partial(receive, process), body)
+
+
+def fail_without_body(client: Connection, request: ClientRequest, error: str) -> None:
+    """Answer with an error a command whose answer has a body only if it succeeds.
+
+    Serf's client expects a body after this error too, other clients do not. So the header is sent twice: the former
+    takes the second one for a body with unknown keys, the others ignore it as a repeated error, which Serf's agent
+    sends as well.
+    """
+    client.answer(request, error, encode_header(request.sequence, error))
