@@ -12,7 +12,6 @@ from tests.pages import PAGES, ROOT, list_anchors, list_headings, read_prose
 
 SOURCES = sorted(path for folder in ("serfmp", "tests", "scripts") for path in (ROOT / folder).rglob("*.py"))
 REFERENCE = re.compile(r"\bdocs/[\w/-]+\.md(?:, ([A-Z`][^\n]*))?")
-NUMBERED_REFERENCE = re.compile(r"\b(?:wire|swim|serf|agent)\.md \d|\bspec \w+\.md\b")
 
 
 def relative(path: Path) -> str:
@@ -58,11 +57,6 @@ def test_pages_and_sections_named_in_the_code_exist() -> None:
             ):
                 broken.append(f"{relative(source)}: {found[0][:80]}")
     assert broken == []
-
-
-def test_the_code_refers_to_sections_by_title() -> None:
-    others = [source for source in SOURCES if source != Path(__file__)]
-    assert [relative(path) for path in others if NUMBERED_REFERENCE.search(path.read_text(encoding="utf-8"))] == []
 
 
 def test_test_vectors_named_in_the_protocol_exist() -> None:

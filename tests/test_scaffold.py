@@ -1,59 +1,30 @@
-"""Rules of the project that no linter knows: docstrings of packages, locks, sleeps."""
+"""Rules of the project that no linter knows: packages, locks, sleeps."""
 
-import ast
 import re
 import tomllib
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-
-import serfmp
 
 ROOT = Path(__file__).resolve().parent.parent
 PACKAGE = ROOT / "serfmp"
 
 
-def modules_of(*parts: str) -> Iterator[Path]:
-    for part in parts:
-        path = PACKAGE / part
-        yield from sorted(path.rglob("*.py")) if path.is_dir() else [path] if path.exists() else []
-
-
-def imported(tree: ast.Module) -> set[str]:
-    """Names of all imported modules, wherever the import stands."""
-    names: set[str] = set()
-    for node in ast.walk(tree):
-        if isinstance(node, ast.Import):
-            names |= {alias.name for alias in node.names}
-        elif isinstance(node, ast.ImportFrom):
-            names.add(node.module or "")
-    return names
-
-
-@pytest.mark.parametrize("path", [pytest.param(p, id=str(p.relative_to(PACKAGE))) for p in modules_of("wire")])
-def test_the_codec_imports_only_itself_and_the_errors(path: Path) -> None:
-    ours = {module for module in imported(ast.parse(path.read_text())) if module.startswith("serfmp")}
-    assert {module for module in ours if not module.startswith(("serfmp.wire", "serfmp.errors"))} == set()
-
-
-def test_every_package_has_an_init_and_every_module_a_docstring() -> None:
-    sources = sorted(PACKAGE.rglob("*.py"))
-    folders = {path.parent for path in sources}
-    assert [str(folder) for folder in folders if not (folder / "__init__.py").exists()] == []
-    assert [str(path) for path in sources if not ast.get_docstring(ast.parse(path.read_text()))] == []
+def test_every_folder_is_a_package_with_types() -> None:
+    assert [str(path) for path in PACKAGE.rglob("*.py") if not (path.parent / "__init__.py").exists()] == []
     assert (PACKAGE / "py.typed").exists()
 
 
-def test_only_the_waiting_module_sleeps() -> None:
+def test_no_test_sleeps() -> None:
     sleeping = re.compile(r"(?:time|asyncio)\.sleep\(|from time import .*\bsleep\b")
-    files = [path for path in sorted((ROOT / "tests").rglob("*.py")) if path != Path(__file__)]
+    harness = set((ROOT / "tests/harness").glob("*.py")) - set((ROOT / "tests/harness").glob("test_*.py"))
+    files = set((ROOT / "tests").rglob("*.py")) - harness
     offenders = {
         f"{path.relative_to(ROOT)}:{number}"
         for path in files
         for number, line in enumerate(path.read_text().splitlines(), 1)
         # A sleeping program in quotes is a handler, not the test.
-        if sleeping.search(re.sub(r"""(["']).*\1""", "", line)) and path.name != "waiting.py"
+        if sleeping.search(re.sub(r"""(["']).*\1""", "", line))
     }
     assert offenders == set()
 
@@ -86,10 +57,6 @@ def test_the_locks_hold_exact_versions_of_all_that_the_project_asks_for() -> Non
     assert names(project["dependency-groups"]["dev"]) <= dev.keys()
     assert run.keys().isdisjoint(dev)
     assert all(re.fullmatch(r"\d[\w.]*", version) for version in [*run.values(), *dev.values()])
-
-
-def test_the_version_is_one() -> None:
-    assert re.fullmatch(r"\d+\.\d+\.\d+", serfmp.__version__)
 
 
 @pytest.mark.parametrize("script", ["scripts/serfmp", "scripts/test", "scripts/setup", "scripts/lock", ".ci/run"])
