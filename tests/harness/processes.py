@@ -19,7 +19,7 @@ import psutil
 MARK = "SERFMP_TEST_AGENT"
 """Environment variable with the agent's mark, by which processes are found that outlived their parents."""
 
-ROLES = ("supervisor", "gossip", "rpc", "detector", "worker", "logger", "mdns")
+ROLES = ("supervisor", "gossip", "rpc", "detector", "worker", "logger", "mdns", "discovery")
 
 _ROLE_IN_TITLE = re.compile(rf"serfmp: ({'|'.join(ROLES)})")
 

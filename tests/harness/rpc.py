@@ -12,6 +12,7 @@ import contextlib
 import itertools
 import socket
 import threading
+import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from types import TracebackType
@@ -20,7 +21,7 @@ from typing import Any, Self
 import msgpack
 
 from tests.harness.addresses import Endpoint
-from tests.harness.records import Member, Record, to_members, to_record
+from tests.harness.records import Member, Record, UserRecord, to_members, to_record
 
 DEADLINE_S = 60.0
 """Maximum seconds for an answer. `join` and `leave` take seconds, key commands as long as a query."""
@@ -54,6 +55,7 @@ class Stream:
         self.sequence = sequence
         self._changed = changed
         self._records: list[Record] = []
+        self._times: list[float] = []
         self._ended = False
 
     @property
@@ -61,6 +63,13 @@ class Stream:
         """A copy of all records so far, in order of arrival."""
         with self._changed:
             return list(self._records)
+
+    @property
+    def user_events(self) -> list[tuple[bytes, float]]:
+        """The payload of each user event so far, with the monotonic time of its arrival."""
+        with self._changed:
+            arrivals = zip(self._records, self._times, strict=True)
+            return [(record.payload, at) for record, at in arrivals if isinstance(record, UserRecord)]
 
     def wait_for(self, holds: Callable[[Record], bool], deadline_s: float, what: str) -> Record:
         """Wait for a record for which `holds`, and return it. Earlier records count, too."""
@@ -80,6 +89,7 @@ class Stream:
     def add(self, record: Record) -> None:
         """Add a record. The caller must have the lock of the condition."""
         self._records.append(record)
+        self._times.append(time.monotonic())
 
     def end(self) -> None:
         """End all waits. The caller must have the lock of the condition."""
@@ -153,7 +163,7 @@ class RpcClient:
         self, command: str, body: Mapping[str, Any] | None = None, *, deadline_s: float | None = None
     ) -> Mapping[str, Any]:
         """Send a command and wait for its answer. Return the body, which is empty if there is none."""
-        return self._wait(self._send(command, body), deadline_s)
+        return self.wait(self.send(command, body), deadline_s)
 
     def members(self) -> tuple[Member, ...]:
         """Return all members that the agent knows."""
@@ -239,10 +249,11 @@ class RpcClient:
         stream = Stream(sequence, self._shared.changed)
         with self._shared.changed:
             self._shared.streams[sequence] = stream
-        self._wait(self._send(command, body, sequence), None)
+        self.wait(self.send(command, body, sequence))
         return stream
 
-    def _send(self, command: str, body: Mapping[str, Any] | None, sequence: int | None = None) -> int:
+    def send(self, command: str, body: Mapping[str, Any] | None, sequence: int | None = None) -> int:
+        """Send a command without waiting for its answer. Return its sequence number for `wait`."""
         sequence = next(self._sequences) if sequence is None else sequence
         with self._shared.changed:
             self._shared.asked[sequence] = _Asked(command)
@@ -257,7 +268,8 @@ class RpcClient:
             raise ConnectionLost(message) from error
         return sequence
 
-    def _wait(self, sequence: int, deadline_s: float | None) -> Mapping[str, Any]:
+    def wait(self, sequence: int, deadline_s: float | None = None) -> Mapping[str, Any]:
+        """Wait for the answer to a command, and return its body."""
         limit = self._deadline_s if deadline_s is None else deadline_s
         shared = self._shared
         with shared.changed:

@@ -1,0 +1,55 @@
+"""Makes a Python process fail from inside when it gets SIGRTMIN. See `tests/harness/faults.py`.
+
+The interpreter imports this module at its start if PYTHONPATH contains this directory. The file that SERFMP_FAULT names
+contains the fault:
+
+* `raise`: an exception in the main thread.
+* `spin`: an endless loop.
+* `memory`: use all address space that the process may have, then continue.
+* `clock SECONDS`: shift the wall clock of the process.
+"""
+
+import os
+import resource
+import signal
+import time
+from pathlib import Path
+from types import FrameType
+
+CHUNK = 1 << 20
+HELD: list[bytearray] = []
+"""Memory that the fault `memory` has allocated. It is never freed."""
+
+
+WALL_CLOCK = time.time
+
+
+class InjectedError(RuntimeError):
+    """An error that no code expects."""
+
+
+def _address_space() -> int:
+    """Return the present size of the address space in bytes."""
+    pages = int(Path("/proc/self/statm").read_text(encoding="ascii").split()[0])
+    return pages * resource.getpagesize()
+
+
+def _fail(_number: int, _frame: FrameType | None) -> None:
+    kind = Path(os.environ["SERFMP_FAULT"]).read_text(encoding="ascii").strip()
+    if kind == "raise":
+        message = "injected by a test"
+        raise InjectedError(message)
+    while kind == "spin":
+        pass
+    if kind.startswith("clock "):
+        step = float(kind.split()[1])
+        time.time = lambda: WALL_CLOCK() + step
+    if kind == "memory":
+        _soft, hard = resource.getrlimit(resource.RLIMIT_AS)
+        resource.setrlimit(resource.RLIMIT_AS, (_address_space() + CHUNK, hard))
+        while True:  # until MemoryError, which the main thread gets
+            HELD.append(bytearray(CHUNK))
+
+
+if "SERFMP_FAULT" in os.environ:
+    signal.signal(signal.SIGRTMIN, _fail)

@@ -1,0 +1,35 @@
+"""Measures the memory and CPU time of a process together with its descendants, such as an agent."""
+
+import contextlib
+import math
+from collections.abc import Sequence
+from pathlib import Path
+
+import psutil
+
+from tests.harness.processes import tree
+
+
+def pss_mb(pid: int) -> float:
+    """Return the memory in MiB as PSS, which counts pages that several processes share once."""
+    total = 0
+    for process in tree(psutil.Process(pid)):
+        with contextlib.suppress(psutil.NoSuchProcess):
+            total += process.memory_full_info().pss
+    return total / 2**20
+
+
+def cpu_time(pid: int) -> float:
+    """Return the CPU time of all running threads in seconds, exactly instead of in ticks."""
+    total = 0
+    for process in tree(psutil.Process(pid)):
+        with contextlib.suppress(OSError):
+            total += sum(
+                int(path.read_text().split()[0]) for path in Path(f"/proc/{process.pid}").glob("task/*/schedstat")
+            )
+    return total / 1e9
+
+
+def quantile(values: Sequence[float], share: float) -> float:
+    """Return the smallest value that at least `share` of all values do not exceed. There must be values."""
+    return sorted(values)[max(0, math.ceil(share * len(values)) - 1)]
