@@ -15,8 +15,9 @@ import sys
 import time
 import traceback
 from enum import Enum
-from typing import TYPE_CHECKING, Annotated, Any, Final
+from typing import TYPE_CHECKING, Annotated, Final
 
+from serfmp.agent.roles import ROLES, Descriptors
 from serfmp.bound import Bound
 from serfmp.errors import system_error_text
 from serfmp.process import child, frames
@@ -27,8 +28,10 @@ from serfmp.process.resources import EXIT_SHORTAGE, PROCESS_LIMITS
 from serfmp.system.children import has_exited, signal_name, start_fork, start_interpreter
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Sequence
 
+    from serfmp.model.handler_specs import HandlerSpec
+    from serfmp.model.questions import Body, Callback
     from serfmp.process.loop import Loop
 
 LOG_BUFFER: Final[
@@ -52,12 +55,12 @@ class ProcessState(Enum):
 class Process:
     """An entry of the process table: a role with its current generation."""
 
-    def __init__(self, role: str, index: int, slot: int, descriptors: dict[str, int]) -> None:
-        self.role = role
+    def __init__(self, role: str, index: int, slot: int, descriptors: Descriptors) -> None:
+        self.role = ROLES[role]
         self.index = index
         self.slot = slot
         """Slot of the heartbeat page."""
-        self.name = child.process_name(role, index)
+        self.name = self.role.process_name(index)
         self.descriptors = descriptors
         """Inherited descriptors by name, except for those of control socket and log."""
         self.generation = 0
@@ -87,14 +90,20 @@ class Process:
         self,
         loop: Loop,
         method: str,
-        on_frame: Callable[[Process, Any], None],
+        on_frame: Callable[[Process, frames.Frame], None],
         on_line: Callable[[float, str, str, str], None],
         on_end: Callable[[Process, int], None],
-        **fields: Any,
+        *,
+        directory: str,
+        generations: dict[str, int],
+        config: dict[str, Body],
+        public: str = "",
+        handlers: Sequence[HandlerSpec] = (),
+        consumers: Sequence[str] = (),
     ) -> None:
         """Start a new generation by `fork` or `exec`. Raise OSError if that fails.
 
-        `on_end` gets the wait status. `fields` are those of `frames.Start` that do not follow from this entry.
+        `on_end` gets the wait status. The keyword arguments are fields of `frames.Start`.
         """
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_STREAM)
         log_ours, log_theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
@@ -102,12 +111,20 @@ class Process:
         self.generation += 1
         start = frames.Start(
             format=frames.FORMAT,
-            role=self.role,
+            name=self.name,
             index=self.index,
+            module=self.role.module,
+            nice=self.role.nice,
+            runs_scripts=self.role.runs_scripts,
             generation=self.generation,
             slot=self.slot,
             descriptors={**self.descriptors, "log": log_theirs.fileno()},
-            **fields,
+            directory=directory,
+            generations=generations,
+            config=config,
+            public=public,
+            handlers=tuple(handlers),
+            consumers=tuple(consumers),
         )
         if method == "fork":
             self.pid = start_fork(lambda: _run_forked(theirs.fileno()))
@@ -149,14 +166,14 @@ class Process:
         """Send a frame that may be lost. Return False if the process has ended or reads too slowly."""
         return self.control is not None and self.control.offer(frame)
 
-    def answer_to(self, number: int) -> Callable[[Any, str], None]:
+    def answer_to(self, number: int) -> Callback[Body]:
         """Return the function that sends the answer to a request: a value, or the text of an error.
 
         A later generation does not get the answer, because it uses the numbers of its predecessor again.
         """
         control = self.control
 
-        def answer(value: Any, error: str) -> None:
+        def answer(value: Body, error: str) -> None:
             if control is not None:
                 control.send(frames.Response(number, value, error))
 

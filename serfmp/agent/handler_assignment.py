@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from collections import Counter
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
+from serfmp.agent.roles import ROLES
 from serfmp.model.events import EventKind
 from serfmp.model.run_policy import Order
-from serfmp.process.child import process_name
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -32,10 +32,10 @@ class HandlerAssignment:
         self._indexes: dict[str, int] = {}
         """Worker index by handler identity, the last assigned one last."""
         self._shared_index: int | None = None
-        self.handlers: dict[str, list[dict[str, Any]]] = {}
-        """The handlers of each worker, in the form of `HandlerSpec.to_plain`. Workers stay when they have none left."""
+        self.handlers: dict[str, list[HandlerSpec]] = {}
+        """The handlers of each worker, by its name. Workers stay when they have none left."""
 
-    def assign(self, specs: Sequence[HandlerSpec]) -> dict[str, list[dict[str, Any]]]:
+    def assign(self, specs: Sequence[HandlerSpec]) -> dict[str, list[HandlerSpec]]:
         """Replace all handlers, and return `handlers`."""
         self.handlers = {name: [] for name in self.handlers}
         if self._shared_index is None and (shared := [spec for spec in specs if _shares_worker(spec)]):
@@ -48,7 +48,7 @@ class HandlerAssignment:
                 load[index] += 1
             self._indexes.pop(spec.identity, None)
             self._indexes[spec.identity] = index
-            self.handlers.setdefault(process_name("worker", index), []).append(spec.to_plain())
+            self.handlers.setdefault(ROLES["worker"].process_name(index), []).append(spec)
         while len(self._indexes) > max(REMEMBERED, len(specs)):
             del self._indexes[next(iter(self._indexes))]
         return self.handlers

@@ -11,20 +11,19 @@ import importlib
 import os
 import signal
 import time
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final, Protocol
 
 from serfmp.agent import restart_policy
 from serfmp.agent.child_process import Process, ProcessState, describe_status
 from serfmp.agent.handler_assignment import HandlerAssignment
 from serfmp.agent.pinned_code import pin_code
 from serfmp.agent.report_relay import ReportRelay
+from serfmp.agent.roles import ROLES, Descriptors, Role
 from serfmp.agent.watchdog import CHECK_INTERVAL, CHECK_OFFSET, OWN_LATENESS, Watchdog
 from serfmp.errors import UserError
-from serfmp.model import plain
-from serfmp.model.handler_specs import HandlerSpec
 from serfmp.model.requests import HandlersRequest
 from serfmp.process import frames, heartbeat, table
-from serfmp.process.child import EXIT_DO_NOT_RESTART, ROLES
+from serfmp.process.child import EXIT_DO_NOT_RESTART
 from serfmp.process.orphans import end_orphans, reap_orphans
 from serfmp.process.resources import describe_shortage
 from serfmp.system.host import trim_heap
@@ -32,16 +31,11 @@ from serfmp.system.host import trim_heap
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
 
+    from serfmp.agent.logs.log_hub import AgentLog
     from serfmp.agent.runtime_directory import RuntimeDirectory
-    from serfmp.agent.supervisor import Supervisor
-    from serfmp.model.requests import Request
-
-SAVED_STATE: Final = ("journal", "ledger")
-"""Names of the descriptors of shared memory that holds a process's state for its successor."""
-
-STOP_ORDER: Final = (frozenset({"rpc", "worker", "mdns"}), frozenset({"gossip", "detector"}), frozenset({"logger"}))
-"""Roles that stop together. Gossip and detector outlive the first ones, so that clients get their answers and peers
-their acks, and the logger writes the last lines of all others."""
+    from serfmp.config.settings import AgentConfig
+    from serfmp.model.questions import AnswerT, Body, Callback, Question
+    from serfmp.process.loop import Loop
 
 STOP_GRACE: Final = 1.0
 """Seconds that processes without scripts get to complete their work."""
@@ -50,19 +44,40 @@ STOP_MARGIN: Final = 4.0
 """Seconds beyond the grace period of scripts after which the remaining processes are killed."""
 
 
+class Agent(Protocol):
+    """What the table needs of the supervisor."""
+
+    config: AgentConfig
+    started: bool
+    """Whether all processes have been ready once."""
+
+    def on_started(self) -> None:
+        """Go on with the start: all processes are ready."""
+
+    def on_frame(self, process: Process, frame: frames.Frame) -> None:
+        """Handle a frame that does not concern the table."""
+
+    def fail_start(self, text: str) -> None:
+        """Stop the agent, because it could not start."""
+
+    def fail(self, text: str) -> None:
+        """Stop the agent, because it cannot run without a process."""
+
+
 class ProcessTable:
     """All processes of an agent but the supervisor, in the order in which they start."""
 
-    def __init__(self, agent: Supervisor) -> None:
+    def __init__(self, agent: Agent, loop: Loop, log_hub: AgentLog) -> None:
         self._agent = agent
-        self._loop = agent.loop
+        self._loop = loop
+        self._log_hub = log_hub
+        self._log = log_hub.log
         self._processes: list[Process] = []
         self.assignment = HandlerAssignment(agent.config.workers)
         self.is_stopping = False
-        self._to_stop = list(STOP_ORDER)
-        self._stopping: frozenset[str] = frozenset()
-        """Roles that are stopping now."""
-        self._requests: dict[int, tuple[str, frames.Request, Callable[[Any, str], None]]] = {}
+        self._stop_stage = -1
+        """Stage of the roles that are stopping now."""
+        self._requests: dict[int, tuple[str, frames.Request, Callback[Body]]] = {}
         """Own requests without an answer: the name of the process, the frame, and the callback."""
         self._last_request = 0
         self._runtime: RuntimeDirectory
@@ -83,23 +98,20 @@ class ProcessTable:
 
     # --- start --------------------------------------------------------------------------------------------------------
 
-    def start(self, runtime: RuntimeDirectory, roles: Mapping[str, dict[str, int]]) -> None:
+    def start(self, runtime: RuntimeDirectory, roles: Mapping[str, Descriptors]) -> None:
         """Start the workers and these roles, with the descriptors that they inherit. Raise `UserError` if one fails."""
         self._runtime = runtime
         self._page_descriptor = heartbeat.create()
         self._page = heartbeat.HeartbeatPage(self._page_descriptor)
         self._loop.phase = self._page.phase + CHECK_OFFSET
-        self.watchdog = Watchdog(self._page, self._agent.log)
-        self._relay = ReportRelay(self._loop, self._page, self._processes, self._agent.log_hub)
+        self.watchdog = Watchdog(self._page, self._log)
+        self._relay = ReportRelay(self._loop, self._page, self._processes, self._log_hub)
         if warning := table.size_warning():
-            self._agent.log("WARN", warning)
+            self._log("WARN", warning)
         for role, descriptors in roles.items():
             self._add(role, 0, descriptors)
         self._add_workers()
-        for handlers in self.assignment.handlers.values():
-            # msgspec creates its decoder with the first handler. This way, all workers share the memory of one.
-            HandlerSpec.from_plain(handlers[0])
-        _prepare_forks({process.role for process in self._processes})
+        _prepare_forks([process.role for process in self._processes])
         for process in self._processes:
             self._start(process)
         self._loop.on_poll = self._note_lateness
@@ -108,34 +120,34 @@ class ProcessTable:
     def change_handlers(self, on_changed: Callable[[], None]) -> None:
         """Publish the assigned handlers, start the new workers, and call `on_changed()`."""
 
-        def start_workers(_value: Any, _error: str) -> None:
+        def start_workers(_value: None, _error: str) -> None:
             # Only now does the detector keep events for them.
             for process in [] if self.is_stopping else self._add_workers():
                 self._start(process)
             on_changed()
 
-        self.ask_detector(HandlersRequest(self.assignment.handlers), start_workers)
+        self.ask("detector", HandlersRequest(self.assignment.handlers), start_workers)
 
-    def _add(self, role: str, index: int, descriptors: dict[str, int]) -> Process:
+    def _add(self, role: str, index: int, descriptors: Descriptors) -> Process:
         process = Process(role, index, len(self._processes), {**descriptors, "heartbeat": self._page_descriptor})
+        if name := process.role.saved_state:
+            process.descriptors[name] = table.create(process.name if process.role.runs_scripts else name)
         self._processes.append(process)
         return process
 
     def _add_workers(self) -> list[Process]:
         """Add the workers that have handlers and are not in the table."""
         new = sorted(self.assignment.handlers.keys() - {process.name for process in self._processes})
-        return [self._add("worker", int(name.rpartition("-")[2]), {"ledger": table.create(name)}) for name in new]
+        return [self._add("worker", int(name.rpartition("-")[2]), {}) for name in new]
 
     def _start(self, process: Process) -> None:
         self._page.clear(process.slot)
-        saved = [process.descriptors[name] for name in SAVED_STATE if name in process.descriptors]
-        if saved and not restart_policy.may_recover(process):
+        if process.role.saved_state and not restart_policy.may_recover(process):
             text = f"{process.name} starts without the state of its predecessors, which ended too quickly"
-            self._agent.log("WARN", text)
-            for descriptor in saved:
-                table.erase(descriptor)
-        log_hub, config = self._agent.log_hub, self._agent.config
-        if process.role == "rpc":
+            self._log("WARN", text)
+            table.erase(process.descriptors[process.role.saved_state])
+        log_hub, config = self._log_hub, self._agent.config
+        if process.role.serves_clients:
             log_hub.rpc_feed.restart(log_hub.recent)
             log_hub.rpc_feed.set_readers(False)
         try:
@@ -148,8 +160,9 @@ class ProcessTable:
                 directory=str(self._runtime.bus),
                 public=str(self._runtime.public),
                 generations={other.name: other.generation for other in self._processes if other is not process},
-                config=config.to_plain(process.role),
-                handlers=tuple(self.assignment.handlers.get(process.name, ())),
+                config=config.to_plain(for_clients=process.role.serves_clients),
+                handlers=self.assignment.handlers.get(process.name, ()),
+                consumers=[other.name for other in self._processes if other.role.gets_events],
             )
         except OSError as error:
             if not self._agent.started:
@@ -169,16 +182,16 @@ class ProcessTable:
             if process is not without:
                 process.send(frame)
 
-    def ask_detector(self, request: Request, on_answer: Callable[[Any, str], None]) -> None:
-        """Send a request to the core; see `ask`."""
-        self.ask("detector", "core", plain.to_plain(request), on_answer)
-
-    def ask(self, name: str, kind: str, body: Any, on_answer: Callable[[Any, str], None]) -> None:
+    def ask(self, name: str, question: Question[AnswerT], on_answer: Callback[AnswerT]) -> None:
         """Send a request to a process. `on_answer(value, error)` gets the answer.
 
         A detector that is starting gets the request when it is ready, and again if its predecessor has ended before it
         answered. For any other process, both are errors.
         """
+        kind = type(question).__name__
+        self._forward(name, kind, question, lambda value, error: on_answer(question.read_answer(value), error))
+
+    def _forward(self, name: str, kind: str, body: Body, on_answer: Callback[Body]) -> None:
         process = self[name]
         is_ready = process.state is ProcessState.SERVING
         if not is_ready and name != "detector":
@@ -190,14 +203,14 @@ class ProcessTable:
         if is_ready:
             process.send(frame)
 
-    def _on_frame(self, process: Process, frame: Any) -> None:
+    def _on_frame(self, process: Process, frame: frames.Frame) -> None:
         match frame:
             case frames.Ready():
                 self._on_ready(process)
             case frames.Report():
                 self._relay.forward(frame)
             case frames.Request(number, kind, body, name) if name != "supervisor":
-                self.ask(name, kind, body, process.answer_to(number))
+                self._forward(name, kind, body, process.answer_to(number))
             case frames.Response(number, value, error):
                 if number in self._requests:
                     self._requests.pop(number)[2](value, error)
@@ -209,11 +222,11 @@ class ProcessTable:
         process.serving_since = time.monotonic()
         self._relay.table_changed = True
         if process.quick_crashes > restart_policy.RESTART_BUDGET:
-            self._agent.log("INFO", f"{process.name} has started again")
+            self._log("INFO", f"{process.name} has started again")
         for name, frame, _on_answer in self._requests.values():
             if name == process.name:
                 process.send(frame)
-        if process.role == "detector" and not restart_policy.may_recover(process):
+        if process.name == "detector" and not restart_policy.may_recover(process):
             # It does not know the last change of the handlers.
             self.change_handlers(lambda: None)
         if not self._agent.started and all(other.state is ProcessState.SERVING for other in self._processes):
@@ -235,9 +248,9 @@ class ProcessTable:
         reap_orphans(self._pids())
         process.last_end = process.kill_reason or describe_status(status)
         self._relay.publish_end(process)
-        if process.role == "worker":
+        if process.role.runs_scripts:
             self._end_scripts_of(process)
-        if process.role != "detector":
+        if process.name != "detector":
             for number in [number for number, (name, *_) in self._requests.items() if name == process.name]:
                 self._requests.pop(number)[2](None, f"{process.name} has ended")
         if self.is_stopping:
@@ -261,10 +274,10 @@ class ProcessTable:
             ended = end_orphans(self._pids())
         except OSError as error:
             text = f"{worker.name} may have left running scripts behind, which were not killed: "
-            self._agent.log("ERR", text + describe_shortage(error))
+            self._log("ERR", text + describe_shortage(error))
             return
         if ended and not self.is_stopping:
-            self._agent.log("WARN", f"{worker.name} left {ended} running scripts behind; they were killed")
+            self._log("WARN", f"{worker.name} left {ended} running scripts behind; they were killed")
 
     def _restart(self, process: Process, reason: str) -> None:
         """Start the next generation, now or after a delay, or stop the agent."""
@@ -275,9 +288,9 @@ class ProcessTable:
         delay = restart_policy.restart_delay(process)
         if process.quick_crashes <= restart_policy.RESTART_BUDGET:
             when = f" in {delay:.1f} s" if delay else ""
-            self._agent.log("WARN", f"{process.name} {reason}; starting generation {process.generation + 1}{when}")
+            self._log("WARN", f"{process.name} {reason}; starting generation {process.generation + 1}{when}")
         elif process.quick_crashes == restart_policy.RESTART_BUDGET + 1:
-            self._agent.log("ERR", f"{process.name} {failures}; the agent goes on without it and keeps trying")
+            self._log("ERR", f"{process.name} {failures}; the agent goes on without it and keeps trying")
         if delay:
             self._loop.call_later(delay, lambda: None if self.is_stopping else self._start(process))
         else:
@@ -317,7 +330,7 @@ class ProcessTable:
                     self._is_runtime_lost = True
                     place = self._runtime.path
                     text = f"the runtime directory '{place}' was removed and cannot be created again: {error}"
-                    self._agent.log("ERR", text)
+                    self._log("ERR", text)
                 return
             lost = [detector, self["rpc"]]
         elif detector.state is ProcessState.SERVING and not self._runtime.has_sockets_of(detector.generation):
@@ -336,36 +349,38 @@ class ProcessTable:
         self._stop_next()
 
     def _stop_next(self) -> None:
-        """Stop the roles that are next in `STOP_ORDER` when the previous ones have ended."""
-        running = {process.role for process in self._processes if process.running}
-        while self._to_stop and not running & self._stopping:
-            self._stopping = self._to_stop.pop(0)
-            if not self._to_stop:
-                self._agent.log("INFO", "shutdown complete")
-                self._agent.log_hub.end()
+        """Stop the roles of the next stage when those of the previous one have ended."""
+        running = {process.role.stop_stage for process in self._processes if process.running}
+        last = max(role.stop_stage for role in ROLES.values())
+        while self._stop_stage < last and self._stop_stage not in running:
+            self._stop_stage += 1
+            if self._stop_stage == last:
+                self._log("INFO", "shutdown complete")
+                self._log_hub.end()
             for process in self._processes:
-                if process.role in self._stopping:
-                    has_scripts = process.role == "worker"
-                    process.send(frames.Stop(self._agent.config.script_grace if has_scripts else STOP_GRACE))
+                if process.role.stop_stage == self._stop_stage:
+                    grace = self._agent.config.script_grace if process.role.runs_scripts else STOP_GRACE
+                    process.send(frames.Stop(grace))
         if not running:
             self._loop.stop()
 
     def _kill_remaining(self, limit: float) -> None:
         for process in self._processes:
             if process.running:
-                self._agent.log("WARN", f"{process.name} did not stop within {limit:.0f} s and was killed")
+                self._log("WARN", f"{process.name} did not stop within {limit:.0f} s and was killed")
                 process.signal(signal.SIGKILL)
         # A process that hangs in the kernel outlives SIGKILL.
         self._loop.call_later(STOP_GRACE, self._loop.stop)
 
 
-def _prepare_forks(roles: set[str]) -> None:
+def _prepare_forks(roles: list[Role]) -> None:
     """Import the modules of all roles, so that children share their memory, and return free memory to the system.
 
     `serfmp.cli.agent` has disabled the garbage collector until now.
     """
-    for role in sorted(roles):
-        importlib.import_module(ROLES[role])
+    for role in roles:
+        importlib.import_module(role.module)
+    frames.prepare_decoding()
     pin_code()
     trim_heap()
     gc.freeze()

@@ -14,19 +14,23 @@ import os
 import traceback
 from collections import deque
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from serfmp.agent.config_changes import describe_kept, describe_reloaded
 from serfmp.agent.handler_warnings import describe_withheld
 from serfmp.config.settings import SETTINGS
 from serfmp.errors import UserError
+from serfmp.model.questions import Body, Reloaded
 from serfmp.model.requests import TagsRequest
 from serfmp.wire.tags import encode_tags
 
 if TYPE_CHECKING:
-    from serfmp.agent.supervisor import Supervisor
+    from serfmp.agent.logs.log_hub import AgentLog
+    from serfmp.agent.service_manager import ServiceManager
     from serfmp.config.settings import AgentConfig
     from serfmp.config.source import ConfigSource
+    from serfmp.model.handler_specs import HandlerSpec
+    from serfmp.process.loop import Loop
 
 _RELOADED: Final = {"handlers", "rpc_tls_authorities", "rpc_tls_identity"} | {
     setting.field for setting in SETTINGS.values() if setting.reload and setting.field not in {"role", "tags"}
@@ -34,19 +38,43 @@ _RELOADED: Final = {"handlers", "rpc_tls_authorities", "rpc_tls_identity"} | {
 """Fields that a reload replaces. Of the tags it changes only those that the files changed, so that tags set while the
 agent ran stay."""
 
-Answer = Callable[[dict[str, Any]], None]
-"""Called with `ok` and `lines`, the output of the reload."""
+Answer = Callable[[Reloaded], None]
+
+
+class Change(NamedTuple):
+    """What a reload applies."""
+
+    fields: dict[str, Body]
+    """New values of fields of the configuration."""
+    tags: TagsRequest | None
+    handlers: tuple[HandlerSpec, ...] | None
+    """None if the workers need not get their handlers again."""
 
 
 class Reload:
-    """Reloads the configuration of `agent` when `request` is called."""
+    """Computes the change at each `request`, and calls `apply(change, on_applied)`.
 
-    def __init__(self, agent: Supervisor, source: ConfigSource) -> None:
-        self._agent = agent
+    `running()` returns the present configuration.
+    """
+
+    def __init__(
+        self,
+        loop: Loop,
+        source: ConfigSource,
+        log: AgentLog,
+        service: ServiceManager,
+        running: Callable[[], AgentConfig],
+        apply: Callable[[Change, Callable[[], None]], None],
+    ) -> None:
+        self._loop = loop
         self._source = source
-        self._started = agent.config
+        self._log = log
+        self._service = service
+        self._running = running
+        self._apply = apply
+        self._started = running()
         """The configuration at the start, before addresses were bound."""
-        self._given_tags = agent.config.tags
+        self._given_tags = self._started.tags
         """The tags in flags and files at the last reload, or at the start."""
         self._queue: deque[tuple[str, Answer | None]] = deque()
         """Reason and callback of the current reload and of those after it."""
@@ -58,52 +86,52 @@ class Reload:
             self._run()
 
     def _run(self) -> None:
-        agent = self._agent
         reason, answer = self._queue[0]
         lines: list[str] = []
 
         def output(text: str) -> None:
             lines.extend(text.split("\n"))
-            agent.terminal.output(text)
+            self._log.terminal.output(text)
 
         def finish(*, ok: bool) -> None:
-            agent.service.ready(agent.config)
+            self._service.ready(self._running())
             if answer is not None:
-                answer({"ok": ok, "lines": lines})
+                answer(Reloaded(ok, lines))
             self._queue.popleft()
             if self._queue:
-                agent.loop.call_soon(self._run)
+                self._loop.call_soon(self._run)
 
         def complete(changes: list[str]) -> None:
             for text in changes or ["nothing has changed"]:
                 output(f"Reloaded: {text}")
             finish(ok=True)
 
-        agent.service.reloading()
-        agent.terminal.output(reason)
-        agent.terminal.output("Reloading configuration...")
+        self._service.reloading()
+        self._log.terminal.output(reason)
+        self._log.terminal.output("Reloading configuration...")
         try:
             self._source.read()
             read = self._source.build(lambda text: output(text.removeprefix("==> ")))
-            withheld = set(describe_withheld(read)) - set(describe_withheld(agent.config))
+            withheld = set(describe_withheld(read)) - set(describe_withheld(self._running()))
             for warning in (*self._source.latest.warnings, *withheld):
                 lines.append(f"Warning: {warning}")
-                agent.log("WARN", warning)
-            self._apply(read, complete)
+                self._log.log("WARN", warning)
+            change, changes = self._compare(read)
+            self._apply(change, lambda: complete(changes))
         except UserError as error:
             output(str(error))
         except Exception as error:  # noqa: BLE001  the agent goes on with the configuration that it has
             for line in traceback.format_exc().splitlines():
-                agent.log("ERR", f"reload: {line}")
+                self._log.log("ERR", f"reload: {line}")
             output(f"Internal error: {type(error).__name__}: {error}; see the agent's log")
         else:
             return
         output("Failed to reload configs")
         finish(ok=False)
 
-    def _apply(self, read: AgentConfig, on_applied: Callable[[list[str]], None]) -> None:
-        """Use what a reload may change, then call `on_applied(changes)`. Raise `UserError` before any change."""
-        agent, running = self._agent, self._agent.config
+    def _compare(self, read: AgentConfig) -> tuple[Change, list[str]]:
+        """Return the change to a new configuration, and its description. Raise `UserError` if it is impossible."""
+        running = self._running()
         # The tags of a tags file change only over RPC.
         old = self._given_tags
         given = old if running.tags_file or read.tags_file else read.tags
@@ -117,18 +145,11 @@ class Reload:
         except UserError as error:
             raise UserError(f"Failed to update tags: {error}") from None
         changes = describe_reloaded(running, read, tags) + describe_kept(self._started, read)
-        agent.reconfigure({name: getattr(read, name) for name in _RELOADED} | {"load_id": os.urandom(8).hex()})
         self._given_tags = given
         self._source.apply_reload()
-        if request.set or request.delete:
-            agent.processes.ask_detector(request, self._on_tags_changed)
+        fields = {name: getattr(read, name) for name in _RELOADED} | {"load_id": os.urandom(8).hex()}
         # Workers render all files again when they get their handlers.
-        if read.handlers == running.handlers and not any(spec.template for spec in read.handlers):
-            on_applied(changes)
-        else:
-            agent.processes.assignment.assign(read.handlers)
-            agent.processes.change_handlers(lambda: on_applied(changes))
-
-    def _on_tags_changed(self, _value: Any, error: str) -> None:
-        if error:
-            self._agent.terminal.output(f"Failed to update tags: {error}")
+        is_same = read.handlers == running.handlers and not any(spec.template for spec in read.handlers)
+        return Change(
+            fields, request if request.set or request.delete else None, None if is_same else read.handlers
+        ), changes

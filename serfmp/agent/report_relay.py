@@ -50,15 +50,13 @@ class ReportRelay:
     def publish_start(self, process: Process) -> None:
         """Publish the start of a generation."""
         self.table_changed = True
-        body = {"name": process.name, "pid": process.pid, "generation": process.generation}
-        self._reporter.publish("process.started", body)
+        self._reporter.publish("process.started", _identify(process))
 
     def publish_end(self, process: Process) -> None:
         """Publish the end of a generation, with the reason in `last_end`."""
         self.table_changed = True
         self._reporter.metrics.counters[f"serfmp.process.ended.{process.name}"] += 1
-        body = {"name": process.name, "pid": process.pid, "generation": process.generation, "reason": process.last_end}
-        self._reporter.publish("process.ended", body)
+        self._reporter.publish("process.ended", {**_identify(process), "reason": process.last_end})
 
     def forward(self, report: frames.Report) -> None:
         """Queue the report of another process."""
@@ -74,7 +72,7 @@ class ReportRelay:
     def _offer(self, frame: frames.Frame) -> bool:
         """Send a frame to rpc. Return False if it is not ready or reads too slowly."""
         return any(
-            process.role == "rpc" and process.state is ProcessState.SERVING and process.offer(frame)
+            process.role.serves_clients and process.state is ProcessState.SERVING and process.offer(frame)
             for process in self._processes
         )
 
@@ -84,10 +82,10 @@ class ReportRelay:
         if self.table_changed and self._offer(frames.ProcessList(self._table())):
             self.table_changed = False
 
-    def _table(self) -> list[list[object]]:
-        own = [SELF, os.getpid(), 1, ProcessState.SERVING.value, -1, self._started_at, 0, ""]
+    def _table(self) -> list[frames.ProcessRow]:
+        own = frames.ProcessRow(SELF, os.getpid(), 1, ProcessState.SERVING.value, -1, self._started_at, 0, "")
         return [own] + [
-            [
+            frames.ProcessRow(
                 process.name,
                 process.pid if process.running else 0,
                 process.generation,
@@ -96,6 +94,10 @@ class ReportRelay:
                 process.started_at,
                 process.restarts,
                 process.last_end,
-            ]
+            )
             for process in self._processes
         ]
+
+
+def _identify(process: Process) -> dict[str, str | int]:
+    return {"name": process.name, "pid": process.pid, "generation": process.generation}

@@ -36,9 +36,6 @@ RESTART_BUDGET: Final[
 ] = 8
 """Maximum number of restarts of a process in a row, each right after its start."""
 
-ESSENTIAL: Final = frozenset({"gossip", "detector"})
-"""Roles without which the agent stops."""
-
 RESTART_DELAY: Final = 0.1
 """Seconds before the second quick restart, doubled for each further one."""
 
@@ -71,7 +68,7 @@ def may_recover(process: Process) -> bool:
 
 def is_exhausted(process: Process) -> bool:
     """Return whether the agent must stop because it cannot keep this process running."""
-    return process.role in ESSENTIAL and process.quick_crashes > RESTART_BUDGET
+    return process.role.is_essential and process.quick_crashes > RESTART_BUDGET
 
 
 def restart_delay(process: Process) -> float:

@@ -9,49 +9,69 @@ All hosts may have the same list. The first one to start then reaches only itsel
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from serfmp.model.requests import JoinRequest
 
 if TYPE_CHECKING:
-    from serfmp.agent.supervisor import Supervisor
+    from collections.abc import Callable
+
+    from serfmp.agent.process_table import ProcessTable
+    from serfmp.config.settings import AgentConfig
+    from serfmp.process.loop import Loop
 
 
 class RetryJoin:
-    """Joins after `start`, until the agent leaves or stops."""
+    """Joins after `start`, until `stop`. Calls `give_up()` when the attempts are used up."""
 
-    def __init__(self, agent: Supervisor) -> None:
-        self._agent = agent
+    def __init__(
+        self,
+        loop: Loop,
+        config: AgentConfig,
+        processes: ProcessTable,
+        log: Callable[[str, str], None],
+        give_up: Callable[[], None],
+    ) -> None:
+        self._loop = loop
+        self._config = config
+        self._processes = processes
+        self._log = log
+        self._give_up = give_up
+        self._is_stopped = False
         self._failures = 0
         self._is_alone = False
         """Whether only the local node answered. This can go on forever, so only the first such attempt is logged."""
 
     def start(self) -> None:
         """Join, if there are addresses."""
-        config = self._agent.config
-        if not config.retry_join or self._agent.is_ending:
+        config = self._config
+        if not config.retry_join or self._is_stopped:
             return
         if not self._is_alone:
-            self._agent.log("INFO", f"Joining cluster...(replay: {str(config.replay_on_join).lower()})")
+            self._log("INFO", f"Joining cluster...(replay: {str(config.replay_on_join).lower()})")
         request = JoinRequest(config.retry_join, config.replay_on_join, needs_others=True)
-        self._agent.processes.ask_detector(request, self._on_joined)
+        self._processes.ask("detector", request, self._on_joined)
 
-    def _on_joined(self, reached: Any, error: str) -> None:
-        if self._agent.is_ending:
+    def stop(self) -> None:
+        """Make no further attempt."""
+        self._is_stopped = True
+
+    def _on_joined(self, reached: int | None, error: str) -> None:
+        if self._is_stopped:
             return
         if reached:
-            self._agent.log("INFO", f"Join completed. Synced with {reached} initial agents")
+            self._log("INFO", f"Join completed. Synced with {reached} initial agents")
             return
-        interval, limit = self._agent.config.retry_interval, self._agent.config.retry_max_attempts
+        interval, limit = self._config.retry_interval, self._config.retry_max_attempts
         if error:
             self._failures += 1
             if limit and self._failures > limit:
-                self._agent.log("ERR", "maximum retry join attempts made, exiting")
-                self._agent.stop(1)
+                self._log("ERR", "maximum retry join attempts made, exiting")
+                self._give_up()
                 return
-            self._agent.log("WARN", f"Join failed: {error}, retrying in {interval:g}s")
+            self._log("WARN", f"Join failed: {error}, retrying in {interval:g}s")
         elif not self._is_alone:
             text = f"Only this agent itself answered; trying every {interval:g}s until another member does"
-            self._agent.log("INFO", text)
+            self._log("INFO", text)
         self._is_alone = not error
-        self._agent.loop.call_later(interval, self.start)
+        self._loop.call_later(interval, self.start)

@@ -14,8 +14,7 @@ import os
 import signal
 import time
 import traceback
-from contextlib import ExitStack
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from msgspec import structs
 
@@ -27,14 +26,16 @@ from serfmp.agent.logs.terminal import Terminal
 from serfmp.agent.process_table import ProcessTable
 from serfmp.agent.reload import Reload
 from serfmp.agent.retry_join import RetryJoin
+from serfmp.agent.roles import Binder
 from serfmp.agent.runtime_directory import RuntimeDirectory, lock_snapshot
 from serfmp.agent.service_manager import ServiceManager
 from serfmp.agent.signals import SignalReceiver
-from serfmp.agent.sockets import advertised_address, bind_gossip, listen_for_metrics, listen_for_rpc
+from serfmp.agent.sockets import advertised_address
 from serfmp.config.interfaces import ANY_HOSTS
 from serfmp.errors import UserError
+from serfmp.model.questions import Body, Callback, DumpMetrics, ReloadConfig, Reloaded, ShowConfig
 from serfmp.model.requests import AddressRequest, JoinRequest, LeaveRequest
-from serfmp.process import frames, table
+from serfmp.process import frames
 from serfmp.process.loop import Loop
 from serfmp.process.resources import describe_shortage, descriptor_warning
 from serfmp.system.children import become_subreaper
@@ -43,7 +44,7 @@ from serfmp.wire.address import Networks, to_text
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
-    from serfmp.agent.reload import Answer
+    from serfmp.agent.reload import Answer, Change
     from serfmp.agent.sockets import ListeningSocket
     from serfmp.config.settings import AgentConfig
     from serfmp.config.source import ConfigSource
@@ -88,19 +89,16 @@ class Supervisor:
         self.started = False
         """Whether all processes have been ready once."""
         self.log_hub = AgentLog(self.loop, config)
+        self.log = self.log_hub.log
         self.terminal = self.log_hub.terminal
         self._errors = Terminal(self.loop, config, descriptor=2)
         self.service = ServiceManager(self.loop, os.environ, self.log)
-        self.processes = ProcessTable(self)
+        self.processes = ProcessTable(self, self.loop, self.log_hub)
         self._source = source
-        self._reload = Reload(self, source)
-        self._retry_join = RetryJoin(self)
+        self._reload = Reload(self.loop, source, self.log_hub, self.service, lambda: self.config, self._apply)
+        self._retry_join = RetryJoin(self.loop, config, self.processes, self.log, lambda: self.stop(1))
         self._exit_code = 1
-        self._rpc = rpc
-        self._sockets = ExitStack()
-        """Closes the sockets, then removes the paths of unix sockets."""
-        if rpc is not None:
-            self._sockets.callback(rpc.close)
+        self._binder = Binder(config, self.log_hub, rpc)
         self._runtime: RuntimeDirectory | None = None
         self._is_running = False
         """Whether the start is complete, joins included."""
@@ -108,34 +106,47 @@ class Supervisor:
         self._reload_after_start = False
         self._signaled_at = 0.0
 
-    def log(self, level: str, text: str) -> None:
-        """Write a line to the agent's log."""
-        self.log_hub.write(level, "agent", text)
-
     @property
     def is_ending(self) -> bool:
         """Whether the agent leaves or stops."""
         return self._is_leaving or self.processes.is_stopping
 
-    def reconfigure(self, fields: Mapping[str, Any], sender: Process | None = None) -> None:
+    def reconfigure(self, fields: Mapping[str, Body], sender: Process | None = None) -> None:
         """Use other values of these fields of the configuration, here and in all processes but the sender."""
         self.config = self.config.changed(fields)
         self.log_hub.set_level(self.config.log_level)
         for process in self.processes:
             if process is not sender:
-                plain = self.config.to_plain(process.role)
+                plain = self.config.to_plain(for_clients=process.role.serves_clients)
                 process.send(frames.Reconfigure({name: plain[name] for name in fields if name in plain}))
+
+    def _apply(self, change: Change, on_applied: Callable[[], None]) -> None:
+        """Apply the change of a reload."""
+        self.reconfigure(change.fields)
+        if change.tags is not None:
+            self.processes.ask("detector", change.tags, self._on_tags_changed)
+        if change.handlers is None:
+            on_applied()
+        else:
+            self.processes.assignment.assign(change.handlers)
+            self.processes.change_handlers(on_applied)
+
+    def _on_tags_changed(self, _value: None, error: str) -> None:
+        if error:
+            self.terminal.output(f"Failed to update tags: {error}")
 
     # --- start --------------------------------------------------------------------------------------------------------
 
     def start(self) -> None:
         """Bind the sockets and start all processes; `loop` must run afterwards. Raise `UserError` or OSError."""
         self.terminal.output("Starting Serf agent...")
-        self.config = self.config.changed({"load_id": os.urandom(8).hex()})
         self._runtime = RuntimeDirectory(self.config)
         if self.config.snapshot_path:
             self._snapshot_lock = lock_snapshot(self.config.snapshot_path)
-        roles = self._bind_sockets()
+        roles = self._binder.bind_all()
+        self.terminal.output("Starting Serf agent RPC...")
+        address = advertised_address(self.config.bind_host, self.config.advertise_host)
+        self.config = structs.replace(self._binder.config, advertise_address=address, load_id=os.urandom(8).hex())
         self._check_own_network()
         become_subreaper()
         self._signals = SignalReceiver(self.loop, self._on_signal)
@@ -145,42 +156,6 @@ class Supervisor:
         is_chosen = self.config.bind_host in ANY_HOSTS and not self.config.advertise_host
         AddressWatch(self.loop, self.config.advertise_address, self.log, self._advertise if is_chosen else None)
         self.loop.call_later(START_LIMIT, self._check_start)
-
-    def _bind_sockets(self) -> dict[str, dict[str, int]]:
-        """Bind all sockets, and put their addresses into the configuration.
-
-        Return the roles that the configuration demands, with the descriptors that they inherit.
-        """
-        config = self.config
-        gossip = bind_gossip(config.bind_host, config.bind_port)
-        rpc = self._rpc
-        if rpc is None:
-            rpc = listen_for_rpc(config.rpc_addr)
-            self._sockets.callback(rpc.close)
-        roles = {
-            "gossip": {"udp": gossip.udp.fileno(), "tcp": gossip.tcp.fileno()},
-            "detector": {"journal": table.create("journal")},
-            "rpc": {"rpc": rpc.socket.fileno(), "feed": self.log_hub.rpc_feed.reader.fileno()},
-        }
-        if config.metrics_addr:
-            metrics = listen_for_metrics(config.metrics_addr)
-            self._sockets.callback(metrics.close)
-            roles["rpc"]["metrics"] = metrics.socket.fileno()
-        for opened in (rpc.socket, gossip.udp, gossip.tcp):
-            self._sockets.enter_context(opened)
-        if config.discover:
-            roles["mdns"] = {}
-        if self.log_hub.logger_feed is not None:
-            roles["logger"] = {"lines": self.log_hub.logger_feed.reader.fileno()}
-        self.terminal.output("Starting Serf agent RPC...")
-        self.config = structs.replace(
-            config,
-            bind_port=gossip.port,
-            advertise_port=config.advertise_port or gossip.port,
-            advertise_address=advertised_address(gossip.host, config.advertise_host),
-            rpc_addr=rpc.address,
-        )
-        return roles
 
     def _check_own_network(self) -> None:
         allowed, own = self.config.allowed_networks, self.config.advertise_address
@@ -195,9 +170,9 @@ class Supervisor:
         """Advertise another address, because the host has lost the one chosen before."""
         self.config = structs.replace(self.config, advertise_address=address)
         self._check_own_network()
-        self.processes.ask_detector(AddressRequest(address), lambda _value, _error: None)
+        self.processes.ask("detector", AddressRequest(address), lambda _value, _error: None)
         for process in self.processes:
-            if process.role == "mdns":
+            if process.name == "mdns":
                 process.kill("the advertised address has changed")
 
     def _log_start(self) -> None:
@@ -240,11 +215,11 @@ class Supervisor:
             replay = str(config.replay_on_join).lower()
             self.terminal.output(f"Joining cluster...(replay: {replay})")
             self.log("INFO", f"joining: [{' '.join(config.start_join)}] replay: {replay}")
-            self.processes.ask_detector(JoinRequest(config.start_join, config.replay_on_join), self._on_joined)
+            self.processes.ask("detector", JoinRequest(config.start_join, config.replay_on_join), self._on_joined)
         else:
             self._complete_start()
 
-    def _on_joined(self, reached: Any, error: str) -> None:
+    def _on_joined(self, reached: int | None, error: str) -> None:
         if self.is_ending:
             return
         if error:
@@ -269,7 +244,7 @@ class Supervisor:
 
     # --- frames of other processes ------------------------------------------------------------------------------------
 
-    def on_frame(self, process: Process, frame: Any) -> None:
+    def on_frame(self, process: Process, frame: frames.Frame) -> None:
         """Handle a frame of a process."""
         match frame:
             case frames.Request(number, kind):
@@ -285,11 +260,13 @@ class Supervisor:
                     self.log("WARN", "Serf shutdown detected, quitting")
                 self.stop(0)
 
-    def _respond(self, kind: str, answer: Callable[[Any, str], None]) -> None:
+    def _respond(self, kind: str, answer: Callback[Body]) -> None:
         try:
-            if kind == "config":
+            if kind in {ShowConfig.__name__, "config"}:  # TRANSITION
                 answer(self._source.rows(self.config), "")
-            elif kind == "reload":
+            elif kind == "reload":  # TRANSITION
+                self._reload_for(lambda result: answer(result._asdict(), ""))
+            elif kind == ReloadConfig.__name__:
                 self._reload_for(lambda result: answer(result, ""))
         except Exception as error:  # noqa: BLE001  no request may end the agent
             for line in traceback.format_exc().splitlines():
@@ -298,9 +275,9 @@ class Supervisor:
 
     def _reload_for(self, answer: Answer) -> None:
         if not self._is_running:
-            answer({"ok": False, "lines": ["the agent is starting; try again"]})
+            answer(Reloaded(False, ["the agent is starting; try again"]))
         elif self.is_ending:
-            answer({"ok": False, "lines": ["the agent is stopping"]})
+            answer(Reloaded(False, ["the agent is stopping"]))
         else:
             self._reload.request("Asked to reload", answer)
 
@@ -316,11 +293,12 @@ class Supervisor:
         self.service.stopping("Leaving the cluster")
         self.log("INFO", "requesting graceful leave from Serf")
         self._is_leaving = True
-        self.processes.ask_detector(LeaveRequest(), self._on_left)
+        self._retry_join.stop()
+        self.processes.ask("detector", LeaveRequest(), self._on_left)
         limit = 2 * self.config.broadcast_timeout + LEAVE_MARGIN
         self.loop.call_later(limit, lambda: self._on_leave_timeout(limit))
 
-    def _on_left(self, _value: Any, error: str) -> None:
+    def _on_left(self, _value: None, error: str) -> None:
         if error:
             self.terminal.output(f"Error: {error}")
         else:
@@ -336,6 +314,7 @@ class Supervisor:
         if self.processes.is_stopping:
             return
         self._exit_code = exit_code
+        self._retry_join.stop()
         self.terminal.release()
         self.service.stopping("Shutting down")
         self.log("INFO", "requesting serf shutdown")
@@ -348,7 +327,7 @@ class Supervisor:
         for process in self.processes:
             process.signal(signal.SIGKILL)
         # Before any file is touched: while a disk hangs, the next agent can already bind the ports.
-        self._sockets.close()
+        self._binder.close()
         if self._runtime is not None:
             self._runtime.release()
         self.terminal.drain(1.0)
@@ -362,7 +341,7 @@ class Supervisor:
             case signal.SIGCHLD:
                 self.processes.reap()
             case signal.SIGUSR1:
-                self.processes.ask("rpc", "metrics", None, lambda text, _error: self._errors.raw(text or ""))
+                self.processes.ask("rpc", DumpMetrics(), lambda text, _error: self._errors.raw(text or ""))
             case signal.SIGHUP if not self._is_running and not self.processes.is_stopping:
                 self._reload_after_start = True
             case signal.SIGHUP if not self.is_ending:

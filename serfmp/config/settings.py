@@ -21,6 +21,7 @@ from serfmp.errors import UserError
 
 if TYPE_CHECKING:
     from serfmp.model.handler_specs import HandlerSpec
+    from serfmp.model.questions import Body
 
 DEFAULT_PORT: Final = 7946
 """Port for gossip (docs/protocol/agent.md, Flags, keys, defaults)."""
@@ -38,8 +39,8 @@ SYSLOG_FACILITIES: Final = {
 }
 """Facilities of syslog with their numbers."""
 
-_ONLY_FOR_RPC: Final = ("handlers", "rpc_tls_authorities", "rpc_tls_identity")
-"""Fields of the configuration that the supervisor sends to no other process."""
+_FOR_CLIENTS: Final = ("handlers", "rpc_tls_authorities", "rpc_tls_identity")
+"""Fields of the configuration that the supervisor sends only to rpc."""
 
 Texts = tuple[str, ...]
 Tags = dict[str, str]
@@ -334,16 +335,13 @@ class AgentConfig(Struct, frozen=True):
         """Return a text without secrets."""
         return f"AgentConfig(node={self.node!r})"
 
-    def to_plain(self, role: str = "rpc") -> dict[str, Any]:
-        """Return a map for msgpack, for a process of this role. Only rpc gets handlers and certificates."""
-        plain = structs.asdict(self)
-        del plain["event_handlers"]
-        if role == "rpc":
-            return {**plain, "handlers": [spec.to_plain() for spec in self.handlers]}
-        return {name: value for name, value in plain.items() if name not in _ONLY_FOR_RPC}
+    def to_plain(self, *, for_clients: bool = True) -> "dict[str, Body]":
+        """Return the fields for another process. Only one that serves clients needs handlers and certificates."""
+        withheld = ("event_handlers", *(() if for_clients else _FOR_CLIENTS))
+        return {name: value for name, value in structs.asdict(self).items() if name not in withheld}
 
     def changed(self, fields: Mapping[str, Any]) -> Self:
-        """Return a copy with other values of these fields, which may be those of `to_plain`. Lists become tuples."""
+        """Return a copy with other values of these fields, which may have come in a frame. Lists become tuples."""
         values = {name: tuple(value) if isinstance(value, list) else value for name, value in fields.items()}
         if values.get("handlers") and isinstance(values["handlers"][0], dict):
             from serfmp.model.handler_specs import HandlerSpec  # commands that import this module need no handlers

@@ -23,7 +23,6 @@ import zmq
 
 from serfmp.bound import Bound
 from serfmp.detector.guarded_request import pass_request
-from serfmp.model import plain
 from serfmp.model.events import Event, HandlersChanged, MemberEvent
 from serfmp.process import frames
 from serfmp.process.endpoints import CHANNEL_HWM, make_socket
@@ -115,7 +114,7 @@ class Hub:
 
     def publish_member(self, member: Member) -> None:
         """Send a new or changed row of the member table."""
-        self._publish(member.name, frames.MemberRow(plain.to_plain(member)))
+        self._publish(member.name, frames.MemberRow(member))
 
     def publish_removal(self, name: str) -> None:
         """Remove a row from the consumers' copies of the member table."""
@@ -206,7 +205,7 @@ class Hub:
             consumer.last_examined = event.sequence
             if is_wanted(event, consumer.filter):
                 in_flight.append(event.sequence)
-                wanted.append(plain.to_plain(event))
+                wanted.append(event)
                 if isinstance(event, HandlersChanged):
                     consumer.last_change = event.sequence
         return [
@@ -249,7 +248,7 @@ class Hub:
             self._send(consumer, [frames.Events([])])  # shows the consumer that it is connected
             return
         # A row that changes before its slice is sent follows again after the snapshot.
-        consumer.snapshot = _slices(map(plain.to_plain, self._core.members()))
+        consumer.snapshot = _slices(self._core.members())
         if self._state is not None:
             consumer.before_events[""] = self._state
         self.send_snapshots()
@@ -315,7 +314,7 @@ def is_wanted(event: Event | HandlersChanged, patterns: frozenset[str]) -> bool:
     return label in patterns or (not isinstance(event, MemberEvent) and f"{label}:{event.name}" in patterns)
 
 
-def _slices(rows: Iterable[Any]) -> Iterator[frames.MemberRows]:
+def _slices(rows: Iterable[Member]) -> Iterator[frames.MemberRows]:
     """Split the member table into frames; an empty table gives one empty frame."""
     rows = iter(rows)
     first, current = True, list(islice(rows, ROWS_PER_SLICE))

@@ -90,7 +90,7 @@ class Worker:
         # A ledger that was erased does not know which numbers have been used: each generation begins with higher ones.
         first = (child.generation << 40) + child.start.index % NUMBER_STEP
         self._table = Table(child.descriptors["ledger"])
-        self._ledger = Ledger(self._table, first, map(HandlerSpec.from_plain, child.start.handlers))
+        self._ledger = Ledger(self._table, first, child.start.handlers)
         self._input_limit = min(INPUT_LIMIT, self._table.capacity // 8)
         """Less than `INPUT_LIMIT` only if a limit of file size makes the table small."""
         self._lanes = Lanes()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import socket
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Final
 
 from serfmp.process.loop import Loop
 
@@ -15,15 +15,15 @@ SHORTAGE_PAUSE: Final = 0.1
 class Listener:
     """Calls `on_connection(socket, address)` for each connection to a listening socket.
 
-    If the process has no descriptor or memory left, `on_shortage(error)` is called. Connections then wait in the
-    kernel's queue, and the loop must not be woken for them.
+    The address begins with host and port; on a unix socket it means nothing. If the process has no descriptor or memory
+    left, `on_shortage(error)` is called. Connections then wait in the kernel's queue and do not wake the loop.
     """
 
     def __init__(
         self,
         loop: Loop,
         listener: socket.socket,
-        on_connection: Callable[[socket.socket, Any], None],
+        on_connection: Callable[[socket.socket, tuple[str, int]], None],
         on_shortage: Callable[[OSError], None] | None = None,
         *,
         per_iteration: int,

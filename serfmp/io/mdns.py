@@ -12,14 +12,13 @@ Each address is joined once, through the supervisor. If that fails, it is tried 
 
 from __future__ import annotations
 
-from typing import Annotated, Any, Final
+from typing import Annotated, Final
 
 from serfmp.bound import Bound
 from serfmp.config.interfaces import list_addresses
 from serfmp.errors import system_error_text
 from serfmp.io.mdns_link import Link
 from serfmp.io.mdns_messages import Service
-from serfmp.model import plain
 from serfmp.model.requests import JoinRequest
 from serfmp.process import frames
 from serfmp.process.child import Child
@@ -116,9 +115,9 @@ class Discovery:
 
     def _join_first(self) -> None:
         request = JoinRequest((self._waiting[0],), self._child.config.replay_on_join)
-        self._child.request("detector", "core", self._on_joined, plain.to_plain(request))
+        self._child.request("detector", request, self._on_joined)
 
-    def _on_joined(self, _reached: Any, error: str) -> None:
+    def _on_joined(self, _reached: int | None, error: str) -> None:
         address = self._waiting.pop(0)
         if error:
             self._failed.add(address)

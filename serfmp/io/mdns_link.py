@@ -12,7 +12,7 @@ from __future__ import annotations
 import socket
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
-from typing import Any, Final
+from typing import Final
 
 from serfmp.config.interfaces import list_addresses
 from serfmp.io.mdns_messages import Service
@@ -87,8 +87,9 @@ class Link:
                 self._on_found(address)
 
 
-def _receive(sock: socket.socket) -> tuple[bytes, Any]:
+def _receive(sock: socket.socket) -> tuple[bytes, tuple[str, int, int, int]]:
+    """Return a packet and its sender. With IPv4 the sender has only host and port."""
     try:
         return sock.recvfrom(PACKET_SIZE)
     except OSError:
-        return b"", None
+        return b"", ("", 0, 0, 0)

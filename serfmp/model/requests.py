@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-import msgspec
+from serfmp.model.questions import Body, Question
 
 RequestId = tuple[str, int, int]
 """Name and generation of the process that sent a request, and its number. Unique for the life of the agent."""
@@ -17,7 +17,7 @@ Plain = None | bool | int | float | str | bytes | tuple["Plain", ...] | list["Pl
 """Values that MessagePack can encode. Saved records and answers consist of them."""
 
 
-class JoinRequest(msgspec.Struct, frozen=True, array_like=True, tag="join"):
+class JoinRequest(Question[int], frozen=True, tag="join"):
     """Join the agents at these addresses (`[name/]host[:port]`). The answer is the number of agents reached."""
 
     addresses: tuple[str, ...]
@@ -26,7 +26,7 @@ class JoinRequest(msgspec.Struct, frozen=True, array_like=True, tag="join"):
     """Whether the answer is 0 if no other member is alive, because all addresses may be those of the local node."""
 
 
-class EventRequest(msgspec.Struct, frozen=True, array_like=True, tag="event"):
+class EventRequest(Question[None], frozen=True, tag="event"):
     """Send a user event. The answer means that it is saved and will be broadcast."""
 
     name: str
@@ -34,18 +34,18 @@ class EventRequest(msgspec.Struct, frozen=True, array_like=True, tag="event"):
     coalesce: bool
 
 
-class LeaveRequest(msgspec.Struct, frozen=True, array_like=True, tag="leave"):
+class LeaveRequest(Question[None], frozen=True, tag="leave"):
     """Leave the cluster. The answer comes at the end; further requests get the same answer."""
 
 
-class ForceLeaveRequest(msgspec.Struct, frozen=True, array_like=True, tag="force-leave"):
+class ForceLeaveRequest(Question[None], frozen=True, tag="force-leave"):
     """Change the state of a failed node to left; with `prune`, remove it. The answer follows the broadcast."""
 
     node: str
     prune: bool
 
 
-class WhyRequest(msgspec.Struct, frozen=True, array_like=True, tag="why"):
+class WhyRequest(Question[Body], frozen=True, tag="why"):
     """Return the history of a node, or of the local one if `node` is empty.
 
     The answer is a list of maps with the fields of `serfmp.detector.swim.evidence.Evidence`.
@@ -54,7 +54,7 @@ class WhyRequest(msgspec.Struct, frozen=True, array_like=True, tag="why"):
     node: str
 
 
-class QueryRequest(msgspec.Struct, frozen=True, array_like=True, tag="query"):
+class QueryRequest(Question[Body], frozen=True, tag="query"):
     """Send a query to the nodes that match all filters.
 
     The answer is a map with `ltime`, `id` and `seconds`, the duration of the query. `QueryProgress` effects follow.
@@ -74,7 +74,7 @@ class QueryRequest(msgspec.Struct, frozen=True, array_like=True, tag="query"):
     """Whether nodes whose handlers fail should respond with the reason."""
 
 
-class RespondRequest(msgspec.Struct, frozen=True, array_like=True, tag="respond"):
+class RespondRequest(Question[None], frozen=True, tag="respond"):
     """Respond to a received query."""
 
     ltime: int
@@ -82,7 +82,7 @@ class RespondRequest(msgspec.Struct, frozen=True, array_like=True, tag="respond"
     payload: bytes
 
 
-class FailureRequest(msgspec.Struct, frozen=True, array_like=True, tag="failure"):
+class FailureRequest(Question[None], frozen=True, tag="failure"):
     """Report why no handler could respond to a query, if its sender wants to know."""
 
     ltime: int
@@ -90,32 +90,32 @@ class FailureRequest(msgspec.Struct, frozen=True, array_like=True, tag="failure"
     reason: bytes
 
 
-class CoordinateRequest(msgspec.Struct, frozen=True, array_like=True, tag="coordinate"):
+class CoordinateRequest(Question[Body], frozen=True, tag="coordinate"):
     """Return the coordinate of a member: vector, error, adjustment and height. None if it is unknown."""
 
     node: str
 
 
-class TagsRequest(msgspec.Struct, frozen=True, array_like=True, tag="tags"):
+class TagsRequest(Question[None], frozen=True, tag="tags"):
     """Delete, then set tags of the local node. The answer follows the broadcast."""
 
     set: Mapping[str, str]
     delete: tuple[str, ...]
 
 
-class AddressRequest(msgspec.Struct, frozen=True, array_like=True, tag="address"):
+class AddressRequest(Question[None], frozen=True, tag="address"):
     """Advertise another address, which has 4 or 16 bytes."""
 
     address: bytes
 
 
-class HandlersRequest(msgspec.Struct, frozen=True, array_like=True, tag="handlers"):
+class HandlersRequest(Question[None], frozen=True, tag="handlers"):
     """Publish a change of the event handlers, as in `HandlersChanged`."""
 
     handlers: dict[str, list[Any]]
 
 
-class KeysRequest(msgspec.Struct, frozen=True, array_like=True, tag="keys"):
+class KeysRequest(Question[Body], frozen=True, tag="keys"):
     """Install, use, remove or list keys on all members."""
 
     operation: str

@@ -5,7 +5,7 @@ from __future__ import annotations
 import queue
 import threading
 from collections import deque
-from typing import TYPE_CHECKING, Annotated, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Annotated, Final, TypeVar
 
 from serfmp.bound import Bound
 from serfmp.errors import UserError, system_error_text
@@ -27,7 +27,7 @@ class BackgroundThread:
 
     def __init__(self, loop: Loop, name: str, waiting_limit: int = WAITING_LIMIT) -> None:
         self._name = name
-        self._calls: queue.Queue[tuple[Callable[[], Any], Callable[[Any, str], None]]] = queue.Queue(waiting_limit)
+        self._calls: queue.Queue[Callable[[], None]] = queue.Queue(waiting_limit)
         self._callbacks: deque[Callable[[], None]] = deque()
         self._waker = Waker()
         self._thread: threading.Thread | None = None
@@ -48,7 +48,7 @@ class BackgroundThread:
                 return
             self._thread = thread
         try:
-            self._calls.put_nowait((function, done))
+            self._calls.put_nowait(lambda: self._run_call(function, done))
         except queue.Full:
             done(None, f"{self._calls.maxsize} calls are waiting for the {self._name} already")
 
@@ -66,9 +66,9 @@ class BackgroundThread:
 
     def _run(self) -> None:
         while True:
-            self._run_call(*self._calls.get())
+            self._calls.get()()
 
-    def _run_call(self, function: Callable[[], Any], done: Callable[[Any, str], None]) -> None:
+    def _run_call(self, function: Callable[[], T], done: Callable[[T | None, str], None]) -> None:
         result, error = None, ""
         try:
             result = function()

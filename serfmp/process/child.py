@@ -23,9 +23,11 @@ import traceback
 from functools import cached_property
 from typing import TYPE_CHECKING, Annotated, Any, Final, TypeVar
 
+import msgspec
+
 from serfmp.bound import Bound
 from serfmp.config.settings import AgentConfig
-from serfmp.errors import UserError
+from serfmp.errors import InternalError, UserError
 from serfmp.process import frames
 from serfmp.process.control import ControlSocket, receive_blocking
 from serfmp.process.endpoints import Endpoints, make_context
@@ -45,17 +47,10 @@ if TYPE_CHECKING:
 
     import zmq
 
-    FrameT = TypeVar("FrameT", bound=frames.Frame)
+    from serfmp.model.questions import AnswerT, Body, Callback, Question
 
-ROLES: Final = {
-    "gossip": "serfmp.io.gossip.process",
-    "detector": "serfmp.detector.process",
-    "rpc": "serfmp.io.rpc.server",
-    "worker": "serfmp.events.worker",
-    "logger": "serfmp.agent.logs.logger",
-    "mdns": "serfmp.io.mdns",
-}
-"""Names of roles, and the modules whose `main(child)` runs them."""
+    FrameT = TypeVar("FrameT", bound=frames.Frame)
+    QuestionT = TypeVar("QuestionT", bound=msgspec.Struct)
 
 PENDING_REQUESTS: Final[Annotated[int, Bound("the oldest is forgotten")]] = 256
 """Maximum number of unanswered requests to the supervisor."""
@@ -65,13 +60,6 @@ GC_THRESHOLDS: Final = (20_000, 50, 100)
 
 CPU_TIME_AGE: Final = 0.02
 """Seconds for which the CPU time on the heartbeat page is not updated: reading it takes 1 µs."""
-
-NICE: Final = {"gossip": -10, "detector": 0}
-"""Nice values relative to the agent's, so that acks leave in time on a busy host. Without the privilege, gossip keeps
-the agent's value. The detector must run once in 2 s, otherwise gossip does not answer pings."""
-
-DEFAULT_NICE: Final = 5
-"""Relative nice value of all other roles. With 10, RPC took 5 s on a busy host."""
 
 EXIT_CRASHED: Final = 1
 """Exit code after an unhandled exception."""
@@ -93,18 +81,13 @@ LEFT_TO_SUPERVISOR: Final = (
 """Signals that terminals and `systemctl kill` send to all processes. Children ignore them."""
 
 
-def process_name(role: str, index: int) -> str:
-    """Return the name of a process, as in the log. Only workers have an index."""
-    return f"{role}-{index}" if role == "worker" else role
-
-
 class Child:
     """The process as seen by its role."""
 
     def __init__(self, start: frames.Start, control: socket.socket) -> None:
         self.start = start
         """The frame with which the supervisor has started this process."""
-        self.name = process_name(start.role, start.index)
+        self.name = start.name
         self.generation = start.generation
         self.descriptors = start.descriptors
         self.config = AgentConfig("").changed(start.config)
@@ -118,10 +101,10 @@ class Child:
         self.loop.phase = self.page.phase
         self._actions: dict[type[frames.Frame], Callable[[Any], None]] = {frames.Stop: lambda _stop: self.loop.stop()}
         self._restart_callbacks: list[tuple[str, Callable[[int], None]]] = []
-        self._responders: dict[str, Callable[[Any], Any]] = {}
-        self._requests: dict[int, Callable[[Any, str], None]] = {}
+        self._responders: dict[str, Callable[[Body, Callback[Body]], None]] = {}
+        self._requests: dict[int, Callback[Body]] = {}
         self._last_request = 0
-        self.added_nice = add_nice(NICE.get(start.role, DEFAULT_NICE))
+        self.added_nice = add_nice(start.nice)
         """Nice value of this process, relative to the agent's."""
         self._control = ControlSocket(control, self.loop, self._on_frame, lambda: self._on_frame(frames.Stop(0.0)))
         self.reporter = Reporter(self.loop, self.page, self.name, self._control.offer)
@@ -151,15 +134,24 @@ class Child:
         """Call `callback(generation)` for each later generation of another process."""
         self._restart_callbacks.append((process, callback))
 
-    def respond_to(self, kind: str, callback: Callable[[Any], Any]) -> None:
-        """Respond to requests of this kind with the value of `callback(body)`, or with the text of its `UserError`."""
-        self._responders[kind] = callback
+    def respond_to(self, kind: type[QuestionT], callback: Callable[[QuestionT], Body]) -> None:
+        """Answer questions of this class with the value of `callback(question)`, or the text of its `UserError`."""
+        self.respond_later(kind, lambda question, answer: answer(callback(question), ""))
+
+    def respond_later(self, kind: type[QuestionT], callback: Callable[[QuestionT, Callback[Body]], None]) -> None:
+        """Call `callback(question, answer)` for each question of this class. It must call `answer` once, or raise."""
+        if isinstance(kind, str):  # TRANSITION
+            self._responders[kind] = callback
+            return
+        self._responders[kind.__name__] = lambda body, answer: callback(
+            msgspec.convert(body, kind, builtin_types=(bytes,)), answer
+        )
 
     def send_control(self, frame: frames.Frame) -> None:
         """Send a frame to the supervisor."""
         self._control.send(frame)
 
-    def request(self, process: str, kind: str, callback: Callable[[Any, str], None], body: Any = None) -> None:
+    def request(self, process: str, question: Question[AnswerT], callback: Callback[AnswerT], *old: Body) -> None:
         """Send a request to another process through the supervisor. `callback(value, error)` gets the response.
 
         If that process ends first, the response is an error; a new detector responds instead of its predecessor. There
@@ -168,14 +160,18 @@ class Child:
         if len(self._requests) >= PENDING_REQUESTS:
             del self._requests[next(iter(self._requests))]
         self._last_request += 1
-        self._requests[self._last_request] = callback
-        self._control.send(frames.Request(self._last_request, kind, body, process))
+        if isinstance(question, str):  # TRANSITION
+            self._requests[self._last_request] = callback
+            self._control.send(frames.Request(self._last_request, question, old[0], process))
+            return
+        self._requests[self._last_request] = lambda value, error: callback(question.read_answer(value), error)
+        self._control.send(frames.Request(self._last_request, type(question).__name__, question, process))
 
     def ready(self) -> None:
         """Report to the supervisor that this process has started."""
         self._control.send(frames.Ready())
 
-    def _on_frame(self, frame: Any) -> None:
+    def _on_frame(self, frame: frames.Frame) -> None:
         match frame:
             case frames.Restarted(name, generation):
                 self.generations[name] = generation
@@ -196,19 +192,20 @@ class Child:
             action(frame)
 
     def _respond(self, request: frames.Request) -> None:
-        value, error = None, ""
-        callback = self._responders.get(request.kind)
-        if callback is None:
-            error = f"{self.name} does not know the request '{request.kind}'"
-        else:
-            try:
-                value = callback(request.body)
-            except UserError as fault:
-                error = str(fault)
-            except Exception as fault:  # noqa: BLE001  no request may end the process
-                self.log_exception()
-                error = f"internal error in {self.name}: {type(fault).__name__}; see the agent's log"
-        self._control.send(frames.Response(request.number, value, error))
+        def answer(value: Body, error: str) -> None:
+            self._control.send(frames.Response(request.number, value, error))
+
+        responder = self._responders.get(request.kind)
+        if responder is None:
+            answer(None, f"{self.name} does not know the request '{request.kind}'")
+            return
+        try:
+            responder(request.body, answer)
+        except UserError as fault:
+            answer(None, str(fault))
+        except Exception as fault:  # noqa: BLE001  no request may end the process
+            self.log_exception()
+            answer(None, f"internal error in {self.name}: {type(fault).__name__}; see the agent's log")
 
     # --- log, heartbeat and reports -----------------------------------------------------------------------------------
 
@@ -244,13 +241,15 @@ class Child:
 def run(control_descriptor: int) -> int:
     """Run the child that the first frame on this descriptor describes. Return the exit code."""
     control = socket.socket(fileno=control_descriptor)
-    start = receive_blocking(control)
-    if start.format != frames.FORMAT:
-        text = f"serfmp: this process speaks bus format {frames.FORMAT}, its supervisor {start.format}\n"
-        os.write(2, text.encode())
+    try:
+        start = receive_blocking(control)
+    except InternalError:
+        start = None
+    if not isinstance(start, frames.Start) or start.format != frames.FORMAT:
+        os.write(2, b"serfmp: the installed version differs from that of the running agent; restart the agent\n")
         return EXIT_DO_NOT_RESTART
     close_all_except({0, 1, 2, control_descriptor, *start.descriptors.values()})
-    _prepare_signals(has_scripts=start.role == "worker")
+    _prepare_signals(has_scripts=start.runs_scripts)
     # Exclude what has been imported from garbage collection.
     gc.freeze()
     gc.set_threshold(*GC_THRESHOLDS)
@@ -259,7 +258,7 @@ def run(control_descriptor: int) -> int:
     child = Child(start, control)
     set_title(f"serfmp: {child.name} ({child.config.node})")
     try:
-        importlib.import_module(ROLES[start.role]).main(child)
+        importlib.import_module(start.module).main(child)
     except Exception:  # noqa: BLE001  logged here; the supervisor then starts a new generation
         child.log_exception()
         return EXIT_CRASHED

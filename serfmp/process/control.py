@@ -6,7 +6,7 @@ Each frame is preceded by its length. The end of the stream shows each side that
 from __future__ import annotations
 
 import struct
-from typing import TYPE_CHECKING, Annotated, Any, Final
+from typing import TYPE_CHECKING, Annotated, Final
 
 from serfmp.bound import Bound
 from serfmp.process import frames
@@ -42,7 +42,7 @@ class ControlSocket:
         self,
         sock: socket.socket,
         loop: Loop,
-        on_frame: Callable[[Any], None],
+        on_frame: Callable[[frames.Frame], None],
         on_end: Callable[[], None],
     ) -> None:
         self.sock = sock
@@ -132,7 +132,7 @@ def send_blocking(sock: socket.socket, frame: frames.Frame) -> None:
     sock.sendall(_LENGTH.pack(len(body)) + body)
 
 
-def receive_blocking(sock: socket.socket) -> Any:
+def receive_blocking(sock: socket.socket) -> frames.Frame:
     """Read a frame before the event loop runs. Raise EOFError if the other side has ended."""
     (length,) = _LENGTH.unpack(_read(sock, _LENGTH.size))
     return frames.decode(_read(sock, length))

@@ -15,14 +15,13 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 import zmq
 
 from serfmp.bound import Bound
-from serfmp.model import plain
 from serfmp.process import frames
 from serfmp.process.endpoints import CHANNEL_HWM, make_socket
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
-    from serfmp.model.requests import Request
+    from serfmp.model.questions import AnswerT, Body, Callback, Question
     from serfmp.process.child import Child
     from serfmp.process.loop import ZmqSocket
 
@@ -31,6 +30,10 @@ ACKNOWLEDGE_PERIOD: Final = 1.0
 
 ACKNOWLEDGE_EVENTS: Final = 256
 """Number of events that are acknowledged at once. The detector sends at most 1024 that are not acknowledged."""
+
+EVENT_INTERVAL: Final = 0.02
+"""Default of the minimum seconds between messages that contain only events: a message costs both sides more than an
+event. The first event after a pause is sent at once."""
 
 PENDING_LIMIT: Final[Annotated[int, Bound("new requests fail with an error", memory="it * 1024", process="rpc")]] = (
     65536
@@ -41,10 +44,8 @@ PENDING_LIMIT: Final[Annotated[int, Bound("new requests fail with an error", mem
 class DetectorChannel:
     """Delivers events once and in order, and sends requests.
 
-    `events` and `may_delay` are described at `frames.Subscribe`. `on_event` gets the matching events, `on_frame` all
-    other frames, in order with events and responses. `members` says whether the consumer needs the member table.
-    `after` is the last event that the consumer has handled; -1 means the last one that its earlier generations
-    acknowledged.
+    `on_event` gets the matching events, `on_frame` all other frames, in order with events and responses. The other
+    arguments are described at `frames.Subscribe`.
     """
 
     def __init__(
@@ -53,16 +54,20 @@ class DetectorChannel:
         *,
         members: bool,
         on_event: Callable[[Any], None],
-        on_frame: Callable[[Any], None] | None = None,
+        on_frame: Callable[[frames.Frame], None] | None = None,
         after: int = -1,
         events: Iterable[str] = ("*",),
         may_delay: bool = False,
+        interval: float = EVENT_INTERVAL,
+        wants_reports: bool = False,
     ) -> None:
         self._child = child
         self._loop = child.loop
         self._members = members
         self._events = list(events)
         self._may_delay = may_delay
+        self._interval = interval
+        self._wants_reports = wants_reports
         self._on_event = on_event
         self._on_frame = on_frame
         self._after = after
@@ -75,8 +80,8 @@ class DetectorChannel:
         self.live = False
         """Whether the current detector has responded."""
         self._last_request = 0
-        self._requests: dict[int, tuple[frames.Request | frames.FilterEvents, Callable[[Any, str], None]]] = {}
-        self._subscribed: list[Callable[[Any, str], None]] = []
+        self._requests: dict[int, tuple[frames.Request | frames.FilterEvents, Callback[Body]]] = {}
+        self._subscribed: list[Callback[Body]] = []
         """Callbacks of filters that are part of the present subscription."""
         self._generation = 0
         """Generation of the detector; 0 until it has started."""
@@ -89,7 +94,7 @@ class DetectorChannel:
         if child.generations.get("detector"):
             self._connect(child.generations["detector"])
 
-    def ask(self, request: Request, callback: Callable[[Any, str], None]) -> int:
+    def ask(self, request: Question[AnswerT], callback: Callback[AnswerT]) -> int:
         """Send a request to the core. `callback(value, error)` gets the response.
 
         Return the number of the request, which updates of a query refer to, or 0 if too many requests are waiting.
@@ -98,15 +103,13 @@ class DetectorChannel:
             callback(None, f"too many requests wait for the detector ({PENDING_LIMIT}); try again later")
             return 0
         self._last_request += 1
-        frame = frames.Request(self._last_request, "core", plain.to_plain(request))
-        self._requests[frame.number] = frame, callback
+        frame = frames.Request(self._last_request, type(request).__name__, request)
+        self._requests[frame.number] = frame, lambda value, error: callback(request.read_answer(value), error)
         if self.live:
             self._send(frame)
         return frame.number
 
-    def filter_events(
-        self, events: Iterable[str], confirmed: Callable[[Any, str], None], *, may_delay: bool = False
-    ) -> None:
+    def filter_events(self, events: Iterable[str], confirmed: Callback[Body], *, may_delay: bool = False) -> None:
         """Change which events this consumer wants. `confirmed` is called as soon as no later event can be missed."""
         self._events, self._may_delay = list(events), may_delay
         self._last_request += 1
@@ -155,7 +158,11 @@ class DetectorChannel:
         # Repeated, they would release events that wait for the filter after a later change of the handlers.
         filters = [number for number, (frame, _) in self._requests.items() if isinstance(frame, frames.FilterEvents)]
         self._subscribed += [self._requests.pop(number)[1] for number in filters]
-        self._send(frames.Subscribe(self._members, self._after, self._events, self._may_delay))
+        self._send(
+            frames.Subscribe(
+                self._members, self._after, self._events, self._may_delay, self._interval, self._wants_reports
+            )
+        )
 
     def _send(self, frame: frames.Frame) -> None:
         """Send a frame at the end of the iteration, together with the others of the iteration."""
@@ -185,7 +192,7 @@ class DetectorChannel:
             for received in frames.unbatch(frame):
                 self._receive(received)
 
-    def _receive(self, frame: Any) -> None:
+    def _receive(self, frame: frames.Frame) -> None:
         if not self.live:
             self.live = True
             for request, _callback in self._requests.values():
@@ -197,8 +204,7 @@ class DetectorChannel:
                 self.acknowledge(self._handled)
         match frame:
             case frames.Events(events):
-                for item in events:
-                    event = plain.from_plain(item)
+                for event in events:
                     if event.sequence > self._after:
                         self._after = event.sequence
                         self._on_event(event)

@@ -1,29 +1,34 @@
 """The frames that the processes of one agent send each other, and how they become bytes.
 
-A frame is an immutable struct of fields that MessagePack carries without help. It becomes an array `[kind, field, …]`,
-where the kind is the frame's index among all frames. Text may hold bytes that are not UTF-8, as names of nodes do. On
-the bus, each message is a header and a frame; the header is an `Envelope`.
+A frame is an immutable struct; to add one, declare a subclass of `Frame` here. It becomes an array `[kind, field, …]`,
+where the kind is the frame's index among all frames. Fields arrive with the types of their annotations, structs
+included. Text may hold bytes that are not UTF-8, as names of nodes do. On the bus, each message is an `Envelope` and a
+frame.
 
 Both ends are of the same release: all code is imported before the first fork, and a child that is started by exec stops
 if its supervisor has another `FORMAT`.
 """
 
-from __future__ import annotations
+# No `from __future__ import annotations`: each process would compile the annotations to decode a frame.
 
 import struct
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Final, NamedTuple
 
 import msgpack
-from msgspec import Struct, structs
+from msgspec import Struct, ValidationError, convert, structs
+from msgspec.msgpack import Decoder
 
 from serfmp.errors import InternalError
+from serfmp.model.events import Event, HandlersChanged
+from serfmp.model.handler_specs import HandlerSpec
+from serfmp.model.members import Member
+from serfmp.model.questions import Body
+from serfmp.process.metrics import Summary
 from serfmp.process.packing import pack, unpack
 from serfmp.wire.msgpack_raw import Buffer
 
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-
-FORMAT: Final = 5
+FORMAT: Final = 6
 """Version of the frames. Raise it whenever a frame changes."""
 
 BATCH_SIZE: Final = 256 * 1024
@@ -32,7 +37,7 @@ BATCH_SIZE: Final = 256 * 1024
 _HEADER: Final = struct.Struct(">BIIQ")
 
 
-class Frame(Struct, frozen=True):
+class Frame(Struct, frozen=True, array_like=True):
     """Base of all frames."""
 
 
@@ -50,9 +55,14 @@ class Start(Frame, frozen=True):
 
     format: int
     """`FORMAT` of the supervisor."""
-    role: str
+    name: str
     index: int
     """Number of the worker; 0 for other roles."""
+    module: str
+    """Module whose `main(child)` runs the process."""
+    nice: int
+    """Nice value, relative to the agent's."""
+    runs_scripts: bool
     generation: int
     slot: int
     """Index on the heartbeat page."""
@@ -62,11 +72,13 @@ class Start(Frame, frozen=True):
     """Inherited descriptors by name, such as `log`, `heartbeat`, `udp` and `rpc`."""
     generations: dict[str, int]
     """Current generation of each other process."""
-    config: dict[str, Any]
-    public: str = ""
+    config: dict[str, Body]
+    public: str
     """Directory of the public monitor bus. Empty if there is none."""
-    handlers: tuple[Any, ...] = ()
-    """For a worker: its handlers, in the form of `HandlerSpec.to_plain`."""
+    handlers: tuple[HandlerSpec, ...]
+    """The handlers of a worker."""
+    consumers: tuple[str, ...]
+    """Processes for which the detector keeps events before they have subscribed."""
 
 
 class Ready(Frame, frozen=True):
@@ -89,7 +101,7 @@ class Stop(Frame, frozen=True):
 class Reconfigure(Frame, frozen=True):
     """These fields of the configuration have changed: by a reload or, if the detector sends it, keys or tags."""
 
-    fields: dict[str, Any]
+    fields: dict[str, Body]
 
 
 class CannotStart(Frame, frozen=True):
@@ -115,13 +127,9 @@ class LogLine(NamedTuple):
 
 
 class LogLines(Frame, frozen=True):
-    """Log lines from the supervisor to rpc or the logger. They arrive as lists."""
+    """Log lines from the supervisor to rpc or the logger."""
 
     rows: list[LogLine]
-
-    def lines(self) -> list[LogLine]:
-        """Return the lines that have arrived."""
-        return [LogLine(*row) for row in self.rows]
 
 
 class FollowLog(Frame, frozen=True):
@@ -130,25 +138,48 @@ class FollowLog(Frame, frozen=True):
     has_readers: bool
 
 
+class Message(NamedTuple):
+    """A message for the monitor bus."""
+
+    topic: str
+    at: float
+    """Seconds since the epoch."""
+    ltime: int | None
+    body: Mapping[str, Body]
+
+
 class Report(Frame, frozen=True):
     """Metrics and messages of a process for the monitors; see `serfmp.process.reports`."""
 
     process: str
     counters: dict[str, int]
     """Increases since the last report."""
-    gauges: dict[str, float]
-    samples: dict[str, Any]
-    """`serfmp.process.metrics.Sample` in its plain form."""
-    messages: list[Any]
-    """Topic, wall time, Lamport time or None, and body of each message."""
+    gauges: dict[str, int | float]
+    samples: dict[str, Summary]
+    messages: list[Message]
+
+
+class ProcessRow(NamedTuple):
+    """A process of the agent."""
+
+    name: str
+    pid: int
+    """0 while it does not run."""
+    generation: int
+    state: str
+    slot: int
+    """Index on the heartbeat page, or -1."""
+    started_at: float
+    """Seconds of the monotonic clock."""
+    restarts: int
+    last_end: str
+    """Why the previous generation ended."""
 
 
 class ProcessList(Frame, frozen=True):
     """The processes of the agent, the supervisor first."""
 
-    rows: list[Any]
-    """Name, pid, generation, state, slot on the heartbeat page or -1, monotonic start time, number of restarts, and why
-    the last generation ended."""
+    rows: list[ProcessRow]
 
 
 class LifecycleNotice(Frame, frozen=True):
@@ -174,6 +205,10 @@ class Subscribe(Frame, frozen=True):
     after: int
     events: list[str]
     may_delay: bool
+    interval: float
+    """Minimum seconds between messages that contain only events."""
+    wants_reports: bool
+    """Whether the consumer gets the detector's `Report` frames."""
 
 
 class FilterEvents(Frame, frozen=True):
@@ -200,8 +235,9 @@ class Request(Frame, frozen=True):
     number: int
     """Unique in a generation of the sender."""
     kind: str
-    body: Any = None
-    """For the kind `core`, a request of `serfmp.model.requests` in the form of `serfmp.model.plain`."""
+    """Name of the class of the `serfmp.model.questions.Question`."""
+    body: Body = None
+    """The question. It arrives in its plain form, because only the process that answers knows the class."""
     process: str = ""
     """Name of the process that must respond. Empty if the frame is sent to it directly."""
 
@@ -210,7 +246,7 @@ class Response(Frame, frozen=True):
     """The response to the `Request` of this number: a value, or the text of an error."""
 
     number: int
-    value: Any
+    value: Body
     error: str
 
 
@@ -227,9 +263,9 @@ class QueryUpdate(Frame, frozen=True):
 
 
 class Events(Frame, frozen=True):
-    """Events in order, in the form of `serfmp.model.plain`. Some may be repeated; their sequence numbers show it."""
+    """Events in order. Some may be repeated; their sequence numbers show it."""
 
-    events: list[Any]
+    events: list[Event | HandlersChanged]
 
 
 class MemberRows(Frame, frozen=True):
@@ -237,13 +273,13 @@ class MemberRows(Frame, frozen=True):
 
     first: bool
     last: bool
-    rows: list[Any]
+    rows: list[Member]
 
 
 class MemberRow(Frame, frozen=True):
     """A member is new or has changed."""
 
-    row: Any
+    row: Member
 
 
 class MemberRemoved(Frame, frozen=True):
@@ -268,13 +304,17 @@ Transmission = tuple[str, int, bool, int, tuple[bytes, ...]]
 """A packet to send: host, port, whether to add a checksum, token for `SendFailed` or 0, and messages."""
 
 
-class PacketBatch(Frame, frozen=True):
+class GossipFrame(Frame, frozen=True):
+    """Base of the frames on the path of packets. To save time they are not converted: tuples arrive as lists."""
+
+
+class PacketBatch(GossipFrame, frozen=True):
     """Packets that were received together."""
 
     packets: list[Packet]
 
 
-class StreamArrived(Frame, frozen=True):
+class StreamArrived(GossipFrame, frozen=True):
     """A message has arrived on an inbound stream. `StreamReply` or `StreamClose` must follow."""
 
     stream: int
@@ -283,7 +323,7 @@ class StreamArrived(Frame, frozen=True):
     message: Buffer
 
 
-class StreamResult(Frame, frozen=True):
+class StreamResult(GossipFrame, frozen=True):
     """The result of `StreamOpen`: a message, or None and an error."""
 
     token: int
@@ -291,7 +331,7 @@ class StreamResult(Frame, frozen=True):
     error: str
 
 
-class NameResolved(Frame, frozen=True):
+class NameResolved(GossipFrame, frozen=True):
     """The result of `NameResolve`: addresses, with ports for service records, or an error."""
 
     token: int
@@ -299,7 +339,7 @@ class NameResolved(Frame, frozen=True):
     error: str
 
 
-class SendFailed(Frame, frozen=True):
+class SendFailed(GossipFrame, frozen=True):
     """The packet with this token could not be sent."""
 
     token: int
@@ -307,38 +347,38 @@ class SendFailed(Frame, frozen=True):
     error: str
 
 
-class PortUnreachable(Frame, frozen=True):
+class PortUnreachable(GossipFrame, frozen=True):
     """A host has reported that no process uses the port to which a packet was sent. The report may be forged."""
 
     host: str
     port: int
 
 
-class GossipConnected(Frame, frozen=True):
+class GossipConnected(GossipFrame, frozen=True):
     """The gossip process has connected to this detector."""
 
 
-class FenceReached(Frame, frozen=True):
+class FenceReached(GossipFrame, frozen=True):
     """The response to `Fence`."""
 
     token: int
 
 
-class Transmit(Frame, frozen=True):
+class Transmit(GossipFrame, frozen=True):
     """Packets to send. The detector has handled all frames of gossip up to the sequence number `handled`."""
 
     handled: int
     packets: list[Transmission]
 
 
-class AckPayload(Frame, frozen=True):
+class AckPayload(GossipFrame, frozen=True):
     """The payload of acks that the gossip process sends, and the detector's slot on the heartbeat page."""
 
     payload: bytes
     slot: int
 
 
-class StreamOpen(Frame, frozen=True):
+class StreamOpen(GossipFrame, frozen=True):
     """Connect, send a message, and read one if `reply` is set, all within `timeout` seconds."""
 
     token: int
@@ -349,20 +389,20 @@ class StreamOpen(Frame, frozen=True):
     reply: bool
 
 
-class StreamReply(Frame, frozen=True):
+class StreamReply(GossipFrame, frozen=True):
     """Answer an inbound stream and close it."""
 
     stream: int
     reply: bytes
 
 
-class StreamClose(Frame, frozen=True):
+class StreamClose(GossipFrame, frozen=True):
     """Close an inbound stream without an answer."""
 
     stream: int
 
 
-class NameResolve(Frame, frozen=True):
+class NameResolve(GossipFrame, frozen=True):
     """Resolve a host name."""
 
     token: int
@@ -370,7 +410,7 @@ class NameResolve(Frame, frozen=True):
     port: int
 
 
-class Fence(Frame, frozen=True):
+class Fence(GossipFrame, frozen=True):
     """Send everything that has arrived at this host by now, then `FenceReached` with the same token."""
 
     token: int
@@ -390,7 +430,7 @@ class Envelope(Struct, frozen=True):
     """Number of the message between gossip and detector; otherwise 0."""
 
 
-_FRAMES: Final = tuple(Frame.__subclasses__())
+_FRAMES: Final = (*Frame.__subclasses__(), *GossipFrame.__subclasses__())
 _KINDS: Final = {frame: kind for kind, frame in enumerate(_FRAMES)}
 
 
@@ -399,13 +439,27 @@ def encode(frame: Frame) -> bytes:
     return pack((_KINDS[type(frame)], *structs.astuple(frame)))
 
 
-def decode(body: bytes) -> Any:
+def decode(body: bytes) -> Frame:
     """Return the frame in these bytes. Raise `InternalError` for bytes that no process of this release sends."""
     try:
         kind, *fields = unpack(body)
-        return _FRAMES[kind](*fields)
-    except (ValueError, TypeError, IndexError, msgpack.exceptions.UnpackException) as error:
+        cls = _FRAMES[kind]
+        frame: Frame = cls(*fields) if cls.__base__ is GossipFrame else convert(fields, cls, builtin_types=(bytes,))
+        return frame
+    except (ValueError, TypeError, IndexError, ValidationError, msgpack.exceptions.UnpackException) as error:
         raise InternalError(f"a frame of {len(body)} bytes on the bus cannot be decoded: {error}") from error
+
+
+def decode_log_lines(body: bytes) -> list[LogLine]:
+    """Return the lines of a message of a log feed."""
+    frame = decode(body)
+    return frame.rows if isinstance(frame, LogLines) else []
+
+
+def prepare_decoding() -> None:
+    """Let msgspec analyze the frames, which it otherwise does at their first use. Forked processes share the result."""
+    for frame in Frame.__subclasses__():
+        Decoder(frame)
 
 
 def batch(bodies: Sequence[bytes]) -> Iterator[tuple[int, bytes]]:
@@ -419,7 +473,7 @@ def batch(bodies: Sequence[bytes]) -> Iterator[tuple[int, bytes]]:
             start, size = end, 0
 
 
-def unbatch(frame: Any) -> list[Any]:
+def unbatch(frame: Frame) -> list[Frame]:
     """Return the frames of a `FrameBatch`, or a list of the frame itself."""
     return [decode(body) for body in frame.frames] if type(frame) is FrameBatch else [frame]
 
@@ -429,7 +483,7 @@ def seal(body: bytes, sender: int, receiver: int, sequence: int = 0) -> bytes:
     return _HEADER.pack(FORMAT, sender, receiver, sequence) + body
 
 
-def open_sealed(message: bytes) -> tuple[Envelope, Any]:
+def open_sealed(message: bytes) -> tuple[Envelope, Frame]:
     """Return the envelope and the frame of a message. Raise `InternalError`."""
     if len(message) < _HEADER.size:
         raise InternalError(f"a message of {len(message)} bytes on the bus has no header")

@@ -9,7 +9,7 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections import Counter
 from collections.abc import Iterable
-from typing import Annotated, Any, Final
+from typing import Annotated, Final, NamedTuple
 
 from serfmp.bound import Bound
 
@@ -31,6 +31,19 @@ SAMPLE_VALUES: Final = 32
 
 PENDING_VALUES: Final = 512
 """Maximum number of values per sample that are not yet counted. Many are equal, and are then counted together."""
+
+
+class Summary(NamedTuple):
+    """A `Sample` in a report. Whole numbers stay whole, because monitors print them."""
+
+    size: int
+    """Number of values."""
+    total: float
+    squares: float
+    low: int | float
+    high: int | float
+    buckets: list[int]
+    values: list[int | float]
 
 
 class Sample:
@@ -69,9 +82,9 @@ class Sample:
             self.buckets[bisect_left(BOUNDS, value)] += times
         self.values += values[: SAMPLE_VALUES - len(self.values)]
 
-    def merge(self, plain: list[Any]) -> None:
-        """Add the values of another sample in its plain form. Its single values are not kept."""
-        count, total, squares, low, high, buckets, _values = plain
+    def merge(self, summary: Summary) -> None:
+        """Add the values of another sample. Its single values are not kept."""
+        count, total, squares, low, high, buckets, _values = summary
         if not count:
             return
         self.low = min(self.low, low) if self.count else low
@@ -94,10 +107,10 @@ class Sample:
         spread = self.squares - self.total * self.total / self.count
         return float((max(0.0, spread) / (self.count - 1)) ** 0.5)
 
-    def to_plain(self) -> list[Any]:
-        """Return count, sum, sum of squares, minimum, maximum, histogram and single values."""
+    def to_plain(self) -> Summary:
+        """Return the sample for a report."""
         self._count_pending()
-        return [self.count, self.total, self.squares, self.low, self.high, self.buckets, self.values]
+        return Summary(self.count, self.total, self.squares, self.low, self.high, self.buckets, self.values)
 
 
 class Metrics:
@@ -139,7 +152,7 @@ class Metrics:
             found = self._samples[name] = Sample()
         found.add(values)
 
-    def changes(self) -> tuple[dict[str, int], dict[str, float], dict[str, list[Any]]]:
+    def changes(self) -> tuple[dict[str, int], dict[str, float], dict[str, Summary]]:
         """Return the increases of counters and the samples since the last report, and all gauges."""
         reported = self._reported
         counters = {name: total - reported[name] for name, total in self.counters.items() if total != reported[name]}

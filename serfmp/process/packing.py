@@ -6,6 +6,7 @@ from functools import partial
 from typing import Annotated, Final
 
 import msgpack
+import msgspec
 
 from serfmp.bound import Bound
 
@@ -15,7 +16,9 @@ KEPT_BUFFER: Final[Annotated[int, Bound("a larger buffer is freed after use", me
 Otherwise the buffer is reused, which saves time.
 """
 
-_new_packer: Final = partial(msgpack.Packer, unicode_errors="surrogateescape")
+# The tags of a member can be a read-only mapping, which msgspec does not know.
+_to_builtins: Final = partial(msgspec.to_builtins, builtin_types=(bytes,), enc_hook=dict)
+_new_packer: Final = partial(msgpack.Packer, default=_to_builtins, unicode_errors="surrogateescape")
 
 
 class _Packing:
@@ -31,7 +34,7 @@ class _Packing:
 
 
 pack: Final = _Packing().pack
-"""Returns the encoded value."""
+"""Returns the encoded value. Structs become lists or maps."""
 
 unpack: Final = partial(msgpack.unpackb, unicode_errors="surrogateescape")
 """Returns the value that `pack` has encoded, with lists instead of tuples."""

@@ -13,7 +13,6 @@ from collections import Counter
 from functools import lru_cache
 from typing import TYPE_CHECKING, Final, TypeAlias
 
-from serfmp.model import plain
 from serfmp.model.members import Member, MemberStatus
 from serfmp.model.rpc_commands import MEMBER, member_map
 from serfmp.process import frames
@@ -58,9 +57,9 @@ class Replica:
             case frames.DetectorState(lifecycle, stats):
                 self.lifecycle, self._stats = lifecycle, stats
             case frames.MemberRows(first, last, rows):
-                self._load([plain.from_plain(row) for row in rows], first=first, last=last)
+                self._load(rows, first=first, last=last)
             case frames.MemberRow(row):
-                self._set(plain.from_plain(row))
+                self._set(row)
             case frames.MemberRemoved(name):
                 self._remove(name)
 

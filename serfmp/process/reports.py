@@ -13,15 +13,16 @@ one.
 from __future__ import annotations
 
 import time
-from typing import TYPE_CHECKING, Annotated, Any, Final
+from typing import TYPE_CHECKING, Annotated, Final
 
 from serfmp.bound import Bound
 from serfmp.process import frames
 from serfmp.process.metrics import Metrics
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Mapping
 
+    from serfmp.model.questions import Body
     from serfmp.process.heartbeat import HeartbeatPage
     from serfmp.process.loop import Loop
 
@@ -55,7 +56,7 @@ class Reporter:
         self.metrics = Metrics()
         self.before_metrics: list[Callable[[], None]] = []
         """Called before each report of metrics, to set gauges."""
-        self._messages: list[list[Any]] = []
+        self._messages: list[frames.Message] = []
         self._has_timer = False
         """Whether a report of messages is scheduled."""
         self._lateness = 0.0
@@ -65,10 +66,10 @@ class Reporter:
         self._next_metrics = loop.clock()
         loop.before_wait.append(self._on_iteration_end)
 
-    def publish(self, topic: str, body: dict[str, Any], ltime: int | None = None) -> None:
+    def publish(self, topic: str, body: Mapping[str, Body], ltime: int | None = None) -> None:
         """Add a message for the monitor bus. `ltime` is the Lamport time, if it has one."""
         if len(self._messages) < MESSAGE_LIMIT:
-            self._messages.append([topic, time.time(), ltime, body])
+            self._messages.append(frames.Message(topic, time.time(), ltime, body))
         else:
             self.metrics.counters["serfmp.watching.happenings_lost"] += 1
         if not self._has_timer and (self._is_monitored or len(self._messages) >= MESSAGE_LIMIT // 2):

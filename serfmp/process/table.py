@@ -27,6 +27,8 @@ from serfmp.system import memory
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
+    from serfmp.model.questions import Body
+
 BANK_SIZE: Final[
     Annotated[
         int,
@@ -121,7 +123,7 @@ class Table:
             value = self._map[at + _SIZES.size + len(key) : at + _SIZES.size + size]
             yield _unpack(key), _unpack(value)
 
-    def write(self, changes: Iterable[tuple[Any, Any]]) -> None:
+    def write(self, changes: Iterable[tuple[Body, Body]]) -> None:
         """Set the value of each of these keys, or remove the key if the value is None: all changes or none.
 
         Raise `TableFullError`.
@@ -211,7 +213,7 @@ class Table:
         return word
 
 
-def _record(key: Any, value: Any) -> bytes:
+def _record(key: Body, value: Body) -> bytes:
     packed_key = pack(key)
     packed_value = b"" if value is None else pack(value)
     return _SIZES.pack(len(packed_key), len(packed_value)) + packed_key + packed_value

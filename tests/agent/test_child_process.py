@@ -10,6 +10,7 @@ import pytest
 
 from serfmp.agent.child_process import Process, ProcessState
 from serfmp.agent.process_table import ProcessTable
+from serfmp.model.requests import JoinRequest
 from serfmp.process import frames
 from serfmp.process.control import ControlSocket, receive_blocking
 from serfmp.process.loop import Loop
@@ -40,16 +41,16 @@ def test_only_the_generation_that_has_asked_gets_the_answer() -> None:
 
 def test_a_detector_that_is_starting_gets_each_request_once() -> None:
     agent: Any = SimpleNamespace(loop=Loop(), config=SimpleNamespace(workers=1), started=True)
-    table, answers = ProcessTable(agent), []
+    table, answers = ProcessTable(agent, agent.loop, SimpleNamespace(log=print)), []
     table._relay = SimpleNamespace(table_changed=False)  # type: ignore[assignment]
     detector = Process("detector", 0, 0, {})
     table._processes.append(detector)
     with connect(detector, agent.loop) as child:
         detector.state = ProcessState.STARTING
-        table.ask("detector", "core", ["leave"], lambda value, error: answers.append((value, error)))
+        table.ask("detector", JoinRequest(("a",), False), lambda value, error: answers.append((value, error)))
         table._on_frame(detector, frames.Ready())
         request = receive_blocking(child)
-        assert request.body == ["leave"]
+        assert request.body == ["join", ["a"], False, False]
         with pytest.raises(BlockingIOError):
             receive_blocking(child)
         table._on_frame(detector, frames.Response(request.number, 1, ""))

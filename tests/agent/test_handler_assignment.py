@@ -11,7 +11,7 @@ from serfmp.model.handler_specs import parse_handlers
 def assign(assignment: HandlerAssignment, *handlers: Any) -> dict[str, list[str]]:
     """Return the commands of each worker."""
     assigned = assignment.assign(parse_handlers(handlers))
-    return {name: [spec["command"] for spec in specs] for name, specs in assigned.items()}
+    return {name: [spec.command for spec in specs] for name, specs in assigned.items()}
 
 
 def test_handlers_are_divided_evenly_and_stay_where_they_are() -> None:

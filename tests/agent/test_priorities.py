@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
-from serfmp.process.child import DEFAULT_NICE, NICE
+from serfmp.agent.roles import DEFAULT_NICE, ROLES
 from tests.harness import Launcher, eventually
 
 DEADLINE_S = 60.0
@@ -22,7 +22,7 @@ def may_raise_priority() -> bool:
     pid = os.fork()
     if pid == 0:
         try:
-            os.setpriority(os.PRIO_PROCESS, 0, os.getpriority(os.PRIO_PROCESS, 0) + NICE["gossip"])
+            os.setpriority(os.PRIO_PROCESS, 0, os.getpriority(os.PRIO_PROCESS, 0) + ROLES["gossip"].nice)
         except OSError:
             os._exit(1)
         os._exit(0)
@@ -39,7 +39,7 @@ def test_acks_go_first_and_scripts_are_measured_from_the_agent(launch: Launcher,
     privileged = may_raise_priority()
     agent.event("x")
     eventually((tmp_path / "stat").exists, DEADLINE_S, "the script runs")
-    wanted = {"supervisor": own, "detector": own, "gossip": own + NICE["gossip"] if privileged else own}
+    wanted = {"supervisor": own, "detector": own, "gossip": own + ROLES["gossip"].nice if privileged else own}
     for role, pids in agent.pids_by_role().items():
         if role != "other":
             for pid in pids:

@@ -143,8 +143,8 @@ def test_digests_are_unique_and_constant() -> None:
 def test_an_agent_without_keys_and_token_does_not_load_openssl() -> None:
     program = (
         "import importlib, sys, serfmp.cli.agent, serfmp.agent.supervisor\n"
-        "from serfmp.process.child import ROLES\n"
-        "for role in set(ROLES) - {'mdns'}: importlib.import_module(ROLES[role])\n"  # dnspython needs it
+        "from serfmp.agent.roles import ROLES\n"
+        "for role in set(ROLES) - {'mdns'}: importlib.import_module(ROLES[role].module)\n"  # dnspython needs it
         "print(sorted({'_hashlib', 'ssl', 'cryptography'} & set(sys.modules)))"
     )
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True, timeout=60)

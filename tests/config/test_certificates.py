@@ -107,7 +107,7 @@ def test_certificates_are_described_without_their_key(good: tuple[str, str]) -> 
     config = AgentConfig("n", rpc_tls_identity=found.identity)
     assert "PRIVATE" not in repr(config)
     assert config.to_plain()["rpc_tls_identity"] == found.identity
-    assert "rpc_tls_identity" not in config.to_plain("worker")
+    assert "rpc_tls_identity" not in config.to_plain(for_clients=False)
 
 
 @pytest.mark.skipif(shutil.which("openssl") is None, reason="needs the program openssl")

@@ -14,7 +14,7 @@ from serfmp.detector.hub import EVENT_WINDOW, ROWS_PER_SLICE, RPC_EVENT_INTERVAL
 from serfmp.model import plain
 from serfmp.model.events import Event, HandlersChanged, UserEventReceived
 from serfmp.model.members import Member, MemberStatus
-from serfmp.model.requests import EventRequest
+from serfmp.model.requests import EventRequest, JoinRequest
 from serfmp.process import frames
 from serfmp.process.detector_channel import DetectorChannel
 from serfmp.process.endpoints import Endpoints
@@ -183,10 +183,10 @@ def test_events_are_sent_together_unless_an_answer_follows_or_the_detector_stops
 def test_a_response_follows_the_events_that_its_request_caused(pair: Pair) -> None:
     answers: list[tuple[Any, str]] = []
     pair.until(lambda: pair.link.live)
-    pair.link.ask(EventRequest("e", b"", False), lambda value, error: answers.append((value, error)))
+    pair.link.ask(JoinRequest(("a",), False), lambda value, error: answers.append((value, error)))
     pair.until(lambda: pair.core.requests)
     (name, generation, number), request = pair.core.requests[0]
-    assert plain.from_plain(request.body) == EventRequest("e", b"", False)
+    assert plain.from_plain(request.body) == JoinRequest(("a",), False)
     seen_before: list[int] = []
 
     def answered() -> bool:

@@ -2,41 +2,70 @@
 
 from __future__ import annotations
 
+import types
 import typing
+from collections.abc import Mapping
+from enum import Enum
 from typing import Any
 
 import pytest
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
-from msgspec import structs
 
 from serfmp.errors import InternalError
 from serfmp.model import plain
-from serfmp.model.events import EventKind, MemberEvent, UserEventReceived
-from serfmp.model.members import Member, MemberStatus
-from serfmp.model.requests import AddressRequest, EventRequest, JoinRequest, LeaveRequest, Request
+from serfmp.model.questions import ReloadConfig, Reloaded
+from serfmp.model.requests import Request
 from serfmp.process import frames
+from serfmp.process.packing import pack
 
 text = st.text(st.characters(codec="utf-8"), max_size=8) | st.just("n\udcff")
-values = st.recursive(
-    st.none() | st.booleans() | st.integers(0, 2**64 - 1) | st.binary(max_size=8) | text,
-    lambda inner: st.lists(inner, max_size=3) | st.dictionaries(text, inner, max_size=3),
-    max_leaves=5,
-)
-FRAMES = frames.Frame.__subclasses__()
+LEAVES = {
+    str: text,
+    int: st.integers(0, 2**63 - 1),
+    float: st.floats(allow_nan=False),
+    bytes: st.binary(max_size=8),
+    bool: st.booleans(),
+    type(None): st.none(),
+    Any: text,
+}
 
 
-@pytest.mark.parametrize("cls", FRAMES, ids=lambda cls: cls.__name__)
+def values_of(kind):
+    """Return a strategy for the values of a type. All texts may contain bytes that are not UTF-8."""
+    origin, arguments = typing.get_origin(kind), typing.get_args(kind)
+    if kind in LEAVES:
+        return LEAVES[kind]
+    if origin in {typing.Union, types.UnionType}:
+        return st.one_of(*map(values_of, arguments))
+    if origin is tuple and arguments[-1] is not ...:
+        return st.tuples(*map(values_of, arguments))
+    if origin in {list, tuple}:
+        return st.lists(values_of(arguments[0]), max_size=2).map(origin)
+    if origin in {dict, Mapping}:
+        return st.dictionaries(*map(values_of, arguments), max_size=2)
+    if issubclass(kind, Enum):
+        return st.sampled_from(kind)
+    hints = typing.get_type_hints(kind)
+    return st.builds(kind, **{name: values_of(hints[name]) for name in kind.__match_args__})
+
+
+@pytest.mark.parametrize("cls", frames.Frame.__subclasses__(), ids=lambda cls: cls.__name__)
+@settings(max_examples=20)
 @given(data=st.data())
-def test_decoding_reverses_encoding_for_every_frame(cls: type[frames.Frame], data: st.DataObject) -> None:
-    fields = {field.name: data.draw(values) for field in structs.fields(cls)}
-    frame = cls(**fields)
+def test_a_frame_arrives_with_the_types_of_its_fields(cls, data) -> None:
+    frame = data.draw(values_of(cls))
+    assert repr(frames.decode(frames.encode(frame))) == repr(frame)
+
+
+@pytest.mark.parametrize("cls", frames.GossipFrame.__subclasses__(), ids=lambda cls: cls.__name__)
+def test_a_frame_of_gossip_arrives_unchanged(cls) -> None:
+    frame = cls(*([f"{name}\udcff", b"\xff"] for name in cls.__struct_fields__))
     assert frames.decode(frames.encode(frame)) == frame
 
 
-def test_log_lines_are_decoded_unchanged() -> None:
-    lines = [frames.LogLine(number, 1.5, "INFO", "agent", f"n\udcff {number}") for number in range(3)]
-    assert frames.decode(frames.encode(frames.LogLines(lines))).lines() == lines
+def test_whole_numbers_in_a_report_stay_whole() -> None:
+    assert repr(frames.decode(frames.encode(frames.Report("rpc", {}, {"a": 3}, {}, []))).gauges) == "{'a': 3}"
 
 
 @given(st.integers(0, 2**32 - 1), st.integers(0, 2**32 - 1), st.integers(0, 2**64 - 1))
@@ -45,52 +74,17 @@ def test_the_envelope_contains_generations_and_sequence(sender: int, receiver: i
     assert frames.open_sealed(message) == (frames.Envelope(sender, receiver, sequence), frames.Fence(7))
 
 
-@given(st.binary(max_size=60))
-def test_invalid_bytes_raise_an_internal_error(message: bytes) -> None:
-    try:
-        frames.open_sealed(message)
-    except InternalError:
-        return
-    pytest.fail("accepted") if message[:1] != bytes([frames.FORMAT]) else None
+@pytest.mark.parametrize("body", [b"", b"\xc1", pack([999]), pack([2, "more", "fields"])[:-1], pack(7), pack([0, 1])])
+def test_invalid_bytes_raise_an_internal_error(body: bytes) -> None:
+    with pytest.raises(InternalError, match="cannot be decoded"):
+        frames.open_sealed(frames.seal(body, 1, 1))
 
 
-member = st.builds(
-    Member,
-    text,
-    st.binary(min_size=4, max_size=4),
-    st.integers(0, 65535),
-    st.dictionaries(text, text, max_size=3),
-    st.sampled_from(MemberStatus),
-    st.tuples(*[st.integers(0, 255)] * 6),
-)
-events = st.builds(
-    MemberEvent,
-    st.integers(1, 2**60),
-    st.sampled_from([kind for kind in EventKind if kind < EventKind.USER]),
-    st.lists(member, max_size=3).map(tuple),
-) | st.builds(
-    UserEventReceived, st.integers(1, 2**60), st.integers(0, 2**64 - 1), text, st.binary(max_size=9), st.booleans()
-)
+@given(values_of(Request))
+def test_requests_to_the_core_survive_the_bus(request_: Request) -> None:
+    assert plain.from_plain(frames.decode(frames.encode(frames.Request(1, "", request_))).body) == request_
 
 
-def carried(value: Any) -> Any:
-    """Return a value after its way through the bus."""
-    return typing.cast("frames.Events", frames.decode(frames.encode(frames.Events([value])))).events[0]
-
-
-@given(events)
-def test_events_survive_the_bus(event: MemberEvent | UserEventReceived) -> None:
-    assert plain.from_plain(carried(plain.to_plain(event))) == event
-
-
-@pytest.mark.parametrize(
-    "request_",
-    [
-        JoinRequest(("a:1", "b"), True, needs_others=True),
-        EventRequest("deploy", b"\xff", False),
-        LeaveRequest(),
-        AddressRequest(b"\x0a\0\0\x01"),
-    ],
-)
-def test_requests_survive_the_bus(request_: Request) -> None:
-    assert plain.from_plain(carried(plain.to_plain(request_))) == request_
+def test_an_answer_arrives_with_the_type_that_its_question_declares() -> None:
+    response = frames.decode(frames.encode(frames.Response(1, Reloaded(True, ["x"]), "")))
+    assert ReloadConfig().read_answer(response.value).lines == ["x"]

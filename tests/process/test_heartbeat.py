@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+from serfmp.agent.roles import ROLES
 from serfmp.config.settings import SETTINGS
 from serfmp.process import heartbeat
-from serfmp.process.child import ROLES
 
 
 def test_the_page_has_a_slot_for_each_process_of_the_largest_agent() -> None:

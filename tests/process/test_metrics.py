@@ -70,7 +70,7 @@ def test_counters_are_reported_as_increases_and_gauges_as_values() -> None:
     metrics.gauge("g", 1.5)
     metrics.sample("s", 3)
     counters, gauges, samples = metrics.changes()
-    assert (counters, gauges, samples["s"][:2]) == ({"a": 2}, {"g": 1.5}, [1, 3])
+    assert (counters, gauges, samples["s"][:2]) == ({"a": 2}, {"g": 1.5}, (1, 3))
     metrics.counters["a"] += 1
     metrics.mark_reported(counters)
     assert metrics.changes() == ({"a": 1}, {"g": 1.5}, {})

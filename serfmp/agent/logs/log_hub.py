@@ -42,6 +42,10 @@ class LogHub:
         """Add a line of the supervisor itself."""
         self.add(time.time(), level, component, text)
 
+    def log(self, level: str, text: str) -> None:
+        """Add a line of the supervisor with the component `agent`."""
+        self.write(level, "agent", text)
+
 
 class AgentLog(LogHub):
     """The log with the outputs that the configuration demands: standard output, rpc and the logger process."""

@@ -196,7 +196,7 @@ class Logger:
 
     def _read(self) -> None:
         for message in received_messages(self._loop, self._feed):
-            for line in frames.decode(message).lines():
+            for line in frames.decode_log_lines(message):
                 for writer in self._writers:
                     writer.add(line)
         for writer in self._writers:

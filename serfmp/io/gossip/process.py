@@ -11,7 +11,7 @@ import math
 import socket
 from collections import deque
 from collections.abc import Sequence
-from typing import Annotated, Any, Final
+from typing import Annotated, Final
 
 import zmq
 
@@ -286,7 +286,7 @@ class GossipProcess:
         else:
             self._counters["serfmp.bus.stale"] += 1
 
-    def _handle(self, frame: Any) -> None:
+    def _handle(self, frame: frames.Frame) -> None:
         match frame:
             case frames.Transmit(handled, packets):
                 self._feed.handled(handled)

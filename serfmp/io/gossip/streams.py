@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import socket
 from collections.abc import Callable
-from typing import Annotated, Any, Final
+from typing import Annotated, Final
 
 from serfmp.bound import Bound
 from serfmp.config.timing import timing_profile
@@ -141,7 +141,7 @@ class Streams:
 
     # --- inbound ------------------------------------------------------------------------------------------------------
 
-    def _accept(self, sock: socket.socket, source: Any) -> None:
+    def _accept(self, sock: socket.socket, source: tuple[str, int]) -> None:
         host, port = source[0].removeprefix(MAPPED_TEXT), source[1]
         if not self._sources.contain(host):
             self._sources.refuse("tcp", host, port)

@@ -21,6 +21,7 @@ from serfmp.io.monitor.monitor_state import MonitorState
 from serfmp.io.monitor.prometheus import Family
 from serfmp.io.monitor.server_name import ServerName
 from serfmp.model.members import MemberStatus
+from serfmp.model.questions import DumpMetrics
 from serfmp.process.child import Child
 from serfmp.process.replica import Replica
 
@@ -52,7 +53,7 @@ class MetricsOutlets:
             listener = socket.socket(fileno=child.descriptors["metrics"])
             pages = {"/metrics": self._metrics, "/health": self._health, "/ready": self._ready}
             MetricsServer(child.loop, listener, pages, counters)
-        child.respond_to("metrics", lambda _body: state.metrics.dump())
+        child.respond_to(DumpMetrics, lambda _question: state.metrics.dump())
 
     # --- pages --------------------------------------------------------------------------------------------------------
 

@@ -80,6 +80,9 @@ ACCEPTED_LINES: Final = 100
 
 ACCEPTS_PER_ITERATION: Final = 64
 
+EVENT_INTERVAL: Final = 0.005
+"""Minimum seconds between messages of the detector that contain only events."""
+
 STREAM_CHECK_PERIOD: Final = 5.0
 """Seconds between checks whether a client has an event stream, and whether the log has a reader. If not, events and log
 lines may arrive a second late."""
@@ -108,7 +111,13 @@ class Server:
         self._limited_log = LimitedLog(self._log, self._loop.clock)
         self._replica = Replica()
         self._detector = DetectorChannel(
-            child, members=True, on_event=self._on_event, on_frame=self._on_frame, may_delay=True
+            child,
+            members=True,
+            on_event=self._on_event,
+            on_frame=self._on_frame,
+            may_delay=True,
+            interval=EVENT_INTERVAL,
+            wants_reports=True,
         )
         self._logs = LogReceiver(child)
         self._logs.on_line.append(self._on_line)

@@ -165,7 +165,7 @@ class LogReceiver:
 
     def _receive(self) -> None:
         for message in received_messages(self._loop, self._socket):
-            for line in frames.decode(message).lines():
+            for line in frames.decode_log_lines(message):
                 if line.number > self._last:
                     self._add_with_gap(line)
 

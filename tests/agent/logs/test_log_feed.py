@@ -43,7 +43,7 @@ def read(feed: LogFeed, loop: Loop) -> list[frames.LogLine]:
                 return found
             loop.run_once()
         else:
-            found += frames.decode(message).lines()
+            found += frames.decode_log_lines(message)
 
 
 def test_the_feed_queues_a_limited_number_of_lines_for_a_reader_that_does_not_read(loop: Loop, feed: LogFeed) -> None:

@@ -1,0 +1,139 @@
+"""The kinds of process that an agent has. A new kind needs a row in `ROLES`, and a module with `main(child)`.
+
+The supervisor opens the descriptors of a role once, and each generation of the process inherits them. So while a
+process restarts, its packets and connections wait in the kernel's queues.
+"""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Callable
+from contextlib import ExitStack
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from msgspec import structs
+
+from serfmp.agent.sockets import ListeningSocket, bind_gossip, listen_for_metrics, listen_for_rpc
+
+if TYPE_CHECKING:
+    from serfmp.agent.logs.log_hub import AgentLog
+    from serfmp.config.settings import AgentConfig
+
+Descriptors = dict[str, int]
+"""Descriptors that a process inherits, by the names under which it finds them in `Child.descriptors`."""
+
+DEFAULT_NICE: Final = 5
+"""Nice value of most roles, relative to the agent's. With 10, RPC takes 5 s on a busy host."""
+
+
+class Binder:
+    """Opens the descriptors of the roles, and keeps the sockets until `close`."""
+
+    def __init__(self, config: AgentConfig, log: AgentLog, rpc: ListeningSocket | None) -> None:
+        self.config = config
+        """The configuration, with the addresses that have been bound."""
+        self.log = log
+        self.rpc = rpc
+        """The RPC socket, if it was bound before the supervisor started."""
+        self._sockets = ExitStack()
+        self._paths = ExitStack()
+        if rpc is not None:
+            self.keep(rpc)
+
+    def bind_all(self) -> dict[str, Descriptors]:
+        """Return the roles that the configuration demands, with their descriptors. Raise `UserError` or OSError."""
+        return {role.name: found for role in ROLES.values() if (found := role.bind(self)) is not None}
+
+    def keep(self, bound: socket.socket | ListeningSocket) -> int:
+        """Keep a socket open until `close`. Return its descriptor."""
+        if isinstance(bound, ListeningSocket):
+            self._paths.callback(bound.close)
+            bound = bound.socket
+        return self._sockets.enter_context(bound).fileno()
+
+    def close(self) -> None:
+        """Close all sockets before any path is removed: while a disk hangs, the next agent can bind the ports."""
+        self._sockets.close()
+        self._paths.close()
+
+
+class Role(NamedTuple):
+    """A kind of process."""
+
+    name: str
+    module: str
+    bind: Callable[[Binder], Descriptors | None]
+    """Opens the descriptors. Returns None if the configuration does not demand the role."""
+    nice: int = DEFAULT_NICE
+    """Relative to the agent's. Without the privilege for a negative value, the process keeps the agent's."""
+    stop_stage: int = 0
+    """The role stops when all roles of lower stages have ended."""
+    is_essential: bool = False
+    """Whether the agent exits if the process cannot be kept running."""
+    saved_state: str = ""
+    """Name of the descriptor of a table in shared memory, in which the process leaves its state to its successor."""
+    gets_events: bool = False
+    """Whether the detector keeps events for the process from the start of the agent."""
+    serves_clients: bool = False
+    """Whether the process gets the log, the reports, and the certificates and handlers in the configuration."""
+    runs_scripts: bool = False
+    """Whether the role has numbered processes, which start when they get work and leave scripts when they die."""
+
+    def process_name(self, index: int) -> str:
+        """Return the name of a process of this role, as in the log."""
+        return f"{self.name}-{index}" if self.runs_scripts else self.name
+
+
+def _bind_gossip(binder: Binder) -> Descriptors:
+    config = binder.config
+    bound = bind_gossip(config.bind_host, config.bind_port)
+    binder.config = structs.replace(config, bind_port=bound.port, advertise_port=config.advertise_port or bound.port)
+    return {"udp": binder.keep(bound.udp), "tcp": binder.keep(bound.tcp)}
+
+
+def _bind_rpc(binder: Binder) -> Descriptors:
+    rpc = binder.rpc or listen_for_rpc(binder.config.rpc_addr)
+    binder.config = structs.replace(binder.config, rpc_addr=rpc.address)
+    descriptors = {
+        "rpc": rpc.socket.fileno() if binder.rpc else binder.keep(rpc),
+        "feed": binder.log.rpc_feed.reader.fileno(),
+    }
+    if binder.config.metrics_addr:
+        descriptors["metrics"] = binder.keep(listen_for_metrics(binder.config.metrics_addr))
+    return descriptors
+
+
+def _bind_logger(binder: Binder) -> Descriptors | None:
+    feed = binder.log.logger_feed
+    return None if feed is None else {"lines": feed.reader.fileno()}
+
+
+# Gossip and detector come first on a busy host: acks must leave in time, and need a detector that runs once in 2 s.
+# They outlive stage 0, so that clients get their answers and peers their acks. The logger writes the last lines of all.
+ROLES: Final = {
+    role.name: role
+    for role in (
+        Role("gossip", "serfmp.io.gossip.process", _bind_gossip, nice=-10, stop_stage=1, is_essential=True),
+        Role(
+            "detector",
+            "serfmp.detector.process",
+            lambda _binder: {},
+            nice=0,
+            stop_stage=1,
+            is_essential=True,
+            saved_state="journal",
+        ),
+        Role("rpc", "serfmp.io.rpc.server", _bind_rpc, gets_events=True, serves_clients=True),
+        Role("mdns", "serfmp.io.mdns", lambda binder: {} if binder.config.discover else None),
+        Role("logger", "serfmp.agent.logs.logger", _bind_logger, stop_stage=2),
+        Role(
+            "worker",
+            "serfmp.events.worker",
+            lambda _binder: None,
+            saved_state="ledger",
+            gets_events=True,
+            runs_scripts=True,
+        ),
+    )
+}
+"""All roles by name, in the order in which they start."""
