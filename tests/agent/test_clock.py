@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from scripts.harness.faults import environment, step_clock
 from serfmp.io.gossip.udp_socket import arrival_time
 from tests.harness import Launcher, UserRecord, eventually, holds_throughout
+from tests.harness.faults import environment, step_clock
 from tests.harness.files import lines
 
 DEADLINE_S = 60.0

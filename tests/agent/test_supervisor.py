@@ -10,11 +10,11 @@ from pathlib import Path
 import psutil
 import pytest
 
-from scripts.harness.control_groups import control_group, has_controller
 from serfmp.agent.restart_policy import JOURNAL_TRIES
 from serfmp.agent.supervisor import EXIT_RESTART_BUDGET
 from serfmp.process.resources import can_start_thread
 from tests.harness import Agent, Launcher, UserRecord, eventually
+from tests.harness.host_faults import control_group, has_controller
 
 DEADLINE_S = 60.0
 

@@ -9,9 +9,9 @@ from pathlib import Path
 import psutil
 import pytest
 
-from scripts.harness.faults import Fault, environment, inject
 from tests.events.stage import process_is_there
 from tests.harness import Agent, Launcher, eventually
+from tests.harness.faults import Fault, environment, inject
 
 DEADLINE_S = 60.0
 

@@ -12,7 +12,6 @@ from pathlib import Path
 
 import pytest
 
-from scripts.harness.mdns_neighbor import find_agents, loopback_name, new_cluster
 from serfmp.cli.main import main
 from serfmp.config.settings import AgentConfig
 from serfmp.io import mdns
@@ -22,6 +21,7 @@ from serfmp.model import plain
 from serfmp.process import frames
 from serfmp.system.interfaces import join_group
 from tests.harness import Agent, Endpoint, Launcher, LoopbackAllocator, eventually, needs_serf
+from tests.harness.mdns_neighbor import find_agents, loopback_name, new_cluster
 from tests.harness.network import NetworkNamespace
 from tests.harness.role import Role
 
