@@ -276,7 +276,7 @@ def test_all_commands_use_tls(
     assert "Reloaded: nothing has changed" in output("reload")
     assert "rpc_tls_cert" in output("config", "show")
     assert "query:load" in output("handlers")
-    assert "tcp" in output("bus") or "ipc" in output("bus")
+    assert "ipc://" in output("bus")
     assert output("tags", "-set=role=web")
     assert output("why", "a")
     monkeypatch.setenv("SERF_RPC_ADDR", str(agent.options.rpc))

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import re
 import shutil
 import socket
@@ -51,8 +50,8 @@ def promtool(*words: str, given: str = "") -> None:
     done = subprocess.run(
         [program, *words], input=given, capture_output=True, text=True, cwd=EXAMPLES, timeout=DEADLINE_S, check=False
     )
-    # Complaints about the style of Serf's names are no errors.
-    assert done.returncode == 0 or not re.search("error|parsing", done.stderr), done.stdout + done.stderr
+    # With 3, it only complains about the style of Serf's names.
+    assert done.returncode in ({0, 3} if given else {0}), done.stdout + done.stderr
 
 
 def full_store() -> MetricsStore:
@@ -93,18 +92,6 @@ def test_prometheus_accepts_the_text() -> None:
 def test_the_alert_rules_of_the_example_are_valid() -> None:
     promtool("check", "config", "prometheus.yml")
     promtool("test", "rules", "alerts_test.yml")
-
-
-def test_dashboard_and_rules_use_existing_names() -> None:
-    dashboard = json.loads((EXAMPLES / "dashboard.json").read_text())
-    asked = [target["expr"] for panel in dashboard["panels"] for target in panel["targets"]]
-    asked += re.findall(r"expr: (.*)", (EXAMPLES / "alerts.yml").read_text())
-    names = set(re.findall(r"\b((?:serf|serfmp|memberlist|agent)_\w+)", " ".join(asked)))
-    documented = (EXAMPLES.parent.parent / "docs/metrics.md").read_text()
-    for name in names:
-        base = re.sub(r"_(total|seconds|bucket)\b", "", re.sub(r"_bucket$", "", name))
-        parts = base.replace("_", ".?").replace(".?", "[._`, ]*")
-        assert base in documented or re.search(parts, documented) or base.rpartition("_")[2] in documented, name
 
 
 def test_the_dump_has_the_format_of_serf() -> None:

@@ -12,8 +12,9 @@ import msgpack
 import pytest
 from msgspec.structs import replace
 
-from serfmp.io.rpc import commands
+from serfmp.io.rpc import commands, server
 from serfmp.io.rpc.client_connection import OUT_LIMIT, READ_SIZE
+from serfmp.io.rpc.command_group import CommandGroup
 from serfmp.io.rpc.request_reader import VALUE_LIMIT
 from serfmp.io.rpc.subscriptions import QUEUE_LIMIT
 from serfmp.model.events import EventKind, MemberEvent
@@ -105,10 +106,10 @@ def test_stats_have_the_sections_of_serf(stage: RpcStage) -> None:
     assert body["serf"]["members"] == "3"
 
 
-def test_the_server_has_a_method_for_every_command(stage: RpcStage) -> None:
-    for name, command in COMMANDS.items():
-        stage.client().send({"Command": name, "Seq": 7}, *([] if command.body is None else [{}]))
-    assert stage.client().ask("members", values=2)[0] == header(7)
+def test_each_command_has_one_method() -> None:
+    groups = [value for value in vars(server).values() if CommandGroup in getattr(value, "__bases__", ())]
+    methods = [name for group in groups for name in vars(group) if name.startswith("_do_")]
+    assert sorted(methods) == sorted(f"_do_{name.replace('-', '_')}" for name in COMMANDS)
 
 
 # --- order ------------------------------------------------------------------------------------------------------------

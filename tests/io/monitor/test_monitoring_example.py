@@ -1,0 +1,34 @@
+"""The dashboard and the alert rules of examples/monitoring, compared with what a real agent exports."""
+
+from __future__ import annotations
+
+import json
+import re
+from contextlib import suppress
+from pathlib import Path
+from urllib.request import ProxyHandler, build_opener
+
+from tests.harness import eventually
+
+EXAMPLE = Path(__file__).resolve().parents[3] / "examples" / "monitoring"
+NAME = re.compile(r"\b(?:serf|serfmp|memberlist|agent)_\w+")
+
+
+def test_an_agent_exports_every_name_that_dashboard_and_rules_use(launch, loopback):
+    dashboard = json.loads((EXAMPLE / "dashboard.json").read_text())
+    expressions = [target["expr"] for panel in dashboard["panels"] for target in panel["targets"]]
+    expressions += re.findall(r"expr: (.*)", (EXAMPLE / "alerts.yml").read_text())
+    missing = set(NAME.findall(" ".join(expressions)))
+    address = loopback.endpoint(loopback.address())
+    agent = launch.serfmp("a", handlers=["user=true"], extra=[f"-metrics-addr={address}"])
+    launch.serfmp("b", join=[agent])
+    agent.event("deploy")
+
+    def has_all():
+        with build_opener(ProxyHandler({})).open(f"http://{address}/metrics", timeout=30) as page:
+            missing.difference_update(NAME.findall(page.read().decode()))
+        return not missing
+
+    with suppress(AssertionError):
+        eventually(has_all, 30, "all names are exported", interval_s=0.5)
+    assert missing == set()
