@@ -20,6 +20,7 @@ from serfmp.detector.serf.cluster_keys import KeyManager, KeyRing
 from serfmp.detector.serf.coalescing import Coalescing
 from serfmp.detector.serf.conflicts import NAME, Conflicts
 from serfmp.detector.serf.coordinates import Coordinates
+from serfmp.detector.serf.far_clocks import NEAR, FarClocks
 from serfmp.detector.serf.member_table import Members
 from serfmp.detector.serf.outbox import Outbox
 from serfmp.detector.serf.received_queries import ReceivedQueries, is_passed_on
@@ -28,7 +29,6 @@ from serfmp.detector.serf.user_events import UserEvents
 from serfmp.detector.swim.context import Context, Ticker
 from serfmp.detector.swim.gossip import Gossip
 from serfmp.detector.swim.node_table import NodeRecord
-from serfmp.detector.swim.push_pull import interval_factor
 from serfmp.errors import RemoteError, UserError
 from serfmp.model.members import Lifecycle, MemberStatus
 from serfmp.model.requests import QueryRequest, RequestId
@@ -53,28 +53,11 @@ from serfmp.wire.snapshot import SnapshotState
 LOG_INTERVAL: Final = 0.01
 """Minimum seconds between two log lines about messages of one kind. Serf logs every message."""
 
-NEAR: Final = 512
-"""Number of Lamport times by which any message may be ahead of the clock. Other nodes accept events that are this
-old."""
-
-FAR_TIMES_INTERVAL: Final = 10.0
-"""Minimum seconds between two log lines about Lamport times that are not accepted."""
-
-VERIFY_PARTNERS: Final = 3
-"""Number of exchanges of state that the node starts when a peer sends clocks that it does not accept."""
-
-SPREAD_PARTNERS: Final = 6
-"""Number of exchanges of state that the node starts when other nodes are far behind. If each node does so, 99.7 % are
-reached."""
-
-CLOCKS_INTERVAL: Final = 10.0
-"""Minimum seconds until the node does either of these again; longer in a large cluster, like the push/pull interval."""
-
 GOSSIP_LIMIT: Final = 2048
 """Maximum size of an intent or a query in bytes. They are sent in packets of 1400 bytes only."""
 
 REMINDED_MEMBERS: Final = 256
-"""Maximum number of leaving members, chosen at random, that get their intent again at each reap interval."""
+"""Maximum number of leaving members that are sent their leave intent again in a reap interval. The choice is random."""
 
 _GOSSIPED: Final = frozenset({SerfType.LEAVE, SerfType.JOIN, SerfType.QUERY})
 _KNOWN: Final = _GOSSIPED | {SerfType.USER_EVENT, SerfType.QUERY_RESPONSE, SerfType.RELAY}
@@ -95,10 +78,11 @@ class Serf:
         self.has_joined = saved.has_joined
         """Whether state was exchanged with another node since the start of the agent."""
         self.ignore_old = False
-        """Whether a join is running that ignores older events."""
+        """Whether a join without `-replay` is running: the events of the peer are not delivered."""
         self.outbox = Outbox(context, saved)
         self.coalescing = Coalescing(context, self.outbox, saved)
         self.members = Members(context, self.clock, self.coalescing, self._refute_leave, self._broadcast_prune, saved)
+        self._far_clocks = FarClocks(context, gossip, self._clocks, self.members.size)
         self.intents, query_queue, event_queue = (
             gossip.add_queue(name, self.members.size, config.queue_depth_limit) for name in ("Intent", "Query", "Event")
         )
@@ -192,17 +176,18 @@ class Serf:
         self._handle(message, payload)
 
     def _handle(self, message: SerfMessage, payload: bytes) -> None:
+        accepts = self._far_clocks.accepts
         match message:
             case UserEvent():
-                if self._accepts(self.events.clock, message.ltime, payload) and self.events.receive(message, payload):
+                if accepts(self.events.clock, message.ltime, payload) and self.events.receive(message, payload):
                     self._log_new("messageUserEventType", message.name)
             case Query(ltime):
                 queries, spreads = self.received_queries, is_passed_on(message)
-                if self._accepts(queries.clock, ltime, payload, spreads) and queries.receive(message, payload):
+                if accepts(queries.clock, ltime, payload, spreads) and queries.receive(message, payload):
                     self._log_new("messageQueryType", message.name)
                     if message.name == PING and message.payload.isdigit():
                         event_ltime = int(message.payload)
-                        if self._accepts(self.events.clock, event_ltime, payload, spreads):
+                        if accepts(self.events.clock, event_ltime, payload, spreads):
                             self.events.clock.witness(event_ltime)
             case QueryResponse():
                 self._log_new("messageQueryResponseType", message.sender)
@@ -210,34 +195,13 @@ class Serf:
             case Relay():
                 self.received_queries.relay(message)
             case JoinIntent(ltime, node):
-                if self._accepts(self.clock, ltime, payload) and self.members.join_intent(ltime, node):
+                if accepts(self.clock, ltime, payload) and self.members.join_intent(ltime, node):
                     self._log_new("messageJoinType", node)
                     self._queue_intent(payload)
             case LeaveIntent(ltime, node, prune):
-                if self._accepts(self.clock, ltime, payload) and self.members.leave_intent(ltime, node, prune):
+                if accepts(self.clock, ltime, payload) and self.members.leave_intent(ltime, node, prune):
                     self._log_new("messageLeaveType", node)
                     self._queue_intent(payload)
-
-    def _accepts(self, clock: LamportClock, ltime: int, payload: bytes, spreads: bool = True) -> bool:
-        """Return whether to accept the Lamport time of a gossip message. If not, count and log it.
-
-        Only a message that spreads may move the clock by more than `NEAR`: it moves the clocks of the other nodes, too.
-        If it did not, this node would drop their next events as old.
-        """
-        if ltime <= clock.time + NEAR:
-            return True
-        is_safe = self._context.config.trusts_peers or (spreads and self._gossip.fits(encode(User(payload))))
-        if is_safe and clock.believes(ltime):
-            return True
-        self._refuse(clock, ltime, self._context.source)
-        return False
-
-    def _refuse(self, clock: LamportClock, ltime: int, source: Endpoint | None) -> None:
-        self._context.count("serfmp.refused.ltime")
-        if not self._context.is_repeated("far Lamport time", FAR_TIMES_INTERVAL):
-            sender = "another node" if source is None else f"{source[0]}:{source[1]}"
-            text = f"Ignored Lamport time {ltime} from {sender}: it is too far ahead of this node's, {clock.time}"
-            self._context.log("WARN", "serf", text)
 
     def _log_new(self, kind: str, name: str) -> None:
         """Log a new message, at most one of its kind in each `LOG_INTERVAL`."""
@@ -291,7 +255,7 @@ class Serf:
         return finished
 
     def answer_when_spread(self, id: RequestId, timed_out: str) -> Callable[[], None]:
-        """Answer a request in this way; with the error `timed_out` after the broadcast timeout."""
+        """Like `when_spread`, but answer a request: with the error `timed_out` after the broadcast timeout."""
 
         def answer(in_time: bool) -> None:
             self._context.effects.append(Answer(id, None, "" if in_time else timed_out))
@@ -351,15 +315,8 @@ class Serf:
         except RemoteError as fault:
             self._context.log("ERR", "serf", f"Failed to decode remote state: {fault}")
             return 0
-        before, started = self.clocks, started or self._context.config.trusts_peers
-        ahead = self._merge_clocks(remote, source, started)
-        partners = 0
-        if started and self._are_far_apart(before, remote, alone) and not self._is_too_soon("spread clocks"):
-            self._spread_clocks()
-            partners = SPREAD_PARTNERS
-        elif ahead and not started and not self._is_too_soon("verify clocks"):
-            partners = VERIFY_PARTNERS
-        # Later times are forged, or arrive again with the exchange that `ahead` causes.
+        partners = self._far_clocks.merge(remote, source, started, alone, self._spread_clocks)
+        # Later times are forged, or arrive again with the exchange that verifies the clocks.
         latest, latest_event = self.clock.time + NEAR, self.events.clock.time + NEAR
         left = {name: remote.status_ltimes.get(name, 0) for name in remote.left_members}
         for name, ltime in left.items():
@@ -380,33 +337,6 @@ class Serf:
             self.has_joined = self._context.changes["has_joined"] = True
         return partners
 
-    def _merge_clocks(self, remote: PushPullState, source: Endpoint, started: bool) -> bool:
-        """Follow the clocks of a peer. Return whether one is too far ahead.
-
-        Without a key, only an exchange that this node started may move a clock by more than `NEAR`: any stranger can
-        start the others.
-        """
-        ahead = False
-        for clock, following in zip(self._clocks, _clocks_of(remote), strict=True):
-            ltime = following - 1
-            if started:
-                clock.catch_up(ltime)
-            if ltime <= clock.time + NEAR:
-                clock.witness(ltime)
-                continue
-            ahead = True
-            if started:
-                self._refuse(clock, ltime, source)
-        return ahead
-
-    def _are_far_apart(self, before: tuple[int, ...], remote: PushPullState, alone: bool) -> bool:
-        """Return whether other nodes are far behind: the peer, or those that had the same clocks as this node `before`.
-
-        If the local node was alone, no other node has its old clocks.
-        """
-        others = (_clocks_of(remote),) if alone else (_clocks_of(remote), before)
-        return any(now - other > NEAR for clocks in others for now, other in zip(self.clocks, clocks, strict=True))
-
     def _spread_clocks(self) -> None:
         """Gossip the clocks, because nodes drop all events and queries of nodes that are far behind as old.
 
@@ -420,9 +350,6 @@ class Serf:
         ping = QueryRequest(PING, event_ltime, (), {}, ack=False, relay_factor=0, timeout=0.0)  # no node answers it
         with suppress(UserError):
             self.sent_queries.begin(ping, lambda *_: None)
-
-    def _is_too_soon(self, purpose: str) -> bool:
-        return self._context.is_repeated(purpose, CLOCKS_INTERVAL * interval_factor(self.members.size()))
 
     def _merge_status(self, ltime: int, name: str) -> None:
         """Merge the status time of a member that a push/pull does not list as left.
@@ -446,7 +373,3 @@ class Serf:
             elif queue.name not in self._deep:
                 self._deep.add(queue.name)
                 context.log("WARN", "serf", f"{queue.name} queue depth: {queue.size}")
-
-
-def _clocks_of(state: PushPullState) -> tuple[int, int, int]:
-    return state.ltime, state.event_ltime, state.query_ltime

@@ -1,0 +1,101 @@
+"""Decides what happens with a Lamport time that is far ahead of the local clock.
+
+Such a time is forged, or shows that this node is behind. A node that follows it alone drops the events of all others
+as old. So it is accepted only from a message that reaches the other nodes too, or from an exchange of state that this
+node started. `serfmp.detector.serf.clock` has the limits for a single step.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+from serfmp.detector.effects import Endpoint
+from serfmp.detector.serf.clock import LamportClock
+from serfmp.detector.swim.context import Context
+from serfmp.detector.swim.gossip import Gossip
+from serfmp.detector.swim.push_pull import interval_factor
+from serfmp.wire.messages import User, encode
+from serfmp.wire.serf_state import PushPullState
+
+NEAR: Final = 512
+"""Maximum lead of a Lamport time over the local clock that is always accepted. Serf drops events that are older."""
+
+FAR_TIMES_INTERVAL: Final = 10.0
+"""Minimum seconds between two log lines about Lamport times that are not accepted."""
+
+VERIFY_PARTNERS: Final = 3
+"""Number of exchanges of state that the node starts when a peer sends clocks that it does not accept."""
+
+SPREAD_PARTNERS: Final = 6
+"""Number of exchanges of state that the node starts when other nodes are far behind. If each node does so, 99.7 % are
+reached."""
+
+CLOCKS_INTERVAL: Final = 10.0
+"""Minimum seconds between two rounds that verify, or that spread. It grows with the cluster, as that of push/pulls."""
+
+
+class FarClocks:
+    """The guard of the member, event and query clock."""
+
+    def __init__(
+        self, context: Context, gossip: Gossip, clocks: tuple[LamportClock, ...], count_members: Callable[[], int]
+    ) -> None:
+        self._context = context
+        self._gossip = gossip
+        self._clocks = clocks
+        self._count_members = count_members
+
+    def accepts(self, clock: LamportClock, ltime: int, payload: bytes, spreads: bool = True) -> bool:
+        """Return whether to accept the Lamport time of a gossip message. If not, count and log it."""
+        if ltime <= clock.time + NEAR:
+            return True
+        is_safe = self._context.config.trusts_peers or (spreads and self._gossip.fits(encode(User(payload))))
+        if is_safe and clock.believes(ltime):
+            return True
+        self._refuse(clock, ltime, self._context.source)
+        return False
+
+    def merge(
+        self, remote: PushPullState, source: Endpoint, started: bool, alone: bool, spread: Callable[[], None]
+    ) -> int:
+        """Follow the clocks of a push/pull. Return the number of further exchanges of state to start.
+
+        Call `spread` if other nodes are far behind: the peer, or those that share the old clocks of this node.
+        """
+        started = started or self._context.config.trusts_peers
+        theirs = (remote.ltime, remote.event_ltime, remote.query_ltime)
+        others: list[tuple[int, ...]] = [theirs] if alone else [theirs, tuple(clock.time for clock in self._clocks)]
+        is_ahead = self._follow(theirs, source, started)
+        if not started:
+            return VERIFY_PARTNERS if is_ahead and not self._is_too_soon("verify clocks") else 0
+        leads = (clock.time - time for times in others for clock, time in zip(self._clocks, times, strict=True))
+        if max(leads) <= NEAR or self._is_too_soon("spread clocks"):
+            return 0
+        spread()
+        return SPREAD_PARTNERS
+
+    def _follow(self, times: tuple[int, ...], source: Endpoint, started: bool) -> bool:
+        """Witness the clocks of a peer. Return whether one is too far ahead."""
+        is_ahead = False
+        for clock, following in zip(self._clocks, times, strict=True):
+            ltime = following - 1
+            if started:
+                clock.catch_up(ltime)
+            if ltime <= clock.time + NEAR:
+                clock.witness(ltime)
+                continue
+            is_ahead = True
+            if started:
+                self._refuse(clock, ltime, source)
+        return is_ahead
+
+    def _refuse(self, clock: LamportClock, ltime: int, source: Endpoint | None) -> None:
+        self._context.count("serfmp.refused.ltime")
+        if not self._context.is_repeated("far Lamport time", FAR_TIMES_INTERVAL):
+            sender = "another node" if source is None else f"{source[0]}:{source[1]}"
+            text = f"Ignored Lamport time {ltime} from {sender}: it is too far ahead of this node's, {clock.time}"
+            self._context.log("WARN", "serf", text)
+
+    def _is_too_soon(self, purpose: str) -> bool:
+        return self._context.is_repeated(purpose, CLOCKS_INTERVAL * interval_factor(self._count_members()))
