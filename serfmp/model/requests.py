@@ -1,12 +1,9 @@
-"""Requests to the core from RPC clients, handlers and the supervisor.
-
-Unless a class says otherwise, the answer has no value.
-"""
+"""Requests to the core from RPC clients, handlers and the supervisor."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, TypedDict
 
 from serfmp.model.questions import Body, Question
 
@@ -45,7 +42,7 @@ class ForceLeaveRequest(Question[None], frozen=True, tag="force-leave"):
     prune: bool
 
 
-class WhyRequest(Question[Body], frozen=True, tag="why"):
+class WhyRequest(Question[list[dict[str, Body]]], frozen=True, tag="why"):
     """Return the history of a node, or of the local one if `node` is empty.
 
     The answer is a list of maps with the fields of `serfmp.detector.swim.evidence.Evidence`.
@@ -54,11 +51,17 @@ class WhyRequest(Question[Body], frozen=True, tag="why"):
     node: str
 
 
-class QueryRequest(Question[Body], frozen=True, tag="query"):
-    """Send a query to the nodes that match all filters.
+class QueryStart(TypedDict):
+    """A query that was sent."""
 
-    The answer is a map with `ltime`, `id` and `seconds`, the duration of the query. `QueryProgress` effects follow.
-    """
+    ltime: int
+    id: int
+    seconds: float
+    """Time until its end."""
+
+
+class QueryRequest(Question[QueryStart], frozen=True, tag="query"):
+    """Send a query to the nodes that match all filters. `QueryProgress` effects follow the answer."""
 
     name: str
     payload: bytes
@@ -90,7 +93,7 @@ class FailureRequest(Question[None], frozen=True, tag="failure"):
     reason: bytes
 
 
-class CoordinateRequest(Question[Body], frozen=True, tag="coordinate"):
+class CoordinateRequest(Question[tuple[list[float], float, float, float]], frozen=True, tag="coordinate"):
     """Return the coordinate of a member: vector, error, adjustment and height. None if it is unknown."""
 
     node: str
@@ -115,7 +118,7 @@ class HandlersRequest(Question[None], frozen=True, tag="handlers"):
     handlers: dict[str, list[Any]]
 
 
-class KeysRequest(Question[Body], frozen=True, tag="keys"):
+class KeysRequest(Question[dict[str, Body]], frozen=True, tag="keys"):
     """Install, use, remove or list keys on all members."""
 
     operation: str
