@@ -201,7 +201,7 @@ class Core:
 
     @property
     def may_blame(self) -> bool:
-        """Whether a probe or a suspicion is running, so that a member may come to be accused."""
+        """Whether a probe or a suspicion is running, whose timer may accuse a member."""
         return self._context.timers.may_blame
 
     def stalled(self, now: float, lost: float) -> None:
@@ -290,7 +290,7 @@ class Core:
 
     @property
     def _is_joining(self) -> bool:
-        """Whether there is a sign of a cluster, but no state was exchanged with it: then members may be unknown."""
+        """Whether the node expects a cluster, but has not exchanged state with it. Members may be missing then."""
         return not self._serf.has_joined and (self._expects_peers or self._serf.members.size() > 1)
 
     def stats(self) -> dict[str, str]:
@@ -314,7 +314,7 @@ class Core:
         }
 
     def queues(self) -> list[tuple[str, int, int]]:
-        """Name, size and bound of each queue of broadcasts, and of the outbox."""
+        """Return name, size and bound of each queue of broadcasts, and of the outbox."""
         _, *others = self._swim.gossip.queues
         sizes = [(queue.name.lower(), queue.size, queue.depth_limit) for queue in others]
         membership = self._swim.gossip.membership

@@ -12,7 +12,7 @@ A fence is a number that gossip returns after everything that had reached this h
 from __future__ import annotations
 
 from collections import deque
-from typing import TYPE_CHECKING, Annotated, Any, Final
+from typing import TYPE_CHECKING, Annotated, Final
 
 import zmq
 from msgspec import structs
@@ -43,10 +43,10 @@ WAITING_LIMIT: Final[Annotated[int, Bound("the oldest is dropped", "serfmp.bus.g
 """Maximum number of streams and names queued while gossip restarts."""
 
 UNACKNOWLEDGED_FRAMES: Final = 16
-"""Number of frames with packets after which they are acknowledged at once: up to 4 MiB, half of what gossip keeps."""
+"""Number of unacknowledged frames that causes an acknowledgement at once. They fill half of gossip's 8 MiB at most."""
 
 
-def receive_frame(packets: ZmqSocket, part: bytes) -> tuple[frames.Envelope, Any]:
+def receive_frame(packets: ZmqSocket, part: bytes) -> tuple[frames.Envelope, frames.Frame]:
     """Decode a message of the gossip process, of which `part` is the first part."""
     envelope, frame = frames.open_sealed(part)
     if isinstance(frame, (frames.StreamArrived, frames.StreamResult)) and packets.socket.getsockopt(zmq.RCVMORE):
@@ -78,7 +78,7 @@ class GossipChannel:
         self._last_acknowledged = 0
         self._must_acknowledge = False
         self._rest: tuple[frames.Envelope, Iterator[tuple[frames.Packet, bytes]]] | None = None
-        """A frame of packets, and the packet and content of each message that has not been handled yet."""
+        """The `PacketBatch` in progress: its envelope, and its remaining messages, each with its packet."""
         self._fence_token = child.generation << 40
         self._fence_sent_at: float | None = None
         self.fenced_until = 0.0
@@ -196,7 +196,7 @@ class GossipChannel:
         else:
             self._core.receive(message, (host, port), arrival, is_exact)
 
-    def _handle(self, frame: Any) -> None:
+    def _handle(self, frame: frames.Frame) -> None:
         core, now = self._core, self._loop.clock()
         match frame:
             case frames.StreamArrived(stream, host, port, message):

@@ -29,13 +29,13 @@ CHECK_PERIOD: Final = 1.0
 """Seconds between checks of the host."""
 
 LEVELS: Final = (0.1, 0.2, 0.4)
-"""Lateness in seconds from which the pressure level is 1, 2 and 3: one, two and four fifths of Serf's probe timeout."""
+"""Minimum lateness in seconds for the pressure levels 1, 2 and 3. Serf's probe timeout is 0.5 s."""
 
 WINDOW: Final = 10
-"""Seconds for which lateness counts; also the shortest average of the kernel."""
+"""Seconds for which a lateness counts. It equals the period of PSI `avg10`."""
 
 BUSY_PERCENT: Final = 10.0
-"""Share of the last ten seconds, in percent, in which work must have waited for a processor for lateness to count."""
+"""Minimum CPU pressure of the host (PSI `some avg10`) in percent. Below it, lateness is ignored."""
 
 SHORTEST_SUSPEND: Final = 0.25
 """Shortest suspend that is reported, in seconds."""
@@ -46,13 +46,13 @@ class Pressure:
 
     def __init__(self, files: tuple[str, ...] = PRESSURE_FILES) -> None:
         self._lateness: deque[tuple[int, float]] = deque(maxlen=WINDOW + 1)
-        """Seconds of the clock with lateness, and the greatest one in each."""
+        """The whole second and its greatest lateness, for each recent second that had any."""
         self._descriptor = _open_first(files)
         self.waiting_percent: float | None = None
-        """Share of the last ten seconds in which work waited, as last read. None if the kernel does not report it."""
+        """CPU pressure of the host (PSI `some avg10`) in percent. None without PSI. `read_waiting` updates it."""
 
     def add_lateness(self, now: float, seconds: float) -> None:
-        """Record that something was late."""
+        """Record that the event loop or a fence was late by `seconds`."""
         if seconds < LEVELS[0]:
             return
         second, late = int(now), self._lateness
@@ -72,7 +72,7 @@ class Pressure:
         return sum(lateness >= level for level in LEVELS)
 
     def lateness(self, now: float) -> float:
-        """Return the lateness that counts, in seconds."""
+        """Return the second greatest lateness of the last `WINDOW` seconds, or 0."""
         while self._lateness and now - self._lateness[0][0] > WINDOW:
             self._lateness.popleft()
         return sorted((late for _, late in self._lateness), reverse=True)[1] if len(self._lateness) > 1 else 0.0
@@ -106,7 +106,7 @@ class SuspendDetector:
         self._reported = suspended()
 
     def check(self) -> float:
-        """Return for how many seconds the host was suspended since the last suspend that was returned; 0.0 if none."""
+        """Return the seconds of suspend that no earlier call has returned, or 0."""
         suspended = self._suspended()
         seconds = suspended - self._reported
         if seconds < SHORTEST_SUSPEND:

@@ -1,14 +1,38 @@
-"""Sends member rows, events and answers from the detector to its consumers: the rpc process and the workers.
+"""Sends the detector's output to its consumers, such as the rpc process and the workers, and receives their requests.
 
-Each consumer gets one ordered stream. The output of a loop iteration is sent at its end as one message: member rows,
-then events, then answers. So a client that gets an answer has already received the events that its request caused.
+Theory of operation
 
-Events come from the core's outbox, which survives a restart of the detector. A consumer that reconnects gets all events
-that it has not acknowledged. A consumer gets only events that match its filter; the others count as acknowledged and do
-not wake it.
+A consumer subscribes with what it wants: the member table, events that match a filter, or both. From then on it gets
+one ordered stream. The hub knows no kinds of consumers, only their subscriptions.
 
-If a send fails, the consumer has exited or stopped reading. Every `RETRY_PERIOD` seconds the hub then tries to resume,
-with a snapshot of the member table, all unacknowledged events and the unsent answers.
+The stream carries three kinds of output. They differ in what a consumer that has missed some needs:
+
+* Rows are state. Only the latest row of each member matters, so rows of one iteration replace each other, and none are
+  kept for a consumer that is away. It gets a snapshot when it returns.
+* Events are history, and each must arrive once. They stay in the core's outbox, which survives the detector, until
+  all consumers have acknowledged them. The hub only has a position in the outbox for each consumer. Events that do not
+  match the filter move the position without waking the consumer. At most `EVENT_WINDOW` are in flight.
+* Answers belong to one generation of one consumer. They are kept until they are sent. If the detector is killed, the
+  consumer repeats its requests.
+
+The output of a loop iteration is sent at its end as one message: rows, then events, then answers. So a client that has
+an answer also sees what its request caused. A message costs both sides more than an event. Therefore a message with
+only events waits until the consumer's interval has passed since the last one.
+
+A consumer is in one of three states:
+
+    subscribe ──> snapshot ──last slice──> live
+                   ^    │                   │
+    RETRY_PERIOD   │    └──a send fails─────┤
+                   └──────── away <─────────┘
+
+A snapshot is sent in slices, one per iteration, so that a large table delays no probe. All other output waits for its
+end. A row that changes meanwhile follows after the snapshot, whether its slice had the old or the new content. A send
+never blocks: it fails if the consumer has exited or stopped reading. The stream then starts again with a snapshot, the
+unacknowledged events and the unsent answers. The consumer drops repeated events by their sequence numbers.
+
+A reload changes handlers, and so the filter of a worker. It is an event in the outbox (`HandlersChanged`). After it the
+hub sends that worker no events until its new filter has arrived. So each event is judged by exactly one filter.
 """
 
 from __future__ import annotations
@@ -67,9 +91,9 @@ class _Consumer(msgspec.Struct):
     last_examined: int
     """Sequence number of the last event that was sent or did not match the filter."""
     last_change: int = 0
-    """Sequence number of the last change of its handlers that it was sent. Further events wait for its new filter."""
+    """Sequence number of the last `HandlersChanged` that was sent. Later events wait for the new filter."""
     last_filtered: int = 0
-    """Sequence number of the last event that it had received when it sent its filter."""
+    """Sequence number of the last event that the consumer had received when it sent its filter."""
     in_flight: deque[int] = msgspec.field(default_factory=deque)
     """Sequence numbers of the events sent and not acknowledged."""
     live: bool = False
@@ -81,7 +105,7 @@ class _Consumer(msgspec.Struct):
     after_events: list[frames.Frame] = msgspec.field(default_factory=list)
     """Answers and query updates."""
     check_outbox: bool = False
-    """Whether the outbox may have events for it and its window has room."""
+    """Whether the next `flush` must look for events in the outbox."""
     next_events_at: float = 0.0
     """Earliest time of the next message that contains only events."""
     events_timer: Timer | None = None
@@ -271,7 +295,7 @@ class Hub:
             elif consumer is not None and consumer.generation == envelope.sender:
                 self._handle(consumer, frame)
 
-    def _handle(self, consumer: _Consumer, frame: Any) -> None:
+    def _handle(self, consumer: _Consumer, frame: frames.Frame) -> None:
         match frame:
             case frames.Acknowledge(sequence):
                 in_flight = consumer.in_flight

@@ -56,20 +56,20 @@ FENCE_POLL: Final = 0.02
 """Longest wait, in seconds, while a timer waits for a fence."""
 
 WATCHFUL_WAIT: Final = 0.25
-"""Longest wait, in seconds, while a member may come to be accused: a stop during a planned wait is not noticed."""
+"""Longest wait, in seconds, during a probe or suspicion. A stop of the process within a wait would go unnoticed."""
 
 STATE_PERIOD: Final = 1.0
 """Seconds between reports of the core's statistics to the consumers."""
 
 
 class Detector:
-    """The core with everything around it."""
+    """The core, with its journal, files and channels."""
 
     def __init__(self, child: Child) -> None:
         self._child = child
         self._loop = child.loop
         self._tags = dict(child.config.tags)
-        """Tags of the local node that the supervisor knows."""
+        """Tags of the local node, as last sent to the supervisor."""
         self._state: frames.DetectorState | None = None
         self._table = Table(child.descriptors["journal"])
         saved = dict(self._table.items())

@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from enum import IntEnum
 from functools import lru_cache
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 
@@ -23,11 +23,13 @@ from serfmp.model.requests import Plain, RequestId
 from serfmp.wire.coordinate import Coordinate
 from serfmp.wire.tags import decode_tags
 
-Changes = dict[Any, Plain]
+RecordKey = str | tuple[str | int, ...]
+
+Changes = dict[RecordKey, Plain]
 """Changed records by key; None removes one."""
 
 _TAGS_CACHED: Final = 512
-"""Number of different metadata whose decoded tags are cached: many members have the same."""
+"""Size of the cache of decoded tags. Many members have equal tags."""
 
 MESSAGE_OVERHEAD: Final = 512
 """Bytes of memory for a known event or query without name and payload."""
@@ -69,12 +71,12 @@ class SerfMember(msgspec.Struct, array_like=True):
     status: MemberStatus = MemberStatus.ALIVE
     status_ltime: int = 0
     left_at: float = 0.0
-    """When it left or failed; 0 if it did not."""
+    """Time at which the member left or failed; 0 while it is there."""
     prune: Prune = Prune.NO
     answered: bool = False
     """Whether a member that is gone had ever answered a probe."""
     just_failed: bool = False
-    """Whether it failed so recently that the snapshot still lists it (see `FailedMembers`)."""
+    """Whether the failure is recent. The snapshot still lists such a member (see `FailedMembers`)."""
 
     @property
     def is_there(self) -> bool:
@@ -122,7 +124,7 @@ class KnownEvent(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def key(self) -> tuple[str, bytes]:
-        """What distinguishes it from others with the same Lamport time."""
+        """The identity among the messages with the same Lamport time."""
         return self.name, self.payload
 
     @property
@@ -139,7 +141,7 @@ class KnownQuery(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def key(self) -> int:
-        """What distinguishes it from others with the same Lamport time."""
+        """The identity among the messages with the same Lamport time."""
         return self.id
 
     @property
@@ -202,7 +204,7 @@ class Recovered(msgspec.Struct):
     member: dict[str, SerfMember] = msgspec.field(default_factory=dict)
     intent: dict[str, SavedIntent] = msgspec.field(default_factory=dict)
     known_event: dict[tuple[int, int], KnownEvent] = msgspec.field(default_factory=dict)
-    """By place in the ring of Lamport times, and place among the events with the same time."""
+    """The key is the slot in the ring of Lamport times, and the index in that slot."""
     known_query: dict[tuple[int, int], KnownQuery] = msgspec.field(default_factory=dict)
     pending_member: dict[str, PendingMember] = msgspec.field(default_factory=dict)
     pending_event: dict[int, KnownEvent] = msgspec.field(default_factory=dict)
@@ -217,7 +219,7 @@ class Recovered(msgspec.Struct):
     answered: dict[RequestId, bool] = msgspec.field(default_factory=dict)
     """Requests that were carried out."""
     lost: dict[str, tuple[str, float]] = msgspec.field(default_factory=dict)
-    """Addresses where the cluster may be found again: name of the member that was last there, and when."""
+    """Name of the last member, and the time of its loss, for each address at which the cluster may be found again."""
     has_joined: bool = False
 
     @property
@@ -226,14 +228,15 @@ class Recovered(msgspec.Struct):
         return max((*self.event, *self.acknowledged.values()), default=0)
 
     @classmethod
-    def read(cls, records: Iterable[tuple[Any, Any]]) -> Recovered:
+    def read(cls, records: Iterable[tuple[RecordKey, Plain]]) -> Recovered:
         """Read the records of a table."""
-        fields: dict[str, Any] = {}
+        fields: dict[str | int, Plain] = {}
+        tables: dict[str | int, dict[RecordKey | int, Plain]] = {}
         for key, value in records:
             if isinstance(key, str):
                 fields[key] = value
             else:
                 field, *rest = key
-                fields.setdefault(field, {})[rest[0] if len(rest) == 1 else tuple(rest)] = value
-        found: Recovered = msgspec.convert(fields, cls, builtin_types=(bytes,))
+                tables.setdefault(field, {})[rest[0] if len(rest) == 1 else tuple(rest)] = value
+        found: Recovered = msgspec.convert(fields | tables, cls, builtin_types=(bytes,))
         return found

@@ -20,7 +20,7 @@ from __future__ import annotations
 import contextlib
 import os
 import time
-from typing import TYPE_CHECKING, Annotated, Any, Final
+from typing import TYPE_CHECKING, Annotated, Final
 
 from serfmp.bound import Bound
 from serfmp.errors import system_error_text
@@ -31,7 +31,7 @@ from serfmp.wire.address import join_host_port, to_text
 from serfmp.wire.snapshot import CLOCK_MAX, LEAVE, SnapshotState, replay, whole_lines
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping
+    from collections.abc import Iterable, Iterator
 
     from serfmp.detector.records import Changes
     from serfmp.process.child import Child
@@ -41,11 +41,11 @@ FLUSH: Final = 0.1
 SYNC: Final = 5.0
 """Seconds between calls of fsync while lines are written, and between attempts to use a disk that has failed."""
 COMPACT_MIN: Final = 128 * 1024
-"""Minimum size of a file that is replaced by a shorter one, in bytes, as in Serf."""
+"""Size in bytes up to which the file is not compacted, as in Serf."""
 COMPACT_PER_MEMBER: Final = 256
-"""The same for each member that is alive."""
+"""Bytes for each living member up to which the file is not compacted, if that exceeds `COMPACT_MIN`."""
 COMPACT_GROWTH: Final = 2
-"""A file is replaced only when it is this many times as large as after the last time."""
+"""Minimum factor by which the file grows between two compactions."""
 LARGEST: Final[Annotated[int, Bound("the rest is ignored")]] = 256 * 1024 * 1024
 """Maximum number of bytes of a snapshot file that is read."""
 EARLY_LIMIT: Final[Annotated[int, Bound("members that were forgotten stay in it")]] = 128 * 1024
@@ -116,7 +116,7 @@ class SnapshotWriter:
         self._path = child.config.snapshot_path
         self._rejoin = child.config.rejoin_after_leave
         self.state = SnapshotState()
-        """What the file should contain; at first, what it does contain."""
+        """The content of the file once all waiting lines are written."""
         self._early: Changes | None = {}
         """Changes that wait until the file is read; None afterwards."""
         self._file = SnapshotFile(self._path)
@@ -126,7 +126,7 @@ class SnapshotWriter:
         self._waiting: list[str] = []
         """Lines to append."""
         self._size = self._replaced_size = 0
-        """Size of the file in characters: now, and after it was replaced."""
+        """Size of the file in characters, and its size after the last compaction."""
         self._must_replace = True
         self._is_planned = False
         self._needs_sync = False
@@ -231,17 +231,17 @@ class SnapshotWriter:
         self._thread.submit(lambda: self._file.write(lines, replace=replace, sync=sync), written)
 
 
-def snapshot_lines(changes: Mapping[Any, Any]) -> Iterator[str]:
+def snapshot_lines(changes: Changes) -> Iterator[str]:
     """Return the lines for changes of the journal. A leave is last."""
     for key, value in changes.items():
         match key, value:
             case ("member", name), None:
                 yield f"not-alive: {name}"
-            case ("member", name), (_, address, port, _, _, status, *_, just_failed):
+            case ("member", name), (_, bytes(address), int(port), _, _, status, *_, just_failed):
                 there = status in _THERE or just_failed
                 yield f"alive: {name} {join_host_port(to_text(address), port)}" if there else f"not-alive: {name}"
-            case "clocks", times:
-                for clock, time in zip(("clock", "event-clock", "query-clock"), times, strict=True):
+            case "clocks", (int(members), int(events), int(queries)):
+                for clock, time in ("clock", members), ("event-clock", events), ("query-clock", queries):
                     yield f"{clock}: {min(max(time - 1, 0), CLOCK_MAX)}"
     if changes.get("lifecycle") in _LEFT:
         yield LEAVE

@@ -10,7 +10,7 @@ far below its clock as old. Therefore the limits depend on the node's own clock 
 * A node that is further behind, for example because it has just started, moves by up to `LEAP` with each exchange
   of state that it starts. Strangers cannot make it start one.
 
-If such an exchange shows that clocks are far apart, the node sends the latest times to all others (see `Serf`).
+If such an exchange shows that clocks are far apart, the node sends the latest times to all others (see `FarClocks`).
 
 User events and queries arrive several times. A `MessageRing` has one slot for each of the latest Lamport times, with
 the messages of that time, so that each is handled once. Older messages are dropped. The clock witnesses the time of a
@@ -31,12 +31,13 @@ from serfmp.wire.msgpack_raw import LTIME_MAX
 from serfmp.wire.snapshot import CLOCK_MAX
 
 HALF: Final = 2**63
+"""Highest Lamport time that is accepted whatever the local clock shows."""
 
 STEP: Final = 2**24
-"""More events than a cluster sends between two exchanges of state. It takes 2^39 such steps from `HALF` to the end."""
+"""Maximum lead of a message over the clock, above `HALF`. No cluster sends so many events between two push/pulls."""
 
 LEAP: Final = 2**52
-"""A node catches up with 2^28 steps at once; 1024 leaps lead from `HALF` to `CLOCK_MAX`."""
+"""Maximum advance of a clock in one push/pull, above `HALF`. It takes 1024 of them to reach `CLOCK_MAX`."""
 
 RING_BYTES: Final[
     Annotated[int, Bound("the oldest Lamport times are forgotten", "serfmp.event.forgotten", "it * 2")]
@@ -64,7 +65,7 @@ class LamportClock:
         return issued
 
     def witness(self, ltime: int) -> None:
-        """Move above a Lamport time that was seen. For one of another node, ask `believes` first."""
+        """Advance the clock beyond `ltime`. The caller must check a time of another node with `believes`."""
         if ltime >= self.time:
             self.time = min(ltime + 1, LTIME_MAX)
 
@@ -145,7 +146,7 @@ class MessageRing(Generic[Message]):
             self._put(self._slot(messages[place].ltime), messages[place])
 
     def raise_minimum(self, ltime: int) -> None:
-        """Handle no message with a lower Lamport time from now on."""
+        """Drop all further messages whose Lamport time is below this one."""
         if ltime > self.minimum:
             self.minimum = ltime
             self._context.changes[f"{self._kind}_minimum"] = ltime

@@ -54,11 +54,11 @@ class Conflicts:
         self._sent_queries = sent_queries
         self._give_up = give_up
         self._wins_tie: bool | None = None
-        """Whether the local node has the lower address, while a vote runs, otherwise None."""
+        """Whether the local node wins a tie, because its address is lower. None while no vote runs."""
         self._votes: dict[str, bool] = {}
         """Whether each voter voted for the local node, by name of the voter."""
         self._pings: list[SentPing] = []
-        """Pings to voters that had never answered one."""
+        """Pings that check whether voters exist. Only voters that never answered a probe get one."""
         self._next_vote_at = float("-inf")
         self._pause = PAUSE
         self._delayed = 0

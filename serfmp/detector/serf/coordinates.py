@@ -36,7 +36,7 @@ from serfmp.wire.coordinate import (
 )
 
 LONGEST_ROUND_TRIP: Final = 10.0
-"""Maximum round trip in seconds that is used."""
+"""Maximum round-trip time in seconds. Longer samples are ignored."""
 
 FARTHEST: Final = 3600.0
 """Maximum value in a valid coordinate, in seconds."""
@@ -54,7 +54,7 @@ REFUSALS_IN_A_ROW: Final = 20
 RECORD_PERIOD: Final = 5.0
 """Minimum seconds between two journal records of the local coordinate."""
 FORMER_MEMBERS: Final = 16
-"""Number of coordinates of former members that start a sweep."""
+"""Number of stored coordinates beyond the number of members at which those of former members are removed."""
 
 _ZERO: Final = 1e-6
 _NANOSECONDS: Final = 1_000_000_000

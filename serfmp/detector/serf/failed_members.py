@@ -25,9 +25,9 @@ from serfmp.wire.address import to_text
 from serfmp.wire.messages import Suspect, encode
 
 REMINDED_TIME: Final = 3600.0
-"""Seconds after its failure for which a member gets accusations. Later only `Reaping` looks for it."""
+"""Seconds for which a failed member is sent accusations, so that it can refute. Then only `Reaping` contacts it."""
 FIRST_COPIES: Final = 3
-"""Accusations for each period while a member has just failed: then the members do not agree on their turns."""
+"""Accusations per period for a member that has just failed. One is too few while members disagree on their turns."""
 
 
 class FailedMembers:

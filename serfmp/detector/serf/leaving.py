@@ -25,7 +25,7 @@ from serfmp.model.requests import RequestId
 from serfmp.wire.serf_messages import LeaveIntent
 
 SPREAD_PERIODS: Final = 5
-"""Maximum number of gossip intervals for a step. In five, gossip reaches 1000 nodes."""
+"""Maximum duration of one step of a leave, in gossip intervals. Gossip reaches 1000 nodes in five."""
 HANDED_AT_LEAST: Final = 3
 """Minimum number of members that get each message directly. The retransmit limit applies if it is higher."""
 

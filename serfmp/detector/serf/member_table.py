@@ -30,7 +30,7 @@ from serfmp.wire.address import to_text
 from serfmp.wire.tags import decode_tags
 
 FORGOTTEN_PART: Final = 128
-"""When the table is full, a 128th of its members is removed at once, because the search takes milliseconds."""
+"""A full table removes `node_limit / FORGOTTEN_PART` members at once, because finding them takes milliseconds."""
 
 
 class RecentIntents:

@@ -58,9 +58,9 @@ class QueryFilters:
         self._context = context
         self._expressions: dict[str, _Expression] = {}
         self._second = context.now
-        """When the current second began."""
+        """Start of the second for which `_spent` counts."""
         self._spent = 0.0
-        """Estimated seconds spent on expressions since then."""
+        """Estimated seconds spent on expressions in that second."""
 
     def match(self, filters: Sequence[bytes], tags: Mapping[str, str]) -> tuple[bool, str]:
         """Return whether all filters match, and the reason if one cannot match any node."""

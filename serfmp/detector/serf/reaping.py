@@ -48,13 +48,13 @@ REAPED_AT_ONCE: Final = 256
 """Maximum number of members that are removed in one loop iteration."""
 
 REAP_PAUSE: Final = 0.1
-"""Seconds until the next `REAPED_AT_ONCE` members are removed."""
+"""Seconds between two batches of `REAPED_AT_ONCE` removals."""
 
 AT_ONCE: Final = 3
 """Number of members of the snapshot that are tried at the same time."""
 
 OLDEST: Final = 64
-"""Number of members of the snapshot that are tried before all others."""
+"""Number of members at the start of the snapshot that are tried first. Later ones may have been invented."""
 
 TRIED_WITH_PEERS: Final = 6
 """Maximum number of attempts in one search while the node is not alone: its peers look for the same members."""
@@ -63,7 +63,7 @@ REJOIN_PAUSE: Final = 5.0
 """Seconds before the second search for members of the snapshot, doubled for each further one."""
 
 LONGEST_PAUSE: Final = 300.0
-"""Maximum seconds between two such searches."""
+"""Maximum seconds between two searches for members of the snapshot."""
 
 
 class _Place(msgspec.Struct):

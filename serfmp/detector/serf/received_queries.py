@@ -43,7 +43,7 @@ FAILURES: Final = 64
 KEY_QUERIES: Final = frozenset(INTERNAL + name for name in ("install-key", "use-key", "remove-key", "list-keys"))
 """Queries that crash agents of Serf if their payload is empty."""
 EXPIRY_CHECK: Final = 1.0
-"""Seconds between checks for expired queries in the gossip queue. A node that was alone keeps them there."""
+"""Seconds between removals of expired queries from the gossip queue. Without peers, the queue would keep them."""
 RELAY_PROTOCOL: Final = 5
 """Lowest gossip protocol of nodes that can relay."""
 
@@ -106,7 +106,7 @@ class ReceivedQueries:
         self._deadlines: dict[str, float] = {}
         """Deadlines of the queries in the gossip queue, by their names in it."""
         self._checks_expiry = False
-        """Whether a check for expired ones is planned."""
+        """Whether a timer for `_drop_expired` is set."""
         self._open = saved.open_query
         self._relayed = 0
         self._relayed_since = 0.0

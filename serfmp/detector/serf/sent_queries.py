@@ -44,7 +44,7 @@ class SentQuery(msgspec.Struct):
     """A running query."""
 
     receiver: RequestId | Report
-    """Who gets the results: the client with this request, or a part of the core."""
+    """The request of the client that gets the results, or a function of the core."""
     deadline: float
     timer: CoreTimer
     acks: set[str] = msgspec.field(default_factory=set)

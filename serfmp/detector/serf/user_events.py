@@ -26,7 +26,7 @@ from serfmp.wire.serf_state import EventSlot
 OWN_REPEAT_PERIOD: Final = 10.0
 """Age in seconds up to which own events are gossiped again after a restart of the detector or gossip process."""
 OTHERS_REPEAT_PERIOD: Final = 1.0
-"""The same for events of other nodes."""
+"""Age in seconds up to which events of other nodes are gossiped again after such a restart."""
 
 
 class UserEvents:
