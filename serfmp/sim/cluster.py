@@ -14,7 +14,7 @@ from collections import Counter
 from collections.abc import Callable
 from random import Random
 from struct import pack
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple, TypedDict, Unpack
 
 from msgspec import structs
 
@@ -22,7 +22,7 @@ from serfmp.detector.effects import AnswerStream, CloseStream, Effect, Endpoint,
 from serfmp.detector.records import Changes
 from serfmp.detector.swim.node_table import NodeState
 from serfmp.model.acks import ack_for
-from serfmp.model.core_config import LAN, CoreConfig, Profile
+from serfmp.model.core_config import LAN, CoreConfig, Departures, Profile
 from serfmp.model.events import Event
 from serfmp.model.members import MemberStatus
 from serfmp.model.requests import AddressRequest, EventRequest, JoinRequest, LeaveRequest, Request
@@ -39,6 +39,17 @@ PORT: Final = 7946
 """Port of all agents; each has its own address."""
 STREAM_PORT: Final = 40000
 """Source port of streams."""
+
+
+class Overrides(TypedDict, total=False):
+    """The fields of `CoreConfig` that simulations set."""
+
+    address: bytes
+    departures: Departures
+    tick_packets: int
+    heal_interval: float
+    coalesce_period: float
+    quiescent_period: float
 
 
 class _Stream(NamedTuple):
@@ -59,7 +70,7 @@ class Cluster:
         profile: Profile = LAN,
         conditions: Conditions | None = None,
         invariants: Invariants | None = None,
-        **config: Any,
+        **config: Unpack[Overrides],
     ) -> None:
         """`config` contains further fields of every host's `CoreConfig`."""
         self.seed = seed
@@ -117,7 +128,7 @@ class Cluster:
 
     # --- hosts --------------------------------------------------------------------------------------------------------
 
-    def add(self, name: str, **config: Any) -> Host:
+    def add(self, name: str, **config: Unpack[Overrides]) -> Host:
         """Start a new host."""
         host = self.hosts[name] = self.add_rival(name, **config)
         return host
@@ -129,10 +140,10 @@ class Cluster:
             self.join(host, hosts[0])
         return hosts
 
-    def add_rival(self, name: str, **config: Any) -> Host:
+    def add_rival(self, name: str, **config: Unpack[Overrides]) -> Host:
         """Start a host that is not listed in `hosts`: its agent has the name of another one."""
-        settings = {"address": self._next_address(), "port": PORT, "profile": self.profile, **self._config, **config}
-        host = Host(name, CoreConfig(node=name, **settings), self)
+        default = CoreConfig(name, self._next_address(), PORT, profile=self.profile)
+        host = Host(name, structs.replace(default, **self._config | config), self)
         self._by_endpoint[host.endpoint] = host
         host.start()
         return host

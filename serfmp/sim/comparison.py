@@ -10,16 +10,17 @@ from __future__ import annotations
 import json
 import math
 from statistics import mean, median
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple, Unpack
 
 from serfmp.model.core_config import Departures, Profile
+from serfmp.sim.cluster import Overrides
 from serfmp.sim.operations import OPERATIONS
 from serfmp.sim.trial import Figures, Trial
 
 SIZES: Final = (4, 10, 30, 100)
 """Default numbers of members."""
 
-SERF_RULES: Final[dict[str, Any]] = {
+SERF_RULES: Final[Overrides] = {
     "departures": Departures(*(False for _ in Departures.__struct_fields__)),
     "tick_packets": 1,
     "heal_interval": 1e9,
@@ -94,7 +95,7 @@ def count_runs(size: int) -> int:
     return RUNS if size <= SIZES[1] else 3 if size <= SIZES[2] else 1
 
 
-def measure(case: Case, **config: Any) -> Figures:
+def measure(case: Case, **config: Unpack[Overrides]) -> Figures:
     """Run a case with these fields of `CoreConfig`."""
     runs = [Trial(seed, case.size, case.profile, **config).measure(OPERATIONS[case.operation]) for seed in case.seeds]
     failures, seconds, packets = zip(*runs, strict=True)
@@ -103,7 +104,7 @@ def measure(case: Case, **config: Any) -> Figures:
 
 def compare(case: Case, without: str | None = None) -> Row:
     """Run a case as shipped, and without one departure; by default without all."""
-    config = SERF_RULES if without is None else {"departures": Departures(**{without: False})}
+    config = SERF_RULES if without is None else Overrides(departures=Departures(**{without: False}))
     row = Row(case, measure(case), measure(case, **config))
     if row.worse and len(case.seeds) < RUNS:
         return compare(case._replace(seeds=range(case.seeds.start, case.seeds.start + RUNS)), without)

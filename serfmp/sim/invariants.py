@@ -11,10 +11,12 @@ saved state.
 from __future__ import annotations
 
 from collections import defaultdict
-from typing import Any, Final
+from typing import Final
+
+from msgspec import convert
 
 from serfmp.detector.effects import Effect, Log, SendPacket
-from serfmp.detector.records import Changes, Recovered
+from serfmp.detector.records import Changes, KnownEvent, Recovered, SavedNode, SerfMember
 from serfmp.detector.swim.node_table import NodeState
 from serfmp.detector.swim.suspicion import Suspicion
 from serfmp.errors import InternalError
@@ -120,22 +122,22 @@ class Invariants:
         observed = self._observed[host]
         for key, value in changes.items():
             match key:
-                case ("node", name) if value is None:
+                case ("node", str(name)) if value is None:
                     observed.nodes.pop(name, None)
                 case ("node", _):
-                    self._check_node(host, observed, value)
-                case ("member", name) if value is None:
+                    self._check_node(host, observed, convert(value, SavedNode))
+                case ("member", str(name)) if value is None:
                     observed.ltimes.pop(name, None)
                 case ("member", _):
-                    self._check_member(host, observed, value)
+                    self._check_member(host, observed, convert(value, SerfMember))
                 case ("known_event", *_) if value is not None:
-                    self._check_user_event(host, observed, value)
+                    self._check_user_event(host, observed, convert(value, KnownEvent))
                 case "clocks":
-                    self._check_clocks(host, observed, value)
+                    self._check_clocks(host, observed, convert(value, tuple[int, int, int]))
         observed.minimum = max(observed.minimum, int(str(changes.get("event_minimum", 0))))
 
-    def _check_node(self, host: Host, observed: _Observed, values: Any) -> None:
-        name, address, port, _, _, incarnation, state, *_ = values
+    def _check_node(self, host: Host, observed: _Observed, node: SavedNode) -> None:
+        name, address, port, incarnation, state = node.name, node.address, node.port, node.incarnation, node.state
         rank = min(state, NodeState.DEAD)
         before = observed.nodes.get(name)
         if before is not None and before[:2] == (address, port) and before[2:] > (incarnation, rank):
@@ -148,23 +150,23 @@ class Invariants:
         observed.nodes[name] = (address, port, incarnation, rank)
         observed.changed.append(name)
 
-    def _check_member(self, host: Host, observed: _Observed, values: Any) -> None:
-        name, ltime = values[0], values[6]
+    def _check_member(self, host: Host, observed: _Observed, row: SerfMember) -> None:
+        name, ltime = row.name, row.status_ltime
         if 0 < ltime < observed.ltimes.get(name, 0):  # 0: removed and added again in one batch
             text = f"the status time of {name} fell from {observed.ltimes[name]} to {ltime}"
             self._fail(host, "Status times", text)
         observed.ltimes[name] = ltime
 
-    def _check_clocks(self, host: Host, observed: _Observed, values: Any) -> None:
+    def _check_clocks(self, host: Host, observed: _Observed, values: tuple[int, int, int]) -> None:
         if any(new < old for new, old in zip(values, observed.clocks, strict=True)):
             self._fail(host, "Clocks", f"they went back from {observed.clocks} to {values}")
-        observed.clocks = tuple(values)
+        observed.clocks = values
 
-    def _check_user_event(self, host: Host, observed: _Observed, values: Any) -> None:
-        ltime, name, _, _, own, _ = values
+    def _check_user_event(self, host: Host, observed: _Observed, event: KnownEvent) -> None:
+        ltime, name = event.ltime, event.name
         if ltime < observed.minimum:
             self._fail(host, "Old events", f"{name} of time {ltime} was delivered, the minimum is {observed.minimum}")
-        if own:
+        if event.own:
             if ltime <= observed.own_event_ltime:
                 self._fail(host, "Event times", f"it sent an event of time {ltime} after {observed.own_event_ltime}")
             observed.own_event_ltime = ltime

@@ -17,7 +17,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterable
 from random import Random
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple, Unpack
 
 from serfmp.detector.effects import Effect
 from serfmp.detector.snapshot import snapshot_lines
@@ -26,7 +26,7 @@ from serfmp.model.core_config import Profile
 from serfmp.model.events import Event, EventKind, MemberEvent
 from serfmp.model.members import MemberStatus
 from serfmp.model.requests import JoinRequest
-from serfmp.sim.cluster import PORT, Cluster
+from serfmp.sim.cluster import PORT, Cluster, Overrides
 from serfmp.sim.host import Host
 from serfmp.wire.snapshot import SnapshotState
 
@@ -65,7 +65,7 @@ class Figures(NamedTuple):
 class Trial(Cluster):
     """A cluster whose members know each other. `members` has its hosts in the order in which they were added."""
 
-    def __init__(self, seed: int, size: int, profile: Profile, **config: Any) -> None:
+    def __init__(self, seed: int, size: int, profile: Profile, **config: Unpack[Overrides]) -> None:
         super().__init__(seed, profile, **config)
         self.rng = Random(f"trial {seed}")
         self.members = [self.add(NAMES[seed % len(NAMES)](number, size, self.rng)) for number in range(size)]
