@@ -7,17 +7,18 @@ that the simulator still fails at such an exception.
 from __future__ import annotations
 
 import traceback
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from serfmp.model import plain
 
 if TYPE_CHECKING:
     from serfmp.detector.core import Core
+    from serfmp.model.questions import Body
     from serfmp.model.requests import RequestId
     from serfmp.process.child import Child
 
 
-def pass_request(child: Child, core: Core, id: RequestId, body: Any) -> str:
+def pass_request(child: Child, core: Core, id: RequestId, body: Body) -> str:
     """Pass the body of a request frame to the core. Return the error with which the caller must answer, if any."""
     try:
         core.request(id, plain.from_plain(body), child.loop.clock())

@@ -40,7 +40,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterator
 from itertools import islice
-from typing import TYPE_CHECKING, Annotated, Any, Final
+from typing import TYPE_CHECKING, Annotated, Final
 
 import msgspec
 import zmq
@@ -66,13 +66,6 @@ EVENT_WINDOW: Final[
 
 EVENTS_PER_FRAME: Final = 64
 
-EVENT_INTERVAL: Final = 0.02
-"""Minimum seconds between messages that contain only events: a message costs both sides more than an event. The first
-event after a pause is sent at once."""
-
-RPC_EVENT_INTERVAL: Final = 0.005
-"""The same for the rpc process."""
-
 ROWS_PER_SLICE: Final = 256
 """Member rows per slice of a snapshot; one slice is sent per loop iteration."""
 
@@ -84,6 +77,9 @@ class _Consumer(msgspec.Struct):
     name: str
     generation: int
     wants_members: bool
+    wants_reports: bool
+    interval: float
+    """Minimum seconds between messages that contain only events."""
     filter: frozenset[str]
     """See `is_wanted`."""
     may_delay: bool
@@ -178,11 +174,11 @@ class Hub:
             self._core.acknowledge(consumer.name, consumer.last_acknowledged)
 
     def send_report(self, report: frames.Report) -> bool:
-        """Send monitoring data to rpc. Return False if rpc cannot receive it now."""
-        consumer = self._consumers.get("rpc")
-        if consumer is None or not consumer.live or consumer.snapshot is not None:
-            return False
-        return self._try_to_send(consumer, frames.encode(report))
+        """Send monitoring data to the consumer that wants it. Return False if it cannot receive it now."""
+        for consumer in self._consumers.values():
+            if consumer.wants_reports and consumer.live and consumer.snapshot is None:
+                return self._try_to_send(consumer, frames.encode(report))
+        return False
 
     # --- sending ------------------------------------------------------------------------------------------------------
 
@@ -216,7 +212,7 @@ class Hub:
             consumer.before_events.clear()
             consumer.after_events.clear()
             if message:
-                consumer.next_events_at = now + (RPC_EVENT_INTERVAL if consumer.name == "rpc" else EVENT_INTERVAL)
+                consumer.next_events_at = now + consumer.interval
                 self._send(consumer, message)
 
     def _next_events(self, consumer: _Consumer) -> list[frames.Frame]:
@@ -289,7 +285,16 @@ class Hub:
             if isinstance(frame, frames.Subscribe):
                 after = self._core.subscribe(name, frame.after)
                 events = frozenset(frame.events)
-                consumer = _Consumer(name, envelope.sender, frame.members, events, frame.may_delay, after)
+                consumer = _Consumer(
+                    name,
+                    envelope.sender,
+                    frame.members,
+                    frame.wants_reports,
+                    frame.interval,
+                    events,
+                    frame.may_delay,
+                    after,
+                )
                 self._consumers[name] = consumer
                 self._resume(consumer)
             elif consumer is not None and consumer.generation == envelope.sender:

@@ -281,7 +281,7 @@ def core_config(child: Child) -> CoreConfig:
         coalesce_period=0.0 if config.disable_coalescing else config.coalesce_period,
         quiescent_period=config.quiescent_period,
         gossip_budget=config.gossip_budget,
-        consumers=("rpc", *(name for name in child.generations if name.startswith("worker-"))),
+        consumers=child.start.consumers,
         fast_fail_timeout=config.fast_fail_timeout,
         discovers=bool(config.discover),
     )

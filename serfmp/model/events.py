@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping, Sequence
 from enum import IntEnum
 from functools import cached_property
-from typing import Any
 
 import msgspec
 
 from serfmp.model.members import Member
+from serfmp.model.questions import Body
 
 
 class EventKind(IntEnum):
@@ -82,4 +83,4 @@ class HandlersChanged(msgspec.Struct, frozen=True, array_like=True, tag="handler
     """
 
     sequence: int
-    handlers: dict[str, list[Any]]
+    handlers: Mapping[str, Sequence[Body]]

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Any, TypedDict
+from collections.abc import Mapping, Sequence
+from typing import TypedDict
 
 from serfmp.model.questions import Body, Question
 
@@ -115,7 +115,7 @@ class AddressRequest(Question[None], frozen=True, tag="address"):
 class HandlersRequest(Question[None], frozen=True, tag="handlers"):
     """Publish a change of the event handlers, as in `HandlersChanged`."""
 
-    handlers: dict[str, list[Any]]
+    handlers: Mapping[str, Sequence[Body]]
 
 
 class KeysRequest(Question[dict[str, Body]], frozen=True, tag="keys"):

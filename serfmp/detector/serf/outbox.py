@@ -9,15 +9,15 @@ If a consumer is more than `outbox_limit` events behind, the oldest events are d
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import islice
-from typing import Any
 
 from serfmp.detector.effects import Publish
 from serfmp.detector.records import KnownEvent, Recovered, SerfMember
 from serfmp.detector.swim.context import TOKEN_SHIFT, Context
 from serfmp.model import plain
 from serfmp.model.events import Event, EventKind, HandlersChanged, MemberEvent, QueryReceived, UserEventReceived
+from serfmp.model.questions import Body
 from serfmp.wire.serf_messages import Query
 
 
@@ -58,7 +58,7 @@ class Outbox:
             )
         )
 
-    def change_handlers(self, handlers: dict[str, list[Any]]) -> None:
+    def change_handlers(self, handlers: Mapping[str, Sequence[Body]]) -> None:
         """Publish a change of the handlers. Workers that are new get this event first."""
         for worker in handlers:
             if worker not in self.acknowledged:
