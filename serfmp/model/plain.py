@@ -1,14 +1,17 @@
-"""Converts members, events and requests of the core to the values that frames carry, and back."""
+"""Converts members, events and requests of the core to lists, and back, where their class is not known in advance."""
 
 from __future__ import annotations
 
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
 from serfmp.model.events import Event, HandlersChanged
 from serfmp.model.members import Member
 from serfmp.model.requests import Request
+
+if TYPE_CHECKING:
+    from serfmp.model.questions import Body
 
 
 class _Envelope(msgspec.Struct, array_like=True):
@@ -24,6 +27,6 @@ def to_plain(value: Member | Event | HandlersChanged | Request) -> list[Any]:
     return plain
 
 
-def from_plain(plain: list[Any]) -> Any:
+def from_plain(plain: Body) -> Any:
     """Return the struct that `to_plain` was given."""
     return msgspec.convert((plain,), _Envelope, builtin_types=(bytes,)).value

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import ipaddress
 import socket
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Final
 
 import serfmp
@@ -18,6 +18,7 @@ from serfmp.io.monitor import prometheus
 from serfmp.io.monitor.metric_sinks import StatsdSink, StatsiteSink
 from serfmp.io.monitor.metrics_http import MetricsServer, Page
 from serfmp.io.monitor.monitor_state import MonitorState
+from serfmp.io.monitor.process_usage import ProcessStatus
 from serfmp.io.monitor.prometheus import Family
 from serfmp.io.monitor.server_name import ServerName
 from serfmp.model.members import MemberStatus
@@ -28,14 +29,14 @@ from serfmp.process.replica import Replica
 STALE: Final = 5.0
 """Seconds without a heartbeat of the detector after which the agent is not healthy."""
 
-_PROCESS_METRICS: Final = (
-    ("serving", "up", "gauge", "Whether the process is running."),
-    ("restarts", "restarts_total", "counter", "Restarts of the process."),
-    ("heartbeat_age", "heartbeat_age_seconds", "gauge", "Time since its event loop last ran."),
-    ("cpu_seconds", "cpu_seconds_total", "counter", "CPU time since its start."),
-    ("pss", "pss_bytes", "gauge", "Memory; shared pages count in proportion."),
+_PROCESS_METRICS: Final[tuple[tuple[Callable[[ProcessStatus], float | None], str, str, str], ...]] = (
+    (lambda row: row.state == "serving", "up", "gauge", "Whether the process is running."),
+    (lambda row: row.restarts, "restarts_total", "counter", "Restarts of the process."),
+    (lambda row: row.heartbeat_age, "heartbeat_age_seconds", "gauge", "Time since its event loop last ran."),
+    (lambda row: row.cpu_seconds, "cpu_seconds_total", "counter", "CPU time since its start."),
+    (lambda row: row.pss, "pss_bytes", "gauge", "Memory; shared pages count in proportion."),
 )
-"""Key in a row of `MonitorState.processes`, end of the name, kind and description."""
+"""Value, end of the name, kind and description of the metrics that each process has."""
 
 
 class MetricsOutlets:
@@ -75,14 +76,14 @@ class MetricsOutlets:
         yield Family("serfmp_lamport_time", "gauge", "Lamport clocks.", times)
 
     def _processes(self) -> Iterator[Family]:
-        rows = [{**row, "serving": row["state"] == "serving"} for row in self._state.processes()]
-        for key, suffix, kind, description in _PROCESS_METRICS:
-            values = [(row[key], {"process": row["name"]}) for row in rows if row[key] is not None]
+        rows = self._state.processes()
+        for read, suffix, kind, description in _PROCESS_METRICS:
+            values = [(value, {"process": row.name}) for row in rows if (value := read(row)) is not None]
             yield Family(f"serfmp_process_{suffix}", kind, description, values)
 
     def _health(self) -> Page:
         problems = []
-        ages = {row["name"]: row["heartbeat_age"] for row in self._state.processes(with_usage=False)}
+        ages = {row.name: row.heartbeat_age for row in self._state.processes(with_usage=False)}
         age = ages.get("detector")
         if ages and (age is None or age > STALE):
             problems.append("the event loop of the failure detector does not run")
@@ -92,7 +93,7 @@ class MetricsOutlets:
 
     def _ready(self) -> Page:
         rows = self._state.processes(with_usage=False)
-        problems = [f"{row['name']} is {row['state']}" for row in rows if row["state"] != "serving"]
+        problems = [f"{row.name} is {row.state}" for row in rows if row.state != "serving"]
         if not self._replica.complete:
             problems.append("the members are not known yet")
         elif self._replica.lifecycle != "alive":

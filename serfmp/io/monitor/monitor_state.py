@@ -10,21 +10,23 @@ from __future__ import annotations
 
 import time
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 from itertools import chain
-from typing import Annotated, Any, Final
+from typing import Annotated, Final
 
-from msgspec.structs import asdict
+from msgspec.structs import asdict, astuple
 
 from serfmp.bound import Bound
 from serfmp.io.monitor.metrics_store import MetricsStore
 from serfmp.io.monitor.monitor_bus import MonitorBus
-from serfmp.io.monitor.process_usage import ProcessUsage
+from serfmp.io.monitor.process_usage import ProcessStatus, ProcessUsage
 from serfmp.io.rpc.subscriptions import LogReceiver
 from serfmp.model.events import Event, MemberEvent, QueryReceived
 from serfmp.model.members import Member
+from serfmp.model.questions import Body
 from serfmp.process import frames
 from serfmp.process.child import Child
+from serfmp.process.frames import Message
 from serfmp.process.packing import pack, unpack
 from serfmp.process.replica import Replica
 from serfmp.wire.address import to_text
@@ -66,22 +68,23 @@ class MessageHistory:
     """
 
     def __init__(self) -> None:
-        self._messages: deque[tuple[int, bytes | dict[str, Any]]] = deque()
+        self._messages: deque[tuple[int, bytes | Message]] = deque()
         """Size and content of each message."""
         self._size = 0
 
-    def add(self, message: dict[str, Any]) -> None:
-        """Add a message with the keys of a snapshot: topic, time, ltime and body."""
-        payload = message["body"].get("payload")
-        encoded = pack(message) if payload is None else payload
-        self._messages.append((len(encoded), encoded if payload is None else message))
+    def add(self, message: Message) -> None:
+        """Add a message, and drop the oldest ones beyond the limits."""
+        payload = message.body.get("payload")
+        encoded = payload if isinstance(payload, bytes) else pack(message)
+        self._messages.append((len(encoded), message if encoded is payload else encoded))
         self._size += len(encoded)
         while len(self._messages) > HISTORY_LENGTH or (self._size > HISTORY_BYTES and len(self._messages) > 1):
             self._size -= self._messages.popleft()[0]
 
-    def messages(self) -> list[dict[str, Any]]:
-        """Return the messages, the oldest first."""
-        return [unpack(message) if isinstance(message, bytes) else message for _, message in self._messages]
+    def messages(self) -> list[dict[str, Body]]:
+        """Return the messages as a snapshot has them, the oldest first."""
+        messages = [unpack(message) if isinstance(message, bytes) else message for _, message in self._messages]
+        return [{"topic": topic, "time": at, "ltime": ltime, "body": body} for topic, at, ltime, body in messages]
 
 
 class MonitorState:
@@ -96,12 +99,12 @@ class MonitorState:
         replica.on_table.append(lambda: self._publish("member.table", {"members": len(self._since)}))
         self.metrics = MetricsStore()
         self._usage = ProcessUsage()
-        self._processes: list[Any] = []
-        self._handlers: dict[str, list[Any]] = {}
+        self._processes: list[frames.ProcessRow] = []
+        self._handlers: dict[str, Sequence[Body]] = {}
         """Handler tables by worker process."""
         self._worker_gauges: dict[str, dict[str, float]] = {}
         """Values of `WORKER_GAUGES` by worker process."""
-        self._probes: dict[str, dict[str, Any]] = {}
+        self._probes: dict[str, dict[str, Body]] = {}
         """The last probe of each member."""
         self._since: dict[str, tuple[str, float]] = {}
         """Status of each member, and since when it has it."""
@@ -137,7 +140,7 @@ class MonitorState:
             topic = event.kind.label.replace("-", ".", 1)
             self._publish(topic, {"sequence": event.sequence, "members": members})
             return
-        body = {"sequence": event.sequence, "name": event.name, "payload": event.payload}
+        body: dict[str, Body] = {"sequence": event.sequence, "name": event.name, "payload": event.payload}
         if isinstance(event, QueryReceived):
             body |= {"id": event.id, "source": event.source_node}
         else:
@@ -172,7 +175,12 @@ class MonitorState:
 
     def _handle_line(self, line: frames.LogLine) -> None:
         """Publish a line of the agent's log."""
-        body = {"line": line.number, "level": line.level, "component": line.component, "text": line.text}
+        body: dict[str, Body] = {
+            "line": line.number,
+            "level": line.level,
+            "component": line.component,
+            "text": line.text,
+        }
         self._publish(f"log.{line.level.lower()}", body, None, line.at)
 
     # --- reports ------------------------------------------------------------------------------------------------------
@@ -188,18 +196,16 @@ class MonitorState:
             family = topic.partition(".")[0]
             if family not in _REPORTED:
                 continue
-            if family == "probe" and body["node"] in self._since:
-                self._probes[body["node"]] = {"at": at, **body}
-                member = self._replica.member(body["node"])
-                if member is not None:
-                    self._update_member(member)
-            if topic == "handler.table":
-                self._handlers[report.process] = body["handlers"]
+            if family == "probe" and (member := self._replica.member(str(body["node"]))):
+                self._probes[member.name] = {"at": at, **body}
+                self._update_member(member)
+            if topic == "handler.table" and isinstance(rows := body["handlers"], list):
+                self._handlers[report.process] = rows
                 self._publish(topic, {"handlers": self._all_handlers()}, ltime, at)
             else:
                 self._publish(topic, body, ltime, at)
 
-    def _all_handlers(self) -> list[Any]:
+    def _all_handlers(self) -> list[Body]:
         return list(chain.from_iterable(self._handlers.values()))
 
     def _add_up_gauges(self, report: frames.Report) -> None:
@@ -244,44 +250,34 @@ class MonitorState:
             self._publish("process.table", {"processes": self.processes()})
             self._publish("metric.values", changes.to_plain())
 
-    def _publish(self, topic: str, body: dict[str, Any], ltime: int | None = None, at: float | None = None) -> None:
+    def _publish(self, topic: str, body: Mapping[str, Body], ltime: int | None = None, at: float | None = None) -> None:
         if self._bus is None:
             return
         at = time.time() if at is None else at
         if topic.partition(".")[0] in _IN_HISTORY and topic not in _TABLES:
-            self._history.add({"topic": topic, "time": at, "ltime": ltime, "body": body})
+            self._history.add(Message(topic, at, ltime, body))
         self._bus.publish(topic, body, ltime, at)
 
     # --- the state ----------------------------------------------------------------------------------------------------
 
-    def processes(self, *, with_usage: bool = True) -> list[dict[str, Any]]:
+    def processes(self, *, with_usage: bool = True) -> list[ProcessStatus]:
         """Return the processes of the agent. Times are in seconds. Without `with_usage`, CPU and memory may be old."""
         now = self._child.loop.clock()
         if with_usage and now - self._usage.updated_at >= PUBLISH_PERIOD / 2:
-            self._usage.update([row[1] for row in self._processes if row[1]], now)
+            self._usage.update([row.pid for row in self._processes if row.pid], now)
         rows = []
         for name, pid, generation, state, slot, started, restarts, last_end in self._processes:
             heartbeat = self._child.page.read(slot).when if slot >= 0 else 0.0
-            rows.append(
-                {
-                    "name": name,
-                    "pid": pid,
-                    "generation": generation,
-                    "state": state,
-                    "age": now - started,
-                    "heartbeat_age": max(0.0, now - heartbeat) if heartbeat else None,
-                    "restarts": restarts,
-                    "last_end": last_end,
-                    **asdict(self._usage.of(pid)),
-                }
-            )
+            ages = now - started, max(0.0, now - heartbeat) if heartbeat else None
+            usage = astuple(self._usage.of(pid))
+            rows.append(ProcessStatus(name, pid, generation, state, *ages, restarts, last_end, *usage))
         return rows
 
-    def _snapshot(self) -> tuple[dict[str, Any], list[bytes]]:
+    def _snapshot(self) -> tuple[dict[str, Body], list[bytes]]:
         """Return the whole state without the members, and the encoded members."""
         gauges = self.metrics.gauges
         queues = [name.removeprefix("serfmp.queue.") for name in gauges if name.startswith("serfmp.queue.")]
-        state = {
+        state: dict[str, Body] = {
             "lifecycle": self._replica.lifecycle,
             "stats": self._replica.serf_stats(),
             "queues": {
@@ -296,6 +292,6 @@ class MonitorState:
         return state, list(self._rows.values())
 
 
-def describe_member(member: Member) -> dict[str, Any]:
+def describe_member(member: Member) -> dict[str, Body]:
     """Return a member as monitors see it."""
     return asdict(member) | {"address": to_text(member.address), "status": member.status.label}

@@ -28,6 +28,22 @@ class Usage(msgspec.Struct, frozen=True):
     """Memory in bytes; shared pages count in proportion."""
 
 
+class ProcessStatus(msgspec.Struct, frozen=True):
+    """A row of `process.table` on the monitor bus: a `frames.ProcessRow` with ages in seconds, and its `Usage`."""
+
+    name: str
+    pid: int
+    generation: int
+    state: str
+    age: float
+    heartbeat_age: float | None
+    restarts: int
+    last_end: str
+    cpu: float | None
+    cpu_seconds: float | None
+    pss: int | None
+
+
 class ProcessUsage:
     """The usage of all processes. Call `update` about once a second while there are monitors."""
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 import time
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from serfmp.config.keyring import decode_key
 from serfmp.errors import UserError
@@ -21,6 +21,7 @@ from serfmp.model.requests import (
     KeysRequest,
     LeaveRequest,
     QueryRequest,
+    QueryStart,
     RespondRequest,
     TagsRequest,
     WhyRequest,
@@ -31,6 +32,7 @@ from serfmp.wire.serf_messages import INTERNAL, PING
 if TYPE_CHECKING:
     from serfmp.io.rpc.client_connection import Connection
     from serfmp.io.rpc.request_reader import ClientRequest
+    from serfmp.model.questions import Body
 
 JOIN_TIMEOUT: Final = 60.0
 """Seconds for a join, which waits for other nodes."""
@@ -52,7 +54,7 @@ class ClusterCommands(CommandGroup):
             text = f"Requesting user event send: {name}. Coalesced: {str(coalesce).lower()}. Payload: {_quote(payload)}"
             self._log("DEBUG", text)
 
-        def respond(_value: Any, error: str) -> None:
+        def respond(_value: None, error: str) -> None:
             if error:
                 self._log("WARN", f"failed to send user event: {error}")
             client.answer(request, error)
@@ -62,8 +64,8 @@ class ClusterCommands(CommandGroup):
     def _do_join(self, client: Connection, request: ClientRequest, addresses: tuple[str, ...], replay: bool) -> None:
         self._log("INFO", f"joining: [{' '.join(addresses)}] replay: {str(replay).lower()}")
 
-        def respond(value: Any, error: str) -> None:
-            reached = value if isinstance(value, int) else 0
+        def respond(value: int | None, error: str) -> None:
+            reached = value or 0
             if reached:
                 self._log("INFO", f"joined: {reached} nodes")
             if error:
@@ -92,8 +94,8 @@ class ClusterCommands(CommandGroup):
     def _keys(
         self, operation: str, client: Connection, request: ClientRequest, key: str = "", force: bool = False
     ) -> None:
-        def respond(value: Any, error: str) -> None:
-            result = value if isinstance(value, dict) else {}
+        def respond(value: Mapping[str, Body] | None, error: str) -> None:
+            result = value or {}
             client.answer_with(
                 request,
                 result.get("keys", {}) if operation == "list" else None,
@@ -117,7 +119,7 @@ class ClusterCommands(CommandGroup):
     _do_list_keys = functools.partialmethod(_keys, "list")
 
     def _do_get_coordinate(self, client: Connection, request: ClientRequest, node: str) -> None:
-        def respond(value: Any, error: str) -> None:
+        def respond(value: tuple[list[float], float, float, float] | None, error: str) -> None:
             if error:
                 fail_without_body(client, request, error)
                 return
@@ -149,12 +151,12 @@ class ClusterCommands(CommandGroup):
             client.answer(request, "Stream with given sequence exists")
             return
 
-        def respond(value: Any, error: str) -> None:
+        def respond(value: QueryStart | None, error: str) -> None:
             if error:
                 self._log("WARN", f"failed to start user query: {error}")
             # The answer comes before the first record.
             client.answer(request, error)
-            if not error and client.open:
+            if value is not None and client.open:
                 self.sent_queries.start(number, client, request.sequence, value["seconds"], wants_failures=failures)
 
         timeout = max(0.0, timeout_ns / 1e9)
@@ -167,7 +169,7 @@ class ClusterCommands(CommandGroup):
             client.answer(request, "No pending queries matching ID")
             return
 
-        def respond(_value: Any, error: str) -> None:
+        def respond(_value: None, error: str) -> None:
             client.answer(request, error and f"failed to respond to key query: {error}")
 
         self._ask(client, request, RespondRequest(query.ltime, query.id, payload), DETECTOR_TIMEOUT, respond)
@@ -176,8 +178,8 @@ class ClusterCommands(CommandGroup):
         name = node or self._child.config.node
         member = self._replica.member(name)
 
-        def respond(value: Any, error: str) -> None:
-            if error:
+        def respond(value: list[dict[str, Body]] | None, error: str) -> None:
+            if value is None:
                 client.answer(request, error)
             else:
                 status = "none" if member is None else member.status.label

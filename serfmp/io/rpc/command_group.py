@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
     from serfmp.io.rpc.client_connection import Connection
     from serfmp.io.rpc.request_reader import ClientRequest
-    from serfmp.model.requests import Request as CoreRequest
+    from serfmp.model.questions import AnswerT, Callback, Question
     from serfmp.process.child import Child
     from serfmp.process.detector_channel import DetectorChannel
     from serfmp.process.log import LimitedLog
@@ -52,20 +52,18 @@ class CommandGroup:
             if client.awaits(request):
                 fail_without_body(client, request, text)
 
-    def _forward(
-        self, client: Connection, request: ClientRequest, core_request: CoreRequest, broadcasts: int = 1
-    ) -> None:
+    def _forward(self, client: Connection, request: ClientRequest, asked: Question[None], broadcasts: int = 1) -> None:
         """Send a request to the detector that has no result and waits for this number of broadcasts."""
         timeout = DETECTOR_TIMEOUT + broadcasts * self._child.config.broadcast_timeout
-        self._ask(client, request, core_request, timeout, lambda _value, error: client.answer(request, error))
+        self._ask(client, request, asked, timeout, lambda _value, error: client.answer(request, error))
 
     def _ask(
         self,
         client: Connection,
         request: ClientRequest,
-        asked: CoreRequest,
+        asked: Question[AnswerT],
         timeout: float,
-        callback: Callable[[Any, str], None],
+        callback: Callback[AnswerT],
     ) -> int:
         """Send `asked` to the detector for the request of a client, and return its number.
 
@@ -73,7 +71,7 @@ class CommandGroup:
         """
         waiting = [callback]
 
-        def respond(value: Any, error: str) -> None:
+        def respond(value: AnswerT | None, error: str) -> None:
             if waiting:
                 timer.cancel()
                 self._guard(client, request, waiting.pop(), value, error)

@@ -170,7 +170,7 @@ class Commands(CommandGroup):
         else:
             stream = client.streams[request.sequence] = EventStream(request.sequence, filters)
 
-            def start(_value: None, _error: str) -> None:
+            def start(_value: object, _error: str) -> None:
                 self.events_may_delay = False
                 # The answer comes before the first record.
                 client.answer(request)

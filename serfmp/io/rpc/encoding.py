@@ -6,7 +6,7 @@ A member is encoded once, when it changes; answers and records are joined from t
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Any, Final
+from typing import Final
 
 import msgpack
 
@@ -62,9 +62,12 @@ def encode_query_record(kind: str, node: str, payload: bytes) -> bytes:
     return pack(QUERY_RECORD.write(node, payload or None, kind))
 
 
-def evidence_map(entry: Mapping[str, Any]) -> Body:
+def evidence_map(entry: Mapping[str, Body]) -> Body:
     """Return an entry of a node's history, as the detector sends it, in the form for clients."""
-    source = join_host_port(*entry["source"]) if entry["source"] else ""
+    source = ""
+    match entry["source"]:
+        case [str(host), int(port)]:
+            source = join_host_port(host, port)
     return EVIDENCE.write(
         entry["at"], entry["by"], entry["facts"], entry["finding"], entry["late"], entry["score"], source
     )
