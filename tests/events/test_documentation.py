@@ -34,15 +34,16 @@ def test_the_keys_that_an_error_names_are_the_documented_ones() -> None:
     assert set(known) == KEYS
 
 
+def documented_default(key):
+    """Return the values in the last cell of a key's row, without the remarks about other cases."""
+    cell = re.search(rf"^\| `{key}` \|.*\| ([^|]+) \|$", TEXT, re.MULTILINE)[1]
+    words = re.sub(r" \(with .*?\)|;.*|`", "", cell).split(", ")
+    return [json.loads(word) if re.fullmatch(r'\d+|true|false|["\[].*', word) else word for word in words]
+
+
 def test_the_defaults_are_the_documented_ones() -> None:
-    (spec,) = parse_handlers([{"run": "x"}])
-    documented: dict[str, object] = {
-        "timeout": "5m",
-        "grace": "5s",
-        "backoff": "1s",
-        "output": {"limit": "8KiB", "separate": True},
-    }
-    documented |= {"on": ["*"], "order": "handler", "concurrency": 1, "retries": 0, "nice": 10, "env": "inherit"}
-    documented["queue"] = {"limit": 8192, "policy": "drop-oldest"}
-    (written,) = parse_handlers([{"run": "x", **documented}])
-    assert written == spec
+    without_value = {"run", "render", "name", "limits", "env_file", "cwd"}
+    parts = {"output": ("limit", "separate"), "queue": ("limit", "policy")}
+    documented = {key: documented_default(key)[0] for key in KEYS - without_value}
+    documented |= {key: dict(zip(names, documented_default(key), strict=True)) for key, names in parts.items()}
+    assert parse_handlers([{"run": "x", **documented}]) == parse_handlers([{"run": "x"}])
