@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import re
 from functools import lru_cache
-from typing import Any, Final
+from typing import Final
 
 _SEPARATORS: Final = r"\u2028-\u202e\u2066-\u2069\ud800-\udfff"
 # Strings, because `re` compiles them when they are needed: most commands need none.
@@ -69,7 +69,7 @@ def log_text(text: str) -> str:
     return marked.replace("\n\t| \t| ", "\n\t| ").replace("\n\t| \t* ", "\n\t* ")
 
 
-def json_text(value: Any, indent: int | None = None) -> str:
+def json_text(value: object, indent: int | None = None) -> str:
     """Return JSON with the exact value, but without raw hidden characters. Bytes that are not UTF-8 become U+FFFD."""
     import json
 

@@ -40,7 +40,6 @@ MISSING_IN_SOME_BUILDS = {"os.pidfd_open", "signal.pidfd_send_signal", "os.unsha
 EXCEPTIONS: dict[str, set[str]] = {
     "cli/reload.py": {"procfs"},
     "cli/top.py": {"termios"},
-    "config/build.py": {"grp"},
 }
 """Uses of the system that have not moved to `serfmp.system` yet."""
 

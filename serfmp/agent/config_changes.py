@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections import Counter
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from serfmp.config.settings import SETTINGS
 from serfmp.wire.address import join_host_port
@@ -14,6 +14,7 @@ if TYPE_CHECKING:
 
     from serfmp.config.settings import AgentConfig, Setting
     from serfmp.model.handler_specs import HandlerSpec
+    from serfmp.model.questions import Body
 
 _CERTIFICATES: Final = {
     "rpc_tls_identity": "certificate of the RPC",
@@ -57,16 +58,17 @@ def _describe_setting(setting: Setting, old: AgentConfig, new: AgentConfig) -> l
     return [setting.key if setting.secret else f"{setting.key}: {_format(setting, before)} → {_format(setting, after)}"]
 
 
-def _value(setting: Setting, config: AgentConfig) -> Any:
+def _value(setting: Setting, config: AgentConfig) -> Body:
     if setting.key == "bind":
         return join_host_port(config.bind_host, config.bind_port)
     if setting.key == "advertise" and config.advertise_port:
         return join_host_port(config.advertise_host, config.advertise_port)
-    return getattr(config, setting.field)
+    value: Body = getattr(config, setting.field)
+    return value
 
 
-def _format(setting: Setting, value: Any) -> str:
-    if setting.type is float:
+def _format(setting: Setting, value: Body) -> str:
+    if setting.type is float and isinstance(value, int | float):
         return f"{value:.9f}".rstrip("0").removesuffix(".") + "s"
     if value in ("", ()):
         return "-"

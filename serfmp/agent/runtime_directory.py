@@ -106,7 +106,7 @@ class RuntimeDirectory:
         """Return whether the agent that has locked the directory may be in another network namespace."""
         try:
             return str((self.path / _NETWORK).readlink()) != network_identity()
-        except OSError:  # an older version; if it has our address, binding the sockets fails
+        except OSError:  # if the agent has our address, binding the sockets fails
             return True
 
     def _make(self) -> None:
@@ -264,7 +264,7 @@ def _open_lock(directory: int, name: str) -> IO[str]:
     flags = os.O_RDWR | os.O_APPEND | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC
     lock = os.fdopen(os.open(name, flags, PRIVATE_MODE, dir_fd=directory), "a+")
     if os.fstat(lock.fileno()).st_uid == os.geteuid():
-        os.fchmod(lock.fileno(), PRIVATE_MODE)  # version 0.1 made it readable
+        os.fchmod(lock.fileno(), PRIVATE_MODE)  # an existing file may be readable
     return lock
 
 

@@ -6,14 +6,13 @@ First `build_config`, then `read_secondary_files`, then `check_config`. Errors a
 
 from __future__ import annotations
 
-import grp
 import importlib.util
 import os
 import re
 import socket
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from math import inf
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from msgspec import structs
 
@@ -34,6 +33,7 @@ from serfmp.model.core_config import (
     is_valid_name,
 )
 from serfmp.model.handler_specs import parse_handlers
+from serfmp.system.files import named_group
 from serfmp.wire.address import SRV_SCHEME, Networks
 from serfmp.wire.crypto import Keyring
 from serfmp.wire.messages import NAME_MAX
@@ -41,7 +41,7 @@ from serfmp.wire.packet import PacketFormat
 from serfmp.wire.tags import encode_tags
 
 if TYPE_CHECKING:
-    from serfmp.config.source import GivenSettings
+    from serfmp.model.questions import Body
 
 RAISED_TO_1S: Final = {"retry_interval": "RetryInterval", "broadcast_timeout": "BroadcastTimeout"}
 """Durations of at least a second, with the names that Serf's warnings use."""
@@ -55,16 +55,16 @@ Warn = Callable[[str], None]
 """Called with a warning for the operator."""
 
 
-def build_config(given: GivenSettings, warn: Warn) -> AgentConfig:
-    """Return the configuration that these settings define. Raise `UserError`."""
-    values = {SETTINGS[key].field: value for key, value in given.values.items()}
+def build_config(given: Mapping[str, Body], warn: Warn) -> AgentConfig:
+    """Return the configuration that these values of settings define, by key. Raise `UserError`."""
+    values = {SETTINGS[key].field: value for key, value in given.items()}
     config = AgentConfig("").changed(values)
-    changes: dict[str, Any] = {"node": _node_name(config.node), "role": ""}
+    changes: dict[str, Body] = {"node": _node_name(config.node), "role": ""}
     with setting_errors("event_handlers"):
         changes["handlers"] = parse_handlers(config.event_handlers)
-    for key in sorted(given.values):
+    for key in sorted(given):
         is_for_system = SETTINGS[key].value == "path" or key in {"interface", "mdns.interface", "monitor_group"}
-        if is_for_system and (fault := find_path_fault(given.values[key])):
+        if is_for_system and (fault := find_path_fault(str(given[key]))):
             raise SettingError(key, f"Invalid {key}: {fault}")
     if config.interface:
         with setting_errors("interface", "Invalid network interface: "):
@@ -92,7 +92,7 @@ def build_config(given: GivenSettings, warn: Warn) -> AgentConfig:
         )
     changes["log_level"] = config.log_level.upper()
     changes["syslog_facility"] = config.syslog_facility.upper()
-    for key in sorted(given.values):
+    for key in sorted(given):
         setting = SETTINGS[key]
         _check_range(setting, changes.get(setting.field, getattr(config, setting.field)))
     changes |= _gossip_addresses(config, warn)
@@ -118,7 +118,7 @@ def build_config(given: GivenSettings, warn: Warn) -> AgentConfig:
 def group_id(name: str) -> int:
     """Return the number of a group. Raise `UserError` if the host does not have it."""
     try:
-        return grp.getgrnam(name).gr_gid
+        return named_group(name)
     except KeyError:
         raise UserError(f"there is no group '{name}' on this host; name another with monitor_group") from None
 
@@ -168,7 +168,7 @@ def _read_certificates(config: AgentConfig, warn: Warn) -> tuple[bytes, bytes]:
     return found.identity, found.authorities
 
 
-def _check_range(setting: Setting, value: Any) -> None:
+def _check_range(setting: Setting, value: Body) -> None:
     """Raise `SettingError` if the value is not among the choices or outside the range of its setting."""
     name = setting.key.replace("_", " ")
     if setting.choices and value not in setting.choices:
@@ -184,7 +184,7 @@ def _check_range(setting: Setting, value: Any) -> None:
         raise SettingError(setting.key, f"Invalid {name}: {value:n}{unit}. It must be {limits}")
 
 
-def _gossip_addresses(config: AgentConfig, warn: Warn) -> dict[str, Any]:
+def _gossip_addresses(config: AgentConfig, warn: Warn) -> dict[str, Body]:
     """Return the fields that `bind`, `interface` and `advertise` define."""
     host, port = addresses.parse_address("bind", config.bind_host, DEFAULT_PORT)
     if config.interface:

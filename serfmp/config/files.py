@@ -15,9 +15,9 @@ import re
 import tomllib
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
-from serfmp.config.json_text import UNEXPECTED_END, entry_lines, parse_json
+from serfmp.config.json_text import UNEXPECTED_END, Json, entry_lines, parse_json
 from serfmp.config.settings import SETTINGS, Handlers, Tags, Texts
 from serfmp.config.text_files import TextFileError, decode_text, line_at, read_bytes
 from serfmp.config.toml_lines import toml_lines
@@ -46,7 +46,7 @@ _GO_TYPES: Final[Mapping[type, str]] = {
 class FileError(UserError):
     """Mistakes in a configuration file, whose other values can be used."""
 
-    def __init__(self, text: str, values: dict[str, Any], lines: dict[str, int]) -> None:
+    def __init__(self, text: str, values: dict[str, Json], lines: dict[str, int]) -> None:
         super().__init__(text)
         self.values = values
         self.lines = lines
@@ -78,7 +78,7 @@ def find_files(path: str, warn: Callable[[str], None] = _ignore) -> list[str]:
 
 def read_file(
     path: str, warn: Callable[[str], None] = _ignore, timeout: float | None = None
-) -> tuple[dict[str, Any], dict[str, int]]:
+) -> tuple[dict[str, Json], dict[str, int]]:
     """Return the values of a file and their lines, both by key. Raise `UserError`, for wrong values `FileError`.
 
     A file of one line has no lines. `warn` gets warnings that begin with the path. `timeout` is that of `read_bytes`.
@@ -94,8 +94,9 @@ def read_file(
     try:
         content, lines = _parse_toml(text) if is_toml else _parse_json(text, path, warn)
         values = decode(content, lines, lambda warning: warn(f"{path}: {warning}"))
-        for handler in values.get("event_handlers", ()):
-            _anchor_template(handler, Path(path).parent.absolute())
+        if isinstance(handlers := values.get("event_handlers"), list):
+            for handler in handlers:
+                _anchor_template(handler, Path(path).parent.absolute())
         return values, lines
     except RecursionError:
         raise UserError(f"Error decoding '{path}': it is nested too deeply") from None
@@ -111,16 +112,18 @@ def read_file(
         raise UserError(f"Error decoding '{path}': {error}") from None
 
 
-def _anchor_template(handler: Any, directory: Path) -> None:
+def _anchor_template(handler: Json, directory: Path) -> None:
     """Let the relative paths of a `render` handler start at `directory`, unless its template is found without that."""
-    render = handler.get("render") if isinstance(handler, dict) else None
-    if not render or Path(render["source"]).is_absolute():
-        return
-    if not os.path.exists(Path(handler.get("cwd") or "", render["source"])):  # noqa: PTH110  Path.exists may raise
-        render.update({key: str(directory / render[key]) for key in ("source", "destination")})
+    match handler:
+        case {"render": {"source": str(source), "destination": str(destination)} as render, **others} if isinstance(
+            render, dict
+        ):
+            given = Path(str(others.get("cwd") or ""), source)
+            if not Path(source).is_absolute() and not os.path.exists(given):  # noqa: PTH110  Path.exists may raise
+                render.update(source=str(directory / source), destination=str(directory / destination))
 
 
-def _parse_toml(text: str) -> tuple[Any, dict[str, int]]:
+def _parse_toml(text: str) -> tuple[Json, dict[str, int]]:
     text = text.replace("\r\n", "\n")
     if "\0" in text:
         raise UserError(f"it contains a NUL byte{_in_line(line_at(text, text.index(chr(0))))}")
@@ -148,7 +151,7 @@ def _toml_cause(text: str, error: str) -> str:
     return next((f": {cause}" for pattern, cause in causes.items() if re.match(pattern, rest)), "")
 
 
-def _parse_json(text: str, path: str, warn: Callable[[str], None]) -> tuple[Any, dict[str, int]]:
+def _parse_json(text: str, path: str, warn: Callable[[str], None]) -> tuple[Json, dict[str, int]]:
     """Return the value, and the lines of its keys and of their entries, such as `tags.role` and `start_join.0`."""
     if not text.strip():
         raise UserError("EOF")
@@ -164,7 +167,9 @@ def _parse_json(text: str, path: str, warn: Callable[[str], None]) -> tuple[Any,
     return value, {_key(".".join(map(str, entry))): line for entry, line in entry_lines(text) if len(entry) <= 2}
 
 
-def decode(content: Any, lines: dict[str, int] | None = None, warn: Callable[[str], None] = _ignore) -> dict[str, Any]:
+def decode(
+    content: Json, lines: dict[str, int] | None = None, warn: Callable[[str], None] = _ignore
+) -> dict[str, Json]:
     """Return the values of a parsed file by key, durations in seconds.
 
     Raise `FileError` with all unknown keys and wrong values, and with their lines if these are given.
@@ -177,7 +182,7 @@ def decode(content: Any, lines: dict[str, int] | None = None, warn: Callable[[st
         kind = "slice" if isinstance(content, list) else _go_type(content)
         raise UserError(f"'' expected a map, got '{kind}'{advice if is_keyring else ''}")
     lines = lines or {}
-    values: dict[str, Any] = {}
+    values: dict[str, Json] = {}
     errors: list[str] = []
     unknown: list[str] = []
     for name, key, value in _entries(content, errors):
@@ -200,8 +205,8 @@ def decode(content: Any, lines: dict[str, int] | None = None, warn: Callable[[st
             if key not in _MAY_HAVE_NUL and _has_nul(value):
                 raise UserError("it contains a NUL byte (\\u0000)")
             if SETTINGS[key].type is float:
-                values[key] = _seconds(value)
-            elif SETTINGS[key].type == Handlers:
+                values[key] = _duration(str(value))
+            elif SETTINGS[key].type == Handlers and isinstance(value, list):
                 from serfmp.model.handler_specs import parse_handlers  # only for files with handlers
 
                 parse_handlers(value)
@@ -215,16 +220,16 @@ def decode(content: Any, lines: dict[str, int] | None = None, warn: Callable[[st
     return values
 
 
-def _has_nul(value: Any) -> bool:
+def _has_nul(value: Json) -> bool:
     """Return whether a text, or a text in a list, contains NUL."""
     return any(isinstance(item, str) and "\0" in item for item in (value if isinstance(value, list) else [value]))
 
 
-def _find_doubts(key: str, value: Any) -> Iterator[str]:
+def _find_doubts(key: str, value: Json) -> Iterator[str]:
     """Yield warnings about a valid value that is probably not what its author meant."""
     if isinstance(value, float) and not value.is_integer():
         yield f"'{key}' must be a whole number, so {value} is read as {int(value)}"
-    if key == "tags":
+    if key == "tags" and isinstance(value, dict):
         for name, item in value.items():
             if _has_nul([name, item]):
                 yield f"{f'tags[{name}]'!r} contains a NUL byte, so handlers do not get this tag"
@@ -253,7 +258,7 @@ def _key(name: str) -> str:
     return name if name in SETTINGS else name.lower()
 
 
-def _entries(content: Mapping[str, Any], errors: list[str]) -> Iterator[tuple[str, str, Any]]:
+def _entries(content: Mapping[str, Json], errors: list[str]) -> Iterator[tuple[str, str, Json]]:
     """Yield names as written, keys and values. The entries of the section are yielded one by one."""
     for name, value in content.items():
         key = _key(name)
@@ -266,7 +271,7 @@ def _entries(content: Mapping[str, Any], errors: list[str]) -> Iterator[tuple[st
             errors.append(f"'{name}' expected a map, got '{_go_type(value)}'")
 
 
-def _converted(key: str, value: Any, errors: list[str]) -> Any:
+def _converted(key: str, value: Json, errors: list[str]) -> Json:
     """Return the value in the type of its setting, durations as text. Add errors in Serf's words to `errors`."""
     kind = SETTINGS[key].type
     if kind is int and isinstance(value, float):
@@ -289,7 +294,7 @@ def _converted(key: str, value: Any, errors: list[str]) -> Any:
     return _expect(key, str if kind is float else kind, value, errors)
 
 
-def _expect(place: str, wanted: type, value: Any, errors: list[str]) -> Any:
+def _expect(place: str, wanted: type[str | int], value: Json, errors: list[str]) -> Json:
     """Return the value; for `null` in lists and maps the zero value, as in Serf."""
     if value is None:
         return wanted()
@@ -301,11 +306,11 @@ def _expect(place: str, wanted: type, value: Any, errors: list[str]) -> Any:
     return wanted()
 
 
-def _go_type(value: Any) -> str:
+def _go_type(value: Json) -> str:
     return _GO_TYPES.get(type(value), type(value).__name__)
 
 
-def _seconds(text: str) -> float | None:
+def _duration(text: str) -> float | None:
     if not text:
         return None
     seconds = parse_duration(text)

@@ -10,13 +10,16 @@ from __future__ import annotations
 
 import json
 import re
-from typing import TYPE_CHECKING, Annotated, Any, Final
+from typing import TYPE_CHECKING, Annotated, Final
 
 from serfmp.bound import Bound
 from serfmp.config.text_errors import TextFileError, line_at
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
+
+Json = bool | int | float | str | list["Json"] | dict[str, "Json"] | None
+"""A value of a JSON or TOML file."""
 
 DIGITS_LIMIT: Final = 100
 """Maximum length of a number that is read as an integer. Python refuses to convert very long ones."""
@@ -31,7 +34,7 @@ _HALF_CHARACTER: Final = "[\ud800-\udc7f\udd00-\udfff]"
 """Surrogates that no encoding can write. The others stand for bytes that are not UTF-8."""
 
 
-def parse_json(text: str, path: str, warn: Callable[[str], None], *, refuse_rest: bool = False) -> Any:
+def parse_json(text: str, path: str, warn: Callable[[str], None], *, refuse_rest: bool = False) -> Json:
     """Return the first value of a text. Raise `TextFileError`.
 
     Of equal keys the last one counts, and text after the value is ignored, both as in Serf and with a warning.
@@ -39,7 +42,7 @@ def parse_json(text: str, path: str, warn: Callable[[str], None], *, refuse_rest
     """
     has_repeated_key = False
 
-    def make_object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+    def make_object(pairs: list[tuple[str, Json]]) -> dict[str, Json]:
         nonlocal has_repeated_key
         found = dict(pairs)
         has_repeated_key |= len(found) < len(pairs)
@@ -48,6 +51,7 @@ def parse_json(text: str, path: str, warn: Callable[[str], None], *, refuse_rest
     decoder = json.JSONDecoder(
         object_pairs_hook=make_object, parse_int=lambda digits: (int if len(digits) <= DIGITS_LIMIT else float)(digits)
     )
+    value: Json
     try:
         value, end = decoder.raw_decode(text, len(text) - len(text.lstrip()))
     except json.JSONDecodeError as error:

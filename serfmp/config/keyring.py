@@ -125,7 +125,7 @@ def _read_texts(path: str, warn: Callable[[str], None]) -> list[str]:
         if not isinstance(item, str):
             kind = _TYPES.get(type(item), "list")
             raise TextFileError(path, f"entry {number} is a {kind}, not the text of a key")
-    return value
+    return list(map(str, value))
 
 
 def _first_fault(text: str) -> int | None:

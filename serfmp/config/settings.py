@@ -20,6 +20,8 @@ from msgspec import Struct, structs
 from serfmp.errors import UserError
 
 if TYPE_CHECKING:
+    import builtins
+
     from serfmp.model.handler_specs import HandlerSpec
     from serfmp.model.questions import Body
 
@@ -44,7 +46,7 @@ _FOR_CLIENTS: Final = ("handlers", "rpc_tls_authorities", "rpc_tls_identity")
 
 Texts = tuple[str, ...]
 Tags = dict[str, str]
-Handlers = tuple[str | dict[str, Any], ...]
+Handlers = tuple[str | Mapping[str, object], ...]
 """Handlers in the order in which they were given: texts in Serf's grammar, and objects."""
 
 
@@ -76,8 +78,8 @@ class Setting(Struct, frozen=True):
     """Key in configuration files. Empty: the name of the field."""
     field: str = ""
     """Name of the field; set by `SETTINGS`, as are the type and the default."""
-    type: Any = str
-    default: Any = None
+    type: "builtins.type" = str
+    default: "Body" = None
 
 
 def _timing(description: str, maximum: float) -> Setting:

@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping, Sequence
 
     from serfmp.config.build import Warn
+    from serfmp.model.questions import Body
 
 FLAG: Final = "flag"
 """Source of values that flags give."""
@@ -131,7 +132,7 @@ def read_files(paths: Iterable[str], errors: Iterable[UserError] = (), timeout: 
 class ConfigSource:
     """The configuration files and the flags of an agent, whose values are in `flags` by key."""
 
-    def __init__(self, paths: Sequence[str], flags: Mapping[str, Any], errors: Sequence[UserError] = ()) -> None:
+    def __init__(self, paths: Sequence[str], flags: Mapping[str, Body], errors: Sequence[UserError] = ()) -> None:
         """`errors` are the mistakes in flags that are not in `flags`."""
         self._paths = paths
         self._flags = flags
@@ -176,7 +177,7 @@ class ConfigSource:
             is_valid = not given.errors
             try:
                 # Without the wrong settings, other warnings would appear.
-                config = check(build_config(given, warn if is_valid else lambda _text: None), is_valid)
+                config = check(build_config(given.values, warn if is_valid else lambda _text: None), is_valid)
             except UserError as error:
                 given.errors.append(error)
                 if given.remove(error):
@@ -197,16 +198,16 @@ class ConfigSource:
                 if key in new:
                     old[key] = new[key]
 
-    def rows(self, config: AgentConfig) -> list[tuple[str, Any, str]]:
+    def rows(self, config: AgentConfig) -> list[tuple[str, Body, str]]:
         """Return key, value and source of all settings of a running agent. None: not set, without a default."""
         given = self._applied or self._latest
-        present = {
+        present: dict[str, Body] = {
             "bind": join_host_port(config.bind_host, config.bind_port),
             "node_name": config.node,
             "rpc_addr": config.rpc_addr,
             "tags": dict(sorted(config.tags.items())),
         }
-        rows = []
+        rows: list[tuple[str, Body, str]] = []
         for key, setting in SETTINGS.items():
             value = present.get(key, given.values.get(key, getattr(config, setting.field)))
             if setting.secret and value:

@@ -23,7 +23,7 @@ _TYPES: Final = {dict: "map", list: "list", bool: "boolean", int: "number", floa
 def read_tags_file(path: str, warn: Callable[[str], None] = lambda _text: None) -> dict[str, str]:
     """Return the tags of a file, or none if it does not exist. Raise `UserError`."""
     try:
-        # Earlier versions wrote tags that are not UTF-8 as raw bytes.
+        # A file may contain tags that are not UTF-8 as raw bytes.
         value = read_json(path, warn, opener=open_file, keep_bytes=True, refuse_rest=True)
     except FileNotFoundError:
         return {}
@@ -37,10 +37,11 @@ def read_tags_file(path: str, warn: Callable[[str], None] = lambda _text: None) 
         return {}
     if not isinstance(value, dict):
         raise _undecodable(path, f"it contains a {_TYPES.get(type(value), 'text')}, not a map of texts")
-    tags = {key: "" if item is None else item for key, item in value.items()}
-    for key, item in tags.items():
-        if not isinstance(item, str):
+    tags = {}
+    for key, item in value.items():
+        if not isinstance(item, str | None):
             raise _undecodable(path, f"the value of '{key}' is a {_TYPES[type(item)]}, not a text in double quotes")
+        tags[key] = item or ""
     return tags
 
 

@@ -16,7 +16,7 @@ import codecs
 import os
 import stat
 import time
-from typing import TYPE_CHECKING, Annotated, Any, Final
+from typing import TYPE_CHECKING, Annotated, Final
 
 from serfmp.bound import Bound
 from serfmp.config.text_errors import TextFileError, line_at
@@ -24,6 +24,8 @@ from serfmp.config.text_errors import TextFileError, line_at
 if TYPE_CHECKING:
     from collections.abc import Callable
     from typing import IO
+
+    from serfmp.config.json_text import Json
 
     Opener = Callable[[str, int], int]
     Warn = Callable[[str], None]
@@ -145,7 +147,7 @@ def read_json(
     opener: Opener | None = None,
     keep_bytes: bool = False,
     refuse_rest: bool = False,
-) -> Any:
+) -> Json:
     """Return the value of a JSON file; see `read_bytes`, `decode_text` and `json_text.parse_json`."""
     from serfmp.config.json_text import parse_json
 

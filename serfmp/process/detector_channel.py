@@ -109,12 +109,12 @@ class DetectorChannel:
             self._send(frame)
         return frame.number
 
-    def filter_events(self, events: Iterable[str], confirmed: Callback[Body], *, may_delay: bool = False) -> None:
+    def filter_events(self, events: Iterable[str], confirmed: Callback[None], *, may_delay: bool = False) -> None:
         """Change which events this consumer wants. `confirmed` is called as soon as no later event can be missed."""
         self._events, self._may_delay = list(events), may_delay
         self._last_request += 1
         frame = frames.FilterEvents(self._last_request, self._after, self._events, may_delay)
-        self._requests[frame.number] = frame, confirmed
+        self._requests[frame.number] = frame, lambda _value, error: confirmed(None, error)
         if self.live:
             self._send(frame)
 

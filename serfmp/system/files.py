@@ -67,7 +67,12 @@ def find_user(name: str) -> int:
 
 def find_group(name: str) -> int:
     """Return the gid of a name or a number. Raise KeyError."""
-    return int(name) if name.isdecimal() else grp.getgrnam(name).gr_gid
+    return int(name) if name.isdecimal() else named_group(name)
+
+
+def named_group(name: str) -> int:
+    """Return the gid of a name. Raise KeyError."""
+    return grp.getgrnam(name).gr_gid
 
 
 def has_other_members(group: int) -> bool:

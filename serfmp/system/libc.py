@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 from functools import cache
-from typing import Any
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+    from ctypes import CDLL, Array, c_char
 
 
 @cache
-def _library() -> Any:
+def _library() -> CDLL | None:
     try:
         import ctypes
 
@@ -16,13 +20,13 @@ def _library() -> Any:
         return None
 
 
-def call(name: str, *arguments: Any) -> int | None:
+def call(name: str, *arguments: int | bytes | Array[c_char] | Callable[[int], None] | None) -> int | None:
     """Call a function that returns an `int`. Return None if the C library lacks it, or Python lacks `ctypes`."""
     function = getattr(_library(), name, None)
     return None if function is None else int(function(*arguments))
 
 
-def buffer(size: int) -> Any:
+def buffer(size: int) -> Array[c_char] | None:
     """Return `size` zero bytes into which a function may write, or None if Python lacks `ctypes`."""
     if _library() is None:
         return None
