@@ -10,13 +10,13 @@ from typing import TYPE_CHECKING, Any, cast
 import pytest
 import zmq
 
-from serfmp.detector.hub import EVENT_WINDOW, ROWS_PER_SLICE, RPC_EVENT_INTERVAL
+from serfmp.detector.hub import EVENT_WINDOW, ROWS_PER_SLICE
 from serfmp.model import plain
 from serfmp.model.events import Event, HandlersChanged, UserEventReceived
 from serfmp.model.members import Member, MemberStatus
 from serfmp.model.requests import EventRequest, JoinRequest
 from serfmp.process import frames
-from serfmp.process.detector_channel import DetectorChannel
+from serfmp.process.detector_channel import EVENT_INTERVAL, DetectorChannel
 from serfmp.process.endpoints import Endpoints
 from serfmp.process.loop import RECEIVE_TIME, Loop
 from tests.harness import eventually
@@ -168,7 +168,7 @@ def test_events_are_sent_together_unless_an_answer_follows_or_the_detector_stops
     assert not waits()
     assert waits()
     assert waits()
-    now += RPC_EVENT_INTERVAL
+    now += EVENT_INTERVAL
     delivered(3)
     assert waits()
     pair.hub.answer("rpc", 1, frames.Response(77, None, ""))
