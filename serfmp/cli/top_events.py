@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from serfmp.cli.observations import sentence
 from serfmp.client import Evidence
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from serfmp.cli.top_rows import ShownEvent
 
 NAMES_SHOWN: Final = 3
 """Maximum number of members that an event names."""
@@ -27,7 +27,7 @@ _NOTABLE_FINDINGS: Final = frozenset(
 )
 
 
-def is_notable(item: Mapping[str, Any]) -> bool:
+def is_notable(item: ShownEvent) -> bool:
     """Return whether the overview shows an event. The steps of probes and successful runs would displace all others."""
     family, _, rest = item["topic"].partition(".")
     if family == "suspicion":
@@ -35,21 +35,21 @@ def is_notable(item: Mapping[str, Any]) -> bool:
     return bool(item["body"]["error"]) if family == "handler" else item["topic"] != "member.gone"
 
 
-def is_about(item: Mapping[str, Any], node: str) -> bool:
+def is_about(item: ShownEvent, node: str) -> bool:
     """Return whether an event concerns a member."""
     family = item["topic"].partition(".")[0]
     if family == "member":
-        return node in _member_names(item["body"])
+        return node in _member_names(item)
     return bool(family == "suspicion" and item["body"]["node"] == node)
 
 
-def summary(item: Mapping[str, Any]) -> str:
+def summary(item: ShownEvent) -> str:
     """Return an event in words, beginning with its subject."""
     body = item["body"]
     family, _, rest = item["topic"].partition(".")
     match family:
         case "member":
-            names = _member_names(body)
+            names = _member_names(item)
             more = f" and {len(names) - NAMES_SHOWN} more" if len(names) > NAMES_SHOWN else ""
             return f"{', '.join(names[:NAMES_SHOWN])}{more} {_MEMBER_VERBS.get(rest, rest)}"
         case "user" | "query":
@@ -65,8 +65,9 @@ def summary(item: Mapping[str, Any]) -> str:
         case "process":
             reason = f": {body['reason']}" if body.get("reason") else ""
             return f"process {body['name']} (pid {body['pid']}) {rest}{reason}"
-    return str(item["topic"])
+    return item["topic"]
 
 
-def _member_names(body: Mapping[str, Any]) -> list[str]:
+def _member_names(item: ShownEvent) -> list[str]:
+    body = item["body"]
     return [row["name"] for row in body["members"]] if "members" in body else [body["name"]]

@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import time
 from collections import deque
-from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
+from msgspec import convert
+
+from serfmp.cli.top_rows import ShownEvent, ShownHandler, ShownMember, ShownProcess
 from serfmp.client.bus_monitor import BusMessage
 from serfmp.wire.address import join_host_port
 
 if TYPE_CHECKING:
+    from serfmp.cli.output import Plain
     from serfmp.client.bus_monitor import BusMonitor, Gap
 
 RECENT: Final = 200
@@ -46,17 +49,34 @@ class TopState:
         """Name of the selected member."""
         self.has_details = False
         """Whether the details of the selected member are shown."""
-        self.recent: deque[dict[str, Any]] = deque(maxlen=RECENT)
+        self.recent: deque[ShownEvent] = deque(maxlen=RECENT)
         self.probes: deque[tuple[str, bool, float]] = deque(maxlen=PROBES)
         """Topic, whether the time is a round trip, and the time in seconds."""
-        self.frozen: list[dict[str, Any]] | None = None
+        self.frozen: list[ShownMember] | None = None
         """The members that a pause shows."""
         self._reported_gauges: set[str] = set()
 
     @property
     def has_all_reports(self) -> bool:
         """Whether each running process has reported its metrics since this program started."""
-        return all(_LATENESS + row["name"] in self._reported_gauges for row in self.monitor.processes if row["pid"])
+        return all(_LATENESS + row.name in self._reported_gauges for row in self.processes() if row.pid)
+
+    def members(self) -> list[ShownMember]:
+        """Return all members, or those of the moment of a pause."""
+        return convert(list(self.monitor.members.values()), list[ShownMember]) if self.frozen is None else self.frozen
+
+    def handlers(self) -> list[ShownHandler]:
+        """Return the agent's handlers."""
+        return convert(self.monitor.handlers, list[ShownHandler])
+
+    def processes(self) -> list[ShownProcess]:
+        """Return the agent's processes."""
+        return convert(self.monitor.processes, list[ShownProcess])
+
+    def lateness_ms(self) -> dict[str, float]:
+        """Return the lateness of each process's loop in the last second."""
+        gauges = self.monitor.gauges.items()
+        return {name.removeprefix(_LATENESS): value for name, value in gauges if name.startswith(_LATENESS)}
 
     def take(self, item: BusMessage | Gap | None) -> None:
         """Process what the monitor returned."""
@@ -79,7 +99,7 @@ class TopState:
             case "q":
                 return False
             case "p" | " ":
-                self.frozen = list(self.monitor.members.values()) if self.frozen is None else None
+                self.frozen = self.members() if self.frozen is None else None
             case "?" | "h":
                 self.help = not self.help
             case "/":
@@ -87,7 +107,7 @@ class TopState:
             case "n" | "s" | "r" | "a":
                 self.sort = _SORT_KEYS[key]
             case "up" | "down" | "k" | "j":
-                names = [row["name"] for row in self.rows()]
+                names = [row.name for row in self.rows()]
                 place = names.index(self.selected) if self.selected in names else -1
                 step = 1 if key in {"down", "j"} else -1
                 self.selected = names[max(0, min(len(names) - 1, place + step))] if names else ""
@@ -107,19 +127,18 @@ class TopState:
         elif len(key) == 1 and key.isprintable():
             self.filter += key
 
-    def rows(self) -> list[dict[str, Any]]:
+    def rows(self) -> list[ShownMember]:
         """Return the members to show, in order."""
-        members = self.monitor.members.values() if self.frozen is None else self.frozen
         found = [
             row
-            for row in members
-            if self.filter in row["name"] or any(self.filter in f"{key}={value}" for key, value in row["tags"].items())
+            for row in self.members()
+            if self.filter in row.name or any(self.filter in f"{key}={value}" for key, value in row.tags.items())
         ]
         keys = {
-            "name": lambda row: row["name"],
-            "status": lambda row: (_STATUS_ORDER.get(row["status"], 9), row["name"]),
-            "rtt": lambda row: (-(round_trip(row) or -1.0), row["name"]),
-            "age": lambda row: (-(row["since"] or 0.0), row["name"]),
+            "name": lambda row: row.name,
+            "status": lambda row: (_STATUS_ORDER.get(row.status, 9), row.name),
+            "rtt": lambda row: (-(row.round_trip or -1.0), row.name),
+            "age": lambda row: (-(row.since or 0.0), row.name),
         }
         return sorted(found, key=keys[self.sort])
 
@@ -137,7 +156,7 @@ class TopState:
         score = self.monitor.gauges.get("memberlist.health.score")
         return int(score if score is not None else self.monitor.table.get("stats", {}).get("health_score", 0))
 
-    def to_map(self) -> dict[str, Any]:
+    def to_map(self) -> Plain:
         """Return everything that the view shows, for JSON."""
         now, monitor = time.time(), self.monitor
         return {
@@ -147,36 +166,26 @@ class TopState:
             "health_score": self.health_score(),
             "members": [
                 {
-                    "name": row["name"],
-                    "address": join_host_port(row["address"], row["port"]),
-                    "status": row["status"],
-                    "tags": row["tags"],
-                    "round_trip": round_trip(row),
-                    "incarnation": (row.get("probe") or {}).get("incarnation"),
-                    "age": None if row["since"] is None else max(0.0, now - row["since"]),
+                    "name": row.name,
+                    "address": join_host_port(row.address, row.port),
+                    "status": row.status,
+                    "tags": row.tags,
+                    "round_trip": row.round_trip,
+                    "incarnation": row.probe.incarnation if row.probe else None,
+                    "age": row.age(now),
                 }
                 for row in self.rows()
             ],
             "probes": self.latency(),
-            "lateness_ms": {
-                name.removeprefix(_LATENESS): value
-                for name, value in monitor.gauges.items()
-                if name.startswith(_LATENESS)
-            },
+            "lateness_ms": self.lateness_ms(),
             "queues": monitor.queues,
             "handlers": monitor.handlers,
             "processes": monitor.processes,
-            "recent": self.events(),
+            "recent": [{**item} for item in self.events()],
         }
 
-    def events(self) -> list[dict[str, Any]]:
+    def events(self) -> list[ShownEvent]:
         """Return the last events, the latest last, including those before this program started."""
         first = self.recent[0]["time"] if self.recent else float("inf")
         before = self.monitor.table.get("recent", ())
         return [*(item for item in before if item["topic"] not in _TABLES and item["time"] < first), *self.recent]
-
-
-def round_trip(row: Mapping[str, Any]) -> float | None:
-    """Return the round-trip time of the last probe in seconds, if it had a direct ack."""
-    probe = row.get("probe")
-    return float(probe["seconds"]) if probe and probe.get("timed") else None

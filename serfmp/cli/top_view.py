@@ -13,8 +13,9 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final, TypeVar
 
+from msgspec import convert
 from rich.cells import cell_len
 from rich.console import Group
 from rich.segment import Segment
@@ -23,13 +24,16 @@ from rich.text import Text
 
 from serfmp.cli.formats import fit
 from serfmp.cli.top_events import is_about, is_notable, summary
-from serfmp.cli.top_state import TopState, round_trip
+from serfmp.cli.top_rows import ShownEvent, ShownHandler, ShownMember, ShownProcess
+from serfmp.cli.top_state import TopState
 from serfmp.escaping import visible
 from serfmp.plurals import counted
 from serfmp.wire.address import join_host_port
 
 if TYPE_CHECKING:
     from rich.console import Console, ConsoleOptions, JustifyMethod, RenderableType, RenderResult
+
+_Row = TypeVar("_Row")
 
 MEMBERS: Final = 20
 """Number of members if the height is unknown."""
@@ -79,24 +83,24 @@ def make_view(state: TopState, height: int | None = None) -> RenderableType:
             height,
             "escape: back   ↑↓ other members   q quit",
         )
-    shown = state.to_map()
-    events = [item for item in shown["recent"] if is_notable(item)]
+    members, handlers, processes = state.rows(), state.handlers(), state.processes()
+    events = [item for item in state.events() if is_notable(item)]
     wanted = {
-        "members": min(len(shown["members"]), height or MEMBERS),
+        "members": min(len(members), height or MEMBERS),
         "events": min(len(events), EVENTS),
-        "processes": len(shown["processes"]),
-        "handlers": min(len(shown["handlers"]), height or HANDLERS),
+        "processes": len(processes),
+        "handlers": min(len(handlers), height or HANDLERS),
     }
 
     def overview(room: Mapping[str, int]) -> Group:
         return Group(
             _title(state),
-            _members(shown["members"], state, room["members"]),
+            _members(members, state, room["members"]),
             _events(events, room["events"]),
-            _probes(shown),
-            _queues(shown["queues"], with_empty=height is None or height >= LOW),
-            *([_handlers(shown["handlers"], room["handlers"])] if shown["handlers"] else []),
-            _processes(shown, room["processes"]),
+            _probes(state),
+            _queues(state.monitor.queues, with_empty=height is None or height >= LOW),
+            *([_handlers(handlers, room["handlers"])] if handlers else []),
+            _processes(processes, state.lateness_ms(), room["processes"]),
         )
 
     return _Fitted(overview, wanted, height, HINT)
@@ -198,7 +202,7 @@ def _title(state: TopState) -> Text:
         f"  {table.get('lifecycle', '')}  ",
         f"{counted(len(members), 'member')}: ",
     )
-    counts = Counter(row["status"] for row in members.values())
+    counts = Counter(fields["status"] for fields in members.values())
     statuses = [Text(f"{count} {status}", _STATUS_STYLES.get(status, "")) for status, count in sorted(counts.items())]
     line.append(Text(", ").join(statuses))
     line.append("  health score ")
@@ -212,9 +216,9 @@ def _title(state: TopState) -> Text:
     return line
 
 
-def _members(members: list[dict[str, Any]], state: TopState, room: int) -> _Table:
+def _members(members: list[ShownMember], state: TopState, room: int) -> _Table:
     title = f"Members by {state.sort}"
-    names = [row["name"] for row in members]
+    names = [row.name for row in members]
     place = names.index(state.selected) if state.selected in names else 0
     start = max(0, min(place - room // 2, len(members) - room))
     if len(members) > room:
@@ -223,25 +227,25 @@ def _members(members: list[dict[str, Any]], state: TopState, room: int) -> _Tabl
     table = _Table(title, columns, ("rtt", "tags", "age", "inc"))
     for member in members[start : start + room]:
         table.add_row(
-            _text(member["name"]),
-            _text(member["address"]),
-            _text(member["status"], _STATUS_STYLES.get(member["status"], "")),
-            _seconds(member["round_trip"]),
-            "-" if member["incarnation"] is None else str(member["incarnation"]),
-            _age(member["age"]),
+            _text(member.name),
+            _text(join_host_port(member.address, member.port)),
+            _text(member.status, _STATUS_STYLES.get(member.status, "")),
+            _seconds(member.round_trip),
+            str(member.probe.incarnation) if member.probe else "-",
+            _age(member.age(time.time())),
             _text(_tags(member, ",")),
-            style="reverse" if member["name"] == state.selected else "",
+            style="reverse" if member.name == state.selected else "",
         )
     return table
 
 
-def _probes(shown: Mapping[str, Any]) -> Text:
-    figures = shown["probes"]
+def _probes(state: TopState) -> Text:
+    figures = state.latency()
     line = Text.assemble(("Probes  ", "bold"))
     line.append(f"{figures['missed']} of {figures['probes']} missed", "yellow" if figures["missed"] else "")
     for name in ("p50", "p99", "max") if "p50" in figures else ():
         line.append(f"  {name} {_seconds(figures[name])}")
-    late = shown["lateness_ms"].get("detector", 0.0)
+    late = state.lateness_ms().get("detector", 0.0)
     line.append(f"  late by {late:.0f} ms", "bold red" if late > _LATE_MS else "")
     return line
 
@@ -258,43 +262,43 @@ def _queues(queues: Mapping[str, Mapping[str, float | None]], *, with_empty: boo
     return line
 
 
-def _handlers(handlers: list[dict[str, Any]], room: int) -> _Table:
+def _handlers(handlers: list[ShownHandler], room: int) -> _Table:
     columns = ("queued", "running", "ended", "failed", "dropped")
     title = _list_title("Handlers", room, len(handlers))
     order = (title, "last", "running", "queued", "failed", "on", "dropped", "ended")
     table = _Table("", (title, "on", *(f">{name}" for name in columns), "last"), order)
     for handler in _most_important(handlers, room, _handler_trouble):
-        last = handler["last"]
-        reason = "-" if last is None else last["error"] or f"ok, {last['seconds']:.2f} s"
+        last = handler.last
+        reason = "-" if last is None else last.error or f"ok, {last.seconds:.2f} s"
         table.add_row(
-            _text(handler["name"]),
-            _text(",".join(handler["on"])),
-            *(_count(handler[name], bad=name in {"failed", "dropped"}) for name in columns),
-            _text(reason, "red" if last is not None and last["error"] else ""),
+            _text(handler.name),
+            _text(",".join(handler.on)),
+            *(_count(getattr(handler, name), bad=name in {"failed", "dropped"}) for name in columns),
+            _text(reason, "red" if last is not None and last.error else ""),
         )
     return table
 
 
-def _processes(shown: Mapping[str, Any], room: int) -> _Table:
-    title = _list_title("Processes", room, len(shown["processes"]))
+def _processes(processes: list[ShownProcess], lateness_ms: Mapping[str, float], room: int) -> _Table:
+    title = _list_title("Processes", room, len(processes))
     table = _Table(
         "",
         (title, ">pid", "state", ">cpu", ">pss", ">heartbeat", ">late", ">restarts", ">age", "last end"),
         ("cpu", "pss", "restarts", "last end", "late", "age", "heartbeat"),
     )
-    for process in _most_important(shown["processes"], room, _process_trouble):
-        beat, late = process["heartbeat_age"], shown["lateness_ms"].get(process["name"])
+    for process in _most_important(processes, room, _process_trouble):
+        beat, late = process.heartbeat_age, lateness_ms.get(process.name)
         table.add_row(
-            _text(process["name"]),
-            str(process["pid"] or "-"),
-            _text(process["state"], "" if process["state"] == "serving" else "bold red"),
-            "-" if process["cpu"] is None else f"{process['cpu'] * 100:.0f} %",
-            "-" if process["pss"] is None else f"{process['pss'] / 1e6:.1f} MB",
+            _text(process.name),
+            str(process.pid or "-"),
+            _text(process.state, "" if process.state == "serving" else "bold red"),
+            "-" if process.cpu is None else f"{process.cpu * 100:.0f} %",
+            "-" if process.pss is None else f"{process.pss / 1e6:.1f} MB",
             _text("-" if beat is None else f"{beat:.1f} s", "bold red" if beat and beat > _STALE_S else ""),
             _text("-" if late is None else f"{late:.0f} ms", "bold red" if late and late > _LATE_MS else ""),
-            _count(process["restarts"], bad=True),
-            _age(process["age"]),
-            _text(process["last_end"]),
+            _count(process.restarts, bad=True),
+            _age(process.age),
+            _text(process.last_end),
         )
     return table
 
@@ -303,21 +307,21 @@ def _list_title(name: str, room: int, length: int) -> str:
     return name if room >= length else f"{name} {room}/{length}"
 
 
-def _most_important(rows: list[Any], room: int, trouble: Callable[[Any], tuple[bool, ...]]) -> list[Any]:
+def _most_important(rows: list[_Row], room: int, trouble: Callable[[_Row], tuple[bool, ...]]) -> list[_Row]:
     """Return all rows in their order if there is room, otherwise those with the worst trouble."""
     return rows if len(rows) <= room else sorted(rows, key=trouble, reverse=True)[:room]
 
 
-def _handler_trouble(row: Mapping[str, Any]) -> tuple[bool, ...]:
-    return bool(row["last"] and row["last"]["error"]), bool(row["dropped"]), bool(row["queued"]), bool(row["running"])
+def _handler_trouble(row: ShownHandler) -> tuple[bool, ...]:
+    return bool(row.last and row.last.error), bool(row.dropped), bool(row.queued), bool(row.running)
 
 
-def _process_trouble(row: Mapping[str, Any]) -> tuple[bool, ...]:
-    is_stale = (row["heartbeat_age"] or 0.0) > 2 * _STALE_S  # that of an idle process is near the limit
-    return row["state"] != "serving", is_stale, bool(row["restarts"])
+def _process_trouble(row: ShownProcess) -> tuple[bool, ...]:
+    is_stale = (row.heartbeat_age or 0.0) > 2 * _STALE_S  # that of an idle process is near the limit
+    return row.state != "serving", is_stale, bool(row.restarts)
 
 
-def _events(items: Iterable[Mapping[str, Any]], room: int) -> RenderableType:
+def _events(items: Iterable[ShownEvent], room: int) -> RenderableType:
     """Return the newest events. Those of different processes do not arrive in the order of their times."""
     newest = sorted(items, key=lambda item: item["time"])[::-1][:room]
     lines = [Text("Last events, newest first" if newest else "No events yet", "bold")]
@@ -336,26 +340,25 @@ def _keys() -> _Table:
 
 def _details(state: TopState) -> RenderableType:
     """Return the details of the selected member."""
-    row = state.monitor.members[state.selected]
-    probe = row.get("probe") or {}
-    since = row["since"]
+    row = convert(state.monitor.members[state.selected], ShownMember)
+    probe, since = row.probe, row.since
     table = _Table(_text(state.selected, "bold"), ("label", "value"), fold="value", header=False)
     for label, value in {
-        "address": join_host_port(row["address"], row["port"]),
-        "status": row["status"],
+        "address": join_host_port(row.address, row.port),
+        "status": row.status,
         "since": "-" if since is None else time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(since)),
         "tags": _tags(row, ", ") or "-",
-        "versions": " ".join(map(str, row["versions"])),
-        "round trip": _seconds(round_trip(row)),
-        "incarnation": str(probe.get("incarnation", "-")),
-        "health score here, at the last probe": str(probe.get("score", "-")),
+        "versions": " ".join(map(str, row.versions)),
+        "round trip": _seconds(row.round_trip),
+        "incarnation": str(probe.incarnation) if probe else "-",
+        "health score here, at the last probe": str(probe.score) if probe else "-",
     }.items():
         table.add_row(Text(label, style="dim"), _text(value))
     return table
 
 
-def _tags(row: Mapping[str, Any], separator: str) -> str:
-    return separator.join(f"{key}={value}" for key, value in sorted(row["tags"].items()))
+def _tags(row: ShownMember, separator: str) -> str:
+    return separator.join(f"{key}={value}" for key, value in sorted(row.tags.items()))
 
 
 def _count(value: int, *, bad: bool) -> Text:

@@ -17,7 +17,9 @@ import shlex
 import zlib
 from collections.abc import Callable, Mapping
 from functools import lru_cache
-from typing import Any, Final
+from typing import Final
+
+from msgspec import Struct, structs
 
 from serfmp.errors import UserError
 
@@ -126,9 +128,8 @@ def digest(text: str) -> str:
     return f"{zlib.crc32(text.encode(errors='surrogateescape')):08x}"
 
 
-def _plain(value: Any) -> Any:
-    """Return members as maps; other types are errors."""
-    as_map = getattr(value, "as_map", None)
-    if as_map is None:
+def _plain(value: object) -> dict[str, object]:
+    """Return the fields of a member by name; other types are errors."""
+    if not isinstance(value, Struct):
         raise TypeError(f"{type(value).__name__} cannot be written as JSON")
-    return as_map()
+    return structs.asdict(value)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 
@@ -50,10 +50,6 @@ class Node(msgspec.Struct, frozen=True):
     """Port of the agent, not of a service."""
     status: str
     tags: TextMap
-
-    def as_map(self) -> dict[str, Any]:
-        """Return the fields by name, for JSON and YAML."""
-        return msgspec.structs.asdict(self)
 
 
 def alive(nodes: Iterable[Node]) -> list[Node]:

@@ -16,7 +16,7 @@ import re
 import traceback
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 import jinja2
 import jinja2.ext
@@ -149,13 +149,13 @@ class _Environment(jinja2.sandbox.ImmutableSandboxedEnvironment):
     texts: dict[str, str]
     """The files by name."""
 
-    def getattr(self, obj: Any, attribute: str) -> Any:
+    def getattr(self, obj: object, attribute: str) -> object:
         """Return a field or a tag; see the base class for everything else."""
         if type(obj) is Node and attribute in Node.__struct_fields__:
             return getattr(obj, attribute)
         return self.getitem(obj, attribute) if type(obj) is TextMap else super().getattr(obj, attribute)
 
-    def getitem(self, obj: Any, argument: Any) -> Any:
+    def getitem(self, obj: object, argument: str) -> object:
         """Return a tag, and never a method of the same name."""
         if type(obj) is TextMap:
             return obj[argument] if argument in obj else self.undefined(f"'{argument}' is not set")

@@ -131,7 +131,7 @@ def member(name: str, status: str = "alive", seconds: float | None = None, since
 
 
 def names(state: TopState) -> list[str]:
-    return [row["name"] for row in state.rows()]
+    return [row.name for row in state.rows()]
 
 
 def test_keys_sort_filter_pause_and_select() -> None:

@@ -1,0 +1,82 @@
+"""The rows of the monitor bus, with the fields that `serfmp top` draws. See docs/monitor-bus.md."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, TypedDict
+
+from msgspec import Struct
+
+
+class LastProbe(Struct, frozen=True):
+    """The last probe of a member by the agent."""
+
+    seconds: float
+    timed: bool
+    incarnation: int
+    score: int
+
+
+class ShownMember(Struct, frozen=True):
+    """A member. `since` is the time of its last change of status."""
+
+    name: str
+    address: str
+    port: int
+    status: str
+    tags: dict[str, str]
+    versions: list[int]
+    since: float | None
+    probe: LastProbe | None = None
+
+    @property
+    def round_trip(self) -> float | None:
+        """The round-trip time of the last probe in seconds, if it had a direct ack."""
+        return self.probe.seconds if self.probe and self.probe.timed else None
+
+    def age(self, now: float) -> float | None:
+        """Return the seconds since the last change of status."""
+        return None if self.since is None else max(0.0, now - self.since)
+
+
+class LastRun(Struct, frozen=True):
+    """The last result of a handler."""
+
+    error: str
+    seconds: float
+
+
+class ShownHandler(Struct, frozen=True):
+    """A handler with the numbers of its runs."""
+
+    name: str
+    on: list[str]
+    queued: int
+    running: int
+    ended: int
+    failed: int
+    dropped: int
+    last: LastRun | None
+
+
+class ShownProcess(Struct, frozen=True):
+    """A process of the agent. Figures are None while it does not run."""
+
+    name: str
+    pid: int | None
+    state: str
+    cpu: float | None
+    pss: float | None
+    heartbeat_age: float | None
+    restarts: int
+    age: float | None
+    last_end: str
+
+
+class ShownEvent(TypedDict):
+    """A message of the bus, as in `recent` of a snapshot. The keys of the body depend on the topic."""
+
+    topic: str
+    time: float
+    ltime: int | None
+    body: Mapping[str, Any]
