@@ -149,14 +149,23 @@ def format_flag(formats: Sequence[str] = FORMATS) -> Flag[str]:
 
 
 def command(
-    usage: str, options: type[OptionsT], *, examples: Sequence[str], flags_first: bool = False, prefix: str = ""
+    usage: str,
+    options: type[OptionsT],
+    *,
+    examples: Sequence[str],
+    flags_first: bool = False,
+    prefix: str = "",
+    error_code: int = 1,
 ) -> Callable[[Callable[[OptionsT, list[str]], int | None]], Subcommand[OptionsT]]:
     """Return a decorator that makes a function a `Subcommand`. Its docstring is the help.
 
     The function gets the options and the words, and returns the exit code; None is 0. `examples` are command lines for
-    the help. `flags_first`: the first word ends the flags, as in Serf. `prefix` precedes errors.
+    the help. `flags_first`: the first word ends the flags, as in Serf. `prefix` precedes errors, and `error_code`
+    is the exit code after them.
     """
-    return lambda run: Subcommand(run, usage, options, examples, flags_first=flags_first, prefix=prefix)
+    return lambda run: Subcommand(
+        run, usage, options, examples, flags_first=flags_first, prefix=prefix, error_code=error_code
+    )
 
 
 class Subcommand(Generic[OptionsT]):
@@ -171,12 +180,14 @@ class Subcommand(Generic[OptionsT]):
         *,
         flags_first: bool,
         prefix: str,
+        error_code: int,
     ) -> None:
         self.run = run
         self.usage = usage
         self.examples = examples
         self.flags_first = flags_first
         self.prefix = prefix
+        self.error_code = error_code
         self.flags = {name: found for found in options.flags() for name in (found.name, found.alias) if name}
         """The flags by their names without dash."""
         self._options = options

@@ -3,8 +3,8 @@
 - `-v` or `--version` anywhere prints the version. `-h`, `-help` or `--help` anywhere before `--` prints help to stdout,
   with exit code 0. Without a known command, the list of commands is printed to stderr, with exit code 127.
 - An error follows the help, or precedes only a short form of it, so that it stays on the screen.
-- All other exit codes are 0 or 1: the result of the action, even if its output cannot be written. Only commands that do
-  nothing but print fail on a full disk. A reader that closes the pipe is no error.
+- Unless a command names others, exit codes are 0 or 1: the result of the action, even if its output cannot be
+  written. Only commands that do nothing but print fail on a full disk. A reader that closes the pipe is no error.
 - The module of a command is imported when the command runs, so that `serfmp members` does not load the agent.
 """
 
@@ -85,7 +85,7 @@ def _dispatch(words: list[str]) -> int:
         complain("Invalid flags before the subcommand. If these flags are for")
         complain("the subcommand, please put them after the subcommand.\n")
         complain(command.short_help_text())
-        return 1
+        return command.error_code
     return _run(command, [] if name == "version" else rest)
 
 
@@ -112,4 +112,4 @@ def _run(command: Subcommand[Options], words: list[str]) -> int:
         say(f"{error}\n\n{command.short_help_text()}" if str(error) else command.help_text())
     except UserError as error:
         say(command.prefix + visible_lines(str(error)))
-    return 1
+    return command.error_code
