@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shlex
 import subprocess
+import sys
 
 import pytest
 
@@ -11,6 +12,7 @@ from serfmp.cli.catalog import COMMANDS, load_command
 from serfmp.cli.flags import HELP_WIDTH
 from serfmp.cli.main import main
 from tests.harness.commands import SERFMP
+from tests.pages import ROOT
 
 
 def printed(capsys: pytest.CaptureFixture[str], *words: str, code: int = 0) -> str:
@@ -48,6 +50,10 @@ def test_help_rpc_describes_each_flag_for_the_connection(capsys: pytest.CaptureF
     flags = [flag for flag in load_command("members").flags if flag.startswith("rpc-")]
     assert len(flags) == 8
     assert all(f"\n  -{flag}" in text for flag in flags)
+
+
+def test_the_reference_is_current():
+    subprocess.run([sys.executable, "-m", "scripts.command_reference", "--check"], cwd=ROOT, check=True, timeout=60)
 
 
 def test_help_lists_the_commands_and_refuses_unknown_ones(capsys: pytest.CaptureFixture[str]) -> None:

@@ -1,0 +1,59 @@
+"""Writes docs/commands.md from the help of the commands.
+
+.venv/bin/python -m scripts.command_reference            # after a change of a command, a flag or a setting
+.venv/bin/python -m scripts.command_reference --check    # exit code 1 if the page is not current
+"""
+
+from __future__ import annotations
+
+import re
+import sys
+from pathlib import Path
+from typing import Final
+
+from serfmp.cli.catalog import COMMANDS, load_command
+from serfmp.cli.flags import OptionsT, Subcommand
+from serfmp.cli.help import rpc
+
+PAGE: Final = Path(__file__).resolve().parent.parent / "docs" / "commands.md"
+
+INTRODUCTION: Final = """\
+# Commands
+
+<!-- Written by scripts/command_reference.py -->
+
+This page lists all commands with their flags. `serfmp help COMMAND` prints the same text.
+
+`-x v`, `-x=v`, `--x v` and `--x=v` are the same; a boolean flag takes a value only after `=`. Flags may follow the
+arguments, except in commands that Serf has. `--` ends the flags. Unless a command names others, the exit code is 0
+after a success, 1 after an error, and 127 for an unknown command."""
+
+
+def page() -> str:
+    """Return the text of the page."""
+    index = ["| command | |", "|---|---|", *(f"| [`{name}`](#{name}) | {text} |" for name, text in COMMANDS.items())]
+    sections = [_section(name, load_command(name)) for name in COMMANDS]
+    return "\n\n".join([INTRODUCTION, "\n".join(index), *sections, _section("Connection to the agent", rpc)]) + "\n"
+
+
+def _section(title: str, command: Subcommand[OptionsT]) -> str:
+    examples = "\n".join(["```text", f"Usage: serfmp {command.usage}", "", *command.examples, "```"])
+    parts = [f"## {title}", *map(_escaped, command.paragraphs()), examples]
+    rows = [f"| `{shown}` | {_escaped(text)} |" for shown, text in command.flag_texts()]
+    if rows:
+        parts.append("\n".join(["| flag | |", "|---|---|", *(re.sub(r"(?<=\w)\|(?=\w)", r"\\|", row) for row in rows)]))
+    if len(rows) < len(command.flags):
+        parts.append("It also has the [flags for the connection](#connection-to-the-agent).")
+    return "\n\n".join(parts)
+
+
+def _escaped(text: str) -> str:
+    """Return Markdown that shows this plain text."""
+    return re.sub(r"[<*$\[`]|(?<!\w)_", r"\\\g<0>", text)
+
+
+if __name__ == "__main__":
+    if "--check" not in sys.argv:
+        PAGE.write_text(page(), encoding="utf-8")
+    elif PAGE.read_text(encoding="utf-8") != page():
+        sys.exit("docs/commands.md is not current: run .venv/bin/python -m scripts.command_reference")
