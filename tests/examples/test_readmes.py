@@ -1,7 +1,7 @@
 """The commands in the READMEs of the examples work with the real programs, and print what the README shows.
 
 A block that is followed by its output runs again until it prints that. All others run once. The commands use fixed
-ports and directories, and kill processes by name, so each example has its own if the test may create namespaces.
+ports and directories, so each example has its own if the test may create namespaces.
 """
 
 from __future__ import annotations
