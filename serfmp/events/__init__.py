@@ -1,1 +1,1 @@
-"""Runs event handlers: queues, ledger, scripts. Imports `process` and the packages below it."""
+"""Runs event handlers: queues, ledger, executors. Imports `process` and the packages below it."""

@@ -17,10 +17,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Final
 
-from serfmp.events.environment_file import FILE_LIMIT, read_variables
 from serfmp.model.run_policy import RunPolicy
-
-__all__ = ["FILE_LIMIT", "SECRET_PARTS", "AgentEnvironment", "encode_text", "read_variables", "withheld_names"]
 
 SECRET_PARTS: Final = b"CREDENTIAL DATABASE_URL KEY MYSQL_PWD PASSWD PASSWORD SECRET SERF_RPC_AUTH TOKEN".split()
 """Parts of the names of secret variables. `PWD` must not match, because scripts need it."""
@@ -29,14 +26,10 @@ SECRET_PARTS: Final = b"CREDENTIAL DATABASE_URL KEY MYSQL_PWD PASSWD PASSWORD SE
 class AgentEnvironment:
     """Creates the environments of scripts from that of the agent.
 
-    `rpc_access` contains the variables for scripts that may use the agent's RPC. `withholds`: scripts lack the
-    variables that look like secrets, unless their handler lists them.
+    `withholds`: scripts lack the variables that look like secrets, unless their handler lists them.
     """
 
-    def __init__(
-        self, environment: Mapping[bytes, bytes], rpc_access: Mapping[str, str], withholds: bool = True
-    ) -> None:
-        self._rpc_access = rpc_access
+    def __init__(self, environment: Mapping[bytes, bytes], withholds: bool = True) -> None:
         self._all = dict(environment)
         self._directory = _directory(self._all.get(b"PWD", b""))
         if self._directory:
@@ -54,7 +47,7 @@ class AgentEnvironment:
             if self._directory:
                 passed[b"PWD"] = self._directory
         passed.update(from_file or {})
-        for name, text in {**additions, **(self._rpc_access if policy.rpc_access else {})}.items():
+        for name, text in additions.items():
             passed[encode_text(name)] = encode_text(text)
         return passed
 

@@ -1,56 +1,57 @@
-"""The invocations of handler scripts: their environment, their standard input, and the order in which they run.
+"""The invocations of handlers: what has caused them, and the order in which they run."""
 
-Text becomes bytes with surrogateescape, so names and tags that are not UTF-8 reach the script as they were gossiped. An
-environment cannot hold a value with a NUL byte: the variable is left out, and the log names it.
-"""
-
-from __future__ import annotations
-
-import re
-from collections.abc import Mapping
-from itertools import chain
+from collections.abc import Callable, Mapping
 from typing import Final
 
 import msgspec
 
-from serfmp.escaping import escape
+from serfmp.events.results import Result
+from serfmp.model import plain
 from serfmp.model.events import Event, MemberEvent, QueryReceived
 from serfmp.model.handler_specs import HandlerSpec
-from serfmp.model.members import Member
 from serfmp.model.run_policy import Order
-from serfmp.wire.address import to_text
-from serfmp.wire.errors import WireError
+from serfmp.process.packing import pack, unpack
 
-_NOT_A_NAME: Final = re.compile("[^A-Z0-9_]")
-_BREAK: Final = re.compile(r"[\t-\r\x1c-\x1e\x85\u2028\u2029]")
-
-_OVERHEAD: Final = 64
-"""Approximate size in bytes of an invocation without its input."""
+_OVERHEAD: Final = 160
+"""Approximate size in bytes of an invocation without its event."""
 
 
-class ScriptInput(msgspec.Struct):
-    """What all handlers of one event get."""
+class Job(msgspec.Struct, frozen=True):
+    """A run that a part of the worker asks for. That part gets the result, and no query does.
 
-    event: str
+    The successor of a killed worker neither starts nor reports a job.
+    """
+
+    event: Event
+    on_end: Callable[[Result], None]
+    """Called after the last attempt, or with an error if the job was dropped from a full queue."""
+    variables: Mapping[str, str] = {}
+    """Further environment variables."""
+    output_limit: int = 0
+    """Bytes of output to keep, if that is more than the handler does."""
+
+
+class Cause(msgspec.Struct):
+    """The event or the job of invocations. All handlers of an event share it."""
+
+    label: str
     """Kind and name of the event, such as `member-join` or `user:deploy`."""
-    environment: dict[str, str]
-    """Variables in addition to those of the agent."""
-    stdin: bytes
+    packed: bytes = b""
+    """The encoded event, which takes a tenth of the memory of its objects. Empty for a job."""
     deadline: float = 0.0
-    """Time of the monotonic clock after which no script starts for the query; 0: no deadline."""
+    """Time of the monotonic clock after which no run starts for the query; 0: no deadline."""
     query: tuple[int, int] | None = None
     """Lamport time and ID of the query that the output answers."""
+    job: Job | None = None
     number: int = 0
-    """The key of the input in the ledger."""
+    """Its key in the ledger."""
     users: int = 0
-    """Number of unfinished invocations with this input."""
-    stored_size: int = 0
-    """Bytes that it takes in the ledger."""
+    """Number of its unfinished invocations."""
 
     @property
     def kind(self) -> str:
         """Kind of the event, such as `member-join` or `user`."""
-        return self.event.partition(":")[0]
+        return self.label.partition(":")[0]
 
 
 class Invocation(msgspec.Struct):
@@ -63,8 +64,8 @@ class Invocation(msgspec.Struct):
     lane: str
     """Order key: see `serfmp.events.lanes`."""
     group: str
-    inputs: list[ScriptInput]
-    """One input, or those of several events with the queue policy `coalesce`. Only their standard input differs."""
+    causes: list[Cause]
+    """One cause, or several member events of one kind with the queue policy `coalesce`."""
     size: int
     """Approximate size in bytes."""
     attempt: int = 0
@@ -75,17 +76,40 @@ class Invocation(msgspec.Struct):
     """Variables of the handler's `env_file` for the next run; None until they have been read."""
 
     @property
-    def given(self) -> ScriptInput:
-        """The first input."""
-        return self.inputs[0]
+    def cause(self) -> Cause:
+        """The first cause."""
+        return self.causes[0]
 
     @property
-    def stdin(self) -> bytes:
-        """Standard input."""
-        return self.inputs[0].stdin if len(self.inputs) == 1 else b"".join(part.stdin for part in self.inputs)
+    def event(self) -> Event:
+        """The event, decoded at each use. Coalesced events become one that has all their members."""
+        if self.cause.job is not None:
+            return self.cause.job.event
+        events = [plain.from_plain(unpack(cause.packed)) for cause in self.causes]
+        first: Event = events[0]
+        if len(events) == 1:
+            return first
+        return MemberEvent(first.sequence, first.kind, tuple(member for event in events for member in event.members))
+
+    @property
+    def output_limit(self) -> int:
+        """Bytes of output to keep."""
+        return max(self.spec.run.output_limit, self.cause.job.output_limit if self.cause.job else 0)
 
 
-def create_invocation(number: int, spec: HandlerSpec, event: Event, given: ScriptInput) -> Invocation:
+def create_cause(source: Event | Job, *, responds: bool = False) -> Cause:
+    """Return the cause of an event or a job. `responds`: whether the output is the response, if it is a query."""
+    event = source.event if isinstance(source, Job) else source
+    label = event.kind.label if isinstance(event, MemberEvent) else f"{event.kind.label}:{event.name}"
+    if isinstance(source, Job):
+        return Cause(label, job=source)
+    cause = Cause(label, pack(event))
+    if responds and isinstance(event, QueryReceived):
+        cause.deadline, cause.query = event.deadline, (event.ltime, event.id)
+    return cause
+
+
+def create_invocation(number: int, spec: HandlerSpec, event: Event, cause: Cause) -> Invocation:
     """Return the invocation of a handler for an event. Queries have lanes and groups of their own."""
     is_query = isinstance(event, QueryReceived)
     group = f"{'query' if is_query else 'event'} {spec.identity}"
@@ -95,61 +119,10 @@ def create_invocation(number: int, spec: HandlerSpec, event: Event, given: Scrip
         case Order.AGENT:
             lane = "query" if is_query else "agent"
         case Order.EVENT:
-            lane = f"{group} {given.event}"
+            lane = f"{group} {cause.label}"
         case Order.NODE:
             name = event.members[0].name if isinstance(event, MemberEvent) and len(event.members) == 1 else ""
             lane = f"{group} {name}"
         case _:
             lane = f"{group} {number}"
-    size = _OVERHEAD + len(lane) + len(given.stdin) + sum(map(len, chain.from_iterable(given.environment.items())))
-    return Invocation(number, spec, lane, group, [given], size)
-
-
-def script_input(event: Event, node: str, tags: Mapping[str, str]) -> tuple[ScriptInput, list[str]]:
-    """Return the input of an event's handlers, and the names of the variables that cannot be passed.
-
-    `node` and `tags` are those of the local node.
-    """
-    kind = name = event.kind.label
-    values = {"SERF_EVENT": kind, "SERF_SELF_NAME": node, "SERF_SELF_ROLE": tags.get("role", "")}
-    values.update((f"SERF_TAG_{variable_name(key)}", tags[key]) for key in sorted(tags))
-    deadline, query = 0.0, None
-    if isinstance(event, MemberEvent):
-        stdin = b"".join(map(member_line, event.members))
-    else:
-        name = f"{kind}:{event.name}"
-        values["SERF_USER_EVENT" if kind == "user" else "SERF_QUERY_NAME"] = event.name
-        values[f"SERF_{kind.upper()}_LTIME"] = str(event.ltime)
-        stdin = event.payload if not event.payload or event.payload.endswith(b"\n") else event.payload + b"\n"
-    if isinstance(event, QueryReceived):
-        deadline, query = event.deadline, (event.ltime, event.id)
-    rejected = [variable for variable, value in values.items() if "\0" in value]
-    for variable in rejected:
-        del values[variable]
-    return ScriptInput(name, values, stdin, deadline, query), rejected
-
-
-def variable_name(tag: str) -> str:
-    """Return the name of a tag in a variable: `DATA_CENTER` for `data-center`."""
-    # As in Serf, `ß` becomes `_`, not `SS`.
-    upper = "".join(capital if len(capital := character.upper()) == 1 else "_" for character in tag)
-    return _NOT_A_NAME.sub("_", upper)
-
-
-def member_line(member: Member) -> bytes:
-    """Return the line of a member: name, address, role and tags, separated by tabs.
-
-    Serf lists tags in random order; here they are sorted. In names and tags, tabs and all characters that some program
-    may take for the end of a line are escaped, so that no member can forge the line of another.
-    """
-    tags = ",".join(f"{key}={member.tags[key]}" for key in sorted(member.tags))
-    try:
-        address = to_text(member.address)
-    except WireError:
-        address = f"?{member.address.hex()}" if member.address else "<nil>"
-    fields = (_escaped(member.name), address, _escaped(member.tags.get("role", "")), _escaped(tags))
-    return ("\t".join(fields) + "\n").encode(errors="surrogateescape")
-
-
-def _escaped(text: str) -> str:
-    return text if text.isprintable() else _BREAK.sub(lambda found: escape(found[0]), text)
+    return Invocation(number, spec, lane, group, [cause], _OVERHEAD + len(lane) + len(cause.packed))

@@ -22,7 +22,7 @@ from serfmp.bound import Bound
 from serfmp.events.invocation import Invocation
 from serfmp.model.run_policy import Order, Overflow, QueuePolicy
 
-SLOTS: Final[Annotated[int, Bound("the others stay queued", memory="it * events.worker:INPUT_LIMIT")]] = 320
+SLOTS: Final[Annotated[int, Bound("the others stay queued", memory="it * events.dispatcher:INPUT_LIMIT")]] = 320
 """Maximum number of running scripts. They use two or three descriptors each, of the usual 1024."""
 
 RESERVED_SLOTS: Final = 64

@@ -5,7 +5,7 @@ no event and repeats none. An invocation has *begun* from right before its scrip
 has seen the end. A successor never repeats invocations that had begun: half of their work may be done.
 
 Each invocation keeps its handler as it was when the event came. A reload changes what follows, never what is queued.
-A handler is stored once, for as long as it is configured or has an invocation. So is the input of an event.
+A handler is stored once, for as long as it is configured or has an invocation. So is an event.
 
 The ledger counts its bytes. The worker drops queued invocations while it `is_full`, so that the next write always fits.
 """
@@ -13,13 +13,14 @@ The ledger counts its bytes. The worker drops queued invocations while it `is_fu
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 
-from serfmp.events.invocation import Invocation, ScriptInput, create_invocation
+from serfmp.events.invocation import Cause, Invocation, create_invocation
 from serfmp.model.events import Event
 from serfmp.model.handler_specs import HandlerSpec
+from serfmp.model.questions import Body
 from serfmp.process.packing import pack, unpack
 from serfmp.process.table import Table
 
@@ -30,7 +31,7 @@ FULL_SHARE: Final = 0.75
 """Share of a bank of the table above which the ledger is full. The rest takes the next event and outdated records."""
 
 _RECORD_SIZE: Final = 96
-"""Upper bound of the bytes that a handler, an input or an invocation takes in the table beside its texts."""
+"""Upper bound of the bytes that a handler, a cause or an invocation takes in the table beside its texts."""
 
 # Keys of the table. An invocation has its number as key.
 _POSITION: Final = "position"
@@ -38,10 +39,10 @@ _POSITION: Final = "position"
 _HANDLERS: Final = "handlers"
 """Numbers of the configured handlers."""
 _HANDLER: Final = "handler"
-_INPUT: Final = "input"
+_CAUSE: Final = "cause"
 _BEGUN: Final = "begun"
 
-_Changes = list[tuple[Any, Any]]
+_Changes = list[tuple[Body, Body]]
 
 
 class _StoredHandler(msgspec.Struct):
@@ -81,20 +82,18 @@ class Ledger:
         """Whether invocations must be dropped before more is added."""
         return self._size > self.size_limit
 
-    def add(self, event: Event, given: ScriptInput, specs: Sequence[HandlerSpec]) -> list[Invocation]:
-        """Record an event, and an invocation of each of these handlers. Return the invocations."""
-        given.number, given.users = self._next, len(specs)
+    def add(self, event: Event, cause: Cause, specs: Sequence[HandlerSpec], sequence: int) -> list[Invocation]:
+        """Record an invocation of each of these handlers, and that all events up to `sequence` are in the ledger."""
+        cause.number, cause.users = self._next, len(specs)
         created = []
         for spec in specs:
-            created.append(create_invocation(self._next, spec, event, given))
+            created.append(create_invocation(self._next, spec, event, cause))
             self._next += NUMBER_STEP
-        self.last_event = max(self.last_event, event.sequence)
+        self.last_event = max(self.last_event, sequence)
         changes: _Changes = [(_POSITION, (self.last_event, self._next))]
         if created:
-            content = pack((given.event, given.environment, given.stdin, given.deadline, given.query))
-            given.stored_size = _RECORD_SIZE + len(content)
-            self._size += given.stored_size
-            changes.append(((_INPUT, given.number), content))
+            self._size += _cause_size(cause)
+            changes.append(((_CAUSE, cause.number), (cause.label, cause.packed, cause.deadline, cause.query)))
         for invocation in created:
             self._register(invocation, changes)
             changes.append((invocation.number, self._content(invocation)))
@@ -102,8 +101,8 @@ class Ledger:
         return created
 
     def merge(self, into: Invocation, other: Invocation) -> None:
-        """Add the input of a new invocation to a queued one, which replaces both."""
-        into.inputs += other.inputs
+        """Add the event of a new invocation to a queued one, which replaces both."""
+        into.causes += other.causes
         into.size += other.size
         self._table.write([(into.number, self._content(into)), *self._unregister(other)])
 
@@ -126,11 +125,11 @@ class Ledger:
         # One at a time, because the records of very many removals might not fit.
         for invocation in invocations:
             changes = self._unregister(invocation)
-            for given in invocation.inputs:
-                given.users -= 1
-                if not given.users:
-                    self._size -= given.stored_size
-                    changes.append(((_INPUT, given.number), None))
+            for cause in invocation.causes:
+                cause.users -= 1
+                if not cause.users:
+                    self._size -= _cause_size(cause)
+                    changes.append(((_CAUSE, cause.number), None))
             self._table.write(changes)
 
     def change_handlers(self, sequence: int, handlers: Iterable[HandlerSpec]) -> None:
@@ -153,41 +152,39 @@ class Ledger:
         self.last_event, self._next = content.pop(_POSITION)
         current = content.pop(_HANDLERS)
         specs: dict[int, HandlerSpec] = {}
-        inputs: dict[int, ScriptInput] = {}
+        causes: dict[int, Cause] = {}
         begun = set()
         for key, value in content.items():
             match key:
                 case (kind, number) if kind == _HANDLER:
                     specs[number] = HandlerSpec.from_plain(unpack(value))
                     self._stored[specs[number]] = _StoredHandler(number, _RECORD_SIZE + len(value))
-                case (kind, number) if kind == _INPUT:
-                    event, environment, stdin, deadline, query = unpack(value)
-                    query, size = query and tuple(query), _RECORD_SIZE + len(value)
-                    inputs[number] = ScriptInput(event, environment, stdin, deadline, query, number, 0, size)
+                case (kind, number) if kind == _CAUSE:
+                    causes[number] = Cause(*value)
+                    causes[number].number = number
                 case (_, number):
                     begun.add(number)
         self._last_handler = max(specs, default=0)
-        self._size = sum(one.size for one in self._stored.values()) + sum(one.stored_size for one in inputs.values())
+        self._size = sum(one.size for one in self._stored.values()) + sum(map(_cause_size, causes.values()))
         self.handlers = tuple(specs[number] for number in current)
         for spec in self.handlers:
             self._use(spec, [])
         for number, value in sorted((key, value) for key, value in content.items() if isinstance(key, int)):
-            handler, lane, group, numbers, size, attempt, retry_at = value
-            given = [inputs[one] for one in numbers]
-            invocation = Invocation(number, specs[handler], lane, group, given, size, attempt, retry_at)
-            for one in given:
-                one.users += 1
+            handler, lane, group, numbers, *rest = value
+            invocation = Invocation(number, specs[handler], lane, group, [causes[one] for one in numbers], *rest)
+            for cause in invocation.causes:
+                cause.users += 1
             self._register(invocation, [])
             if number in begun:
                 self.interrupted.append(invocation)
         return True
 
-    def _content(self, invocation: Invocation) -> tuple[Any, ...]:
+    def _content(self, invocation: Invocation) -> Body:
         return (
             self._stored[invocation.spec].number,
             invocation.lane,
             invocation.group,
-            [given.number for given in invocation.inputs],
+            [cause.number for cause in invocation.causes],
             invocation.size,
             invocation.attempt,
             invocation.retry_at,
@@ -220,12 +217,16 @@ class Ledger:
         self._use(invocation.spec, changes)
 
     def _unregister(self, invocation: Invocation) -> _Changes:
-        """Forget an invocation, but not its inputs. Return the changes of the table."""
+        """Forget an invocation, but not its causes. Return the changes of the table."""
         changes: _Changes = [(invocation.number, None), ((_BEGUN, invocation.number), None)]
         del self.invocations[invocation.number]
         self._size -= _record_size(invocation)
         self._release(invocation.spec, changes)
         return changes
+
+
+def _cause_size(cause: Cause) -> int:
+    return _RECORD_SIZE + 4 * len(cause.label) + len(cause.packed)
 
 
 def _record_size(invocation: Invocation) -> int:

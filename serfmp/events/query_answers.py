@@ -11,7 +11,7 @@ standard error if the handler has `report_errors`. Without that option no text o
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import Annotated, Any, Final
+from typing import Annotated, Final
 
 from serfmp.bound import Bound
 from serfmp.events.invocation import Invocation
@@ -27,18 +27,18 @@ class QueryAnswers:
     """Answers the queries of one worker. `invocations` contains its unfinished invocations."""
 
     def __init__(
-        self, detector: DetectorChannel, invocations: Mapping[int, Invocation], log: Callable[[str, str], None]
+        self, detector: DetectorChannel, invocations: Mapping[int, Invocation], warn: Callable[[str], None]
     ) -> None:
         self._detector = detector
         self._invocations = invocations
-        self._log = log
+        self._warn = warn
         self._reports: dict[tuple[int, int], bytes] = {}
         self.unanswered = 0
         """Number of requests to the detector that it has not answered."""
 
     def on_result(self, invocation: Invocation, result: Result) -> None:
         """Respond with the output of a run, or report its failure. The invocation is no longer in `invocations`."""
-        query = invocation.given.query
+        query = invocation.cause.query
         if query is None:
             return
         if result.reason or not result.output:
@@ -48,25 +48,25 @@ class QueryAnswers:
 
     def on_failure(self, invocation: Invocation, report: bytes) -> None:
         """Report why a run has not responded, once no other handler can. `report` is empty if there is no reason."""
-        query = invocation.given.query
+        query = invocation.cause.query
         if query is None:
             return
         if report:
             if len(self._reports) >= REPORTS:
                 del self._reports[next(iter(self._reports))]
             self._reports[query] = report
-        if query in self._reports and all(other.given.query != query for other in self._invocations.values()):
+        if query in self._reports and all(other.cause.query != query for other in self._invocations.values()):
             self._ask(FailureRequest(*query, self._reports.pop(query)), lambda _error: None)
 
     def _on_response(self, invocation: Invocation, error: str) -> None:
         """Handle the detector's answer to a response."""
         if error:
-            name = invocation.given.environment.get("SERF_QUERY_NAME", "")
-            self._log("WARN", f"Failed to respond to query 'query: {name}': failed to respond to key query: {error}")
+            name = invocation.cause.label.partition(":")[2]
+            self._warn(f"Failed to respond to query 'query: {name}': failed to respond to key query: {error}")
         self.on_failure(invocation, error.encode())
 
     def _ask(self, request: RespondRequest | FailureRequest, callback: Callable[[str], None]) -> None:
-        def on_answer(_value: Any, error: str) -> None:
+        def on_answer(_value: object, error: str) -> None:
             self.unanswered -= 1
             callback(error)
 

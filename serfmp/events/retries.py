@@ -8,8 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from serfmp.model.handler_specs import RETRIES_MAX
-from serfmp.model.run_policy import BACKOFF_LIMIT
+from serfmp.model.run_policy import BACKOFF_LIMIT, RETRIES_MAX
 from serfmp.model.template import RETRY_LIMIT
 
 if TYPE_CHECKING:
@@ -37,7 +36,7 @@ class Retries:
         longest = RETRY_LIMIT if invocation.spec.template else BACKOFF_LIMIT
         pause: float = min(policy.backoff * 2 ** min(invocation.attempt, RETRIES_MAX), longest)
         at = self._loop.clock() + pause
-        if 0.0 < invocation.given.deadline < at:
+        if 0.0 < invocation.cause.deadline < at:
             return None
         self._ledger.retry(invocation, at)
         self._lanes.hold_for_retry(invocation)

@@ -1,35 +1,82 @@
 """The rows of `serfmp handlers`, and the handler and the event for `serfmp handlers run`."""
 
-from __future__ import annotations
+from collections.abc import Callable, Iterable, Sequence
+from typing import Self
 
-from typing import TYPE_CHECKING, Any
+import msgspec
 
 from serfmp.errors import UserError, suggestion
 from serfmp.model.events import Event, EventKind, MemberEvent, QueryReceived, UserEventReceived
-from serfmp.model.handler_specs import parse_pattern
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Sequence
-
-    from serfmp.model.handler_specs import HandlerSpec
-    from serfmp.model.members import Member
+from serfmp.model.handler_specs import HandlerSpec, parse_pattern
+from serfmp.model.members import Member
+from serfmp.model.questions import Question
 
 
-def handler_row(spec: HandlerSpec) -> dict[str, Any]:
-    """Return the map that describes a handler that has not run."""
-    return {
-        "id": spec.identity,
-        "name": spec.title,
-        "on": [str(pattern) for pattern in spec.patterns],
-        "command": spec.shown_command,
-        "queued": 0,
-        "running": 0,
-        "ended": 0,
-        "failed": 0,
-        "dropped": 0,
-        "last": [],
-        "runs": [],
-    }
+class EndedRun(msgspec.Struct, frozen=True):
+    """How a run has ended. `serfmp.client.HandlerResult` describes the fields."""
+
+    invocation: int
+    attempt: int
+    code: int | None
+    signal: int
+    error: str
+    seconds: float
+    output_size: int
+    at: float
+    event: str
+    output: bytes
+
+
+class CurrentRun(msgspec.Struct, frozen=True):
+    """A run that has not ended. `serfmp.client.HandlerRun` describes the fields."""
+
+    event: str
+    ltime: int
+    pid: int
+    seconds: float
+    output: bytes
+    output_size: int
+
+
+class HandlerStatus(msgspec.Struct):
+    """A handler and its runs. `serfmp.client.Handler` describes the fields."""
+
+    id: str
+    name: str
+    on: list[str]
+    command: str
+    queued: int = 0
+    running: int = 0
+    ended: int = 0
+    failed: int = 0
+    dropped: int = 0
+    last: list[EndedRun] = []
+    runs: list[CurrentRun] = []
+
+    @classmethod
+    def of(cls, spec: HandlerSpec) -> Self:
+        """Return the status of a handler that has not run."""
+        return cls(spec.identity, spec.title, [str(pattern) for pattern in spec.patterns], spec.action.text)
+
+
+class ShowHandlers(Question[list[HandlerStatus]], frozen=True):
+    """Ask a worker for its handlers."""
+
+
+class StartedRun(msgspec.Struct, frozen=True):
+    """The number of the invocation that `RunHandler` has queued, and whether it is for the handler's last event."""
+
+    invocation: int
+    last: bool
+
+
+class RunHandler(Question[StartedRun], frozen=True):
+    """Ask a worker to run a handler. The answer is None if it does not have the handler, or if the queue is full."""
+
+    identity: str
+    event: Event
+    prefers_last: bool
+    """Whether `event` is only for the case that the handler's last event is not known."""
 
 
 def find_handler(specs: Sequence[HandlerSpec], name: str) -> HandlerSpec:
@@ -77,4 +124,4 @@ def build_event(
 
 
 def _text(spec: HandlerSpec) -> str:
-    return f"{','.join(map(str, spec.patterns))}={spec.shown_command}"
+    return f"{','.join(map(str, spec.patterns))}={spec.action.text}"

@@ -1,42 +1,47 @@
-"""How a handler runs, queues and retries: the values of its configuration object, without its form.
+"""The options of a handler: how it runs, queues and retries. Each is declared here and nowhere else.
 
+The default of a field is that of the string form. The forms `object` and `render`, and each `order`, may have others.
 Times are in seconds, sizes in bytes; 0 means no limit.
 """
 
-from __future__ import annotations
-
+import os
 from enum import StrEnum
 from typing import Annotated, Final
 
 import msgspec
 
 from serfmp.bound import Bound
+from serfmp.errors import UserError
+from serfmp.model.objects import (
+    Option,
+    build,
+    choice,
+    read_flag,
+    read_object,
+    read_seconds,
+    read_text,
+    read_texts,
+    readers,
+    size,
+    whole,
+)
 
 OUTPUT_LIMIT: Final[Annotated[int, Bound("the last bytes are kept; logged", memory="it * events.lanes:SLOTS")]] = 8192
 """Maximum number of bytes of output kept of a script, unless its handler has an `output` limit."""
-
-SCRIPT_NICE: Final = 10
-"""Default increment to the agent's nice value, so that scripts do not delay the response to a ping."""
-
-GRACE: Final = 5.0
-"""Default time between SIGTERM and SIGKILL after a timeout."""
-
-OBJECT_TIMEOUT: Final = 300.0
-"""Default timeout of handlers in object form."""
 
 QUEUE_LIMIT: Final[
     Annotated[int, Bound("its `queue.policy` applies: by default the oldest is dropped", "serfmp.events.dropped")]
 ] = 8192
 """Maximum number of queued invocations of a handler, unless it has a `queue.limit`."""
 
-BACKOFF: Final = 1.0
-"""Default delay before the first retry. It doubles with each further one."""
-
 UNTIL_DONE: Final = 1 << 62
 """Default number of retries of a handler that renders a file."""
 
 BACKOFF_LIMIT: Final = 300.0
 """Longest delay before a retry."""
+
+RETRIES_MAX: Final = 100
+NICE_MAX: Final = 19
 
 
 class Order(StrEnum):
@@ -66,38 +71,51 @@ class Overflow(StrEnum):
 class Limits(msgspec.Struct, frozen=True, omit_defaults=True):
     """Resource limits of a script's processes. 0: as much as the agent."""
 
-    address_space: int = 0
+    address_space: Annotated[int, Option(size(2**62))] = 0
     """Rounded down to whole KiB."""
-    cpu_seconds: int = 0
-    open_files: int = 0
+    cpu_seconds: Annotated[int, Option(whole(0, 2**31))] = 0
+    open_files: Annotated[int, Option(whole(0, 2**31))] = 0
 
 
 NO_LIMITS: Final = Limits()
 
 
+def _limits(value: object) -> Limits:
+    return build(Limits, read_object(value, readers(Limits)))
+
+
+def _variables(value: object) -> tuple[str, ...] | None:
+    return None if value == "inherit" else read_texts(value)
+
+
+def _directory(value: object) -> str:
+    path = read_text(value)
+    if path and not os.path.isdir(path):  # noqa: PTH112  Path.is_dir raises for a path that cannot be searched
+        raise UserError(f"there is no directory '{path}'")
+    return path
+
+
 class RunPolicy(msgspec.Struct, frozen=True, omit_defaults=True):
     """How a script runs."""
 
-    timeout: float = 0.0
+    timeout: Annotated[float, Option(read_seconds, defaults={"object": 300.0})] = 0.0
     """Time after which its process group gets SIGTERM."""
-    grace: float = GRACE
+    grace: Annotated[float, Option(read_seconds)] = 5.0
     """Time between SIGTERM and SIGKILL."""
-    nice: int = SCRIPT_NICE
-    """Increment to the agent's nice value."""
-    limits: Limits = NO_LIMITS
-    environment: tuple[str, ...] | None = None
+    nice: Annotated[int, Option(whole(0, NICE_MAX), defaults={"render": 0})] = 10
+    """Increment to the agent's nice value, so that scripts do not delay the response to a ping."""
+    limits: Annotated[Limits, Option(_limits)] = NO_LIMITS
+    environment: Annotated[tuple[str, ...] | None, Option(_variables, "env")] = None
     """Names of the agent's environment variables that it gets; None: all except secrets."""
-    environment_file: str = ""
+    environment_file: Annotated[str, Option(read_text, "env_file")] = ""
     """File with further variables, read at each run. With `-` before it, it may be missing."""
-    directory: str = ""
+    directory: Annotated[str, Option(_directory, "cwd")] = ""
     """Working directory; empty: the agent's."""
-    output_limit: int = OUTPUT_LIMIT
+    output_limit: Annotated[int, Option(size(1024 * 1024), "output.limit")] = OUTPUT_LIMIT
     """Bytes of output that are kept."""
-    separate: bool = False
+    separate: Annotated[bool, Option(read_flag, "output.separate", {"object": True})] = False
     """Whether standard error is kept separate, so that only standard output is a response to a query."""
-    rpc_access: bool = False
-    """Whether it gets the address and token of the agent's RPC, as `SERF_RPC_ADDR` and `SERF_RPC_AUTH`."""
-    report_errors: bool = False
+    report_errors: Annotated[bool, Option(read_flag)] = False
     """Whether the asker of a query gets the end of the standard error of a failed run."""
 
 
@@ -107,16 +125,16 @@ DEFAULT: Final = RunPolicy()
 class QueuePolicy(msgspec.Struct, frozen=True, omit_defaults=True):
     """How invocations of a handler are queued and retried."""
 
-    order: Order = Order.HANDLER
-    concurrency: int = 1
+    order: Annotated[Order, Option(choice(Order))] = Order.HANDLER
+    concurrency: Annotated[int, Option(whole(1, 64), defaults={"event": 4, "node": 4, "none": 4})] = 1
     """Maximum number of invocations that run at once."""
-    limit: int = QUEUE_LIMIT
+    limit: Annotated[int, Option(whole(1, 1_000_000), "queue.limit", {"render": 1})] = QUEUE_LIMIT
     """Maximum number of queued invocations."""
-    overflow: Overflow = Overflow.DROP_OLDEST
-    retries: int = 0
+    overflow: Annotated[Overflow, Option(choice(Overflow), "queue.policy")] = Overflow.DROP_OLDEST
+    retries: Annotated[int, Option(whole(0, RETRIES_MAX), defaults={"render": UNTIL_DONE})] = 0
     """Number of retries after a failed run."""
-    backoff: float = BACKOFF
-    """Delay before the first retry."""
+    backoff: Annotated[float, Option(read_seconds)] = 1.0
+    """Delay before the first retry. It doubles with each further one."""
 
 
 DEFAULT_QUEUE: Final = QueuePolicy()

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-from typing import Any
-
-from serfmp.events.invocation import Invocation, ScriptInput
-from serfmp.model.handler_specs import HandlerSpec
+from serfmp.events.invocation import Cause, Invocation
+from serfmp.model.handler_specs import Command, HandlerSpec
 from serfmp.model.run_policy import DEFAULT, DEFAULT_QUEUE, QueuePolicy, RunPolicy
 
 PLAIN = DEFAULT_QUEUE
@@ -17,16 +15,13 @@ def invocation(
     *,
     name: str = "",
     event: str = "user",
-    environment: dict[str, str] | None = None,
     stdin: bytes = b"",
     run: RunPolicy = DEFAULT,
     queue: QueuePolicy = PLAIN,
     lane: str = "",
     group: str = "",
-    **given: Any,
 ) -> Invocation:
-    """Return an invocation; `given` are fields of its input."""
-    spec = HandlerSpec((), command, name, run=run, queue=queue)
+    """Return an invocation."""
+    spec = HandlerSpec((), Command(command), name, run=run, queue=queue)
     group = group or spec.identity
-    one = ScriptInput(event, environment or {}, stdin, **given)
-    return Invocation(number, spec, lane or group, group, [one], len(stdin))
+    return Invocation(number, spec, lane or group, group, [Cause(event)], len(stdin))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from serfmp.events.invocation import member_line, script_input, variable_name
+from serfmp.events.script_input import member_line, script_input, variable_name
 from serfmp.model.events import EventKind, MemberEvent, UserEventReceived
 from serfmp.model.members import Member, MemberStatus
 
@@ -27,9 +27,9 @@ def test_tags_become_names_of_variables(tag: str, name: str) -> None:
     ("payload", "stdin"), [(b"", b""), (b"x", b"x\n"), (b"x\n", b"x\n"), (b"\n", b"\n"), (b"\xff\0", b"\xff\0\n")]
 )
 def test_a_payload_ends_with_a_line_feed_unless_it_is_empty(payload: bytes, stdin: bytes) -> None:
-    given, _ = script_input(UserEventReceived(1, 7, "deploy", payload, coalesce=False), "n", {})
-    assert given.stdin == stdin
-    assert given.environment == {
+    variables, given, _ = script_input(UserEventReceived(1, 7, "deploy", payload, coalesce=False), "n", {})
+    assert given == stdin
+    assert variables == {
         "SERF_EVENT": "user",
         "SERF_SELF_NAME": "n",
         "SERF_SELF_ROLE": "",
@@ -62,14 +62,16 @@ def test_any_address_has_a_text(address: bytes, text: bytes) -> None:
 
 def test_members_of_an_event_come_together() -> None:
     event = MemberEvent(1, EventKind.MEMBER_FAILED, (member("a"), member("b", role="db")))
-    given, _ = script_input(event, "n", {"role": "lb"})
-    assert given.stdin == b"a\t10.0.0.1\t\t\nb\t10.0.0.1\tdb\trole=db\n"
-    assert given.environment["SERF_EVENT"] == "member-failed"
-    assert given.environment["SERF_SELF_ROLE"] == given.environment["SERF_TAG_ROLE"] == "lb"
+    variables, given, _ = script_input(event, "n", {"role": "lb"})
+    assert given == b"a\t10.0.0.1\t\t\nb\t10.0.0.1\tdb\trole=db\n"
+    assert variables["SERF_EVENT"] == "member-failed"
+    assert variables["SERF_SELF_ROLE"] == variables["SERF_TAG_ROLE"] == "lb"
 
 
 def test_a_value_with_a_nul_byte_is_left_out_and_named() -> None:
-    given, rejected = script_input(UserEventReceived(1, 1, "a\0b", b"", coalesce=False), "n", {"t": "\0", "u": "1"})
+    variables, _, rejected = script_input(
+        UserEventReceived(1, 1, "a\0b", b"", coalesce=False), "n", {"t": "\0", "u": "1"}
+    )
     assert rejected == ["SERF_TAG_T", "SERF_USER_EVENT"]
-    assert "SERF_USER_EVENT" not in given.environment
-    assert given.environment["SERF_TAG_U"] == "1"
+    assert "SERF_USER_EVENT" not in variables
+    assert variables["SERF_TAG_U"] == "1"

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from serfmp.events.invocation import ScriptInput
+from serfmp.events.invocation import Cause
 from serfmp.events.ledger import NUMBER_STEP, Ledger
 from serfmp.model.events import UserEventReceived
 from serfmp.model.handler_specs import parse_handlers
@@ -37,7 +37,7 @@ def open_ledger(descriptor: int) -> Ledger:
 
 def add(ledger: Ledger, sequence: int, count: int = 3, stdin: bytes = b"in\xff") -> list[Invocation]:
     event = UserEventReceived(sequence, sequence, "e", b"", coalesce=False)
-    return ledger.add(event, ScriptInput("user", {"T": "\udcff"}, stdin, 7.5, (3, 4)), SPECS[:count])
+    return ledger.add(event, Cause("user:\udcff", stdin, 7.5, (3, 4)), SPECS[:count], sequence)
 
 
 def assert_same(ledger: Ledger, successor: Ledger) -> None:
@@ -79,7 +79,7 @@ def test_queued_invocations_keep_the_handler_of_their_event(descriptor: int) -> 
     for sequence, spec in ((1, old), (3, new)):
         ledger.change_handlers(sequence, [spec])
         event = UserEventReceived(sequence + 1, 1, "e", b"", coalesce=False)
-        ledger.add(event, ScriptInput("user", {}, b""), ledger.handlers)
+        ledger.add(event, Cause("user"), ledger.handlers, event.sequence)
     successor = open_ledger(descriptor)
     assert [one.spec for one in successor.invocations.values()] == [old, new]
     assert (successor.handlers, successor.last_event) == ((new,), 4)
@@ -99,7 +99,7 @@ def test_a_handler_is_stored_once_and_only_while_it_is_needed(descriptor: int) -
     ledger = open_ledger(descriptor)
     ledger.change_handlers(1, parse_handlers(["x" * 100_000]))
     event = UserEventReceived(2, 1, "e", b"", coalesce=False)
-    queued = [ledger.add(event, ScriptInput("user", {}, b""), ledger.handlers)[0] for _ in range(100)]
+    queued = [ledger.add(event, Cause("user"), ledger.handlers, event.sequence)[0] for _ in range(100)]
     ledger.change_handlers(3, SPECS)
     ledger._table.compact()
     assert 100_000 < ledger._table.size <= ledger._size < 150_000

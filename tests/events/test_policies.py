@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from serfmp.events.environment import read_variables
+from serfmp.events.environment_file import read_variables
 from serfmp.model.events import EventKind, MemberEvent, QueryReceived
 from serfmp.model.members import Member, MemberStatus
 from tests.events.stage import Stage, stage_config
@@ -158,7 +158,7 @@ def test_while_an_environment_file_cannot_be_read_only_its_handler_waits(
         eventually(thawed.exists, 60, "the disk works")
         return read_variables(name)
 
-    monkeypatch.setattr("serfmp.events.worker.read_variables", read_from_frozen_disk)
+    monkeypatch.setattr("serfmp.events.dispatcher.read_variables", read_from_frozen_disk)
     waiting = {"on": ["user"], "run": f"echo $SERF_USER_EVENT $VALUE >> {seen}", "env_file": str(path)}
     stage = stage_with(waiting, "user=echo other $SERF_USER_EVENT", workers=1)
     try:
@@ -191,6 +191,7 @@ def test_a_worker_applies_the_options_of_a_handler(tmp_path: Path, monkeypatch: 
         {"on": ["user:c"], "run": ["./missing"], "cwd": str(tmp_path / "in")},
         {"on": ["query:q"], "run": "echo answer; echo apart >&2"},
         {"on": ["user:d"], "run": "while :; do :; done", "limits": {"cpu_seconds": 1}, "nice": 0},
+        {"on": ["user:a"], "run": "exit 5", "timeout": "500ms"},
         workers=1,
     )
     try:
@@ -206,5 +207,6 @@ def test_a_worker_applies_the_options_of_a_handler(tmp_path: Path, monkeypatch: 
         stage.until(lambda: stage.logged("[ERR]", "signal: cpu time limit exceeded"), "the processor time is over")
         stage.until(lambda: stage.requests, "the query is answered")
         assert stage.requests == [("respond", [7, 70, b"answer\n"])]
+        assert stage.logged("'exit 5'") == ["[ERR] agent: Error invoking script 'exit 5': exit status 5"]
     finally:
         stage.close()

@@ -27,14 +27,14 @@ def test_the_reason_of_a_failure_has_serfs_words(result: Result, reason: str) ->
 
 
 def test_the_log_has_the_output_even_if_it_is_empty_and_the_failure_after_it() -> None:
-    assert list(log_lines(invocation(event="member-join"), Result(3))) == [
+    assert list(log_lines(invocation().spec, "member-join", Result(3))) == [
         ("DEBUG", "Event 'member-join' script output: "),
         ("ERR", "Error invoking script 'x.sh': exit status 3"),
     ]
 
 
 def test_the_log_says_that_output_was_truncated() -> None:
-    lines = list(log_lines(invocation(), Result(0, output=b"\xff" * 8192, output_size=8193)))
+    lines = list(log_lines(invocation().spec, "user", Result(0, output=b"\xff" * 8192, output_size=8193)))
     assert lines[0] == ("WARN", "Script 'x.sh' generated 8193 bytes of output, truncated to 8192")
     assert lines[1] == ("DEBUG", f"Event 'user' script output: {chr(0xDCFF) * 8192}")
 
@@ -50,13 +50,13 @@ def test_the_log_says_that_output_was_truncated() -> None:
     ],
 )
 def test_the_log_has_the_end_of_what_a_failed_run_has_written(result: Result, logged: str) -> None:
-    *_, (level, text) = log_lines(invocation(run=RunPolicy(separate=True)), result)
+    *_, (level, text) = log_lines(invocation(run=RunPolicy(separate=True)).spec, "user", result)
     assert (level, text) == ("ERR", f"Script 'x.sh' wrote before it failed: {logged}")
 
 
 def test_the_log_has_the_standard_error_of_a_failed_run() -> None:
     separate = invocation(run=RunPolicy(separate=True))
-    assert list(log_lines(separate, Result(1, output=b"out", output_size=3, errors=b"err\n"))) == [
+    assert list(log_lines(separate.spec, "user", Result(1, output=b"out", output_size=3, errors=b"err\n"))) == [
         ("DEBUG", "Event 'user' script output: out"),
         ("DEBUG", "Event 'user' script errors: err\n"),
         ("ERR", "Error invoking script 'x.sh': exit status 1"),

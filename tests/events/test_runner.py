@@ -5,10 +5,12 @@ from __future__ import annotations
 import os
 import signal
 from collections import Counter
+from functools import partial
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, cast
 
-from serfmp.events.runner import EXITS_PER_ITERATION, Children, RunWatch
+from serfmp.events.executors.children import EXITS_PER_ITERATION, Children
+from serfmp.events.runner import RunWatch, WatchedRun
 from serfmp.process.loop import Loop
 from tests.events.samples import invocation
 from tests.events.stage import stage_config
@@ -18,14 +20,12 @@ from tests.harness.waiting import eventually
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from serfmp.events.scripts import Script
-
 SLOTS = 4
 
 
-def script(name: str, started_at: float) -> Script:
+def script(name: str, started_at: float) -> WatchedRun:
     run = invocation(command="sleep 600", name=name, event="user:deploy")
-    return cast("Script", SimpleNamespace(invocation=run, started_at=started_at, group=4711))
+    return WatchedRun(run, SimpleNamespace(pid=4711), started_at)
 
 
 def test_the_log_reminds_of_a_run_after_1_5_and_15_minutes() -> None:
@@ -77,11 +77,13 @@ def test_the_exit_of_each_child_is_reported_once() -> None:
     def on_exit(pid: int, status: int) -> None:
         ended[pid, os.waitstatus_to_exitcode(status)] += 1
 
-    Children(loop, on_exit)
+    children = Children(loop)
     try:
         held, gate = os.pipe()
         codes = [number % 7 for number in range(2 * EXITS_PER_ITERATION + 5)]
         pids = [_waiting_for(held, code) for code in codes]
+        for pid in pids:
+            children.watch(pid, partial(on_exit, pid))
         os.close(held)
         loop.call_later(0.01, lambda: None)
         loop.run_once()

@@ -13,10 +13,11 @@ from typing import TYPE_CHECKING
 import pytest
 
 from serfmp.errors import UserError
-from serfmp.events import scripts
-from serfmp.events.environment import FILE_LIMIT, AgentEnvironment, read_variables
+from serfmp.events.environment import AgentEnvironment
+from serfmp.events.environment_file import FILE_LIMIT, read_variables
+from serfmp.events.executors import script as scripts
+from serfmp.events.executors.script import Output, Script
 from serfmp.events.results import Result
-from serfmp.events.scripts import Output, Script
 from serfmp.events.spawn import Spawner
 from serfmp.model.run_policy import DEFAULT, OUTPUT_LIMIT, Limits, RunPolicy
 from serfmp.process.loop import Loop
@@ -26,9 +27,7 @@ from tests.harness.waiting import eventually
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from serfmp.events.invocation import Invocation
-
-BASE = AgentEnvironment(os.environb, {})
+BASE = AgentEnvironment(os.environb)
 SPAWNER = Spawner()
 HERE = os.fsencode(Path.cwd())
 OWN_NICE = os.getpriority(os.PRIO_PROCESS, 0)
@@ -43,21 +42,23 @@ def run(
     started: list[Script] | None = None,
     **environment: str,
 ) -> Result:
-    """Run a script to its end. `signals` gets those sent because of the timeout, `started` the script."""
+    """Run a script to its end, or stop it at its timeout. `signals` gets those sent to it, `started` the script."""
     loop = loop or Loop()
 
     def log(text: str) -> None:
-        if signals is not None and "time limit" in text:
+        if signals is not None and "is stopped" in text:
             signals.append(signal.Signals[text.rpartition(" ")[2]])
 
-    script = Script(loop, create(command, stdin, policy, **environment), SPAWNER, BASE, OWN_NICE, log)
+    script = start(loop, command, stdin, policy, log, **environment)
+    if policy.timeout:
+        loop.call_later(policy.timeout, lambda: script.stop(policy.grace, "is stopped"))
     SPAWNER.restore_oom_score()
     if started is not None:
         started.append(script)
     results: list[Result] = []
 
     def ended() -> list[Result]:
-        pid, status = os.waitpid(script.group, os.WNOHANG)
+        pid, status = os.waitpid(script.pid, os.WNOHANG)
         if pid:
             results.append(script.end(status))
         return results
@@ -66,13 +67,9 @@ def run(
     return results[0]
 
 
-def create(command: str | list[str], stdin: bytes = b"", policy: RunPolicy = DEFAULT, **environment: str) -> Invocation:
-    words = command if isinstance(command, str) else tuple(command)
-    return invocation(command=words, stdin=stdin, environment=environment, run=policy)
-
-
-def never(text: str) -> None:
-    raise AssertionError(text)
+def start(loop, command, stdin=b"", policy=DEFAULT, log=pytest.fail, **environment):
+    one = invocation(command=command if isinstance(command, str) else tuple(command), run=policy)
+    return Script(loop, one, SPAWNER, BASE.script(policy, environment), stdin, OWN_NICE, log)
 
 
 def run_until(loop: Loop, condition: Callable[[], object]) -> None:
@@ -156,7 +153,7 @@ def variables(
     environment: dict[bytes, bytes], listed: tuple[str, ...] | None = None, **event: str
 ) -> dict[bytes, bytes]:
     """Return the environment of a script of an agent with this environment."""
-    return AgentEnvironment(environment, {}).script(RunPolicy(environment=listed), event)
+    return AgentEnvironment(environment).script(RunPolicy(environment=listed), event)
 
 
 def test_variables_of_the_event_replace_those_of_the_agent() -> None:
@@ -225,7 +222,7 @@ TWICE=ü""",
 
 
 def test_variables_of_a_file_replace_those_of_the_agent_but_not_of_the_event() -> None:
-    agents = AgentEnvironment({b"A": b"agent", b"B": b"agent", b"PWD": HERE}, {})
+    agents = AgentEnvironment({b"A": b"agent", b"B": b"agent", b"PWD": HERE})
     from_file = {b"A": b"file", b"SERF_EVENT": b"file"}
     expected = {b"A": b"file", b"B": b"agent", b"SERF_EVENT": b"user", b"PWD": HERE}
     assert agents.script(RunPolicy(environment=("A", "B")), {"SERF_EVENT": "user"}, from_file) == expected
@@ -275,9 +272,9 @@ def test_a_script_that_cannot_start_leaves_no_descriptors_open() -> None:
     gc.collect()
     before = open_descriptors()
     with pytest.raises(ValueError, match="null byte"):
-        Script(loop, create("echo \0"), SPAWNER, BASE, OWN_NICE, never)
+        start(loop, "echo \0")
     with pytest.raises(OSError, match="too long"):
-        Script(loop, create("x" * 300_000), SPAWNER, BASE, OWN_NICE, never)
+        start(loop, "x" * 300_000)
     assert open_descriptors() == before
 
 
@@ -303,10 +300,10 @@ def test_a_script_has_the_limits_of_its_policy(tmp_path: Path) -> None:
     assert ended.output.decode().split() == [str(tmp_path), "50", "9", str(2**20), str(min(own + 3, 19))]
 
 
-def test_after_the_timeout_the_process_group_gets_sigterm(tmp_path: Path) -> None:
+def test_the_process_group_of_a_stopped_script_gets_sigterm(tmp_path: Path) -> None:
     signals: list[signal.Signals] = []
     ended = run("sleep 600 & sleep 600", policy=RunPolicy(timeout=0.1), signals=signals)
-    assert (ended.signal, ended.timed_out, signals) == (signal.SIGTERM, True, [signal.SIGTERM])
+    assert (ended.signal, signals) == (signal.SIGTERM, [signal.SIGTERM])
 
 
 def test_processes_that_ignore_sigterm_are_killed_after_the_grace_period(tmp_path: Path) -> None:
@@ -318,8 +315,8 @@ def test_processes_that_ignore_sigterm_are_killed_after_the_grace_period(tmp_pat
     stays = f"(trap '' TERM; echo > {tmp_path}/ready; sleep 600) & trap 'exit 4' TERM; wait"
     started: list[Script] = []
     ended = run(stays, loop=loop, started=started, policy=RunPolicy(timeout=1.5, grace=0.2), signals=signals)
-    assert (ended.code, ended.timed_out, (tmp_path / "ready").exists()) == (4, True, True)
-    run_until(loop, lambda: not group_lives(started[0].group))
+    assert (ended.code, (tmp_path / "ready").exists()) == (4, True)
+    run_until(loop, lambda: not group_lives(started[0].pid))
     assert signals == [signal.SIGTERM, signal.SIGKILL]
 
 
@@ -330,7 +327,7 @@ def test_a_later_process_with_the_same_group_number_gets_no_signal() -> None:
     assert ended.signal == signal.SIGTERM
     other = os.posix_spawn("/bin/sleep", ["sleep", "600"], {}, setpgroup=0)
     try:
-        started[0].group = other
+        started[0].pid = other
         later: list[bool] = []
         loop.call_later(0.6, lambda: later.append(True))
         run_until(loop, lambda: later)
@@ -338,16 +335,6 @@ def test_a_later_process_with_the_same_group_number_gets_no_signal() -> None:
     finally:
         os.kill(other, signal.SIGKILL)
         os.waitpid(other, 0)
-
-
-def test_a_script_that_ends_in_time_gets_no_signal() -> None:
-    signals: list[signal.Signals] = []
-    loop = Loop()
-    ended = run("exit 5", loop=loop, policy=RunPolicy(timeout=2.0, grace=0.1), signals=signals)
-    later: list[bool] = []
-    loop.call_later(2.5, lambda: later.append(True))
-    run_until(loop, lambda: later)
-    assert (ended.code, ended.timed_out, signals) == (5, False, [])
 
 
 def group_lives(group: int) -> bool:

@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 
 from serfmp.events.environment import withheld_names
-from serfmp.events.results import ROWS_SIZE_LIMIT, fit_rows
+from serfmp.events.history import ROWS_SIZE_LIMIT, fit_rows
 from serfmp.model.events import UserEventReceived
-from serfmp.model.handler_runs import handler_row
+from serfmp.model.handler_runs import HandlerStatus
 from serfmp.model.handler_specs import parse_handlers
 from serfmp.process import table
 from serfmp.process.packing import pack
@@ -107,7 +107,7 @@ def test_a_burst_for_many_handlers_is_queued_completely_also_if_the_detector_res
 
 def test_rows_of_very_many_large_handlers_fit_into_a_frame() -> None:
     specs = parse_handlers([f"echo {number} {'x' * 4000}" for number in range(1000)])
-    rows = fit_rows([handler_row(spec) for spec in specs])
+    rows = fit_rows([HandlerStatus.of(spec) for spec in specs])
     assert len(pack(rows)) < ROWS_SIZE_LIMIT
-    assert rows[7]["name"].startswith("echo 7 xxx")
-    assert fit_rows([handler_row(specs[7])])[0]["command"] == specs[7].command
+    assert rows[7].name.startswith("echo 7 xxx")
+    assert fit_rows([HandlerStatus.of(specs[7])])[0].command == specs[7].command

@@ -5,10 +5,11 @@ from __future__ import annotations
 from itertools import chain
 from typing import TYPE_CHECKING, Any, Final
 
+import msgspec
+
 from serfmp.errors import UserError
 from serfmp.io.rpc.command_group import CommandGroup
-from serfmp.model.handler_runs import build_event, find_handler, handler_row
-from serfmp.model.plain import to_plain
+from serfmp.model.handler_runs import HandlerStatus, RunHandler, ShowHandlers, StartedRun, build_event, find_handler
 from serfmp.model.rpc_commands import SETTING
 
 if TYPE_CHECKING:
@@ -30,13 +31,13 @@ class ForwardedCommands(CommandGroup):
 
     def _do_handlers(self, client: Connection, request: ClientRequest) -> None:
         # If a worker does not respond, its handlers are shown as if they had never run.
-        rows = {spec.identity: handler_row(spec) for spec in self._child.config.handlers}
+        rows = {spec.identity: HandlerStatus.of(spec) for spec in self._child.config.handlers}
 
-        def respond(values: list[list[dict[str, Any]]]) -> None:
-            rows.update({row["id"]: row for row in chain.from_iterable(values) if row["id"] in rows})
-            client.answer_with(request, list(rows.values()))
+        def respond(values: list[list[HandlerStatus]]) -> None:
+            rows.update({row.id: row for row in chain.from_iterable(values) if row.id in rows})
+            client.answer_with(request, msgspec.to_builtins(list(rows.values()), builtin_types=(bytes,)))
 
-        self._ask_processes(client, request, self._workers(), "handlers", None, WORKERS_TIMEOUT, "", respond)
+        self._ask_processes(client, request, self._workers(), ShowHandlers(), None, WORKERS_TIMEOUT, "", respond)
 
     def _do_run_handler(
         self, client: Connection, request: ClientRequest, name: str, event_name: str, payload: bytes
@@ -44,19 +45,19 @@ class ForwardedCommands(CommandGroup):
         """Run a handler for its last event, or for an event made from the request."""
         try:
             spec = find_handler(self._child.config.handlers, name)
-            event = to_plain(build_event(spec, event_name, payload, self._child.config.node, self._replica.member))
+            event = build_event(spec, event_name, payload, self._child.config.node, self._replica.member)
         except UserError as error:
             client.answer(request, str(error))
             return
         self._child.log("INFO", "agent.ipc", f"Run of handler '{spec.title}' requested by {client.name}")
 
-        def respond(values: list[dict[str, Any]]) -> None:
-            client.answer_with(request, values[0]["invocation"], values[0]["last"])
+        def respond(values: list[StartedRun]) -> None:
+            client.answer_with(request, values[0].invocation, values[0].last)
 
         # Only the worker that has the handler returns a value.
-        body = [spec.identity, event if event_name else None, event]
+        question = RunHandler(spec.identity, event, prefers_last=not event_name)
         failure = "the handler cannot run now; see the agent's log"
-        self._ask_processes(client, request, self._workers(), "run", body, TIMEOUT, failure, respond)
+        self._ask_processes(client, request, self._workers(), question, None, TIMEOUT, failure, respond)
 
     def _do_config(self, client: Connection, request: ClientRequest) -> None:
         def respond(values: list[Any]) -> None:

@@ -1,12 +1,9 @@
-"""One handler script from start to end. Nothing here blocks.
+"""Runs commands and renderers, each as a process group. Nothing here blocks.
 
 A script has ended when its own process has exited. Background processes that keep its output open do not delay that:
 only what the pipe contains at this moment counts as output. A `cat` then takes over the pipe and discards the rest,
 because writing to a pipe without a reader would kill them. It exits with the last of them, costs the worker no
 descriptor and no time, and also serves a daemon that outlives the worker or the agent.
-
-After its timeout the script's process group gets SIGTERM, and SIGKILL if processes of the group are left after the
-grace period.
 """
 
 from __future__ import annotations
@@ -16,16 +13,24 @@ import os
 import select
 import signal
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import Final
 
 from msgspec.structs import replace
 
 from serfmp.events.environment import AgentEnvironment
+from serfmp.events.executors import ShortageError, StartError
+from serfmp.events.executors.children import Children, group_exists
 from serfmp.events.invocation import Invocation
 from serfmp.events.results import Result
-from serfmp.events.spawn import Spawner
-from serfmp.process.loop import ERROR, WRITE, Loop
+from serfmp.events.script_input import script_input
+from serfmp.events.spawn import SHELL, SHORTAGES, Spawner
+from serfmp.events.windows_scripts import explain_failure
+from serfmp.model.handler_specs import HandlerSpec
+from serfmp.model.run_policy import NICE_MAX
+from serfmp.model.template import AGENT_NICE, LOAD_ID
+from serfmp.process.child import Child
+from serfmp.process.loop import ERROR, WRITE, Loop, Timer
 from serfmp.process.resources import describe_shortage
 from serfmp.system.children import start_discarding
 from serfmp.system.descriptors import unread_bytes
@@ -33,14 +38,57 @@ from serfmp.system.descriptors import unread_bytes
 READ_SIZE: Final = 64 * 1024
 """Maximum number of bytes read from or written to a script per loop iteration."""
 
-NICE_MAX: Final = 19
-
 SHORT_RUN: Final = 0.01
 """Seconds within which most scripts end. Only the output of longer ones is read while they run. A pipe holds that of
 the others."""
 
-SLOW_RUN: Final = 1.0
-"""Seconds after which the log calls a script slow, as Serf does."""
+
+class ScriptExecutor:
+    """Starts scripts with the environment and the limits of their handlers."""
+
+    def __init__(self, child: Child, children: Children) -> None:
+        self._child = child
+        self._children = children
+        self._environments = {flag: AgentEnvironment(os.environb, flag) for flag in (False, True)}
+        """By whether they withhold secrets."""
+        self._spawner = Spawner()
+
+    def start(self, invocation: Invocation, on_end: Callable[[Result], None]) -> Script:
+        """Start a script."""
+        nice = os.getpriority(os.PRIO_PROCESS, 0) - self._child.added_nice
+        environment, stdin = self._prepare(invocation, nice)
+        self._child.loop.call_before_wait(self._spawner.restore_oom_score)
+        try:
+            script = Script(self._child.loop, invocation, self._spawner, environment, stdin, nice, self._log)
+        except OSError as error:
+            if error.errno in SHORTAGES:
+                raise ShortageError(describe_shortage(error)) from None
+            raise StartError(f"fork/exec {error.filename or SHELL}: {(error.strerror or str(error)).lower()}") from None
+        except ValueError:
+            raise StartError(f"fork/exec {SHELL}: the script's text holds a NUL byte") from None
+        self._children.watch(script.pid, lambda status: on_end(script.end(status)))
+        return script
+
+    def retain(self, specs: Collection[HandlerSpec]) -> None:
+        """Do nothing: scripts keep nothing between runs."""
+
+    def _prepare(self, invocation: Invocation, nice: int) -> tuple[dict[bytes, bytes], bytes]:
+        """Return the environment and the standard input of a script."""
+        config, spec, cause = self._child.config, invocation.spec, invocation.cause
+        variables, stdin, rejected = script_input(invocation.event, config.node, config.tags)
+        for name in rejected:
+            self._log(f"{name} is not passed to the handlers of event '{cause.kind}': it holds a NUL byte")
+        if cause.job:
+            variables |= cause.job.variables
+        if spec.template:
+            variables |= {LOAD_ID: config.load_id, AGENT_NICE: str(nice), "SERF_RPC_AUTH": config.rpc_auth}
+            variables["SERF_RPC_ADDR"] = f"tls://{config.rpc_addr}" if config.rpc_tls_identity else config.rpc_addr
+        from_file, invocation.variables = invocation.variables, None
+        environment = self._environments[spec.withholds_secrets(from_all=config.withhold_secrets)]
+        return environment.script(spec.run, variables, from_file), stdin
+
+    def _log(self, text: str) -> None:
+        self._child.log("WARN", "agent", text)
 
 
 class Output:
@@ -101,8 +149,8 @@ class Output:
 class Script:
     """A running script. The constructor starts it, and raises `OSError` or `ValueError` if that fails.
 
-    The caller collects the exit status of the process and passes it to `end`. `nice` is the nice value of the agent.
-    `log(text)` writes warnings.
+    The caller collects the exit status of the process and passes it to `end`. `given` is its standard input, `nice`
+    the nice value of the agent. `log(text)` writes warnings.
     """
 
     def __init__(
@@ -110,37 +158,36 @@ class Script:
         loop: Loop,
         invocation: Invocation,
         spawner: Spawner,
-        environment: AgentEnvironment,
+        environment: dict[bytes, bytes],
+        given: bytes,
         nice: int,
         log: Callable[[str], None],
     ) -> None:
         self._loop = loop
         self._log = log
-        self._timed_out = False
-        self.invocation = invocation
-        self.started_at = time.monotonic()
-        policy, given = invocation.spec.run, invocation.stdin
-        variables, invocation.variables = invocation.variables, None
+        self._spec = spec = invocation.spec
+        self._started_at = time.monotonic()
+        self._kill_timers: list[Timer] = []
+        policy = spec.run
         self._input = memoryview(given)
         self._outputs: list[Output] = []
         stdin = self._stdin = -1
         try:
             for _ in range(1 + policy.separate):
-                self._outputs.append(Output(loop, policy.output_limit))
+                self._outputs.append(Output(loop, invocation.output_limit))
             if given:
                 stdin, self._stdin = os.pipe()
                 if len(given) <= select.PIPE_BUF:  # fits into any empty pipe
                     os.write(self._stdin, given)
                     self._close_input()
-            self.group = spawner.spawn(
-                invocation.spec.command,
-                environment.script(policy, invocation.given.environment, variables),
+            self.pid = spawner.spawn(
+                spec.command,
+                environment,
                 (stdin if given else spawner.null_device, self._outputs[0].script_end, self._outputs[-1].script_end),
                 limits=policy.limits,
                 directory=policy.directory,
-                raises_oom_score=not invocation.spec.template,  # its reload may start a daemon
+                raises_oom_score=not spec.template,  # its reload may start a daemon
             )
-            """Its process group. The process itself has the same ID."""
         except (OSError, ValueError):
             self._close_input()
             for output in self._outputs:
@@ -152,9 +199,8 @@ class Script:
                     os.close(descriptor)
         # The process runs now. An exception from here on would make the caller start it a second time.
         with contextlib.suppress(OSError):  # the script may have ended, or a container may forbid it
-            os.setpriority(os.PRIO_PGRP, self.group, min(nice + policy.nice, NICE_MAX))
-        self._progress_timer = loop.call_at(self.started_at + SHORT_RUN, self._on_long_run)
-        self._timeout_timer = loop.call_later(policy.timeout, self._terminate) if policy.timeout else None
+            os.setpriority(os.PRIO_PGRP, self.pid, min(nice + policy.nice, NICE_MAX))
+        self._progress_timer = loop.call_at(self._started_at + SHORT_RUN, self._on_long_run)
         if self._stdin >= 0:
             os.set_blocking(self._stdin, False)
             if self._write():
@@ -165,29 +211,36 @@ class Script:
         code = os.waitstatus_to_exitcode(status)
         self._progress_timer.cancel()
         # Without processes the group's ID may soon be another group's.
-        if self._timeout_timer is not None and not (self._timed_out and group_exists(self.group)):
-            self._timeout_timer.cancel()
+        if self._kill_timers and not group_exists(self.pid):
+            for timer in self._kill_timers:
+                timer.cancel()
         for output in self._outputs:
             try:
                 output.finish()
             except OSError as error:
                 self._log(
-                    f"Script '{self.invocation.spec.title}' left a background process, which will get SIGPIPE if it "
+                    f"Script '{self._spec.title}' left a background process, which will get SIGPIPE if it "
                     f"prints: cannot start cat to discard its output: {describe_shortage(error)}"
                 )
         self._close_input()
-        return replace(self.result, code=code if code >= 0 else None, signal=max(0, -code))
+        result = replace(self.progress(), code=code if code >= 0 else None, signal=max(0, -code))
+        if result.code and not self._kill_timers:
+            return replace(result, explanation=explain_failure(self._spec, result))
+        return result
 
-    @property
-    def result(self) -> Result:
-        """The output and the duration until now."""
+    def stop(self, grace: float, reason: str) -> None:
+        """Send SIGTERM to the process group, and SIGKILL if it has processes after `grace` seconds."""
+        self._signal(signal.SIGTERM, reason)
+        self._kill_timers.append(self._loop.call_later(grace, lambda: self._signal(signal.SIGKILL, reason)))
+
+    def progress(self) -> Result:
+        """Return the output and the duration until now."""
         output = self._outputs[0]
         errors = self._outputs[1] if len(self._outputs) > 1 else None
         return Result(
             output=output.tail,
             output_size=output.size,
-            seconds=time.monotonic() - self.started_at,
-            timed_out=self._timed_out,
+            seconds=time.monotonic() - self._started_at,
             errors=errors.tail if errors else b"",
             errors_size=errors.size if errors else 0,
         )
@@ -197,24 +250,11 @@ class Script:
     def _on_long_run(self) -> None:
         for output in self._outputs:
             output.watch()
-        self._progress_timer = self._loop.call_at(self.started_at + SLOW_RUN, self._on_slow_run)
 
-    def _on_slow_run(self) -> None:
-        self._log(f"Script '{self.invocation.spec.title}' slow, execution exceeding {SLOW_RUN:g}s")
-
-    def _terminate(self) -> None:
-        self._timed_out = True
-        self._signal(signal.SIGTERM)
-        self._timeout_timer = self._loop.call_later(
-            self.invocation.spec.run.grace, lambda: self._signal(signal.SIGKILL)
-        )
-
-    def _signal(self, number: signal.Signals) -> None:
-        spec = self.invocation.spec
-        limit = f"its time limit of {spec.run.timeout:g} s"
+    def _signal(self, number: signal.Signals, reason: str) -> None:
         with contextlib.suppress(ProcessLookupError, PermissionError):
-            os.killpg(self.group, number)
-            self._log(f"Script '{spec.title}' exceeds {limit}; it gets {number.name}")
+            os.killpg(self.pid, number)
+            self._log(f"Script '{self._spec.title}' {reason}; it gets {number.name}")
 
     def _on_writable(self, events: int) -> None:
         if events & ERROR or not self._write():
@@ -239,14 +279,3 @@ class Script:
             self._loop.remove(self._stdin)
             os.close(self._stdin)
             self._stdin = -1
-
-
-def group_exists(group: int) -> bool:
-    """Return whether the process group has any process."""
-    try:
-        os.killpg(group, 0)
-    except ProcessLookupError:
-        return False
-    except PermissionError:
-        return True
-    return True

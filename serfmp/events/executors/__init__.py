@@ -1,0 +1,43 @@
+"""How a run happens. There is one executor for each kind of `HandlerSpec.action`.
+
+An executor only starts and stops runs. Order, retries, timeouts and results are the same for all of them.
+"""
+
+from collections.abc import Callable, Collection
+from typing import Protocol
+
+from serfmp.errors import SerfmpError
+from serfmp.events.invocation import Invocation
+from serfmp.events.results import Result
+from serfmp.model.handler_specs import HandlerSpec
+
+
+class ShortageError(SerfmpError):
+    """The host lacks descriptors, processes or memory for any run. A later attempt may succeed."""
+
+
+class StartError(SerfmpError):
+    """The run has failed before it began, for example because its program is missing."""
+
+
+class Run(Protocol):
+    """A run that has not ended."""
+
+    pid: int
+    """Its process, which leads a process group; 0 if it has none."""
+
+    def progress(self) -> Result:
+        """Return the output and the duration until now."""
+
+    def stop(self, grace: float, reason: str) -> None:
+        """Ask the run to end, and force it after `grace` seconds. `reason` follows its name in the log."""
+
+
+class Executor(Protocol):
+    """Starts runs. No method blocks."""
+
+    def start(self, invocation: Invocation, on_end: Callable[[Result], None]) -> Run:
+        """Start a run, or raise `ShortageError` or `StartError`. Call `on_end` once, but not before returning."""
+
+    def retain(self, specs: Collection[HandlerSpec]) -> None:
+        """Release what is kept between runs, except for these handlers. There are none when the worker stops."""
