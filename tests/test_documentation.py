@@ -12,17 +12,18 @@ import os
 import re
 import subprocess
 import sys
+import textwrap
 from pathlib import Path
 
 import pytest
 
 from tests.examples.test_readmes import PROGRAMS
 from tests.harness import Agent, Launcher
-from tests.pages import PAGES, ROOT
+from tests.pages import PAGES, ROOT, WALKS
 
 SHELL = re.compile(
     r"^(?:\$ |\(umask|[A-Z]+=\$\(|(?:\./|scripts/|\.venv/|\S*/bin/)\S|"
-    r"(?:cp|curl|eval|export|for|kill|ln|mkdir|openssl|pip|pre-commit|python3|serfmp|sudo|systemctl|useradd)\s)"
+    r"(?:cat|cp|curl|eval|export|for|kill|ln|mkdir|openssl|pip|pre-commit|python3|serfmp|sudo|systemctl|useradd)\s)"
 )
 """How the first line of a block of commands begins."""
 
@@ -30,13 +31,13 @@ STREAMING = ("monitor", "bus -follow")
 """Commands that only an interrupt ends."""
 
 TESTED_ELSEWHERE = {
-    "kill -KILL \"$(pgrep -f 'agent -node=web2')\"": "tests/interop/test_quick_start.py",
-    "python3 -m venv /opt/serfmp": "tests/packaging/test_distribution.py",
+    "python3 -m venv /opt/serfmp": "tests/packaging/test_install.py",
     "cp packaging/systemd/serfmp.service /etc/systemd/system/": "tests/packaging/test_systemd.py",
     "useradd": "tests/packaging/test_service.py",
     "mkdir -p /etc/systemd/system/serfmp.service.d": "tests/packaging/test_systemd.py",
     "serfmp agent -rpc-addr=0.0.0.0:7373 -rpc-tls-cert": "tests/client/test_tls.py",
     "serfmp agent -metrics-addr": "tests/agent/test_metrics.py",
+    ".venv/bin/python -m serfmp.sim -table": "tests/sim/test_figures.py",
     "openssl req -x509": "tests/config/test_certificates.py",
     "python3 -c '": "tests/client/test_bus_monitor.py",
 }
@@ -52,15 +53,13 @@ HANDLERS = [
 def list_blocks(page: Path) -> list[str]:
     """Return the blocks of commands in a page: fenced and indented ones, without prompts and output.
 
-    Those of the examples run in `tests/examples/test_readmes.py`.
+    Those of the examples run in `tests/examples/test_readmes.py`, and those of walks in `tests/test_readme.py`.
     """
-    if page.parent.name in PROGRAMS:
+    if page.parent.name in PROGRAMS or str(page.relative_to(ROOT)) in WALKS:
         return []
     text = page.read_text(encoding="utf-8")
-    fenced = re.findall(r"^```(?:sh|console)?\n(.*?)^```", text, re.MULTILINE | re.DOTALL)
-    text = re.sub(r"^```.*?^```", "", text, flags=re.MULTILINE | re.DOTALL)
-    indented = re.findall(r"(?:^ {4}.*\n)+", text, re.MULTILINE)
-    blocks = [*fenced, *(re.sub(r"^ {4}", "", block, flags=re.MULTILINE) for block in indented)]
+    found = re.findall(r"^```(\w*)\n((?s:.*?))^```|((?:^ {4}.*\n)+)", text, re.MULTILINE)
+    blocks = [fenced or textwrap.dedent(indented) for kind, fenced, indented in found if kind in {"", "sh", "console"}]
     prompted = [re.findall(r"^\$ (.*)", block, re.MULTILINE) for block in blocks]
     return [
         "\n".join(commands) if commands else block
@@ -89,9 +88,6 @@ def prepare(directory: Path) -> dict[str, str]:
         "esac\n"
     )
     program.chmod(0o755)
-    for script in ("deploy.sh", "balancer.sh"):
-        (directory / script).write_text("#!/bin/sh\n")
-        (directory / script).chmod(0o755)
     (directory / "agent.json").write_text(json.dumps({"event_handlers": HANDLERS}))
     inherited = {name: value for name, value in os.environ.items() if not name.startswith("SERF_")}
     return inherited | {"PATH": f"{program.parent}:{os.environ['PATH']}", "PYTHONPATH": str(ROOT)}

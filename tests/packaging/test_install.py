@@ -1,0 +1,47 @@
+"""Each way of docs/install.md installs a command that works outside the checkout, and removes it again."""
+
+import os
+import re
+import subprocess
+import sys
+
+import pytest
+
+from serfmp import __version__
+from tests.pages import ROOT
+
+WAYS = re.findall(r"^\| (.+?) \| `(.+)` \| `(.+)` \| `(.+)` \|$", (ROOT / "docs/install.md").read_text(), re.MULTILINE)
+
+
+def test_the_readme_names_the_first_way():
+    assert f"`{WAYS[0][1]}`" in (ROOT / "README.md").read_text()
+
+
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize(("tool", "install", "program", "remove"), WAYS, ids=[way[0] for way in WAYS])
+def test_a_way_installs_and_removes_the_command(tmp_path, tool, install, program, remove):
+    tools = tmp_path / "tools"
+    environment = {name: value for name, value in os.environ.items() if not name.startswith(("XDG_", "PIPX_"))}
+    environment |= {
+        "HOME": str(tmp_path),
+        "PATH": f"{tools}/bin:{os.environ['PATH']}",
+        "URL": ROOT.as_uri(),
+        "PIP_COMPILE": "0",
+    }
+
+    def run(command, directory=ROOT):
+        return subprocess.run(
+            command, shell=True, cwd=directory, env=environment, capture_output=True, text=True, check=False
+        )  # noqa: S602
+
+    if "git" in tool and run("git rev-parse HEAD").returncode:
+        pytest.skip("this is no git checkout")
+    wanted = tool if tool in {"pipx", "uv"} else "--dry-run hatchling"
+    if (done := run(f"{sys.executable} -m venv {tools} && pip install --retries 1 {wanted}")).returncode:
+        pytest.skip(f"no package index can be reached: {done.stderr[-200:]}")
+    done = run(install)
+    assert done.returncode == 0, done.stdout + done.stderr
+    done = run(f"{program} agent -check -bind=127.0.0.1 -format=json && {program} version", tmp_path)
+    assert f"\n{__version__}\n" in done.stdout, done.stderr
+    assert run(remove).returncode == 0
+    assert run(f"test -e {program}").returncode == 1
