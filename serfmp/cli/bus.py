@@ -8,14 +8,12 @@ from serfmp.cli.output import accept_interrupts, flush, say, table, with_text
 from serfmp.escaping import json_text
 
 
-class BusOptions(RpcOptions):
-    """The flags of `bus`."""
-
+class _BusOptions(RpcOptions):
     follow = switch("follow", "Print messages until interrupted.")
 
 
-@command("bus [options] [topic ...]", BusOptions, examples=["serfmp bus -follow member"])
-def run(options: BusOptions, words: list[str]) -> None:
+@command("bus [options] [topic ...]", _BusOptions, examples=["serfmp bus -follow member"])
+def run(options: _BusOptions, words: list[str]) -> None:
     """Print the addresses of the agent's monitor bus, which publishes what happens in the agent. With -follow, print
     each message as a line of JSON: all messages, or those whose topic begins with one of the arguments.
     """

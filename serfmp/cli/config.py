@@ -19,14 +19,12 @@ ALIGNED: Final = 40
 """Maximum length of a value that makes the column wider. Otherwise one long list would fill all lines with blanks."""
 
 
-class ConfigOptions(RpcOptions):
-    """The flags of `config`."""
-
+class _ConfigOptions(RpcOptions):
     format = format_flag(("text", "json"))
 
 
-@command("config show [options]", ConfigOptions, examples=["serfmp config show"])
-def run(options: ConfigOptions, words: list[str]) -> None:
+@command("config show [options]", _ConfigOptions, examples=["serfmp config show"])
+def run(options: _ConfigOptions, words: list[str]) -> None:
     """Show the configuration of the running agent, with the source of each value."""
     if words != ["show"]:
         raise UsageError("Expected: serfmp config show")

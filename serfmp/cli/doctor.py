@@ -32,9 +32,7 @@ PEERS: Final = 16
 PEERS_MAX: Final = 1000
 
 
-class DoctorOptions(RpcOptions):
-    """The flags of `doctor`."""
-
+class _DoctorOptions(RpcOptions):
     config_file = repeated(
         "config-file=path", "Configuration file to check if no serfmp agent is running. Can be repeated."
     )
@@ -44,8 +42,8 @@ class DoctorOptions(RpcOptions):
     peers = integer("peers=16", f"Maximum number of members to check. Default: {PEERS}.", PEERS)
 
 
-@command("doctor [options]", DoctorOptions, examples=["serfmp doctor", "serfmp doctor -config-file=/etc/serfmp.json"])
-def run(options: DoctorOptions, _words: list[str]) -> int:
+@command("doctor [options]", _DoctorOptions, examples=["serfmp doctor", "serfmp doctor -config-file=/etc/serfmp.json"])
+def run(options: _DoctorOptions, _words: list[str]) -> int:
     """Find out why an agent cannot reach its cluster. With a running agent, check ports in both directions by UDP and
     TCP, packet size, addresses, keys and names. Without one, check whether an agent can start with the given
     configuration files. Always check the host's clock and limits, and the programs of handlers.

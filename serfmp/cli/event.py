@@ -18,9 +18,7 @@ PAYLOAD_LIMIT: Final = 64 * 1024
 PAYLOAD_FILE: Final = flag("payload-file=path", "Read the payload from a file; -: from standard input.")
 
 
-class EventOptions(RpcOptions):
-    """The flags of `event`."""
-
+class _EventOptions(RpcOptions):
     coalesce = switch(
         "coalesce=true/false",
         "Whether a node may deliver only the last of several events with this name that arrive within a short time. "
@@ -32,11 +30,11 @@ class EventOptions(RpcOptions):
 
 @command(
     "event [options] name [payload]",
-    EventOptions,
+    _EventOptions,
     flags_first=True,
     examples=["serfmp event deploy v1.2.3", "serfmp event -payload-file=settings.json config"],
 )
-def run(options: EventOptions, words: list[str]) -> None:
+def run(options: _EventOptions, words: list[str]) -> None:
     """Send a user event to all nodes of the cluster. Their handlers for user events run."""
     name, payload = name_and_payload(words, "An event name must be specified.", options.payload_file)
     with connected(options) as client, explained("Error sending event"):

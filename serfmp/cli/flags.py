@@ -2,11 +2,11 @@
 
 A command declares its flags as attributes of a subclass of `Options`, and gets an instance with their values:
 
-    class JoinOptions(RpcOptions):
+    class _JoinOptions(RpcOptions):
         replay = switch("replay", "Also deliver user events from before the join.")
 
-    @command("join [options] address...", JoinOptions, examples=["serfmp join 10.0.0.5"])
-    def run(options: JoinOptions, words: list[str]) -> None: ...
+    @command("join [options] address...", _JoinOptions, examples=["serfmp join 10.0.0.5"])
+    def run(options: _JoinOptions, words: list[str]) -> None: ...
 
 `-x v`, `-x=v`, `--x v` and `--x=v` are the same; a boolean takes a value only after `=`. Flags may follow the words of
 a command, except in commands that Serf has: there the first word ends the flags. `--` always ends them. A lone `-` is a

@@ -8,9 +8,7 @@ from serfmp.cli.output import complain
 from serfmp.escaping import visible
 
 
-class ForceLeaveOptions(RpcOptions):
-    """The flags of `force-leave`."""
-
+class _ForceLeaveOptions(RpcOptions):
     prune = switch(
         "prune",
         "Also remove the node from the list of members: at once if it has failed or left, otherwise as soon as it "
@@ -18,8 +16,10 @@ class ForceLeaveOptions(RpcOptions):
     )
 
 
-@command("force-leave [options] name", ForceLeaveOptions, flags_first=True, examples=["serfmp force-leave -prune web7"])
-def run(options: ForceLeaveOptions, words: list[str]) -> None:
+@command(
+    "force-leave [options] name", _ForceLeaveOptions, flags_first=True, examples=["serfmp force-leave -prune web7"]
+)
+def run(options: _ForceLeaveOptions, words: list[str]) -> None:
     """Change the state of a failed node to left, so that the cluster stops trying to reach it. Use this for nodes
     that will not come back. A living node refutes it and stays a member.
     """

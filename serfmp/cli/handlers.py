@@ -37,19 +37,17 @@ BUSY_S: Final = 1.0
 """Seconds after which the user learns that earlier runs delay this one."""
 
 
-class HandlersOptions(RpcOptions):
-    """The flags of `handlers`."""
-
+class _HandlersOptions(RpcOptions):
     format = format_flag()
     verbose = switch("verbose", "Also show the current and the last runs of all handlers.")
 
 
 @command(
     "handlers [options] [name | run name [event [payload]]]",
-    HandlersOptions,
+    _HandlersOptions,
     examples=["serfmp handlers deploy", "serfmp handlers run deploy user:deploy v1.2.3"],
 )
-def run(options: HandlersOptions, words: list[str]) -> int:
+def run(options: _HandlersOptions, words: list[str]) -> int:
     """Show the agent's event handlers: numbers of queued, running and failed runs, and the last result. With a name,
     show only this handler, with its last runs. Handlers without a configured name are named after their command.
 
@@ -93,7 +91,7 @@ def run(options: HandlersOptions, words: list[str]) -> int:
     return 0
 
 
-def _run_again(options: HandlersOptions, name: str, event: str = "", payload: str = "") -> int:
+def _run_again(options: _HandlersOptions, name: str, event: str = "", payload: str = "") -> int:
     """Run a handler and print its result. Return the exit code."""
     require_format(options.format, ("text", "json"))
     with connected(options) as client, explained("Error running the handler"):

@@ -8,14 +8,12 @@ from serfmp.cli.output import say, show
 from serfmp.escaping import visible
 
 
-class InfoOptions(RpcOptions):
-    """The flags of `info`."""
-
+class _InfoOptions(RpcOptions):
     format = format_flag()
 
 
-@command("info [options]", InfoOptions, flags_first=True, examples=["serfmp info -format=json"])
-def run(options: InfoOptions, _words: list[str]) -> None:
+@command("info [options]", _InfoOptions, flags_first=True, examples=["serfmp info -format=json"])
+def run(options: _InfoOptions, _words: list[str]) -> None:
     """Show the agent's name, tags, handlers, Lamport times and queues."""
     with connected(options) as client, explained("Error querying agent"):
         stats = client.stats()

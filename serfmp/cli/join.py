@@ -7,14 +7,12 @@ from serfmp.cli.flags import UsageError, command, switch
 from serfmp.cli.output import say
 
 
-class JoinOptions(RpcOptions):
-    """The flags of `join`."""
-
+class _JoinOptions(RpcOptions):
     replay = switch("replay", "Also deliver user events from before the join.")
 
 
-@command("join [options] address...", JoinOptions, flags_first=True, examples=["serfmp join 10.0.0.5 10.0.0.6"])
-def run(options: JoinOptions, words: list[str]) -> None:
+@command("join [options] address...", _JoinOptions, flags_first=True, examples=["serfmp join 10.0.0.5 10.0.0.6"])
+def run(options: _JoinOptions, words: list[str]) -> None:
     """Join the cluster of the agents at these addresses. One of them must answer."""
     if not words:
         raise UsageError("At least one address to join must be specified.")

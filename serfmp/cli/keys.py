@@ -29,9 +29,7 @@ TEXTS: Final = {
 """What is printed before an operation, after it, and before the reason of a failure."""
 
 
-class KeysOptions(RpcOptions):
-    """The flags of `keys`."""
-
+class _KeysOptions(RpcOptions):
     force = switch("force", "With -remove: remove the key even if a node may still need it.")
     format = format_flag()
     install = flag("install=key", "Add this key to all nodes. They can decrypt with it from then on.")
@@ -41,9 +39,9 @@ class KeysOptions(RpcOptions):
 
 
 @command(
-    "keys [options]", KeysOptions, flags_first=True, examples=["serfmp keys -list", 'serfmp keys -install="$NEW_KEY"']
+    "keys [options]", _KeysOptions, flags_first=True, examples=["serfmp keys -list", 'serfmp keys -install="$NEW_KEY"']
 )
-def run(options: KeysOptions, _words: list[str]) -> int:
+def run(options: _KeysOptions, _words: list[str]) -> int:
     """Manage the keys that encrypt gossip, on all living nodes at once. To change the key of a cluster, install the new
     key, use it, then remove the old one. Each step can be repeated.
     """

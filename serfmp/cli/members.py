@@ -27,9 +27,7 @@ STATUSES: Final = ("alive", "leaving", "left", "failed")
 COLUMNS: Final = ("name", "address", "status", "tags", "protocol", "protocol_min", "protocol_max")
 
 
-class MembersOptions(RpcOptions):
-    """The flags of `members`."""
-
+class _MembersOptions(RpcOptions):
     detailed = switch("detailed", "Also show protocol versions. For -format=text.")
     format = format_flag()
     name = flag("name=<regexp>", "Only members whose name matches.")
@@ -47,11 +45,11 @@ class MembersOptions(RpcOptions):
 
 @command(
     "members [options]",
-    MembersOptions,
+    _MembersOptions,
     flags_first=True,
     examples=["serfmp members -status=alive -tag role=web", "serfmp members -watch -format=json"],
 )
-def run(options: MembersOptions, _words: list[str]) -> None:
+def run(options: _MembersOptions, _words: list[str]) -> None:
     """List the members that the agent knows. Filters are RE2 expressions that must match the whole value. A member is
     shown if all filters match.
     """
@@ -80,7 +78,7 @@ def run(options: MembersOptions, _words: list[str]) -> None:
     show(options.format, {"members": maps or None}, COLUMNS, [_cells(member) for member in members], maps)
 
 
-def _watch(options: MembersOptions, tags: dict[str, str]) -> None:
+def _watch(options: _MembersOptions, tags: dict[str, str]) -> None:
     """Print all members that match, then each change, until interrupted. Only the first connection must succeed."""
     from serfmp.client.watch import MemberWatch
 

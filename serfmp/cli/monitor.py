@@ -25,9 +25,7 @@ _SHORT_MAX: Final = 127
 """Largest number that MessagePack encodes in one byte. Serf's client prints larger ones in hexadecimal."""
 
 
-class MonitorOptions(RpcOptions):
-    """The flags of `monitor`."""
-
+class _MonitorOptions(RpcOptions):
     log_level = flag(
         "log-level=info",
         "Minimum level to print: trace, debug, info, warn or err.",
@@ -36,8 +34,8 @@ class MonitorOptions(RpcOptions):
     )
 
 
-@command("monitor [options]", MonitorOptions, flags_first=True, examples=["serfmp monitor -log-level=debug"])
-def run(options: MonitorOptions, _words: list[str]) -> int:
+@command("monitor [options]", _MonitorOptions, flags_first=True, examples=["serfmp monitor -log-level=debug"])
+def run(options: _MonitorOptions, _words: list[str]) -> int:
     """Print the agent's log, beginning with its last lines, and the events that it receives, until interrupted."""
     accept_interrupts()
     with connected(options) as client:

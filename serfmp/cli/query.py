@@ -34,9 +34,7 @@ _FORGED: Final = r"\n(?=Ack from '|Response from '|Failure from '|Total (?:Acks|
 """A line break in a response before text that looks like a line of this command."""
 
 
-class QueryOptions(RpcOptions):
-    """The flags of `query`."""
-
+class _QueryOptions(RpcOptions):
     expect = flag(
         "expect=N|all",
         "Exit with code 1 if fewer nodes respond: a number, or 'all' for every node that -node names, and without "
@@ -56,8 +54,10 @@ class QueryOptions(RpcOptions):
     wait = switch("wait", "Wait for the timeout even if all nodes have responded.")
 
 
-@command("query [options] name [payload]", QueryOptions, flags_first=True, examples=["serfmp query -tag role=web load"])
-def run(options: QueryOptions, words: list[str]) -> int:
+@command(
+    "query [options] name [payload]", _QueryOptions, flags_first=True, examples=["serfmp query -tag role=web load"]
+)
+def run(options: _QueryOptions, words: list[str]) -> int:
     """Send a query to all nodes, or to those that match the filters, and print acks and responses. Ends when every
     living member has responded, at the latest after the timeout.
     """

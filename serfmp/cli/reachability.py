@@ -23,15 +23,13 @@ Troubleshooting tips:
 * Verify networking equipment is functional"""
 
 
-class ReachabilityOptions(RpcOptions):
-    """The flags of `reachability`."""
-
+class _ReachabilityOptions(RpcOptions):
     format = format_flag()
     verbose = switch("verbose", "Print each ack and the duration.")
 
 
-@command("reachability [options]", ReachabilityOptions, flags_first=True, examples=["serfmp reachability -verbose"])
-def run(options: ReachabilityOptions, _words: list[str]) -> int:
+@command("reachability [options]", _ReachabilityOptions, flags_first=True, examples=["serfmp reachability -verbose"])
+def run(options: _ReachabilityOptions, _words: list[str]) -> int:
     """Send a query to all nodes, and compare the acks with the list of living members."""
     require_format(options.format)
     try:
@@ -42,7 +40,7 @@ def run(options: ReachabilityOptions, _words: list[str]) -> int:
         return 1
 
 
-def _test(client: Client, options: ReachabilityOptions) -> int:
+def _test(client: Client, options: _ReachabilityOptions) -> int:
     def report(text: str) -> None:
         if options.format == "text":
             say(text)

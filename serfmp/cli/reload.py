@@ -16,17 +16,15 @@ from serfmp.escaping import visible_lines
 from serfmp.system.descriptors import lock_for_process
 
 
-class ReloadOptions(RpcOptions):
-    """The flags of `reload`."""
-
+class _ReloadOptions(RpcOptions):
     pid_file = flag(
         "pid-file=path",
         "Send SIGHUP to the agent with this agent.pid, a file in its runtime directory, instead of using RPC.",
     )
 
 
-@command("reload [options]", ReloadOptions, examples=["serfmp reload"])
-def run(options: ReloadOptions, _words: list[str]) -> int:
+@command("reload [options]", _ReloadOptions, examples=["serfmp reload"])
+def run(options: _ReloadOptions, _words: list[str]) -> int:
     """Read the agent's configuration files again. Print the changes, and those that need a restart."""
     if options.pid_file:
         pid = running_pid(options.pid_file)

@@ -24,9 +24,7 @@ HELD_CODE: Final = 3
 """Exit code if files stay as they are, because the agent may not know all members."""
 
 
-class RenderOptions(RpcOptions):
-    """The flags of `render`."""
-
+class _RenderOptions(RpcOptions):
     template = repeated(
         "template=src:dst[:cmd]", "A template, its file, and a command that reloads the service. Can be repeated."
     )
@@ -50,13 +48,13 @@ class RenderOptions(RpcOptions):
 
 @command(
     "render [options]",
-    RenderOptions,
+    _RenderOptions,
     examples=[
         "serfmp render -template='zone.j2:/etc/nsd/example.zone:nsd-control reload'",
         "serfmp render -config=render.toml -dry-run",
     ],
 )
-def run(options: RenderOptions, _words: list[str]) -> int:
+def run(options: _RenderOptions, _words: list[str]) -> int:
     """Write configuration files from Jinja templates and the members of the cluster, and reload the services that read
     them. Runs until interrupted; SIGHUP reads templates and settings again.
     """
@@ -89,7 +87,7 @@ def run(options: RenderOptions, _words: list[str]) -> int:
         return 0 if not errors else HELD_CODE if all(isinstance(error, HeldError) for error in errors) else 1
 
 
-def _read_templates(options: RenderOptions) -> list[Template]:
+def _read_templates(options: _RenderOptions) -> list[Template]:
     from msgspec.structs import replace
 
     from serfmp.model.template import CHECKS

@@ -10,14 +10,12 @@ from serfmp.escaping import visible
 from serfmp.wire.coordinate import distance_ns
 
 
-class RttOptions(RpcOptions):
-    """The flags of `rtt`."""
-
+class _RttOptions(RpcOptions):
     format = format_flag()
 
 
-@command("rtt [options] node1 [node2]", RttOptions, flags_first=True, examples=["serfmp rtt web1 web2"])
-def run(options: RttOptions, words: list[str]) -> None:
+@command("rtt [options] node1 [node2]", _RttOptions, flags_first=True, examples=["serfmp rtt web1 web2"])
+def run(options: _RttOptions, words: list[str]) -> None:
     """Estimate the round-trip time between two nodes, by default between a node and the agent's own. It is computed
     from the network coordinates that agents learn from their probes; nothing is sent to the nodes.
     """

@@ -8,17 +8,15 @@ from serfmp.cli.output import say, show
 from serfmp.escaping import visible
 
 
-class TagsOptions(RpcOptions):
-    """The flags of `tags`."""
-
+class _TagsOptions(RpcOptions):
     delete = repeated("delete key", "Tag to delete. Can be repeated.")
     format = format_flag()
     list = switch("list", "Show the tags, after the changes if there are any.")
     set = repeated("set key=value", "Tag to set. Can be repeated.")
 
 
-@command("tags [options]", TagsOptions, flags_first=True, examples=["serfmp tags -set version=2 -delete canary"])
-def run(options: TagsOptions, _words: list[str]) -> None:
+@command("tags [options]", _TagsOptions, flags_first=True, examples=["serfmp tags -set version=2 -delete canary"])
+def run(options: _TagsOptions, _words: list[str]) -> None:
     """Change the tags of the agent's node while it runs. Tags are deleted first, then set."""
     require_format(options.format)
     has_changes = bool(options.set or options.delete)

@@ -42,9 +42,7 @@ _KEYS: Final = {
 }
 
 
-class TopOptions(RpcOptions):
-    """The flags of `top`."""
-
+class _TopOptions(RpcOptions):
     filter = flag("filter=text", "Show only members whose name or tags contain this text.")
     format = flag("format=text", "text (default) or json, which implies -once.", "text", choices=("text", "json"))
     once = switch("once", "Print the view once, then exit.")
@@ -56,8 +54,8 @@ class TopOptions(RpcOptions):
     svg = flag("svg=path", "Write the view to this SVG file, then exit.")
 
 
-@command("top [options]", TopOptions, examples=["serfmp top -sort=rtt", "serfmp top -once"])
-def run(options: TopOptions, _words: list[str]) -> None:
+@command("top [options]", _TopOptions, examples=["serfmp top -sort=rtt", "serfmp top -once"])
+def run(options: _TopOptions, _words: list[str]) -> None:
     """Show a live view of an agent: members with round-trip times, the last events, probes, queues, handlers, and
     processes with CPU time and memory. Press ? for the keys, q to quit.
     """

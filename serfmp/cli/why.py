@@ -17,15 +17,13 @@ from serfmp.escaping import visible
 _STATES: Final = {"none": "is unknown to this agent", "left": "has left"}
 
 
-class WhyOptions(RpcOptions):
-    """The flags of `why`."""
-
+class _WhyOptions(RpcOptions):
     format = format_flag()
     self = switch("self", "Show why other nodes suspected the agent's own node.")
 
 
-@command("why [options] [node]", WhyOptions, examples=["serfmp why web2"])
-def run(options: WhyOptions, words: list[str]) -> int:
+@command("why [options] [node]", _WhyOptions, examples=["serfmp why web2"])
+def run(options: _WhyOptions, words: list[str]) -> int:
     """Show the cause of a node's state (alive, failed or left), then the observations that led to it: failed probes,
     suspicions and confirmations of other nodes, and the node's own messages. Without a name, or with -self: why other
     nodes suspected the agent's own node.
