@@ -15,7 +15,7 @@ from tests.harness.commands import SERFMP, run_command
 
 NO_AGENT: Final = "-rpc-addr=127.0.0.1:1"
 
-OURS: Final = ("bus", "completion", "config", "doctor", "handlers", "reload", "top", "why")
+OURS: Final = ("bus", "completion", "config", "doctor", "handlers", "reload", "render", "top", "why")
 """Commands that Serf does not have."""
 
 

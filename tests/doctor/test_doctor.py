@@ -121,18 +121,17 @@ def test_encrypted_gossip_is_checked_with_the_keyring_file(launch: Launcher, tmp
     assert "cannot be read" in findings["ports"]["seen"]
 
 
-def test_without_an_agent_the_host_and_the_files_are_checked(tmp_path: Path) -> None:
+def test_without_an_agent_the_host_and_the_files_are_checked(tmp_path, request) -> None:
     file = tmp_path / "a.json"
-    runtime = tmp_path / "run"
-    runtime.mkdir()
+    runtime = Path(tempfile.mkdtemp(prefix="s"))  # `tmp_path` is too long for sockets
+    request.addfinalizer(runtime.rmdir)
     runtime.chmod(0o777)
     file.write_text(json.dumps({"event_handlers": ["user=/no/such/program x"], "runtime_dir": str(runtime)}))
     code, findings = doctor("127.0.0.1:1", f"-config-file={file}")
     assert code == 1
     assert findings["rpc"]["seen"].endswith("dial tcp 127.0.0.1:1: connect: connection refused")
     assert findings["handler"]["seen"] == "/no/such/program does not exist"
-    if len(str(runtime)) < 60:
-        assert findings["runtime directory"]["seen"] == f"'{runtime}' can be written by other users (mode 0777)"
+    assert findings["runtime directory"]["seen"] == f"'{runtime}' can be written by other users (mode 0777)"
 
 
 def test_the_text_output_contains_advice(capsys: pytest.CaptureFixture[str]) -> None:

@@ -1,7 +1,7 @@
 """The commands in the READMEs of the examples work with the real programs, and print what the README shows.
 
-A block that is followed by its output runs again until it prints that. All others run once. The commands use fixed
-ports and directories, so each example has its own if the test may create namespaces.
+A block that is followed by its output runs again until it prints that. All others run once, and must succeed.
+The commands use fixed ports and directories, so each example has its own if the test may create namespaces.
 """
 
 from __future__ import annotations
@@ -98,7 +98,8 @@ def test_the_commands_of_an_example_print_what_its_readme_shows(name: str, tmp_p
         shell.run("trap 'kill $(jobs -p)' TERM")
         for commands, expected in BLOCK.findall(page):
             if not expected:
-                shell.run(commands)
+                output = shell.run(f"trap 'echo FAILED: $BASH_COMMAND' ERR\n{commands}\ntrap - ERR")
+                assert "FAILED: " not in output, output + shell.errors()
                 continue
             try:
                 eventually(partial(shell.prints, commands, expected), LIMIT_S, commands)
