@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import traceback
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from serfmp.io.rpc.encoding import encode_header
 
@@ -88,17 +88,16 @@ class CommandGroup:
         client: Connection,
         request: ClientRequest,
         processes: list[str],
-        kind: str,
-        body: Any,
+        question: Question[AnswerT],
         timeout: float,
         failure: str,
-        callback: Callable[[list[Any]], None],
+        callback: Callable[[list[AnswerT]], None],
     ) -> None:
         """Send a request to processes. Call `callback` with the values that they return within `timeout` seconds.
 
         If there are none, the client gets the error `failure`, unless that is empty, or the supervisor's error.
         """
-        values: list[Any] = []
+        values: list[AnswerT] = []
         errors: list[str] = []
         missing = set(processes)
 
@@ -110,7 +109,7 @@ class CommandGroup:
             else:
                 client.answer(request, errors[0] if errors else failure)
 
-        def receive(process: str, value: Any, error: str) -> None:
+        def receive(process: str, value: AnswerT | None, error: str) -> None:
             if process in missing:
                 missing.remove(process)
                 if value is not None:
@@ -124,7 +123,7 @@ class CommandGroup:
         if not processes:
             finish()
         for process in processes:
-            self._child.request(process, kind, partial(receive, process), body)
+            self._child.request(process, question, partial(receive, process))
 
 
 def fail_without_body(client: Connection, request: ClientRequest, error: str) -> None:

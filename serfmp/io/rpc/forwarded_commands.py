@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 from itertools import chain
-from typing import TYPE_CHECKING, Any, Final
-
-import msgspec
+from typing import TYPE_CHECKING, Final
 
 from serfmp.errors import UserError
 from serfmp.io.rpc.command_group import CommandGroup
 from serfmp.model.handler_runs import HandlerStatus, RunHandler, ShowHandlers, StartedRun, build_event, find_handler
+from serfmp.model.questions import ReloadConfig, Reloaded, SettingRow, ShowConfig
 from serfmp.model.rpc_commands import SETTING
 
 if TYPE_CHECKING:
@@ -35,9 +34,9 @@ class ForwardedCommands(CommandGroup):
 
         def respond(values: list[list[HandlerStatus]]) -> None:
             rows.update({row.id: row for row in chain.from_iterable(values) if row.id in rows})
-            client.answer_with(request, msgspec.to_builtins(list(rows.values()), builtin_types=(bytes,)))
+            client.answer_with(request, list(rows.values()))
 
-        self._ask_processes(client, request, self._workers(), ShowHandlers(), None, WORKERS_TIMEOUT, "", respond)
+        self._ask_processes(client, request, self._workers(), ShowHandlers(), WORKERS_TIMEOUT, "", respond)
 
     def _do_run_handler(
         self, client: Connection, request: ClientRequest, name: str, event_name: str, payload: bytes
@@ -57,23 +56,23 @@ class ForwardedCommands(CommandGroup):
         # Only the worker that has the handler returns a value.
         question = RunHandler(spec.identity, event, prefers_last=not event_name)
         failure = "the handler cannot run now; see the agent's log"
-        self._ask_processes(client, request, self._workers(), question, None, TIMEOUT, failure, respond)
+        self._ask_processes(client, request, self._workers(), question, TIMEOUT, failure, respond)
 
     def _do_config(self, client: Connection, request: ClientRequest) -> None:
-        def respond(values: list[Any]) -> None:
+        def respond(values: list[list[SettingRow]]) -> None:
             client.answer_with(request, [SETTING.write(key, origin, value) for key, value, origin in values[0]])
 
         failure = "the supervisor does not respond; try again"
-        self._ask_processes(client, request, ["supervisor"], "config", None, TIMEOUT, failure, respond)
+        self._ask_processes(client, request, ["supervisor"], ShowConfig(), TIMEOUT, failure, respond)
 
     def _do_reload(self, client: Connection, request: ClientRequest) -> None:
         self._child.log("INFO", "agent.ipc", f"Reload requested by {client.name}")
 
-        def respond(values: list[Any]) -> None:
-            client.answer_with(request, values[0]["lines"], values[0]["ok"])
+        def respond(values: list[Reloaded]) -> None:
+            client.answer_with(request, values[0].lines, values[0].ok)
 
         failure = "the supervisor did not report the end of the reload; see the agent's log"
-        self._ask_processes(client, request, ["supervisor"], "reload", None, RELOAD_TIMEOUT, failure, respond)
+        self._ask_processes(client, request, ["supervisor"], ReloadConfig(), RELOAD_TIMEOUT, failure, respond)
 
     def _workers(self) -> list[str]:
         return [name for name in self._child.generations if name.startswith("worker-")]
