@@ -262,10 +262,8 @@ class Supervisor:
 
     def _respond(self, kind: str, answer: Callback[Body]) -> None:
         try:
-            if kind in {ShowConfig.__name__, "config"}:  # TRANSITION
+            if kind == ShowConfig.__name__:
                 answer(self._source.rows(self.config), "")
-            elif kind == "reload":  # TRANSITION
-                self._reload_for(lambda result: answer(result._asdict(), ""))
             elif kind == ReloadConfig.__name__:
                 self._reload_for(lambda result: answer(result, ""))
         except Exception as error:  # noqa: BLE001  no request may end the agent

@@ -140,9 +140,6 @@ class Child:
 
     def respond_later(self, kind: type[QuestionT], callback: Callable[[QuestionT, Callback[Body]], None]) -> None:
         """Call `callback(question, answer)` for each question of this class. It must call `answer` once, or raise."""
-        if isinstance(kind, str):  # TRANSITION
-            self._responders[kind] = callback
-            return
         self._responders[kind.__name__] = lambda body, answer: callback(
             msgspec.convert(body, kind, builtin_types=(bytes,)), answer
         )
@@ -151,7 +148,7 @@ class Child:
         """Send a frame to the supervisor."""
         self._control.send(frame)
 
-    def request(self, process: str, question: Question[AnswerT], callback: Callback[AnswerT], *old: Body) -> None:
+    def request(self, process: str, question: Question[AnswerT], callback: Callback[AnswerT]) -> None:
         """Send a request to another process through the supervisor. `callback(value, error)` gets the response.
 
         If that process ends first, the response is an error; a new detector responds instead of its predecessor. There
@@ -160,10 +157,6 @@ class Child:
         if len(self._requests) >= PENDING_REQUESTS:
             del self._requests[next(iter(self._requests))]
         self._last_request += 1
-        if isinstance(question, str):  # TRANSITION
-            self._requests[self._last_request] = callback
-            self._control.send(frames.Request(self._last_request, question, old[0], process))
-            return
         self._requests[self._last_request] = lambda value, error: callback(question.read_answer(value), error)
         self._control.send(frames.Request(self._last_request, type(question).__name__, question, process))
 
