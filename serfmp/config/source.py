@@ -198,16 +198,16 @@ class ConfigSource:
                 if key in new:
                     old[key] = new[key]
 
-    def rows(self, config: AgentConfig) -> list[tuple[str, Body, str]]:
+    def rows(self, config: AgentConfig) -> list[tuple[str, Any, str]]:
         """Return key, value and source of all settings of a running agent. None: not set, without a default."""
         given = self._applied or self._latest
-        present: dict[str, Body] = {
+        present = {
             "bind": join_host_port(config.bind_host, config.bind_port),
             "node_name": config.node,
             "rpc_addr": config.rpc_addr,
             "tags": dict(sorted(config.tags.items())),
         }
-        rows: list[tuple[str, Body, str]] = []
+        rows = []
         for key, setting in SETTINGS.items():
             value = present.get(key, given.values.get(key, getattr(config, setting.field)))
             if setting.secret and value:

@@ -38,8 +38,9 @@ def reads_wall_clock(path: Path) -> bool:
 def test_modules_with_timeouts_do_not_read_the_wall_clock() -> None:
     paths = {path for pattern in TIMED_BY_THE_MONOTONIC_CLOCK for path in PACKAGE.glob(pattern)}
     assert len(paths) > 60
-    # The results of handlers show when a run ended.
-    assert {str(path.relative_to(PACKAGE)) for path in paths if reads_wall_clock(path)} <= {"events/results.py"}
+    # They show users when a run or a check ended.
+    allowed = {"events/history.py", "events/checks.py", "events/jobs.py"}
+    assert {str(path.relative_to(PACKAGE)) for path in paths if reads_wall_clock(path)} <= allowed
 
 
 @pytest.mark.parametrize("stamp", [99.0, 109.0, -math.inf, math.inf, 100.0 - 3600, 105.0 + 3600])

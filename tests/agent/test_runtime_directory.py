@@ -136,7 +136,7 @@ def test_digests_are_unique_and_constant() -> None:
     names = {short_digest(f"n{number}\n127.0.0.1\n{port}".encode()) for number in range(100) for port in range(100)}
     assert len(names) == 10_000
     assert all(len(name) == 12 for name in names)
-    assert short_digest(b"alpha") == short_digest(b"alpha")
+    assert short_digest(b"alpha") == "d0e0396a3bee", "agents of all versions must find the same lock"
     assert short_digest(b"alpha") != short_digest(b"ahpla")
 
 
