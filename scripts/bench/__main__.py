@@ -79,7 +79,9 @@ def describe_machine() -> str:
     parts = [f"{os.cpu_count()} × {processor}", f"{psutil.virtual_memory().total / 2**30:.0f} GiB"]
     parts += [f"{platform.system()} {platform.release().partition('-')[0]}", f"Python {platform.python_version()}"]
     if shutil.which("serf"):
-        parts.append(subprocess.check_output(["serf", "version"], text=True).splitlines()[0])
+        # Debian's build of 0.9.4 calls itself 0.8.2-dev.
+        command = "dpkg-query -W -f '${source:Upstream-Version}' serf 2>/dev/null || serf version"
+        parts.append("Serf " + subprocess.check_output(["sh", "-c", command], text=True).splitlines()[0])
     return ", ".join(parts)
 
 
@@ -90,7 +92,7 @@ def run_section(name: str, given: argparse.Namespace, work: Path, log: Callable[
     directory.mkdir()
     try:
         with LoopbackAllocator() as loopback, Launcher(directory / "agents", loopback) as launch:
-            bench = Bench(launch, directory, work / "bytecode", log, given.short, given.against)
+            bench = Bench(launch, directory, log, given.short, given.against, given.repeat)
             importlib.import_module(f"scripts.bench.{name}").measure(bench)
             result.tables = bench.tables
     except UnavailableError as error:
@@ -111,7 +113,10 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--write", action="store_true", help="replace the tables in docs/performance.md")
     parser.add_argument("--short", action="store_true", help="take seconds, to see that a section works")
     parser.add_argument("--against", type=Path, metavar="CHECKOUT", help="compare with another checkout, not with Serf")
+    parser.add_argument("--repeat", type=int, default=1, metavar="N", help="take N times as many rounds")
     given = parser.parse_args()
+    if given.repeat < 1:
+        parser.error(f"--repeat: {given.repeat} is less than 1")
     if unknown := [name for name in given.sections if name not in known]:
         parser.error(f"no section is named {', '.join(unknown)}; choose from {', '.join(known)}")
     if given.write and (given.short or given.against):

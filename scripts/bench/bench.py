@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import shutil
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final, TypeVar
@@ -31,13 +31,13 @@ class Bench:
 
     launch: Launcher
     directory: Path
-    bytecode: Path
-    """Directory in which Python caches bytecode, so that a checkout starts as fast as an installed package."""
     log: Callable[[str], None]
     """Shows a line of progress."""
     is_short: bool = False
     against: Path | None = None
     """Another checkout, which takes the place of Serf."""
+    repeat: int = 1
+    """Factor for the number of rounds."""
     tables: list[Table] = field(default_factory=list)
 
     @property
@@ -66,7 +66,7 @@ class Bench:
 
     def turns(self, rounds: int = 1, columns: Sequence[str] = ()) -> Iterator[str]:
         """Yield each column once per round, each time another one first. The default are the kinds of agents."""
-        columns = columns or self.kinds
+        columns, rounds = columns or self.kinds, rounds * self.repeat
         for number in range(rounds):
             first = number % len(columns)
             for column in (*columns[first:], *columns[:first]):
@@ -75,8 +75,9 @@ class Bench:
 
     def environment(self, kind: str = OURS) -> dict[str, str]:
         """Return the variables with which `python -P -m serfmp` runs the checkout of a kind."""
+        # With bytecode, a checkout starts as fast as an installed package.
         checkout = self.against if kind == OTHER else ROOT
-        return {"PYTHONDONTWRITEBYTECODE": "", "PYTHONPYCACHEPREFIX": str(self.bytecode), "PYTHONPATH": str(checkout)}
+        return {"PYTHONDONTWRITEBYTECODE": "", "PYTHONPATH": str(checkout)}
 
     def start(self, kind: str, node: str, **options: Any) -> Agent:
         """Start an agent with the profile and log level of production. For `options`, see `Launcher.serfmp`."""
@@ -94,3 +95,8 @@ class Bench:
             agents.append(self.start(kind, f"node-{number}", join=agents[:1], **options))
         wait_alive(agents)
         return agents
+
+    def close(self, agents: Iterable[Agent]) -> None:
+        """End agents before the section ends, so that they do not disturb the next round."""
+        for agent in agents:
+            agent.close()

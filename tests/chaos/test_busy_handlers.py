@@ -1,25 +1,27 @@
-"""The short form of scripts/chaos/busy_handlers.py."""
-
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+"""Handlers that use all processors do not disturb the failure detector."""
 
 import pytest
 
-from scripts.chaos.busy_handlers import Options, run
-from scripts.harness.report import Progress
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from scripts.harness.mixed_cluster import Workplace
-    from scripts.harness.report import Report
-
-OPTIONS = Options(burners=16, control=2.0, burn=8.0)
+from tests.chaos.tries import retried, unless_busy
+from tests.harness import holds_throughout
+from tests.harness.cluster import find_blame, find_unhealthy, start_mixed
+from tests.harness.files import lines
+from tests.harness.gossip_capture import LATE_S, Watch
 
 
 @pytest.mark.timeout(300)
-def test_busy_handlers_delay_no_ack_and_cause_no_suspicion(
-    check: Callable[[Callable[[Workplace], Report]], None],
-) -> None:
-    check(lambda place: run(place.launch, OPTIONS, Progress(quiet=True)))
+@pytest.mark.parametrize(("burners", "seconds"), [(16, 8), pytest.param(50, 30, marks=pytest.mark.soak)])
+@retried
+def test_busy_handlers_delay_no_ack_and_cause_no_suspicion(launch, tmp_path, burners, seconds):
+    burner = f"user:burn=echo >> {tmp_path}/burning; exec timeout {seconds + 10} sh -c 'while :; do :; done'"
+    agents = start_mixed(launch, handlers=[burner] * burners)
+    victim, ours = agents[0], agents[:2]
+    with unless_busy():
+        with Watch(agents, pinged=ours) as watch:
+            victim.event("burn")
+            holds_throughout(lambda: not find_blame(victim), seconds, "it blames no member", interval_s=0.5)
+        assert len(lines(tmp_path / "burning")) == burners
+        assert [max(watch.latencies(agent)) < LATE_S for agent in ours] == [True, True]
+        assert [found for found in watch.accusations if victim.node in {found.sender, found.node}] == []
+        assert (find_unhealthy(agents), watch.missed) == ([], 0)
+        assert "starting generation" not in victim.log()

@@ -2,10 +2,9 @@
 
 import os
 import signal
-from collections import Counter
 
-from scripts.harness.event_load import EventLoad, outcome
-from tests.harness import Launcher, UserRecord, eventually, holds_throughout
+from tests.harness import Launcher, eventually, holds_throughout
+from tests.harness.load import EventLoad
 
 DEADLINE_S = 60.0
 AWAY_S = 1.2
@@ -24,7 +23,6 @@ def test_events_sent_without_a_gossip_process_reach_the_peers(launch: Launcher) 
     stream = peer.stream("user")
     (old,) = agent.pids_by_role()["gossip"]
     with EventLoad({agent: RATE}) as load:
-        load.start()
         os.kill(old, signal.SIGKILL)
         (new,) = eventually(
             lambda: [pid for pid in agent.pids_by_role().get("gossip", ()) if pid != old],
@@ -36,11 +34,6 @@ def test_events_sent_without_a_gossip_process_reach_the_peers(launch: Launcher) 
         holds_throughout(lambda: agent.pids_by_role()["gossip"] == (new,), AWAY_S, "it is away, and not replaced")
         os.kill(new, signal.SIGCONT)
         eventually(lambda: len(load.sent) > 2 * AWAY_S * RATE, DEADLINE_S, "events after it")
-
-    def lost() -> tuple[bytes, ...]:
-        got = Counter(record.payload for record in stream.records if isinstance(record, UserRecord))
-        return outcome(load.sent, got, ["s1"]).lost
-
-    eventually(lambda: not lost(), DEADLINE_S, "the peer has all events")
+    eventually(lambda: not load.find_lost(dict(stream.user_events)), DEADLINE_S, "the peer has all events")
     assert not [sent for sent in load.sent if sent.error]
     assert agent.pids_by_role()["gossip"] == (new,), "the process was not replaced"

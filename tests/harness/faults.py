@@ -16,7 +16,8 @@ from pathlib import Path
 
 import psutil
 
-ROOT = Path(__file__).resolve().parent.parent.parent
+from tests.harness.agents import ROOT
+
 INJECTED = Path(__file__).resolve().parent / "injected"
 
 STOPPED_S = 10.0
@@ -24,7 +25,7 @@ STOPPED_S = 10.0
 
 
 class Fault(Enum):
-    """Kinds of faults, with their names on the command line."""
+    """Kinds of faults."""
 
     KILL = "kill"
     """SIGKILL."""

@@ -8,14 +8,15 @@ from __future__ import annotations
 
 import socket
 import time
-from collections import Counter
+from collections.abc import Iterable
 
-from serfmp.wire.messages import Alive, Dead, PushPullNode, encode
+from serfmp.wire.messages import Alive, Dead, Message, PushPullNode, encode
 from serfmp.wire.packet import PacketFormat, seal_packet
 from serfmp.wire.push_pull import encode_push_pull
 from serfmp.wire.stream import StreamReader, seal_stream
 from serfmp.wire.tags import encode_tags
 from tests.harness.agents import Agent
+from tests.harness.waiting import eventually
 
 PLAIN = PacketFormat(compress=False)
 VERSIONS = bytes((1, 5, 2, 2, 5, 5))
@@ -25,9 +26,6 @@ IN_A_PACKET = 20
 
 PACE_S = 0.001
 """Seconds between two packets, so that none is lost in a buffer."""
-
-TRIES = 60
-WAIT_S = 1.0
 
 
 def name(number: int) -> str:
@@ -54,20 +52,20 @@ def fill(agent: Agent, count: int) -> None:
             reader.feed(data)
             while reader.step(1 << 20):
                 pass
-    states: Counter[str] = Counter()
+
+    def are_failed() -> bool:
+        statuses = agent.statuses()
+        alive = [node for node, status in statuses.items() if status != "failed" and node != agent.node]
+        for start in range(0, len(alive), IN_A_PACKET):
+            send_gossip(agent, [Dead(1, node, agent.node) for node in alive[start : start + IN_A_PACKET]])
+            time.sleep(PACE_S)
+        return len(statuses) == count and not alive
+
+    eventually(are_failed, 120.0, f"{agent!r} has {count} members", interval_s=0.5)
+
+
+def send_gossip(agent: Agent, messages: Iterable[Message]) -> None:
+    """Send messages to an agent by UDP."""
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as udp:
-        for _ in range(TRIES):
-            states = Counter(member.status for member in agent.client().members())
-            if states == {"alive": 1, "failed": count - 1}:
-                return
-            alive = sorted(
-                node for node, status in agent.statuses().items() if status == "alive" and node != agent.node
-            )
-            for start in range(0, len(alive), IN_A_PACKET):
-                parts = [encode(Dead(1, node, agent.node)) for node in alive[start : start + IN_A_PACKET]]
-                for packet in seal_packet(parts, checksum=False, fmt=PLAIN):
-                    udp.sendto(packet, (agent.bind.host, agent.bind.port))
-                time.sleep(PACE_S)
-            time.sleep(WAIT_S)
-    message = f"{agent!r} does not come to {count} members: {states}"
-    raise RuntimeError(message)
+        for packet in seal_packet([encode(message) for message in messages], checksum=False, fmt=PLAIN):
+            udp.sendto(packet, (agent.bind.host, agent.bind.port))

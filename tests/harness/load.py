@@ -2,6 +2,7 @@
 
 import contextlib
 import itertools
+import secrets
 import threading
 import time
 from collections import Counter
@@ -72,6 +73,7 @@ class EventLoad(contextlib.ExitStack):
     def __init__(self, rates: Mapping[Agent, float], handled_every: int = 20) -> None:
         super().__init__()
         self.sent: list[Sent] = []
+        self._id = secrets.token_hex(3)
         self._rates = rates
         self._handled_every = handled_every
         self._requests: list[tuple[Sent, RpcClient, int]] = []
@@ -94,7 +96,7 @@ class EventLoad(contextlib.ExitStack):
             nonlocal client
             number = next(numbers)
             name = "load" if number % self._handled_every else HANDLED
-            sent = Sent(f"{agent.node}-{number}".encode(), name, time.monotonic())
+            sent = Sent(f"{agent.node}-{self._id}-{number}".encode(), name, time.monotonic())
             self.sent.append(sent)
             try:
                 if not client.is_connected:

@@ -22,7 +22,7 @@ class NetworkNamespace:
         self.prefix = ("nsenter", f"--target={self.pid}", "--net")
 
     def __enter__(self) -> Self:
-        own, other = Path("/proc/self/ns/net"), Path(f"/proc/{self._holder.pid}/ns/net")
+        own, other = Path("/proc/thread-self/ns/net"), Path(f"/proc/{self._holder.pid}/ns/net")
         eventually(lambda: own.readlink() != other.readlink(), 60, "the namespace exists")
         self.ip("link set lo up")
         return self

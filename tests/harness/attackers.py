@@ -1,4 +1,4 @@
-"""Sends what a stranger without key or token can send to an agent; used by `scripts/chaos/attacks.py`.
+"""Sends what a stranger without key or token can send to an agent; used by `tests/chaos/test_attacks.py`.
 
 As a program it runs one attack for a given time, with a limited number of connections and a limited rate, only against
 the loopback addresses of its arguments.
@@ -20,7 +20,7 @@ import msgpack
 from serfmp.wire.messages import Alive, MessageType, User, encode
 from serfmp.wire.msgpack_raw import pack
 from serfmp.wire.serf_messages import Query, encode_serf
-from tests.harness import Endpoint
+from tests.harness.addresses import Endpoint
 
 MIB: Final = 1 << 20
 USER_STATE: Final = 20 * MIB

@@ -9,7 +9,8 @@ import ctypes
 import itertools
 import os
 import subprocess
-from contextlib import ExitStack
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 from tests.harness.network import NetworkNamespace
@@ -20,13 +21,22 @@ CLONE_NEWNET = 0x40000000
 _numbers = itertools.count(2)
 
 
-def become_router() -> None:
-    """Move this process into a new network namespace. Call it before any thread is started."""
-    if ctypes.CDLL(None, use_errno=True).unshare(CLONE_NEWNET):
-        number = ctypes.get_errno()
-        raise OSError(number, f"cannot create a network namespace: {os.strerror(number)}; run this as root")
-    _ip("link set lo up", f"address add {ROUTER}/32 dev lo")
-    Path("/proc/sys/net/ipv4/ip_forward").write_text("1")
+@contextmanager
+def router() -> Iterator[None]:
+    """Move this thread into a new network namespace. Threads and processes that it starts meanwhile are in it, too."""
+    with Path("/proc/thread-self/ns/net").open("rb") as home:
+        _call("unshare", CLONE_NEWNET)
+        try:
+            _ip("link set lo up", f"address add {ROUTER}/32 dev lo")
+            Path("/proc/sys/net/ipv4/ip_forward").write_text("1")
+            yield
+        finally:
+            _call("setns", home.fileno(), CLONE_NEWNET)
+
+
+def _call(function: str, *arguments: int) -> None:
+    if getattr(ctypes.CDLL(None, use_errno=True), function)(*arguments):
+        raise OSError(ctypes.get_errno(), f"{function}: {os.strerror(ctypes.get_errno())}")
 
 
 def _ip(*commands: str) -> None:

@@ -1,0 +1,35 @@
+"""How soon the supervisor notices a fault of a process, and how soon the work of that process goes on."""
+
+from __future__ import annotations
+
+import time
+from typing import Final
+
+from scripts.bench.bench import OURS, Bench
+from tests.harness.faults import Fault
+from tests.harness.load import EventLoad
+from tests.harness.recovery import Victim
+
+FAULTS: Final = {
+    Fault.KILL: "killed",
+    Fault.RAISE: "unexpected exception",
+    Fault.MEMORY: "no memory left",
+    Fault.STOP: "frozen",
+    Fault.SPIN: "endless loop",
+}
+ROLES: Final = ("gossip", "detector", "rpc", "worker")
+NOTICED: Final = "until the supervisor logs it, s"
+WORKING: Final = "from then until the process works, s"
+
+
+def measure(bench: Bench) -> None:
+    """Cause each fault in each process, with a new agent for each fault. Serf has only one process."""
+    table, victim = bench.table(NOTICED, WORKING), Victim(bench.directory)
+    for fault in list(FAULTS)[: bench.choose(None, short=1)]:
+        with bench.start(OURS, "victim", **victim.options) as agent, EventLoad({agent: 60}):
+            for role in ROLES:
+                bench.log(f"{role}: {FAULTS[fault]}")
+                time.sleep(0.3)
+                noticed, working = victim.harm(agent, role, fault)
+                table.add(FAULTS[fault], NOTICED, noticed)
+                table.add(FAULTS[fault], WORKING, working)
