@@ -1,6 +1,7 @@
 """Fixtures and marks for all tests."""
 
 import os
+import shutil
 from collections.abc import Callable, Collection, Iterator
 from pathlib import Path
 
@@ -12,6 +13,12 @@ from tests.harness import Launcher, LoopbackAllocator, Sniffer, can_sniff
 # No deadline per example: the machines that run this are shared, and time is not what these tests are about.
 settings.register_profile("serfmp", deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("serfmp")
+
+
+def pytest_configure() -> None:
+    """Fail under CI if the real serf is missing, because a run that skips all tests beside it would pass."""
+    if os.environ.get("CI") == "true" and shutil.which("serf") is None:
+        raise pytest.UsageError("CI=true, but the real serf is not on PATH. Install it (Debian: apt-get install serf)")
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:

@@ -317,6 +317,11 @@ class Agent:
         self._client = None
         self._others.clear()
         try:
+            if "COVERAGE_PROCESS_CONFIG" in os.environ and self.kind == "serfmp":
+                # A killed process does not write which lines it has executed.
+                self._process.terminate()
+                with contextlib.suppress(subprocess.TimeoutExpired):
+                    self._process.wait(END_S)
             self.kill()
             remaining = self.left_over()
             processes.send(remaining, signal.SIGKILL)
