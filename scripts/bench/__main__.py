@@ -81,7 +81,7 @@ def describe_machine() -> str:
     if shutil.which("serf"):
         # Debian's build of 0.9.4 calls itself 0.8.2-dev.
         command = "dpkg-query -W -f '${source:Upstream-Version}' serf 2>/dev/null || serf version"
-        parts.append("Serf " + subprocess.check_output(["sh", "-c", command], text=True).splitlines()[0])
+        parts.append("Serf " + subprocess.check_output(["sh", "-c", command], text=True).split()[0].partition("~")[0])
     return ", ".join(parts)
 
 
