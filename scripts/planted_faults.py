@@ -62,8 +62,8 @@ FAULTS: Final = (
     Fault("new nodes are not probed", "node_table", "self._list.append(record)\n", "pass\n"),
     Fault("no node is ever isolated", "local_node", "ISOLATED_AFTER: Final = 2", "ISOLATED_AFTER: Final = 1 << 30"),
     Fault("each failed probe isolates", "local_node", "ISOLATED_AFTER: Final = 2", "ISOLATED_AFTER: Final = 1"),
-    Fault("confirmations do not count", "suspicions", "+= bool(self.accusers)", "+= 0"),
-    Fault("no confirmation is needed", "suspicions", "return self.longest\n", "return self.shortest\n"),
+    Fault("confirmations do not count", "suspicion", "+= bool(self.accusers)", "+= 0"),
+    Fault("no confirmation is needed", "suspicion", "return self.longest\n", "return self.shortest\n"),
     Fault(
         "suspicions are not broadcast",
         "membership",
@@ -142,7 +142,7 @@ FAULTS: Final = (
         "is None:\n            return",
     ),
     Fault(
-        "accusations do not wait for the fence", "context", "blame_until = min(blame_until, now)", "blame_until = now"
+        "accusations do not wait for the fence", "timers", "blame_until = min(blame_until, now)", "blame_until = now"
     ),
     Fault("a stop of the process is ignored", "swim", "context.timers.postpone_blame(postponed)", "pass"),
     Fault("the loss of the gossip process is ignored", "swim", "self.gossip.pause()", "pass"),

@@ -1,29 +1,36 @@
 """Packages import each other in one direction, and no modules import each other in a circle.
 
-Only `serfmp.system` uses what differs between systems.
+The core is pure, and only `serfmp.system` uses what differs between systems.
 """
 
 from __future__ import annotations
 
 import ast
+from collections.abc import Iterable
 from functools import cache
 from graphlib import CycleError, TopologicalSorter
 from pathlib import Path
 
 PACKAGE = Path(__file__).resolve().parent.parent / "serfmp"
+MODULES = {
+    ".".join(path.relative_to(PACKAGE.parent).with_suffix("").parts).removesuffix(".__init__"): path
+    for path in sorted(PACKAGE.rglob("*.py"))
+}
 
 BELOW = {
-    "cli": {"doctor", "sim", "render"},
+    "cli": {"doctor", "sim", "render", "handlers"},
     "doctor": {"agent", "client"},
     "render": {"client", "config"},
+    "handlers": {"client"},
     "agent": {"io", "events", "detector"},
-    "sim": {"detector"},
+    "sim": {"detector", "rollout"},
     "io": {"process"},
-    "events": {"process"},
+    "events": {"process", "rollout"},
     "detector": {"process"},
     "process": {"config"},
     "config": {"model", "system"},
-    "client": {"model", "system"},
+    "client": {"rollout", "system"},
+    "rollout": {"model"},
     "model": {"wire"},
     "wire": {"errors"},
     "system": {"errors"},
@@ -32,6 +39,41 @@ BELOW = {
 """Each package with those right below it. It may import them and everything below them. Modules such as
 `serfmp.escaping` belong to no package; all packages may import them, and they import only each other, `system` and
 `errors`."""
+
+MAY_HAVE_CIRCLES = {"serfmp.client", "serfmp.sim"}
+"""Packages whose modules may name each other's types: a client and its subscriptions, a cluster and its nodes."""
+
+PURE = {
+    "serfmp.model",
+    "serfmp.wire",
+    "serfmp.detector.core",
+    "serfmp.detector.swim",
+    "serfmp.detector.serf",
+    "serfmp.detector.values",
+    "serfmp.rollout",
+    "serfmp.events.lanes",
+}
+"""Code without sockets, files, clocks, threads and global random numbers. The same holds for all that it imports."""
+
+PURE_LIBRARIES = {
+    *("__future__", "abc", "collections", "contextlib", "copy", "dataclasses", "enum", "functools", "types", "typing"),
+    *("bisect", "difflib", "fractions", "heapq", "itertools", "math", "operator", "random.Random", "statistics"),
+    *("fnmatch", "ipaddress", "re", "re2", "shlex", "string", "unicodedata", "urllib.parse"),
+    *("base64", "binascii", "cryptography", "hashlib", "json", "msgpack", "msgspec", "struct", "zlib"),
+}
+IMPURE_BUILTINS = {"open", "print", "input", "eval", "exec", "__import__"}
+
+PURE_EXCEPTIONS = {
+    # A nonce must never repeat, so its randomness cannot be passed in.
+    "serfmp.wire.crypto": {"os.urandom"},
+    # Only for the error about a package that is not installed.
+    "serfmp.errors": {"sys.executable", "importlib.util"},
+    # Constants, for the text of a command and of a result.
+    "serfmp.events.results": {"signal.strsignal"},
+    "serfmp.model.handler_specs": {"sys.executable"},
+    # Checks the `cwd` of a handler while the configuration is read.
+    "serfmp.model.run_policy": {"os.path"},
+}
 
 SYSTEM_MODULES = {"ctypes", "fcntl", "grp", "pwd", "resource", "setproctitle", "termios"}
 SYSTEM_NAMES = {"sys.platform", "os.fork", "os.pipe2", "os.memfd_create", "os.eventfd", "select.epoll"}
@@ -60,30 +102,42 @@ def find_system_uses(path: Path) -> set[str]:
     return found & {"procfs", *SYSTEM_MODULES, *SYSTEM_NAMES, *MISSING_IN_SOME_BUILDS}
 
 
-def find_imports(path: Path, modules: dict[str, Path]) -> set[str]:
-    """Return our modules that a file imports anywhere, except for type annotations only."""
+def find_imports(path: Path) -> set[str]:
+    """Return all that a file imports anywhere, also for types: `a.b` for `import a.b` and for `from a import b`."""
     found: set[str] = set()
-    waiting: list[ast.AST] = [ast.parse(path.read_text())]
-    while waiting:
-        for node in ast.iter_child_nodes(waiting.pop()):
-            if isinstance(node, ast.If) and ast.unparse(node.test) == "TYPE_CHECKING":
-                continue
-            if isinstance(node, ast.Import):
-                found |= {alias.name for alias in node.names}
-            elif isinstance(node, ast.ImportFrom) and node.module:
-                names = {f"{node.module}.{alias.name}" for alias in node.names}
-                found |= {name if name in modules else node.module for name in names}
-            waiting.append(node)
-    return {name for name in found if name in modules}
+    for node in ast.walk(ast.parse(path.read_text())):
+        match node:
+            case ast.Import(names):
+                found |= {alias.name for alias in names}
+            case ast.ImportFrom(module, names, level):
+                assert not level, f"{path} has a relative import"
+                found |= {f"{module}.{alias.name}" for alias in names}
+    return found
 
 
 @cache
 def import_graph() -> dict[str, set[str]]:
-    """Return each module with the modules that it imports."""
-    paths = sorted(PACKAGE.rglob("*.py"))
-    modules = {".".join(path.relative_to(PACKAGE.parent).with_suffix("").parts): path for path in paths}
-    modules = {name.removesuffix(".__init__"): path for name, path in modules.items()}
-    return {name: find_imports(path, modules) - {name} for name, path in modules.items()}
+    """Return each of our modules with those of our modules that it imports."""
+    return {
+        module: {name if name in MODULES else name.rpartition(".")[0] for name in find_imports(path)}
+        & MODULES.keys() - {module}
+        for module, path in MODULES.items()
+    }
+
+
+def is_within(name: str, parents: Iterable[str]) -> bool:
+    return any(name == parent or name.startswith(f"{parent}.") for parent in parents)
+
+
+def find_impurities(module: str) -> set[str]:
+    """Return the imports and built-in functions of a module that are not known to be pure."""
+    tree = ast.parse(MODULES[module].read_text())
+    used = {name for name in find_imports(MODULES[module]) if not is_within(name, {"serfmp"})}
+    # Of a module such as `sys`, only the attributes that are used count.
+    attributes = {ast.unparse(node) for node in ast.walk(tree) if isinstance(node, ast.Attribute)}
+    used = {part for name in used for part in [a for a in attributes if is_within(a, {name})] or [name]}
+    used |= {ast.unparse(node.func) for node in ast.walk(tree) if isinstance(node, ast.Call)} & IMPURE_BUILTINS
+    return {name for name in used if not is_within(name, PURE_LIBRARIES | PURE_EXCEPTIONS.get(module, set()))}
 
 
 def package_of(module: str) -> str:
@@ -100,6 +154,7 @@ def is_allowed(importer: str, imported: str) -> bool:
 
 
 def test_packages_import_only_packages_below_them() -> None:
+    assert {path.parent.name for path in PACKAGE.glob("*/__init__.py")} <= BELOW.keys()
     violations = {
         f"{module} -> {imported}"
         for module, all_imported in import_graph().items()
@@ -110,14 +165,38 @@ def test_packages_import_only_packages_below_them() -> None:
 
 
 def test_no_modules_import_each_other_in_a_circle() -> None:
+    graph = {module: others for module, others in import_graph().items() if not is_within(module, MAY_HAVE_CIRCLES)}
     try:
-        TopologicalSorter(import_graph()).prepare()
+        TopologicalSorter(graph).prepare()
     except CycleError as error:
         raise AssertionError(" -> ".join(error.args[1])) from None
 
 
+def test_pure_modules_import_only_what_is_pure() -> None:
+    reached = {module: module for module in MODULES if is_within(module, PURE)}
+    waiting = list(reached)
+    while waiting:
+        module = waiting.pop(0)
+        # Importing a module runs its package, too.
+        for other in {*import_graph()[module], module.rpartition(".")[0] or module} - reached.keys():
+            reached[other] = f"{reached[module]} -> {other}"
+            waiting.append(other)
+    assert {way: found for module, way in reached.items() if (found := find_impurities(module))} == {}
+
+
+def test_swim_knows_nothing_of_serf() -> None:
+    swim = [module for module in MODULES if is_within(module, {"serfmp.detector.swim"})]
+    assert [other for module in swim for other in import_graph()[module] if "detector.serf" in other] == []
+
+
+def test_the_harness_does_not_import_scripts() -> None:
+    """Scripts may import the harness. Only the test of a script imports that script."""
+    shared = [path for path in (PACKAGE.parent / "tests").rglob("*.py") if not path.name.startswith("test_")]
+    assert [path for path in shared if any(is_within(name, {"scripts"}) for name in find_imports(path))] == []
+
+
 def test_only_the_system_package_uses_what_differs_between_systems() -> None:
-    paths = {str(path.relative_to(PACKAGE)): path for path in PACKAGE.rglob("*.py") if path.parent.name != "system"}
+    paths = {str(path.relative_to(PACKAGE)): path for name, path in MODULES.items() if package_of(name) != "system"}
     uses = {name: find_system_uses(path) - EXCEPTIONS.get(name, set()) for name, path in paths.items()}
     assert {name: used for name, used in uses.items() if used} == {}
 

@@ -1,6 +1,9 @@
-"""Rules of the project that no linter knows: packages, locks, sleeps."""
+"""Rules of the project that no linter knows (packages, locks, sleeps), and the programs for developers."""
 
+import os
 import re
+import subprocess
+import sys
 import tomllib
 from pathlib import Path
 
@@ -62,3 +65,24 @@ def test_the_locks_hold_exact_versions_of_all_that_the_project_asks_for() -> Non
 @pytest.mark.parametrize("script", ["scripts/serfmp", "scripts/test", "scripts/setup", "scripts/lock", ".ci/run"])
 def test_the_scripts_can_be_run(script: str) -> None:
     assert (ROOT / script).stat().st_mode & 0o111 == 0o111
+
+
+def run(*command: str, **variables: str) -> subprocess.CompletedProcess[str]:
+    return subprocess.run(command, cwd=ROOT, env=os.environ | variables, capture_output=True, text=True, check=False)
+
+
+def test_under_ci_a_missing_serf_fails_the_run(tmp_path: Path) -> None:
+    command = (sys.executable, "-m", "pytest", "-p", "no:cacheprovider", "tests/interop/test_reaping.py")
+    skipped, failed = (run(*command, PATH=str(tmp_path), CI=value) for value in ("", "true"))
+    assert (skipped.returncode, "SKIPPED" in skipped.stdout) == (0, True)
+    assert (failed.returncode, "apt-get install serf" in failed.stderr) == (pytest.ExitCode.USAGE_ERROR, True)
+
+
+def test_the_simulator_runs_a_seed() -> None:
+    done = run("scripts/simulate", "-seed", "1", "-nodes", "3")
+    assert (done.returncode, done.stderr, bool(done.stdout)) == (0, "", True)
+
+
+def test_the_simulator_notices_a_planted_fault() -> None:
+    done = run(sys.executable, "-m", "scripts.planted_faults", "-survivors", "0", "2")
+    assert (done.returncode, done.stdout.splitlines()[-1]) == (0, "0 of 1 faults survive")
