@@ -18,10 +18,9 @@ from typing import TYPE_CHECKING, Annotated, Final, Protocol
 
 from serfmp.bound import Bound
 from serfmp.errors import system_error_text
-from serfmp.io.rpc.client_queries import AnswerableQueries
 from serfmp.io.rpc.encoding import encode_answer, encode_header
 from serfmp.io.rpc.request_reader import VALUE_LIMIT, ClientRequest, RequestReader
-from serfmp.io.rpc.subscriptions import EventStream, LogMonitor, RecordQueue
+from serfmp.io.rpc.subscriptions import AnswerableQueries, EventStream, LogMonitor, RecordQueue
 from serfmp.process.loop import ERROR, READ, WRITE
 from serfmp.wire.errors import WireError
 

@@ -1,29 +1,24 @@
-"""Queries of RPC clients: those that they send, and those that they may respond to.
+"""The queries that RPC clients have sent.
 
-The records of a sent query have the sequence number of its request: acks, responses, and at the end `done`. A node
+The records of a query have the sequence number of its request: acks, responses, and at the end `done`. A node
 counts once for each, even if a restarted detector reports it again. If the detector never reports the end, this process
 sends `done`, `GRACE` after the query's timeout.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import TYPE_CHECKING, Final
 
-from serfmp.bound import Bound
 from serfmp.io.rpc.encoding import encode_query_record
 from serfmp.io.rpc.subscriptions import RecordQueue
 
 if TYPE_CHECKING:
     from serfmp.io.rpc.client_connection import Connection
-    from serfmp.model.events import QueryReceived
     from serfmp.process import frames
     from serfmp.process.loop import Loop, Timer
 
 GRACE: Final = 5.0
 """Seconds after a query's timeout within which the detector must report its end."""
-
-ANSWERABLE: Final[Annotated[int, Bound("the oldest is forgotten")]] = 1024
-"""Maximum number of received queries that a client can answer."""
 
 
 class _SentQuery(RecordQueue):
@@ -72,26 +67,3 @@ class ClientQueries:
             if query.client.open:
                 query.client.add_record(query, encode_query_record("done", "", b""), "query end")
                 query.ended = True
-
-
-class AnswerableQueries:
-    """The received queries of one connection. Their IDs count from 1, and are valid until the query's deadline."""
-
-    __slots__ = ("_last", "_queries")
-
-    def __init__(self) -> None:
-        self._last = 0
-        self._queries: dict[int, QueryReceived] = {}
-
-    def add(self, query: QueryReceived) -> int:
-        """Add a query and return its ID."""
-        self._last += 1
-        if len(self._queries) >= ANSWERABLE:
-            del self._queries[next(iter(self._queries))]
-        self._queries[self._last] = query
-        return self._last
-
-    def find(self, id: int, now: float) -> QueryReceived | None:
-        """Return the query with this ID if its deadline has not passed."""
-        query = self._queries.get(id)
-        return query if query is not None and now <= query.deadline else None

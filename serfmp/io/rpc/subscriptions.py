@@ -23,7 +23,7 @@ from serfmp.process.packing import pack
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
-    from serfmp.model.events import Event
+    from serfmp.model.events import Event, QueryReceived
     from serfmp.process.child import Child
 
 QUEUE_LIMIT: Final[
@@ -42,6 +42,9 @@ MONITOR_LIMIT: Final[
     ]
 ] = RING_LINES + QUEUE_LIMIT
 """Maximum number of log lines queued for a monitor; all monitors share the encoded lines."""
+
+ANSWERABLE: Final[Annotated[int, Bound("the oldest is forgotten")]] = 1024
+"""Maximum number of received queries that a client can answer."""
 
 
 def parse_filters(text: str) -> tuple[Pattern, ...] | None:
@@ -94,6 +97,29 @@ class EventStream(RecordQueue):
             if item.matches(event):
                 return True
         return False
+
+
+class AnswerableQueries:
+    """The received queries of one connection. Their IDs count from 1, and are valid until the query's deadline."""
+
+    __slots__ = ("_last", "_queries")
+
+    def __init__(self) -> None:
+        self._last = 0
+        self._queries: dict[int, QueryReceived] = {}
+
+    def add(self, query: QueryReceived) -> int:
+        """Add a query and return its ID."""
+        self._last += 1
+        if len(self._queries) >= ANSWERABLE:
+            del self._queries[next(iter(self._queries))]
+        self._queries[self._last] = query
+        return self._last
+
+    def find(self, id: int, now: float) -> QueryReceived | None:
+        """Return the query with this ID if its deadline has not passed."""
+        query = self._queries.get(id)
+        return query if query is not None and now <= query.deadline else None
 
 
 def encode_line(line: LogLine) -> bytes:
