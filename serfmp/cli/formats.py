@@ -16,14 +16,14 @@ import re
 import shutil
 import sys
 from collections.abc import Collection, Mapping, Sequence
-from typing import TYPE_CHECKING, Final
+from typing import Final, TypeAlias
 
 from rich.cells import cell_len, set_cell_size
 
 from serfmp.escaping import json_text, visible
 
-if TYPE_CHECKING:
-    from serfmp.cli.output import Plain
+Plain: TypeAlias = bool | int | float | str | bytes | Sequence["Plain"] | Mapping[str, "Plain"] | None
+"""A value that a command prints: a cell of a table, or JSON after `with_text`."""
 
 _GAP: Final = "  "
 WHOLE: Final = frozenset({"name", "node", "address", "status", "pid", "key", "time"})

@@ -11,16 +11,15 @@ import os
 import re
 import sys
 import time
-from typing import TYPE_CHECKING, Final, TypeAlias
+from typing import TYPE_CHECKING, Final
 
 from serfmp.errors import UserError
 from serfmp.escaping import json_text
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
+    from collections.abc import Iterable, Sequence
 
-    Plain: TypeAlias = bool | int | float | str | bytes | Sequence["Plain"] | Mapping[str, "Plain"] | None
-    """A value that a command prints: a cell of a table, or JSON after `with_text`."""
+    from serfmp.cli.formats import Plain as Plain  # noqa: PLC0414  commands need it without that module
 
 _JSON_ESCAPE: Final = r"\\(u[0-9a-f]{4}|.)"
 _JSON_LONG: Final = {"b": "\\u0008", "f": "\\u000c"}
