@@ -1,7 +1,7 @@
 """The README and the pages that are walks work from top to bottom, as written, and print what they show.
 
-They run in a copy of the checkout and in a network namespace, because they use fixed ports. A command whose output is shown
-runs again until it prints that, as a reader would wait and try again. `…` in the output stands for any text.
+They run in a copy of the checkout and in a network namespace, because they use fixed ports. A command whose output is
+shown runs again until it prints that, as a reader would try again. `…` in the output stands for any text.
 """
 
 import os
@@ -9,7 +9,6 @@ import re
 import shutil
 import subprocess
 import tempfile
-from pathlib import Path
 
 import pytest
 
@@ -24,7 +23,7 @@ ISOLATED = [
     "--kill-child",
     "--mount-proc",
 ]
-NETWORK = "ip link set lo up && ip link add lan type veth peer name far && ip addr add 10.0.0.1/24 dev lan && ip link set lan up"
+NETWORK = "ip link add lan up type veth peer name far && ip addr add 10.0.0.1/24 dev lan && ip link set far up"
 END = "end of the commands"
 
 
@@ -34,7 +33,7 @@ class Terminal:
     def __init__(self, directory, runtime):
         environment = {name: value for name, value in os.environ.items() if not name.startswith("SERF_")}
         self.process = subprocess.Popen(
-            [*ISOLATED, "sh", "-c", f"PATH=$PATH:/usr/sbin; {NETWORK} && ip link set far up && exec bash"],
+            [*ISOLATED, "sh", "-c", f"PATH=$PATH:/usr/sbin; {NETWORK} && ip link set lo up && exec bash"],
             cwd=directory,
             env=environment | {"RUNTIME_DIRECTORY": runtime, "PATH": f"{directory}/scripts:{os.environ['PATH']}"},
             stdin=subprocess.PIPE,

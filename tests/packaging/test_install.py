@@ -32,7 +32,7 @@ def test_a_way_installs_and_removes_the_command(tmp_path, tool, install, program
     def run(command, directory=ROOT):
         return subprocess.run(
             command, shell=True, cwd=directory, env=environment, capture_output=True, text=True, check=False
-        )  # noqa: S602
+        )
 
     if "git" in tool and run("git rev-parse HEAD").returncode:
         pytest.skip("this is no git checkout")
