@@ -10,6 +10,7 @@ import msgspec
 
 from serfmp.model.members import Member
 from serfmp.model.questions import Body
+from serfmp.model.values import ValueEntry
 
 
 class EventKind(IntEnum):
@@ -22,6 +23,7 @@ class EventKind(IntEnum):
     MEMBER_REAP = 4
     USER = 5
     QUERY = 6
+    VALUE = 7
 
     @cached_property
     def label(self) -> str:
@@ -74,6 +76,31 @@ class QueryReceived(msgspec.Struct, frozen=True, array_like=True, tag="query-eve
 
 
 Event = MemberEvent | UserEventReceived | QueryReceived
+
+
+class ValueChanged(msgspec.Struct, frozen=True, array_like=True, tag="value-event"):
+    """A write of a retained value that a handler has not handled.
+
+    Values are state, so this is no `Event` of the detector: a worker makes it from its copy of the table.
+    """
+
+    entry: ValueEntry
+    sequence: int = 0
+
+    @property
+    def kind(self) -> EventKind:
+        """Always VALUE."""
+        return EventKind.VALUE
+
+    @property
+    def name(self) -> str:
+        """The key."""
+        return self.entry.key
+
+    @property
+    def payload(self) -> bytes:
+        """The value; empty if the key is deleted."""
+        return self.entry.value or b""
 
 
 class HandlersChanged(msgspec.Struct, frozen=True, array_like=True, tag="handlers-changed"):

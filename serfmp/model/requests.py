@@ -3,9 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import TypedDict
+from typing import Annotated, Final, TypedDict
 
+from serfmp.bound import Bound
+from serfmp.model.owned_tags import OfferedService
 from serfmp.model.questions import Body, Question
+
+LONG_RESPONSE_LIMIT: Final[Annotated[int, Bound("the response is refused", process="detector")]] = 64 * 1024
+"""Maximum number of bytes of the payload of a response that is sent by TCP."""
 
 RequestId = tuple[str, int, int]
 """Name and generation of the process that sent a request, and its number. Unique for the life of the agent."""
@@ -83,6 +88,8 @@ class RespondRequest(Question[None], frozen=True, tag="respond"):
     ltime: int
     id: int
     payload: bytes
+    limit: int = 0
+    """Bytes of payload up to which a response above `query_response_size_limit` is sent by TCP."""
 
 
 class FailureRequest(Question[None], frozen=True, tag="failure"):
@@ -99,11 +106,57 @@ class CoordinateRequest(Question[tuple[list[float], float, float, float]], froze
     node: str
 
 
+class RoundTripsRequest(Question[list[float | None]], frozen=True, tag="round-trips"):
+    """Return the estimated round trip to each node in seconds, or None if its coordinate is unknown."""
+
+    nodes: tuple[str, ...]
+
+
 class TagsRequest(Question[None], frozen=True, tag="tags"):
     """Delete, then set tags of the local node. The answer follows the broadcast."""
 
     set: Mapping[str, str]
     delete: tuple[str, ...]
+    services: tuple[OfferedService, ...] | None = None
+    """The services after a reload. They change together with the tags, because both share the room."""
+
+
+class HealthRequest(Question[None], frozen=True, tag="health"):
+    """Report results of checks. Services that are not named stay as they are."""
+
+    passing: tuple[str, ...]
+    failing: tuple[str, ...]
+    lease: float
+    """Seconds after which the services in `passing` go down, unless another request names them."""
+
+
+class DrainRequest(Question[None], frozen=True, tag="drain"):
+    """Begin or end the drain of an owner. The operator, whose `owner` is empty, ends all drains.
+
+    The answer comes when the tags are announced and the drain is stored.
+    """
+
+    drain: bool
+    reason: str = ""
+    owner: str = ""
+
+
+class SetValueRequest(Question[int], frozen=True, tag="set-value"):
+    """Write a retained value, or delete it with None. The answer is its version, and comes when it is on the disk."""
+
+    key: str
+    value: bytes | None
+
+
+class AwaitValueRequest(Question[list[str]], frozen=True, tag="await-value"):
+    """Wait until all living members with orchestration have stored this version of a key, or a higher one.
+
+    The answer names those that have not confirmed it after `timeout` seconds.
+    """
+
+    key: str
+    version: int
+    timeout: float
 
 
 class AddressRequest(Question[None], frozen=True, tag="address"):
@@ -144,4 +197,9 @@ Request = (
     | HandlersRequest
     | KeysRequest
     | CoordinateRequest
+    | RoundTripsRequest
+    | HealthRequest
+    | DrainRequest
+    | SetValueRequest
+    | AwaitValueRequest
 )
