@@ -7,10 +7,12 @@ requester repeats the request, and nothing is sent twice.
 from __future__ import annotations
 
 from collections import OrderedDict
+from typing import TYPE_CHECKING
 
 from msgspec import structs
 
 from serfmp.detector.effects import Answer
+from serfmp.detector.serf.announced_tags import AnnouncedTags
 from serfmp.detector.serf.layer import Serf
 from serfmp.detector.serf.leaving import Leaving
 from serfmp.detector.serf.local_tags import LocalTags
@@ -20,11 +22,14 @@ from serfmp.errors import UserError
 from serfmp.model.members import Lifecycle
 from serfmp.model.requests import (
     AddressRequest,
+    AwaitValueRequest,
     CoordinateRequest,
+    DrainRequest,
     EventRequest,
     FailureRequest,
     ForceLeaveRequest,
     HandlersRequest,
+    HealthRequest,
     JoinRequest,
     KeysRequest,
     LeaveRequest,
@@ -33,24 +38,39 @@ from serfmp.model.requests import (
     Request,
     RequestId,
     RespondRequest,
+    RoundTripsRequest,
+    SetValueRequest,
     TagsRequest,
     WhyRequest,
 )
+from serfmp.model.values import NEEDS_ORCHESTRATION
+
+if TYPE_CHECKING:
+    from serfmp.detector.values.retained import RetainedValues
 
 
 class ClientRequests:
     """The requests to one core. Each gets an `Answer`, now or later."""
 
-    __slots__ = ("_carried_out", "_context", "_leaving", "_local_tags", "_serf", "_swim")
+    __slots__ = ("_carried_out", "_context", "_leaving", "_local_tags", "_serf", "_swim", "_tags", "_values")
 
     def __init__(
-        self, context: Context, swim: Swim, serf: Serf, leaving: Leaving, carried_out: dict[RequestId, bool]
+        self,
+        context: Context,
+        swim: Swim,
+        serf: Serf,
+        leaving: Leaving,
+        tags: AnnouncedTags,
+        values: RetainedValues | None,
+        carried_out: dict[RequestId, bool],
     ) -> None:
         self._context = context
         self._swim = swim
         self._serf = serf
         self._leaving = leaving
-        self._local_tags = LocalTags(context, swim, serf)
+        self._local_tags = LocalTags(context, tags, serf)
+        self._tags = tags
+        self._values = values
         # Finding the oldest key of a plain dictionary takes longer the more keys were removed before it.
         self._carried_out = OrderedDict(carried_out)
 
@@ -72,14 +92,21 @@ class ClientRequests:
                 self._leaving.request(id)
             case ForceLeaveRequest(node, prune):
                 self._leaving.force(id, node, prune)
-            case RespondRequest(ltime, query_id, payload):
-                serf.received_queries.respond(ltime, query_id, payload)
+            case RespondRequest(ltime, query_id, payload, limit):
+                serf.received_queries.respond(ltime, query_id, payload, limit)
                 self._answer(id)
             case FailureRequest(ltime, query_id, reason):
                 serf.received_queries.report_failure(ltime, query_id, reason)
                 self._answer(id)
-            case TagsRequest(changed, deleted):
-                self._local_tags.request(id, changed, deleted)
+            case TagsRequest():
+                self._local_tags.request(id, request)
+            case HealthRequest():
+                self._tags.report_health(request)
+                self._answer(id)
+            case DrainRequest():
+                self._tags.request_drain(id, request)
+            case SetValueRequest() | AwaitValueRequest():
+                self._require_values().request(id, request)
             case AddressRequest(address):
                 self._context.config = structs.replace(self._context.config, address=address)
                 self._swim.membership.move()
@@ -87,14 +114,26 @@ class ClientRequests:
             case HandlersRequest(handlers):
                 serf.outbox.change_handlers(handlers)
                 self._answer(id)
-            case CoordinateRequest(node):
-                found = serf.coordinates.get(node)
-                self._answer(id, None if found is None else [*structs.astuple(found)])
             case KeysRequest():
                 serf.key_manager.request(id, request)
+            case _:
+                self._answer(id, self._look_up(request))
+
+    def _look_up(self, request: CoordinateRequest | RoundTripsRequest | WhyRequest) -> Plain:
+        coordinates = self._serf.coordinates
+        match request:
+            case CoordinateRequest(node):
+                found = coordinates.get(node)
+                return None if found is None else [*structs.astuple(found)]
+            case RoundTripsRequest(nodes):
+                return [coordinates.round_trip(node) for node in nodes]
             case WhyRequest(node):
-                history = self._context.histories.of(node or self._context.config.node)
-                self._answer(id, [entry.plain() for entry in history])
+                return [entry.plain() for entry in self._context.histories.of(node or self._context.config.node)]
+
+    def _require_values(self) -> RetainedValues:
+        if self._values is None:
+            raise UserError(NEEDS_ORCHESTRATION)
+        return self._values
 
     def _answer(self, id: RequestId, value: Plain = None, error: str = "") -> None:
         self._context.effects.append(Answer(id, value, error))

@@ -12,29 +12,38 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from random import Random
+from typing import TYPE_CHECKING
 
+from msgspec import Struct
 from msgspec.structs import astuple
 
 from serfmp.detector.client_requests import ClientRequests
-from serfmp.detector.effects import Effect, Endpoint, LifecycleChanged, Samples, StoreKeys, StoreTags
+from serfmp.detector.effects import Effect, Endpoint, LifecycleChanged, Samples, StoreKeys, StoreState, StoreTags
 from serfmp.detector.records import Changes, Recovered
+from serfmp.detector.serf.announced_tags import AnnouncedTags
 from serfmp.detector.serf.failed_members import FailedMembers
 from serfmp.detector.serf.layer import Serf
 from serfmp.detector.serf.leaving import Leaving
 from serfmp.detector.serf.reaping import Reaping, Rejoining
+from serfmp.detector.stored_state import DRAINS_FILE, VALUES_FILE
 from serfmp.detector.swim.context import Context
 from serfmp.detector.swim.gossip import Gossip
 from serfmp.detector.swim.swim import RESYNC_PARTNERS, Swim
 from serfmp.model.core_config import CoreConfig
 from serfmp.model.events import Event, HandlersChanged
 from serfmp.model.members import Lifecycle, Member, MemberStatus
+from serfmp.model.owned_tags import DRAINS_TABLE
 from serfmp.model.requests import Request, RequestId
+from serfmp.model.values import VALUES_TABLE
 from serfmp.plurals import counted
 from serfmp.wire.messages import Message
 from serfmp.wire.msgpack_raw import Buffer
 from serfmp.wire.snapshot import SnapshotState
+
+if TYPE_CHECKING:
+    from serfmp.detector.values.retained import RetainedValues
 
 RESYNC_AFTER = 1.0
 """Duration of a stop of this process, in seconds, after which it exchanges state with other members at once."""
@@ -53,10 +62,12 @@ class Core:
         found: SnapshotState | None = None,
         stopwatch: Callable[[], float] = lambda: 0.0,
         wall_clock: Callable[[], float] | None = None,
+        files: Mapping[str, bytes] | None = None,
     ) -> None:
         """Start from the state `recovered` of a killed detector, or `found` in the snapshot of an earlier agent.
 
-        `stopwatch` is a clock for metrics alone. `wall_clock`: see `Context`.
+        `files` has the files that such an agent left in `state_dir`, by name. `stopwatch` is a clock for metrics alone.
+        `wall_clock`: see `Context`.
         """
         self._context = Context(config, rng, now, generation, stopwatch, wall_clock)
         gossip = Gossip(self._context)
@@ -70,7 +81,17 @@ class Core:
         Reaping(self._context, self._swim, self._serf, saved.lost, known)
         FailedMembers(self._context, self._swim, self._serf)
         Rejoining(self._context, self._swim, self._serf, known)
-        self._requests = ClientRequests(self._context, self._swim, self._serf, self._leaving, saved.answered)
+        files = files or {}
+        self._tags = AnnouncedTags(self._context, self._swim, saved, files.get(DRAINS_FILE))
+        self._swim.local.meta = self._tags.encode()
+        self._values: RetainedValues | None = None
+        if config.orchestration:
+            from serfmp.detector.values import retained  # other agents do not load it
+
+            self._values = retained.RetainedValues(self._context, gossip, self._serf, saved, files.get(VALUES_FILE))
+        self._requests = ClientRequests(
+            self._context, self._swim, self._serf, self._leaving, self._tags, self._values, saved.answered
+        )
         self._saved_clocks = (0, 0, 0)
         self._resyncs = False
         """Whether to exchange state as soon as gossip is connected."""
@@ -157,7 +178,7 @@ class Core:
         self._enter(now)
         self._swim.prober.port_unreachable(destination)
 
-    def file_stored(self, effect: StoreKeys | StoreTags, error: str, now: float) -> None:
+    def file_stored(self, effect: StoreKeys | StoreTags | StoreState, error: str, now: float) -> None:
         """Handle the end of an effect that writes a file. `error` is empty if it was written."""
         self._enter(now)
         effect.stored(error)
@@ -288,6 +309,12 @@ class Core:
         """Iterate over the member table, with the local node. It may change meanwhile: each member is as it is then."""
         return self._serf.members.views()
 
+    def table(self, name: str) -> Mapping[str, Struct]:
+        """Return the rows of a named table by key. `RowChanged` effects follow its changes."""
+        values = {} if self._values is None else self._values.map.entries
+        tables: dict[str, Mapping[str, Struct]] = {DRAINS_TABLE: self._tags.drains, VALUES_TABLE: values}
+        return tables[name]
+
     @property
     def _is_joining(self) -> bool:
         """Whether the node expects a cluster, but has not exchanged state with it. Members may be missing then."""
@@ -297,6 +324,7 @@ class Core:
         """Return the statistics that the RPC command `stats` shows under `serf`."""
         serf = self._serf
         _, intents, queries, events = self._swim.gossip.queues
+        reasons = [drain.reason for drain in self._tags.drains.values()]
         return {
             "members": str(serf.members.size()),
             "failed": str(serf.members.counts[MemberStatus.FAILED]),
@@ -311,6 +339,8 @@ class Core:
             **({"coordinate_resets": str(serf.coordinates.resets)} if serf.coordinates.enabled else {}),
             "encrypted": "true" if self._context.config.keys else "false",
             **({"joining": "true"} if self._is_joining else {}),
+            **({"drain": "; ".join(filter(None, reasons))} if reasons else {}),
+            **({} if self._values is None else self._values.stats()),
         }
 
     def queues(self) -> list[tuple[str, int, int]]:

@@ -87,6 +87,20 @@ class MemberForgotten(msgspec.Struct, frozen=True):
     name: str
 
 
+class RowChanged(msgspec.Struct, frozen=True):
+    """Update a row in the copies of a named table (`Core.table`), or remove it with None."""
+
+    table: str
+    key: str
+    row: msgspec.Struct | None
+
+
+class TagsChanged(msgspec.Struct, frozen=True):
+    """Report the operator's tags of the local node, without the owned ones."""
+
+    tags: Mapping[str, str]
+
+
 class LifecycleChanged(msgspec.Struct, frozen=True):
     """Report the new state of the local node."""
 
@@ -119,6 +133,18 @@ class StoreTags(msgspec.Struct, frozen=True):
 
     tags: Mapping[str, str]
     stored: Callable[[str], None]
+
+
+class StoreState(msgspec.Struct, frozen=True):
+    """Replace the file with this name in `state_dir`, and sync it. Answered by `core.file_stored`."""
+
+    name: str
+    content: bytes
+    stored: Callable[[str], None]
+
+    def __repr__(self) -> str:
+        """Leave out the content."""
+        return f"{type(self).__name__}({self.name!r}, {len(self.content)} bytes)"
 
 
 class KeysChanged(msgspec.Struct, frozen=True):
@@ -190,6 +216,9 @@ Effect = (
     | QueryProgress
     | StoreKeys
     | StoreTags
+    | StoreState
+    | RowChanged
+    | TagsChanged
     | KeysChanged
     | Log
     | Count

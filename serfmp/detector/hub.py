@@ -2,12 +2,12 @@
 
 Theory of operation
 
-A consumer subscribes with what it wants: the member table, events that match a filter, or both. From then on it gets
-one ordered stream. The hub knows no kinds of consumers, only their subscriptions.
+A consumer subscribes with what it wants: the member table, named tables such as the retained values, and events that
+match a filter. From then on it gets one ordered stream. The hub knows no kinds of consumers.
 
 The stream carries three kinds of output. They differ in what a consumer that has missed some needs:
 
-* Rows are state. Only the latest row of each member matters, so rows of one iteration replace each other, and none are
+* Rows are state. Only the latest row of each key matters, so rows of one iteration replace each other, and none are
   kept for a consumer that is away. It gets a snapshot when it returns.
 * Events are history, and each must arrive once. They stay in the core's outbox, which survives the detector, until
   all consumers have acknowledged them. The hub only has a position in the outbox for each consumer. Events that do not
@@ -39,15 +39,16 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterator
-from itertools import islice
-from typing import TYPE_CHECKING, Annotated, Final
+from itertools import islice, starmap
+from typing import TYPE_CHECKING, Annotated, Final, TypeVar
 
 import msgspec
 import zmq
 
 from serfmp.bound import Bound
 from serfmp.detector.guarded_request import pass_request
-from serfmp.model.events import Event, HandlersChanged, MemberEvent
+from serfmp.model.events import Event, HandlersChanged, MemberEvent, QueryReceived
+from serfmp.model.owned_tags import ORCHESTRATION_QUERIES
 from serfmp.process import frames
 from serfmp.process.endpoints import CHANNEL_HWM, make_socket
 
@@ -59,6 +60,8 @@ if TYPE_CHECKING:
     from serfmp.process.child import Child
     from serfmp.process.loop import Timer
 
+    T = TypeVar("T")
+
 EVENT_WINDOW: Final[
     Annotated[int, Bound("the next ones stay in the outbox", memory="it * 2 * model.core_config:USER_EVENT_SIZE_CAP")]
 ] = 1024
@@ -67,7 +70,7 @@ EVENT_WINDOW: Final[
 EVENTS_PER_FRAME: Final = 64
 
 ROWS_PER_SLICE: Final = 256
-"""Member rows per slice of a snapshot; one slice is sent per loop iteration."""
+"""Rows per slice of a snapshot; one slice is sent per loop iteration."""
 
 RETRY_PERIOD: Final = 0.05
 """Seconds between a failed send and the attempt to resume."""
@@ -76,10 +79,7 @@ RETRY_PERIOD: Final = 0.05
 class _Consumer(msgspec.Struct):
     name: str
     generation: int
-    wants_members: bool
-    wants_reports: bool
-    interval: float
-    """Minimum seconds between messages that contain only events."""
+    wants: frames.Subscribe
     filter: frozenset[str]
     """See `is_wanted`."""
     may_delay: bool
@@ -94,10 +94,10 @@ class _Consumer(msgspec.Struct):
     """Sequence numbers of the events sent and not acknowledged."""
     live: bool = False
     """Whether the last send succeeded."""
-    snapshot: Iterator[frames.MemberRows] | None = None
-    """The rest of the member table, while it is being sent. All other frames wait for its end."""
-    before_events: dict[str, frames.Frame] = msgspec.field(default_factory=dict)
-    """The latest row of each changed member, by name, and the detector's state under an empty name."""
+    snapshot: Iterator[frames.Frame] | None = None
+    """The remaining slices of the tables, while they are being sent. All other frames wait for its end."""
+    before_events: dict[str | tuple[str, str], frames.Frame] = msgspec.field(default_factory=dict)
+    """The latest changed rows: by table and key, or by the name of the member. The detector's state has no name."""
     after_events: list[frames.Frame] = msgspec.field(default_factory=list)
     """Answers and query updates."""
     check_outbox: bool = False
@@ -119,8 +119,9 @@ class _Consumer(msgspec.Struct):
 class Hub:
     """The detector's connections to its consumers."""
 
-    def __init__(self, child: Child, core: Core) -> None:
+    def __init__(self, child: Child, core: Core, *, is_orchestrated: bool = False) -> None:
         self._child = child
+        self._is_orchestrated = is_orchestrated
         self._core = core
         self._consumers: dict[str, _Consumer] = {}
         self._state: frames.DetectorState | None = None
@@ -140,6 +141,12 @@ class Hub:
         """Remove a row from the consumers' copies of the member table."""
         self._publish(name, frames.MemberRemoved(name))
 
+    def publish(self, table: str, key: str, row: msgspec.Struct | None) -> None:
+        """Send a new or changed row of a named table, or remove it with None."""
+        for consumer in self._consumers.values():
+            if table in consumer.wants.tables and consumer.live:
+                consumer.before_events[table, key] = frames.TableRows(table, False, False, {key: row})
+
     def publish_state(self, state: frames.DetectorState) -> None:
         """Send the detector's lifecycle state and statistics."""
         self._state = state
@@ -147,7 +154,7 @@ class Hub:
 
     def _publish(self, name: str, frame: frames.Frame) -> None:
         for consumer in self._consumers.values():
-            if consumer.wants_members and consumer.live:
+            if consumer.wants.members and consumer.live:
                 consumer.before_events[name] = frame
 
     def publish_events(self, *, at_once: bool = False) -> None:
@@ -176,7 +183,7 @@ class Hub:
     def send_report(self, report: frames.Report) -> bool:
         """Send monitoring data to the consumer that wants it. Return False if it cannot receive it now."""
         for consumer in self._consumers.values():
-            if consumer.wants_reports and consumer.live and consumer.snapshot is None:
+            if consumer.wants.wants_reports and consumer.live and consumer.snapshot is None:
                 return self._try_to_send(consumer, frames.encode(report))
         return False
 
@@ -187,8 +194,9 @@ class Hub:
         is_sending = False
         for consumer in self._consumers.values():
             if consumer.snapshot is not None:
-                rows = next(consumer.snapshot)
-                if self._send(consumer, [rows]) and rows.last:
+                part = next(consumer.snapshot)
+                is_last = isinstance(part, frames.Events) or (isinstance(part, frames.MemberRows) and part.last)
+                if self._send(consumer, [part]) and is_last:
                     consumer.snapshot = None
                 is_sending |= consumer.snapshot is not None
         return is_sending
@@ -212,7 +220,7 @@ class Hub:
             consumer.before_events.clear()
             consumer.after_events.clear()
             if message:
-                consumer.next_events_at = now + consumer.interval
+                consumer.next_events_at = now + consumer.wants.interval
                 self._send(consumer, message)
 
     def _next_events(self, consumer: _Consumer) -> list[frames.Frame]:
@@ -223,7 +231,7 @@ class Hub:
             if len(in_flight) >= EVENT_WINDOW or consumer.last_change > consumer.last_filtered:
                 break
             consumer.last_examined = event.sequence
-            if is_wanted(event, consumer.filter):
+            if is_wanted(event, consumer.filter, self._is_orchestrated):
                 in_flight.append(event.sequence)
                 wanted.append(event)
                 if isinstance(event, HandlersChanged):
@@ -264,14 +272,21 @@ class Hub:
         consumer.before_events.clear()
         consumer.after_events = [frame for frame in consumer.after_events if isinstance(frame, frames.Response)]
         consumer.check_outbox = True
-        if not consumer.wants_members:
-            self._send(consumer, [frames.Events([])])  # shows the consumer that it is connected
-            return
-        # A row that changes before its slice is sent follows again after the snapshot.
-        consumer.snapshot = _slices(self._core.members())
-        if self._state is not None:
+        consumer.snapshot = self._take_snapshot(consumer.wants)
+        if self._state is not None and consumer.wants.members:
             consumer.before_events[""] = self._state
-        self.send_snapshots()
+        if self.send_snapshots():
+            self._child.loop.skip_wait()
+
+    def _take_snapshot(self, wants: frames.Subscribe) -> Iterator[frames.Frame]:
+        """Yield the named tables, then the members: a consumer that has these has everything."""
+        for table in wants.tables:
+            for first, last, rows in _slices(list(self._core.table(table).items())):
+                yield frames.TableRows(table, first, last, dict(rows))
+        if wants.members:
+            yield from starmap(frames.MemberRows, _slices(self._core.members()))
+        else:
+            yield frames.Events([])  # shows the consumer that it is connected
 
     # --- receiving ----------------------------------------------------------------------------------------------------
 
@@ -284,17 +299,7 @@ class Hub:
             consumer = self._consumers.get(name)
             if isinstance(frame, frames.Subscribe):
                 after = self._core.subscribe(name, frame.after)
-                events = frozenset(frame.events)
-                consumer = _Consumer(
-                    name,
-                    envelope.sender,
-                    frame.members,
-                    frame.wants_reports,
-                    frame.interval,
-                    events,
-                    frame.may_delay,
-                    after,
-                )
+                consumer = _Consumer(name, envelope.sender, frame, frozenset(frame.events), frame.may_delay, after)
                 self._consumers[name] = consumer
                 self._resume(consumer)
             elif consumer is not None and consumer.generation == envelope.sender:
@@ -328,13 +333,15 @@ class Hub:
                     consumer.after_events.append(frames.Response(number, None, error))
 
 
-def is_wanted(event: Event | HandlersChanged, patterns: frozenset[str]) -> bool:
+def is_wanted(event: Event | HandlersChanged, patterns: frozenset[str], is_orchestrated: bool = False) -> bool:
     """Return whether an event matches one of these patterns: `*`, a kind, `user:NAME` or `query:NAME`.
 
-    Only `handlers` matches a change of the handlers.
+    Only `handlers` matches a change of the handlers. With orchestration, only their own name matches its queries.
     """
     if isinstance(event, HandlersChanged):
         return "handlers" in patterns
+    if is_orchestrated and isinstance(event, QueryReceived) and event.name.startswith(ORCHESTRATION_QUERIES):
+        return f"query:{event.name}" in patterns
     if "*" in patterns:
         return True
     if not patterns:
@@ -343,13 +350,13 @@ def is_wanted(event: Event | HandlersChanged, patterns: frozenset[str]) -> bool:
     return label in patterns or (not isinstance(event, MemberEvent) and f"{label}:{event.name}" in patterns)
 
 
-def _slices(rows: Iterable[Member]) -> Iterator[frames.MemberRows]:
-    """Split the member table into frames; an empty table gives one empty frame."""
+def _slices(rows: Iterable[T]) -> Iterator[tuple[bool, bool, list[T]]]:
+    """Yield the slices of a table, each with whether it is the first and the last. An empty table has one slice."""
     rows = iter(rows)
     first, current = True, list(islice(rows, ROWS_PER_SLICE))
     while True:
         following = list(islice(rows, ROWS_PER_SLICE))
-        yield frames.MemberRows(first, not following, current)
+        yield first, not following, current
         if not following:
             return
         first, current = False, following

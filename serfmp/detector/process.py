@@ -20,6 +20,7 @@ import random
 import time
 from typing import TYPE_CHECKING, Any, Final
 
+from serfmp.config.features import offered_services
 from serfmp.config.keyring import update_keyring_file
 from serfmp.config.tags_file import tags_file_content
 from serfmp.config.timing import timing_profile
@@ -31,13 +32,17 @@ from serfmp.detector.host_monitor import HostMonitor
 from serfmp.detector.hub import Hub
 from serfmp.detector.records import Recovered
 from serfmp.detector.snapshot import SnapshotWriter
+from serfmp.detector.stored_state import DRAINS_FILE, VALUES_FILE
+from serfmp.errors import UserError
 from serfmp.model.core_config import CoreConfig
 from serfmp.model.events import MemberEvent, QueryReceived, UserEventReceived
+from serfmp.model.owned_tags import ORCHESTRATION_QUERIES
 from serfmp.paths import replace_file
 from serfmp.process import frames
 from serfmp.process.background import BackgroundThread
 from serfmp.process.loop import EARLY_TIMERS
 from serfmp.process.resources import map_large_blocks
+from serfmp.process.state_files import DamagedFileError, StateFile, read_state
 from serfmp.process.table import Table
 from serfmp.wire.address import is_public
 
@@ -58,6 +63,9 @@ FENCE_POLL: Final = 0.02
 WATCHFUL_WAIT: Final = 0.25
 """Longest wait, in seconds, during a probe or suspicion. A stop of the process within a wait would go unnoticed."""
 
+STATE_FORMAT: Final = 1
+"""Version of the content of the core's files in `state_dir`."""
+
 STATE_PERIOD: Final = 1.0
 """Seconds between reports of the core's statistics to the consumers."""
 
@@ -68,8 +76,6 @@ class Detector:
     def __init__(self, child: Child) -> None:
         self._child = child
         self._loop = child.loop
-        self._tags = dict(child.config.tags)
-        """Tags of the local node, as last sent to the supervisor."""
         self._state: frames.DetectorState | None = None
         self._table = Table(child.descriptors["journal"])
         saved = dict(self._table.items())
@@ -83,14 +89,16 @@ class Detector:
             self._snapshot.state if self._snapshot is not None and not saved else None,
             time.perf_counter,
             time.time,
+            None if saved else _read_state_files(child),
         )
+        self._files: dict[str, StateFile] = {}
         child.endpoints.remove_older(child.generation)
         self._disk = BackgroundThread(self._loop, "disk")
         self._host = HostMonitor(child, self._core)
         self._gossip = GossipChannel(child, self._core, self._host)
         # Before the hook of the hub, which sends what `_flush` publishes.
         self._loop.before_wait.append(self._flush)
-        self._hub = Hub(child, self._core)
+        self._hub = Hub(child, self._core, is_orchestrated=child.config.orchestration)
         self._actions = self._effect_actions()
         self._loop.after_input = self._after_input
         self._loop.next_deadline = self._next_deadline
@@ -182,7 +190,10 @@ class Detector:
             fx.CloseStream: lambda effect: gossip.send(frames.StreamClose(effect.stream)),
             fx.Resolve: lambda effect: gossip.send(frames.NameResolve(effect.token, effect.host, effect.port)),
             fx.Publish: self._publish,
-            fx.MemberChanged: self._publish_member,
+            fx.MemberChanged: lambda effect: hub.publish_member(effect.member),
+            fx.RowChanged: lambda effect: hub.publish(effect.table, effect.key, effect.row),
+            fx.TagsChanged: lambda effect: child.send_control(frames.Reconfigure({"tags": dict(effect.tags)})),
+            fx.StoreState: self._store_state,
             fx.MemberForgotten: lambda effect: hub.publish_removal(effect.name),
             fx.LifecycleChanged: self._change_lifecycle,
             fx.Answer: self._answer,
@@ -211,7 +222,8 @@ class Detector:
             case UserEventReceived():
                 self._child.log("INFO", "agent", f"Received event: user-event: {event.name}")
             case QueryReceived():
-                self._child.log("INFO", "agent", f"Received event: query: {event.name}")
+                is_internal = self._child.config.orchestration and event.name.startswith(ORCHESTRATION_QUERIES)
+                self._child.log("DEBUG" if is_internal else "INFO", "agent", f"Received event: query: {event.name}")
             case MemberEvent():
                 self._child.log("INFO", "agent", f"Received event: {event.kind.label}")
         self._hub.publish_events()
@@ -239,16 +251,32 @@ class Detector:
     def _store(self, effect: fx.StoreKeys | fx.StoreTags, write: Callable[[], None]) -> None:
         self._disk.submit(write, lambda _result, error: self._core.file_stored(effect, error, self._loop.clock()))
 
-    def _publish_member(self, effect: fx.MemberChanged) -> None:
-        member = effect.member
-        self._hub.publish_member(member)
-        if member.name == self._child.config.node and member.tags != self._tags:
-            self._tags = dict(member.tags)
-            self._child.send_control(frames.Reconfigure({"tags": self._tags}))
+    def _store_state(self, effect: fx.StoreState) -> None:
+        if effect.name not in self._files:
+            self._files[effect.name] = StateFile(self._child, effect.name, STATE_FORMAT)
+        file = self._files[effect.name]
+        file.save(effect.content, lambda error: self._core.file_stored(effect, error, self._loop.clock()))
 
     def _change_lifecycle(self, effect: fx.LifecycleChanged) -> None:
         self._publish_state()
         self._child.send_control(frames.LifecycleNotice(effect.state.value))
+
+
+def _read_state_files(child: Child) -> dict[str, bytes]:
+    """Return the core's files in `state_dir`. This waits for the disk: the first announcement must show a drain.
+
+    Raise `UserError` for a file that cannot be read, because it must be neither ignored nor overwritten.
+    """
+    config, files = child.config, {}
+    names = (DRAINS_FILE, VALUES_FILE) if config.orchestration else (DRAINS_FILE,)
+    for name in names if config.state_dir else ():
+        try:
+            files[name] = read_state(f"{config.state_dir}/{name}", STATE_FORMAT) or b""
+        except DamagedFileError as error:
+            child.metrics.counters["serfmp.state.damaged"] += 1
+            result = "the values come back from other members" if name == VALUES_FILE else "this node is not drained"
+            child.log("ERR", "agent", f"{error}; {result}")
+    return files
 
 
 def core_config(child: Child) -> CoreConfig:
@@ -284,12 +312,19 @@ def core_config(child: Child) -> CoreConfig:
         consumers=child.start.consumers,
         fast_fail_timeout=config.fast_fail_timeout,
         discovers=bool(config.discover),
+        services=offered_services(config),
+        orchestration=config.orchestration,
+        has_state_dir=bool(config.state_dir),
     )
 
 
 def main(child: Child) -> None:
     """Run the detector process."""
     map_large_blocks()
-    Detector(child)
-    child.ready()
+    try:
+        Detector(child)
+    except UserError as error:
+        child.send_control(frames.CannotStart(str(error)))
+    else:
+        child.ready()
     child.loop.run()

@@ -19,7 +19,9 @@ import msgspec
 
 from serfmp.model.events import Event, HandlersChanged
 from serfmp.model.members import Lifecycle, Member, MemberStatus
+from serfmp.model.owned_tags import Drain, OfferedService
 from serfmp.model.requests import Plain, RequestId
+from serfmp.model.values import ValueEntry
 from serfmp.wire.coordinate import Coordinate
 from serfmp.wire.tags import decode_tags
 
@@ -221,6 +223,18 @@ class Recovered(msgspec.Struct):
     lost: dict[str, tuple[str, float]] = msgspec.field(default_factory=dict)
     """Name of the last member, and the time of its loss, for each address at which the cluster may be found again."""
     has_joined: bool = False
+    tags: dict[str, str] | None = None
+    """The operator's tags, without the owned ones."""
+    services: tuple[OfferedService, ...] | None = None
+    lease: dict[str, float] = msgspec.field(default_factory=dict)
+    """Time until which each passing service stays up."""
+    drain: dict[str, Drain] = msgspec.field(default_factory=dict)
+    wrote_drains: bool = False
+    """Whether this agent has begun to write the file of drains."""
+    value: dict[str, ValueEntry] = msgspec.field(default_factory=dict)
+    value_answer: dict[RequestId, int] = msgspec.field(default_factory=dict)
+    """The version that each of the latest writes of values got."""
+    values_refused: int = 0
 
     @property
     def sequence(self) -> int:

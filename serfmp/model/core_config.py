@@ -12,6 +12,7 @@ from typing import Annotated, Final
 from msgspec import Struct, field
 
 from serfmp.bound import Bound
+from serfmp.model.owned_tags import OfferedService
 from serfmp.wire.crypto import OVERHEAD
 from serfmp.wire.packet import PacketFormat
 from serfmp.wire.tags import encode_tags
@@ -240,6 +241,9 @@ class CoreConfig(Struct, frozen=True):
     departures: Departures = Departures()
     discovers: bool = False
     """Whether the agent looks for its cluster by multicast."""
+    services: tuple[OfferedService, ...] = ()
+    orchestration: bool = False
+    has_state_dir: bool = False
 
     def __repr__(self) -> str:
         """Return a text without keys."""
@@ -252,7 +256,7 @@ class CoreConfig(Struct, frozen=True):
 
     @property
     def meta(self) -> bytes:
-        """The encoded tags."""
+        """The encoded tags, without the owned ones."""
         return encode_tags(self.tags, self.serf_protocol)
 
     @property

@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from serfmp.model.questions import AnswerT, Body, Callback, Question
     from serfmp.process.child import Child
     from serfmp.process.loop import ZmqSocket
+    from serfmp.process.table_copy import TableReceiver
 
 ACKNOWLEDGE_PERIOD: Final = 1.0
 """Seconds between acknowledgements of events. Until then the detector keeps a few events more than it must."""
@@ -60,6 +61,7 @@ class DetectorChannel:
         may_delay: bool = False,
         interval: float = EVENT_INTERVAL,
         wants_reports: bool = False,
+        tables: Iterable[TableReceiver] = (),
     ) -> None:
         self._child = child
         self._loop = child.loop
@@ -68,6 +70,7 @@ class DetectorChannel:
         self._may_delay = may_delay
         self._interval = interval
         self._wants_reports = wants_reports
+        self._tables = {table.name: table for table in tables}
         self._on_event = on_event
         self._on_frame = on_frame
         self._after = after
@@ -160,7 +163,13 @@ class DetectorChannel:
         self._subscribed += [self._requests.pop(number)[1] for number in filters]
         self._send(
             frames.Subscribe(
-                self._members, self._after, self._events, self._may_delay, self._interval, self._wants_reports
+                self._members,
+                self._after,
+                self._events,
+                self._may_delay,
+                self._interval,
+                self._wants_reports,
+                tuple(self._tables),
             )
         )
 
@@ -208,6 +217,8 @@ class DetectorChannel:
                     if event.sequence > self._after:
                         self._after = event.sequence
                         self._on_event(event)
+            case frames.TableRows(table):
+                self._tables[table].update(frame)
             case frames.Response(number, value, error):
                 waiting = self._requests.pop(number, None)
                 if waiting is not None:

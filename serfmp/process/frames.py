@@ -209,6 +209,8 @@ class Subscribe(Frame, frozen=True):
     """Minimum seconds between messages that contain only events."""
     wants_reports: bool
     """Whether the consumer gets the detector's `Report` frames."""
+    tables: tuple[str, ...] = ()
+    """Names of further tables, which are sent like that of the members."""
 
 
 class FilterEvents(Frame, frozen=True):
@@ -286,6 +288,15 @@ class MemberRemoved(Frame, frozen=True):
     """A member was removed from the member table."""
 
     name: str
+
+
+class TableRows(Frame, frozen=True):
+    """Rows of a named table by key: a part of a snapshot, as in `MemberRows`, or changes. None removes a row."""
+
+    table: str
+    first: bool
+    last: bool
+    rows: dict[str, Body]
 
 
 class DetectorState(Frame, frozen=True):

@@ -25,6 +25,7 @@ from serfmp.wire.msgpack_raw import (
     Buffer,
     integer,
     new_unpacker,
+    pack,
     read_record,
     record_length,
     text,
@@ -82,6 +83,11 @@ def seal_stream(message: bytes, fmt: PacketFormat, outbound: bool) -> bytes:
         header = b"\x0a" + (len(message) + OVERHEAD).to_bytes(4, "big")
         message = header + fmt.keyring.seal(message, header + fmt.label)
     return fmt.label_header + message if outbound else message
+
+
+def encode_stream_user(payload: bytes) -> bytes:
+    """Encode a user message for a stream, where its length precedes it."""
+    return bytes((MessageType.USER,)) + pack({b"UserMsgLen": len(payload)}) + payload
 
 
 def decode_stream_message(message: Buffer) -> Message | PushPullReader:

@@ -271,6 +271,13 @@ class Coordinates:
             del self._known[node]
             self._client.forget(node)
 
+    def round_trip(self, node: str) -> float | None:
+        """Return the estimated round trip to a member in seconds; None if it is unknown, or without coordinates."""
+        if node == self._context.config.node:
+            return 0.0
+        other = self.get(node) if self.enabled else None
+        return None if other is None else distance_ns(self._client.coordinate, other) / _NANOSECONDS
+
     def get(self, node: str) -> Coordinate | None:
         """Return the coordinate of a member; None if it is unknown. Raise `UserError` if coordinates are disabled."""
         if not self.enabled:

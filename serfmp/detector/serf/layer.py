@@ -108,6 +108,7 @@ class Serf:
                 clock.witness(ltime)
             self.events.ring.raise_minimum(found.event_clock + 1)
             self.received_queries.ring.raise_minimum(found.query_clock + 1)
+        self._added_messages: dict[int, Callable[[bytes], None]] = {}
         self._deep: set[str] = set()
         Ticker(context, config.reap_interval, self._tidy)
         Ticker(context, config.queue_check_interval, self._watch_queues)
@@ -152,6 +153,10 @@ class Serf:
 
     # --- gossip -------------------------------------------------------------------------------------------------------
 
+    def add_message(self, kind: int, handler: Callable[[bytes], None]) -> None:
+        """Pass messages of a type that Serf lacks to `handler`, with their type byte. They are not gossiped on."""
+        self._added_messages[kind] = handler
+
     def user_message(self, payload: bytes) -> None:
         """See `Delegate`."""
         if not payload:
@@ -159,6 +164,9 @@ class Serf:
         self._context.sample("serf.msgs.received", len(payload))
         kind = payload[0]
         if kind not in _KNOWN:
+            if kind in self._added_messages:
+                self._added_messages[kind](payload)
+                return
             self._context.count("serfmp.refused.serf_type")
             if not self._context.is_repeated("unknown type"):
                 self._context.log("WARN", "serf", f"Received message of unknown type: {kind}")

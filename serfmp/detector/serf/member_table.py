@@ -117,6 +117,8 @@ class Members:
         """Called when a member has failed."""
         self.on_remove: Callable[[SerfMember], None] = lambda _row: None
         """Called with each row that is removed."""
+        self.on_change: Callable[[str], None] = lambda _name: None
+        """Called with the name of a member after it has joined, changed, gone or was removed."""
         self.changed: dict[str, None] = {}
         """Names of rows that changed in this batch."""
 
@@ -325,6 +327,7 @@ class Members:
         self._context.log("INFO", "serf", text)
         self._context.effects.append(MemberForgotten(row.name))
         self._coalescing.member(EventKind.MEMBER_REAP, row, row)
+        self.on_change(row.name)
 
     # --- publishing ---------------------------------------------------------------------------------------------------
 
@@ -339,6 +342,7 @@ class Members:
         self._context.effects.append(MemberChanged(row.view()))
         self._coalescing.member(kind, before, copy(row))
         self.changed[row.name] = None
+        self.on_change(row.name)
 
 
 def _copy_node(record: NodeRecord, row: SerfMember) -> None:

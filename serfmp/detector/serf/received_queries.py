@@ -30,6 +30,7 @@ from serfmp.detector.swim.context import Context
 from serfmp.detector.swim.gossip import Gossip
 from serfmp.errors import UserError
 from serfmp.model.members import MemberStatus
+from serfmp.model.requests import LONG_RESPONSE_LIMIT
 from serfmp.wire.address import to_text
 from serfmp.wire.messages import User, encode
 from serfmp.wire.serf_messages import INTERNAL, Query, QueryResponse, Relay, encode_serf
@@ -204,21 +205,41 @@ class ReceivedQueries:
 
     # --- responding ---------------------------------------------------------------------------------------------------
 
-    def respond(self, ltime: int, query_id: int, payload: bytes) -> None:
-        """Respond to a query. Raise `UserError` with Serf's text if this is impossible."""
+    def respond(self, ltime: int, query_id: int, payload: bytes, long_limit: int = 0) -> None:
+        """Respond to a query. Raise `UserError` with Serf's text if this is impossible.
+
+        A response that is too long for a packet is sent by TCP, if its payload has at most `long_limit` bytes.
+        """
         query = self._open.get((ltime, query_id))
         if query is None:
             raise UserError("response is past the deadline")
         response = self._response(query, 0, payload)
         limit = self._context.config.query_response_size_limit
-        if len(encode_serf(response)) > limit:
-            raise UserError(f"response exceeds limit of {limit} bytes")
+        long_limit = min(long_limit, LONG_RESPONSE_LIMIT)
+        is_long = len(encode_serf(response)) > limit
+        if is_long and len(payload) > long_limit:
+            raise UserError(f"response exceeds limit of {max(limit, long_limit)} bytes")
+        asker = self._members.get(query.source_node)
+        # Otherwise a small forged query would direct a large response at any address.
+        if is_long and (asker is None or (to_text(asker.address), asker.port) != (to_text(query.address), query.port)):
+            raise UserError(f"response exceeds limit of {limit} bytes, and longer ones go only to known members")
         if query.answered:
             raise UserError("response already sent")
         if self._context.now > query.deadline:
             raise UserError("response is past the deadline")
         self._save(replace(query, answered=True))
-        self._send(query, response)
+        if is_long and query.source_node != self._context.config.node:
+            self._send_long(query, response)
+        else:
+            self._send(query, response)
+
+    def _send_long(self, query: OpenQuery, response: QueryResponse) -> None:
+        def ended(error: str) -> None:
+            self._context.count("serfmp.query.long_failed" if error else "serfmp.query.long_responses")
+            if error and not self._context.is_repeated("long response"):
+                self._context.log("WARN", "serf", f"Failed to send a long response to {query.source_node}: {error}")
+
+        self._context.send_by_stream((to_text(query.address), query.port), encode_serf(response), ended)
 
     def report_failure(self, ltime: int, query_id: int, reason: bytes) -> None:
         """Send the reason why no handler could respond, if the query asks for it. A response is still possible."""

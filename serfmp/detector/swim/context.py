@@ -26,7 +26,7 @@ from serfmp.model.requests import Plain
 from serfmp.wire.address import MAPPED_TEXT
 from serfmp.wire.messages import Ack, Ping, encode
 from serfmp.wire.msgpack_raw import Buffer
-from serfmp.wire.stream import decode_stream_message
+from serfmp.wire.stream import decode_stream_message, encode_stream_user
 
 TOKEN_SHIFT = 40
 """Position of the detector's generation in a token. So an answer for an earlier generation matches no token."""
@@ -206,6 +206,13 @@ class Context:
         self.streams[token] = answered
         self.effects.append(OpenStream(token, destination, message, timeout))
         return token
+
+    def send_by_stream(self, destination: Endpoint, payload: bytes, ended: Callable[[str], None]) -> None:
+        """Send a user message by TCP. `ended` gets an error text, which is empty if the message was written."""
+        token = self.next_token()
+        self.streams[token] = lambda _message, error: ended(error)
+        message = encode_stream_user(payload)
+        self.effects.append(OpenStream(token, destination, message, self.profile.stream_timeout, reply=False))
 
     def ping_by_stream(
         self, ping: SentPing, destination: Endpoint, timeout: float, ended: Callable[[str], None]

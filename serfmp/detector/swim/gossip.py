@@ -66,6 +66,8 @@ class Gossip:
         self._context = context
         self._own = context.config.node
         self._room = context.config.packet_budget - COMPOUND_HEADER
+        self.message_limit = self._room - PART_OVERHEAD - CHECKSUM_OVERHEAD
+        """Maximum size of a message that a packet can carry, in bytes."""
         self._flush_timer: CoreTimer | None = None
         self._sender: Endpoint | None = None
         """The node that sent all messages of the next flush. None if they have several senders, or are our own."""
@@ -91,7 +93,7 @@ class Gossip:
 
     def fits(self, message: bytes) -> bool:
         """Return whether a packet can carry this message."""
-        return len(message) + PART_OVERHEAD + CHECKSUM_OVERHEAD <= self._room
+        return len(message) <= self.message_limit
 
     def enqueue(
         self,
@@ -106,7 +108,7 @@ class Gossip:
 
         `sender` is the node from which this very message was received.
         """
-        if len(message) + PART_OVERHEAD + CHECKSUM_OVERHEAD > self._room:  # `fits`, without a call for each event
+        if len(message) > self.message_limit:
             self._context.count(f"serfmp.queue.oversize.{queue.name}")
             if not self._context.is_repeated(f"oversize {queue.name}"):
                 text = f"A message of {len(message)} bytes fits no packet: it spreads by push/pull only"

@@ -1,0 +1,206 @@
+"""Derives the tags of the local node from the operator's tags, its services, their health and its drains.
+
+The owned tags (`serfmp.model.owned_tags`) are part of the first announcement. Later changes of them are announced at
+most once in `UPDATE_INTERVAL`, together. A change by the operator is announced at once, and carries them along.
+
+A checked service is up only while it has a lease, which the worker renews with its results. So it goes down if that
+worker is dead or stuck. Leases are in the journal: a restart of the detector changes no tag.
+
+A drain takes effect even if the disk fails, because the operator needs the traffic gone. The answer then says that it
+would not survive a restart.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Mapping
+from typing import Annotated, Final
+
+from msgspec.structs import astuple
+
+from serfmp.bound import Bound
+from serfmp.detector.effects import Answer, RowChanged, TagsChanged
+from serfmp.detector.records import Recovered
+from serfmp.detector.stored_state import DRAINS_FILE, StoredState
+from serfmp.detector.swim.context import Context
+from serfmp.detector.swim.swim import Swim
+from serfmp.detector.swim.timers import NO_TIMER
+from serfmp.errors import UserError
+from serfmp.model.owned_tags import DRAINS_TABLE, Drain, OfferedService, check_room, derive_tags, owned_keys
+from serfmp.model.requests import DrainRequest, HealthRequest, RequestId
+from serfmp.model.services import DRAIN_TAG, ordinary_tags
+from serfmp.wire.msgpack_raw import items, pack, read_value, real, text
+from serfmp.wire.tags import encode_tags
+
+UPDATE_INTERVAL: Final = 1.0
+"""Minimum seconds between two announcements of owned tags. Each costs every member kilobytes of gossip."""
+
+REASON_LIMIT: Final[Annotated[int, Bound("the drain is refused")]] = 1024
+"""Maximum number of characters of the reason for a drain."""
+
+
+class AnnouncedTags:
+    """The sources of the local node's tags."""
+
+    def __init__(self, context: Context, swim: Swim, saved: Recovered, file: bytes | None) -> None:
+        """Continue from the journal. `file` has the drains of an earlier agent."""
+        config = context.config
+        self._context = context
+        self._swim = swim
+        self.tags = dict(config.tags) if saved.tags is None else saved.tags
+        """The operator's tags: those of the configuration or the tags file, and of `serfmp tags`."""
+        self.services = config.services if saved.services is None else saved.services
+        self.drains = saved.drain
+        """Drains by owner."""
+        self._leases = saved.lease
+        """Time until which each passing service stays up, by name."""
+        self._lease_timer = self._update_timer = NO_TIMER
+        self._next_update = -math.inf
+        self._after_update: list[Callable[[], None]] = []
+        self._file = StoredState(context, DRAINS_FILE, lambda: pack([astuple(drain) for drain in self.drains.values()]))
+        self._save_sources()
+        for owner, reason, since in map(items, items(read_value(file)) if file else ()):
+            self._set_drain(text(owner), Drain(text(owner), text(reason), real(since)))
+            context.log("WARN", "agent", f"This node is drained{_describe(text(reason))}; serfmp undrain ends that")
+        if saved.wrote_drains:  # the killed detector may not have finished
+            self._file.mark_changed()
+        if self.tags != config.tags:
+            context.effects.append(TagsChanged(self.tags))
+        self._expire_leases()
+
+    def encode(self) -> bytes:
+        """Return the tags to announce."""
+        config = self._context.config
+        tags = derive_tags(
+            self.tags, self.services, config.orchestration, passing=self._leases, is_drained=bool(self.drains)
+        )
+        try:
+            return encode_tags(tags, config.serf_protocol)
+        except UserError:
+            if not self.drains:
+                raise
+        # Without services no room is reserved, and the configured tags may have grown since the drain was stored.
+        return encode_tags(ordinary_tags(tags), config.serf_protocol)
+
+    # --- changes by the operator --------------------------------------------------------------------------------------
+
+    def check(self, tags: Mapping[str, str], services: tuple[OfferedService, ...], touched: set[str]) -> None:
+        """Raise `UserError` if a change does not fit, or if a key that it sets or deletes is that of an owned tag."""
+        config = self._context.config
+        owned = owned_keys(services, config.orchestration)
+        if self.drains:
+            owned[DRAIN_TAG] = "serfmp undrain"
+        for key in sorted(touched & owned.keys()):
+            if key in tags or key not in self.tags:
+                raise UserError(f"the agent sets the tag {key} itself; change it with {owned[key]}")
+        check_room(tags, services, config.orchestration, config.serf_protocol, is_drained=bool(self.drains))
+
+    def change(
+        self, tags: dict[str, str], services: tuple[OfferedService, ...], finished: Callable[[], None] | None
+    ) -> None:
+        """Announce a checked change. `finished` is called when it was sent often enough."""
+        if tags != self.tags:
+            self._context.effects.append(TagsChanged(tags))
+        for service in self.services:
+            if service not in services:  # a result for another port says nothing
+                self._set_lease(service.name, None)
+        self.tags, self.services = tags, services
+        self._save_sources()
+        self._swim.membership.change_meta(self.encode(), finished)
+
+    def _save_sources(self) -> None:
+        self._context.changes["tags"] = dict(self.tags)
+        self._context.changes["services"] = tuple(map(astuple, self.services))
+
+    # --- health -------------------------------------------------------------------------------------------------------
+
+    def report_health(self, request: HealthRequest) -> None:
+        """Renew and end leases. Unknown services are ignored: the worker may learn of a reload before the core."""
+        for service in self.services:
+            if service.name in request.passing:
+                self._set_lease(service.name, self._context.now + request.lease)
+            elif service.name in request.failing:
+                self._set_lease(service.name, None)
+        self._expire_leases()
+
+    def _set_lease(self, name: str, end: float | None) -> None:
+        self._context.changes["lease", name] = end
+        if end is None:
+            self._leases.pop(name, None)
+        else:
+            self._leases[name] = end
+
+    def _expire_leases(self) -> None:
+        context = self._context
+        for name in [name for name, end in self._leases.items() if end <= context.now]:
+            self._set_lease(name, None)
+            context.count("serfmp.services.expired")
+            context.log("WARN", "agent", f"Service {name} is down: its worker has stopped reporting results of checks")
+        self._lease_timer.cancel()
+        if self._leases:
+            self._lease_timer = context.timers.at(min(self._leases.values()), self._expire_leases)
+        self._plan_update()
+
+    # --- drains -------------------------------------------------------------------------------------------------------
+
+    def request_drain(self, id: RequestId, request: DrainRequest) -> None:
+        """Begin or end a drain. Raise `UserError` before any change."""
+        context, config = self._context, self._context.config
+        if request.drain:
+            if len(request.reason) > REASON_LIMIT:
+                raise UserError(f"the reason has {len(request.reason)} characters; the maximum is {REASON_LIMIT}")
+            check_room(self.tags, self.services, config.orchestration, config.serf_protocol, is_drained=True)
+            present = self.drains.get(request.owner, Drain(request.owner, "", context.wall_time()))
+            self._set_drain(request.owner, Drain(request.owner, request.reason or present.reason, present.since))
+            context.log("INFO", "agent", f"Draining this node{_describe(request.reason)}")
+        else:
+            for owner in [owner for owner in self.drains if request.owner in {"", owner}]:
+                context.log("INFO", "agent", f"Ending the drain{_describe(self.drains[owner].reason)}")
+                self._set_drain(owner, None)
+        results: list[str] = []
+
+        def end_step(error: str = "") -> None:
+            """Answer when both the announcement and the write have ended."""
+            results.append(error)
+            if len(results) == 2:
+                state = "drained" if self.drains else "not drained"
+                failure = f"the node is {state}, but a restart may undo that: state_dir cannot be written: "
+                context.effects.append(Answer(id, None, failure + max(results) if any(results) else ""))
+
+        self._after_update.append(end_step)
+        self._plan_update()
+        if config.has_state_dir:
+            context.changes["wrote_drains"] = True
+            self._file.store(end_step)
+        else:
+            end_step()
+
+    def _set_drain(self, owner: str, drain: Drain | None) -> None:
+        if drain is None:
+            del self.drains[owner]
+        else:
+            self.drains[owner] = drain
+        self._context.changes["drain", owner] = None if drain is None else astuple(drain)
+        self._context.effects.append(RowChanged(DRAINS_TABLE, owner, drain))
+
+    # --- announcing ---------------------------------------------------------------------------------------------------
+
+    def _plan_update(self) -> None:
+        self._update_timer.cancel()
+        is_changed = self.encode() != self._swim.local.meta
+        self._update_timer = self._context.timers.at(
+            max(self._context.now, self._next_update if is_changed else 0.0), self._update
+        )
+
+    def _update(self) -> None:
+        meta = self.encode()
+        if meta != self._swim.local.meta:
+            self._next_update = self._context.now + UPDATE_INTERVAL
+            self._swim.membership.change_meta(meta)
+        waiting, self._after_update = self._after_update, []
+        for action in waiting:
+            action()
+
+
+def _describe(reason: str) -> str:
+    return f" ({reason})" if reason else ""

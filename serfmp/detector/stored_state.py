@@ -1,0 +1,83 @@
+"""Keeps a file in `state_dir` up to date with a part of the core's state.
+
+The file is replaced whole, by one `StoreState` effect at a time. Changes during a write are stored by the next one.
+After an error the write is repeated until it works. The driver logs errors.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from typing import Final
+
+from serfmp.detector.effects import StoreState
+from serfmp.detector.swim.context import Context
+from serfmp.detector.swim.timers import NO_TIMER
+
+VALUES_FILE: Final = "values"
+DRAINS_FILE: Final = "drain"
+
+STORE_INTERVAL: Final = 0.1
+"""Minimum seconds between two writes for which no request waits."""
+
+RETRY_INTERVAL: Final = 5.0
+"""Seconds between attempts after an error."""
+
+
+class StoredState:
+    """One file. `encode()` returns its present content, and `on_stored()` is called when that content is synced."""
+
+    def __init__(
+        self, context: Context, name: str, encode: Callable[[], bytes], on_stored: Callable[[], None] = lambda: None
+    ) -> None:
+        self._context = context
+        self._name = name
+        self._encode = encode
+        self._on_stored = on_stored
+        self.error = ""
+        """Why the last write failed; empty if it worked."""
+        self._is_outdated = False
+        self._is_writing = False
+        self._waiting: list[Callable[[str], None]] = []
+        """Callbacks for the next write."""
+        self._timer = NO_TIMER
+        self._next_write = -math.inf
+
+    def mark_changed(self) -> None:
+        """Write the file soon."""
+        if not self._is_outdated:
+            self._is_outdated = True
+            self._plan()
+
+    def store(self, done: Callable[[str], None]) -> None:
+        """Write the file at once, or after the running write. Then call `done` with an error text, or an empty one."""
+        self._waiting.append(done)
+        self._is_outdated = True
+        self._plan()
+
+    def _plan(self) -> None:
+        if self._is_writing or not self._is_outdated:
+            return
+        self._timer.cancel()
+        if self._waiting:
+            self._write()
+        else:
+            self._timer = self._context.timers.at(max(self._next_write, self._context.now), self._write)
+
+    def _write(self) -> None:
+        waiting, self._waiting = self._waiting, []
+        self._is_writing, self._is_outdated = True, False
+        self._context.effects.append(StoreState(self._name, self._encode(), lambda error: self._end(waiting, error)))
+
+    def _end(self, waiting: list[Callable[[str], None]], error: str) -> None:
+        if error:
+            # On a frozen disk, those that wait for the next write would wait for a second timeout.
+            waiting, self._waiting, self._is_outdated = waiting + self._waiting, [], True
+        else:
+            self._on_stored()
+        self.error = error
+        self._next_write = self._context.now + (RETRY_INTERVAL if error else STORE_INTERVAL)
+        for done in waiting:
+            done(error)
+        self._is_writing = False
+        self._plan()

@@ -1,0 +1,4 @@
+"""Retained values: a small map that all members with orchestration share (docs/values.md). Pure, like `serf`.
+
+`retained` is the entrance. The core imports this package only with orchestration.
+"""

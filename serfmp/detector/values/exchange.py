@@ -1,0 +1,164 @@
+"""Brings the maps of all peers into agreement (docs/protocol/values.md).
+
+After a change a node sends *digests* to a few peers, at once and in the next gossip intervals. A digest has the sum of
+its map, and the new entries that fit into the packet. So small values spread as fast as events.
+
+A node whose sum differs after the merge sends its *have*, the hashes of its entries, by TCP. The peer sends the entries
+that are not listed, and its own have if it lacks some. One digest in `DIGEST_PERIOD` repairs whatever was lost.
+
+A node sends at most one have in `HAVE_INTERVAL`, so that a newcomer gets the map once and not from every peer. Sums
+that differ wait for their turn, and are skipped if the node has reached them in the meantime.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterable, Iterator
+from typing import Annotated, Final
+
+from serfmp.bound import Bound
+from serfmp.detector.swim.context import Context, Ticker
+from serfmp.detector.swim.gossip import Gossip
+from serfmp.detector.swim.timers import NO_TIMER
+from serfmp.detector.values.peers import ValuePeers
+from serfmp.detector.values.value_map import ValueMap, as_write, in_parts, sum_hashes
+from serfmp.wire.messages import User, encode
+from serfmp.wire.msgpack_raw import pack
+from serfmp.wire.value_messages import HASH_SIZE, ValuesDigest, ValuesEntries, ValuesHave, Write, encode_values
+
+DIGEST_PERIOD: Final = 10.0
+"""Seconds between two digests of an idle node."""
+
+REPEATS: Final = 3
+"""Number of gossip intervals in which a change is sent again."""
+
+HAVE_INTERVAL: Final = 1.0
+"""Minimum seconds between two haves of a node."""
+
+DIFFERENCES_LIMIT: Final[Annotated[int, Bound("the oldest waits for a later digest")]] = 4
+"""Maximum number of different sums of peers that wait for a comparison."""
+
+NEWS_LIMIT: Final[Annotated[int, Bound("the oldest spreads by TCP only")]] = 32
+"""Maximum number of changed keys that are offered to digests."""
+
+TRANSFERS_LIMIT: Final[
+    Annotated[int, Bound("further peers wait for a later digest", "serfmp.values.busy", "it * 256 * 1024")]
+] = 32
+"""Maximum number of peers to which values are sent at the same time."""
+
+
+class ValueExchange:
+    """The local node's part. `merge(writes)` adds received entries to the map."""
+
+    def __init__(
+        self,
+        context: Context,
+        gossip: Gossip,
+        values: ValueMap,
+        peers: ValuePeers,
+        merge: Callable[[Iterable[Write]], None],
+    ) -> None:
+        self._context = context
+        self._gossip = gossip
+        self._values = values
+        self._peers = peers
+        self._merge = merge
+        self._own = context.config.node
+        self._news: dict[str, int] = {}
+        """Number of remaining rounds of digests for each changed key, the newest last."""
+        self._rounds = 0
+        """Number of remaining rounds of digests."""
+        self._round_timer = self._have_timer = NO_TIMER
+        self._next_prompt = self._next_have = -math.inf
+        self._differences: dict[int, tuple[str, bool]] = {}
+        """A peer for each sum that differed, and whether the have for it is a reply. The newest is last."""
+        self._transfers: set[str] = set()
+        Ticker(context, DIGEST_PERIOD, lambda: self._send_digest(1))
+
+    # --- digests ------------------------------------------------------------------------------------------------------
+
+    def spread(self, key: str = "") -> None:
+        """Send digests at once and `REPEATS` more times, with the entry of `key` if it fits."""
+        if key:
+            self._news.pop(key, None)
+            self._news[key] = 1 + REPEATS
+            if len(self._news) > NEWS_LIMIT:
+                del self._news[next(iter(self._news))]
+        self._rounds = 1 + REPEATS
+        due = max(self._context.now, self._next_prompt)
+        if self._round_timer.callback is None or self._round_timer.deadline > due:
+            self._round_timer.cancel()
+            self._round_timer = self._context.timers.at(due, self._send_round)
+
+    def _send_round(self) -> None:
+        context = self._context
+        self._send_digest(context.profile.gossip_nodes)
+        self._next_prompt = context.now + context.config.prompt_delay
+        self._news = {key: rounds - 1 for key, rounds in self._news.items() if rounds > 1}
+        self._rounds -= 1
+        if self._rounds:
+            self._round_timer = context.after(context.profile.gossip_interval, self._send_round)
+
+    def _send_digest(self, count: int) -> None:
+        total = self._values.total
+        # The header of a list of more than 15 entries has two more bytes.
+        room = self._gossip.message_limit - len(encode(User(encode_values(ValuesDigest(self._own, total))))) - 2
+        writes = []
+        for entry in filter(None, map(self._values.entries.get, reversed(self._news))):
+            if len(entry.value or b"") < room and (size := len(pack(as_write(entry)))) <= room:
+                writes.append(as_write(entry))
+                room -= size
+        self._peers.send_packet(self._peers.choose(count), ValuesDigest(self._own, total, tuple(writes)))
+
+    def receive_digest(self, digest: ValuesDigest) -> None:
+        """Merge the entries of a digest, and compare the maps if they still differ."""
+        self._merge(digest.entries)
+        self._note_difference(digest.total, digest.sender, is_reply=False)
+
+    # --- haves --------------------------------------------------------------------------------------------------------
+
+    def _note_difference(self, total: int, peer: str, *, is_reply: bool) -> None:
+        if total == self._values.total:
+            return
+        self._differences = {other: found for other, found in self._differences.items() if found[0] != peer}
+        self._differences.pop(total, None)
+        self._differences[total] = peer, is_reply
+        if len(self._differences) > DIFFERENCES_LIMIT:
+            del self._differences[next(iter(self._differences))]
+        if self._have_timer.callback is None:
+            self._have_timer = self._context.timers.at(max(self._context.now, self._next_have), self._send_have)
+
+    def _send_have(self) -> None:
+        self._differences.pop(self._values.total, None)
+        if not self._differences:
+            return
+        _, (peer, is_reply) = self._differences.popitem()
+        self._next_have = self._context.now + HAVE_INTERVAL
+        self._have_timer = self._context.timers.at(self._next_have, self._send_have)
+        self._context.count("serfmp.values.comparisons")
+        hashes = b"".join(entry.digest for entry in self._values.entries.values())
+        self._peers.send_stream(peer, ValuesHave(self._own, hashes, is_reply))
+
+    def receive_have(self, have: ValuesHave) -> None:
+        """Send the entries that the peer lacks, and ask for those that it has."""
+        theirs = {have.hashes[at : at + HASH_SIZE] for at in range(0, len(have.hashes), HASH_SIZE)}
+        entries = self._values.entries.values()
+        lacking = [entry for entry in entries if entry.digest not in theirs]
+        if len(theirs) > len(entries) - len(lacking) and not have.is_reply:
+            self._note_difference(sum_hashes(theirs), have.sender, is_reply=True)
+        if len(self._transfers) >= TRANSFERS_LIMIT:
+            self._context.count("serfmp.values.busy")
+        elif have.sender not in self._transfers:
+            self._transfers.add(have.sender)
+            # Tombstones first, because they make room in a full map.
+            lacking.sort(key=lambda entry: entry.value is not None)
+            self._send_part(have.sender, in_parts(lacking))
+
+    def _send_part(self, peer: str, parts: Iterator[tuple[Write, ...]]) -> None:
+        """Send one part after another, until one fails."""
+        part = next(parts, None)
+        if part is None:
+            self._transfers.remove(peer)
+        else:
+            message = ValuesEntries(self._own, part)
+            self._peers.send_stream(peer, message, lambda ok: self._send_part(peer, parts if ok else iter(())))

@@ -1,0 +1,79 @@
+"""The other living members with orchestration, and the only way to send them messages about values.
+
+Agents of Serf log a warning for each such message. So a message goes only to the address in the member table, and only
+if the member has the tag at that moment.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from serfmp.detector.effects import Endpoint
+from serfmp.detector.records import SerfMember, decode_cached
+from serfmp.detector.serf.member_table import Members
+from serfmp.detector.swim.context import Context
+from serfmp.model.owned_tags import ORCHESTRATION_TAG
+from serfmp.wire.address import to_text
+from serfmp.wire.messages import User, encode
+from serfmp.wire.value_messages import ValuesMessage, encode_values
+
+
+class ValuePeers:
+    """The peers. Choosing some takes the same time in a cluster of any size."""
+
+    def __init__(self, context: Context, members: Members) -> None:
+        self._context = context
+        self._members = members
+        self.names: list[str] = []
+        self._places: dict[str, int] = {}
+        """Index of each name in `names`."""
+        for row in members:
+            self.update(row.name)
+
+    def update(self, name: str) -> bool:
+        """Follow a change of the member table. Return whether this member has become a peer."""
+        is_peer = self.endpoint(name) is not None
+        if is_peer == (name in self._places):
+            return False
+        if is_peer:
+            self._places[name] = len(self.names)
+            self.names.append(name)
+        else:
+            place, last = self._places[name], self.names[-1]
+            self.names[place], self._places[last] = last, place
+            del self.names[-1], self._places[name]
+        return is_peer
+
+    def endpoint(self, name: str) -> Endpoint | None:
+        """Return the address of a peer, or None for any other name."""
+        row = self._members.get(name)
+        return (to_text(row.address), row.port) if row is not None and self._is_peer(row) else None
+
+    def _is_peer(self, row: SerfMember) -> bool:
+        is_other = row.name != self._context.config.node
+        return is_other and row.is_there and decode_cached(row.meta).get(ORCHESTRATION_TAG) == "1"
+
+    def choose(self, count: int) -> list[str]:
+        """Return up to `count` peers at random."""
+        return self._context.rng.sample(self.names, min(count, len(self.names)))
+
+    def send_packet(self, names: list[str], message: ValuesMessage) -> None:
+        """Send a message by UDP."""
+        encoded = encode(User(encode_values(message)))
+        for endpoint in filter(None, map(self.endpoint, names)):
+            self._context.send(endpoint, encoded)
+
+    def send_stream(self, name: str, message: ValuesMessage, ended: Callable[[bool], None] = lambda _ok: None) -> None:
+        """Send a message by TCP. `ended` gets whether it was written."""
+        endpoint = self.endpoint(name)
+        if endpoint is None:
+            ended(False)
+            return
+
+        def end(error: str) -> None:
+            if error:
+                self._context.count("serfmp.values.send_failed")
+                self._context.log("DEBUG", "agent", f"Failed to send values to {name}: {error}")
+            ended(not error)
+
+        self._context.send_by_stream(endpoint, encode_values(message), end)

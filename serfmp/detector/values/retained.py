@@ -1,0 +1,142 @@
+"""Retained values as a whole: creates the parts, and passes messages, requests and changes between them.
+
+Each change of the map goes to the journal, to the consumers' table, to the file and to the peers. A killed detector
+continues from the journal, and a restarted agent from the file.
+
+Messages count only from peers. An agent that was started alone at the address of a former member therefore stays
+empty until it joins.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final
+
+from msgspec.structs import astuple
+
+from serfmp.detector.effects import RowChanged
+from serfmp.detector.records import Recovered
+from serfmp.detector.serf.layer import Serf
+from serfmp.detector.swim.context import Context
+from serfmp.detector.swim.gossip import Gossip
+from serfmp.detector.values.confirmations import Confirmations
+from serfmp.detector.values.exchange import ValueExchange
+from serfmp.detector.values.peers import ValuePeers
+from serfmp.detector.values.value_map import ValueMap, read_entry
+from serfmp.detector.values.writes import ValueWrites, read_values_file
+from serfmp.errors import RemoteError, UserError
+from serfmp.model.requests import AwaitValueRequest, RequestId, SetValueRequest
+from serfmp.model.values import VALUES_TABLE, ValueEntry
+from serfmp.wire import value_messages as wire
+
+REFUSED_LOG_INTERVAL: Final = 60.0
+"""Minimum seconds between two warnings about refused entries. Peers offer them again with each comparison."""
+
+
+class RetainedValues:
+    """The map with everything that it needs."""
+
+    def __init__(self, context: Context, gossip: Gossip, serf: Serf, saved: Recovered, file: bytes | None) -> None:
+        """Continue from the journal, or from the `file` of an earlier agent."""
+        self._context = context
+        self.map = ValueMap(read_values_file(file) if file else saved.value.values(), self._publish)
+        self._peers = ValuePeers(context, serf.members)
+        self._exchange = ValueExchange(context, gossip, self.map, self._peers, self._merge)
+        self._writes = ValueWrites(context, self.map, saved.value_answer)
+        self._confirmations = Confirmations(context, self._peers)
+        self._refused = saved.values_refused
+        serf.add_message(wire.VALUES_TYPE, self._receive)
+        serf.members.on_change = self._follow_member
+        if file:
+            self._writes.stored = dict(self.map.entries)
+            context.changes.update((("value", key), astuple(entry)) for key, entry in self.map.entries.items())
+        elif saved.node:  # the killed detector may have changed only one of journal and file
+            self._writes.file.mark_changed()
+            self._exchange.spread()
+        self._measure()
+
+    def request(self, id: RequestId, request: SetValueRequest | AwaitValueRequest) -> None:
+        """Carry out a request. An `Answer` follows, unless this raises `UserError`."""
+        if isinstance(request, SetValueRequest):
+            self._writes.request(id, request)
+        else:
+            self._confirmations.request(id, request, self.map.entries.get(request.key))
+
+    def stats(self) -> dict[str, str]:
+        """Return the statistics for the RPC command `stats`."""
+        return {
+            "values": str(self.map.key_count),
+            "values_bytes": str(self.map.size),
+            "values_tombstones": str(self.map.tombstone_count),
+            "values_refused": str(self._refused),
+            "values_digest": f"{self.map.total:016x}",
+            **({"values_error": self._writes.file.error} if self._writes.file.error else {}),
+        }
+
+    def _follow_member(self, name: str) -> None:
+        """Send digests when a peer appears. In a large cluster only a few members do, and the newcomer itself."""
+        context = self._context
+        if self._peers.update(name) and context.rng.randrange(len(self._peers.names)) < context.profile.gossip_nodes:
+            self._exchange.spread()
+
+    def _receive(self, payload: bytes) -> None:
+        context = self._context
+        try:
+            message = wire.decode_values(payload)
+        except RemoteError as fault:
+            context.count("serfmp.refused.serf")
+            if not context.is_repeated("undecodable message"):
+                context.log("ERR", "serf", f"Error decoding values message: {fault}")
+            return
+        if message is None or self._peers.endpoint(message.sender) is None:
+            context.count("serfmp.values.ignored")
+            return
+        match message:
+            case wire.ValuesDigest():
+                self._exchange.receive_digest(message)
+            case wire.ValuesHave():
+                self._exchange.receive_have(message)
+            case wire.ValuesEntries():
+                self._merge(message.entries)
+            case wire.ValuesCheck():
+                self._confirmations.receive_check(message, self._writes.stored)
+            case wire.ValuesConfirm():
+                self._confirmations.receive_confirm(message)
+
+    def _merge(self, writes: Iterable[wire.Write]) -> None:
+        context, own = self._context, self._context.config.node
+        clock = int(context.wall_time() * 1000)
+        for write in writes:
+            key, version, writer, _ = write
+            known = self.map.entries.get(key)
+            try:
+                if not self.map.merge(read_entry(write, clock)):
+                    continue
+            except UserError as error:
+                self._refuse(str(error))
+                continue
+            context.count("serfmp.values.merged")
+            if known is not None and known.writer == own != writer:
+                text = f"Value {key}: version {version} by {writer} replaces version {known.version} by {own}"
+                context.log("INFO", "agent", text)
+
+    def _refuse(self, reason: str) -> None:
+        context = self._context
+        self._refused = context.changes["values_refused"] = self._refused + 1
+        context.count("serfmp.values.refused")
+        if not context.is_repeated("refused value", REFUSED_LOG_INTERVAL):
+            context.log("WARN", "agent", f"Refused a value of another member: {reason}")
+
+    def _publish(self, key: str, entry: ValueEntry | None) -> None:
+        context = self._context
+        context.changes["value", key] = None if entry is None else astuple(entry)
+        context.effects.append(RowChanged(VALUES_TABLE, key, entry))
+        if entry is None:
+            context.count("serfmp.values.forgotten")
+        self._writes.note_change(key, entry)
+        self._exchange.spread(key)
+        self._measure()
+
+    def _measure(self) -> None:
+        self._context.gauge("serfmp.values.keys", self.map.key_count)
+        self._context.gauge("serfmp.values.bytes", self.map.size)

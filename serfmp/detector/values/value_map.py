@@ -1,0 +1,178 @@
+"""The map of retained values, and the rules by which all members arrive at the same one.
+
+For each key, the entry with the highest rank wins: version, then hash. So the result of merges depends neither on their
+order nor on repetitions. A new version is the clock in milliseconds, but above the version that the writer knows. A
+write therefore replaces what its writer saw, and clocks decide only between writes that did not see each other.
+
+A delete is a write of a tombstone. Tombstones never expire by time, because a member may be away for any time. Those
+with the lowest rank are dropped when there are too many. A new one is also above all tombstones that its writer knows;
+otherwise a writer with a slow clock would drop its own tombstone first, and the key would return.
+
+Writes must keep the map within its limits. Merges may exceed them `MERGE_FACTOR` times, because both sides of a
+partition may have filled their maps.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left, insort
+from collections.abc import Callable, Iterable, Iterator
+from typing import Annotated, Final
+
+from serfmp.bound import Bound
+from serfmp.errors import UserError
+from serfmp.model.values import KEYS_LIMIT, MAP_LIMIT, VALUE_LIMIT, ValueEntry, check_key
+from serfmp.wire.value_messages import Write, hash_write
+
+TOMBSTONES_LIMIT: Final[
+    Annotated[int, Bound("the one with the lowest version is dropped", "serfmp.values.forgotten", "it * 512")]
+] = 4096
+"""Maximum number of deleted keys that are remembered."""
+
+MERGE_FACTOR: Final[
+    Annotated[int, Bound("further entries are refused", "serfmp.values.refused", "it * 2 * model.values:MAP_LIMIT")]
+] = 4
+"""Maximum factor by which merged values may exceed the limits of keys and bytes."""
+
+WRITER_LIMIT: Final = 128
+"""Maximum number of characters of the writer in an entry. A longer name of a node is cut."""
+
+FUTURE_LIMIT: Final = 100 * 365 * 86400 * 1000
+"""Maximum lead of a version over the local clock, in milliseconds. It leaves versions for all later writes."""
+
+PART_BYTES: Final = 256 * 1024
+"""Maximum number of bytes of values in one message."""
+
+PART_ENTRIES: Final = 256
+"""Maximum number of entries in one message. Merging them takes some milliseconds."""
+
+
+def read_entry(write: Write, clock: int) -> ValueEntry:
+    """Return the entry for a write, with its hash. `clock` is in milliseconds. Raise `UserError` if it is invalid."""
+    key, version, writer, value = write
+    check_key(key)
+    if value is not None and len(value) > VALUE_LIMIT:
+        raise UserError(f"the value of {key} has {len(value)} bytes; the maximum is {VALUE_LIMIT}")
+    if len(writer) > WRITER_LIMIT:
+        raise UserError(f"the writer of {key} has more than {WRITER_LIMIT} characters")
+    if version > clock + FUTURE_LIMIT:
+        raise UserError(f"version {version} of {key} is more than 100 years ahead of this host's clock")
+    return ValueEntry(*write, hash_write(write))
+
+
+def as_write(entry: ValueEntry) -> Write:
+    """Return an entry as it is sent."""
+    return entry.key, entry.version, entry.writer, entry.value
+
+
+def in_parts(entries: Iterable[ValueEntry]) -> Iterator[tuple[Write, ...]]:
+    """Divide entries into the contents of messages."""
+    part: list[Write] = []
+    size = 0
+    for entry in entries:
+        if len(part) == PART_ENTRIES or size + _size(entry) > PART_BYTES:
+            yield tuple(part)
+            part, size = [], 0
+        part.append(as_write(entry))
+        size += _size(entry)
+    if part:
+        yield tuple(part)
+
+
+def sum_hashes(hashes: Iterable[bytes]) -> int:
+    """Return the sum that `ValueMap.total` has with these entries."""
+    return sum(int.from_bytes(digest, "big") for digest in hashes) % 2**64
+
+
+class ValueMap:
+    """The entries. `on_change(key, entry)` is called for each change, with None when a tombstone is dropped."""
+
+    def __init__(self, saved: Iterable[ValueEntry], on_change: Callable[[str, ValueEntry | None], None]) -> None:
+        self.entries: dict[str, ValueEntry] = {}
+        self.total = 0
+        """Sum of the hashes of all entries. Members with equal sums agree."""
+        self.size = 0
+        """Bytes of all values."""
+        self._tombstones: list[tuple[int, bytes, str]] = []
+        """Rank and key of each tombstone, the lowest first."""
+        self._on_change = on_change
+        for entry in saved:
+            self._insert(entry)
+
+    @property
+    def tombstone_count(self) -> int:
+        """Number of deleted keys."""
+        return len(self._tombstones)
+
+    @property
+    def key_count(self) -> int:
+        """Number of keys with a value."""
+        return len(self.entries) - len(self._tombstones)
+
+    def prepare(self, key: str, value: bytes | None, writer: str, clock: int) -> ValueEntry:
+        """Return the entry for a local write, without merging it. Raise `UserError` if it breaks a limit."""
+        known = self.entries.get(key)
+        version = max(clock, 1 if known is None else known.version + 1)
+        if value is None and self._tombstones:
+            version = max(version, self._tombstones[-1][0] + 1)
+        entry = read_entry((key, version, writer[:WRITER_LIMIT], value), clock)
+        self._check_room(entry, 1)
+        return entry
+
+    def is_news(self, entry: ValueEntry) -> bool:
+        """Return whether a merge of this entry would change the map."""
+        known = self.entries.get(entry.key)
+        if known is not None:
+            return entry.rank > known.rank
+        is_full = len(self._tombstones) >= TOMBSTONES_LIMIT
+        return not (entry.value is None and is_full and (*entry.rank, entry.key) < self._tombstones[0])
+
+    def merge(self, entry: ValueEntry) -> bool:
+        """Add an entry of another member if it wins. Return whether it does. Raise `UserError` if it has no room."""
+        if self.is_news(entry):
+            self._check_room(entry, MERGE_FACTOR)
+        return self.put(entry)
+
+    def put(self, entry: ValueEntry) -> bool:
+        """Add an entry if it wins, whatever room it needs. Return whether it does."""
+        if not self.is_news(entry):
+            return False
+        self._remove(entry.key)
+        self._insert(entry)
+        self._on_change(entry.key, entry)
+        if len(self._tombstones) > TOMBSTONES_LIMIT:
+            lowest = self._tombstones[0][2]
+            self._remove(lowest)
+            self._on_change(lowest, None)
+        return True
+
+    def _check_room(self, entry: ValueEntry, factor: int) -> None:
+        """Raise `UserError` if an entry adds a key or bytes beyond the limits. A map that is too full can shrink."""
+        known = self.entries.get(entry.key)
+        is_added = entry.value is not None and (known is None or known.value is None)
+        if is_added and self.key_count >= factor * KEYS_LIMIT:
+            raise UserError(f"no room for {entry.key}: the maximum is {factor * KEYS_LIMIT} keys; delete one")
+        growth = _size(entry) - _size(known)
+        if growth > 0 and self.size + growth > factor * MAP_LIMIT:
+            sizes = f"all values would have {self.size + growth} bytes, and the maximum is {factor * MAP_LIMIT}"
+            raise UserError(f"no room for {entry.key}: {sizes}; delete or shorten one")
+
+    def _insert(self, entry: ValueEntry) -> None:
+        self.entries[entry.key] = entry
+        self._count(entry, 1)
+        if entry.value is None:
+            insort(self._tombstones, (*entry.rank, entry.key))
+
+    def _remove(self, key: str) -> None:
+        entry = self.entries.pop(key, None)
+        if entry is not None:
+            self._count(entry, -1)
+            if entry.value is None:
+                del self._tombstones[bisect_left(self._tombstones, (*entry.rank, key))]
+
+    def _count(self, entry: ValueEntry, sign: int) -> None:
+        self.total = (self.total + sign * int.from_bytes(entry.digest, "big")) % 2**64
+        self.size += sign * _size(entry)
+
+
+def _size(entry: ValueEntry | None) -> int:
+    return 0 if entry is None or entry.value is None else len(entry.value)

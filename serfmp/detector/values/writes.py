@@ -1,0 +1,127 @@
+"""Carries out the writes of local clients, and keeps the map on the disk.
+
+A write is synced to the file first, and only then enters the map. So an acknowledged write survives the death of all
+agents at once, and a write that fails has reached no handler and no peer. Writes wait in a queue, because version and
+limits of each depend on the one before. Entries of peers enter the map at once, and the file follows.
+
+The versions of the latest writes are in the journal by request. A request that is repeated to a new detector gets the
+same answer, and does not overwrite what another member has written since.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import Annotated, Final
+
+from serfmp.bound import Bound
+from serfmp.detector.effects import Answer
+from serfmp.detector.stored_state import VALUES_FILE, StoredState
+from serfmp.detector.swim.context import Context
+from serfmp.detector.values.value_map import ValueMap, in_parts
+from serfmp.errors import UserError
+from serfmp.model.requests import RequestId, SetValueRequest
+from serfmp.model.values import ValueEntry
+from serfmp.wire.msgpack_raw import items, pack, raw, read_value
+from serfmp.wire.value_messages import ValuesEntries, decode_values, encode_values, hash_write
+
+WRITE_RATE: Final[Annotated[int, Bound("the write is refused", "serfmp.values.write_refused")]] = 10
+"""Maximum number of writes of retained values per second on one agent."""
+
+QUEUED_LIMIT: Final[
+    Annotated[int, Bound("the write is refused", "serfmp.values.write_refused", "it * model.values:VALUE_LIMIT")]
+] = 64
+"""Maximum number of writes of retained values that wait for the disk."""
+
+ANSWERS_KEPT: Final = 256
+"""Number of latest writes whose requests are recognized if they are repeated."""
+
+
+def read_values_file(content: bytes) -> list[ValueEntry]:
+    """Return the entries of the file. They are not judged again: a wrong clock must not drop them."""
+    messages = (decode_values(raw(part)) for part in items(read_value(content)))
+    writes = (write for message in messages if isinstance(message, ValuesEntries) for write in message.entries)
+    return [ValueEntry(*write, hash_write(write)) for write in writes]
+
+
+class ValueWrites:
+    """The queue of writes, and the file."""
+
+    def __init__(self, context: Context, values: ValueMap, answered: dict[RequestId, int]) -> None:
+        self._context = context
+        self._values = values
+        self._answered = answered
+        self._queue: deque[tuple[RequestId, SetValueRequest]] = deque()
+        self._staged: ValueEntry | None = None
+        """The entry of the first request of the queue, while it is written."""
+        self._credit = float(WRITE_RATE)
+        """Number of writes that were allowed at the time `_credited_at`."""
+        self._credited_at = context.now
+        self.stored: dict[str, ValueEntry] = {}
+        """The entries that the file is known to have."""
+        self._storing: dict[str, ValueEntry] = {}
+        self.file = StoredState(context, VALUES_FILE, self._encode, self._note_stored)
+
+    def request(self, id: RequestId, request: SetValueRequest) -> None:
+        """Queue a write. Raise `UserError` if it is refused at once."""
+        context = self._context
+        if id in self._answered:
+            context.effects.append(Answer(id, self._answered[id]))
+            return
+        self._credit = min(WRITE_RATE, self._credit + (context.now - self._credited_at) * WRITE_RATE)
+        self._credited_at = context.now
+        if self._credit < 1 or len(self._queue) >= QUEUED_LIMIT:
+            context.count("serfmp.values.write_refused")
+            if self._credit < 1:
+                raise UserError(f"an agent accepts {WRITE_RATE} writes of values a second; wait, and write again")
+            raise UserError(f"{QUEUED_LIMIT} writes of values wait for the disk of state_dir; try again later")
+        self._credit -= 1
+        self._queue.append((id, request))
+        self._stage_next()
+
+    def _stage_next(self) -> None:
+        context = self._context
+        while self._queue and self._staged is None:
+            request_id, request = self._queue[0]
+            clock = int(context.wall_time() * 1000)
+            try:
+                self._staged = self._values.prepare(request.key, request.value, context.config.node, clock)
+            except UserError as error:
+                self._queue.popleft()
+                context.count("serfmp.values.write_refused")
+                context.effects.append(Answer(request_id, None, str(error)))
+            else:
+                self.file.store(self._end_write)
+
+    def _end_write(self, error: str) -> None:
+        context, entry, self._staged = self._context, self._staged, None
+        if error or entry is None:
+            # All fail, because each would wait for a frozen disk again.
+            while self._queue:
+                request_id, request = self._queue.popleft()
+                text = f"{request.key} was not changed, because state_dir cannot be written: {error}"
+                context.effects.append(Answer(request_id, None, text))
+            return
+        request_id, _ = self._queue.popleft()
+        self._values.put(entry)
+        context.count("serfmp.values.written")
+        self._answered[request_id] = context.changes["value_answer", *request_id] = entry.version
+        if len(self._answered) > ANSWERS_KEPT:
+            oldest = next(iter(self._answered))
+            del self._answered[oldest]
+            context.changes["value_answer", *oldest] = None
+        context.effects.append(Answer(request_id, entry.version))
+        self._stage_next()
+
+    def note_change(self, key: str, entry: ValueEntry | None) -> None:
+        """Write the file soon, unless it has this change of the map."""
+        if self.stored.get(key) is not entry or entry is None:
+            self.file.mark_changed()
+
+    def _encode(self) -> bytes:
+        self._storing = dict(self._values.entries)
+        if self._staged is not None and self._values.is_news(self._staged):
+            self._storing[self._staged.key] = self._staged
+        return pack([encode_values(ValuesEntries("", part)) for part in in_parts(self._storing.values())])
+
+    def _note_stored(self) -> None:
+        self.stored = self._storing

@@ -1,0 +1,78 @@
+"""A consumer's copy of a named table of the detector, such as the retained values.
+
+The copy starts with a snapshot, and again after each restart of the detector. A snapshot replaces the rows only when it
+is complete, so readers never see a part of a table.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Generic, Protocol, TypeVar
+
+import msgspec
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from serfmp.process import frames
+
+RowT = TypeVar("RowT", bound=msgspec.Struct)
+
+
+class TableReceiver(Protocol):
+    """A `TableCopy` with rows of any type."""
+
+    name: str
+
+    def update(self, frame: frames.TableRows) -> None:
+        """Apply a frame of the detector."""
+
+
+class TableCopy(Generic[RowT]):
+    """The rows by key. Pass it to `DetectorChannel`.
+
+    `on_change(key, row)` is called for each row that differs, with None for a removed one, after `rows` has changed.
+    `on_complete()` is called at the end of each snapshot.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        row_type: type[RowT],
+        on_change: Callable[[str, RowT | None], None] = lambda _key, _row: None,
+        on_complete: Callable[[], None] = lambda: None,
+    ) -> None:
+        self.name = name
+        self.rows: dict[str, RowT] = {}
+        self.complete = False
+        """Whether a snapshot has arrived. It arrives before that of the members, and before any answer."""
+        self._row_type = row_type
+        self._on_change = on_change
+        self._on_complete = on_complete
+        self._incoming: dict[str, RowT | None] | None = None
+
+    def update(self, frame: frames.TableRows) -> None:
+        """Apply a frame of the detector."""
+        rows = {
+            key: None if row is None else msgspec.convert(row, self._row_type, builtin_types=(bytes,))
+            for key, row in frame.rows.items()
+        }
+        if frame.first:
+            self._incoming = dict.fromkeys(self.rows)
+        if self._incoming is None:
+            self._apply(rows)
+            return
+        self._incoming |= rows
+        if frame.last:
+            rows, self._incoming, self.complete = self._incoming, None, True
+            self._apply(rows)
+            self._on_complete()
+
+    def _apply(self, rows: dict[str, RowT | None]) -> None:
+        changed = {key: row for key, row in rows.items() if row != self.rows.get(key)}
+        for key, row in changed.items():
+            if row is None:
+                del self.rows[key]
+            else:
+                self.rows[key] = row
+        for key, row in changed.items():
+            self._on_change(key, row)

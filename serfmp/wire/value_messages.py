@@ -1,0 +1,120 @@
+"""The messages of retained values, which have the Serf type 64 (docs/protocol/values.md).
+
+Only agents with orchestration import this module, because `hashlib` loads OpenSSL.
+"""
+
+from __future__ import annotations
+
+from hashlib import blake2b
+from typing import Final
+
+import msgspec
+
+from serfmp.wire.errors import WireError
+from serfmp.wire.msgpack_raw import Decoded, flag, integer, items, pack, raw, read_record, text, u64
+
+VALUES_TYPE: Final = 64
+HASH_SIZE: Final = 8
+"""Bytes of the hash of an entry."""
+
+Write = tuple[str, int, str, bytes | None]
+"""An entry as it is sent: key, version, writer, and the value or None for a tombstone."""
+
+_version: Final = integer(1, 2**63 - 1)
+
+
+class ValuesDigest(msgspec.Struct, frozen=True):
+    """The sum of the hashes of the sender's entries, modulo 2^64, with new entries that fit into the packet."""
+
+    sender: str
+    total: int
+    entries: tuple[Write, ...] = ()
+
+
+class ValuesHave(msgspec.Struct, frozen=True):
+    """The hashes of all entries of the sender, which asks for the other ones."""
+
+    sender: str
+    hashes: bytes
+    is_reply: bool
+    """Whether it replies to a `ValuesHave`. It then causes no further one."""
+
+
+class ValuesEntries(msgspec.Struct, frozen=True):
+    """Entries that the receiver lacks."""
+
+    sender: str
+    entries: tuple[Write, ...]
+
+
+class ValuesCheck(msgspec.Struct, frozen=True):
+    """The question whether the receiver has stored this write of a key, or one that wins over it."""
+
+    sender: str
+    key: str
+    version: int
+    digest: bytes
+
+
+class ValuesConfirm(msgspec.Struct, frozen=True):
+    """The answer yes to a `ValuesCheck` with the same fields. There is no answer no."""
+
+    sender: str
+    key: str
+    version: int
+    digest: bytes
+
+
+ValuesMessage = ValuesDigest | ValuesHave | ValuesEntries | ValuesCheck | ValuesConfirm
+
+
+def hash_write(write: Write) -> bytes:
+    """Return the hash of an entry. Its key must be ASCII without NUL."""
+    key, version, writer, value = write
+    name = writer.encode("utf-8", "surrogateescape")
+    head = b"".join((key.encode(), b"\0", version.to_bytes(8, "big"), len(name).to_bytes(4, "big"), name))
+    return blake2b(head + (b"\0" if value is None else b"\1" + value), digest_size=HASH_SIZE).digest()
+
+
+def encode_values(message: ValuesMessage) -> bytes:
+    """Encode a message with its type byte."""
+    body: dict[str, Decoded]
+    match message:
+        case ValuesDigest(_, total, entries):
+            body = {"Kind": "digest", "Sum": total, "Entries": entries}
+        case ValuesHave(_, hashes, is_reply):
+            body = {"Kind": "have", "Hashes": hashes, "Reply": is_reply}
+        case ValuesEntries(_, entries):
+            body = {"Kind": "entries", "Entries": entries}
+        case ValuesCheck(_, key, version, digest) | ValuesConfirm(_, key, version, digest):
+            kind = "check" if isinstance(message, ValuesCheck) else "confirm"
+            body = {"Kind": kind, "Key": key, "Version": version, "Hash": digest}
+    return bytes((VALUES_TYPE,)) + pack({"From": message.sender, **body})
+
+
+def decode_values(data: bytes) -> ValuesMessage | None:
+    """Decode a message with its type byte. Return None for a kind of a later release. Raise `WireError`."""
+    get = read_record(memoryview(data)[1:]).get
+    sender, kind = text(get(b"From")), text(get(b"Kind"))
+    match kind:
+        case "digest":
+            return ValuesDigest(sender, u64(get(b"Sum")), tuple(map(_read_write, items(get(b"Entries")))))
+        case "have":
+            hashes = raw(get(b"Hashes"))
+            if len(hashes) % HASH_SIZE:
+                raise WireError(f"a list of hashes has {len(hashes)} bytes, which is no multiple of {HASH_SIZE}")
+            return ValuesHave(sender, hashes, flag(get(b"Reply")))
+        case "entries":
+            return ValuesEntries(sender, tuple(map(_read_write, items(get(b"Entries")))))
+        case "check" | "confirm":
+            fields = sender, text(get(b"Key")), _version(get(b"Version")), raw(get(b"Hash"))
+            return ValuesCheck(*fields) if kind == "check" else ValuesConfirm(*fields)
+    return None
+
+
+def _read_write(entry: Decoded) -> Write:
+    fields = items(entry)
+    if len(fields) < 4:
+        raise WireError(f"an entry has {len(fields)} fields instead of 4")
+    key, version, writer, value = fields[:4]
+    return text(key), _version(version), text(writer), None if value is None else raw(value)
