@@ -156,6 +156,15 @@ def replace_file(
         raise refusals[1]  # "read-only file system" of the file itself says more than "busy" of the rename
 
 
+def exchange_file(path: str, content: bytes, *, make_mode: int | None = None) -> None:
+    """Replace a file atomically by a private one, and sync both it and its directory. Raise OSError.
+
+    Unlike `replace_file`, it never writes in place. `make_mode` creates missing directories.
+    """
+    with containing_directory(path, make_mode=make_mode) as (directory, name):
+        os.close(_exchange(directory, name, content, lambda _descriptor: None))
+
+
 def is_own_file(directory: int, name: str) -> bool:
     """Return whether a name is a regular file of root or of the agent's user. Raise OSError."""
     status = os.stat(name, dir_fd=directory, follow_symlinks=False)
@@ -236,7 +245,7 @@ def _exchange(place: int, name: str, content: bytes, set_rights: Callable[[int],
             set_rights(descriptor)
             os.fsync(descriptor)
             os.replace(new, name, src_dir_fd=directory, dst_dir_fd=directory)
-            _sync_directory(directory)
+            sync_directory(directory)
         except BaseException:
             os.close(descriptor)
             with suppress(OSError):
@@ -247,12 +256,16 @@ def _exchange(place: int, name: str, content: bytes, set_rights: Callable[[int],
         os.close(directory)
 
 
-def _sync_directory(directory: int) -> None:
+def sync_directory(place: int) -> None:
+    """Write the entries of a directory to the disk, if its file system can. Raise OSError."""
+    directory = os.open(".", os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC, dir_fd=place)
     try:
         os.fsync(directory)
     except OSError as error:
         if not _is_refusal(error):  # some network file systems cannot do it
             raise
+    finally:
+        os.close(directory)
 
 
 def _remove_unfinished(directory: int, stem: str) -> None:

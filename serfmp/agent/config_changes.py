@@ -26,8 +26,9 @@ _CERTIFICATES: Final = {
 def describe_reloaded(running: AgentConfig, new: AgentConfig, tags: Mapping[str, str]) -> list[str]:
     """Return a line for each change that a reload applies. `tags` are those after the reload."""
     lines = list(_describe_handlers(running.handlers, new.handlers))
+    lines += _describe_services(running, new)
     for key, setting in SETTINGS.items():
-        if setting.reload and key not in {"event_handlers", "tags"}:
+        if setting.reload and key not in {"event_handlers", "services", "tags"}:
             lines += _describe_setting(setting, running, new)
     for field, name in _CERTIFICATES.items():
         if getattr(running, field) != getattr(new, field):
@@ -82,3 +83,10 @@ def _describe_handlers(old: Sequence[HandlerSpec], new: Sequence[HandlerSpec]) -
         yield from (f"handler {verb}: {title}" for title in titles.elements())
     if before == after and old != new:
         yield "the order of the handlers has changed"
+
+
+def _describe_services(running: AgentConfig, new: AgentConfig) -> Iterator[str]:
+    before, after = ({spec.name: spec for spec in config.services} for config in (running, new))
+    for name in sorted({*before, *after}):
+        if before.get(name) != after.get(name):
+            yield f"service {'added' if name not in before else 'changed' if name in after else 'removed'}: {name}"

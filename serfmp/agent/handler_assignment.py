@@ -25,15 +25,24 @@ class HandlerAssignment:
     there. Two kinds of handlers share one worker: those with order `agent`, because their runs must not overlap, and
     those that get queries, because a failure is reported only when no other handler of the query can respond. A handler
     that becomes one of them moves if others are at another worker.
+
+    The first worker also runs health checks and rollouts. A rollout runs a query handler, so with `orchestration` the
+    first worker is the shared one.
     """
 
-    def __init__(self, workers: int) -> None:
+    def __init__(self, workers: int, *, orchestration: bool = False) -> None:
         self._workers = workers
         self._indexes: dict[str, int] = {}
         """Worker index by handler identity, the last assigned one last."""
-        self._shared_index: int | None = None
+        self._shared_index = 0 if orchestration else None
         self.handlers: dict[str, list[HandlerSpec]] = {}
         """The handlers of each worker, by its name. Workers stay when they have none left."""
+        if orchestration:
+            self.add_first_worker()
+
+    def add_first_worker(self) -> None:
+        """Let the first worker run even if it has no handler."""
+        self.handlers.setdefault(ROLES["worker"].process_name(0), [])
 
     def assign(self, specs: Sequence[HandlerSpec]) -> dict[str, list[HandlerSpec]]:
         """Replace all handlers, and return `handlers`."""

@@ -73,7 +73,7 @@ class ProcessTable:
         self._log_hub = log_hub
         self._log = log_hub.log
         self._processes: list[Process] = []
-        self.assignment = HandlerAssignment(agent.config.workers)
+        self.assignment = HandlerAssignment(agent.config.workers, orchestration=agent.config.orchestration)
         self.is_stopping = False
         self._stop_stage = -1
         """Stage of the roles that are stopping now."""

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from serfmp.agent.config_changes import describe_kept, describe_reloaded
 from serfmp.agent.handler_warnings import describe_withheld
+from serfmp.config.features import check_tag_room, offered_services
 from serfmp.config.settings import SETTINGS
 from serfmp.errors import UserError
 from serfmp.model.questions import Body, Reloaded
@@ -29,10 +30,9 @@ if TYPE_CHECKING:
     from serfmp.agent.service_manager import ServiceManager
     from serfmp.config.settings import AgentConfig
     from serfmp.config.source import ConfigSource
-    from serfmp.model.handler_specs import HandlerSpec
     from serfmp.process.loop import Loop
 
-_RELOADED: Final = {"handlers", "rpc_tls_authorities", "rpc_tls_identity"} | {
+_RELOADED: Final = {"handlers", "services", "rpc_tls_authorities", "rpc_tls_identity"} | {
     setting.field for setting in SETTINGS.values() if setting.reload and setting.field not in {"role", "tags"}
 }
 """Fields that a reload replaces. Of the tags it changes only those that the files changed, so that tags set while the
@@ -47,8 +47,8 @@ class Change(NamedTuple):
     fields: dict[str, Body]
     """New values of fields of the configuration."""
     tags: TagsRequest | None
-    handlers: tuple[HandlerSpec, ...] | None
-    """None if the workers need not get their handlers again."""
+    needs_assignment: bool
+    """Whether the workers must get their handlers again, or a new worker may be needed."""
 
 
 class Reload:
@@ -138,10 +138,12 @@ class Reload:
         request = TagsRequest(
             {key: value for key, value in given.items() if old.get(key) != value},
             tuple(key for key in old if key not in given),
+            None if read.services == running.services else offered_services(read),
         )
         tags = {key: value for key, value in running.tags.items() if key not in request.delete} | dict(request.set)
         try:
             encode_tags(tags)
+            check_tag_room(running.changed({"services": read.services}), tags)
         except UserError as error:
             raise UserError(f"Failed to update tags: {error}") from None
         changes = describe_reloaded(running, read, tags) + describe_kept(self._started, read)
@@ -149,7 +151,7 @@ class Reload:
         self._source.apply_reload()
         fields = {name: getattr(read, name) for name in _RELOADED} | {"load_id": os.urandom(8).hex()}
         # Workers render all files again when they get their handlers.
-        is_same = read.handlers == running.handlers and not any(spec.template for spec in read.handlers)
-        return Change(
-            fields, request if request.set or request.delete else None, None if is_same else read.handlers
-        ), changes
+        has_handlers = read.handlers != running.handlers or any(spec.template for spec in read.handlers)
+        has_tags = request.set or request.delete or request.services is not None
+        has_first_service = bool(read.services and not running.services)
+        return Change(fields, request if has_tags else None, has_handlers or has_first_service), changes

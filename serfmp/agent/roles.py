@@ -13,7 +13,15 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from msgspec import structs
 
-from serfmp.agent.sockets import ListeningSocket, bind_gossip, listen_for_metrics, listen_for_rpc
+from serfmp.agent.sockets import (
+    ListeningSocket,
+    bind_dns,
+    bind_gossip,
+    listen_for_http,
+    listen_for_metrics,
+    listen_for_rpc,
+)
+from serfmp.wire.address import join_host_port
 
 if TYPE_CHECKING:
     from serfmp.agent.logs.log_hub import AgentLog
@@ -103,6 +111,19 @@ def _bind_rpc(binder: Binder) -> Descriptors:
     return descriptors
 
 
+def _bind_discovery(binder: Binder) -> Descriptors | None:
+    descriptors = {}
+    if binder.config.dns_addr:
+        dns = bind_dns(binder.config.dns_addr)
+        descriptors = {"dns_udp": binder.keep(dns.udp), "dns_tcp": binder.keep(dns.tcp)}
+        binder.config = structs.replace(binder.config, dns_addr=join_host_port(dns.host, dns.port))
+    if binder.config.http_addr:
+        http = listen_for_http(binder.config.http_addr)
+        descriptors["http"] = binder.keep(http)
+        binder.config = structs.replace(binder.config, http_addr=http.address.replace("unix://", "unix:", 1))
+    return descriptors or None
+
+
 def _bind_logger(binder: Binder) -> Descriptors | None:
     feed = binder.log.logger_feed
     return None if feed is None else {"lines": feed.reader.fileno()}
@@ -124,6 +145,7 @@ ROLES: Final = {
             saved_state="journal",
         ),
         Role("rpc", "serfmp.io.rpc.server", _bind_rpc, gets_events=True, serves_clients=True),
+        Role("discovery", "serfmp.io.discovery.process", _bind_discovery),
         Role("mdns", "serfmp.io.mdns", lambda binder: {} if binder.config.discover else None),
         Role("logger", "serfmp.agent.logs.logger", _bind_logger, stop_stage=2),
         Role(

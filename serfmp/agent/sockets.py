@@ -1,4 +1,4 @@
-"""The agent's listening sockets: gossip, RPC and metrics.
+"""The agent's listening sockets: gossip, RPC, metrics, DNS and HTTP.
 
 The supervisor binds them before it starts other processes, and keeps them: while gossip or rpc restarts, packets and
 connections wait in the kernel's queues. An address in use is therefore an error of the start.
@@ -13,6 +13,7 @@ import errno
 import ipaddress
 import os
 import socket
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from typing import Annotated, Final, NamedTuple
@@ -44,7 +45,7 @@ _UMASK_0660: Final = 0o117
 _MEMBERLIST: Final = "Failed to start the Serf agent: Error creating Serf: Failed to create memberlist: "
 
 
-class GossipSockets(NamedTuple):
+class PortSockets(NamedTuple):
     """UDP and TCP sockets on the same address and port."""
 
     udp: socket.socket
@@ -53,14 +54,44 @@ class GossipSockets(NamedTuple):
     port: int
 
 
-def bind_gossip(host: str, port: int) -> GossipSockets:
+def bind_gossip(host: str, port: int) -> PortSockets:
     """Bind both gossip sockets; port 0 means any free port. Raise `UserError` with Serf's wording."""
+
+    def describe(transport: str, port: int, reason: str) -> str:
+        return (
+            f"{_MEMBERLIST}Could not set up network transport: failed to obtain an address: "
+            f'Failed to start {transport} listener on "{host}" port {port}: '
+            f"listen {transport.lower()} {join_host_port(host, port)}: bind: {reason}"
+        )
+
+    return _bind_both(host, port, describe)
+
+
+def bind_dns(address: str) -> PortSockets:
+    """Bind both sockets for DNS at `IP:PORT`. Raise `UserError`."""
+    host, _, port = address.rpartition(":")
+    return _bind_both(
+        host.strip("[]"),
+        int(port),
+        lambda transport, _port, reason: f"Error starting DNS listener: {address} ({transport}): bind: {reason}",
+    )
+
+
+def _bind_both(host: str, port: int, describe: Callable[[str, int, str], str]) -> PortSockets:
+    """Bind TCP and UDP to one port. Raise `UserError` with the text of `describe(transport, port, reason)`."""
+
+    def bind(transport: str, port: int) -> socket.socket:
+        try:
+            return _bind(socket.SOCK_STREAM if transport == "TCP" else socket.SOCK_DGRAM, host, port)
+        except OSError as error:
+            raise UserError(describe(transport, port, system_error_text(error))) from error
+
     tries = 1 if port else PORT_TRIES
     while True:
-        tcp = _bind_gossip("TCP", host, port)
+        tcp = bind("TCP", port)
         bound: int = tcp.getsockname()[1]
         try:
-            udp = _bind_gossip("UDP", host, bound)
+            udp = bind("UDP", bound)
         except UserError:
             tcp.close()
             tries -= 1
@@ -69,18 +100,7 @@ def bind_gossip(host: str, port: int) -> GossipSockets:
             continue
         with suppress(OSError):  # the default size works, too
             udp.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, UDP_RECEIVE_BUFFER)
-        return GossipSockets(udp, tcp, host, bound)
-
-
-def _bind_gossip(transport: str, host: str, port: int) -> socket.socket:
-    try:
-        return _bind(socket.SOCK_STREAM if transport == "TCP" else socket.SOCK_DGRAM, host, port)
-    except OSError as error:
-        raise UserError(
-            f"{_MEMBERLIST}Could not set up network transport: failed to obtain an address: "
-            f'Failed to start {transport} listener on "{host}" port {port}: '
-            f"listen {transport.lower()} {join_host_port(host, port)}: bind: {system_error_text(error)}"
-        ) from error
+        return PortSockets(udp, tcp, host, bound)
 
 
 def _bind(kind: socket.SocketKind, host: str, *port_and_scope: int) -> socket.socket:
@@ -125,7 +145,7 @@ def advertised_address(bound_host: str, advertise_host: str) -> bytes:
     )
 
 
-# --- RPC and metrics --------------------------------------------------------------------------------------------------
+# --- RPC and HTTP -----------------------------------------------------------------------------------------------------
 
 
 class ListeningSocket:
@@ -196,14 +216,20 @@ def _listen_for_rpc_at(path: str) -> ListeningSocket:
 
 
 def listen_for_metrics(address: str) -> ListeningSocket:
-    """Listen on `IP:PORT` or `unix:PATH`. Raise `UserError`."""
+    """Listen for requests of metrics; see `listen_for_http`."""
+    return listen_for_http(address, "metrics")
+
+
+def listen_for_http(address: str, name: str = "HTTP") -> ListeningSocket:
+    """Listen on `IP:PORT` or `unix:PATH`. Raise `UserError`, which calls the listener `name`."""
     try:
         if address.startswith("unix:"):
             return UnixListener(address.removeprefix("unix:"))
         host, _, port = address.rpartition(":")
-        return ListeningSocket(_bind(socket.SOCK_STREAM, host.strip("[]"), int(port)), address)
+        listening = _bind(socket.SOCK_STREAM, host.strip("[]"), int(port))
+        return ListeningSocket(listening, f"{host}:{listening.getsockname()[1]}")
     except OSError as error:
-        raise UserError(f"Error starting metrics listener: {address}: bind: {system_error_text(error)}") from error
+        raise UserError(f"Error starting {name} listener: {address}: bind: {system_error_text(error)}") from error
 
 
 class UnixListener(ListeningSocket):

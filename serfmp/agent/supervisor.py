@@ -122,14 +122,20 @@ class Supervisor:
 
     def _apply(self, change: Change, on_applied: Callable[[], None]) -> None:
         """Apply the change of a reload."""
-        self.reconfigure(change.fields)
+        # First, so that the detector knows a new service before the worker reports the result of its check.
         if change.tags is not None:
             self.processes.ask("detector", change.tags, self._on_tags_changed)
-        if change.handlers is None:
-            on_applied()
-        else:
-            self.processes.assignment.assign(change.handlers)
+        self.reconfigure(change.fields)
+        if change.needs_assignment:
+            self._assign_work()
             self.processes.change_handlers(on_applied)
+        else:
+            on_applied()
+
+    def _assign_work(self) -> None:
+        self.processes.assignment.assign(self.config.handlers)
+        if self.config.services:
+            self.processes.assignment.add_first_worker()
 
     def _on_tags_changed(self, _value: None, error: str) -> None:
         if error:
@@ -143,6 +149,10 @@ class Supervisor:
         self._runtime = RuntimeDirectory(self.config)
         if self.config.snapshot_path:
             self._snapshot_lock = lock_snapshot(self.config.snapshot_path)
+        if self.config.state_dir:
+            from serfmp.agent.state_directory import lock_state_directory
+
+            self._state_lock = lock_state_directory(self.config.state_dir)
         roles = self._binder.bind_all()
         self.terminal.output("Starting Serf agent RPC...")
         address = advertised_address(self.config.bind_host, self.config.advertise_host)
@@ -151,7 +161,7 @@ class Supervisor:
         become_subreaper()
         self._signals = SignalReceiver(self.loop, self._on_signal)
         self._log_start()
-        self.processes.assignment.assign(self.config.handlers)
+        self._assign_work()
         self.processes.start(self._runtime, roles)
         is_chosen = self.config.bind_host in ANY_HOSTS and not self.config.advertise_host
         AddressWatch(self.loop, self.config.advertise_address, self.log, self._advertise if is_chosen else None)
@@ -183,6 +193,11 @@ class Supervisor:
             self.log("INFO", f"Restored {len(config.tags)} tag(s) from {config.tags_file}")
         if config.keyring_file:
             self.log("INFO", f"Restored keyring with {len(config.keys)} keys from {config.keyring_file}")
+        for name, address in (("DNS", config.dns_addr), ("HTTP", config.http_addr)):
+            if address:
+                self.log("INFO", f"Serving {name} on {address}")
+        if config.state_dir:
+            self.log("INFO", f"Keeping state in {config.state_dir}")
         self.log("INFO", "Serf agent starting")
         for warning in filter(None, (descriptor_warning(), *self._source.latest.warnings, *describe_withheld(config))):
             self.log("WARN", warning)

@@ -43,7 +43,7 @@ def resolve_host(host: str) -> str:
 
 def parse_address(key: str, text: str, default_port: int) -> tuple[str, int]:
     """Return the IP address and port of `host[:port]` in the setting `key`. Raise `SettingError`."""
-    with setting_errors(key, f"Invalid {key} address: "):
+    with setting_errors(key, f"Invalid {key.removesuffix('_addr')} address: "):
         try:
             host, port_text = split_host_port(text)
             port = port_number(port_text)

@@ -18,6 +18,7 @@ from msgspec import structs
 
 from serfmp.address_text import TLS_SCHEME
 from serfmp.config import addresses
+from serfmp.config.features import build_features, check_features
 from serfmp.config.interfaces import ANY_HOSTS, interface_address, require_interface
 from serfmp.config.keyring import decode_key, read_keyring_file
 from serfmp.config.settings import DEFAULT_PORT, SETTINGS, AgentConfig, Setting, SettingError, setting_errors
@@ -103,6 +104,7 @@ def build_config(given: Mapping[str, Body], warn: Warn) -> AgentConfig:
         PacketFormat(label=config.label)
     with setting_errors("allowed_networks", "Invalid allowed_networks: "):
         Networks(config.allowed_networks)
+    changes |= build_features(config.changed(changes))
     return structs.replace(
         config,
         metrics_addr=addresses.metrics_address(config.metrics_addr),
@@ -249,3 +251,4 @@ def check_config(config: AgentConfig) -> None:
     if config.user_event_size_limit > USER_EVENT_SIZE_CAP:
         text = f"user event size limit exceeds limit of {USER_EVENT_SIZE_CAP} bytes"
         raise SettingError("user_event_size_limit", text)
+    check_features(config)

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Final
 
 from serfmp.config.json_text import UNEXPECTED_END, Json, entry_lines, parse_json
-from serfmp.config.settings import SETTINGS, Handlers, Tags, Texts
+from serfmp.config.settings import SETTINGS, Handlers, Tags, Texts, parse_entries
 from serfmp.config.text_files import TextFileError, decode_text, line_at, read_bytes
 from serfmp.config.toml_lines import toml_lines
 from serfmp.durations import parse_duration
@@ -207,9 +207,7 @@ def decode(
             if SETTINGS[key].type is float:
                 values[key] = _duration(str(value))
             elif SETTINGS[key].type == Handlers and isinstance(value, list):
-                from serfmp.model.handler_specs import parse_handlers  # only for files with handlers
-
-                parse_handlers(value)
+                parse_entries(key, value)
         except UserError as error:
             text = str(error) if key in str(error) else f"'{key}': {error}"
             faults += [line + _place(line, key, lines) for line in text.split("\n")]

@@ -10,12 +10,12 @@ the other processes as a plain map.
 
 # No `from __future__ import annotations`: SETTINGS needs the evaluated annotations.
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from math import inf
 from typing import TYPE_CHECKING, Annotated, Any, Final, Self, get_args
 
-from msgspec import Struct, structs
+from msgspec import Struct, convert, structs
 
 from serfmp.errors import UserError
 
@@ -24,6 +24,7 @@ if TYPE_CHECKING:
 
     from serfmp.model.handler_specs import HandlerSpec
     from serfmp.model.questions import Body
+    from serfmp.model.service_specs import ServiceSpec
 
 DEFAULT_PORT: Final = 7946
 """Port for gossip (docs/protocol/agent.md, Flags, keys, defaults)."""
@@ -47,7 +48,7 @@ _FOR_CLIENTS: Final = ("handlers", "rpc_tls_authorities", "rpc_tls_identity")
 Texts = tuple[str, ...]
 Tags = dict[str, str]
 Handlers = tuple[str | Mapping[str, object], ...]
-"""Handlers in the order in which they were given: texts in Serf's grammar, and objects."""
+"""Handlers or services in the order in which they were given: texts, as for their flags, and objects."""
 
 
 class Setting(Struct, frozen=True):
@@ -331,6 +332,38 @@ class AgentConfig(Struct, frozen=True):
     """The parsed `event_handlers`. Of the other processes only rpc has them here: workers get their share."""
     load_id: str = ""
     """A random text, new at each start and reload. Handlers that render read their templates when it has changed."""
+
+    # --- services and orchestration -----------------------------------------------------------------------------------
+
+    service_entries: Annotated[Handlers, Setting(
+        "Service of this node, with a TCP check (web:8080) or an HTTP check (web:8080/health). Can be repeated.",
+        flag="service", value="name:port[/path]", key="services", reload=True, in_serf=False)] = ()
+    services: "tuple[ServiceSpec, ...]" = ()
+    """The parsed `service_entries`."""
+    dns_addr: Annotated[str, Setting(
+        "Address at which to answer DNS questions about services and nodes (UDP and TCP), such as 127.0.0.1:8600.",
+        flag="dns-addr", value="host[:port]", in_serf=False)] = ""
+    dns_domain: Annotated[str, Setting(
+        "Domain of the names that -dns-addr answers for.",
+        flag="dns-domain", in_serf=False)] = "serf"
+    dns_ttl: Annotated[float, Setting(
+        "Time for which clients may cache DNS answers, in whole seconds.",
+        flag="dns-ttl", minimum=0.0, maximum=86400.0, replaces_by_zero=True, in_serf=False)] = 0.0
+    dns_tags: Annotated[bool, Setting(
+        "Answer TXT questions about a node with its tags.",
+        flag="dns-tags", in_serf=False)] = False
+    http_addr: Annotated[str, Setting(
+        "Address or unix:PATH at which to serve members, services and values over HTTP, such as 127.0.0.1:8500. An "
+        "address that is not loopback needs rpc_auth.",
+        flag="http-addr", value="host[:port]", in_serf=False)] = ""
+    orchestration: Annotated[bool, Setting(
+        "Take part in rollouts and keep retained values. Needs encrypted gossip, unless -bind is a loopback address.",
+        flag="orchestration", in_serf=False)] = False
+    state_dir: Annotated[str, Setting(
+        "Directory in which a drain, rollouts and retained values survive a restart. Default with -orchestration: a "
+        "subdirectory of the user's or the system's state directory.",
+        flag="state-dir", value="path", in_serf=False)] = ""
+    """Absolute; empty if the agent has none."""
     # fmt: on
 
     def __repr__(self) -> str:
@@ -339,7 +372,7 @@ class AgentConfig(Struct, frozen=True):
 
     def to_plain(self, *, for_clients: bool = True) -> "dict[str, Body]":
         """Return the fields for another process. Only one that serves clients needs handlers and certificates."""
-        withheld = ("event_handlers", *(() if for_clients else _FOR_CLIENTS))
+        withheld = ("event_handlers", "service_entries", *(() if for_clients else _FOR_CLIENTS))
         return {name: value for name, value in structs.asdict(self).items() if name not in withheld}
 
     def changed(self, fields: Mapping[str, Any]) -> Self:
@@ -349,6 +382,10 @@ class AgentConfig(Struct, frozen=True):
             from serfmp.model.handler_specs import HandlerSpec  # commands that import this module need no handlers
 
             values["handlers"] = tuple(map(HandlerSpec.from_plain, values["handlers"]))
+        if values.get("services"):
+            from serfmp.model.service_specs import ServiceSpec
+
+            values["services"] = convert(values["services"], tuple[ServiceSpec, ...])
         return structs.replace(self, **values)
 
 
@@ -366,6 +403,17 @@ def _declared() -> dict[str, Setting]:
 
 SETTINGS: Final[Mapping[str, Setting]] = _declared()
 """All settings by their keys in configuration files, sorted."""
+
+
+def parse_entries(key: str, entries: Iterable[object]) -> "tuple[HandlerSpec, ...] | tuple[ServiceSpec, ...]":
+    """Return the parsed value of a setting of the type `Handlers`. Raise `UserError` with all mistakes."""
+    if key == "services":
+        from serfmp.model.service_specs import parse_services
+
+        return parse_services(entries)
+    from serfmp.model.handler_specs import parse_handlers
+
+    return parse_handlers(entries)
 
 
 class SettingError(UserError):

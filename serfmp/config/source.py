@@ -38,6 +38,8 @@ DEPENDENT: Final = {
     "discover": ("mdns.interface",),
     "probe_interval": ("probe_timeout",),
     "profile": ("probe_interval", "probe_timeout"),
+    "rpc_auth": ("http_addr",),
+    "state_dir": ("orchestration",),
     "rpc_tls_cert": ("rpc_tls_key", "rpc_tls_ca"),
     "rpc_tls_key": ("rpc_tls_cert", "rpc_tls_ca"),
 }
@@ -203,8 +205,11 @@ class ConfigSource:
         given = self._applied or self._latest
         present = {
             "bind": join_host_port(config.bind_host, config.bind_port),
+            "dns_addr": config.dns_addr,
+            "http_addr": config.http_addr,
             "node_name": config.node,
             "rpc_addr": config.rpc_addr,
+            "state_dir": config.state_dir,
             "tags": dict(sorted(config.tags.items())),
         }
         rows = []

@@ -48,12 +48,16 @@ if TYPE_CHECKING:
     import zmq
 
     from serfmp.model.questions import AnswerT, Body, Callback, Question
+    from serfmp.process.background import BackgroundThread
 
     FrameT = TypeVar("FrameT", bound=frames.Frame)
     QuestionT = TypeVar("QuestionT", bound=msgspec.Struct)
 
 PENDING_REQUESTS: Final[Annotated[int, Bound("the oldest is forgotten")]] = 256
 """Maximum number of unanswered requests to the supervisor."""
+
+DISK_CALLS: Final[Annotated[int, Bound("new ones fail with an error")]] = 256
+"""Maximum number of reads and writes that wait for the state directory."""
 
 GC_THRESHOLDS: Final = (20_000, 50, 100)
 """Thresholds of Python's garbage collector. A full collection with ten thousand members takes 140 ms."""
@@ -120,6 +124,13 @@ class Child:
     def context(self) -> zmq.Context[zmq.Socket[bytes]]:
         """The ZeroMQ context. Its threads start with the first use, and inherit the nice value of the process."""
         return make_context()
+
+    @cached_property
+    def disk(self) -> BackgroundThread:
+        """The thread that reads and writes the files in `state_dir`."""
+        from serfmp.process.background import BackgroundThread
+
+        return BackgroundThread(self.loop, "state directory", DISK_CALLS)
 
     # --- frames of the supervisor -------------------------------------------------------------------------------------
 

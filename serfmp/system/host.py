@@ -55,6 +55,14 @@ def is_clock_synchronized() -> bool | None:
     return None if state is None or state < 0 else state != _TIME_ERROR
 
 
+def boot_id() -> str:
+    """Return a text that changes at each start of the host, or an empty one if the system does not show it."""
+    try:
+        return Path("/proc/sys/kernel/random/boot_id").read_text(encoding="ascii").strip()
+    except OSError:
+        return ""
+
+
 def network_identity() -> str:
     """Return a text that differs between processes in different network namespaces."""
     try:

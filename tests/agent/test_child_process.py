@@ -40,7 +40,7 @@ def test_only_the_generation_that_has_asked_gets_the_answer() -> None:
 
 
 def test_a_detector_that_is_starting_gets_each_request_once() -> None:
-    agent: Any = SimpleNamespace(loop=Loop(), config=SimpleNamespace(workers=1), started=True)
+    agent: Any = SimpleNamespace(loop=Loop(), config=SimpleNamespace(workers=1, orchestration=False), started=True)
     table, answers = ProcessTable(agent, agent.loop, SimpleNamespace(log=print)), []
     table._relay = SimpleNamespace(table_changed=False)  # type: ignore[assignment]
     detector = Process("detector", 0, 0, {})

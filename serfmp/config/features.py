@@ -1,0 +1,133 @@
+"""Checks the settings of services, DNS, HTTP and orchestration, and chooses the state directory.
+
+The modules of a feature are imported only if it is configured.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+import os
+import re
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+from serfmp.config import addresses
+from serfmp.config.settings import AgentConfig, SettingError, parse_entries, setting_errors
+from serfmp.digest import short_digest
+from serfmp.wire.address import join_host_port
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from serfmp.model.owned_tags import OfferedService
+    from serfmp.model.questions import Body
+
+DNS_PORT: Final = 8600
+HTTP_PORT: Final = 8500
+"""Ports for addresses without one. They are those of Consul, which many clients use by default."""
+
+DOMAIN_LENGTH: Final = 100
+"""Maximum bytes of `dns_domain`. A name has at most 253, and two labels of 63 may precede the domain."""
+
+_LABEL: Final = "[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?"
+
+
+def build_features(config: AgentConfig) -> dict[str, Body]:
+    """Return the checked and derived fields. Raise `SettingError`."""
+    with setting_errors("services"):
+        services = parse_entries("services", config.service_entries) if config.service_entries else ()
+    for spec in () if config.orchestration else config.handlers:
+        if any(str(pattern).startswith("value") for pattern in spec.patterns):
+            text = f"Handler '{spec.title}' is for retained values, which need orchestration; set -orchestration"
+            raise SettingError("event_handlers", text)
+    if config.dns_ttl % 1:
+        raise SettingError("dns_ttl", f"Invalid dns ttl: {config.dns_ttl:g}s. It must be whole seconds")
+    return {
+        "services": services,
+        "dns_addr": config.dns_addr and join_host_port(*addresses.parse_address("dns_addr", config.dns_addr, DNS_PORT)),
+        "dns_domain": _domain(config.dns_domain),
+        "http_addr": config.http_addr and _http_address(config),
+        "state_dir": _state_dir(config),
+    }
+
+
+def _domain(text: str) -> str:
+    domain = text.lower().strip(".")
+    if not text.isascii() or len(domain) > DOMAIN_LENGTH or not re.fullmatch(rf"{_LABEL}(\.{_LABEL})*", domain):
+        raise SettingError(
+            "dns_domain",
+            f"Invalid dns domain: {text!r}. Write labels of letters, digits and inner hyphens with dots between them, "
+            f"such as serf.example.com: at most 63 characters each, and {DOMAIN_LENGTH} in all",
+        )
+    return domain
+
+
+def _http_address(config: AgentConfig) -> str:
+    text = config.http_addr
+    if text.startswith(("unix:", "/")):
+        path = text.removeprefix("unix:")
+        if not path.startswith("/"):
+            raise SettingError("http_addr", f"Invalid http address: {text}: the path of a unix socket must be absolute")
+        return f"unix:/{path.lstrip('/')}"
+    if "://" in text:
+        raise SettingError("http_addr", f"Invalid http address: {text} is a URL; write host:port or unix:PATH")
+    host, port = addresses.parse_address("http_addr", text, HTTP_PORT)
+    if not config.rpc_auth and not ipaddress.ip_address(host).is_loopback:
+        raise SettingError(
+            "http_addr",
+            f"Invalid http address: other hosts can reach {text} and read all members and values; set 'rpc_auth' as "
+            f"their token, or use a loopback address such as 127.0.0.1:{HTTP_PORT}, or unix:PATH",
+        )
+    return join_host_port(host, port)
+
+
+def _state_dir(config: AgentConfig) -> str:
+    """Return the absolute path of the state directory, or an empty text if the agent needs none."""
+    path, node = config.state_dir, config.node
+    if not path and (config.orchestration or config.service_entries):
+        path = os.environ.get("STATE_DIRECTORY", "").partition(":")[0]
+    if not path and config.orchestration:
+        name = re.sub("[^A-Za-z0-9._-]|^[.]", "_", node)[:64]
+        if name != node:
+            name += f"-{short_digest(node.encode(errors='surrogateescape'))}"
+        path = f"{_state_base()}/serfmp/nodes/{name}"
+    return path and str(Path(path).absolute())
+
+
+def _state_base() -> str:
+    if (chosen := os.environ.get("XDG_STATE_HOME", "")).startswith("/"):
+        return chosen
+    if os.geteuid() == 0:
+        return "/var/lib"
+    home = os.path.expanduser("~")  # noqa: PTH111  Path.home() raises RuntimeError for a user without a name
+    if not os.access(home, os.W_OK | os.X_OK):
+        text = "orchestration needs a directory for its files, and this user has no writable home; set 'state_dir'"
+        raise SettingError("orchestration", text)
+    return f"{home}/.local/state"
+
+
+def check_features(config: AgentConfig) -> None:
+    """Raise `SettingError` for settings that do not fit together. `config` has the keys and tags of their files."""
+    if config.orchestration and not config.keys and not ipaddress.ip_address(config.bind_host).is_loopback:
+        raise SettingError(
+            "orchestration",
+            f"orchestration needs encrypted gossip, because any host that reaches {config.bind_host} could start "
+            "rollouts and forge values: create a key with serfmp keygen, and set -keyring-file",
+        )
+    with setting_errors("services" if config.services else "tags"):
+        check_tag_room(config, config.tags)
+
+
+def check_tag_room(config: AgentConfig, tags: Mapping[str, str]) -> None:
+    """Raise `UserError` unless these tags fit beside all that the agent may derive from its configuration."""
+    if config.services or config.orchestration:
+        from serfmp.model.owned_tags import check_room
+
+        check_room(tags, offered_services(config), config.orchestration, config.protocol)
+
+
+def offered_services(config: AgentConfig) -> tuple[OfferedService, ...]:
+    """Return the services as the detector announces them."""
+    from serfmp.model.owned_tags import OfferedService
+
+    return tuple(OfferedService(spec.name, spec.port, spec.check is not None) for spec in config.services)

@@ -1,0 +1,216 @@
+"""Files in `state_dir`, in which drains, rollouts and retained values survive a restart of the agent.
+
+A file is one line, `serfmp-state CRC VERSION`, and then its content. The checksum covers everything after it, so damage
+to the version is not mistaken for a newer format. A file is only ever replaced as a whole: a new one is synced and then
+renamed. Whatever fails, the file has the old or the new content.
+
+A damaged file is renamed to `NAME.damaged`, and then counts as missing. A file that cannot be read, or has another
+version, is an error and stays: its owner must not overwrite it.
+
+The functions block. Event loops use `StateFile`, which calls them on a thread. The supervisor locks the directory
+(`serfmp.agent.state_directory`), and each file has one process that writes it.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import zlib
+from contextlib import suppress
+from typing import TYPE_CHECKING, Annotated, Final, TypeVar
+
+from serfmp.bound import Bound
+from serfmp.errors import UserError, system_error_text
+from serfmp.paths import containing_directory, exchange_file, is_own_file, open_file, sync_directory
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from serfmp.model.questions import Callback
+    from serfmp.process.child import Child
+
+    T = TypeVar("T")
+
+SIZE_LIMIT: Final[Annotated[int, Bound("it is not written; a larger file counts as damaged")]] = 32 * 1024 * 1024
+"""Maximum size of a file in `state_dir`."""
+
+DISK_TIMEOUT: Final = 10.0
+"""Seconds after which a caller gets an error instead of waiting for the disk. The operation may still complete."""
+
+DIRECTORY_MODE: Final = 0o700
+
+_HEADER: Final = re.compile(rb"serfmp-state ([0-9a-f]{8}) (\d{1,9})\n")
+
+
+class DamagedFileError(UserError):
+    """A file was damaged, and has been set aside."""
+
+
+def read_state(path: str, version: int) -> bytes | None:
+    """Return the content of a file, or None if it is missing. Raise `DamagedFileError` or another `UserError`."""
+    try:
+        with containing_directory(path) as (directory, name):
+            if not is_own_file(directory, name):
+                raise UserError(f"{path} is not a regular file of this user or of root; remove it")
+            with open(path, "rb", opener=open_file) as file:
+                data = file.read(SIZE_LIMIT + 1)
+            header = _HEADER.match(data)
+            if header is None or int(header[1], 16) != zlib.crc32(data[header.start(2) :]):
+                _set_aside(path, directory, name)
+                raise DamagedFileError(f"{path} is damaged, and was renamed to {name}.damaged")
+    except FileNotFoundError:
+        return None
+    except OSError as error:
+        raise UserError(f"cannot read {path}: {system_error_text(error)}") from None
+    if int(header[2]) != version:
+        raise UserError(
+            f"{path} has format {int(header[2])}, but this version of serfmp reads format {version}; "
+            "install the version that wrote it, or remove the file"
+        )
+    return data[header.end() :]
+
+
+def _set_aside(path: str, directory: int, name: str) -> None:
+    try:
+        os.replace(name, f"{name}.damaged", src_dir_fd=directory, dst_dir_fd=directory)
+    except OSError as error:
+        raise UserError(f"{path} is damaged, and cannot be renamed: {system_error_text(error)}") from None
+
+
+def write_state(path: str, version: int, content: bytes | None) -> None:
+    """Replace a file and sync it; for None, remove it. Create a directory that was removed. Raise `UserError`."""
+    try:
+        if content is None:
+            with suppress(FileNotFoundError), containing_directory(path) as (directory, name):
+                os.unlink(name, dir_fd=directory)
+                sync_directory(directory)
+            return
+        checked = b"%d\n%b" % (version, content)
+        data = b"serfmp-state %08x %b" % (zlib.crc32(checked), checked)
+        if len(data) > SIZE_LIMIT:
+            raise UserError(f"cannot write {path}: it would have {len(data)} bytes, the maximum is {SIZE_LIMIT}")
+        exchange_file(path, data, make_mode=DIRECTORY_MODE)
+    except OSError as error:
+        raise UserError(f"cannot write {path}: {system_error_text(error)}") from None
+
+
+def list_state_files(child: Child, prefix: str, callback: Callback[list[str]]) -> None:
+    """Call `callback(names, error)` with the sorted names of the files that begin with `prefix`."""
+    directory = child.config.state_dir
+
+    def list_names() -> list[str]:
+        try:
+            return sorted(name for name in os.listdir(directory) if name.startswith(prefix) and "." not in name)  # noqa: PTH208
+        except FileNotFoundError:
+            return []
+        except OSError as error:
+            raise UserError(f"cannot read {directory}: {system_error_text(error)}") from None
+
+    child.disk.submit(list_names, _limit_wait(child, f"cannot read {directory}", callback))
+
+
+def _limit_wait(child: Child, failure: str, callback: Callback[T]) -> Callback[T]:
+    """Return a function that calls `callback` once. After `DISK_TIMEOUT` it is called with an error."""
+    waiting = [callback]
+
+    def finish(value: T | None, error: str) -> None:
+        timer.cancel()
+        if waiting:
+            waiting.pop()(value, error)
+
+    timer = child.loop.call_later(DISK_TIMEOUT, lambda: finish(None, _describe_timeout(failure)))
+    return finish
+
+
+def _describe_timeout(failure: str) -> str:
+    return f"{failure}: the disk has not responded for {DISK_TIMEOUT:g} s"
+
+
+class StateFile:
+    """A file in `state_dir`, for an event loop: no method blocks. `name` contains neither `/` nor `.`.
+
+    Errors name the file and the cause, and are logged and counted here.
+    """
+
+    def __init__(self, child: Child, name: str, version: int) -> None:
+        if not child.config.state_dir or "/" in name or "." in name:
+            raise ValueError(f"there is no file {name!r} in the state directory {child.config.state_dir!r}")
+        self._child = child
+        self._version = version
+        self.path = f"{child.config.state_dir}/{name}"
+        self.was_damaged = False
+        """Whether `load` has set the file aside."""
+        self._is_writing = False
+        self._next: list[bytes | None] = []
+        """The content for the next write, if there is one."""
+        self._callbacks: dict[int, Callable[[str], None]] = {}
+        """By the number of the save."""
+        self._last_save = 0
+        self._last_error = ""
+
+    def load(self, callback: Callback[bytes]) -> None:
+        """Call `callback(content, error)`. A missing or damaged file gives None without an error."""
+
+        def read() -> bytes | DamagedFileError | None:
+            try:
+                return read_state(self.path, self._version)
+            except DamagedFileError as error:
+                return error
+
+        def on_read(result: bytes | DamagedFileError | None, error: str) -> None:
+            if isinstance(result, DamagedFileError):
+                self.was_damaged = True
+                self._child.metrics.counters["serfmp.state.damaged"] += 1
+                self._child.log("ERR", "agent", f"{result}; the agent goes on without its content")
+                result = None
+            elif error:
+                self._report(error)
+            callback(result, error)
+
+        self._child.disk.submit(read, _limit_wait(self._child, f"cannot read {self.path}", on_read))
+
+    def save(self, content: bytes | None, callback: Callable[[str], None]) -> None:
+        """Replace the content. Call `callback(error)` when it is on the disk, or when that has failed.
+
+        Of the contents that arrive during a write, only the last is written.
+        """
+        self._last_save += 1
+        number = self._last_save
+
+        def on_written(_value: None, error: str) -> None:
+            del self._callbacks[number]
+            self._report(error)
+            callback(error)
+
+        finish = _limit_wait(self._child, f"cannot write {self.path}", on_written)
+        self._callbacks[number] = lambda error: finish(None, error)
+        self._next = [content]
+        self._write_next()
+
+    def remove(self, callback: Callable[[str], None]) -> None:
+        """Remove the file, in order with the calls of `save`."""
+        self.save(None, callback)
+
+    def _write_next(self) -> None:
+        if self._is_writing or not self._next:
+            return
+        self._is_writing = True
+        content, last = self._next.pop(), self._last_save
+
+        def on_written(_value: None, error: str) -> None:
+            if not error:
+                self._report("")  # also if all callers have timed out
+            for finish in [finish for number, finish in self._callbacks.items() if number <= last]:
+                finish(error)
+            self._is_writing = False
+            self._write_next()
+
+        self._child.disk.submit(lambda: write_state(self.path, self._version, content), on_written)
+
+    def _report(self, error: str) -> None:
+        """Count each error, and log the first of its kind and the recovery."""
+        if error:
+            self._child.metrics.counters["serfmp.state.errors"] += 1
+        if error != self._last_error:
+            self._child.log("ERR" if error else "INFO", "agent", error or f"{self.path} can be written again")
+        self._last_error = error
