@@ -22,6 +22,7 @@ from serfmp.sim.figures import MEASUREMENTS, Values
 from serfmp.sim.histories import NODES, History
 from serfmp.sim.invariants import BrokenError
 from serfmp.sim.operations import OPERATIONS, select
+from serfmp.sim.value_histories import ValueHistory
 
 
 def parse(arguments: list[str] | None = None) -> argparse.Namespace:
@@ -31,6 +32,7 @@ def parse(arguments: list[str] | None = None) -> argparse.Namespace:
     mode.add_argument("-seed", "--seed", type=int, help="run the random history of this seed, and print its story")
     mode.add_argument("-seeds", "--seeds", type=int, help="number of random histories")
     mode.add_argument("-calm", "--calm", type=int, help="number of calm runs, with one incident at a time")
+    mode.add_argument("-values", "--values", type=int, help="number of random histories of retained values")
     mode.add_argument("-table", "--table", action="store_true", help="measure all figures")
     mode.add_argument(
         "-operations",
@@ -84,6 +86,14 @@ def run_calm(seed: int) -> tuple[bool, str]:
         return False, str(fault)
 
 
+def run_values(seed: int) -> tuple[bool, str]:
+    """Run a history of retained values. Return whether all invariants held, and the time to agree or the error."""
+    try:
+        return True, f"seed {seed}: agreement after {ValueHistory(seed).play():.1f} s"
+    except BrokenError as fault:
+        return False, str(fault)
+
+
 def measure(task: tuple[int, int]) -> Values:
     """Carry out a run of the table: number of the measurement, and seed."""
     return MEASUREMENTS[task[0]].run(task[1])
@@ -124,6 +134,8 @@ def main(arguments: list[str] | None = None) -> int:
             results = measure_all(pool, options.scale)
         elif options.operations is not None:
             results = compare_all(pool, options)
+        elif options.values is not None:
+            results = pool.map(run_values, range(options.first, options.first + options.values), chunksize=10)
         elif options.calm is not None:
             results = pool.map(run_calm, range(options.first, options.first + options.calm))
         else:

@@ -26,8 +26,9 @@ from serfmp.model.core_config import LAN, CoreConfig, Departures, Profile
 from serfmp.model.events import Event
 from serfmp.model.members import MemberStatus
 from serfmp.model.requests import AddressRequest, EventRequest, JoinRequest, LeaveRequest, Request
-from serfmp.sim.host import Host, Input, ObservableCore
+from serfmp.sim.host import Host, Input
 from serfmp.sim.network import Conditions, Network, Rule, Scheduler
+from serfmp.sim.observable import ObservableCore
 from serfmp.wire.address import from_text
 from serfmp.wire.messages import Message, decode_packet_message
 from serfmp.wire.serf_messages import in_lamport_order
@@ -50,15 +51,17 @@ class Overrides(TypedDict, total=False):
     heal_interval: float
     coalesce_period: float
     quiescent_period: float
+    orchestration: bool
 
 
 class _Stream(NamedTuple):
-    """An open stream: the host and core that opened it, the target, the token."""
+    """An open stream: the host and core that opened it, the target, the token, and whether a reply is read."""
 
     host: Host
     core: ObservableCore
     target: Host
     token: int
+    wants_reply: bool
 
 
 class Cluster:
@@ -362,7 +365,7 @@ class Cluster:
         self.counters["connections"] += 1
         self._last_stream += 1
         stream = self._last_stream
-        self._streams[stream] = _Stream(host, core, target, effect.token)
+        self._streams[stream] = _Stream(host, core, target, effect.token, effect.reply)
         source = (host.source or host.endpoint[0], STREAM_PORT)
 
         def hand_in(core: ObservableCore) -> None:
@@ -375,9 +378,9 @@ class Cluster:
         stream = self._streams.pop(number, None)
         if stream is None:
             return
-        host, core, target, token = stream
+        host, core, target, token, wants_reply = stream
         target.streams.pop(number, None)
-        error = "" if reply is not None else "EOF"
+        error = "" if reply is not None or not wants_reply else "EOF"
         if self.network.streams_pass(target.name, host.name):
             self.scheduler.after(
                 self.network.stream_delay(),

@@ -23,7 +23,6 @@ from collections.abc import Callable
 from random import Random
 from typing import TYPE_CHECKING, Final
 
-from serfmp.detector.core import Core
 from serfmp.detector.effects import (
     Answer,
     Effect,
@@ -34,14 +33,14 @@ from serfmp.detector.effects import (
     Publish,
     Resolve,
     SendPacket,
+    StoreState,
 )
 from serfmp.detector.records import Changes, Recovered
-from serfmp.detector.serf.layer import Serf
-from serfmp.detector.swim.swim import Swim
 from serfmp.errors import InternalError
 from serfmp.model.core_config import CONSUMERS, CoreConfig
 from serfmp.model.events import Event, EventKind, HandlersChanged, MemberEvent, UserEventReceived
 from serfmp.model.members import Lifecycle, MemberStatus
+from serfmp.sim.observable import ObservableCore, apply_changes
 from serfmp.wire.address import to_text
 from serfmp.wire.snapshot import SnapshotState
 
@@ -62,6 +61,8 @@ IDLE_WAIT: Final = 1.0
 """Longest planned wait of the process' loop, in seconds: lateness counts from its end."""
 WATCHFUL_WAIT: Final = 0.25
 """The same while a timer that blames is set."""
+DISK_DELAY: Final = 0.02
+"""Seconds to write and sync a file."""
 INBOX_LIMIT: Final = 4096
 """Packets that the buffers of a paused host hold."""
 REPEATED: Final = 16
@@ -69,34 +70,6 @@ REPEATED: Final = 16
 
 Input = Callable[["ObservableCore"], None]
 """Hands something to a core."""
-
-
-class ObservableCore(Core):
-    """The core, with access to its parts for observers."""
-
-    @property
-    def swim(self) -> Swim:
-        """The SWIM layer. Read only."""
-        return self._swim
-
-    @property
-    def serf(self) -> Serf:
-        """The Serf layer. Read only."""
-        return self._serf
-
-    @property
-    def outstanding_acks(self) -> int:
-        """Number of pings that wait for an ack."""
-        return len(self._context.pings)
-
-
-def apply_changes(saved: Changes, changes: Changes) -> None:
-    """Apply the changes of a batch, as `serfmp.process.table` does."""
-    for key, value in changes.items():
-        if value is None:
-            saved.pop(key, None)
-        else:
-            saved[key] = value
 
 
 class Host:
@@ -125,6 +98,11 @@ class Host:
         """The snapshot with which the next agent starts."""
         self.source = ""
         """The address from which its packets and connections come, if it is not the advertised one."""
+        self.files: dict[str, bytes] = {}
+        """The files in `state_dir`, which survive the agent."""
+        self.disk_fails_until = 0.0
+        self.clock_offset = 0.0
+        """Seconds by which its wall clock is ahead of its monotonic clock."""
         self.suspended = False
         self._suspended_at = 0.0
         self._reset()
@@ -156,7 +134,16 @@ class Host:
         recovered = Recovered.read(self.saved.items()) if self.saved else None
         snapshot = None if self.saved else self.snapshot
         rng = Random(f"{self.cluster.seed} {self.endpoint} {self.life} {self.generation}")
-        self.core = ObservableCore(self.config, rng, self.now, self.generation, recovered, snapshot)
+        self.core = ObservableCore(
+            self.config,
+            rng,
+            self.now,
+            self.generation,
+            recovered,
+            snapshot,
+            wall_clock=lambda: self.now + self.clock_offset,
+            files=None if self.saved else self.files,
+        )
         self.core.gossip_lost(self.now)
         self._connect_after(START)
         for consumer in CONSUMERS:
@@ -402,10 +389,25 @@ class Host:
                 if self.connected:
                     self.packets.clear()
                     self.cluster.perform(self, effect)
+            case StoreState():
+                self._store(effect, self.running_core)
             case OpenStream() | Resolve() if not self.connected:
                 self._waiting_requests.append(effect)
             case _:
                 self.cluster.perform(self, effect)
+
+    def _store(self, effect: StoreState, core: ObservableCore) -> None:
+        """Replace a file, and report it later. A detector that is killed meanwhile leaves the old or the new file."""
+        error = "no space left on device" if self._clock.now < self.disk_fails_until else ""
+
+        def replace_file() -> None:
+            if self.core is core and not error:
+                self.files[effect.name] = effect.content
+
+        self._clock.after(DISK_DELAY / 2, replace_file)
+        self._clock.after(
+            DISK_DELAY, lambda: self.handle_input(lambda _: core.file_stored(effect, error, self.now), core)
+        )
 
     def _deliver(self, consumer: str, event: Event) -> None:
         if event.sequence > self.delivered[consumer]:

@@ -23,7 +23,8 @@ from serfmp.errors import InternalError
 from serfmp.model.core_config import CONSUMERS
 from serfmp.model.events import Event, EventKind, MemberEvent, QueryReceived, UserEventReceived
 from serfmp.model.members import MemberStatus
-from serfmp.sim.host import Host, ObservableCore
+from serfmp.sim.host import Host
+from serfmp.sim.observable import ObservableCore
 from serfmp.sim.query_invariants import QueryInvariants
 from serfmp.wire.messages import Alive, MessageType, decode_packet_message
 

@@ -11,7 +11,7 @@ from serfmp.detector.records import Changes, Recovered
 from serfmp.detector.swim.node_table import NodeRecord
 from serfmp.model.core_config import CoreConfig
 from serfmp.model.events import Event, EventKind, HandlersChanged, MemberEvent
-from serfmp.sim.host import apply_changes
+from serfmp.sim.observable import apply_changes
 from serfmp.wire.messages import (
     Ack,
     Alive,

@@ -1,0 +1,204 @@
+"""Random histories of retained values, with loss, partitions, restarts, failing disks and clocks that differ.
+
+One host has no orchestration. A history writes and deletes a few keys on the others, between faults. Then all faults
+end. These invariants must hold:
+
+* Agreement: `AGREEMENT` seconds after the members see each other again, all maps are equal.
+* Durability: an acknowledged write is lost only to one of higher rank. For a delete: the key does not return.
+* Order: a write is above the version that its writer knew, and no running agent goes back to a lower one.
+* Once: a request that is repeated to a new detector gets the same version.
+* Confirmation: a member that has confirmed a write has it on its disk.
+* Silence: the host without orchestration gets no message about values.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from random import Random
+from typing import Final, NamedTuple, NoReturn
+
+from serfmp.detector.effects import Answer, Effect, Log, RowChanged
+from serfmp.detector.stored_state import VALUES_FILE
+from serfmp.detector.values.value_map import read_entry
+from serfmp.detector.values.writes import read_values_file
+from serfmp.model.requests import AwaitValueRequest, SetValueRequest
+from serfmp.model.values import VALUES_TABLE, ValueEntry
+from serfmp.sim.cluster import Cluster
+from serfmp.sim.host import Host
+from serfmp.sim.invariants import BrokenError
+from serfmp.sim.network import Conditions
+
+AGREEMENT: Final = 60.0
+"""Maximum seconds until all maps are equal: six periodic digests of each member."""
+
+REUNION: Final = 120.0
+"""Maximum seconds until all members see each other after the last fault."""
+
+STEPS: Final = 30
+EPOCH: Final = 1.7e9
+"""Seconds by which a wall clock that is right is ahead of the virtual clock."""
+
+SKEWS: Final = (0.0, 0.0, 0.05, -30.0, 3600.0, -86400.0)
+"""Errors of wall clocks, in seconds."""
+
+
+class _Written(NamedTuple):
+    request: SetValueRequest
+    known: int
+    """The version of the key that the writer had at the request."""
+
+
+class ValueHistory(Cluster):
+    """One history. `play` raises `BrokenError` if an invariant does not hold."""
+
+    def __init__(self, seed: int) -> None:
+        self._rng = rng = Random(f"values {seed}")
+        self._written: dict[tuple[Host, int], _Written] = {}
+        self._acknowledged: dict[tuple[Host, int], ValueEntry] = {}
+        self._awaited: dict[tuple[Host, int], tuple[ValueEntry, list[Host]]] = {}
+        """The write of each wait, and the members that its host knew to be alive."""
+        self._last_write: dict[tuple[Host, int], int] = {}
+        """Number of the last request for a write, by host and its life."""
+        self._ranks: dict[tuple[Host, int, str], tuple[int, bytes]] = {}
+        loss = rng.choice((0.0, 0.05, 0.3))
+        super().__init__(seed, conditions=Conditions(loss=loss, duplicate=0.05, straggle=0.05, latest=2.0))
+        self._plain = self.add("plain")
+        self.tagged = [self.add(f"n{number}", orchestration=True) for number in range(rng.randint(2, 5))]
+        for host in self.tagged:
+            host.clock_offset = EPOCH + rng.choice(SKEWS)
+            self.join(host, self._plain)
+
+    def play(self) -> float:
+        """Run the history. Return the seconds from the reunion to the agreement."""
+        actions: dict[Callable[[Host], None], int] = {
+            self._write: 12,
+            self._write_twice: 2,
+            self._await: 3,
+            self._kill_detector: 3,
+            self._restart: 2,
+            self._restart_all: 1,
+            self._cut_off: 2,
+            lambda _host: self.network.heal(): 2,
+            lambda host: self.restart_gossip(host, self._rng.random()): 1,
+            lambda host: host.pause(3 * self._rng.random()): 1,
+            self._break_disk: 1,
+        }
+        self.run(1.0)
+        for action in self._rng.choices(list(actions), list(actions.values()), k=STEPS):
+            action(self._rng.choice(self.tagged))
+            self.run(self._rng.choice((0.001, 0.03, 0.3, 2.0)))
+        self.network.heal()
+        self.run(3.0)
+        for host in self.tagged:
+            self.join(host, self._plain)
+        self.network.conditions = Conditions()
+        if not self.run_until(self.is_whole, REUNION):
+            self._fail("Membership", f"the members do not see each other after {REUNION:.0f} s")
+        begun = self.now
+        if not self.run_until(self._agree, AGREEMENT):
+            self._fail("Agreement", f"the maps differ after {AGREEMENT:.0f} s")
+        final = _entries(self.tagged[0])
+        for entry in self._acknowledged.values():
+            if entry.key not in final or final[entry.key].rank < entry.rank:
+                kind = "delete" if entry.value is None else "write"
+                self._fail("Durability", f"the {kind} of {entry.key} with version {entry.version} is lost")
+        return self.now - begun
+
+    def _agree(self) -> bool:
+        first, *others = (host.running_core.table(VALUES_TABLE) for host in self.tagged)
+        return all(table == first for table in others)
+
+    def _fail(self, rule: str, text: str) -> NoReturn:
+        repeat = f"python -m serfmp.sim -values 1 -first {self.seed}"
+        raise BrokenError(f"{rule}: at {self.now:.3f} s: {text}; repeat it with: {repeat}")
+
+    # --- actions ------------------------------------------------------------------------------------------------------
+
+    def _write(self, host: Host, key: str = "") -> None:
+        key = key or self._rng.choice("abcd")
+        size = self._rng.choice((0, 0, 8, 8, 8, 3000))
+        request = SetValueRequest(key, self._rng.randbytes(size) if size else None)
+        known = _entries(host).get(key)
+        host.requests += 1
+        self._written[host, host.requests] = _Written(request, 0 if known is None else known.version)
+        self._last_write[host, host.life] = self.request(host, request, host.requests)
+
+    def _write_twice(self, host: Host) -> None:
+        """Write one key on two hosts at the same moment, which often gives equal versions."""
+        key = self._rng.choice("abcd")
+        self._write(host, key)
+        self._write(self._rng.choice(self.tagged), key)
+
+    def _await(self, host: Host) -> None:
+        self._write(host)
+        number = host.requests
+        self.run_until(lambda: (host, number) in self._acknowledged, 0.2)
+        if entry := self._acknowledged.get((host, number)):
+            host.requests += 1
+            self._awaited[host, host.requests] = entry, [other for other in self.tagged if _knows(host, other)]
+            self.request(host, AwaitValueRequest(entry.key, entry.version, 1.0), host.requests)
+
+    def _kill_detector(self, host: Host) -> None:
+        """Kill the detector, and repeat the last write as a consumer does whose answer was lost."""
+        if host.paused:  # the request may still wait in its input
+            return
+        self.kill(host)
+        if number := self._last_write.get((host, host.life)):
+            self.request(host, self._written[host, number].request, number)
+
+    def _restart(self, host: Host) -> None:
+        self.crash(host)
+        self.replace_agent(host)
+        self.join(host, self._plain)
+
+    def _restart_all(self, _host: Host) -> None:
+        for host in self.tagged:
+            self._restart(host)
+
+    def _cut_off(self, host: Host) -> None:
+        side = {host.name, self._rng.choice(self.tagged).name}
+        self.network.partition(side, self.hosts.keys() - side)
+
+    def _break_disk(self, host: Host) -> None:
+        host.disk_fails_until = self.now + 3 * self._rng.random()
+
+    # --- observing ----------------------------------------------------------------------------------------------------
+
+    def batch_ended(self, host: Host, effects: list[Effect]) -> None:
+        """Check the effects of a batch."""
+        for effect in effects:
+            match effect:
+                case RowChanged(_, key, ValueEntry() as entry):
+                    if entry.rank < self._ranks.get((host, host.life, key), entry.rank):
+                        self._fail("Order", f"{host.name} went back to version {entry.version} of {key}")
+                    self._ranks[host, host.life, key] = entry.rank
+                case Answer((_, _, number), int(version)) if (host, number) in self._written:
+                    self._check_write(host, number, version)
+                case Answer((_, _, number), list(missing)) if (host, number) in self._awaited:
+                    entry, peers = self._awaited[host, number]
+                    for peer in peers:
+                        if peer.name not in missing and _knows(host, peer):
+                            self._check_disk(peer, entry)
+                case Log(_, _, text) if "unknown type" in text:
+                    self._fail("Silence", f"{host.name} logged: {text}")
+
+    def _check_write(self, host: Host, number: int, version: int) -> None:
+        request, known = self._written[host, number]
+        entry = read_entry((request.key, version, host.name, request.value), version)
+        if self._acknowledged.setdefault((host, number), entry) != entry:
+            self._fail("Once", f"a request to {host.name} has written {request.key} twice")
+        if version <= known:
+            self._fail("Order", f"{host.name} knew version {known} of {request.key}, and wrote {version}")
+
+    def _check_disk(self, host: Host, entry: ValueEntry) -> None:
+        stored = read_values_file(host.files[VALUES_FILE]) if VALUES_FILE in host.files else []
+        if not any(other.key == entry.key and other.version >= entry.version for other in stored):
+            self._fail("Confirmation", f"{host.name} has not stored version {entry.version} of {entry.key}")
+
+
+def _entries(host: Host) -> dict[str, ValueEntry]:
+    return {key: row for key, row in host.running_core.table(VALUES_TABLE).items() if isinstance(row, ValueEntry)}
+
+
+def _knows(host: Host, other: Host) -> bool:
+    return host.running_core.serf.members.is_there(other.name)
