@@ -25,7 +25,7 @@ from serfmp.events.results import Result, log_lines
 from serfmp.events.retries import Retries
 from serfmp.events.runner import Runner
 from serfmp.model.events import Event, MemberEvent
-from serfmp.model.handler_specs import HandlerSpec
+from serfmp.model.handler_specs import HandlerEvent, HandlerSpec
 from serfmp.model.run_policy import UNTIL_DONE, Overflow
 from serfmp.process.background import BackgroundThread
 from serfmp.process.child import Child
@@ -88,7 +88,7 @@ class Dispatcher:
             self._queue(invocation, coalesce=isinstance(event, MemberEvent))
         self._make_room()
 
-    def submit(self, spec: HandlerSpec, cause: Event | Job) -> int | None:
+    def submit(self, spec: HandlerSpec, cause: HandlerEvent | Job) -> int | None:
         """Queue a run whose output answers no query. Return the number of the invocation; None if it was refused.
 
         A job is never refused: if its queue is full, it ends with an error in the next iteration of the loop.
@@ -123,7 +123,9 @@ class Dispatcher:
             else:
                 self._drop(self.lanes.push(invocation))
 
-    def _record(self, source: Event | Job, specs: Sequence[HandlerSpec], *, is_delivered: bool) -> list[Invocation]:
+    def _record(
+        self, source: HandlerEvent | Job, specs: Sequence[HandlerSpec], *, is_delivered: bool
+    ) -> list[Invocation]:
         cause = create_cause(source, responds=is_delivered)
         if specs and (size := len(cause.packed)) > self._input_limit:
             self._counters["serfmp.events.too_large"] += 1

@@ -6,9 +6,8 @@ from typing import Final
 import msgspec
 
 from serfmp.events.results import Result
-from serfmp.model import plain
-from serfmp.model.events import Event, MemberEvent, QueryReceived
-from serfmp.model.handler_specs import HandlerSpec
+from serfmp.model.events import MemberEvent, QueryReceived
+from serfmp.model.handler_specs import HandlerEvent, HandlerSpec
 from serfmp.model.run_policy import Order
 from serfmp.process.packing import pack, unpack
 
@@ -22,7 +21,7 @@ class Job(msgspec.Struct, frozen=True):
     The successor of a killed worker neither starts nor reports a job.
     """
 
-    event: Event
+    event: HandlerEvent
     on_end: Callable[[Result], None]
     """Called after the last attempt, or with an error if the job was dropped from a full queue."""
     variables: Mapping[str, str] = {}
@@ -31,8 +30,22 @@ class Job(msgspec.Struct, frozen=True):
     """Bytes of output to keep, if that is more than the handler does."""
 
 
+class Tick(msgspec.Struct, frozen=True):
+    """The cause of a run of a health check: the service, and the address at which other members use it."""
+
+    service: str
+    address: str
+    port: int
+
+
+class _Packed(msgspec.Struct, array_like=True):
+    """A struct around the event, because `msgspec.convert` caches how to convert a type only for structs."""
+
+    event: HandlerEvent
+
+
 class Cause(msgspec.Struct):
-    """The event or the job of invocations. All handlers of an event share it."""
+    """The event, the job or the tick of invocations. All handlers of an event share it."""
 
     label: str
     """Kind and name of the event, such as `member-join` or `user:deploy`."""
@@ -43,6 +56,7 @@ class Cause(msgspec.Struct):
     query: tuple[int, int] | None = None
     """Lamport time and ID of the query that the output answers."""
     job: Job | None = None
+    tick: Tick | None = None
     number: int = 0
     """Its key in the ledger."""
     users: int = 0
@@ -81,23 +95,29 @@ class Invocation(msgspec.Struct):
         return self.causes[0]
 
     @property
-    def event(self) -> Event:
+    def event(self) -> HandlerEvent | Tick:
         """The event, decoded at each use. Coalesced events become one that has all their members."""
         if self.cause.job is not None:
             return self.cause.job.event
-        events = [plain.from_plain(unpack(cause.packed)) for cause in self.causes]
-        first: Event = events[0]
-        if len(events) == 1:
+        if self.cause.tick is not None:
+            return self.cause.tick
+        events = [msgspec.convert([unpack(one.packed)], _Packed, builtin_types=(bytes,)).event for one in self.causes]
+        first = events[0]
+        if len(events) == 1 or not isinstance(first, MemberEvent):
             return first
-        return MemberEvent(first.sequence, first.kind, tuple(member for event in events for member in event.members))
+        members = [member for event in events if isinstance(event, MemberEvent) for member in event.members]
+        return MemberEvent(first.sequence, first.kind, tuple(members))
 
     @property
     def output_limit(self) -> int:
         """Bytes of output to keep."""
-        return max(self.spec.run.output_limit, self.cause.job.output_limit if self.cause.job else 0)
+        policy, job = self.spec.run, self.cause.job
+        # One byte more, so that a response that is too long is refused, and not sent without its beginning.
+        for_response = policy.response_limit + 1 if policy.response_limit and self.cause.query else 0
+        return max(policy.output_limit, for_response, job.output_limit if job else 0)
 
 
-def create_cause(source: Event | Job, *, responds: bool = False) -> Cause:
+def create_cause(source: HandlerEvent | Job, *, responds: bool = False) -> Cause:
     """Return the cause of an event or a job. `responds`: whether the output is the response, if it is a query."""
     event = source.event if isinstance(source, Job) else source
     label = event.kind.label if isinstance(event, MemberEvent) else f"{event.kind.label}:{event.name}"
@@ -109,7 +129,7 @@ def create_cause(source: Event | Job, *, responds: bool = False) -> Cause:
     return cause
 
 
-def create_invocation(number: int, spec: HandlerSpec, event: Event, cause: Cause) -> Invocation:
+def create_invocation(number: int, spec: HandlerSpec, event: HandlerEvent, cause: Cause) -> Invocation:
     """Return the invocation of a handler for an event. Queries have lanes and groups of their own."""
     is_query = isinstance(event, QueryReceived)
     group = f"{'query' if is_query else 'event'} {spec.identity}"

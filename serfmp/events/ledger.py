@@ -18,8 +18,7 @@ from typing import Final
 import msgspec
 
 from serfmp.events.invocation import Cause, Invocation, create_invocation
-from serfmp.model.events import Event
-from serfmp.model.handler_specs import HandlerSpec
+from serfmp.model.handler_specs import HandlerEvent, HandlerSpec
 from serfmp.model.questions import Body
 from serfmp.process.packing import pack, unpack
 from serfmp.process.table import Table
@@ -82,7 +81,7 @@ class Ledger:
         """Whether invocations must be dropped before more is added."""
         return self._size > self.size_limit
 
-    def add(self, event: Event, cause: Cause, specs: Sequence[HandlerSpec], sequence: int) -> list[Invocation]:
+    def add(self, event: HandlerEvent, cause: Cause, specs: Sequence[HandlerSpec], sequence: int) -> list[Invocation]:
         """Record an invocation of each of these handlers, and that all events up to `sequence` are in the ledger."""
         cause.number, cause.users = self._next, len(specs)
         created = []

@@ -44,7 +44,8 @@ class QueryAnswers:
         if result.reason or not result.output:
             self.on_failure(invocation, _report(invocation, result) if result.reason else b"")
         else:
-            self._ask(RespondRequest(*query, result.output), lambda error: self._on_response(invocation, error))
+            request = RespondRequest(*query, result.output, invocation.spec.run.response_limit)
+            self._ask(request, lambda error: self._on_response(invocation, error))
 
     def on_failure(self, invocation: Invocation, report: bytes) -> None:
         """Report why a run has not responded, once no other handler can. `report` is empty if there is no reason."""

@@ -21,7 +21,7 @@ from serfmp.events.invocation import Invocation
 from serfmp.events.lanes import RESERVED_SLOTS, SLOTS
 from serfmp.events.results import Result
 from serfmp.model.handler_runs import CurrentRun
-from serfmp.model.handler_specs import Action, Command, HandlerSpec, Render
+from serfmp.model.handler_specs import Action, HandlerSpec, SocketProbe
 from serfmp.plurals import counted
 from serfmp.process.child import Child
 from serfmp.process.loop import Timer
@@ -73,16 +73,15 @@ class Runner:
         self._loop = child.loop
         become_subreaper()
         self.children = Children(self._loop)
-        self._executors: dict[type[Action], Executor] = dict.fromkeys(
-            (Command, Render), ScriptExecutor(child, self.children)
-        )
+        self._scripts = ScriptExecutor(child, self.children)
+        self._executors: dict[type[Action], Executor] = {}
         self._running: dict[int, WatchedRun] = {}
         """By the number of the invocation, oldest first."""
         self.is_stopping = False
         self._watch = RunWatch(SLOTS - RESERVED_SLOTS, self._log)
         self._loop.call_every(CHECK_PERIOD, self._check)
 
-    def start(self, invocation: Invocation, on_end: Callable[[Result], None]) -> None:
+    def start(self, invocation: Invocation, on_end: Callable[[Result], None]) -> Run:
         """Start a run as `Executor.start` does, and stop it at the timeout of its handler."""
         spec = invocation.spec
 
@@ -99,11 +98,13 @@ class Runner:
         def warn() -> None:
             self._log(f"Script '{spec.title}' slow, execution exceeding {SLOW_RUN:g}s")
 
-        run = self._executors[type(spec.action)].start(invocation, end)
+        run = self._executor(type(spec.action)).start(invocation, end)
         watched = self._running[invocation.number] = WatchedRun(invocation, run, self._loop.clock())
-        watched.timers.append(self._loop.call_later(SLOW_RUN, warn))
+        if invocation.cause.tick is None:
+            watched.timers.append(self._loop.call_later(SLOW_RUN, warn))
         if spec.run.timeout:
             watched.timers.append(self._loop.call_later(spec.run.timeout, time_out))
+        return run
 
     def retain(self, specs: Collection[HandlerSpec]) -> None:
         """Let the executors release what they keep for other handlers than these."""
@@ -113,7 +114,7 @@ class Runner:
     def rows(self) -> dict[str, list[CurrentRun]]:
         """Return the runs that have not ended, by the identity of their handler."""
         rows: defaultdict[str, list[CurrentRun]] = defaultdict(list)
-        for watched in self._running.values():
+        for watched in self._handler_runs():
             invocation, result = watched.invocation, watched.run.progress()
             ltime = 0 if invocation.cause.kind.startswith("member-") else getattr(invocation.event, "ltime", 0)
             row = CurrentRun(
@@ -136,9 +137,23 @@ class Runner:
             return
         self._loop.call_later(grace, self._stop_runs)
 
+    def _executor(self, kind: type[Action]) -> Executor:
+        """Return the executor of an action. Its module is imported with the first run."""
+        if kind not in self._executors:
+            if kind is SocketProbe:
+                from serfmp.events.executors.probe import ProbeExecutor
+
+                self._executors[kind] = ProbeExecutor(self._loop)
+            else:
+                self._executors[kind] = self._scripts
+        return self._executors[kind]
+
+    def _handler_runs(self) -> list[WatchedRun]:
+        return [watched for watched in self._running.values() if watched.invocation.cause.tick is None]
+
     def _check(self) -> None:
         self.children.count_groups()
-        self._watch.check(self._running.values(), self._loop.clock())
+        self._watch.check(self._handler_runs(), self._loop.clock())
 
     def _stop_runs(self) -> None:
         self.children.signal_background(signal.SIGTERM)

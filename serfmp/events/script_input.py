@@ -11,7 +11,9 @@ from collections.abc import Mapping
 from typing import Final
 
 from serfmp.escaping import escape
-from serfmp.model.events import Event, MemberEvent
+from serfmp.events.invocation import Tick
+from serfmp.model.events import MemberEvent, ValueChanged
+from serfmp.model.handler_specs import HandlerEvent
 from serfmp.model.members import Member
 from serfmp.wire.address import to_text
 from serfmp.wire.errors import WireError
@@ -20,16 +22,29 @@ _NOT_A_NAME: Final = re.compile("[^A-Z0-9_]")
 _BREAK: Final = re.compile(r"[\t-\r\x1c-\x1e\x85\u2028\u2029]")
 
 
-def script_input(event: Event, node: str, tags: Mapping[str, str]) -> tuple[dict[str, str], bytes, list[str]]:
+def script_input(
+    event: HandlerEvent | Tick, node: str, tags: Mapping[str, str]
+) -> tuple[dict[str, str], bytes, list[str]]:
     """Return the variables and the standard input for an event, and the names of the variables that cannot be passed.
 
     `node` and `tags` are those of the local node.
     """
-    kind = event.kind.label
+    kind = "check" if isinstance(event, Tick) else event.kind.label
     values = {"SERF_EVENT": kind, "SERF_SELF_NAME": node, "SERF_SELF_ROLE": tags.get("role", "")}
     values.update((f"SERF_TAG_{variable_name(key)}", tags[key]) for key in sorted(tags))
     if isinstance(event, MemberEvent):
         stdin = b"".join(map(member_line, event.members))
+    elif isinstance(event, Tick):
+        values.update(
+            SERF_SERVICE_NAME=event.service, SERF_SERVICE_ADDRESS=event.address, SERF_SERVICE_PORT=str(event.port)
+        )
+        stdin = b""
+    elif isinstance(event, ValueChanged):
+        deleted = "1" if event.entry.value is None else ""
+        values.update(
+            SERF_VALUE_KEY=event.name, SERF_VALUE_VERSION=str(event.entry.version), SERF_VALUE_DELETED=deleted
+        )
+        stdin = event.payload
     else:
         values["SERF_USER_EVENT" if kind == "user" else "SERF_QUERY_NAME"] = event.name
         values[f"SERF_{kind.upper()}_LTIME"] = str(event.ltime)

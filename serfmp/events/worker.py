@@ -14,8 +14,9 @@ import math
 from collections import OrderedDict, deque
 from collections.abc import Iterable
 from functools import partial
-from typing import Annotated, Final
+from typing import TYPE_CHECKING, Annotated, Final
 
+import msgspec
 from msgspec import structs
 
 from serfmp.bound import Bound
@@ -24,7 +25,8 @@ from serfmp.events.history import fit_rows
 from serfmp.events.ledger import NUMBER_STEP, Ledger
 from serfmp.events.query_answers import QueryAnswers
 from serfmp.events.runner import STOP_POLL, Runner
-from serfmp.model.events import Event, HandlersChanged, MemberEvent
+from serfmp.model.check_status import ShowChecks
+from serfmp.model.events import Event, EventKind, HandlersChanged, MemberEvent
 from serfmp.model.handler_runs import HandlerStatus, RunHandler, ShowHandlers, StartedRun
 from serfmp.model.handler_specs import MEMBER_KINDS, HandlerSpec
 from serfmp.plurals import counted
@@ -32,6 +34,9 @@ from serfmp.process import frames
 from serfmp.process.child import Child
 from serfmp.process.detector_channel import DetectorChannel
 from serfmp.process.table import Table
+
+if TYPE_CHECKING:
+    from serfmp.events.checks import Checks
 
 EVENTS_TIME: Final = 0.05
 """Seconds per loop iteration for queuing events. With many handlers, a burst would alarm the watchdog."""
@@ -86,10 +91,23 @@ class Worker:
         self._dispatcher = Dispatcher(child, self._ledger, self._runner, self._answers)
         self._loop.before_wait.append(self._compact_ledger)
         self._render_all()
-        child.on(frames.Stop, lambda stop: self._runner.stop(stop.grace, self._on_stopped))
+        self._checks: Checks | None = None
+        self._configure_checks()
+        child.on(frames.Reconfigure, lambda _frame: self._configure_checks())
+        child.on(frames.Stop, self._on_stop)
+        child.respond_to(ShowChecks, lambda _question: self._checks.rows() if self._checks else [])
         child.respond_to(ShowHandlers, self._show_handlers)
         child.respond_to(RunHandler, self._run_again)
         child.reporter.before_metrics.append(self._before_report)
+
+    def _configure_checks(self) -> None:
+        config = self._child.config
+        if self._checks is None and self._child.start.index == 0 and (config.services or config.orchestration):
+            from serfmp.events.checks import Checks
+
+            self._checks = Checks(self._child, self._detector, self._runner)
+        if self._checks is not None:
+            self._checks.configure(config.services)
 
     # --- events -------------------------------------------------------------------------------------------------------
 
@@ -105,10 +123,11 @@ class Worker:
 
     def _on_event(self, event: Event | HandlersChanged) -> None:
         if isinstance(event, HandlersChanged):
-            specs = map(HandlerSpec.from_plain, event.handlers.get(self._child.name, ()))
+            specs = msgspec.convert(event.handlers.get(self._child.name, ()), list[HandlerSpec])
             self._dispatcher.change_handlers(event.sequence, specs)
             self._detector.filter_events(self._wanted_events(), lambda _value, _error: None)
-            self._runner.retain(self._ledger.handlers)
+            checks = [service.check.handler for service in self._child.config.services if service.check]
+            self._runner.retain([*self._ledger.handlers, *checks])
             self._render_all()
         else:
             matching = [spec for spec in self._ledger.handlers for _ in range(spec.runs(event))]
@@ -117,7 +136,9 @@ class Worker:
         self._detector.acknowledge(event.sequence)
 
     def _wanted_events(self) -> list[str]:
-        patterns = {str(pattern) for spec in self._ledger.handlers for pattern in spec.patterns}
+        patterns = {
+            str(one) for spec in self._ledger.handlers for one in spec.patterns if one.kind is not EventKind.VALUE
+        }
         return ["handlers", *sorted(patterns)]
 
     def _keep_last_event(self, event: Event, specs: Iterable[HandlerSpec]) -> None:
@@ -168,6 +189,11 @@ class Worker:
             self._child.reporter.publish("handler.table", {"handlers": table})
 
     # --- stopping -----------------------------------------------------------------------------------------------------
+
+    def _on_stop(self, stop: frames.Stop) -> None:
+        if self._checks is not None:
+            self._checks.stop()
+        self._runner.stop(stop.grace, self._on_stopped)
 
     def _on_stopped(self) -> None:
         """Exit once the detector has sent the responses to queries."""

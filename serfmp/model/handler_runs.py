@@ -6,10 +6,11 @@ from typing import Self
 import msgspec
 
 from serfmp.errors import UserError, suggestion
-from serfmp.model.events import Event, EventKind, MemberEvent, QueryReceived, UserEventReceived
-from serfmp.model.handler_specs import HandlerSpec, parse_pattern
+from serfmp.model.events import EventKind, MemberEvent, QueryReceived, UserEventReceived, ValueChanged
+from serfmp.model.handler_specs import HandlerEvent, HandlerSpec, parse_pattern
 from serfmp.model.members import Member
 from serfmp.model.questions import Question
+from serfmp.model.values import ValueEntry
 
 
 class EndedRun(msgspec.Struct, frozen=True):
@@ -74,7 +75,7 @@ class RunHandler(Question[StartedRun], frozen=True):
     """Ask a worker to run a handler. The answer is None if it does not have the handler, or if the queue is full."""
 
     identity: str
-    event: Event
+    event: HandlerEvent
     prefers_last: bool
     """Whether `event` is only for the case that the handler's last event is not known."""
 
@@ -96,20 +97,22 @@ def unknown_handler(name: str, known: Iterable[str]) -> str:
 
 def build_event(
     spec: HandlerSpec, text: str, payload: bytes, own: str, find_member: Callable[[str], Member | None]
-) -> Event:
+) -> HandlerEvent:
     """Return an event that matches the filter `text`, or the handler's first one if it is empty.
 
     Member events are about the member that `payload` names, by default the local node `own`. Raise `UserError` if it is
     not known, or for an event that the handler does not run for.
     """
-    pattern = parse_pattern(text) if text else spec.patterns[0]
+    pattern = parse_pattern(text, allows_values=True) if text else spec.patterns[0]
     if pattern is None:
         raise UserError(f"'{text}' is no event; such as member-join, user:deploy, query:load")
-    event: Event
+    event: HandlerEvent
     if pattern.kind is None or pattern.kind is EventKind.USER:
         event = UserEventReceived(0, 0, pattern.name, payload, coalesce=False)
     elif pattern.kind is EventKind.QUERY:
         event = QueryReceived(0, 0, 0, pattern.name, payload, own, 0.0)
+    elif pattern.kind is EventKind.VALUE:
+        event = ValueChanged(ValueEntry(pattern.name, 0, own, payload))
     else:
         name = payload.decode(errors="surrogateescape") or own
         member = find_member(name)

@@ -4,9 +4,10 @@ The string form is Serf's:
 
     handler = script | filters "=" script          split at the first "="
     filters = filter *( "," filter )               nothing before "=" means "*"
-    filter  = "*" | KIND | "user" | "query" | "user:" name | "query:" name
+    filter  = "*" | KIND | "user" | "query" | "user:" name | "query:" name | "value" | "value:" prefix
 
 Nothing is trimmed, and names match exactly. The script runs once for each matching filter: `user,*=x` runs `x` twice.
+Retained values are an addition to Serf's grammar, and `*` does not match them.
 
 The object form has a list of filters, `on`, and a command, `run`, or a template, `render`; the handler runs once per
 event, even if several filters match. `serfmp.model.run_policy` declares the other keys. An error message
@@ -26,7 +27,7 @@ from msgspec import structs
 from serfmp.bound import Bound
 from serfmp.digest import short_digest
 from serfmp.errors import UserError, suggestion
-from serfmp.model.events import Event, EventKind, MemberEvent
+from serfmp.model.events import Event, EventKind, MemberEvent, ValueChanged
 from serfmp.model.objects import Option, build, read_object, read_text, read_texts, readers
 from serfmp.model.run_policy import DEFAULT, DEFAULT_QUEUE, Order, Overflow, QueuePolicy, RunPolicy
 from serfmp.model.template import build_template
@@ -40,19 +41,24 @@ HANDLERS_SIZE_LIMIT: Final[Annotated[int, Bound("the start or the reload fails",
 """Maximum number of bytes of all handlers as JSON. The supervisor sends them to other processes in one frame."""
 
 _KINDS: Final = {kind.label: kind for kind in EventKind}
-_NAMED: Final = frozenset({EventKind.USER, EventKind.QUERY})
+_NAMED: Final = frozenset({EventKind.USER, EventKind.QUERY, EventKind.VALUE})
+
+HandlerEvent = Event | ValueChanged
+"""What a handler runs for."""
 
 
 class Pattern(msgspec.Struct, frozen=True, omit_defaults=True):
     """A filter of events."""
 
     kind: EventKind | None = None
-    """None: every kind."""
+    """None: every kind except values."""
     name: str = ""
-    """Name of the user event or query; empty: any."""
+    """Name of the user event or query, or the beginning of the keys of values; empty: any."""
 
-    def matches(self, event: Event) -> bool:
+    def matches(self, event: HandlerEvent) -> bool:
         """Return whether the handler wants the event."""
+        if isinstance(event, ValueChanged):
+            return self.kind is EventKind.VALUE and event.name.startswith(self.name)
         if self.kind is None:
             return True
         if self.kind is not event.kind:
@@ -88,7 +94,19 @@ class Render(Command, frozen=True, tag="render"):
     destination: str
 
 
-Action = Command | Render
+class SocketProbe(msgspec.Struct, frozen=True, tag="probe"):
+    """The action of a health check that connects to its service."""
+
+    path: str = ""
+    """Path of the HTTP request; empty for a TCP check."""
+
+    @property
+    def text(self) -> str:
+        """The action as one string."""
+        return f"http {self.path}" if self.path else "tcp"
+
+
+Action = Command | Render | SocketProbe
 """What a handler does. Each kind has an executor in `serfmp.events.executors`."""
 
 
@@ -120,21 +138,25 @@ class HandlerSpec(msgspec.Struct, frozen=True, omit_defaults=True, dict=True):
 
     @property
     def command(self) -> str | tuple[str, ...]:
-        """The command of its script."""
-        return self.action.words
+        """The command of its script; empty if its action is no script."""
+        return self.action.words if isinstance(self.action, Command) else ""
 
     @property
     def template(self) -> str:
         """Path of the template if the handler renders a file, otherwise empty."""
         return self.action.template if isinstance(self.action, Render) else ""
 
-    def runs(self, event: Event) -> int:
+    def runs(self, event: HandlerEvent) -> int:
         """Return how many times the handler runs for the event."""
         matching = 0
         for pattern in self.patterns:
             if pattern.matches(event):
                 matching += 1
-        return min(matching, 1) if self.is_object else matching
+        return min(matching, 1) if self.is_object or isinstance(event, ValueChanged) else matching
+
+    def renders_after(self, event: ValueChanged) -> bool:
+        """Return whether it renders a file that a value may change. With the default filters, any value may."""
+        return bool(self.template) and (self.patterns == _MEMBER_EVENTS or bool(self.runs(event)))
 
     def withholds_secrets(self, *, from_all: bool) -> bool:
         """Return whether its scripts lack the variables that look like secrets. `from_all`: `withhold_secrets`."""
@@ -194,7 +216,7 @@ def parse_text(text: str) -> HandlerSpec:
         filters, script = "*", text
     patterns = []
     for found in (filters or "*").split(","):
-        pattern = parse_pattern(found)
+        pattern = parse_pattern(found, allows_values=True)
         if pattern is None:
             similar = suggestion(found.partition(":")[0], _KINDS)
             raise UserError(f"Invalid event script: Event '{found}' invoking '{script}'{similar}")
@@ -202,13 +224,13 @@ def parse_text(text: str) -> HandlerSpec:
     return HandlerSpec(tuple(patterns), Command(script))
 
 
-def parse_pattern(text: str) -> Pattern | None:
-    """Return the filter that a string describes, or None if it is no filter."""
+def parse_pattern(text: str, *, allows_values: bool = False) -> Pattern | None:
+    """Return the filter that a string describes, or None if it is no filter. Only handlers can have values."""
     if text == "*":
         return Pattern()
     label, colon, name = text.partition(":")
     kind = _KINDS.get(label)
-    if kind is None or (colon and kind not in _NAMED):
+    if kind is None or (colon and kind not in _NAMED) or (kind is EventKind.VALUE and not allows_values):
         return None
     return Pattern(kind, name)
 
@@ -246,7 +268,7 @@ def _find_faults(found: Mapping[str, object], given: Collection[str]) -> Iterato
 
 def _patterns(value: object) -> tuple[Pattern, ...]:
     texts = read_texts(value)
-    patterns = [parse_pattern(text) for text in texts]
+    patterns = [parse_pattern(text, allows_values=True) for text in texts]
     faults = [
         f"[{number}]: '{text}' is no filter{suggestion(text.partition(':')[0], _KINDS)}; such as member-join, "
         "user:deploy, query, *"

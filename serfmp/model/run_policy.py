@@ -25,6 +25,7 @@ from serfmp.model.objects import (
     size,
     whole,
 )
+from serfmp.model.requests import LONG_RESPONSE_LIMIT
 
 OUTPUT_LIMIT: Final[Annotated[int, Bound("the last bytes are kept; logged", memory="it * events.lanes:SLOTS")]] = 8192
 """Maximum number of bytes of output kept of a script, unless its handler has an `output` limit."""
@@ -117,6 +118,8 @@ class RunPolicy(msgspec.Struct, frozen=True, omit_defaults=True):
     """Whether standard error is kept separate, so that only standard output is a response to a query."""
     report_errors: Annotated[bool, Option(read_flag)] = False
     """Whether the asker of a query gets the end of the standard error of a failed run."""
+    response_limit: Annotated[int, Option(size(LONG_RESPONSE_LIMIT))] = 0
+    """Bytes up to which a response that is too long for a packet is sent by TCP."""
 
 
 DEFAULT: Final = RunPolicy()

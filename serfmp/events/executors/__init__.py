@@ -29,7 +29,7 @@ class Run(Protocol):
     def progress(self) -> Result:
         """Return the output and the duration until now."""
 
-    def stop(self, grace: float, reason: str) -> None:
+    def stop(self, grace: float, reason: str, /) -> None:
         """Ask the run to end, and force it after `grace` seconds. `reason` follows its name in the log."""
 
 

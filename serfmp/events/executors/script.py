@@ -56,10 +56,12 @@ class ScriptExecutor:
     def start(self, invocation: Invocation, on_end: Callable[[Result], None]) -> Script:
         """Start a script."""
         nice = os.getpriority(os.PRIO_PROCESS, 0) - self._child.added_nice
-        environment, stdin = self._prepare(invocation, nice)
+        # Checks log only changes of their state.
+        log = (lambda _text: None) if invocation.cause.tick else self._log
+        environment, stdin = self._prepare(invocation, nice, log)
         self._child.loop.call_before_wait(self._spawner.restore_oom_score)
         try:
-            script = Script(self._child.loop, invocation, self._spawner, environment, stdin, nice, self._log)
+            script = Script(self._child.loop, invocation, self._spawner, environment, stdin, nice, log)
         except OSError as error:
             if error.errno in SHORTAGES:
                 raise ShortageError(describe_shortage(error)) from None
@@ -72,12 +74,14 @@ class ScriptExecutor:
     def retain(self, specs: Collection[HandlerSpec]) -> None:
         """Do nothing: scripts keep nothing between runs."""
 
-    def _prepare(self, invocation: Invocation, nice: int) -> tuple[dict[bytes, bytes], bytes]:
+    def _prepare(
+        self, invocation: Invocation, nice: int, log: Callable[[str], None]
+    ) -> tuple[dict[bytes, bytes], bytes]:
         """Return the environment and the standard input of a script."""
         config, spec, cause = self._child.config, invocation.spec, invocation.cause
         variables, stdin, rejected = script_input(invocation.event, config.node, config.tags)
         for name in rejected:
-            self._log(f"{name} is not passed to the handlers of event '{cause.kind}': it holds a NUL byte")
+            log(f"{name} is not passed to the handlers of event '{cause.kind}': it holds a NUL byte")
         if cause.job:
             variables |= cause.job.variables
         if spec.template:

@@ -1,0 +1,34 @@
+"""The results of the local node's health checks. They stay on the node: other members see only the tags."""
+
+import msgspec
+
+from serfmp.model.questions import Question
+
+
+class CheckStatus(msgspec.Struct, frozen=True):
+    """The check of a local service, with its last result."""
+
+    service: str
+    port: int
+    check: str
+    """What the check does: `tcp`, `http /health` or `run ./ping`."""
+    is_passing: bool
+    """The state after `rise`, `fall` and `hold`. A drain does not change it."""
+    successes: int = 0
+    """Number of successful runs since the last failure."""
+    failures: int = 0
+    """Number of failed runs since the last success."""
+    held_for: float = 0.0
+    """Seconds for which the service still stays down, because it has failed repeatedly."""
+    at: float = 0.0
+    """Time of the last result in seconds since the epoch; 0 before the first."""
+    seconds: float = 0.0
+    """Duration of the last run."""
+    error: str = ""
+    """Why the last run has failed; empty if it has not."""
+    output: str = ""
+    """Up to 512 bytes from the end of the command's output, or from the beginning of the HTTP response's body."""
+
+
+class ShowChecks(Question[list[CheckStatus]], frozen=True):
+    """Ask the first worker for the checks, in the order of the configuration."""
