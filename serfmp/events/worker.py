@@ -29,14 +29,17 @@ from serfmp.model.check_status import ShowChecks
 from serfmp.model.events import Event, EventKind, HandlersChanged, MemberEvent
 from serfmp.model.handler_runs import HandlerStatus, RunHandler, ShowHandlers, StartedRun
 from serfmp.model.handler_specs import MEMBER_KINDS, HandlerSpec
+from serfmp.model.values import VALUES_TABLE, ValueEntry
 from serfmp.plurals import counted
 from serfmp.process import frames
 from serfmp.process.child import Child
 from serfmp.process.detector_channel import DetectorChannel
 from serfmp.process.table import Table
+from serfmp.process.table_copy import TableCopy
 
 if TYPE_CHECKING:
     from serfmp.events.checks import Checks
+    from serfmp.events.value_runs import ValueRuns
 
 EVENTS_TIME: Final = 0.05
 """Seconds per loop iteration for queuing events. With many handlers, a burst would alarm the watchdog."""
@@ -81,8 +84,9 @@ class Worker:
         # Before the channel subscribes again, which acknowledges all that it has received.
         child.on_restart("detector", lambda _generation: self._take_events(math.inf))
         after, events = self._ledger.last_event, self._wanted_events()
+        values = [TableCopy(VALUES_TABLE, ValueEntry)] if child.config.orchestration else []
         self._detector = DetectorChannel(
-            child, members=False, on_event=self._received.append, after=after, events=events
+            child, members=False, on_event=self._received.append, after=after, events=events, tables=values
         )
         self._answers = QueryAnswers(self._detector, self._ledger.invocations, partial(child.log, "WARN", "agent"))
         self._runner = Runner(child)
@@ -91,6 +95,11 @@ class Worker:
         self._dispatcher = Dispatcher(child, self._ledger, self._runner, self._answers)
         self._loop.before_wait.append(self._compact_ledger)
         self._render_all()
+        self._value_runs: ValueRuns | None = None
+        if values:
+            from serfmp.events import value_runs
+
+            self._value_runs = value_runs.ValueRuns(child, self._dispatcher, values[0])
         self._checks: Checks | None = None
         self._configure_checks()
         child.on(frames.Reconfigure, lambda _frame: self._configure_checks())
@@ -129,6 +138,8 @@ class Worker:
             checks = [service.check.handler for service in self._child.config.services if service.check]
             self._runner.retain([*self._ledger.handlers, *checks])
             self._render_all()
+            if self._value_runs is not None:
+                self._value_runs.update_handlers()
         else:
             matching = [spec for spec in self._ledger.handlers for _ in range(spec.runs(event))]
             self._keep_last_event(event, matching)

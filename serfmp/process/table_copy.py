@@ -46,8 +46,8 @@ class TableCopy(Generic[RowT]):
         self.complete = False
         """Whether a snapshot has arrived. It arrives before that of the members, and before any answer."""
         self._row_type = row_type
-        self._on_change = on_change
-        self._on_complete = on_complete
+        self.on_change = on_change
+        self.on_complete = on_complete
         self._incoming: dict[str, RowT | None] | None = None
 
     def update(self, frame: frames.TableRows) -> None:
@@ -65,7 +65,7 @@ class TableCopy(Generic[RowT]):
         if frame.last:
             rows, self._incoming, self.complete = self._incoming, None, True
             self._apply(rows)
-            self._on_complete()
+            self.on_complete()
 
     def _apply(self, rows: dict[str, RowT | None]) -> None:
         changed = {key: row for key, row in rows.items() if row != self.rows.get(key)}
@@ -75,4 +75,4 @@ class TableCopy(Generic[RowT]):
             else:
                 self.rows[key] = row
         for key, row in changed.items():
-            self._on_change(key, row)
+            self.on_change(key, row)

@@ -10,7 +10,7 @@ from serfmp.model.members import Lifecycle, MemberStatus
 from serfmp.model.requests import EventRequest, LeaveRequest, QueryRequest
 from serfmp.process import table
 from serfmp.process.table import Table
-from serfmp.sim.host import apply_changes
+from serfmp.sim.observable import apply_changes
 from serfmp.wire.serf_messages import INTERNAL, JoinIntent, LeaveIntent, Query, UserEvent
 from tests.detector.rig import OWN, Rig
 

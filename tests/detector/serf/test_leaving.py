@@ -7,7 +7,7 @@ from serfmp.detector.records import Changes, Recovered
 from serfmp.model.events import EventKind
 from serfmp.model.members import Lifecycle
 from serfmp.model.requests import JoinRequest, LeaveRequest
-from serfmp.sim.host import apply_changes
+from serfmp.sim.observable import apply_changes
 from serfmp.wire.messages import Alive, Dead, User, decode_packet_message
 from serfmp.wire.serf_messages import LeaveIntent, decode_serf
 from tests.detector.rig import OWN, Rig
