@@ -82,7 +82,7 @@ class Cluster:
         self.network = Network(Random(f"network {seed}"), conditions or Conditions(), self.scheduler)
         self.hosts: dict[str, Host] = {}
         self.counters: Counter[str] = Counter()
-        """Numbers of `packets` and `streams` of all hosts, and of the streams that got `connections`."""
+        """Numbers of `packets` and `streams` of all hosts, of streams that got `connections`, and of `user streams`."""
         self.on_log: Callable[[Host, Log], None] | None = None
         """Called for each log line."""
         self.on_event: Callable[[Host, str, Event], None] | None = None
@@ -344,6 +344,7 @@ class Cluster:
 
     def _open(self, host: Host, effect: OpenStream) -> None:
         self.counters["streams"] += 1
+        self.counters["user streams"] += not effect.reply
         core, network = host.running_core, self.network
         target = self._by_endpoint.get(effect.destination)
         place = f"{effect.destination[0]}:{effect.destination[1]}"

@@ -1,0 +1,23 @@
+"""The copy of a named table."""
+
+from serfmp.model.owned_tags import Drain
+from serfmp.process import frames
+from serfmp.process.table_copy import TableCopy
+
+A, B, C = (Drain(owner, "", 1.0) for owner in "abc")
+
+
+def test_a_snapshot_replaces_the_rows_when_it_is_complete_and_reports_only_differences():
+    changes = []
+    copy = TableCopy("t", Drain, lambda key, row: changes.append((key, row)))
+    steps = [
+        (True, True, {"a": A, "b": B}, {"a": A, "b": B}),
+        (True, False, {"c": A}, {"a": A, "b": B}),  # the detector dies during this snapshot
+        (True, False, {"a": A}, {"a": A, "b": B}),
+        (False, True, {"d": C}, {"a": A, "d": C}),
+        (False, False, {"a": None, "x": None}, {"d": C}),
+    ]
+    for first, last, rows, expected in steps:
+        copy.update(frames.decode(frames.encode(frames.TableRows("t", first, last, rows))))
+        assert copy.rows == expected
+    assert changes == [("a", A), ("b", B), ("b", None), ("d", C), ("a", None)]

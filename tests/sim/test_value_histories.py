@@ -1,0 +1,75 @@
+"""Histories of retained values hold their invariants, and notice each rule that is removed."""
+
+import importlib
+import inspect
+from pathlib import Path
+
+import pytest
+
+from serfmp.sim.__main__ import main
+from serfmp.sim.invariants import BrokenError
+from serfmp.sim.value_histories import ValueHistory
+
+# Module, class, the text of the rule, its replacement, and the invariant that must notice it.
+RULES = {
+    "a version is above the known one": ("value_map", "ValueMap", "known.version + 1", "1", "Order"),
+    "the highest version wins": ("value_map", "ValueMap", "entry.rank > known.rank", "entry != known", "Order"),
+    "the hash breaks a tie": (
+        "value_map",
+        "ValueMap",
+        "entry.rank > known.rank",
+        "entry.version > known.version",
+        "Agreement|Durability",
+    ),
+    "tombstones are kept": ("value_map", "ValueMap", "> TOMBSTONES_LIMIT", "> 0", "Order|Durability"),
+    "the answer follows the sync": (
+        "writes",
+        "ValueWrites",
+        "self.file.store(self._end_write)",
+        "self._end_write('')",
+        "Durability|Confirmation",
+    ),
+    "a repeated request writes nothing": ("writes", "ValueWrites", "if id in self._answered", "if False", "Once"),
+    "the journal has the map": ("retained", "RetainedValues", "saved.value.values()", "()", "Order|Durability"),
+    "only stored writes are confirmed": (
+        "retained",
+        "RetainedValues",
+        "(message, self._writes.stored)",
+        "(message, self.map.entries)",
+        "Confirmation",
+    ),
+    "idle nodes send digests": ("exchange", "ValueExchange", "self._send_digest(1)", "None", "Agreement"),
+    "different sums are compared": ("exchange", "ValueExchange", "total == self._values.total", "True", "Agreement"),
+    "only tagged members get messages": (
+        "peers",
+        "ValuePeers",
+        '(ORCHESTRATION_TAG) == "1"',
+        "('') is None",
+        "Silence",
+    ),
+}
+
+
+def test_histories_hold_their_invariants():
+    for seed in range(25):
+        ValueHistory(seed).play()
+
+
+@pytest.mark.soak
+def test_a_thousand_histories_hold_their_invariants():
+    assert main(["-values", "1000", "-quiet"]) == 0
+
+
+@pytest.mark.parametrize("rule", RULES)
+def test_a_history_notices_a_rule_that_is_removed(rule, monkeypatch):
+    name, class_name, text, replacement, invariant = RULES[rule]
+    module = importlib.import_module(f"serfmp.detector.values.{name}")
+    source = Path(module.__file__).read_text()
+    assert source.count(text) == 1
+    changed = {"__name__": module.__name__}
+    exec(source.replace(text, replacement), changed)
+    for method, function in inspect.getmembers(changed[class_name], inspect.isfunction):
+        monkeypatch.setattr(getattr(module, class_name), method, function)
+    with pytest.raises(BrokenError, match=f"^({invariant}):"):  # noqa: PT012
+        for seed in range(60):
+            ValueHistory(seed).play()
