@@ -35,7 +35,7 @@ def measure(bench: Bench) -> None:
     if not (has_controller("cpu") and has_controller("pids")):
         raise UnavailableError("needs root and control groups version 1")
     table = bench.table()
-    for shortage in list(SHORTAGES)[: bench.choose(None, short=1)]:
+    for shortage in SHORTAGES:
         for kind in bench.turns():
             _observe(bench, table, kind, shortage)
 
@@ -52,7 +52,7 @@ def _observe(bench: Bench, table: Table, kind: str, shortage: str) -> None:
         EventLoad({peer: 10}) as load,
         Repeater(1, lambda: answers.append(time_request(ask))),
     ):
-        time.sleep(bench.choose(5, short=1))
+        time.sleep(bench.choose(4, short=0.5))
     with contextlib.suppress(NeverHeld):
         eventually(lambda: len(lines(handled)) >= len(load.sent), RECOVERY_S, "all events are handled")
     bench.close([victim, peer])

@@ -38,7 +38,7 @@ def measure(bench: Bench) -> None:
     """Give each burden to a new agent of each kind."""
     bench.require_root()
     table = bench.table()
-    for burden in bench.choose(BURDENS, short=BURDENS[:1]):
+    for burden in BURDENS:
         for kind in bench.turns():
             _observe(bench, table, kind, burden)
 
@@ -46,7 +46,7 @@ def measure(bench: Bench) -> None:
 def _observe(bench: Bench, table: Table, kind: str, burden: Burden) -> None:
     ran = bench.directory / f"ran-{time.monotonic_ns()}"
     quick = [f'user:{HANDLED}=read -r line; echo "$line $(date +%s.%N)" >> {ran}', "query:quick=echo yes"]
-    victim = bench.start(kind, "victim", handlers=[*quick, *burden.handlers])
+    victim = bench.start(kind, "victim", handlers=[*quick, *burden.handlers[: bench.choose(None, short=2)]])
     feeder = bench.start(kind, "feeder", join=[victim])
     wait_alive([victim, feeder])
     feeder.event("once")
@@ -56,7 +56,7 @@ def _observe(bench: Bench, table: Table, kind: str, burden: Burden) -> None:
         EventLoad({feeder: burden.rate}, handled_every=burden.rate // 2) as load,
         Repeater(2, lambda: queries.append(asking.query("quick", timeout_s=LAST_S, nodes=[victim.node]))),
     ):
-        time.sleep(bench.choose(6, short=1))
+        time.sleep(bench.choose(5, short=1))
     time.sleep(LAST_S)
     bench.close([victim, feeder])
     offset = time.time() - time.monotonic()

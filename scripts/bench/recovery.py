@@ -25,11 +25,11 @@ WORKING: Final = "from then until the process works, s"
 def measure(bench: Bench) -> None:
     """Cause each fault in each process, with a new agent for each fault. Serf has only one process."""
     table, victim = bench.table(NOTICED, WORKING), Victim(bench.directory)
-    for fault in list(FAULTS)[: bench.choose(None, short=1)]:
+    for fault, label in FAULTS.items():
         with bench.start(OURS, "victim", **victim.options) as agent, EventLoad({agent: 60}):
-            for role in ROLES:
-                bench.log(f"{role}: {FAULTS[fault]}")
+            for role in bench.choose(ROLES, short=ROLES[-1:]):
+                bench.log(f"{role}: {label}")
                 time.sleep(0.3)
                 noticed, working = victim.harm(agent, role, fault)
-                table.add(FAULTS[fault], NOTICED, noticed)
-                table.add(FAULTS[fault], WORKING, working)
+                table.add(label, NOTICED, noticed)
+                table.add(label, WORKING, working)

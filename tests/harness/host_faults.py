@@ -48,7 +48,8 @@ def few_shares(agent: Agent, shares: int, burners: int = 8) -> Iterator[None]:
     with control_group("cpu", agent) as group, contextlib.ExitStack() as stack:
         (group / "cpu.shares").write_text(str(shares))
         for _ in range(burners):
-            stack.callback(stack.enter_context(subprocess.Popen(["/bin/sh", "-c", "while :; do :; done"])).kill)
+            burner = subprocess.Popen(["/bin/sh", "-c", "ulimit -t 120; while :; do :; done"])
+            stack.callback(stack.enter_context(burner).kill)
         yield
 
 
