@@ -17,7 +17,7 @@ from serfmp.client.errors import (
 
 if TYPE_CHECKING:
     from serfmp.client.asyncio_client import AsyncClient, AsyncQuery, AsyncRecords
-    from serfmp.client.blocking_client import Client, Monitor, Query, Stream
+    from serfmp.client.blocking_client import Client, Monitor, Query, Stream, ValueWatch
     from serfmp.client.bus_monitor import BusMessage, BusMonitor, Gap
     from serfmp.client.members import Member
     from serfmp.client.records import (
@@ -35,7 +35,9 @@ if TYPE_CHECKING:
         Setting,
         UserEvent,
     )
+    from serfmp.client.service_records import CheckStatus, Drain, Instance, ServiceReport, ServiceState
     from serfmp.client.tls import Tls
+    from serfmp.client.value_records import ValueEntry, ValueWrite
 
 __all__ = [
     "AgentError",
@@ -44,11 +46,13 @@ __all__ = [
     "AsyncRecords",
     "BusMessage",
     "BusMonitor",
+    "CheckStatus",
     "Client",
     "ClientError",
     "ConnectError",
     "ConnectionLostError",
     "DeadlineError",
+    "Drain",
     "Event",
     "Evidence",
     "Gap",
@@ -56,6 +60,7 @@ __all__ = [
     "HandlerResult",
     "HandlerRun",
     "History",
+    "Instance",
     "JoinError",
     "KeyResult",
     "KeysError",
@@ -67,11 +72,16 @@ __all__ = [
     "QueryAnswer",
     "QueryEvent",
     "ReloadResult",
+    "ServiceReport",
+    "ServiceState",
     "Setting",
     "Stream",
     "Tls",
     "UnsupportedError",
     "UserEvent",
+    "ValueEntry",
+    "ValueWatch",
+    "ValueWrite",
 ]
 
 _MODULES = {
@@ -87,6 +97,9 @@ _MODULES = {
     "Query": "blocking_client",
     "Stream": "blocking_client",
     "Tls": "tls",
+    "ValueWatch": "blocking_client",
+    **dict.fromkeys(("CheckStatus", "Drain", "Instance", "ServiceReport", "ServiceState"), "service_records"),
+    **dict.fromkeys(("ValueEntry", "ValueWrite"), "value_records"),
 }
 """Modules of names that are not in `records`."""
 

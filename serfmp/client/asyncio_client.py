@@ -81,6 +81,7 @@ class AsyncClient(BaseClient):
         "stream": AsyncRecords,
         "monitor": AsyncRecords,
         "query": AsyncQuery,
+        "value-watch": AsyncRecords,
     }
     is_async = True
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import time
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Collection, Iterator
 from typing import TYPE_CHECKING, Any, ClassVar, Final, NoReturn, Self, TypeVar
 
 from serfmp.client import calls
@@ -25,6 +25,7 @@ if TYPE_CHECKING:
 
     from serfmp.client.records import Event, QueryAnswer
     from serfmp.client.tls import Tls
+    from serfmp.model.values import ValueEntry
 
 SHORTEST_WAIT_S: Final = 0.001
 """Minimum timeout of the socket in seconds. With 0 it would be non-blocking, and TLS would raise other errors."""
@@ -80,10 +81,23 @@ class Query(_Records["QueryAnswer"]):
         return self._next(limit_s)
 
 
+class ValueWatch(_Records["ValueEntry"]):
+    """A subscription to retained values. Iterating waits for the next entry without a time limit."""
+
+    def next_value(self, limit_s: float | None) -> ValueEntry | None:
+        """Return the next entry. See `Stream.next_event`."""
+        return self._next(limit_s)
+
+
 class Client(BaseClient):
     """A connection to an agent. The constructor connects and authenticates. Errors are subclasses of `ClientError`."""
 
-    record_types: ClassVar[dict[str, type[Records[object]]]] = {"stream": Stream, "monitor": Monitor, "query": Query}
+    record_types: ClassVar[dict[str, type[Records[object]]]] = {
+        "stream": Stream,
+        "monitor": Monitor,
+        "query": Query,
+        "value-watch": ValueWatch,
+    }
 
     def __init__(
         self,
@@ -139,8 +153,15 @@ class Client(BaseClient):
 
     def wait(self, expected: Request[object, object] | Records[object], limit_s: float | None) -> bool:
         """Process data until an answer or a record has arrived. Return False after `limit_s` seconds."""
+        return self._read_until(lambda: expected.is_ready, limit_s)
+
+    def wait_any(self, subscriptions: Collection[Records[object]], limit_s: float | None) -> bool:
+        """Process data until one of the subscriptions has a record or has ended. Return False after `limit_s`."""
+        return self._read_until(lambda: any(records.is_ready for records in subscriptions), limit_s)
+
+    def _read_until(self, is_ready: Callable[[], bool], limit_s: float | None) -> bool:
         until = None if limit_s is None else time.monotonic() + limit_s
-        while not expected.is_ready:
+        while not is_ready():
             if self.lost is not None:
                 raise self.lost
             try:
@@ -158,7 +179,7 @@ class Client(BaseClient):
                 self._lose(error)
             # While other subscriptions get many records, `recv` never waits, and never times out.
             if until is not None and time.monotonic() >= until:
-                return expected.is_ready
+                return is_ready()
         return True
 
     def _lose(self, error: Exception | None) -> NoReturn:

@@ -39,6 +39,9 @@ BUS_FAMILY: Final = "bus"
 MEMBER_TABLE: Final = "member.table"
 """Topic that announces a new member table. The monitor then requests a new snapshot."""
 
+_TABLES: Final = frozenset({"handlers", "processes", "checks", "drains"})
+"""Keys of the messages `FAMILY.table`, and the attributes of the monitor that they replace."""
+
 Body: TypeAlias = dict[str, Any]
 """A map of the bus. Its keys depend on the topic, and later agents may add keys."""
 
@@ -114,6 +117,11 @@ class BusMonitor:
         """Members by name. `since` is the time of their last change of status, `probe` the last probe."""
         self.handlers: list[Body] = []
         self.processes: list[Body] = []
+        self.checks: list[Body] = []
+        """The last results of the checks of the agent's services."""
+        self.drains: list[Body] = []
+        self.values: dict[str, Body] = {}
+        """Retained values by key, without their content."""
         self.counters: dict[str, int] = {}
         self.gauges: dict[str, float] = {}
         self.samples: dict[str, dict[str, float]] = {}
@@ -245,6 +253,9 @@ class BusMonitor:
         self.counters, self.gauges, self.samples = metrics["counters"], metrics["gauges"], metrics["samples"]
         self.members = {row["name"]: row for row in body.pop("members")}
         self.handlers, self.processes = body.pop("handlers"), body.pop("processes")
+        # Agents of version 0.1.0 do not have these keys.
+        self.checks, self.drains = body.pop("checks", []), body.pop("drains", [])
+        self.values = {row["key"]: row for row in body.pop("values", ())}
         self.table = body
 
     def _apply(self, topic: str, body: Body) -> None:
@@ -259,10 +270,13 @@ class BusMonitor:
                 row = self.members.get(body["node"])
                 if row is not None:
                     row["probe"] = dict(body)
-            case "handler", "table":
-                self.handlers = list(body["handlers"])
-            case "process", "table":
-                self.processes = list(body["processes"])
+            case (("handler" | "process" | "check" | "drain"), "table"):
+                for attribute in _TABLES.intersection(body):
+                    setattr(self, attribute, list(body[attribute]))
+            case "value", "set":
+                self.values[body["key"]] = dict(body)
+            case "value", "deleted":
+                self.values.pop(body["key"], None)
             case "metric", "values":
                 for name, amount in body["counters"].items():
                     self.counters[name] = self.counters.get(name, 0) + amount

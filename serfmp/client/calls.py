@@ -12,16 +12,20 @@ from typing import TYPE_CHECKING, Any, Final, Generic, TypeAlias, TypeVar
 
 from serfmp.client.errors import AgentError, DeadlineError, JoinError, KeysError, UnsupportedError
 from serfmp.client.members import Member, make_members
-from serfmp.model.rpc_commands import COMMANDS, LOG_RECORD, RPC_VERSION, STATS
+from serfmp.model.rpc_commands import COMMANDS, LOG_RECORD, RPC_VERSION, STATS, WAIT_LIMIT_S
 
 if TYPE_CHECKING:
     import asyncio
 
     from serfmp.client.asyncio_client import AsyncQuery, AsyncRecords
-    from serfmp.client.blocking_client import Monitor, Query, Stream
+    from serfmp.client.blocking_client import Monitor, Query, Stream, ValueWatch
     from serfmp.client.protocol import Records
     from serfmp.client.records import Event, Handler, History, KeyResult, QueryEvent, ReloadResult, Setting
+    from serfmp.client.service_records import ServiceReport
+    from serfmp.client.value_records import ValueWrite
     from serfmp.model.questions import Body
+    from serfmp.model.services import Instance
+    from serfmp.model.values import ValueEntry
     from serfmp.wire.coordinate import Coordinate
     from serfmp.wire.msgpack_raw import Decoded
 
@@ -72,6 +76,8 @@ class Request(Expected, Generic[S_co, A_co]):
         """Converts the values of the answer to the result. For a subscription, it converts a body to a record."""
         self.limit_s = limit_s
         """Seconds to wait for the answer; None: no limit."""
+        self.added_s = 0.0
+        """Seconds that are added to the time limit of the client, because the agent is asked to wait."""
         self.sequence = -1
         self.records: Records[object] | None = None
         """For a subscription: its records."""
@@ -262,9 +268,14 @@ def coordinate(node: str) -> Call[Coordinate | None]:
     return Request("get-coordinate", node, make=make_coordinate)
 
 
-def respond(query: QueryEvent | int, payload: bytes) -> Call[None]:
-    """Respond to a query that was received on this connection. `query` is the event or its ID."""
-    return Request("respond", query if isinstance(query, int) else query.id, _checked(payload))
+def respond(query: QueryEvent | int, payload: bytes, *, response_limit: int = 0) -> Call[None]:
+    """Respond to a query that was received on this connection. `query` is the event or its ID.
+
+    With `response_limit`, a serfmp agent accepts a payload of that many bytes, up to 65536, and sends it over TCP if it
+    does not fit into a packet.
+    """
+    values = (query if isinstance(query, int) else query.id), _checked(payload)
+    return Request("respond", *values, response_limit) if response_limit else Request("respond", *values)
 
 
 def stream(filters: str = "*") -> Request[Stream, AsyncRecords[Event]]:
@@ -311,3 +322,84 @@ def query(
     if failures:  # Serf does not have this field
         values.append(True)
     return Request("query", *values, make=read_query_answer)
+
+
+def services(name: str = "", *, passing: bool = False) -> Call[tuple[Instance, ...]]:
+    """Return the instances of a service, or of all services, sorted by service and node.
+
+    With `passing`, return only the usable ones. They are read from the members' tags, so any agent can be asked.
+    """
+    from serfmp.client.service_records import find_instances, tag_filter
+
+    return Request(
+        "members-filtered",
+        tag_filter(name),
+        make=lambda rows: find_instances(make_members(rows), name, passing=passing),
+    )
+
+
+def service_report(name: str = "") -> Call[ServiceReport]:
+    """Return what `services` returns, with the checks and drains of the agent's node. Only for serfmp agents."""
+    from serfmp.client.service_records import make_service_report
+
+    return Request("services", name, make=make_service_report)
+
+
+def drain(reason: str = "") -> Call[None]:
+    """Announce all services of the agent's node as down, until `undrain`. Only for serfmp agents."""
+    return Request("drain", reason)
+
+
+def undrain() -> Call[None]:
+    """End all drains of the agent's node, also that of a failed rollout. Only for serfmp agents."""
+    return Request("undrain")
+
+
+def set_value(key: str, value: bytes, *, wait_s: float = 0.0) -> Call[ValueWrite]:
+    """Write a retained value, and return when it is on the agent's disk. Needs an agent with `orchestration`.
+
+    With `wait_s`, also wait that long for all living members with `orchestration` to have it. The result names those
+    that do not. The agent executes no other call of this client meanwhile.
+    """
+    return _write("value-set", wait_s, key, _checked(value))
+
+
+def delete_value(key: str, *, wait_s: float = 0.0) -> Call[ValueWrite]:
+    """Delete a retained value. An unknown key is no error, because other members may have it. See `set_value`."""
+    return _write("value-delete", wait_s, key)
+
+
+def _write(command: str, wait_s: float, *values: Body) -> Call[ValueWrite]:
+    from serfmp.client.value_records import ValueWrite
+
+    request: Call[ValueWrite] = Request(
+        command, *values, wait_s, make=lambda missing, version: ValueWrite(version, missing)
+    )
+    if 0 < wait_s <= WAIT_LIMIT_S:  # the agent refuses other times at once
+        request.added_s = wait_s
+    return request
+
+
+def get_value(key: str) -> Call[ValueEntry | None]:
+    """Return the agent's entry for a key, or None if it has no value. Needs an agent with `orchestration`."""
+    from serfmp.client.value_records import make_entries
+
+    return Request("value-get", key, make=lambda rows: next(iter(make_entries(rows)), None))
+
+
+def list_values(prefix: str = "") -> Call[tuple[ValueEntry, ...]]:
+    """Return the retained values whose keys begin with `prefix`, by key. Needs an agent with `orchestration`."""
+    from serfmp.client.value_records import make_entries
+
+    return Request("value-list", prefix, make=make_entries)
+
+
+def watch_values(prefix: str = "") -> Request[ValueWatch, AsyncRecords[ValueEntry]]:
+    """Subscribe to the retained values whose keys begin with `prefix`. Needs an agent with `orchestration`.
+
+    The present entries arrive first, then changes. The `value` of a deleted key is None. A program that reads slowly
+    may miss versions of a key, but not its last one.
+    """
+    from serfmp.client.value_records import read_entry
+
+    return Request("value-watch", prefix, make=read_entry)

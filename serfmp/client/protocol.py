@@ -166,13 +166,22 @@ class BaseClient:
     stream = Method(calls.stream)
     monitor = Method(calls.monitor)
     query = Method(calls.query)
+    services = Method(calls.services)
+    service_report = Method(calls.service_report)
+    drain = Method(calls.drain)
+    undrain = Method(calls.undrain)
+    set_value = Method(calls.set_value)
+    delete_value = Method(calls.delete_value)
+    get_value = Method(calls.get_value)
+    list_values = Method(calls.list_values)
+    watch_values = Method(calls.watch_values)
 
     def _begin(self, request: Request[object, object]) -> bytes:
         """Register a request and return its bytes. Raise `lost` if the connection has ended."""
         if self.lost is not None:
             raise self.lost
         if request.limit_s == LIMIT_OF_CLIENT:
-            request.limit_s = self._limit_s
+            request.limit_s = None if self._limit_s is None else self._limit_s + request.added_s
         self._last_sequence += 1
         request.sequence = self._last_sequence
         self._requests[request.sequence] = request

@@ -3,6 +3,8 @@
 Events only show that something changed. `MemberWatch.refresh` then reads the members concerned again, so lost, late and
 repeated events do no harm, and the copy is complete after every gap. All members are read again after a new connection
 and every `FULL_READ_PERIOD_S`, because an agent drops events for a client that reads too slowly.
+
+Services are tags, so they follow the members. Retained values are followed from the first call of `MemberWatch.values`.
 """
 
 from __future__ import annotations
@@ -10,13 +12,13 @@ from __future__ import annotations
 import re
 import select
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
 
-from serfmp.client.errors import AgentError, ClientError
+from serfmp.client.errors import AgentError, ClientError, UnsupportedError
 
 if TYPE_CHECKING:
-    from serfmp.client import Client, Member, Stream
+    from serfmp.client import Client, Instance, Member, Stream, ValueEntry, ValueWatch
 
 FULL_READ_PERIOD_S: Final = 60.0
 """Seconds after which all members are read again."""
@@ -68,6 +70,10 @@ class MemberWatch:
         self._stream: Stream | None = None
         self._changed: set[str] = set()
         """Names in events that `refresh` has not handled yet."""
+        self._value_watch: ValueWatch | None = None
+        self._values: dict[str, ValueEntry] = {}
+        self._changed_keys: set[str] = set()
+        """Keys that `take_value_changes` has not returned yet."""
         self._read_all = True
         self._next_full_read = 0.0
         self._retry_at = 0.0
@@ -105,7 +111,8 @@ class MemberWatch:
     def wait(self, until: float | None = None, wake: int | None = None) -> bool:
         """Wait for a change until the monotonic time `until`, or until the descriptor `wake` is readable.
 
-        Return True if members may have changed. Connection errors are not raised: the next calls connect again.
+        Return True if members or values may have changed. Connection errors are not raised: the next calls connect
+        again.
         """
         now = time.monotonic()
         if self._client is None:
@@ -150,6 +157,56 @@ class MemberWatch:
             found = self.ask(lambda client: client.members_filtered(name=pattern) if names else ())
         return self._apply(names, found)
 
+    def services(self) -> list[Instance]:
+        """Return the instances of all services, sorted by service and node, as of the last `refresh`."""
+        from serfmp.client.service_records import find_instances
+
+        return list(find_instances(self.members.values()))
+
+    def values(self) -> Mapping[str, ValueEntry]:
+        """Return the retained values by key, and follow them from now on. Raise `ClientError`.
+
+        After an `AgentError`, which says that the agent keeps no values, the connection still works.
+        """
+        if self._value_watch is None:
+            refusal = self.ask(self._follow_values)
+            if refusal:
+                raise AgentError(refusal)
+        return self._values
+
+    def take_value_changes(self) -> set[str]:
+        """Return the keys that have changed since the last call. Until then, `wait` returns at once."""
+        keys, self._changed_keys = self._changed_keys, set()
+        return keys
+
+    def _follow_values(self, client: Client) -> str:
+        """Subscribe to the values and read them. Return the reason if the agent keeps none."""
+        from serfmp.model.values import NEEDS_ORCHESTRATION
+
+        # Serf would close the connection after a command that it does not know.
+        if not client.stats().get("runtime", {}).get("version", "").startswith("python"):
+            return NEEDS_ORCHESTRATION
+        try:
+            self._value_watch = client.watch_values()
+        except UnsupportedError:
+            raise
+        except AgentError as error:
+            return str(error)
+        self._values = {entry.key: entry for entry in client.list_values()}
+        return ""
+
+    def _take_values(self, watch: ValueWatch) -> None:
+        while (entry := watch.next_value(0.0)) is not None:
+            known = self._values.get(entry.key)
+            # The first records may be older than the list, which was read after the subscription.
+            if entry == known or (known is not None and 0 < entry.version < known.version):
+                continue
+            self._changed_keys.add(entry.key)
+            if entry.value is None:
+                self._values.pop(entry.key, None)
+            else:
+                self._values[entry.key] = entry
+
     def round_trip_s(self, node: str, agent: str = "") -> float | None:
         """Estimate the round trip between the agent and a member, in seconds; None if it is unknown.
 
@@ -192,9 +249,11 @@ class MemberWatch:
         try:
             while (event := self._stream.next_event(0.0)) is not None:
                 self._changed.update(member.name for member in getattr(event, "members", ()))
+            if self._value_watch is not None:
+                self._take_values(self._value_watch)
         except ClientError as error:
             self._lose(error)
-        return bool(self._changed)
+        return bool(self._changed or self._changed_keys)
 
     def _sleep(self, until: float, wake: int | None) -> None:
         watched = [source for source in (self._client, wake) if source is not None]
@@ -202,6 +261,6 @@ class MemberWatch:
 
     def _lose(self, error: ClientError) -> None:
         self.close()
-        self.error, self._stream, self._read_all = error, None, True
+        self.error, self._stream, self._value_watch, self._read_all = error, None, None, True
         self._retry_at = time.monotonic() + self._pause
         self._pause = min(RETRY_LIMIT_S, 2 * self._pause)

@@ -7,14 +7,15 @@ and a body. See docs/protocol/agent.md, RPC.
 To add a command, define it here, write a method that answers it (see `serfmp.io.rpc.commands`), and a function in
 `serfmp.client.calls`, which `serfmp.client.protocol.BaseClient` makes a method of both clients.
 
-Keys are those of Serf, except `Failures` and `Force`, which are extensions. Bodies have them in the order of Serf's
-structures, because some clients send lists; answers and records have them in alphabetical order, as Serf writes them.
+Serf's commands have Serf's keys, and the extensions `Failures`, `Force` and `Limit`. Bodies have them in the order of
+Serf's structures, because some clients send lists; answers and records in alphabetical order, as Serf writes them.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Annotated, Final
 
+from serfmp.bound import Bound
 from serfmp.model.rpc_types import (
     ANY,
     BOOLEAN,
@@ -35,6 +36,9 @@ if TYPE_CHECKING:
     from serfmp.model.questions import Body
 
 RPC_VERSION: Final = 1
+
+WAIT_LIMIT_S: Final[Annotated[int, Bound("the write fails with an error", process="rpc")]] = 3600
+"""Maximum seconds that a write of a retained value waits for the other members."""
 
 
 class RpcCommand:
@@ -118,6 +122,29 @@ HANDLER: Final = Fields(
     runs=list_of(HANDLER_RUN),
 )
 
+INSTANCE: Final = Fields(Address=TEXT, Node=TEXT, Port=INTEGER, Service=TEXT, State=TEXT)
+DRAIN: Final = Fields(Owner=TEXT, Reason=TEXT, Since=REAL)
+CHECK: Final = Fields(
+    at=REAL,
+    check=TEXT,
+    error=TEXT,
+    failures=INTEGER,
+    held_for=REAL,
+    is_passing=BOOLEAN,
+    output=TEXT,
+    port=INTEGER,
+    seconds=REAL,
+    service=TEXT,
+    successes=INTEGER,
+)
+VALUE: Final = Fields(Deleted=BOOLEAN, Digest=BYTES, Key=TEXT, Value=BYTES, Version=UNSIGNED, Writer=TEXT)
+"""A retained value, in answers and as the record after `value-watch`."""
+
+_SERVICES: Final = Fields(
+    Checks=list_of(CHECK), ChecksError=TEXT, Drains=list_of(DRAIN), Instances=list_of(INSTANCE), Node=TEXT
+)
+_VALUES: Final = Fields(Values=list_of(VALUE))
+_WRITE: Final = Fields(Missing=list_of(TEXT), Version=UNSIGNED)
 _MEMBERS: Final = Fields(Members=list_of(MEMBER))
 _KEY: Final = Fields(Key=TEXT, Force=BOOLEAN)
 _KEY_RESULT: Final = Fields(
@@ -149,7 +176,7 @@ COMMANDS: Final = {
             Failures=BOOLEAN,
         ),
     ),
-    "respond": RpcCommand(Fields(ID=UNSIGNED, Payload=BYTES)),
+    "respond": RpcCommand(Fields(ID=UNSIGNED, Payload=BYTES, Limit=UNSIGNED)),
     "install-key": RpcCommand(_KEY, _KEY_RESULT, answer_with_error=True),
     "use-key": RpcCommand(_KEY, _KEY_RESULT, answer_with_error=True),
     "remove-key": RpcCommand(_KEY, _KEY_RESULT, answer_with_error=True),
@@ -167,6 +194,14 @@ COMMANDS: Final = {
     "why": RpcCommand(
         Fields(Node=TEXT), Fields(Entries=list_of(EVIDENCE), Node=TEXT, Now=REAL, Status=TEXT), is_extension=True
     ),
+    "services": RpcCommand(Fields(Name=TEXT), _SERVICES, is_extension=True),
+    "drain": RpcCommand(Fields(Reason=TEXT), is_extension=True),
+    "undrain": RpcCommand(is_extension=True),
+    "value-set": RpcCommand(Fields(Key=TEXT, Value=BYTES, Wait=REAL), _WRITE, is_extension=True),
+    "value-delete": RpcCommand(Fields(Key=TEXT, Wait=REAL), _WRITE, is_extension=True),
+    "value-get": RpcCommand(Fields(Key=TEXT), _VALUES, is_extension=True),
+    "value-list": RpcCommand(Fields(Prefix=TEXT), _VALUES, is_extension=True),
+    "value-watch": RpcCommand(Fields(Prefix=TEXT), is_extension=True),
 }
 """Commands by name."""
 

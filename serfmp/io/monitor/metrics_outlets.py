@@ -9,11 +9,13 @@ from __future__ import annotations
 
 import ipaddress
 import socket
+from collections import Counter
 from collections.abc import Callable, Iterator
-from typing import Final
+from typing import Annotated, Final
 
 import serfmp
 from serfmp.address_text import split_host_port
+from serfmp.bound import Bound
 from serfmp.io.monitor import prometheus
 from serfmp.io.monitor.metric_sinks import StatsdSink, StatsiteSink
 from serfmp.io.monitor.metrics_http import MetricsServer, Page
@@ -21,13 +23,20 @@ from serfmp.io.monitor.monitor_state import MonitorState
 from serfmp.io.monitor.process_usage import ProcessStatus
 from serfmp.io.monitor.prometheus import Family
 from serfmp.io.monitor.server_name import ServerName
+from serfmp.io.rpc.agent_copy import AgentCopy
 from serfmp.model.members import MemberStatus
 from serfmp.model.questions import DumpMetrics
+from serfmp.model.services import TAG_PREFIX, ServiceState, read_instances
 from serfmp.process.child import Child
-from serfmp.process.replica import Replica
+from serfmp.process.packing import unpack
 
 STALE: Final = 5.0
 """Seconds without a heartbeat of the detector after which the agent is not healthy."""
+
+SERVICE_LIMIT: Final[Annotated[int, Bound("the last ones in the alphabet are counted in serfmp_services_omitted")]] = (
+    256
+)
+"""Maximum number of services whose instances Prometheus gets."""
 
 _PROCESS_METRICS: Final[tuple[tuple[Callable[[ProcessStatus], float | None], str, str, str], ...]] = (
     (lambda row: row.state == "serving", "up", "gauge", "Whether the process is running."),
@@ -42,7 +51,8 @@ _PROCESS_METRICS: Final[tuple[tuple[Callable[[ProcessStatus], float | None], str
 class MetricsOutlets:
     """All receivers of metrics outside the agent."""
 
-    def __init__(self, child: Child, state: MonitorState, replica: Replica) -> None:
+    def __init__(self, child: Child, state: MonitorState, replica: AgentCopy) -> None:
+        self._child = child
         self._state = state
         self._replica = replica
         counters = child.metrics.counters
@@ -60,7 +70,7 @@ class MetricsOutlets:
 
     def _metrics(self) -> Page:
         self._state.note_scrape()
-        text = prometheus.render(self._state.metrics, [*self._cluster(), *self._processes()])
+        text = prometheus.render(self._state.metrics, [*self._cluster(), *self._services(), *self._processes()])
         return Page(200, text, prometheus.CONTENT_TYPE)
 
     def _cluster(self) -> Iterator[Family]:
@@ -74,6 +84,27 @@ class MetricsOutlets:
         )
         yield Family("serfmp_health_score", "gauge", "Local health score; 0 is healthy.", [(score, {})])
         yield Family("serfmp_lamport_time", "gauge", "Lamport clocks.", times)
+
+    def _services(self) -> Iterator[Family]:
+        counts = _count_instances(self._replica)
+        # Peers choose the names, so the local services come first.
+        own = {spec.name for spec in self._child.config.services}
+        names = sorted({name for name, _ in counts}, key=lambda name: (name not in own, name))
+        instances = [
+            (counts[name, state], {"service": name, "state": state.value})
+            for name in names[:SERVICE_LIMIT]
+            for state in ServiceState
+        ]
+        omitted = len(names[SERVICE_LIMIT:])
+        checks = [
+            (bool(row["is_passing"]), {"service": str(row["service"])})
+            for row in self._state.checks
+            if isinstance(row, dict)
+        ]
+        yield Family("serfmp_service_instances", "gauge", "Instances in the cluster by service and state.", instances)
+        yield Family("serfmp_services_omitted", "gauge", "Services that have no time series.", [(omitted, {})])
+        yield Family("serfmp_check_passing", "gauge", "Whether the check of a local service passes.", checks)
+        yield Family("serfmp_drained", "gauge", "Whether the node is drained.", [(bool(self._replica.drains), {})])
 
     def _processes(self) -> Iterator[Family]:
         rows = self._state.processes()
@@ -99,6 +130,16 @@ class MetricsOutlets:
         elif self._replica.lifecycle != "alive":
             problems.append(f"the node is {self._replica.lifecycle}")
         return _health_page(problems)
+
+
+def _count_instances(replica: AgentCopy) -> Counter[tuple[str, ServiceState]]:
+    """Return the number of instances by service and state. Members with equal tags and status are read once."""
+    prefix = TAG_PREFIX.encode()
+    counts: Counter[tuple[str, ServiceState]] = Counter()
+    for (status, tags), members in Counter(row[1:] for row in replica.rows.values() if prefix in row[2]).items():
+        for instance in read_instances("", "", status.label, unpack(tags)):
+            counts[instance.service, instance.state] += members
+    return counts
 
 
 def _health_page(problems: list[str]) -> Page:

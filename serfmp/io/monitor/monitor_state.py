@@ -17,9 +17,11 @@ from typing import Annotated, Final
 from msgspec.structs import asdict, astuple
 
 from serfmp.bound import Bound
+from serfmp.io.monitor.bodies import changed_instances, describe_member, describe_value
 from serfmp.io.monitor.metrics_store import MetricsStore
 from serfmp.io.monitor.monitor_bus import MonitorBus
 from serfmp.io.monitor.process_usage import ProcessStatus, ProcessUsage
+from serfmp.io.rpc.agent_copy import AgentCopy
 from serfmp.io.rpc.subscriptions import LogReceiver
 from serfmp.model.events import Event, MemberEvent, QueryReceived
 from serfmp.model.members import Member
@@ -28,8 +30,6 @@ from serfmp.process import frames
 from serfmp.process.child import Child
 from serfmp.process.frames import Message
 from serfmp.process.packing import pack, unpack
-from serfmp.process.replica import Replica
-from serfmp.wire.address import to_text
 
 HISTORY_LENGTH: Final = 50
 """Maximum number of past messages in a snapshot."""
@@ -51,13 +51,15 @@ WORKER_GAUGES: Final = frozenset(
 )
 """Gauges of which monitors get the sum over all worker processes."""
 
-_REPORTED: Final = frozenset({"probe", "suspicion", "handler", "process"})
+_REPORTED: Final = frozenset({"probe", "suspicion", "handler", "process", "check", "rollout"})
 """Families of topics that other processes may report."""
 
-_IN_HISTORY: Final = frozenset({"member", "user", "query", "suspicion", "process"})
+_IN_HISTORY: Final = frozenset(
+    {"member", "user", "query", "suspicion", "process", "service", "check", "value", "rollout"}
+)
 """Families of topics in the history, except for `_TABLES`."""
 
-_TABLES: Final = frozenset({"member.table", "member.row", "process.table"})
+_TABLES: Final = frozenset({"member.table", "member.row", "process.table", "check.table"})
 
 
 class MessageHistory:
@@ -90,18 +92,22 @@ class MessageHistory:
 class MonitorState:
     """Collects what monitors can see, and publishes changes of it."""
 
-    def __init__(self, child: Child, replica: Replica, logs: LogReceiver) -> None:
+    def __init__(self, child: Child, replica: AgentCopy, logs: LogReceiver) -> None:
         self._child = child
         self._replica = replica
         self._logs = logs
         logs.on_line.append(self._handle_line)
         replica.on_change.append(self._on_member)
         replica.on_table.append(lambda: self._publish("member.table", {"members": len(self._since)}))
+        replica.on_drain.append(lambda: self._publish("drain.table", {"drains": self._drains()}))
+        replica.on_value.append(self._on_value)
         self.metrics = MetricsStore()
         self._usage = ProcessUsage()
         self._processes: list[frames.ProcessRow] = []
         self._handlers: dict[str, Sequence[Body]] = {}
         """Handler tables by worker process."""
+        self.checks: Sequence[Body] = ()
+        """The last rows of `check.table`."""
         self._worker_gauges: dict[str, dict[str, float]] = {}
         """Values of `WORKER_GAUGES` by worker process."""
         self._probes: dict[str, dict[str, Body]] = {}
@@ -148,16 +154,28 @@ class MonitorState:
         self._publish(f"{event.kind.label}.{event.name}", body, event.ltime)
 
     def _on_member(self, name: str, member: Member | None) -> None:
+        before = self._rows.get(name, b"")
         if member is None:
             self._forget_member(name)
         else:
             self._update_member(member)
-        if self._replica.is_loading:
-            return
-        if member is None:
-            self._publish("member.gone", {"name": name})
-        else:
-            self._publish("member.row", {**describe_member(member), "since": self._since[name][1]})
+        if not self._replica.is_loading:
+            if member is None:
+                self._publish("member.gone", {"name": name})
+            else:
+                self._publish("member.row", {**describe_member(member), "since": self._since[name][1]})
+        if self._replica.complete:
+            for body in changed_instances(before, self._rows.get(name, b"")):
+                self._publish("service.changed", body)
+
+    def _on_value(self, key: str) -> None:
+        entry = self._replica.values.get(key)
+        # A forgotten tombstone is no change, and monitors get the first table in the snapshot after `member.table`.
+        if entry is not None and self._replica.complete:
+            self._publish("value.deleted" if entry.value is None else "value.set", describe_value(entry))
+
+    def _drains(self) -> list[Body]:
+        return [asdict(drain) for drain in self._replica.drains.values()]
 
     def _update_member(self, member: Member) -> None:
         status = member.status.label
@@ -199,6 +217,8 @@ class MonitorState:
             if family == "probe" and (member := self._replica.member(str(body["node"]))):
                 self._probes[member.name] = {"at": at, **body}
                 self._update_member(member)
+            if topic == "check.table" and isinstance(rows := body["checks"], list):
+                self.checks = rows
             if topic == "handler.table" and isinstance(rows := body["handlers"], list):
                 self._handlers[report.process] = rows
                 self._publish(topic, {"handlers": self._all_handlers()}, ltime, at)
@@ -288,10 +308,8 @@ class MonitorState:
             "processes": self.processes(),
             "metrics": self.metrics.to_plain(),
             "recent": self._history.messages(),
+            "checks": self.checks,
+            "drains": self._drains(),
+            "values": [describe_value(entry) for entry in self._replica.values.values() if entry.value is not None],
         }
         return state, list(self._rows.values())
-
-
-def describe_member(member: Member) -> dict[str, Body]:
-    """Return a member as monitors see it."""
-    return asdict(member) | {"address": to_text(member.address), "status": member.status.label}

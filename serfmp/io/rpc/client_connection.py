@@ -20,7 +20,7 @@ from serfmp.bound import Bound
 from serfmp.errors import system_error_text
 from serfmp.io.rpc.encoding import encode_answer, encode_header
 from serfmp.io.rpc.request_reader import VALUE_LIMIT, ClientRequest, RequestReader
-from serfmp.io.rpc.subscriptions import AnswerableQueries, EventStream, LogMonitor, RecordQueue
+from serfmp.io.rpc.subscriptions import AnswerableQueries, ChangeQueue, EventStream, LogMonitor, RecordQueue
 from serfmp.process.loop import ERROR, READ, WRITE
 from serfmp.wire.errors import WireError
 
@@ -105,6 +105,8 @@ class Connection:
         """Event streams by the sequence number of their requests."""
         self.queries: dict[int, RecordQueue] = {}
         """Records of sent queries, likewise."""
+        self.watches: dict[int, ChangeQueue] = {}
+        """Watches of retained values, likewise."""
         self.monitor: LogMonitor | None = None
         self.answerable = AnswerableQueries()
         self.open = True
@@ -158,6 +160,10 @@ class Connection:
             self._write(encode_header(request.sequence, error), body)
             self._server.schedule_flush(self)
 
+    def has_sequence(self, sequence: int) -> bool:
+        """Return whether a stream, a query or a watch uses this sequence number."""
+        return sequence in self.streams or sequence in self.queries or sequence in self.watches
+
     def awaits(self, request: ClientRequest) -> bool:
         """Return whether this request is in flight."""
         return self._in_flight is request
@@ -176,6 +182,12 @@ class Connection:
             self._server.schedule_flush(self)
         else:
             self._server.log_drop(self, what)
+
+    def end_records(self, queue: RecordQueue, record: bytes) -> None:
+        """Queue the last record, even if the queue is full: the client would wait for it for ever."""
+        queue.records.append(record)
+        queue.ended = True
+        self._server.schedule_flush(self)
 
     def end(self) -> None:
         """Execute no further requests, and close the connection when all output has been written."""
@@ -225,10 +237,10 @@ class Connection:
 
     @property
     def _has_subscription(self) -> bool:
-        return bool(self.streams or self.queries or self.monitor is not None)
+        return bool(self.streams or self.queries or self.watches or self.monitor is not None)
 
     def _queues(self) -> list[RecordQueue]:
-        queues: list[RecordQueue] = [*self.streams.values(), *self.queries.values()]
+        queues: list[RecordQueue] = [*self.streams.values(), *self.queries.values(), *self.watches.values()]
         if self.monitor is not None:
             queues.append(self.monitor)
         return queues
@@ -236,6 +248,7 @@ class Connection:
     def _unsubscribe(self) -> None:
         self.streams.clear()
         self.queries.clear()
+        self.watches.clear()
         self.monitor = None
 
     # --- input --------------------------------------------------------------------------------------------------------
@@ -308,16 +321,16 @@ class Connection:
                 self._out_size += len(part)
 
     def _has_output(self) -> bool:
-        return bool(self._out) or (self._has_subscription and any(queue.records for queue in self._queues()))
+        return bool(self._out) or (self._has_subscription and any(queue.has_records for queue in self._queues()))
 
     def _take_records(self) -> None:
         """Move records to the output while it has room, one from each queue in turn."""
-        waiting = [queue for queue in self._queues() if queue.records]
+        waiting = [queue for queue in self._queues() if queue.has_records]
         while waiting and self._out_size < STREAM_ROOM:
             for queue in waiting:
-                self._write(queue.header, queue.records.popleft())
-            waiting = [queue for queue in waiting if queue.records]
-        for sequence in [sequence for sequence, queue in self.queries.items() if queue.ended and not queue.records]:
+                self._write(queue.header, queue.take())
+            waiting = [queue for queue in waiting if queue.has_records]
+        for sequence in [sequence for sequence, queue in self.queries.items() if queue.ended and not queue.has_records]:
             del self.queries[sequence]
 
     def _remove_sent(self, count: int) -> None:
@@ -334,7 +347,7 @@ class Connection:
             self._out.popleft()
 
     def _on_socket_error(self, error: OSError) -> None:
-        waiting = next((queue for queue in self._queues() if queue.records), None)
+        waiting = next((queue for queue in self._queues() if queue.has_records), None)
         if waiting is not None:
             what = "log" if waiting is self.monitor else "event"
             self._server.log_error(f"Failed to stream {what} to ipc.client: {self.name}: {system_error_text(error)}")

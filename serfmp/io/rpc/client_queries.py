@@ -7,8 +7,9 @@ sends `done`, `GRACE` after the query's timeout.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Annotated, Final
 
+from serfmp.bound import Bound
 from serfmp.io.rpc.encoding import encode_query_record
 from serfmp.io.rpc.subscriptions import RecordQueue
 
@@ -20,11 +21,14 @@ if TYPE_CHECKING:
 GRACE: Final = 5.0
 """Seconds after a query's timeout within which the detector must report its end."""
 
+RESPONSE_BYTES_LIMIT: Final[Annotated[int, Bound("further responses are dropped; logged", memory="it")]] = 16 << 20
+"""Maximum number of bytes of the responses to one query that its client has not read."""
+
 
 class _SentQuery(RecordQueue):
     """The records of a running query."""
 
-    __slots__ = ("client", "reported", "timer", "wants_failures")
+    __slots__ = ("_size", "client", "reported", "timer", "wants_failures")
 
     def __init__(self, client: Connection, sequence: int, timer: Timer, *, wants_failures: bool) -> None:
         super().__init__(sequence)
@@ -33,6 +37,20 @@ class _SentQuery(RecordQueue):
         self.wants_failures = wants_failures
         self.reported: set[tuple[str, str]] = set()
         """Kind and node of each record."""
+        self._size = 0
+
+    def add(self, record: bytes) -> bool:
+        """Queue a record. Return False if it was dropped."""
+        if self._size + len(record) > RESPONSE_BYTES_LIMIT or not super().add(record):
+            return False
+        self._size += len(record)
+        return True
+
+    def take(self) -> bytes:
+        """Remove and return the oldest record."""
+        record = super().take()
+        self._size -= len(record)
+        return record
 
 
 class ClientQueries:
@@ -65,5 +83,4 @@ class ClientQueries:
         if query is not None:
             query.timer.cancel()
             if query.client.open:
-                query.client.add_record(query, encode_query_record("done", "", b""), "query end")
-                query.ended = True
+                query.client.end_records(query, encode_query_record("done", "", b""))

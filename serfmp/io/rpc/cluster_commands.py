@@ -147,7 +147,7 @@ class ClusterCommands(CommandGroup):
         if name.startswith(INTERNAL) and (name != PING or payload):
             client.answer(request, f"Queries cannot contain the '{INTERNAL}' prefix")
             return
-        if request.sequence in client.streams or request.sequence in client.queries:
+        if client.has_sequence(request.sequence):
             client.answer(request, "Stream with given sequence exists")
             return
 
@@ -163,7 +163,7 @@ class ClusterCommands(CommandGroup):
         query = QueryRequest(name, payload, nodes, tags, ack, relay_factor, timeout, failures)
         number = self._ask(client, request, query, DETECTOR_TIMEOUT, respond)
 
-    def _do_respond(self, client: Connection, request: ClientRequest, id: int, payload: bytes) -> None:
+    def _do_respond(self, client: Connection, request: ClientRequest, id: int, payload: bytes, limit: int) -> None:
         query = client.answerable.find(id, self._child.loop.clock())
         if query is None:
             client.answer(request, "No pending queries matching ID")
@@ -172,7 +172,7 @@ class ClusterCommands(CommandGroup):
         def respond(_value: None, error: str) -> None:
             client.answer(request, error and f"failed to respond to key query: {error}")
 
-        self._ask(client, request, RespondRequest(query.ltime, query.id, payload), DETECTOR_TIMEOUT, respond)
+        self._ask(client, request, RespondRequest(query.ltime, query.id, payload, limit), DETECTOR_TIMEOUT, respond)
 
     def _do_why(self, client: Connection, request: ClientRequest, node: str) -> None:
         name = node or self._child.config.node

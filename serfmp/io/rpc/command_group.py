@@ -1,7 +1,7 @@
 """The base of the classes that answer RPC commands, and their ways to ask the agent's other processes.
 
 The method for the command `force-leave` is `_do_force_leave`. It gets the client, the request and the values of its
-body, and must answer the request once, now or later.
+body, and must answer the request once, now or later. If it raises `UserError`, the client gets that error.
 """
 
 from __future__ import annotations
@@ -10,18 +10,20 @@ import traceback
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
+from serfmp.errors import UserError
 from serfmp.io.rpc.encoding import encode_header
+from serfmp.model.rpc_commands import COMMANDS
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from serfmp.io.rpc.agent_copy import AgentCopy
     from serfmp.io.rpc.client_connection import Connection
     from serfmp.io.rpc.request_reader import ClientRequest
     from serfmp.model.questions import AnswerT, Callback, Question
     from serfmp.process.child import Child
     from serfmp.process.detector_channel import DetectorChannel
     from serfmp.process.log import LimitedLog
-    from serfmp.process.replica import Replica
 
 DETECTOR_TIMEOUT: Final = 30.0
 """Seconds for a response of the detector."""
@@ -30,7 +32,7 @@ DETECTOR_TIMEOUT: Final = 30.0
 class CommandGroup:
     """Some commands of `serfmp.model.rpc_commands`."""
 
-    def __init__(self, child: Child, detector: DetectorChannel, replica: Replica, limited_log: LimitedLog) -> None:
+    def __init__(self, child: Child, detector: DetectorChannel, replica: AgentCopy, limited_log: LimitedLog) -> None:
         self._child = child
         self._detector = detector
         self._replica = replica
@@ -44,6 +46,11 @@ class CommandGroup:
         """Call `step(*arguments)`, a part of a request. An exception fails this request, not the process."""
         try:
             step(*arguments)
+        except UserError as error:
+            if COMMANDS[request.command].is_extension:
+                client.answer(request, str(error))
+            else:
+                fail_without_body(client, request, str(error))
         except Exception as error:  # noqa: BLE001  the other clients keep their connections
             self._child.metrics.counters["serfmp.rpc.internal_errors"] += 1
             places = ", ".join(f"{call.name}:{call.lineno}" for call in traceback.extract_tb(error.__traceback__))

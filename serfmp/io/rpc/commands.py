@@ -16,8 +16,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 from serfmp.bound import Bound
 from serfmp.config.settings import LOG_LEVELS
-from serfmp.errors import UserError
-from serfmp.io.rpc.command_group import CommandGroup, fail_without_body
+from serfmp.io.rpc.command_group import CommandGroup
 from serfmp.io.rpc.member_answers import MemberAnswers
 from serfmp.io.rpc.penalties import Penalties
 from serfmp.io.rpc.subscriptions import EventStream, LogMonitor, parse_filters
@@ -27,13 +26,13 @@ from serfmp.process.packing import pack
 from serfmp.system.host import read_age
 
 if TYPE_CHECKING:
+    from serfmp.io.rpc.agent_copy import AgentCopy
     from serfmp.io.rpc.client_connection import Connection
     from serfmp.io.rpc.request_reader import ClientRequest
     from serfmp.io.rpc.subscriptions import LogReceiver
     from serfmp.process.child import Child
     from serfmp.process.detector_channel import DetectorChannel
     from serfmp.process.log import LimitedLog
-    from serfmp.process.replica import Replica
 
 STREAM_LIMIT: Final[Annotated[int, Bound("the next one fails with an error")]] = 64
 """Maximum number of event streams of a client."""
@@ -53,7 +52,7 @@ class Commands(CommandGroup):
         self,
         child: Child,
         detector: DetectorChannel,
-        replica: Replica,
+        replica: AgentCopy,
         limited_log: LimitedLog,
         logs: LogReceiver,
         groups: Sequence[CommandGroup],
@@ -79,6 +78,10 @@ class Commands(CommandGroup):
             self._refuse(client, request, "Authentication required")
         elif request.command not in COMMANDS:
             self._disconnect(client, request, "Unsupported command", f"command '{request.command}' not recognized")
+        elif request.command not in self._methods:  # the group of the values is missing
+            from serfmp.model.values import NEEDS_ORCHESTRATION
+
+            client.answer(request, NEEDS_ORCHESTRATION)
         else:
             self._guard(client, request, self._methods[request.command], client, request, *request.values)
 
@@ -121,12 +124,7 @@ class Commands(CommandGroup):
     def _do_members_filtered(
         self, client: Connection, request: ClientRequest, tags: Mapping[str, str], status: str, name: str
     ) -> None:
-        try:
-            body = self._members.encode(tags, status, name)
-        except UserError as error:
-            fail_without_body(client, request, str(error))
-        else:
-            client.answer(request, body=body)
+        client.answer(request, body=self._members.encode(tags, status, name))
 
     def _do_stats(self, client: Connection, request: ClientRequest) -> None:
         config = self._child.config
@@ -161,7 +159,7 @@ class Commands(CommandGroup):
 
     def _do_stream(self, client: Connection, request: ClientRequest, filters_text: str) -> None:
         filters = parse_filters(filters_text)
-        if request.sequence in client.streams or request.sequence in client.queries:
+        if client.has_sequence(request.sequence):
             client.answer(request, "Stream with given sequence exists")
         elif filters is None:
             client.answer(request, "Invalid event filter")
@@ -202,6 +200,7 @@ class Commands(CommandGroup):
 
     def _do_stop(self, client: Connection, request: ClientRequest, sequence: int) -> None:
         client.streams.pop(sequence, None)
+        client.watches.pop(sequence, None)
         if client.monitor is not None and client.monitor.sequence == sequence:
             client.monitor = None
         client.answer(request)

@@ -5,7 +5,6 @@ from __future__ import annotations
 from itertools import chain
 from typing import TYPE_CHECKING, Final
 
-from serfmp.errors import UserError
 from serfmp.io.rpc.command_group import CommandGroup
 from serfmp.model.handler_runs import HandlerStatus, RunHandler, ShowHandlers, StartedRun, build_event, find_handler
 from serfmp.model.questions import ReloadConfig, Reloaded, SettingRow, ShowConfig
@@ -42,12 +41,8 @@ class ForwardedCommands(CommandGroup):
         self, client: Connection, request: ClientRequest, name: str, event_name: str, payload: bytes
     ) -> None:
         """Run a handler for its last event, or for an event made from the request."""
-        try:
-            spec = find_handler(self._child.config.handlers, name)
-            event = build_event(spec, event_name, payload, self._child.config.node, self._replica.member)
-        except UserError as error:
-            client.answer(request, str(error))
-            return
+        spec = find_handler(self._child.config.handlers, name)
+        event = build_event(spec, event_name, payload, self._child.config.node, self._replica.member)
         self._child.log("INFO", "agent.ipc", f"Run of handler '{spec.title}' requested by {client.name}")
 
         def respond(values: list[StartedRun]) -> None:

@@ -21,18 +21,19 @@ from serfmp.io.listener import Listener
 from serfmp.io.monitor import public_socket
 from serfmp.io.monitor.metrics_outlets import MetricsOutlets
 from serfmp.io.monitor.monitor_state import MonitorState
+from serfmp.io.rpc.agent_copy import AgentCopy
 from serfmp.io.rpc.client_connection import PREAUTH_TIMEOUT_S, Connection
 from serfmp.io.rpc.cluster_commands import ClusterCommands
 from serfmp.io.rpc.commands import LINES, Commands
 from serfmp.io.rpc.encoding import encode_event, encode_query_event
 from serfmp.io.rpc.forwarded_commands import ForwardedCommands
+from serfmp.io.rpc.service_commands import ServiceCommands
 from serfmp.io.rpc.subscriptions import LogReceiver, encode_line
 from serfmp.io.rpc.transport import Channel, Peer, PlainChannel
 from serfmp.model.events import QueryReceived
 from serfmp.process import frames
 from serfmp.process.detector_channel import DetectorChannel
 from serfmp.process.log import LimitedLog
-from serfmp.process.replica import Replica
 from serfmp.process.resources import DESCRIPTORS
 from serfmp.system.descriptors import allow_descriptors
 from serfmp.wire.address import MAPPED_TEXT, join_host_port
@@ -109,7 +110,8 @@ class Server:
         self._is_serving = False
         self._is_stopping = False
         self._limited_log = LimitedLog(self._log, self._loop.clock)
-        self._replica = Replica()
+        self._replica = AgentCopy(has_values=child.config.orchestration)
+        self._replica.on_value.append(self._on_value)
         self._detector = DetectorChannel(
             child,
             members=True,
@@ -118,12 +120,18 @@ class Server:
             may_delay=True,
             interval=EVENT_INTERVAL,
             wants_reports=True,
+            tables=self._replica.tables,
         )
         self._logs = LogReceiver(child)
         self._logs.on_line.append(self._on_line)
         shared = child, self._detector, self._replica, self._limited_log
         self._cluster_commands = ClusterCommands(*shared)
-        self._commands = Commands(*shared, self._logs, [self._cluster_commands, ForwardedCommands(*shared)])
+        groups = [self._cluster_commands, ForwardedCommands(*shared), ServiceCommands(*shared)]
+        if child.config.orchestration:
+            from serfmp.io.rpc.value_commands import ValueCommands
+
+            groups.append(ValueCommands(*shared))
+        self._commands = Commands(*shared, self._logs, groups)
         self._monitor_state = MonitorState(child, self._replica, self._logs)
         MetricsOutlets(child, self._monitor_state, self._replica)
         listener = socket.socket(fileno=child.descriptors["rpc"])
@@ -148,7 +156,7 @@ class Server:
             self._monitor_state.handle_report(frame)
             return
         self._replica.update(frame)
-        if self._replica.complete and not self._is_serving:
+        if not self._is_serving and self._replica.complete:
             self._is_serving = True
             if not self._is_stopping:
                 self._listener.start()
@@ -177,6 +185,12 @@ class Server:
                     elif not record:
                         record = encode_event(event)
                     client.add_record(stream, record, "event")
+
+    def _on_value(self, key: str) -> None:
+        for client in self._clients:
+            for watch in client.watches.values():
+                if watch.note_change(key):
+                    self.schedule_flush(client)
 
     def _on_line(self, line: LogLine) -> None:
         record = b""

@@ -69,6 +69,15 @@ class RecordQueue:
         self.ended = False
         """Whether no further records will be added."""
 
+    @property
+    def has_records(self) -> bool:
+        """Whether a record is queued."""
+        return bool(self.records)
+
+    def take(self) -> bytes:
+        """Remove and return the oldest record."""
+        return self.records.popleft()
+
     def add(self, record: bytes) -> bool:
         """Queue a record. Return False if it was dropped."""
         if len(self.records) >= QUEUE_LIMIT:
@@ -76,6 +85,16 @@ class RecordQueue:
             return False
         self.records.append(record)
         return True
+
+
+class ChangeQueue(RecordQueue):
+    """A subscription to a table, whose records are made when the client can take them."""
+
+    __slots__ = ()
+
+    def note_change(self, key: str) -> bool:
+        """Queue a key whose row has changed. Return whether the client must get a record for it."""
+        raise NotImplementedError
 
 
 class EventStream(RecordQueue):

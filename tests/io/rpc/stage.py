@@ -50,6 +50,9 @@ class State(CoreState):
         self.pending: list[tuple[int, frames.Request]] = []
         self._on_ask = on_ask
 
+    def table(self, _name: str) -> dict[str, Any]:
+        return {}
+
     def request(self, id: RequestId, request: Request, _now: float) -> None:
         ask = frames.Request(id[2], "core", plain.to_plain(request))
         self.pending.append((id[1], ask))

@@ -1,0 +1,127 @@
+"""Answers the RPC commands about retained values. Only an agent with orchestration imports it.
+
+Reads and watches are answered from this process's copy of the map; writes go to the detector. The copy has a change
+before the detector's answer arrives, so a client always reads its own writes.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Annotated, Final
+
+from serfmp.bound import Bound
+from serfmp.errors import UserError
+from serfmp.io.rpc.command_group import DETECTOR_TIMEOUT, CommandGroup
+from serfmp.io.rpc.subscriptions import ChangeQueue
+from serfmp.model.requests import AwaitValueRequest, SetValueRequest
+from serfmp.model.rpc_commands import VALUE, WAIT_LIMIT_S
+from serfmp.model.values import check_key
+from serfmp.process.packing import pack
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from serfmp.io.rpc.client_connection import Connection
+    from serfmp.io.rpc.request_reader import ClientRequest
+    from serfmp.model.questions import Body
+    from serfmp.model.values import ValueEntry
+
+WATCH_LIMIT: Final[Annotated[int, Bound("the next one fails with an error")]] = 64
+"""Maximum number of watches of retained values that a client has."""
+
+
+class ValueQueue(ChangeQueue):
+    """The subscription to the keys with a prefix.
+
+    It queues keys instead of records, each key once. So a client that reads slowly skips versions, but always gets the
+    last one, and its queue is not longer than the map.
+    """
+
+    __slots__ = ("_entries", "_prefix", "_present", "_queued")
+
+    def __init__(self, sequence: int, prefix: str, entries: Mapping[str, ValueEntry]) -> None:
+        super().__init__(sequence)
+        self._prefix = prefix
+        self._entries = entries
+        self._queued = dict.fromkeys(entry.key for entry in _list(entries, prefix))
+        self._present: set[str] = set()
+        """Keys whose last record had a value."""
+
+    @property
+    def has_records(self) -> bool:
+        """Whether a key is queued."""
+        return bool(self._queued)
+
+    def note_change(self, key: str) -> bool:
+        """Queue a key whose entry has changed. Return whether the client must get a record for it."""
+        entry = self._entries.get(key)
+        if key in self._present or (entry is not None and entry.value is not None and key.startswith(self._prefix)):
+            self._queued[key] = None
+            return True
+        self._queued.pop(key, None)  # it was deleted before the client learned of it
+        return False
+
+    def take(self) -> bytes:
+        """Remove the oldest key, and return the record of its present entry."""
+        key = next(iter(self._queued))
+        del self._queued[key]
+        entry = self._entries.get(key)
+        if entry is None or entry.value is None:
+            self._present.discard(key)
+        else:
+            self._present.add(key)
+        # A tombstone is forgotten after some thousand later deletions.
+        return pack(VALUE.write(True, b"", key, b"", 0, "") if entry is None else _value_map(entry))
+
+
+class ValueCommands(CommandGroup):
+    """The commands whose names begin with `value-`."""
+
+    def _do_value_get(self, client: Connection, request: ClientRequest, key: str) -> None:
+        check_key(key)
+        entry = self._replica.values.get(key)
+        client.answer_with(request, [] if entry is None or entry.value is None else [_value_map(entry)])
+
+    def _do_value_list(self, client: Connection, request: ClientRequest, prefix: str) -> None:
+        client.answer_with(request, [_value_map(entry) for entry in _list(self._replica.values, prefix)])
+
+    def _do_value_watch(self, client: Connection, request: ClientRequest, prefix: str) -> None:
+        if client.has_sequence(request.sequence):
+            raise UserError("Stream with given sequence exists")
+        if len(client.watches) >= WATCH_LIMIT:
+            raise UserError(f"Too many watches: one connection can have {WATCH_LIMIT}")
+        client.watches[request.sequence] = ValueQueue(request.sequence, prefix, self._replica.values)
+        client.answer(request)
+
+    def _do_value_delete(self, client: Connection, request: ClientRequest, key: str, wait: float) -> None:
+        self._do_value_set(client, request, key, None, wait)
+
+    def _do_value_set(
+        self, client: Connection, request: ClientRequest, key: str, value: bytes | None, wait: float
+    ) -> None:
+        if not 0 <= wait <= WAIT_LIMIT_S:
+            raise UserError(f"cannot wait {wait:g} s for the other members; the time must be 0 to {WAIT_LIMIT_S} s")
+
+        def on_written(version: int | None, error: str) -> None:
+            def on_spread(missing: list[str] | None, error: str) -> None:
+                if missing is None:
+                    client.answer(request, f"version {version} is written, but waiting for the members failed: {error}")
+                else:
+                    client.answer_with(request, missing, version)
+
+            if version is None:
+                client.answer(request, error)
+            elif wait:
+                self._ask(client, request, AwaitValueRequest(key, version, wait), DETECTOR_TIMEOUT + wait, on_spread)
+            else:
+                on_spread([], "")
+
+        self._ask(client, request, SetValueRequest(key, value), DETECTOR_TIMEOUT, on_written)
+
+
+def _list(entries: Mapping[str, ValueEntry], prefix: str) -> list[ValueEntry]:
+    """Return the entries with a prefix that have a value, sorted by key."""
+    return [entries[key] for key in sorted(entries) if key.startswith(prefix) and entries[key].value is not None]
+
+
+def _value_map(entry: ValueEntry) -> Body:
+    return VALUE.write(entry.value is None, entry.digest, entry.key, entry.value or b"", entry.version, entry.writer)
