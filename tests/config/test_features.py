@@ -1,0 +1,104 @@
+"""The settings of services, DNS, HTTP and orchestration."""
+
+import base64
+import os
+
+import pytest
+
+from serfmp.config.build import check_config
+from serfmp.config.source import ConfigSource
+from serfmp.errors import UserError
+
+KEY = base64.b64encode(bytes(32)).decode()
+LOCAL = {"bind": "127.0.0.1", "orchestration": True, "state_dir": "/x"}
+
+
+def build(paths=(), **flags):
+    source = ConfigSource(paths, flags)
+    source.read()
+    return source.build(print, lambda config, _is_valid: check_config(config) or config)
+
+
+@pytest.mark.parametrize(
+    ("given", "field", "value"),
+    [
+        ({"dns_addr": "127.0.0.1"}, "dns_addr", "127.0.0.1:8600"),
+        ({"dns_addr": ":53"}, "dns_addr", "0.0.0.0:53"),
+        ({"dns_addr": "[::1]:53"}, "dns_addr", "[::1]:53"),
+        ({"dns_domain": ".Serf.Example.COM."}, "dns_domain", "serf.example.com"),
+        ({"http_addr": "localhost"}, "http_addr", "127.0.0.1:8500"),
+        ({"http_addr": "unix:///run/x"}, "http_addr", "unix:/run/x"),
+        ({"http_addr": ":80", "rpc_auth": "t"}, "http_addr", "0.0.0.0:80"),
+        ({**LOCAL, "bind": "0.0.0.0", "encrypt_key": KEY}, "orchestration", True),
+        ({"state_dir": "here/"}, "state_dir", os.path.abspath("here")),  # noqa: PTH100
+    ],
+)
+def test_a_value_is_brought_into_one_form(given, field, value):
+    assert getattr(build(**given), field) == value
+
+
+@pytest.mark.parametrize(
+    ("given", "error"),
+    [
+        ({"dns_addr": "127.0.0.1:99999"}, "Invalid dns address: "),
+        ({"dns_domain": "a..b"}, "Invalid dns domain: 'a..b'"),
+        ({"dns_domain": "."}, "Invalid dns domain"),
+        ({"dns_domain": "\u212a"}, "Invalid dns domain"),
+        ({"dns_domain": "x" * 64}, "Invalid dns domain"),
+        ({"dns_domain": "ab." * 34}, "Invalid dns domain"),
+        ({"dns_ttl": 0.5}, "It must be whole seconds"),
+        ({"dns_ttl": 86401.0}, "Invalid dns ttl: 86401s"),
+        ({"http_addr": ":8500"}, "other hosts can reach :8500 .* set 'rpc_auth'"),
+        ({"http_addr": "http://127.0.0.1:8500"}, "is a URL"),
+        ({"http_addr": "unix:x.sock"}, "must be absolute"),
+        ({**LOCAL, "bind": "0.0.0.0", "advertise": "127.0.0.1"}, "orchestration needs encrypted gossip"),
+        ({**LOCAL, "tags": {"serfmp": "0"}}, "the agent sets the tag serfmp itself"),
+        ({**LOCAL, "protocol": 2}, "protocol 2 lacks"),
+        ({"services": ["web:80"], "tags": {"svc.web": "81"}}, "the agent sets the tag svc.web itself"),
+        ({"services": [f"service{number}:8080" for number in range(30)]}, r"maximum is 512.*svc\.service0 23"),
+        ({"event_handlers": ["value:app/=./apply"]}, "which need orchestration"),
+    ],
+)
+def test_a_mistake_is_named_once(given, error):
+    with pytest.raises(UserError, match=error) as caught:
+        build(**given)
+    assert "\n" not in str(caught.value)
+
+
+def test_services_of_files_and_flags_are_combined_and_a_mistake_has_its_line(tmp_path):
+    file = tmp_path / "a.toml"
+    file.write_text('[[services]]\nname = "web"\nport = 80\n')
+    assert [(spec.name, spec.port) for spec in build([str(file)], services=["db:5432"]).services] == [
+        ("web", 80),
+        ("db", 5432),
+    ]
+    with pytest.raises(UserError, match="web"):
+        build([str(file)], services=["web:81"])
+    file.write_text(file.read_text() + '[[services]]\nname = "db"\nprot = 1\n')
+    with pytest.raises(UserError, match=r"services\[1\]\.prot: unknown key \(did you mean port\?\).*\(line 4\)"):
+        build([str(file)])
+
+
+@pytest.mark.parametrize(
+    ("systemd", "given", "directory"),
+    [
+        ("/unit:/other", {}, ""),
+        ("/unit:/other", {"services": ["web:80"]}, "/unit"),
+        ("/unit", {**LOCAL, "state_dir": ""}, "/unit"),
+        ("/unit", LOCAL, "/x"),
+        ("", {"services": ["web:80"]}, ""),
+        ("", {**LOCAL, "state_dir": "", "node_name": "web1.example"}, "/state/serfmp/nodes/web1.example"),
+    ],
+)
+def test_only_an_agent_that_has_state_gets_a_default_directory(monkeypatch, systemd, given, directory):
+    monkeypatch.setenv("STATE_DIRECTORY", systemd)
+    monkeypatch.setenv("XDG_STATE_HOME", "/state")
+    assert build(**given).state_dir == directory
+
+
+def test_each_node_name_has_a_default_directory_of_its_own(monkeypatch):
+    monkeypatch.delenv("STATE_DIRECTORY", raising=False)
+    monkeypatch.setenv("XDG_STATE_HOME", "/state")
+    names = ["a/b", "a_b", "a b", "..", ".", "../x", "x" * 100, "x" * 101]
+    found = {os.path.normpath(build(**{**LOCAL, "state_dir": "", "node_name": name}).state_dir) for name in names}
+    assert [path.rpartition("/")[0] for path in found] == ["/state/serfmp/nodes"] * len(names)
