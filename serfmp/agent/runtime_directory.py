@@ -153,7 +153,7 @@ class RuntimeDirectory:
         self._make()
 
     def _acquire(self, directory: int) -> IO[str]:
-        lock = open_lock(directory, _LOCK)
+        lock = _open_lock(directory, _LOCK)
         try:
             lock_for_process(lock)
         except OSError as error:
@@ -259,7 +259,7 @@ def _own_directory(parent: int, name: str, mode: int) -> Iterator[int]:
         yield directory
 
 
-def open_lock(directory: int, name: str) -> IO[str]:
+def _open_lock(directory: int, name: str) -> IO[str]:
     """Open a lock file that other users cannot read: a read lock of theirs would keep the agent from starting."""
     flags = os.O_RDWR | os.O_APPEND | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC
     lock = os.fdopen(os.open(name, flags, PRIVATE_MODE, dir_fd=directory), "a+")
@@ -292,7 +292,7 @@ def lock_snapshot(path: str) -> IO[str]:
         with suppress(FileNotFoundError):  # the detector creates it, or takes a compacted one that Serf left
             os.close(open_file(path, os.O_WRONLY))
         with containing_directory(path, make_mode=SNAPSHOT_DIRECTORY_MODE) as (directory, name):
-            lock = open_lock(directory, f"{name}.lock")
+            lock = _open_lock(directory, f"{name}.lock")
     except OSError as error:
         raise UserError(f"{prefix}: open {path}: {system_error_text(error)}") from None
     try:

@@ -6,31 +6,42 @@ to it, as for the runtime directory.
 
 from __future__ import annotations
 
-from typing import IO, Final
+import errno
+import os
+from typing import Final
 
-from serfmp.agent.runtime_directory import open_lock
 from serfmp.errors import UserError
-from serfmp.paths import containing_directory
+from serfmp.paths import PRIVATE_MODE, containing_directory
 from serfmp.process.state_files import DIRECTORY_MODE
-from serfmp.system.descriptors import lock_for_process
+from serfmp.system import files
 
 PARENT_MODE: Final = 0o755
-"""Mode of missing directories above `state_dir`, which itself gets 0700."""
+"""Mode of missing directories above `state_dir`."""
+
+_FLAGS: Final = os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
 
 
-def lock_state_directory(path: str) -> IO[str]:
+def lock_state_directory(path: str) -> None:
     """Create the directory, and lock it until the supervisor exits. Raise `UserError`."""
     prefix = f"Failed to start the Serf agent: cannot use the state directory '{path}'"
     try:
         with containing_directory(path, make_mode=PARENT_MODE, private=True):
             pass
         with containing_directory(f"{path}/agent.lock", make_mode=DIRECTORY_MODE, private=True) as (directory, name):
-            lock = open_lock(directory, name)
+            _lock(directory, name)
+    except BlockingIOError:
+        raise UserError(f"{prefix}: another agent uses it; give each agent its own with -state-dir") from None
     except OSError as error:
         raise UserError(f"{prefix}: {error.strerror}; choose another with -state-dir") from None
+
+
+def _lock(directory: int, name: str) -> None:
+    """Lock a file without writing if possible: an agent can then start on a failed disk, and allows a remount."""
+    if not os.access(name, os.F_OK, dir_fd=directory):
+        os.close(os.open(name, os.O_RDONLY | os.O_CREAT | _FLAGS, PRIVATE_MODE, dir_fd=directory))
     try:
-        lock_for_process(lock)
-    except OSError:
-        lock.close()
-        raise UserError(f"{prefix}: another agent uses it; give each agent its own with -state-dir") from None
-    return lock
+        files.lock(os.open(name, os.O_RDONLY | _FLAGS, dir_fd=directory), wait=False)
+    except OSError as error:
+        if error.errno != errno.EBADF:  # NFS locks only files that are open for writing
+            raise
+        files.lock(os.open(name, os.O_RDWR | _FLAGS, dir_fd=directory), wait=False)

@@ -152,7 +152,7 @@ class Supervisor:
         if self.config.state_dir:
             from serfmp.agent.state_directory import lock_state_directory
 
-            self._state_lock = lock_state_directory(self.config.state_dir)
+            lock_state_directory(self.config.state_dir)
         roles = self._binder.bind_all()
         self.terminal.output("Starting Serf agent RPC...")
         address = advertised_address(self.config.bind_host, self.config.advertise_host)

@@ -115,7 +115,7 @@ def test_a_removed_directory_is_created_again(launch, tmp_path):
     [
         (small_disk, lambda disk: disk.fill(), lambda disk: disk.free(), "no space left on device"),
         (freezable_disk, lambda disk: disk.freeze(), lambda disk: disk.thaw(), "disk"),
-        (freezable_disk, lambda disk: disk.abort(), lambda disk: None, "read-only file system"),
+        (small_disk, lambda disk: disk.remount("ro"), lambda disk: disk.remount("rw"), "read-only file system"),
     ],
     ids=["full", "frozen", "read-only"],
 )
@@ -137,5 +137,13 @@ def test_a_disk_that_fails_refuses_changes_and_keeps_the_confirmed_ones(launch, 
         assert reason in rollout.stdout + rollout.stderr
         assert agent.pids_by_role() == processes
         assert "Suspect one" not in peer.log()
+        if mount is small_disk:  # a process that waits for a frozen disk cannot be killed
+            agent.kill()
+            agent = start(launch, disk.path / "state")
+            wait_stored(agent, {"confirmed": b"1"})
         end(disk)
+        with connect(agent) as client:
+            client.set_value("later", b"3")
         agent.kill()
+        agent = start(launch, disk.path / "state")
+        wait_stored(agent, {"confirmed": b"1", "later": b"3"})
