@@ -30,7 +30,7 @@ FEATURES = {
 def imported_features(agent):
     """Return the modules of `FEATURES` that any process has imported."""
     agent.wait_log("Log data will now stream in", DEADLINE_S)
-    return FEATURES.keys() & re.findall(r"^import time:.*\| +(\S+)$", agent.errors(), re.MULTILINE)
+    return FEATURES.keys() & re.findall(r"import '([\w.]+)' #", agent.errors())
 
 
 def roles(agent):
@@ -38,10 +38,10 @@ def roles(agent):
 
 
 def test_an_agent_without_the_settings_has_no_further_process_tag_module_or_file(launch, tmp_path):
-    environment = {"PYTHONPROFILEIMPORTTIME": "1", "XDG_STATE_HOME": str(tmp_path / "state")}
+    environment = {"PYTHONVERBOSE": "1", "XDG_STATE_HOME": str(tmp_path / "state")}
     agent = launch.serfmp("plain", tags={"role": "web"}, handlers=["user=true"], env=environment)
     assert imported_features(agent) == set()
-    assert "serfmp.events.worker" in agent.errors(), "the imports are listed"
+    assert "import 'serfmp.events.worker' #" in agent.errors(), "the imports are listed"
     assert roles(agent) == {*BASIC, "worker"}
     assert agent.members()["plain"].tags == {"role": "web"}
     assert not (tmp_path / "state").exists()
@@ -49,7 +49,7 @@ def test_an_agent_without_the_settings_has_no_further_process_tag_module_or_file
 
 def test_an_agent_with_the_settings_has_them(launch, tmp_path):
     flags = ["-dns-addr=127.0.0.1:0", "-http-addr=127.0.0.1:0", "-service=web:1", "-orchestration"]
-    agent = launch.serfmp("full", extra=flags, env={"PYTHONPROFILEIMPORTTIME": "1", "XDG_STATE_HOME": str(tmp_path)})
+    agent = launch.serfmp("full", extra=flags, env={"PYTHONVERBOSE": "1", "XDG_STATE_HOME": str(tmp_path)})
     eventually(lambda: imported_features(agent) == FEATURES.keys(), DEADLINE_S, "all modules of the list exist")
     assert roles(agent) == {*BASIC, "worker", "discovery"}
     assert agent.members()["full"].tags == {"serfmp": "1", "svc.web": "1:down"}
@@ -90,6 +90,6 @@ def test_an_address_in_use_is_named_by_the_check_and_ends_the_start(launch, flag
         address = f"127.0.0.1:{other.getsockname()[1]}"
         agent = launch.serfmp("one", extra=[f"-{flag}-addr={address}"], wait=False)
         assert agent.wait_exit(DEADLINE_S) == 1
-        checked = run_command(agent, "agent", "-check", *agent.options.flags())
+        checked = run_command(agent, "agent", "-check", *agent.options.flags(), *agent.options.extra)
     assert re.search(f"Error starting {flag.upper()} listener: {address}.*: address already in use", agent.log())
     assert f"{flag} port: cannot listen on {address}: address already in use" in checked.stdout

@@ -70,7 +70,10 @@ def test_a_directory_that_cannot_be_used_is_named_by_the_check_and_ends_the_star
     agent = start(launch, tmp_path / "state", wait=False)
     assert agent.wait_exit(DEADLINE_S) == 1
     assert f"{error}; choose another with -state-dir" in agent.log()
-    assert "Warning: state directory: " in run_command(agent, "agent", "-check", *agent.options.flags()).stdout
+    assert (
+        "Warning: state directory: "
+        in run_command(agent, "agent", "-check", *agent.options.flags(), *agent.options.extra).stdout
+    )
 
 
 def test_damaged_files_are_set_aside_and_values_return_from_another_member(launch, tmp_path):
