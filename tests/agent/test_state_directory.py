@@ -92,14 +92,12 @@ def test_damaged_files_are_set_aside_and_values_return_from_another_member(launc
     eventually(lambda: stored(again) == ({"confirmed": b"1"}, False), DEADLINE_S, "the value is back")
 
 
-def test_a_file_of_a_newer_version_is_not_overwritten(launch, tmp_path):
+def test_a_file_of_a_newer_version_ends_the_start_and_stays(launch, tmp_path):
     file = str(tmp_path / "state" / "values")
     write_state(file, 99, b"newer")
-    agent = start(launch, tmp_path / "state")
-    with connect(agent) as client, pytest.raises(AgentError, match="has format 99"):
-        client.set_value("key", b"1")
-    agent.leave()
-    agent.wait_exit(DEADLINE_S)
+    agent = start(launch, tmp_path / "state", wait=False)
+    assert agent.wait_exit(DEADLINE_S) == 1
+    assert f"{file} has format 99" in agent.log()
     assert read_state(file, 99) == b"newer"
 
 
