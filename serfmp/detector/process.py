@@ -42,7 +42,6 @@ from serfmp.process import frames
 from serfmp.process.background import BackgroundThread
 from serfmp.process.loop import EARLY_TIMERS
 from serfmp.process.resources import map_large_blocks
-from serfmp.process.state_files import DamagedFileError, StateFile, read_state
 from serfmp.process.table import Table
 from serfmp.wire.address import is_public
 
@@ -50,6 +49,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from serfmp.process.child import Child
+    from serfmp.process.state_files import StateFile
 
 MERGE_BUDGET: Final = 128
 """Members of a push/pull merged per loop iteration."""
@@ -253,6 +253,8 @@ class Detector:
 
     def _store_state(self, effect: fx.StoreState) -> None:
         if effect.name not in self._files:
+            from serfmp.process.state_files import StateFile
+
             self._files[effect.name] = StateFile(self._child, effect.name, STATE_FORMAT)
         file = self._files[effect.name]
         file.save(effect.content, lambda error: self._core.file_stored(effect, error, self._loop.clock()))
@@ -268,8 +270,11 @@ def _read_state_files(child: Child) -> dict[str, bytes]:
     Raise `UserError` for a file that cannot be read, because it must be neither ignored nor overwritten.
     """
     config, files = child.config, {}
-    names = (DRAINS_FILE, VALUES_FILE) if config.orchestration else (DRAINS_FILE,)
-    for name in names if config.state_dir else ():
+    if not config.state_dir:
+        return {}
+    from serfmp.process.state_files import DamagedFileError, read_state
+
+    for name in (DRAINS_FILE, VALUES_FILE) if config.orchestration else (DRAINS_FILE,):
         try:
             files[name] = read_state(f"{config.state_dir}/{name}", STATE_FORMAT) or b""
         except DamagedFileError as error:
