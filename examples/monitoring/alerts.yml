@@ -73,3 +73,72 @@ groups:
         annotations:
           summary: Handlers of {{ $labels.instance }} fail.
           description: "`serfmp handlers -verbose` shows their output."
+      - alert: SerfmpServiceDown
+        expr: serfmp_service_instances{state="passing"} == 0
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: The service {{ $labels.service }} has no passing instance, as {{ $labels.instance }} sees it.
+          description: "`serfmp services` shows the instances."
+      - alert: SerfmpCheckFailing
+        expr: serfmp_check_passing == 0 unless on (instance) serfmp_drained == 1
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: The check of {{ $labels.service }} fails on {{ $labels.instance }}.
+          description: "`serfmp services` on that node shows its output."
+      - alert: SerfmpChecksStopped
+        expr: increase(serfmp_services_expired_total[10m]) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: Services of {{ $labels.instance }} went down because its worker stopped running their checks.
+      - alert: SerfmpDrainForgotten
+        expr: serfmp_drained == 1
+        for: 2h
+        labels:
+          severity: warning
+        annotations:
+          summary: The node of {{ $labels.instance }} has been drained for two hours.
+          description: "`serfmp services` on that node shows the reason, and `serfmp undrain` ends the drain."
+      - alert: SerfmpRolloutFailed
+        expr: increase(serfmp_rollouts_failed_total[10m])
+          + increase(serfmp_rollouts_unhealthy_total[10m])
+          + increase(serfmp_rollouts_interrupted_total[10m]) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: A rollout has failed on {{ $labels.instance }}.
+          description: "`serfmp rollout -list` shows which."
+      - alert: SerfmpRolloutUnfinished
+        expr: serfmp_rollouts_held > 0
+        for: 2h
+        labels:
+          severity: warning
+        annotations:
+          summary: A rollout has held a handler of {{ $labels.instance }} for two hours.
+          description: "No other rollout can use the handler until `serfmp rollout -resume` or `-abort`."
+      - alert: SerfmpValuesDiffer
+        expr: count by (job) (count_values by (job) ("digest", serfmp_values_digest)) > 1
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: The agents of {{ $labels.job }} have {{ $value }} different sets of retained values.
+          description: "The cluster is partitioned, or an agent refuses entries. Run `serfmp doctor`."
+      - alert: SerfmpValuesRefused
+        expr: increase(serfmp_values_refused_total[10m]) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: The agent on {{ $labels.instance }} refuses retained values of other members.
+          description: "They are invalid, or there are too many. Run `serfmp doctor`."
+      - alert: SerfmpStateNotSaved
+        expr: serfmp_values_unsaved == 1 or increase(serfmp_state_errors_total[10m]) > 0
+        labels:
+          severity: critical
+        annotations:
+          summary: The agent on {{ $labels.instance }} cannot use its state directory.
+          description: Rollouts and writes of values fail there. The log contains the reason.

@@ -33,3 +33,44 @@ tests:
             exp_annotations:
               summary: Handlers of a lost events because they were too slow or were interrupted.
               description: "`serfmp handlers` shows which."
+  - interval: 1m
+    input_series:
+      - series: 'serfmp_service_instances{instance="a",service="web",state="passing"}'
+        values: "1 0x130"
+      - series: 'serfmp_service_instances{instance="a",service="db",state="passing"}'
+        values: "1x130"
+      - series: 'serfmp_check_passing{instance="a",service="web"}'
+        values: "0x130"
+      - series: 'serfmp_check_passing{instance="b",service="web"}'
+        values: "0x130"
+      - series: 'serfmp_drained{instance="a"}'
+        values: "0x130"
+      - series: 'serfmp_drained{instance="b"}'
+        values: "1x130"
+      - series: 'serfmp_rollouts_failed_total{instance="a"}'
+        values: "0x10"
+      - series: 'serfmp_rollouts_unhealthy_total{instance="a"}'
+        values: "0 0 1x8"
+      - series: 'serfmp_rollouts_interrupted_total{instance="a"}'
+        values: "0x10"
+      - series: 'serfmp_values_digest{instance="a",job="serfmp"}'
+        values: "7x20"
+      - series: 'serfmp_values_digest{instance="b",job="serfmp"}'
+        values: "8x9 7x10"
+      - series: 'serfmp_values_unsaved{instance="b"}'
+        values: "1x10"
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 8m
+        exp_samples:
+          - {labels: '{alertname="SerfmpServiceDown",instance="a"}', value: 1}
+          - {labels: '{alertname="SerfmpCheckFailing",instance="a"}', value: 1}
+          - {labels: '{alertname="SerfmpRolloutFailed",instance="a"}', value: 1}
+          - {labels: '{alertname="SerfmpValuesDiffer"}', value: 1}
+          - {labels: '{alertname="SerfmpStateNotSaved",instance="b"}', value: 1}
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 125m
+        exp_samples:
+          - {labels: '{alertname="SerfmpServiceDown",instance="a"}', value: 1}
+          - {labels: '{alertname="SerfmpCheckFailing",instance="a"}', value: 1}
+          - {labels: '{alertname="SerfmpDrainForgotten",instance="b"}', value: 1}

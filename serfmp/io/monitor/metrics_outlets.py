@@ -70,7 +70,10 @@ class MetricsOutlets:
 
     def _metrics(self) -> Page:
         self._state.note_scrape()
-        text = prometheus.render(self._state.metrics, [*self._cluster(), *self._services(), *self._processes()])
+        config = self._child.config
+        always = [name for key, names in prometheus.ALWAYS_BY_SETTING.items() if getattr(config, key) for name in names]
+        families = [*self._cluster(), *self._services(), *self._values(), *self._processes()]
+        text = prometheus.render(self._state.metrics, families, [*prometheus.ALWAYS, *always])
         return Page(200, text, prometheus.CONTENT_TYPE)
 
     def _cluster(self) -> Iterator[Family]:
@@ -96,8 +99,12 @@ class MetricsOutlets:
             for state in ServiceState
         ]
         omitted = len(names[SERVICE_LIMIT:])
+        # The last result of a stuck worker may be "passing", but the detector then announces the service as failing.
+        member = self._replica.member(self._child.config.node)
+        announced = read_instances("", "", member.status.label, member.tags) if member else []
+        failing = {instance.service for instance in announced if instance.state is ServiceState.FAILING}
         checks = [
-            (bool(row["is_passing"]), {"service": str(row["service"])})
+            (bool(row["is_passing"]) and row["service"] not in failing, {"service": str(row["service"])})
             for row in self._state.checks
             if isinstance(row, dict)
         ]
@@ -105,6 +112,14 @@ class MetricsOutlets:
         yield Family("serfmp_services_omitted", "gauge", "Services that have no time series.", [(omitted, {})])
         yield Family("serfmp_check_passing", "gauge", "Whether the check of a local service passes.", checks)
         yield Family("serfmp_drained", "gauge", "Whether the node is drained.", [(bool(self._replica.drains), {})])
+
+    def _values(self) -> Iterator[Family]:
+        stats = self._replica.serf_stats()
+        if "values_digest" in stats:
+            digest = int(stats["values_digest"], 16) % 2**48  # a float holds it exactly
+            yield Family("serfmp_values_digest", "gauge", "Equal on agents with the same values.", [(digest, {})])
+            is_unsaved = "values_error" in stats
+            yield Family("serfmp_values_unsaved", "gauge", "Whether their file cannot be written.", [(is_unsaved, {})])
 
     def _processes(self) -> Iterator[Family]:
         rows = self._state.processes()

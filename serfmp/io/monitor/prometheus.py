@@ -44,9 +44,21 @@ ALWAYS: Final = (
 )
 """Counters that are shown with 0 from the start. Otherwise Prometheus would not see their first increase."""
 
+ALWAYS_BY_SETTING: Final = {
+    "services": (*(f"serfmp.checks.{what}" for what in ("passed", "failed", "changes")), "serfmp.services.expired"),
+    "state_dir": ("serfmp.state.errors", "serfmp.state.damaged"),
+    "orchestration": (
+        *(f"serfmp.rollouts.{what}" for what in ("started", "ok", "failed", "unhealthy", "interrupted")),
+        *(f"serfmp.values.{what}" for what in ("written", "merged", "refused")),
+    ),
+    "dns_addr": ("serfmp.dns.queries", "serfmp.dns.not_ready"),
+    "http_addr": ("serfmp.api.requests", "serfmp.api.refused"),
+}
+"""The same for agents that have a setting."""
+
 _TIMERS: Final = (
     *("memberlist.probeNode", "memberlist.gossip", "memberlist.pushPullNode", "agent.invoke."),
-    *("serf.snapshot.", "serf.coordinate.adjustment-ms"),
+    *("serf.snapshot.", "serf.coordinate.adjustment-ms", "serfmp.checks.duration_ms"),
 )
 _OTHER: Final = re.compile(r"[^a-zA-Z0-9_]")
 
@@ -68,14 +80,14 @@ class Family:
         self.lines.append(f"{self._name}{suffix}{f'{{{text}}}' if text else ''} {_number(value)}")
 
 
-def render(store: MetricsStore, more: Iterable[Family] = ()) -> str:
-    """Return all metrics, and the additional families `more`, as text."""
+def render(store: MetricsStore, more: Iterable[Family] = (), always: Iterable[str] = ALWAYS) -> str:
+    """Return all metrics, and the additional families `more`, as text. The counters `always` begin with 0."""
     families: dict[str, Family] = {}
 
     def family(name: str, kind: str, source: str) -> Family:
         return families.setdefault(name, Family(name, kind, source))
 
-    for name, total in sorted({**dict.fromkeys(ALWAYS, 0), **store.counters}.items()):
+    for name, total in sorted({**dict.fromkeys(always, 0), **store.counters}.items()):
         base, labels, source = _split(name)
         family(f"{base}_total", "counter", source).add(total, labels)
     for name, value in sorted(store.gauges.items()):

@@ -8,19 +8,29 @@ from contextlib import suppress
 from pathlib import Path
 from urllib.request import ProxyHandler, build_opener
 
+import yaml
+
 from tests.harness import eventually
 
 EXAMPLE = Path(__file__).resolve().parents[3] / "examples" / "monitoring"
 NAME = re.compile(r"\b(?:serf|serfmp|memberlist|agent)_\w+")
 
 
-def test_an_agent_exports_every_name_that_dashboard_and_rules_use(launch, loopback):
+def test_an_agent_exports_every_name_that_dashboard_and_rules_use(launch, loopback, tmp_path):
     dashboard = json.loads((EXAMPLE / "dashboard.json").read_text())
     expressions = [target["expr"] for panel in dashboard["panels"] for target in panel["targets"]]
-    expressions += re.findall(r"expr: (.*)", (EXAMPLE / "alerts.yml").read_text())
+    (group,) = yaml.safe_load((EXAMPLE / "alerts.yml").read_text())["groups"]
+    expressions += [rule["expr"] for rule in group["rules"]]
     missing = set(NAME.findall(" ".join(expressions)))
     address = loopback.endpoint(loopback.address())
-    agent = launch.serfmp("a", handlers=["user=true"], extra=[f"-metrics-addr={address}"])
+    extra = [
+        f"-metrics-addr={address}",
+        f"-service=web:{address.port}",
+        "-orchestration",
+        f"-state-dir={tmp_path / 's'}",
+    ]
+    extra += [f"-{kind}-addr={loopback.endpoint(address.host)}" for kind in ("dns", "http")]
+    agent = launch.serfmp("a", handlers=["user=true"], extra=extra)
     launch.serfmp("b", join=[agent])
     agent.event("deploy")
 
