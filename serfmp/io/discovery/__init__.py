@@ -1,0 +1,5 @@
+"""The process `discovery`, which answers DNS and HTTP requests about services from a copy of the member list.
+
+`catalog` indexes the members. `dns_zone`, `routes` and `consul` turn requests into answers, and use neither sockets nor
+timers. `dns_server` and `serfmp.io.http_server` own the sockets, and `process` connects all parts.
+"""

@@ -1,0 +1,254 @@
+"""The members by service, label and address. All answers of the process are made from this index.
+
+A change of a member costs time for that member only. It replaces the member's `Listing` in each service in which it
+has changed, and the listeners drop their answers for that service. The next request joins them again from the *views*,
+the encoded parts that the unchanged listings have kept.
+
+An *index* is Consul's number for the last change of something. It starts at the clock in milliseconds, so that it does
+not go back when the process restarts.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from enum import Enum
+from functools import lru_cache
+from math import inf
+from typing import Final
+
+from msgspec import Struct, field, structs
+
+from serfmp.model.labels import second_label, zone_label
+from serfmp.model.members import Member, MemberStatus
+from serfmp.model.services import Instance, ServiceState, ordinary_tags, read_instances
+from serfmp.wire.address import MAPPED_PREFIX, V4_LENGTH, V6_LENGTH, to_text
+
+_SHARED_TAGS: Final = 512
+"""Number of different sets of tags that are kept to share them among members."""
+
+_PRIME: Final = 2**128 - 159
+_FACTOR: Final = 0x9E3779B97F4A7C15F39CC0605CEDC835
+
+
+class Readiness(Enum):
+    """How far the member list can be trusted. Clients keep their servers after an error, but not after an empty list."""
+
+    JOINING = "joining"
+    """The agent is about to join a cluster. Every request fails."""
+    ALONE = "alone"
+    """The agent has just started and has nothing to join. Requests for unknown names fail, since it may be joined."""
+    READY = "ready"
+
+
+class Host(Struct, eq=False):
+    """A member in the catalog."""
+
+    member: Member
+    address: bytes
+    """4 bytes for IPv4, also if it was mapped; 16 for IPv6; empty if it is invalid."""
+    label: str = ""
+    """Its label in the DNS, which no other member has. Empty unless the member is alive."""
+    services: tuple[str, ...] = ()
+    views: dict[str, bytes] | None = None
+    """Encoded forms, by a name that their user chooses."""
+
+    @property
+    def address_text(self) -> str:
+        """The IP address, or an empty text."""
+        return to_text(self.address) if self.address else ""
+
+
+class Listing(Struct, eq=False):
+    """An instance in the catalog."""
+
+    instance: Instance
+    host: Host
+    order: int
+    """Its place in the fixed order of this agent. Agents have different orders, so their truncated answers differ."""
+    views: dict[str, bytes] = field(default_factory=dict)
+
+    def view(self, name: str, encode: Callable[[Listing], bytes]) -> bytes:
+        """Return `encode(self)`, which is computed once for each name."""
+        found = self.views.get(name)
+        if found is None:
+            found = self.views[name] = encode(self)
+        return found
+
+
+class ListedService(Struct, eq=False):
+    """A service with at least one instance."""
+
+    index: int
+    listings: dict[str, Listing] = field(default_factory=dict)
+    """By the name of the node."""
+
+    def select(self, *, passing: bool = False) -> list[Listing]:
+        """Return all listings or the passing ones, sorted by node."""
+        found = [self.listings[node] for node in sorted(self.listings)]
+        return [one for one in found if one.instance.state is ServiceState.PASSING] if passing else found
+
+
+class Catalog:
+    """The index. `clock()` returns seconds since the epoch."""
+
+    def __init__(self, local: str, clock: Callable[[], float]) -> None:
+        self.local = local
+        """Name of the local node."""
+        self.readiness = Readiness.JOINING
+        self.hosts: dict[str, Host] = {}
+        self.services: dict[str, ListedService] = {}
+        self.by_label: dict[str, Host] = {}
+        self.by_address: dict[bytes, list[Host]] = {}
+        """Members that are alive. Several agents can run on one address."""
+        self.round_trips: dict[str, float] = {}
+        """Estimated seconds to other nodes with services, as far as they are known."""
+        self.on_host: list[Callable[[str, Host | None], None]] = []
+        """Called with the name of each member that has changed, and None if it was removed."""
+        self.on_listing: list[Callable[[str, str, Listing | None], None]] = []
+        """Called with service and node of each listing that has changed, and None if it was removed."""
+        self.on_round_trips: list[Callable[[], None]] = []
+        self._clock = clock
+        self._last_index = 0
+        self.hosts_index = self.services_index = self._absent_index = self.next_index()
+        self._displaced: dict[str, set[str]] = {}
+        """For a label that several members want: the names of those that have a second label."""
+
+    def next_index(self) -> int:
+        """Return an index that is higher than all earlier ones."""
+        self._last_index = max(self._last_index + 1, int(self._clock() * 1000))
+        return self._last_index
+
+    def index_of(self, service: str) -> int:
+        """Return the index of a service, also of one without instances."""
+        return self.services[service].index if service in self.services else self._absent_index
+
+    def select(self, service: str | None, *, passing: bool = False) -> list[Listing]:
+        """Return the listings of one service or of all, sorted by service and node."""
+        names = sorted(self.services) if service is None else [service] if service in self.services else []
+        return [listing for name in names for listing in self.services[name].select(passing=passing)]
+
+    def round_trip(self, node: str) -> float | None:
+        """Return the estimated seconds to a node with services, if they are known."""
+        return 0.0 if node == self.local else self.round_trips.get(node)
+
+    def nearest_first(self, listings: Iterable[Listing]) -> list[Listing]:
+        """Sort by distance: local instances first, and those of unknown distance last."""
+        seconds = {**self.round_trips, self.local: -inf}
+        return sorted(listings, key=lambda listing: (seconds.get(listing.instance.node, inf), listing.order))
+
+    def set_round_trips(self, found: Iterable[tuple[str, float | None]]) -> None:
+        """Store new estimates."""
+        for node, seconds in found:
+            if seconds is None or node not in self.hosts:
+                self.round_trips.pop(node, None)
+            else:
+                self.round_trips[node] = seconds
+        for callback in self.on_round_trips:
+            callback()
+
+    def update(self, name: str, member: Member | None) -> None:
+        """Add or replace a member, or remove it if `member` is None."""
+        old = self.hosts.pop(name, None)
+        new = None if member is None else _make_host(member)
+        if old is not None and old.label:
+            self._remove_living(old)
+        if new is None:
+            self.round_trips.pop(name, None)
+        else:
+            self.hosts[name] = new
+            if new.member.status is MemberStatus.ALIVE and new.address:
+                self.by_address.setdefault(new.address, []).append(new)
+                self._claim(new, zone_label(name))
+        if old is not None and old.label:
+            self._pass_on_label(zone_label(name))
+        self.hosts_index = self.next_index()
+        for callback in self.on_host:
+            callback(name, new)
+        self._update_listings(name, old, new)
+
+    def _update_listings(self, name: str, old: Host | None, new: Host | None) -> None:
+        if new is not None and new.address:
+            instances = read_instances(name, new.address_text, new.member.status.label, new.member.tags)
+            new.services = tuple(instance.service for instance in instances)
+            is_same = old is not None and _describe(old) == _describe(new)
+            for instance in instances:
+                known = self.services[instance.service].listings.get(name) if instance.service in self.services else None
+                if is_same and known is not None and known.instance == instance:
+                    known.host = new
+                else:
+                    self._list(instance.service, name, Listing(instance, new, scatter(f"{self.local}\0{name}")))
+        for service in old.services if old is not None else ():
+            if new is None or service not in new.services:
+                self._list(service, name, None)
+
+    def _list(self, name: str, node: str, listing: Listing | None) -> None:
+        service = self.services.get(name) or self.services.setdefault(name, ListedService(0))
+        service.index = self.services_index = self.next_index()
+        if listing is not None:
+            service.listings[node] = listing
+        else:
+            del service.listings[node]
+            if not service.listings:
+                self._absent_index = self.services.pop(name).index
+        for callback in self.on_listing:
+            callback(name, node, listing)
+
+    # --- labels -------------------------------------------------------------------------------------------------------
+
+    def _remove_living(self, host: Host) -> None:
+        del self.by_label[host.label]
+        self.by_address[host.address].remove(host)
+        if not self.by_address[host.address]:
+            del self.by_address[host.address]
+        self._displaced.get(zone_label(host.member.name), set()).discard(host.member.name)
+
+    def _claim(self, host: Host, label: str) -> None:
+        """Give a label to a member. If two want it, it goes to the one with that name, or else to the first by name."""
+        relabeled = [host]
+        while (holder := self.by_label.get(label)) is not None:
+            winner, host = sorted((holder, host), key=lambda one: (one.member.name != label, one.member.name))
+            winner.label, self.by_label[label] = label, winner
+            self._displaced.setdefault(zone_label(host.member.name), set()).add(host.member.name)
+            relabeled.append(host)
+            label = second_label(host.member.name, label)
+        host.label, self.by_label[label] = label, host
+        for changed in relabeled:
+            name = changed.member.name
+            for service in changed.services:  # none yet for the member that is being added
+                known = self.services[service].listings[name]
+                self._list(service, name, Listing(known.instance, changed, known.order))
+
+    def _pass_on_label(self, label: str) -> None:
+        """Give a label that has become free to a member that had to take a second one."""
+        waiting = self._displaced.get(label)
+        if waiting and label not in self.by_label:
+            host = self.hosts[min(waiting)]
+            waiting.remove(host.member.name)
+            del self.by_label[host.label]
+            self._claim(host, label)
+        if not waiting:
+            self._displaced.pop(label, None)
+
+
+def scatter(text: str) -> int:
+    """Return 128 bits that depend only on the text, and differ widely for similar texts.
+
+    `hashlib` would load OpenSSL, which takes 4 MB. The bits protect nothing.
+    """
+    return pow(int.from_bytes(text.encode(errors="surrogateescape") + b"\1") * _FACTOR, 5, _PRIME)
+
+
+def _make_host(member: Member) -> Host:
+    address = member.address.removeprefix(MAPPED_PREFIX) if len(member.address) == V6_LENGTH else member.address
+    shared = structs.replace(member, tags=_share(tuple(sorted(member.tags.items()))))
+    return Host(shared, address if len(address) in {V4_LENGTH, V6_LENGTH} else b"")
+
+
+def _describe(host: Host) -> tuple[str, dict[str, str]]:
+    """Return what the views of a listing show of its member, beside the instance."""
+    return host.label, ordinary_tags(host.member.tags)
+
+
+@lru_cache(maxsize=_SHARED_TAGS)
+def _share(tags: tuple[tuple[str, str], ...]) -> Mapping[str, str]:
+    return dict(tags)

@@ -1,0 +1,157 @@
+"""Reads DNS questions and encodes records (RFC 1035; EDNS: RFC 6891; SRV: RFC 2782).
+
+Names stay in their wire form: each label follows its length, and a zero byte ends the name. `bytes.lower` does not
+change the lengths, because they are below the code of `A`.
+
+dnspython is not used: it needs 13 MB, and about 20 times as long for an answer.
+"""
+
+from __future__ import annotations
+
+import struct
+from typing import Annotated, Final
+
+from msgspec import Struct
+
+from serfmp.bound import Bound
+from serfmp.errors import RemoteError
+
+QUERY_LIMIT: Final[Annotated[int, Bound("the answer is FORMERR", "serfmp.dns.malformed")]] = 4096
+"""Maximum bytes of a DNS query."""
+
+HEADER_SIZE: Final = 12
+PLAIN_SIZE: Final = 512
+"""Bytes of a UDP answer that every client accepts."""
+NAME_SIZE: Final = 255
+
+A, SOA, PTR, TXT, AAAA, SRV, OPT, IXFR, AXFR = 1, 6, 12, 16, 28, 33, 41, 251, 252
+"""Types of records and questions."""
+INTERNET, ANY_CLASS = 1, 255
+NOERROR, FORMERR, SERVFAIL, NXDOMAIN, NOTIMP, REFUSED, BADVERS = 0, 1, 2, 3, 4, 5, 16
+
+RESPONSE, OPCODE, AUTHORITATIVE, TRUNCATED = 0x8000, 0x7800, 0x0400, 0x0200
+"""Bits of the flags in the header."""
+ECHOED: Final = OPCODE | 0x0110
+"""Flags that an answer copies: the opcode, "recursion desired" and "checking disabled"."""
+DNSSEC_OK: Final = 0x8000
+"""The flag of EDNS that an answer copies (RFC 3225)."""
+
+HEADER: Final = struct.Struct(">6H")
+"""ID, flags, and the numbers of questions, answers, authority records and additional records."""
+ASKED_NAME: Final = b"\xc0\x0c"
+"""A pointer to the name in the question."""
+
+_TYPE_AND_CLASS: Final = struct.Struct(">HH")
+_RECORD: Final = struct.Struct(">HHIH")
+"""What follows the name of a record: type, class, TTL and the length of the data."""
+_POINTER: Final = 0xC0
+
+
+class QueryError(RemoteError):
+    """A message is no valid query. `code` is the response code, or None if it must get no answer."""
+
+    def __init__(self, code: int | None) -> None:
+        super().__init__(code)
+        self.code = code
+
+
+class DnsQuestion(Struct, gc=False):
+    """A query with one question."""
+
+    id: int
+    flags: int
+    section: bytes
+    """Name, type and class as they were sent."""
+    name: bytes
+    """In lower case."""
+    type: int
+    dns_class: int
+    size: int = 0
+    """Bytes of a UDP answer that the client accepts; 0 if it does not use EDNS."""
+    edns: int = 0
+    """Version and flags of EDNS, as in the TTL of the OPT record."""
+
+
+def read_question(query: bytes) -> DnsQuestion:
+    """Return the question in a message. Raise `QueryError`, and nothing else, whatever the bytes are."""
+    length = len(query)
+    if length < HEADER_SIZE or query[2] & 0x80:
+        raise QueryError(None)  # two servers that answered responses would never stop
+    id, flags, questions, answers, authorities, additions = HEADER.unpack_from(query)
+    if flags & OPCODE:
+        raise QueryError(NOTIMP)
+    if questions != 1 or length > QUERY_LIMIT:
+        raise QueryError(FORMERR)
+    try:
+        end = HEADER_SIZE
+        while label := query[end]:
+            if label > 63:  # also a pointer: no name precedes the first one
+                raise QueryError(FORMERR)
+            end += label + 1
+        end += 1
+        type, dns_class = _TYPE_AND_CLASS.unpack_from(query, end)  # noqa: A001  the term of the DNS
+        question = DnsQuestion(id, flags, query[HEADER_SIZE : end + 4], query[HEADER_SIZE:end].lower(), type, dns_class)
+        position = end + 4
+        if answers or authorities or additions:
+            position = _read_records(query, position, answers + authorities, additions, question)
+    except (IndexError, struct.error):
+        raise QueryError(FORMERR) from None
+    if position != length or end - HEADER_SIZE > NAME_SIZE:
+        raise QueryError(FORMERR)
+    return question
+
+
+def _read_records(query: bytes, position: int, others: int, additions: int, question: DnsQuestion) -> int:
+    """Skip the records after the question, and copy EDNS into `question`. Return the position after them."""
+    for index in range(others + additions):
+        start = position
+        while 0 < (label := query[position]) < _POINTER:
+            if label > 63:
+                raise QueryError(FORMERR)
+            position += label + 1
+        position += 2 if label else 1
+        kind, size, edns, data_length = _RECORD.unpack_from(query, position)
+        if kind == OPT:
+            if question.size or index < others or position != start + 1:
+                raise QueryError(FORMERR)
+            question.size, question.edns = max(size, PLAIN_SIZE), edns
+        position += _RECORD.size + data_length
+    return position
+
+
+def error_answer(query: bytes, code: int) -> bytes:
+    """Return the answer to a message whose question cannot be read: only a header."""
+    id, flags, *_ = HEADER.unpack_from(query)
+    return HEADER.pack(id, RESPONSE | flags & ECHOED | code, 0, 0, 0, 0)
+
+
+def encode_name(text: str) -> bytes:
+    """Return the wire form of a name with valid labels and no final dot."""
+    return b"".join(map(encode_label, text.split("."))) + b"\0"
+
+
+def encode_label(label: str) -> bytes:
+    """Return the wire form of one valid label."""
+    return bytes((len(label),)) + label.encode("ascii")
+
+
+def split_label(name: bytes) -> tuple[str, bytes]:
+    """Return the first label of a name, and the rest. Bytes outside ASCII give a text that no valid label equals."""
+    end = name[0] + 1
+    return name[1:end].decode("latin-1"), name[end:]
+
+
+def encode_record(name: bytes, kind: int, ttl: int, data: bytes) -> bytes:
+    """Return a record of the class IN."""
+    return name + _RECORD.pack(kind, INTERNET, ttl, len(data)) + data
+
+
+def encode_opt(size: int, flags: int, code: int = NOERROR) -> bytes:
+    """Return the OPT record of an answer. It holds the upper bits of the response code."""
+    return b"\0" + _RECORD.pack(OPT, size, code >> 4 << 24 | flags, 0)
+
+
+def encode_text(data: bytes) -> bytes:
+    """Return the data of a TXT record, which consists of strings of at most 255 bytes."""
+    parts = [data[start : start + 255] for start in range(0, len(data), 255)]
+    return b"".join(bytes((len(part),)) + part for part in parts)

@@ -1,0 +1,34 @@
+"""Labels for domain names, made from names that any node can choose.
+
+A label that differs from its name in more than case ends in a digest of the name. Two names can still get the same
+label, for example `Web` and `web`; the one that is not its own label then takes a `second_label`.
+"""
+
+from __future__ import annotations
+
+import re
+import zlib
+from typing import Final
+
+LABEL_LIMIT: Final = 63
+"""Maximum length of a label in the DNS."""
+
+
+def zone_label(value: object) -> str:
+    """Return one label of a domain name, in lower case."""
+    text = str(value)
+    label = re.sub(r"[^a-z0-9-]", "-", text.lower()).strip("-")
+    if label == text.lower() and 0 < len(label) <= LABEL_LIMIT:
+        return label
+    suffix = label_digest(text)
+    return f"{label[: LABEL_LIMIT - len(suffix) - 1].rstrip('-')}-{suffix}".lstrip("-")
+
+
+def second_label(name: str, taken: str) -> str:
+    """Return another label for a name whose label `taken` belongs to another name."""
+    return f"{taken[:54].rstrip('-')}-{label_digest(f'{name} {taken}')}"
+
+
+def label_digest(text: str) -> str:
+    """Return eight characters that depend on the text."""
+    return f"{zlib.crc32(text.encode(errors='surrogateescape')):08x}"
