@@ -16,9 +16,10 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
+from serfmp.io.http_connection import HEAD_LIMIT
 from serfmp.io.monitor import metrics_http, prometheus
 from serfmp.io.monitor.metric_sinks import BUFFER_LIMIT, DATAGRAM, StatsdSink, StatsiteSink, lines
-from serfmp.io.monitor.metrics_http import CLIENT_LIMIT, HEAD_LIMIT, MetricsServer, Page
+from serfmp.io.monitor.metrics_http import CLIENT_LIMIT, MetricsServer, Page
 from serfmp.io.monitor.metrics_store import Interval, MetricsStore
 from serfmp.process.frames import Report
 from serfmp.process.loop import Loop

@@ -1,0 +1,279 @@
+"""One connection of an HTTP server: reads requests with h11, one at a time, and writes their responses.
+
+    READING -> QUEUED -> (WAITING -> QUEUED ...) -> WRITING -> READING or CLOSING
+                      -> STREAMING
+
+Each request gets a new h11 parser, which sees at most `HEAD_LIMIT` bytes; what follows the request stays in our buffer.
+Bodies are never read, so a request with a body ends its connection. Every state but QUEUED and STREAMING has a timer.
+"""
+
+from __future__ import annotations
+
+import socket
+from collections import deque
+from contextlib import suppress
+from enum import Enum, auto
+from http import HTTPStatus
+from typing import Annotated, Final, Protocol
+
+import h11
+from msgspec import Struct
+
+from serfmp.bound import Bound
+from serfmp.io.http_messages import HttpRequest, HttpResponse, text_response
+from serfmp.process.loop import READ, WRITE, Loop
+
+HEAD_LIMIT: Final[Annotated[int, Bound("the answer is 431")]] = 8192
+"""Maximum number of bytes of an HTTP request. Bodies are not read."""
+
+TIME_LIMIT: Final[Annotated[float, Bound("the connection is closed; an incomplete request gets 408")]] = 10.0
+"""Maximum seconds to send an HTTP request, and to read its response."""
+
+BEHIND_LIMIT: Final[Annotated[int, Bound("the connection is closed", "serfmp.api.refused", process="discovery")]] = (
+    1024 * 1024
+)
+"""Maximum bytes of server-sent events that a client has not read. The first snapshot does not count."""
+
+JOINED_SIZE: Final = 16 * 1024
+"""Bytes up to which a body is copied, to send it together with its head."""
+
+
+class HttpLimits(Struct, frozen=True):
+    """The limits in which servers differ."""
+
+    clients: int
+    first_bytes: float
+    """Seconds within which the first request must begin."""
+    idle: float = 0.0
+    """Seconds within which a further request must begin. 0: a connection has only one request."""
+
+
+class _Phase(Enum):
+    READING = auto()
+    QUEUED = auto()
+    WAITING = auto()
+    WRITING = auto()
+    STREAMING = auto()
+    CLOSING = auto()
+    CLOSED = auto()
+
+
+class HttpOwner(Protocol):
+    """What a connection needs of its server."""
+
+    def schedule(self, connection: HttpConnection) -> None:
+        """Call `connection.take_request()` soon, and handle the request."""
+
+    def hold(self, piece: bytes, change: int) -> None:
+        """Count a piece of output that was queued (1), or has left a queue (-1)."""
+
+    def on_close(self, connection: HttpConnection) -> None:
+        """Forget a connection."""
+
+
+class HttpConnection:
+    """A client's connection. No method raises for anything that the client does."""
+
+    def __init__(self, loop: Loop, sock: socket.socket, limits: HttpLimits, owner: HttpOwner) -> None:
+        self._loop = loop
+        self._sock = sock
+        self._limits = limits
+        self._owner = owner
+        self._phase = _Phase.READING
+        self._events = READ
+        self._parser = h11.Connection(h11.SERVER)
+        self._request: HttpRequest | None = None
+        self._is_head = False
+        self._wait_until: float | None = None
+        self._in = b""
+        self._out: deque[bytes] = deque()
+        self._sent = 0
+        """Bytes of the first piece in `_out` that were sent."""
+        self.unsent = 0
+        """Bytes of output that the kernel has not taken."""
+        self._streamed = 0
+        """Bytes that were queued after the first body of a stream."""
+        sock.setblocking(False)
+        loop.add(sock, self._handle)
+        self._timer = loop.call_later(limits.first_bytes, self.close)
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether the client waits for the server."""
+        return self._phase in {_Phase.QUEUED, _Phase.WAITING, _Phase.STREAMING}
+
+    # --- for the server -----------------------------------------------------------------------------------------------
+
+    def take_request(self) -> HttpRequest | HttpResponse | None:
+        """Return the request to handle, or the response to an invalid one, or None if there is nothing to do."""
+        if self._phase is not _Phase.QUEUED:
+            return None
+        return self._request or self._parse()
+
+    def respond(self, response: HttpResponse) -> None:
+        """Send the response to the request."""
+        self._enter(_Phase.WRITING, TIME_LIMIT)
+        head = self._head(response, ("Content-Length", str(len(response.body))))
+        self._send(head, h11.Data(b"" if self._is_head else response.body), h11.EndOfMessage())
+
+    def wait(self, seconds: float) -> None:
+        """Keep the request until `resume` is called, or until these seconds of its first wait are over."""
+        if self._wait_until is None:
+            self._wait_until = self._loop.clock() + seconds
+        self._enter(_Phase.WAITING, self._wait_until - self._loop.clock())
+
+    def resume(self) -> None:
+        """Let the server handle the waiting request again."""
+        if self._phase is _Phase.WAITING:
+            self._phase = _Phase.QUEUED
+            self._owner.schedule(self)
+
+    def start_stream(self, first: HttpResponse) -> bool:
+        """Begin a response without an end. Return False if it has ended nevertheless, as that to HEAD does."""
+        if self._is_head:
+            self.respond(first)
+        else:
+            self._enter(_Phase.STREAMING)
+            self._send(self._head(first), h11.Data(first.body))
+        return self._phase is _Phase.STREAMING
+
+    def continue_stream(self, data: bytes) -> bool:
+        """Send more of a stream. Return False if the client is too far behind."""
+        self._streamed += len(data)
+        self._send(h11.Data(data))
+        return min(self.unsent, self._streamed) <= BEHIND_LIMIT
+
+    def close(self) -> None:
+        """Close the connection."""
+        if self._phase is not _Phase.CLOSED:
+            self._enter(_Phase.CLOSED)
+            while self._out:
+                self._owner.hold(self._out.pop(), -1)
+            self.unsent = 0
+            self._loop.remove(self._sock)
+            self._sock.close()
+            self._owner.on_close(self)
+
+    # --- input --------------------------------------------------------------------------------------------------------
+
+    def _handle(self, _events: int) -> None:
+        if self._out:
+            self._write()
+        elif self._phase is not _Phase.QUEUED:  # a client may close its side after the request
+            self._read()
+
+    def _read(self) -> None:
+        try:
+            data = self._sock.recv(HEAD_LIMIT)
+        except BlockingIOError:
+            return
+        except OSError:
+            data = b""
+        if not data or len(self._in) > HEAD_LIMIT:
+            self.close()
+        elif self._phase is _Phase.WAITING:
+            self._in += data
+        elif self._phase is _Phase.READING:
+            self._on_request_bytes(self._in + data, is_first=not self._in)
+
+    def _on_request_bytes(self, data: bytes, *, is_first: bool) -> None:
+        self._in = data
+        if is_first:
+            self._enter(_Phase.QUEUED, TIME_LIMIT)
+        self._phase = _Phase.QUEUED
+        self._owner.schedule(self)
+
+    def _parse(self) -> HttpRequest | HttpResponse | None:
+        self._parser = parser = h11.Connection(h11.SERVER, max_incomplete_event_size=HEAD_LIMIT - 1)
+        self._is_head = False
+        data = self._in[:HEAD_LIMIT]
+        # As HTTP/1.0, a request ends its connection and needs no `Host`, which simple health checks omit.
+        parser.receive_data(data if self._limits.idle else data.replace(b" HTTP/1.1", b" HTTP/1.0", 1))
+        try:
+            event = parser.next_event()
+        except h11.RemoteProtocolError as error:
+            if error.error_status_hint == HTTPStatus.REQUEST_HEADER_FIELDS_TOO_LARGE:
+                return text_response(431, "The request is too long.")
+            return text_response(400, "This is no HTTP request.")
+        if not isinstance(event, h11.Request):
+            self._phase = _Phase.READING
+            return None
+        self._is_head = event.method == b"HEAD"
+        if not event.http_version.startswith(b"1."):
+            return text_response(400, "This is no HTTP request.")
+        if event.method not in {b"GET", b"HEAD"}:
+            return text_response(405, "Only GET and HEAD are served here.", ("Allow", "GET, HEAD"))
+        with suppress(h11.RemoteProtocolError):
+            parser.next_event()  # the end of the message, unless it has a body
+        self._in = self._in[len(data) - len(parser.trailing_data[0]) :]
+        path, _, query = event.target.decode("ascii").partition("?")
+        headers = {name.decode("ascii"): value.decode("utf-8", "surrogateescape") for name, value in event.headers}
+        self._request = HttpRequest(path, query, headers)
+        return self._request
+
+    def _enter(self, phase: _Phase, seconds: float | None = None) -> None:
+        self._phase = phase
+        self._timer.cancel()
+        if seconds is not None:
+            self._timer = self._loop.call_later(seconds, self._on_timeout)
+
+    def _on_timeout(self) -> None:
+        if self._request is not None and self._phase in {_Phase.WAITING, _Phase.QUEUED}:
+            self._request.may_wait = False
+            self.resume()
+        elif self._in and self._phase in {_Phase.READING, _Phase.QUEUED}:
+            self._parser, self._is_head = h11.Connection(h11.SERVER), False
+            self.respond(text_response(408, f"The request was not complete after {TIME_LIMIT:g} s."))
+        else:
+            self.close()
+
+    # --- output -------------------------------------------------------------------------------------------------------
+
+    def _head(self, response: HttpResponse, *framing: tuple[str, str]) -> h11.Response:
+        headers = [("Content-Type", response.kind), *framing, ("Cache-Control", "no-store"), *response.headers]
+        if self._parser.their_state is not h11.DONE:
+            headers.append(("Connection", "close"))
+        return h11.Response(status_code=response.status, reason=HTTPStatus(response.status).phrase, headers=headers)
+
+    def _send(self, *events: h11.Event) -> None:
+        pieces = [piece for event in events for piece in self._parser.send_with_data_passthrough(event) or () if piece]
+        size = sum(map(len, pieces))
+        was_stalled = bool(self._out)
+        for piece in [b"".join(pieces)] if size <= JOINED_SIZE else pieces:
+            self._out.append(piece)
+            self._owner.hold(piece, 1)
+        self.unsent += size
+        if not was_stalled:
+            self._write()
+
+    def _write(self) -> None:
+        try:
+            while self._out:
+                sent = self._sock.send(memoryview(self._out[0])[self._sent :])
+                self._sent += sent
+                self.unsent -= sent
+                if self._sent == len(self._out[0]):
+                    self._sent = 0
+                    self._owner.hold(self._out.popleft(), -1)
+            if self._phase is _Phase.WRITING:
+                self._end_response()
+        except BlockingIOError:
+            pass
+        except OSError:
+            self.close()
+            return
+        events = WRITE if self._out else READ
+        if events != self._events:
+            self._events = events
+            self._loop.change(self._sock, events)
+
+    def _end_response(self) -> None:
+        self._request = self._wait_until = None
+        if self._parser.our_state is not h11.DONE or self._parser.their_state is not h11.DONE:
+            # Read until the client closes the connection. If unread data is left, a reset may overtake the response.
+            self._phase, self._in = _Phase.CLOSING, b""
+            self._sock.shutdown(socket.SHUT_WR)
+        elif self._in:
+            self._on_request_bytes(self._in, is_first=True)
+        else:
+            self._enter(_Phase.READING, self._limits.idle)

@@ -1,0 +1,48 @@
+"""What the handlers of an HTTP server get and return (`serfmp.io.http_server`). This module does not import h11."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from msgspec import Struct
+
+PLAIN: Final = "text/plain; charset=utf-8"
+
+
+class HttpRequest(Struct):
+    """A GET or HEAD request."""
+
+    path: str
+    """As it was sent, with its percent signs."""
+    query: str
+    headers: dict[str, str]
+    """By their names in lower case."""
+    may_wait: bool = True
+    """Whether the handler may return a `Wait`. False once the time of its first one is over."""
+
+
+class HttpResponse(Struct, frozen=True):
+    """A complete response. Responses to several clients should share one `body`, which is then stored once."""
+
+    status: int
+    body: bytes
+    kind: str = PLAIN
+    headers: tuple[tuple[str, str], ...] = ()
+
+
+class Wait(Struct, frozen=True):
+    """Pass the request to the handler again when the topic is woken, or after these seconds."""
+
+    topic: str
+    seconds: float
+
+
+class HttpStream(Struct, frozen=True):
+    """A response without an end. After its first body, the client gets everything that the server publishes."""
+
+    first: HttpResponse
+
+
+def text_response(status: int, text: str, *headers: tuple[str, str]) -> HttpResponse:
+    """Return a response with one line of plain text."""
+    return HttpResponse(status, f"{text}\n".encode(errors="replace"), headers=headers)

@@ -1,0 +1,179 @@
+"""An HTTP/1.1 server in a process's event loop, for `metrics_addr` and `http_addr`.
+
+The server calls a *handler* with each GET or HEAD request. The handler returns at once, with one of:
+
+* an `HttpResponse`;
+* a `Wait`: the handler gets the request again after `wake(topic)`, and for the last time when the wait is over;
+* an `HttpStream`: a response that continues with everything that is passed to `publish`.
+
+Requests are parsed and handled after all other input of a loop iteration, and only for `WORK_TIME`, so that clients
+cannot keep the process from its other work. Connections, requests, their duration and unsent output are limited. For
+one connection too many the idlest one is closed, first one that has not had a response (`serfmp.io.connection_slots`).
+"""
+
+from __future__ import annotations
+
+import socket
+from collections import Counter, deque
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Annotated, Final, TypeAlias
+
+from serfmp.bound import Bound
+from serfmp.io.connection_slots import ConnectionSlots
+from serfmp.io.http_connection import HttpConnection, HttpLimits
+from serfmp.io.http_messages import HttpRequest, HttpResponse, HttpStream, Wait
+from serfmp.io.listener import Listener
+from serfmp.process.loop import Loop
+
+UNSENT_LIMIT: Final[
+    Annotated[int, Bound("the client that is furthest behind is closed", "serfmp.api.refused", "it", "discovery")]
+] = 64 * 1024 * 1024
+"""Maximum bytes of HTTP responses that clients have not read. A body for several clients counts once."""
+
+WORK_TIME: Final = 0.005
+"""Seconds after which further requests wait for the next loop iteration."""
+
+ACCEPTS_PER_ITERATION: Final = 16
+
+HttpHandler: TypeAlias = Callable[[HttpRequest], HttpResponse | Wait | HttpStream]
+
+_FULL_TEXT: Final = b"All connections are taken by clients that wait for changes.\n"
+_FULL: Final = (
+    b"HTTP/1.1 503 Service Unavailable\r\nContent-Type: text/plain\r\nContent-Length: %d\r\nConnection: close\r\n\r\n%s"
+    % (len(_FULL_TEXT), _FULL_TEXT)
+)
+
+
+class HttpServer:
+    """Serves a listening socket. It counts `METRIC.requests`, and `METRIC.refused` for clients closed at a limit."""
+
+    def __init__(
+        self,
+        loop: Loop,
+        listener: socket.socket,
+        handler: HttpHandler,
+        limits: HttpLimits,
+        counters: Counter[str],
+        metric: str,
+    ) -> None:
+        self._loop = loop
+        self._handler = handler
+        self._limits = limits
+        self._counters = counters
+        self._requests, self._refused = f"{metric}.requests", f"{metric}.refused"
+        self._clients: ConnectionSlots[HttpConnection] = ConnectionSlots(limits.clients, self._evict, levels=2)
+        self._queue: deque[HttpConnection] = deque()
+        self._is_scheduled = False
+        self._waiting: dict[str, set[HttpConnection]] = {}
+        self._topics: dict[HttpConnection, str] = {}
+        self._streams: set[HttpConnection] = set()
+        self._holders: Counter[int] = Counter()
+        """For the `id` of each unsent piece of output, the number of queues that it is in."""
+        self._unsent = 0
+        Listener(loop, listener, self._accept, per_iteration=ACCEPTS_PER_ITERATION).start()
+
+    @property
+    def has_streams(self) -> bool:
+        """Whether a client would get what is published."""
+        return bool(self._streams)
+
+    def wake(self, topic: str) -> None:
+        """Pass the requests that wait for a topic to the handler again, after the input of this iteration."""
+        for connection in self._waiting.pop(topic, ()):
+            del self._topics[connection]
+            connection.resume()
+
+    def publish(self, data: bytes) -> None:
+        """Send bytes to all streams."""
+        for connection in list(self._streams):
+            if not connection.continue_stream(data):
+                self._refuse(connection)
+        self._limit_unsent()
+
+    # --- for connections ----------------------------------------------------------------------------------------------
+
+    def schedule(self, connection: HttpConnection) -> None:
+        """Handle the connection's request after those that are queued."""
+        self._queue.append(connection)
+        if not self._is_scheduled:
+            self._is_scheduled = True
+            self._loop.call_before_wait(self._work)
+
+    def hold(self, piece: bytes, change: int) -> None:
+        """Count a piece of output that was queued (1), or has left a queue (-1)."""
+        before = self._holders.pop(id(piece), 0)
+        if before + change:
+            self._holders[id(piece)] = before + change
+        if not before or not before + change:
+            self._unsent += change * len(piece)
+
+    def on_close(self, connection: HttpConnection) -> None:
+        """Forget a connection."""
+        self._clients.remove(connection)
+        self._streams.discard(connection)
+        self._end_wait(connection)
+
+    # --- internals ----------------------------------------------------------------------------------------------------
+
+    def _accept(self, sock: socket.socket, _address: object) -> None:
+        with suppress(OSError):  # a unix socket has no such option
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        if self._clients.make_room(local=True):
+            self._clients.add(HttpConnection(self._loop, sock, self._limits, self), local=True)
+            return
+        self._counters[self._refused] += 1
+        with sock, suppress(OSError):
+            sock.setblocking(False)
+            sock.send(_FULL)
+            sock.recv(4096)  # closing a socket with unread data would reset it
+
+    def _evict(self, connection: HttpConnection) -> bool:
+        if connection.is_busy:
+            return False
+        self._refuse(connection)
+        return True
+
+    def _refuse(self, connection: HttpConnection) -> None:
+        self._counters[self._refused] += 1
+        connection.close()
+
+    def _limit_unsent(self) -> None:
+        while self._unsent > UNSENT_LIMIT:
+            self._refuse(max(self._clients, key=lambda connection: connection.unsent))
+
+    def _work(self) -> None:
+        until = self._loop.clock() + WORK_TIME
+        while self._queue and self._loop.clock() < until:
+            self._serve(self._queue.popleft())
+        if self._queue:
+            self._loop.call_soon(lambda: self._loop.call_before_wait(self._work))
+        else:
+            self._is_scheduled = False
+
+    def _serve(self, connection: HttpConnection) -> None:
+        request = connection.take_request()
+        if request is None:
+            return
+        self._end_wait(connection)
+        result = self._handler(request) if isinstance(request, HttpRequest) else request
+        # A client without the token does not rise above those that have only connected.
+        self._clients.touch(connection, int(not isinstance(result, HttpResponse) or result.status != 401))
+        if isinstance(result, Wait):
+            self._topics[connection] = result.topic
+            self._waiting.setdefault(result.topic, set()).add(connection)
+            connection.wait(result.seconds)
+            return
+        self._counters[self._requests] += 1
+        if isinstance(result, HttpResponse):
+            connection.respond(result)
+        elif connection.start_stream(result.first):
+            self._streams.add(connection)
+        self._limit_unsent()
+
+    def _end_wait(self, connection: HttpConnection) -> None:
+        topic = self._topics.pop(connection, None)
+        if topic is not None:
+            self._waiting[topic].remove(connection)
+            if not self._waiting[topic]:
+                del self._waiting[topic]
