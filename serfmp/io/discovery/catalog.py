@@ -31,7 +31,7 @@ _FACTOR: Final = 0x9E3779B97F4A7C15F39CC0605CEDC835
 
 
 class Readiness(Enum):
-    """How far the member list can be trusted. Clients keep their servers after an error, but not after an empty list."""
+    """How far the member list can be trusted. Clients keep their servers after an error, not after an empty list."""
 
     JOINING = "joining"
     """The agent is about to join a cluster. Every request fails."""
@@ -49,8 +49,10 @@ class Host(Struct, eq=False):
     label: str = ""
     """Its label in the DNS, which no other member has. Empty unless the member is alive."""
     services: tuple[str, ...] = ()
-    views: dict[str, bytes] | None = None
-    """Encoded forms, by a name that their user chooses."""
+    json: bytes = b""
+    """The member as our own routes show it, once they have encoded it."""
+    consul_json: bytes = b""
+    """The same for Consul's routes."""
 
     @property
     def address_text(self) -> str:
@@ -160,6 +162,7 @@ class Catalog:
                 self.by_address.setdefault(new.address, []).append(new)
                 self._claim(new, zone_label(name))
         if old is not None and old.label:
+            self._pass_on_label(old.label)
             self._pass_on_label(zone_label(name))
         self.hosts_index = self.next_index()
         for callback in self.on_host:
@@ -172,7 +175,9 @@ class Catalog:
             new.services = tuple(instance.service for instance in instances)
             is_same = old is not None and _describe(old) == _describe(new)
             for instance in instances:
-                known = self.services[instance.service].listings.get(name) if instance.service in self.services else None
+                known = (
+                    self.services[instance.service].listings.get(name) if instance.service in self.services else None
+                )
                 if is_same and known is not None and known.instance == instance:
                     known.host = new
                 else:

@@ -77,7 +77,7 @@ def read_question(query: bytes) -> DnsQuestion:
     length = len(query)
     if length < HEADER_SIZE or query[2] & 0x80:
         raise QueryError(None)  # two servers that answered responses would never stop
-    id, flags, questions, answers, authorities, additions = HEADER.unpack_from(query)
+    number, flags, questions, answers, authorities, additions = HEADER.unpack_from(query)
     if flags & OPCODE:
         raise QueryError(NOTIMP)
     if questions != 1 or length > QUERY_LIMIT:
@@ -89,8 +89,9 @@ def read_question(query: bytes) -> DnsQuestion:
                 raise QueryError(FORMERR)
             end += label + 1
         end += 1
-        type, dns_class = _TYPE_AND_CLASS.unpack_from(query, end)  # noqa: A001  the term of the DNS
-        question = DnsQuestion(id, flags, query[HEADER_SIZE : end + 4], query[HEADER_SIZE:end].lower(), type, dns_class)
+        kind, dns_class = _TYPE_AND_CLASS.unpack_from(query, end)
+        section = query[HEADER_SIZE : end + 4]
+        question = DnsQuestion(number, flags, section, section[:-4].lower(), kind, dns_class)
         position = end + 4
         if answers or authorities or additions:
             position = _read_records(query, position, answers + authorities, additions, question)
@@ -121,8 +122,8 @@ def _read_records(query: bytes, position: int, others: int, additions: int, ques
 
 def error_answer(query: bytes, code: int) -> bytes:
     """Return the answer to a message whose question cannot be read: only a header."""
-    id, flags, *_ = HEADER.unpack_from(query)
-    return HEADER.pack(id, RESPONSE | flags & ECHOED | code, 0, 0, 0, 0)
+    number, flags, *_ = HEADER.unpack_from(query)
+    return HEADER.pack(number, RESPONSE | flags & ECHOED | code, 0, 0, 0, 0)
 
 
 def encode_name(text: str) -> bytes:

@@ -204,7 +204,9 @@ class Zone:
             return RecordSet([self._address_record(ASKED_NAME, host)])
         if kind == dns.TXT and self._shows_tags:
             tags = {f"{key}={value}".encode(errors="surrogateescape") for key, value in host.member.tags.items()}
-            return RecordSet([dns.encode_record(ASKED_NAME, kind, self._ttl, dns.encode_text(tag)) for tag in sorted(tags)])
+            return RecordSet(
+                [dns.encode_record(ASKED_NAME, kind, self._ttl, dns.encode_text(tag)) for tag in sorted(tags)]
+            )
         return _NO_RECORDS
 
     def _service_records(self, service: str, kind: int, *, is_near: bool) -> RecordSet:

@@ -1,0 +1,128 @@
+"""What our own HTTP routes and Consul's have in common: options of a request, JSON, and a cache of bodies."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable
+from typing import Annotated, Final
+from urllib.parse import parse_qsl
+
+import msgspec
+
+from serfmp.bound import Bound
+from serfmp.errors import RemoteError, suggestion
+from serfmp.escaping import json_text, visible
+from serfmp.io.discovery.catalog import Catalog, Readiness
+from serfmp.io.http_messages import HttpResponse
+
+CACHE_LIMIT: Final[Annotated[int, Bound("the cache is emptied", memory="it")]] = 16 * 1024 * 1024
+"""Maximum bytes of HTTP bodies that are kept for further clients."""
+
+_ENTRY_SIZE: Final = 256
+"""Bytes that an entry of the cache takes beside its key and body."""
+
+JSON: Final = "application/json"
+NO_SNIFFING: Final = ("X-Content-Type-Options", "nosniff")
+"""A header for all responses: they contain text of other nodes, which a browser must not run as a page."""
+
+_FLAGS: Final = {"": True, "1": True, "true": True, "0": False, "false": False}
+
+
+class RequestError(RemoteError):
+    """A request cannot be answered. The client gets the text with this status."""
+
+    def __init__(self, status: int, text: str) -> None:
+        super().__init__(text)
+        self.status = status
+
+
+class QueryOptions:
+    """The options after the `?` of a request. Methods raise `RequestError` for invalid values."""
+
+    def __init__(self, query: str, known: Collection[str]) -> None:
+        """Refuse other options than `known`: if one was meant to narrow the result, ignoring it would mislead."""
+        self._values: dict[str, list[str]] = {}
+        for name, value in parse_qsl(query, keep_blank_values=True, errors="surrogateescape"):
+            if name not in known:
+                listed = f"this path has {', '.join(sorted(known))}" if known else "this path has none"
+                hint = suggestion(name, known) if len(name) < 32 else ""
+                raise RequestError(400, f"The option '{visible(name)}' is not supported{hint}; {listed}.")
+            self._values.setdefault(name, []).append(value)
+
+    def texts(self, name: str) -> list[str]:
+        """Return the values of an option that can be repeated, without empty ones."""
+        return [value for value in self._values.get(name, ()) if value]
+
+    def text(self, name: str) -> str:
+        """Return the value of an option, or an empty text."""
+        values = self._values.get(name, [""])
+        if len(set(values)) > 1:
+            raise RequestError(400, f"The option '{name}' can have only one value.")
+        return values[0]
+
+    def flag(self, name: str) -> bool:
+        """Return whether a switch is on. It needs no value."""
+        found = name in self._values and _FLAGS.get(self.text(name).lower())
+        if found is None:
+            raise RequestError(400, f"The option '{name}' must be true or false, not '{visible(self.text(name))}'.")
+        return found
+
+    def key(self, *names: str) -> str:
+        """Return a text that is equal for two requests if these options are."""
+        return repr([self._values.get(name) for name in names])
+
+
+class BodyCache:
+    """Bodies of responses, until the next change of the catalog. All clients that waited for a change share one."""
+
+    def __init__(self, catalog: Catalog) -> None:
+        self._bodies: dict[str, bytes] = {}
+        self._size = 0
+        catalog.on_host.append(lambda _name, _host: self.clear())
+        catalog.on_round_trips.append(self.clear)
+
+    def get(self, key: str, build: Callable[[], bytes]) -> bytes:
+        """Return the body with this key, and build it if it is missing."""
+        body = self._bodies.get(key)
+        if body is None:
+            body = build()
+            size = len(key) + len(body) + _ENTRY_SIZE
+            if self._size + size > CACHE_LIMIT:
+                self.clear()
+            self._bodies[key] = body
+            self._size += size
+        return body
+
+    def clear(self) -> None:
+        """Forget all bodies."""
+        self._bodies.clear()
+        self._size = 0
+
+
+def require_known(catalog: Catalog, *, is_known: bool = True) -> None:
+    """Raise `RequestError` if the answer could be wrong because the agent has not joined its cluster yet."""
+    if catalog.readiness is Readiness.JOINING or (catalog.readiness is Readiness.ALONE and not is_known):
+        raise RequestError(503, "The agent has just started and has not joined a cluster yet; try again.")
+
+
+def require_service(catalog: Catalog, service: str | None) -> None:
+    """Call `require_known` for a request about one service, or about all."""
+    require_known(catalog, is_known=bool(catalog.services) if service is None else service in catalog.services)
+
+
+def to_json(value: object) -> bytes:
+    """Return JSON on one line, with the escapes of `json_text`."""
+    try:
+        encoded = msgspec.json.encode(value)
+    except UnicodeEncodeError:
+        encoded = b"\xff"
+    return encoded if encoded.isascii() else json_text(value).encode()  # takes five times as long
+
+
+def json_array(items: Iterable[bytes]) -> bytes:
+    """Return the array of encoded items."""
+    return b"[%s]" % b",".join(items)
+
+
+def json_response(body: bytes, *headers: tuple[str, str]) -> HttpResponse:
+    """Return a successful response."""
+    return HttpResponse(200, body, JSON, (NO_SNIFFING, *headers))

@@ -1,0 +1,142 @@
+"""The server at `http_addr`: checks who may ask, and passes each request to its route.
+
+With `rpc_auth`, every request needs that token. Without it the address is loopback or a unix socket, which the
+configuration ensures. A browser on this host can still be sent there by a foreign page whose name resolves to
+127.0.0.1, so `Host` must then be an address or `localhost`. Browsers cannot reach a unix socket.
+"""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Annotated, Final, TypeAlias
+from urllib.parse import unquote
+
+from serfmp.bound import Bound
+from serfmp.escaping import visible
+from serfmp.io.discovery.answers import NO_SNIFFING, BodyCache, RequestError
+from serfmp.io.discovery.catalog import Catalog
+from serfmp.io.discovery.consul import ConsulRoutes
+from serfmp.io.discovery.consul_kv import KeyValueRoute
+from serfmp.io.discovery.routes import KEEP_ALIVE, ChangeFeed, OwnRoutes
+from serfmp.io.http_connection import HttpLimits
+from serfmp.io.http_messages import HttpRequest, HttpResponse, HttpStream, Wait, text_response
+from serfmp.io.http_server import HttpServer
+from serfmp.model.values import NEEDS_ORCHESTRATION
+from serfmp.process.child import Child
+
+CLIENT_LIMIT: Final[
+    Annotated[
+        int, Bound("the idlest one is closed; if all wait, the new one gets 503", "serfmp.api.refused", "it * 40000")
+    ]
+] = 512
+"""Maximum number of connections to `http_addr`."""
+
+FIRST_BYTES_TIME: Final = 10.0
+"""Seconds within which the first request of a connection must begin."""
+
+IDLE_TIME: Final = 120.0
+"""Seconds within which a further request must begin. Go's clients close an idle connection after 90."""
+
+KEEP_ALIVE_PERIOD: Final = 15.0
+"""Seconds between comments in streams of events, by which proxies and both ends notice a lost connection."""
+
+Route: TypeAlias = Callable[[HttpRequest, str], HttpResponse | Wait | HttpStream]
+
+_CHALLENGE: Final = ("WWW-Authenticate", "Bearer")
+_RETRY_SOON: Final = ("Retry-After", "1")
+
+
+class HttpApi:
+    """Serves a listening socket."""
+
+    def __init__(self, child: Child, listener: socket.socket, catalog: Catalog) -> None:
+        self._child = child
+        self._checks_host = listener.family in {socket.AF_INET, socket.AF_INET6}
+        limits = HttpLimits(CLIENT_LIMIT, FIRST_BYTES_TIME, IDLE_TIME)
+        self._server = server = HttpServer(
+            child.loop, listener, self._handle, limits, child.metrics.counters, "serfmp.api"
+        )
+        bodies = BodyCache(catalog)
+        own, consul = OwnRoutes(catalog, bodies), ConsulRoutes(catalog, bodies, server.wake)
+        self.values = KeyValueRoute(catalog, bodies, server.wake)
+        self._routes: dict[str, Route] = {
+            "/members": own.members,
+            "/services": own.services,
+            "/services/": own.services,
+            "/events": own.events,
+            "/prometheus": own.prometheus,
+            "/v1/agent/self": consul.agent,
+            "/v1/catalog/nodes": consul.nodes,
+            "/v1/catalog/services": consul.services,
+            "/v1/catalog/service/": consul.instances,
+            "/v1/health/service/": consul.health,
+            "/v1/health/state/": consul.checks,
+            "/v1/kv/": self.values.get if child.config.orchestration else _refuse_values,
+        }
+        """A path that ends with a slash is a prefix, and its route gets the rest."""
+        self._prefixes = [path for path in self._routes if path.endswith("/")]
+        self._feed = ChangeFeed(catalog, lambda: server.has_streams)
+        # Before the server handles requests, so that no snapshot is followed by older changes.
+        child.loop.before_wait.append(self._publish_changes)
+        child.loop.call_every(KEEP_ALIVE_PERIOD, lambda: server.publish(KEEP_ALIVE))
+
+    def _publish_changes(self) -> None:
+        if events := self._feed.take():
+            self._server.publish(events)
+
+    def _handle(self, request: HttpRequest) -> HttpResponse | Wait | HttpStream:
+        try:
+            self._check_access(request)
+            route, rest = self._find_route(request.path)
+            return route(request, rest)
+        except RequestError as error:
+            if error.status in {401, 403}:
+                self._child.metrics.counters["serfmp.api.denied"] += 1
+            advice = {401: [_CHALLENGE], 503: [_RETRY_SOON]}.get(error.status, [])
+            return text_response(error.status, str(error), NO_SNIFFING, *advice)
+        except Exception as error:  # noqa: BLE001  no request may end the process, which also answers DNS
+            self._child.log_exception()
+            return text_response(500, f"Internal error: {type(error).__name__}; see the agent's log.")
+
+    def _find_route(self, path: str) -> tuple[Route, str]:
+        if path in self._routes:
+            return self._routes[path], ""
+        for prefix in self._prefixes:
+            if path.startswith(prefix):
+                return self._routes[prefix], unquote(path.removeprefix(prefix), errors="surrogateescape")
+        listed = [f"{known}NAME" if known in self._prefixes else known for known in self._routes]
+        raise RequestError(404, f"There is {', '.join(listed)}.")
+
+    def _check_access(self, request: HttpRequest) -> None:
+        token = self._child.config.rpc_auth
+        if token:
+            from hmac import compare_digest  # loads OpenSSL
+
+            scheme, _, bearer = request.headers.get("authorization", "").partition(" ")
+            given = [request.headers.get("x-consul-token", ""), bearer.strip() if scheme.lower() == "bearer" else ""]
+            if not any(given):
+                raise RequestError(401, "Send the agent's rpc_auth as 'Authorization: Bearer TOKEN' or X-Consul-Token.")
+            expected = token.encode(errors="surrogateescape")
+            if not any(compare_digest(text.encode(errors="surrogateescape"), expected) for text in given):
+                raise RequestError(401, "The token is not the agent's rpc_auth.")
+        elif self._checks_host and not _is_own_host(host := request.headers.get("host", "localhost")):
+            raise RequestError(
+                403, f"Without rpc_auth, Host must be an IP address or localhost, not '{visible(host)}'."
+            )
+
+
+def _refuse_values(_request: HttpRequest, _key: str) -> HttpResponse:
+    raise RequestError(400, NEEDS_ORCHESTRATION)  # not 404, which means to clients that the key has no value
+
+
+def _is_own_host(text: str) -> bool:
+    """Return whether a `Host` header names no domain that a stranger could own."""
+    if text.startswith("["):
+        family, host = socket.AF_INET6, text[1:].partition("]")[0]
+    else:
+        family, host = socket.AF_INET, text.partition(":")[0]
+    with suppress(OSError, ValueError):
+        return bool(socket.inet_pton(family, host))
+    return host.lower() in {"localhost", "localhost."}

@@ -1,0 +1,129 @@
+"""The discovery process: serves DNS and HTTP from a replica of the detector's members and retained values.
+
+It has no state of its own. The supervisor holds its sockets, and a new generation reads them only when its replica is
+complete. So during a restart, queries and connections wait in the kernel and then get the right answer.
+
+A new agent knows only itself, and clients would drop all their servers for such a list. So requests fail until the
+first join, for `JOIN_TIME` at most (`catalog.Readiness`).
+"""
+
+from __future__ import annotations
+
+import socket
+import time
+from typing import TYPE_CHECKING, Annotated, Final
+
+from serfmp.bound import Bound
+from serfmp.io.discovery.catalog import Catalog, Readiness
+from serfmp.io.discovery.round_trips import RoundTrips
+from serfmp.model.services import invalid_tags
+from serfmp.model.values import ValueEntry
+from serfmp.process.detector_channel import DetectorChannel
+from serfmp.process.log import LimitedLog
+from serfmp.process.replica import Replica
+from serfmp.process.resources import DESCRIPTORS
+from serfmp.process.table_copy import TableCopy
+from serfmp.system.descriptors import allow_descriptors
+
+if TYPE_CHECKING:
+    from serfmp.io.discovery.consul_kv import KeyValueRoute
+    from serfmp.model.members import Member
+    from serfmp.process.child import Child
+    from serfmp.process.loop import Timer
+
+JOIN_TIME: Final[Annotated[float, Bound("the agent answers from the members that it knows")]] = 30.0
+"""Maximum seconds after the agent's start in which DNS and HTTP requests fail because it has not joined."""
+
+MERGE_PAUSE: Final = 0.05
+"""Seconds without a further new member after which the first join is complete. A long list is merged in steps."""
+
+INVALID_TAG_LINES: Final = 5
+"""Maximum number of log lines about invalid tags in 10 s."""
+
+
+class Discovery:
+    """Fills the catalog, and starts the servers when it is complete."""
+
+    def __init__(self, child: Child) -> None:
+        self._child = child
+        self._log = LimitedLog(lambda level, text: child.log(level, "agent.discovery", text), child.loop.clock)
+        self._catalog = Catalog(child.config.node, time.time)
+        self._replica = Replica()
+        self._replica.on_change.append(self._on_member)
+        self._values = TableCopy("values", ValueEntry, self._on_value)
+        self._tables = [self._values] if child.config.orchestration and "http" in child.descriptors else []
+        self._value_route: KeyValueRoute | None = None
+        self._is_serving = False
+        self._merge_timer: Timer | None = None
+        detector = DetectorChannel(
+            child,
+            members=True,
+            events=(),
+            on_event=lambda _event: None,
+            on_frame=self._replica.update,
+            tables=self._tables,
+        )
+        RoundTrips(child.loop, detector, self._catalog)
+        child.loop.before_wait.append(self._start_when_complete)
+
+    def _on_member(self, name: str, member: Member | None) -> None:
+        known = self._catalog.hosts.get(name)
+        if member is not None:
+            for key, reason in invalid_tags(member.tags).items():
+                if known is None or known.member.tags.get(key) != member.tags[key]:
+                    self._child.metrics.counters["serfmp.discovery.invalid_tags"] += 1
+                    self._log.write("tag", "WARN", f"Ignoring the tag {key!r} of {name}: {reason}", INVALID_TAG_LINES)
+        self._catalog.update(name, member)
+        if known is None and self._is_serving and self._catalog.readiness is not Readiness.READY:
+            if self._merge_timer is not None:
+                self._merge_timer.cancel()
+            self._merge_timer = self._child.loop.call_later(MERGE_PAUSE, self._become_ready)
+
+    def _on_value(self, key: str, entry: ValueEntry | None) -> None:
+        if self._value_route is not None:
+            self._value_route.update(key, None if entry is None else entry.value)
+
+    def _become_ready(self) -> None:
+        self._catalog.readiness = Readiness.READY
+
+    def _start_when_complete(self) -> None:
+        if self._is_serving or not self._replica.complete or not all(table.complete for table in self._tables):
+            return
+        self._is_serving = True
+        child, config = self._child, self._child.config
+        deadline = child.page.phase + JOIN_TIME  # the phase is the time at which the agent started
+        if len(self._catalog.hosts) > 1 or child.loop.clock() >= deadline:
+            self._become_ready()
+        else:
+            will_join = config.start_join or config.retry_join or config.discover or config.snapshot_path
+            self._catalog.readiness = Readiness.JOINING if will_join else Readiness.ALONE
+            child.loop.call_at(deadline, self._become_ready)
+        if "dns_udp" in child.descriptors:
+            self._serve_dns()
+        if "http" in child.descriptors:
+            self._serve_http()
+        child.ready()
+
+    def _serve_dns(self) -> None:
+        from serfmp.io.discovery.dns_server import DnsDatagrams, DnsStreams
+        from serfmp.io.discovery.dns_zone import Zone
+
+        child, config, counters = self._child, self._child.config, self._child.metrics.counters
+        zone = Zone(self._catalog, counters, config.dns_domain, int(config.dns_ttl), shows_tags=config.dns_tags)
+        DnsDatagrams(child.loop, socket.socket(fileno=child.descriptors["dns_udp"]), zone, counters)
+        DnsStreams(child.loop, socket.socket(fileno=child.descriptors["dns_tcp"]), zone, counters)
+
+    def _serve_http(self) -> None:
+        from serfmp.io.discovery.http_api import HttpApi
+
+        listener = socket.socket(fileno=self._child.descriptors["http"])
+        self._value_route = HttpApi(self._child, listener, self._catalog).values
+        for key, entry in self._values.rows.items():
+            self._on_value(key, entry)
+
+
+def main(child: Child) -> None:
+    """Run the discovery process."""
+    allow_descriptors(DESCRIPTORS)
+    Discovery(child)
+    child.loop.run()

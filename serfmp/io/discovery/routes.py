@@ -1,0 +1,214 @@
+"""Our own HTTP routes, which docs/openapi.yaml describes: members, services, their changes, and Prometheus' targets.
+
+Members and instances have the JSON of `serfmp members` and `serfmp services`, and filters have the meaning of their
+flags: RE2 expressions that match the whole value.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from functools import cache
+from typing import Final
+
+from msgspec import structs
+
+from serfmp.errors import UserError
+from serfmp.escaping import visible
+from serfmp.io.discovery.answers import (
+    NO_SNIFFING,
+    BodyCache,
+    QueryOptions,
+    RequestError,
+    json_array,
+    json_response,
+    require_known,
+    require_service,
+    to_json,
+)
+from serfmp.io.discovery.catalog import Catalog, Host, Listing
+from serfmp.io.http_messages import HttpRequest, HttpResponse, HttpStream
+from serfmp.model.services import NAME_RULE, is_service_name, ordinary_tags
+from serfmp.wire.address import join_host_port
+
+FILTER_LIMIT: Final = 8
+"""Maximum number of `tag` options in a request. Each takes time for every member."""
+
+KEEP_ALIVE: Final = b":\n\n"
+"""A comment in a stream of server-sent events."""
+
+_RETRY: Final = b"retry: 1000\n"
+"""Lets a browser connect again after one second."""
+
+
+class OwnRoutes:
+    """Each route takes the request and the rest of its path, and raises `RequestError`."""
+
+    def __init__(self, catalog: Catalog, bodies: BodyCache) -> None:
+        self._catalog = catalog
+        self._bodies = bodies
+
+    def members(self, request: HttpRequest, _rest: str) -> HttpResponse:
+        """Return the members, sorted by name."""
+        options = QueryOptions(request.query, {"name", "status", "tag"})
+        require_known(self._catalog)
+
+        def build() -> bytes:
+            has_name, has_status = _matcher(options.text("name")), _matcher(options.text("status"))
+            has_tags = _tag_filter(options)
+            return b'{"members":%s}' % json_array(
+                member_json(host)
+                for name, host in sorted(self._catalog.hosts.items())
+                if has_status(host.member.status.label) and has_tags(host) and has_name(name)
+            )
+
+        return json_response(self._bodies.get("members" + options.key("name", "status", "tag"), build))
+
+    def services(self, request: HttpRequest, name: str) -> HttpResponse:
+        """Return the instances of one service, or of all."""
+        options = QueryOptions(request.query, {"passing", "near", "tag"})
+
+        def build() -> bytes:
+            listings = self._select(name, options)
+            if options.flag("near"):
+                return b'{"services":%s}' % json_array(map(self._with_distance, self._catalog.nearest_first(listings)))
+            return b'{"services":%s}' % json_array(map(instance_json, listings))
+
+        require_service(self._catalog, _check_name(name))
+        return json_response(self._bodies.get(f"services/{name}{options.key('passing', 'near', 'tag')}", build))
+
+    def prometheus(self, request: HttpRequest, _rest: str) -> HttpResponse:
+        """Return the targets for `http_sd_configs`. Failing instances are among them, so that alerts fire."""
+        options = QueryOptions(request.query, {"service", "passing", "tag"})
+        name = options.text("service")
+
+        def build() -> bytes:
+            return json_array(listing.view("prometheus", _target_json) for listing in self._select(name, options))
+
+        require_service(self._catalog, _check_name(name))
+        return json_response(self._bodies.get(f"prometheus/{name}{options.key('passing', 'tag')}", build))
+
+    def events(self, request: HttpRequest, _rest: str) -> HttpStream:
+        """Begin a stream of server-sent events with a snapshot. `ChangeFeed` continues it."""
+        QueryOptions(request.query, ())
+        require_known(self._catalog)
+
+        def build() -> bytes:
+            members = json_array(member_json(host) for _, host in sorted(self._catalog.hosts.items()))
+            services = json_array(map(instance_json, self._catalog.select(None)))
+            local = to_json(self._catalog.local)
+            return _RETRY + _event(b"snapshot", b'{"node":%s,"members":%s,"services":%s}' % (local, members, services))
+
+        return HttpStream(HttpResponse(200, self._bodies.get("events", build), "text/event-stream", (NO_SNIFFING,)))
+
+    def _select(self, name: str, options: QueryOptions) -> list[Listing]:
+        has_tags = _tag_filter(options)
+        return [
+            one for one in self._catalog.select(name or None, passing=options.flag("passing")) if has_tags(one.host)
+        ]
+
+    def _with_distance(self, listing: Listing) -> bytes:
+        return to_json({**structs.asdict(listing.instance), "rtt": self._catalog.round_trip(listing.instance.node)})
+
+
+class ChangeFeed:
+    """Collects the server-sent events for changes of the catalog, while `has_readers()` is true."""
+
+    def __init__(self, catalog: Catalog, has_readers: Callable[[], bool]) -> None:
+        self._has_readers = has_readers
+        self._events: list[bytes] = []
+        catalog.on_host.append(self._on_host)
+        catalog.on_listing.append(self._on_listing)
+
+    def take(self) -> bytes:
+        """Return the events since the last call."""
+        events, self._events = self._events, []
+        return b"".join(events)
+
+    def _on_host(self, name: str, host: Host | None) -> None:
+        if not self._has_readers():
+            return
+        if host is None:
+            self._events.append(_event(b"member-removed", to_json({"name": name})))
+        else:
+            self._events.append(_event(b"member", member_json(host)))
+
+    def _on_listing(self, service: str, node: str, listing: Listing | None) -> None:
+        if not self._has_readers():
+            return
+        if listing is None:
+            self._events.append(_event(b"service-removed", to_json({"service": service, "node": node})))
+        else:
+            self._events.append(_event(b"service", instance_json(listing)))
+
+
+def member_json(host: Host) -> bytes:
+    """Return a member as `serfmp members -format=json` prints it."""
+    if not host.json:
+        member = host.member
+        low, high, current = member.versions[3:]
+        host.json = to_json(
+            {
+                "name": member.name,
+                "addr": join_host_port(host.address_text, member.port),
+                "port": member.port,
+                "tags": member.tags,
+                "status": member.status.label,
+                "protocol": {"max": high, "min": low, "version": current},
+            }
+        )
+    return host.json
+
+
+def instance_json(listing: Listing) -> bytes:
+    """Return an instance as `serfmp services -format=json` prints it."""
+    return listing.view("instance", lambda one: to_json(structs.asdict(one.instance)))
+
+
+def _target_json(listing: Listing) -> bytes:
+    instance = listing.instance
+    tags = ordinary_tags(listing.host.member.tags)
+    labels = {f"__meta_serf_tag_{re.sub('[^A-Za-z0-9_]', '_', key)}": value for key, value in tags.items()}
+    labels |= {f"__meta_serf_{field}": getattr(instance, field) for field in ("service", "node", "address", "state")}
+    return to_json({"targets": [join_host_port(instance.address, instance.port)], "labels": labels})
+
+
+def _event(kind: bytes, data: bytes) -> bytes:
+    return b"event: %s\ndata: %s\n\n" % (kind, data)
+
+
+def _check_name(name: str) -> str | None:
+    """Return the name of a service, or None for all services."""
+    if name and not is_service_name(name):
+        raise RequestError(400, f"'{visible(name)}' is not the name of a service, which has {NAME_RULE}.")
+    return name or None
+
+
+def _tag_filter(options: QueryOptions) -> Callable[[Host], bool]:
+    """Return a function that says whether a member matches all `tag` options. A missing tag counts as empty."""
+    texts = options.texts("tag")
+    if len(texts) > FILTER_LIMIT:
+        raise RequestError(400, f"The option 'tag' is given {len(texts)} times; the maximum is {FILTER_LIMIT}.")
+    matchers = []
+    for text in texts:
+        key, equals, expression = text.partition("=")
+        if not equals:
+            raise RequestError(400, f"The option 'tag' has the form tag=KEY=EXPRESSION, not tag={visible(text)}.")
+        matchers.append((key, _matcher(expression or "()")))
+    if not matchers:
+        return lambda _host: True
+    return lambda host: all(matches(host.member.tags.get(key, "")) for key, matches in matchers)
+
+
+def _matcher(expression: str) -> Callable[[str], bool]:
+    """Return a function that says whether a whole text matches. Without an expression, all do."""
+    if not expression:
+        return lambda _text: True
+    from serfmp.filters import free_unused, member_filter  # RE2 takes 2 MB, and most clients do not filter
+
+    try:
+        matches = member_filter(expression).matches
+    except UserError as error:
+        raise RequestError(400, visible(str(error))) from None
+    free_unused()
+    return cache(matches)  # many members have equal values
