@@ -17,7 +17,7 @@ from serfmp.bound import Bound
 from serfmp.io.discovery.catalog import Catalog, Readiness
 from serfmp.io.discovery.round_trips import RoundTrips
 from serfmp.model.services import invalid_tags
-from serfmp.model.values import ValueEntry
+from serfmp.model.values import VALUES_TABLE, ValueEntry
 from serfmp.process.detector_channel import DetectorChannel
 from serfmp.process.log import LimitedLog
 from serfmp.process.replica import Replica
@@ -50,7 +50,7 @@ class Discovery:
         self._catalog = Catalog(child.config.node, time.time)
         self._replica = Replica()
         self._replica.on_change.append(self._on_member)
-        self._values = TableCopy("values", ValueEntry, self._on_value)
+        self._values = TableCopy(VALUES_TABLE, ValueEntry, self._on_value)
         self._tables = [self._values] if child.config.orchestration and "http" in child.descriptors else []
         self._value_route: KeyValueRoute | None = None
         self._is_serving = False

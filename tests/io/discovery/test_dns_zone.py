@@ -1,0 +1,297 @@
+"""DNS answers as dnspython reads them."""
+
+import ipaddress
+import random
+from collections import Counter
+
+import dns.edns
+import dns.flags
+import dns.message
+import dns.name
+import dns.opcode
+import dns.rcode
+import dns.reversename
+import pytest
+
+from serfmp.io.discovery.catalog import Catalog, Readiness
+from serfmp.io.discovery.dns_zone import LOOPBACK_SIZE, NETWORK_SIZE, STREAM_SIZE, Zone
+from serfmp.model.members import Member, MemberStatus
+
+
+class Server:
+    def __init__(self, local="local", domain="serf", ttl=0, shows_tags=False):
+        self.catalog = Catalog(local, lambda: 1.0)
+        self.catalog.readiness = Readiness.READY
+        self.counters = Counter()
+        self.zone = Zone(self.catalog, self.counters, domain, ttl, shows_tags=shows_tags)
+
+    def add(self, name, address, tags=None, status=MemberStatus.ALIVE):
+        packed = ipaddress.ip_address(address).packed
+        self.catalog.update(name, Member(name, packed, 7946, tags or {}, status, (1, 5, 2, 2, 5, 5)))
+
+    def add_web(self, count):
+        for number in range(count):
+            self.add(f"web{number:03}", f"127.1.{number >> 8}.{number & 255}", {"svc.web": "80"})
+
+    def ask(self, name, kind="A", limit=NETWORK_SIZE, **options):
+        query = name if isinstance(name, dns.message.Message) else dns.message.make_query(name, kind, **options)
+        self.wire = self.zone.answer(query.to_wire(), limit)
+        answer = dns.message.from_wire(self.wire, one_rr_per_rrset=True)
+        assert query.is_response(answer)
+        return answer
+
+    def texts(self, *question, **options):
+        return list_data(self.ask(*question, **options).answer)
+
+
+def list_data(section):
+    return [records[0].to_text() for records in section]
+
+
+@pytest.fixture
+def server():
+    made = Server()
+    made.add("local", "127.0.0.1", {"svc.web": "80", "svc.db": "5432:down", "role": "a"})
+    made.add("Six", "::1", {"svc.web": "81"})
+    made.add("mapped", "::ffff:127.0.0.3", {"svc.web": "82:down"})
+    made.add("gone", "127.0.0.4", {"svc.web": "83", "svc.old": "1"}, MemberStatus.FAILED)
+    made.add("left", "127.0.0.5", {"svc.past": "84"}, MemberStatus.LEFT)
+    return made
+
+
+SRV = ["1 1 80 local.node.serf.", "1 1 81 six.node.serf."]
+
+
+@pytest.mark.parametrize(
+    ("name", "kind", "code", "records"),
+    [
+        ("web.service.serf", "A", "NOERROR", ["127.0.0.1"]),
+        ("web.service.serf", "AAAA", "NOERROR", ["::1"]),
+        ("web.service.serf", "SRV", "NOERROR", SRV),
+        ("_web._tcp.service.serf", "SRV", "NOERROR", SRV),
+        ("_web._tcp.near.serf", "SRV", "NOERROR", ["1 1 80 local.node.serf.", "2 1 81 six.node.serf."]),
+        ("mapped.node.serf", "A", "NOERROR", ["127.0.0.3"]),
+        ("3.0.0.127.in-addr.arpa", "PTR", "NOERROR", ["mapped.node.serf."]),
+        (dns.reversename.from_address("::1"), "PTR", "NOERROR", ["six.node.serf."]),
+        ("serf", "SOA", "NOERROR", ["serf. hostmaster.serf. 1 3600 600 86400 0"]),
+        *[(f"{name}serf", "A", "NOERROR", []) for name in ["", "service.", "node.", "near.", "_tcp.service."]],
+        *[(f"{name}.serf", "A", "NOERROR", []) for name in ["db.service", "old.service", "db.near", "six.node"]],
+        *[("web.service.serf", kind, "NOERROR", []) for kind in ["MX", "HTTPS", "ANY"]],
+        ("local.node.serf", "TXT", "NOERROR", []),
+        *[(f"{name}.serf", "A", "NXDOMAIN", []) for name in ["x", "past.service", "gone.node", "a.web.service"]],
+        *[(f"{name}.serf", "A", "NXDOMAIN", []) for name in ["web._tcp.service", "_web.service", r"\255.node"]],
+        *[(name, "A", "REFUSED", []) for name in [".", "example", "serf.example", "xserf", r"a\004serf"]],
+        *[(f"{name}.in-addr.arpa", "PTR", "REFUSED", []) for name in ["4.0.0.127", "01.0.0.127", "0.0.127", "a.b.c.d"]],
+        ("serf", "AXFR", "REFUSED", []),
+    ],
+)
+def test_a_name_has_its_records_and_a_negative_answer_the_soa(server, name, kind, code, records):
+    answer = server.ask(name, kind)
+    assert (dns.rcode.to_text(answer.rcode()), sorted(list_data(answer.answer))) == (code, records)
+    assert dns.flags.to_text(answer.flags) == ("QR RD" if code == "REFUSED" else "QR AA RD")
+    is_negative = code != "REFUSED" and not records
+    assert [(str(soa.name), soa.ttl, soa[0].minimum) for soa in answer.authority] == [("serf.", 0, 0)] * is_negative
+
+
+def test_domain_ttl_and_tags_can_be_configured():
+    server = Server(domain="lan.example", ttl=7, shows_tags=True)
+    server.add("a", "127.0.0.1", {"long": "x" * 300, "odd": "\udcff"})
+    answer = server.ask("a.node.lan.example", "TXT")
+    assert [(one.ttl, b"".join(one[0].strings)) for one in answer.answer] == [
+        (7, b"long=" + b"x" * 300),
+        (7, b"odd=\xff"),
+    ]
+    assert [(soa.ttl, soa[0].minimum) for soa in server.ask("b.node.lan.example").authority] == [(7, 7)]
+    assert server.ask("a.node.serf").rcode() == dns.rcode.REFUSED
+
+
+def test_addresses_rotate_and_srv_records_keep_their_order():
+    server = Server()
+    server.add_web(3)
+    server.add("twin", "127.1.0.0", {"svc.web": "81"})
+    turns = [server.texts("web.service.serf") for _ in range(3)]
+    assert [sorted(turn) for turn in turns] == [sorted(turn[0] for turn in turns)] * 3
+    assert server.texts("web.service.serf", "SRV") == server.texts("web.service.serf", "SRV")
+
+
+def test_near_gives_the_local_instance_and_then_the_nearest_one(server):
+    server.add_web(3)
+    server.catalog.set_round_trips([("web000", 0.3), ("web001", 0.0), ("web002", None)])
+    assert server.texts("web.near.serf") == ["127.0.0.1"]
+    server.add("local", "127.0.0.1", {"svc.web": "80:down"})
+    assert server.texts("web.near.serf") == ["127.1.0.1"]
+    server.catalog.set_round_trips([("web001", 0.5), ("Six", 0.4)])
+    assert server.texts("web.near.serf") == ["127.1.0.0"]
+    ranks = ["1 1 80 web000", "2 1 81 six", "3 1 80 web001", "4 1 80 web002"]
+    assert server.texts("web.near.serf", "SRV") == [f"{rank}.node.serf." for rank in ranks]
+
+
+@pytest.mark.parametrize(
+    ("limit", "payload", "size"),
+    [
+        (LOOPBACK_SIZE, None, 512),
+        (LOOPBACK_SIZE, 100, 512),
+        (NETWORK_SIZE, 900, 900),
+        (NETWORK_SIZE, 8192, 1232),
+        (LOOPBACK_SIZE, 65535, 8192),
+        (STREAM_SIZE, 512, 65535),
+    ],
+)
+def test_a_truncated_answer_is_full_and_has_the_address_of_each_target(limit, payload, size):
+    server = Server()
+    server.add_web(1000)
+    answer = server.ask("web.service.serf", "SRV", limit, payload=payload)
+    assert size - 68 < len(server.wire) <= size
+    assert answer.flags & dns.flags.TC
+    assert [one[0].target for one in answer.answer] == [one.name for one in answer.additional]
+
+
+@pytest.mark.parametrize("kind", ["A", "SRV"])
+def test_a_truncated_answer_is_a_stable_subset_that_differs_between_agents(kind):
+    first, second = Server("agent1"), Server("agent2")
+    first.add_web(200)
+    second.add_web(200)
+    subset = set(first.texts("web.service.serf", kind))
+    assert set(first.texts("web.service.serf", kind)) == subset
+    assert len(subset & set(second.texts("web.service.serf", kind))) < len(subset) / 2
+    first.add("new", "127.2.0.1", {"svc.web": "80"})
+    assert len(subset - set(first.texts("web.service.serf", kind))) <= 1
+
+
+def test_members_that_want_one_label_get_different_ones_until_the_owner_fails():
+    server = Server()
+    for name, address in (("WEB", "127.0.0.1"), ("Web", "127.0.0.2"), ("web", "127.0.0.3"), ("a b", "127.0.0.4")):
+        server.add(name, address, {"svc.web": "80"})
+        answer = server.ask("web.service.serf", "SRV")
+        assert all(server.texts(one.name) == list_data([one]) for one in answer.additional)
+    assert server.texts("web.node.serf") == ["127.0.0.3"]
+    server.add("web", "127.0.0.3", status=MemberStatus.FAILED)
+    assert server.texts("web.node.serf") == ["127.0.0.1"]
+    assert "1 1 80 web.node.serf." in server.texts("web.service.serf", "SRV")
+
+
+@pytest.mark.parametrize(
+    ("readiness", "codes"),
+    [(Readiness.JOINING, ["SERVFAIL"] * 3 + ["REFUSED"]), (Readiness.ALONE, ["NOERROR", *["SERVFAIL"] * 2, "REFUSED"])],
+)
+def test_before_the_first_join_no_name_is_denied(server, readiness, codes):
+    server.catalog.readiness = readiness
+    names = ["web.service.serf", "other.service.serf", "9.0.0.127.in-addr.arpa", "example"]
+    assert [dns.rcode.to_text(server.ask(name).rcode()) for name in names] == codes
+
+
+def test_other_versions_classes_and_opcodes_are_refused_also_for_a_kept_answer(server):
+    assert server.ask("web.service.serf", want_dnssec=True).ednsflags == dns.flags.DO
+    assert server.ask("web.service.serf", use_edns=1).rcode() == dns.rcode.BADVERS
+    assert server.ask("web.service.serf", rdclass="CH").rcode() == dns.rcode.REFUSED
+    notify = dns.message.make_query("serf", "SOA")
+    notify.set_opcode(dns.opcode.NOTIFY)
+    assert server.ask(notify).rcode() == dns.rcode.NOTIMP
+
+
+def header(questions=1, answers=0, additions=0):
+    return b"id\1\0" + bytes((0, questions, 0, answers, 0, 0, 0, additions))
+
+
+QUESTION, OPT = b"\4serf\0\0\1\0\1", b"\0\0\x29\x10\0\0\0\0\0\0\0"
+
+
+@pytest.mark.parametrize(
+    "query",
+    [
+        header(0),
+        header(),
+        header(2) + QUESTION * 2,
+        header() + QUESTION[:-1],
+        header() + QUESTION + b"\0",
+        header() + b"\xc0\x0c\0\1\0\1",
+        header() + b"\x40" + b"x" * 64 + QUESTION,
+        header() + (b"\x3f" + b"x" * 63) * 4 + QUESTION,
+        header(additions=1) + QUESTION,
+        header(additions=2) + QUESTION + OPT * 2,
+        header(additions=1) + QUESTION + b"\1x" + OPT,
+        header(answers=1) + QUESTION + OPT,
+        header(additions=1) + QUESTION + OPT[:-2] + b"\x10\0" + bytes(4096),
+    ],
+    ids=range(13),
+)
+def test_a_malformed_query_gets_formerr(server, query):
+    assert server.zone.answer(query, NETWORK_SIZE) == b"id\x81\1" + bytes(8)
+    assert server.counters == {"serfmp.dns.malformed": 1}
+
+
+def test_a_response_and_a_part_of_a_header_get_no_answer(server):
+    server.ask("serf")
+    assert [server.zone.answer(message, NETWORK_SIZE) for message in (server.wire, header()[:11], b"")] == [b""] * 3
+
+
+NAMES = ["a", "A", "b", "b.example", "B-", "", "\udcff", "x" * 63, "x" * 64, *(f"node{number}" for number in range(20))]
+ADDRESSES = ["::1", "::ffff:127.0.0.9", *(f"127.0.0.{number}" for number in range(1, 40))]
+
+
+def expect_instances(members, service):
+    """Return the addresses and ports of the passing instances, and whether the service exists."""
+    offered = [
+        (address.removeprefix("::ffff:"), tags[f"svc.{service}"], status)
+        for address, tags, status in members.values()
+        if f"svc.{service}" in tags and status in {MemberStatus.ALIVE, MemberStatus.FAILED}
+    ]
+    passing = [(host, int(port)) for host, port, status in offered if port.isdigit() and status is MemberStatus.ALIVE]
+    return passing, bool(offered)
+
+
+def make_random_query(rng, name, kind):
+    mixed = "".join(rng.choice((letter, letter.upper())) for letter in name)
+    cookie = [dns.edns.GenericOption(10, rng.randbytes(8))]
+    edns = rng.choice([{}, {"payload": rng.randrange(512, 3000), "options": cookie}])
+    return dns.message.make_query(mixed, kind, id=rng.randrange(65536), **edns)
+
+
+@pytest.mark.parametrize("seed", range(8))
+def test_answers_agree_with_the_members_after_random_changes(seed):
+    rng, server, members = random.Random(seed), Server(), {}
+    for _ in range(250):
+        node = rng.choice(NAMES)
+        if rng.random() < 0.1:
+            members.pop(node, None)
+            server.catalog.update(node, None)
+        else:
+            tags = {f"svc.{name}": rng.choice(["80", "81", "80:down"]) for name in ("web", "db") if rng.random() < 0.8}
+            members[node] = rng.choice(ADDRESSES), tags, rng.choice([*MemberStatus, *[MemberStatus.ALIVE] * 8])
+            server.add(node, *members[node])
+        service, kind = rng.choice(["web", "db", "none"]), rng.choice(["A", "AAAA", "SRV"])
+        query = make_random_query(rng, rng.choice(["{}.service.serf", "_{}._tcp.service.serf"]).format(service), kind)
+        limit = rng.choice([NETWORK_SIZE, STREAM_SIZE])
+        answer = server.ask(query, limit=limit)
+        passing, exists = expect_instances(members, service)
+        assert answer.rcode() == (dns.rcode.NOERROR if exists else dns.rcode.NXDOMAIN)
+        assert answer.question[0].name.labels == query.question[0].name.labels
+        assert (answer.edns, {one.name for one in answer.answer} - {query.question[0].name}) == (query.edns, set())
+        assert limit == STREAM_SIZE or len(server.wire) <= min(limit, max(512, query.payload))
+        if kind == "SRV":
+            targets = {one.name: one[0].address for one in answer.additional}
+            found = Counter((targets[one[0].target], one[0].port) for one in answer.answer)
+            assert len(targets) == len(answer.answer)
+            assert all(
+                server.texts(name, "AAAA" if ":" in host else "A") == [host] for name, host in list(targets.items())[:2]
+            )
+            expected = Counter(passing)
+        else:
+            found = Counter(list_data(answer.answer))
+            expected = Counter({host for host, _ in passing if (":" in host) == (kind == "AAAA")})
+        assert found < expected if answer.flags & dns.flags.TC else found == expected
+
+
+@pytest.mark.parametrize("seed", range(2))
+def test_a_damaged_query_gets_a_valid_answer_and_formerr_only_if_dnspython_objects_too(server, seed):
+    rng = random.Random(seed)
+    for _ in range(1000):
+        wire = bytearray(make_random_query(rng, "web.service.serf", "SRV").to_wire())
+        position = rng.randrange(4, len(wire))
+        wire[position : position + rng.choice([0, 1, 1, 1, 9])] = rng.randbytes(rng.choice([0, 1, 1]))
+        code = dns.message.from_wire(server.zone.answer(bytes(wire), NETWORK_SIZE)).rcode()
+        try:
+            is_valid = len(dns.message.from_wire(bytes(wire)).question) == 1 and 0xC0 not in wire[12:30]
+        except dns.exception.DNSException:
+            continue
+        assert not is_valid or code != dns.rcode.FORMERR, wire
