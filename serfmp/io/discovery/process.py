@@ -50,8 +50,9 @@ class Discovery:
         self._catalog = Catalog(child.config.node, time.time)
         self._replica = Replica()
         self._replica.on_change.append(self._on_member)
+        self._replica.on_table.append(self._start)
         self._values = TableCopy(VALUES_TABLE, ValueEntry, self._on_value)
-        self._tables = [self._values] if child.config.orchestration and "http" in child.descriptors else []
+        tables = [self._values] if child.config.orchestration and "http" in child.descriptors else []
         self._value_route: KeyValueRoute | None = None
         self._is_serving = False
         self._merge_timer: Timer | None = None
@@ -61,10 +62,9 @@ class Discovery:
             events=(),
             on_event=lambda _event: None,
             on_frame=self._replica.update,
-            tables=self._tables,
+            tables=tables,
         )
         RoundTrips(child.loop, detector, self._catalog)
-        child.loop.before_wait.append(self._start_when_complete)
 
     def _on_member(self, name: str, member: Member | None) -> None:
         known = self._catalog.hosts.get(name)
@@ -86,8 +86,9 @@ class Discovery:
     def _become_ready(self) -> None:
         self._catalog.readiness = Readiness.READY
 
-    def _start_when_complete(self) -> None:
-        if self._is_serving or not self._replica.complete or not all(table.complete for table in self._tables):
+    def _start(self) -> None:
+        """Begin to serve. The members have arrived, and the values before them."""
+        if self._is_serving:
             return
         self._is_serving = True
         child, config = self._child, self._child.config
