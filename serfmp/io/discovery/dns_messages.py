@@ -136,6 +136,11 @@ def encode_label(label: str) -> bytes:
     return bytes((len(label),)) + label.encode("ascii")
 
 
+def encode_pointer(position: int) -> bytes:
+    """Return a pointer to the name at a position of the message, or nothing beyond the first 16 KiB."""
+    return (_POINTER << 8 | position).to_bytes(2) if position < 0x4000 else b""
+
+
 def split_label(name: bytes) -> tuple[str, bytes]:
     """Return the first label of a name, and the rest. Bytes outside ASCII give a text that no valid label equals."""
     end = name[0] + 1

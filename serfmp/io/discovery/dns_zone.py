@@ -38,6 +38,8 @@ _ADDRESS_TYPES: Final = {4: dns.A, 16: dns.AAAA}
 _SERVICE_TYPES: Final = frozenset({dns.A, dns.AAAA, dns.SRV})
 _SRV: Final = struct.Struct(">HHH")
 """Priority, weight and port."""
+_TARGET_OFFSET: Final = len(dns.encode_record(ASKED_NAME, dns.SRV, 0, b"")) + _SRV.size
+"""Position of the target's name in an SRV record. RFC 2782 forbids to compress it."""
 _SOA_NUMBERS: Final = struct.Struct(">5I")
 """Serial, refresh, retry, expire, and the TTL of negative answers. Only the last one has a use without transfers."""
 _OPT: Final = {flag: dns.encode_opt(NETWORK_SIZE, flag) for flag in (0, dns.DNSSEC_OK)}
@@ -131,7 +133,7 @@ class Zone:
         return HEADER.pack(question.id, flags, 1, 0, bool(soa), bool(opt)) + question.section + soa + opt
 
     def _soa(self, name: bytes) -> bytes:
-        domain = (0xC000 | dns.HEADER_SIZE + len(name) - len(self._domain)).to_bytes(2)  # points into the question
+        domain = dns.encode_pointer(dns.HEADER_SIZE + len(name) - len(self._domain))  # in the question
         data = domain + dns.encode_label("hostmaster") + domain + _SOA_NUMBERS.pack(1, 3600, 600, 86400, self._ttl)
         return dns.encode_record(domain, dns.SOA, self._ttl, data)
 
@@ -181,7 +183,7 @@ class Zone:
         records = self._kept.get((name, kind))
         if records is None:
             is_near = parent == self._near
-            records = self._service_records(label, kind, is_near=is_near)
+            records = self._service_records(name, label, kind, is_near=is_near)
             if records.count:
                 self._kept[name, kind] = records
                 self._kept_keys.setdefault((label, is_near), []).append((name, kind))
@@ -209,7 +211,7 @@ class Zone:
             )
         return _NO_RECORDS
 
-    def _service_records(self, service: str, kind: int, *, is_near: bool) -> RecordSet:
+    def _service_records(self, name: bytes, service: str, kind: int, *, is_near: bool) -> RecordSet:
         passing = self._catalog.select(service, passing=True)
         listings = self._catalog.nearest_first(passing) if is_near else sorted(passing, key=attrgetter("order"))
         if kind == dns.SRV:
@@ -217,7 +219,7 @@ class Zone:
                 answers = [self._srv_record(one, min(rank, 0xFFFF)) for rank, one in enumerate(listings, 1)]
             else:
                 answers = [one.view("srv", self._srv_record) for one in listings]
-            return RecordSet(answers, [one.view("target", self._target_record) for one in listings])
+            return RecordSet(answers, self._target_records(name, answers, listings))
         # Several agents can have one address, and a record must not be repeated.
         hosts = {one.host.address: one.host for one in listings if _ADDRESS_TYPES[len(one.host.address)] == kind}
         chosen = list(hosts.values())[: 1 if is_near else None]
@@ -226,8 +228,17 @@ class Zone:
     def _address_record(self, name: bytes, host: Host) -> bytes:
         return dns.encode_record(name, _ADDRESS_TYPES[len(host.address)], self._ttl, host.address)
 
-    def _target_record(self, listing: Listing) -> bytes:
-        return self._address_record(self._name_of(listing.host), listing.host)
+    def _target_records(self, asked: bytes, answers: list[bytes], listings: list[Listing]) -> list[bytes]:
+        """Return the address of each SRV record's target. Its name points to that target, as far as pointers reach."""
+
+        def without_name(listing: Listing) -> bytes:
+            return self._address_record(b"", listing.host)
+
+        starts = accumulate(map(len, answers), initial=dns.HEADER_SIZE + len(asked) + 4 + _TARGET_OFFSET)
+        return [
+            (dns.encode_pointer(start) or answer[_TARGET_OFFSET:]) + listing.view("address", without_name)
+            for start, answer, listing in zip(starts, answers, listings, strict=False)
+        ]
 
     def _srv_record(self, listing: Listing, priority: int = 1) -> bytes:
         data = _SRV.pack(priority, 1, listing.instance.port) + self._name_of(listing.host)

@@ -139,9 +139,9 @@ def test_near_gives_the_local_instance_and_then_the_nearest_one(server):
 )
 def test_a_truncated_answer_is_full_and_has_the_address_of_each_target(limit, payload, size):
     server = Server()
-    server.add_web(1000)
+    server.add_web(1200)
     answer = server.ask("web.service.serf", "SRV", limit, payload=payload)
-    assert size - 68 < len(server.wire) <= size
+    assert size - 70 < len(server.wire) <= size
     assert answer.flags & dns.flags.TC
     assert [one[0].target for one in answer.answer] == [one.name for one in answer.additional]
 
