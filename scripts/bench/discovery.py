@@ -163,7 +163,8 @@ def _consul(bench: Bench, program: str) -> Iterator[Server]:
         register(1, "many", is_up=is_up)
 
     flags = "-dev", "-bind=127.0.0.1", "-domain=serf", "-log-level=err", "-hcl=disable_update_check=true"
-    with running([program, "agent", *flags], bench.directory) as process:
+    limits = f"-hcl=limits {{ http_max_conns_per_client = {2 * WAITING_CLIENTS} }}"
+    with running([program, "agent", *flags, limits], bench.directory) as process:
         eventually(lambda: register(0, "few"), DEADLINE_S, "Consul has a leader", ignoring=(OSError,))
         if not all(register(number, service) for service, size in SIZES.items() for number in range(size)):
             raise RuntimeError("Consul has refused an instance")
