@@ -97,7 +97,9 @@ def test_coredns_as_a_forwarder(follows):
 
 def test_haproxy_with_a_server_template(follows):
     # Without retries and checks, only DNS keeps requests from the killed server.
-    front = f"defaults\n mode http\n retries 0\n timeout connect 5s\nfrontend all\n bind {FRONT}\n default_backend web\n"
+    front = (
+        f"defaults\n mode http\n retries 0\n timeout connect 5s\nfrontend all\n bind {FRONT}\n default_backend web\n"
+    )
     follows(ask_proxy, installed("haproxy"), "-db", "-f", "haproxy.cfg", haproxy_cfg=front + PAGE["haproxy"])
 
 

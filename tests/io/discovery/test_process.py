@@ -43,7 +43,12 @@ def pair(tmp_path_factory):
 def peer(pair):
     directory, agent = pair
     agent.client().tags(TAGS, list(agent.members()["web1"].tags.keys() - TAGS.keys()))
-    eventually(lambda: directory.get("/members?name=web1").json()["members"][0]["tags"] == TAGS, DEADLINE_S, "the tags", ignoring=(AssertionError,))
+    eventually(
+        lambda: directory.get("/members?name=web1").json()["members"][0]["tags"] == TAGS,
+        DEADLINE_S,
+        "the tags",
+        ignoring=(AssertionError,),
+    )
     return agent
 
 
@@ -256,7 +261,9 @@ def test_retained_values_can_be_read_and_awaited(directory, api):
         assert (missing, entry["Value"], entry["ModifyIndex"]) == (None, b"\xff<", int(index))
         client.set_value("app/c", b"")
         client.set_value("other", b"x")
-        prefix_index, entries = eventually(lambda: api.kv.get("other")[1] and api.kv.get("app/", recurse=True), 60, "all")
+        prefix_index, entries = eventually(
+            lambda: api.kv.get("other")[1] and api.kv.get("app/", recurse=True), 60, "all"
+        )
         assert [(one["Key"], one["Value"]) for one in entries] == [("app/a/b", b"\xff<"), ("app/c", None)]
         assert api.kv.get("app/", keys=True, separator="/")[1] == ["app/a/", "app/c"]
         assert api.kv.get("app/a/b")[0] == index
@@ -273,7 +280,8 @@ def test_a_tcp_client_may_send_several_queries_at_once_and_replaces_an_idle_one(
     address = directory.dns.host, directory.dns.port
     with contextlib.ExitStack() as stack:
         idle, *_, client = [
-            stack.enter_context(socket.create_connection(address, DEADLINE_S)) for _ in range(dns_server.CLIENT_LIMIT + 1)
+            stack.enter_context(socket.create_connection(address, DEADLINE_S))
+            for _ in range(dns_server.CLIENT_LIMIT + 1)
         ]
         queries = [dns.message.make_query(f"{name}.service.serf", "SRV").to_wire() for name in ("web", "db")]
         client.sendall(b"".join(len(query).to_bytes(2) + query for query in (*queries, queries[0][:-1])) + b"\0\1x")
