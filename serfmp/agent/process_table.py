@@ -22,7 +22,7 @@ from serfmp.agent.roles import ROLES, Descriptors, Role
 from serfmp.agent.watchdog import CHECK_INTERVAL, CHECK_OFFSET, OWN_LATENESS, Watchdog
 from serfmp.errors import UserError
 from serfmp.model.requests import HandlersRequest
-from serfmp.process import frames, heartbeat, table
+from serfmp.process import frame_codec, frames, heartbeat, table
 from serfmp.process.child import EXIT_DO_NOT_RESTART
 from serfmp.process.orphans import end_orphans, reap_orphans
 from serfmp.process.resources import describe_shortage
@@ -380,7 +380,7 @@ def _prepare_forks(roles: list[Role]) -> None:
     """
     for role in roles:
         importlib.import_module(role.module)
-    frames.prepare_decoding()
+    frame_codec.prepare_decoding()
     pin_code()
     trim_heap()
     gc.freeze()

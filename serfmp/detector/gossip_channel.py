@@ -18,7 +18,7 @@ import zmq
 from msgspec import structs
 
 from serfmp.bound import Bound
-from serfmp.process import frames, loop
+from serfmp.process import frame_codec, frames, loop
 from serfmp.process.endpoints import PACKET_HWM, make_socket
 from serfmp.process.log import LimitedLog
 from serfmp.wire.errors import WireError
@@ -46,9 +46,9 @@ UNACKNOWLEDGED_FRAMES: Final = 16
 """Number of unacknowledged frames that causes an acknowledgement at once. They fill half of gossip's 8 MiB at most."""
 
 
-def receive_frame(packets: ZmqSocket, part: bytes) -> tuple[frames.Envelope, frames.Frame]:
+def receive_frame(packets: ZmqSocket, part: bytes) -> tuple[frame_codec.Envelope, frames.Frame]:
     """Decode a message of the gossip process, of which `part` is the first part."""
-    envelope, frame = frames.open_sealed(part)
+    envelope, frame = frame_codec.open_sealed(part)
     if isinstance(frame, (frames.StreamArrived, frames.StreamResult)) and packets.socket.getsockopt(zmq.RCVMORE):
         # `DetectorFeed` sends a long message as a part of its own.
         frame = structs.replace(frame, message=packets.receive_part_uncopied())
@@ -77,7 +77,7 @@ class GossipChannel:
         """Sequence number of gossip's last frame that was handled."""
         self._last_acknowledged = 0
         self._must_acknowledge = False
-        self._rest: tuple[frames.Envelope, Iterator[tuple[frames.Packet, bytes]]] | None = None
+        self._rest: tuple[frame_codec.Envelope, Iterator[tuple[frames.Packet, bytes]]] | None = None
         """The `PacketBatch` in progress: its envelope, and its remaining messages, each with its packet."""
         self._fence_token = child.generation << 40
         self._fence_sent_at: float | None = None
@@ -142,7 +142,7 @@ class GossipChannel:
             self._waiting.popleft()
 
     def _try_to_send(self, frame: frames.Frame) -> bool:
-        return self._network.send(frames.seal(frames.encode(frame), self._child.generation, self._generation))
+        return self._network.send(frame_codec.seal(frame_codec.encode(frame), self._child.generation, self._generation))
 
     # --- input --------------------------------------------------------------------------------------------------------
 

@@ -49,7 +49,7 @@ from serfmp.bound import Bound
 from serfmp.detector.guarded_request import pass_request
 from serfmp.model.events import Event, HandlersChanged, MemberEvent, QueryReceived
 from serfmp.model.owned_tags import ORCHESTRATION_QUERIES
-from serfmp.process import frames
+from serfmp.process import frame_codec, frames
 from serfmp.process.endpoints import CHANNEL_HWM, make_socket
 
 if TYPE_CHECKING:
@@ -184,7 +184,7 @@ class Hub:
         """Send monitoring data to the consumer that wants it. Return False if it cannot receive it now."""
         for consumer in self._consumers.values():
             if consumer.wants.wants_reports and consumer.live and consumer.snapshot is None:
-                return self._try_to_send(consumer, frames.encode(report))
+                return self._try_to_send(consumer, frame_codec.encode(report))
         return False
 
     # --- sending ------------------------------------------------------------------------------------------------------
@@ -243,7 +243,7 @@ class Hub:
     def _send(self, consumer: _Consumer, unsent: list[frames.Frame]) -> bool:
         """Send frames in as few messages as possible. If that fails, keep the answers among them, and return False."""
         sent = 0
-        for count, body in frames.batch([frames.encode(frame) for frame in unsent]):
+        for count, body in frame_codec.batch([frame_codec.encode(frame) for frame in unsent]):
             if not self._try_to_send(consumer, body):
                 consumer.live, consumer.snapshot = False, None
                 consumer.after_events[:0] = unsent[sent:]
@@ -255,7 +255,9 @@ class Hub:
         return True
 
     def _try_to_send(self, consumer: _Consumer, body: bytes) -> bool:
-        return self._socket.send(consumer.name.encode(), frames.seal(body, self._child.generation, consumer.generation))
+        return self._socket.send(
+            consumer.name.encode(), frame_codec.seal(body, self._child.generation, consumer.generation)
+        )
 
     def _retry(self) -> None:
         self._retry_planned = False
@@ -291,11 +293,11 @@ class Hub:
     # --- receiving ----------------------------------------------------------------------------------------------------
 
     def _receive(self, identity: bytes) -> None:
-        envelope, received = frames.open_sealed(self._socket.receive_part())
+        envelope, received = frame_codec.open_sealed(self._socket.receive_part())
         if envelope.receiver != self._child.generation:
             return
         name = identity.decode()
-        for frame in frames.unbatch(received):
+        for frame in frame_codec.unbatch(received):
             consumer = self._consumers.get(name)
             if isinstance(frame, frames.Subscribe):
                 after = self._core.subscribe(name, frame.after)

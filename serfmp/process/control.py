@@ -9,7 +9,7 @@ import struct
 from typing import TYPE_CHECKING, Annotated, Final
 
 from serfmp.bound import Bound
-from serfmp.process import frames
+from serfmp.process import frame_codec, frames
 from serfmp.process.loop import READ, WRITE
 
 if TYPE_CHECKING:
@@ -59,7 +59,7 @@ class ControlSocket:
         """Send a frame as soon as the socket has room for it. Does nothing after the end of the other side."""
         if self._closed:
             return
-        body = frames.encode(frame)
+        body = frame_codec.encode(frame)
         self._outgoing += _LENGTH.pack(len(body)) + body
         self.flush()
 
@@ -123,19 +123,19 @@ class ControlSocket:
                 break
             body = bytes(self._incoming[_LENGTH.size : end])
             del self._incoming[:end]
-            self._on_frame(frames.decode(body))
+            self._on_frame(frame_codec.decode(body))
 
 
 def send_blocking(sock: socket.socket, frame: frames.Frame) -> None:
     """Send a frame before the event loop runs. Raise OSError."""
-    body = frames.encode(frame)
+    body = frame_codec.encode(frame)
     sock.sendall(_LENGTH.pack(len(body)) + body)
 
 
 def receive_blocking(sock: socket.socket) -> frames.Frame:
     """Read a frame before the event loop runs. Raise EOFError if the other side has ended."""
     (length,) = _LENGTH.unpack(_read(sock, _LENGTH.size))
-    return frames.decode(_read(sock, length))
+    return frame_codec.decode(_read(sock, length))
 
 
 def _read(sock: socket.socket, size: int) -> bytes:

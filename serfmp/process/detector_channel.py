@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 import zmq
 
 from serfmp.bound import Bound
-from serfmp.process import frames
+from serfmp.process import frame_codec, frames
 from serfmp.process.endpoints import CHANNEL_HWM, make_socket
 
 if TYPE_CHECKING:
@@ -177,14 +177,14 @@ class DetectorChannel:
         """Send a frame at the end of the iteration, together with the others of the iteration."""
         if not self._outgoing:
             self._loop.call_before_wait(self._flush)
-        self._outgoing.append(frames.encode(frame))
+        self._outgoing.append(frame_codec.encode(frame))
 
     def _flush(self) -> None:
         if not self._outgoing or self._is_blocked or self._socket is None:
             return
         sent = 0
-        for count, body in frames.batch(self._outgoing):
-            if not self._socket.send(frames.seal(body, self._child.generation, self._generation)):
+        for count, body in frame_codec.batch(self._outgoing):
+            if not self._socket.send(frame_codec.seal(body, self._child.generation, self._generation)):
                 self._is_blocked = True
                 self._socket.when_writable(self._unblock)
                 break
@@ -196,9 +196,9 @@ class DetectorChannel:
         self._flush()
 
     def _on_message(self, message: bytes) -> None:
-        envelope, frame = frames.open_sealed(message)
+        envelope, frame = frame_codec.open_sealed(message)
         if envelope.sender == self._generation and envelope.receiver == self._child.generation:
-            for received in frames.unbatch(frame):
+            for received in frame_codec.unbatch(frame):
                 self._receive(received)
 
     def _receive(self, frame: frames.Frame) -> None:

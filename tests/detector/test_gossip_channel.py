@@ -8,7 +8,7 @@ import pytest
 import zmq
 
 from serfmp.config.settings import AgentConfig
-from serfmp.process import frames, loop, table
+from serfmp.process import frame_codec, frames, loop, table
 from serfmp.process.endpoints import Endpoints, make_socket
 from serfmp.wire.messages import Ack, Alive, Message, Ping, decode_packet_message, encode
 from tests.harness.role import Role
@@ -44,7 +44,7 @@ class GossipProcess:
     def send(self, frame: Any) -> None:
         """Send a frame."""
         self.sequence += 1
-        self._push.send(frames.seal(frames.encode(frame), 1, 1, self.sequence))
+        self._push.send(frame_codec.seal(frame_codec.encode(frame), 1, 1, self.sequence))
 
     def send_messages(self, *messages: Message) -> None:
         """Send a frame with a packet for each message."""
@@ -54,7 +54,7 @@ class GossipProcess:
     def frames(self, kind: type) -> list[Any]:
         """Return the frames of a type that the detector has sent so far."""
         while self._pull.poll(0):
-            self.received.append(frames.open_sealed(self._pull.recv())[1])
+            self.received.append(frame_codec.open_sealed(self._pull.recv())[1])
         return [frame for frame in self.received if isinstance(frame, kind)]
 
     def acks(self) -> list[int]:

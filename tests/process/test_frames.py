@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import types
 import typing
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from enum import Enum
 from typing import Any
 
@@ -16,7 +16,7 @@ from serfmp.errors import InternalError
 from serfmp.model import plain
 from serfmp.model.questions import ReloadConfig, Reloaded
 from serfmp.model.requests import Request
-from serfmp.process import frames
+from serfmp.process import frame_codec, frames
 from serfmp.process.packing import pack
 
 text = st.text(st.characters(codec="utf-8"), max_size=8) | st.just("n\udcff")
@@ -40,8 +40,8 @@ def values_of(kind):
         return st.one_of(*map(values_of, arguments))
     if origin is tuple and arguments[-1] is not ...:
         return st.tuples(*map(values_of, arguments))
-    if origin in {list, tuple}:
-        return st.lists(values_of(arguments[0]), max_size=2).map(origin)
+    if origin in {list, tuple, Sequence}:
+        return st.lists(values_of(arguments[0]), max_size=2).map(tuple if origin is tuple else list)
     if origin in {dict, Mapping}:
         return st.dictionaries(*map(values_of, arguments), max_size=2)
     if issubclass(kind, Enum):
@@ -55,36 +55,36 @@ def values_of(kind):
 @given(data=st.data())
 def test_a_frame_arrives_with_the_types_of_its_fields(cls, data) -> None:
     frame = data.draw(values_of(cls))
-    assert repr(frames.decode(frames.encode(frame))) == repr(frame)
+    assert repr(frame_codec.decode(frame_codec.encode(frame))) == repr(frame)
 
 
 @pytest.mark.parametrize("cls", frames.GossipFrame.__subclasses__(), ids=lambda cls: cls.__name__)
 def test_a_frame_of_gossip_arrives_unchanged(cls) -> None:
     frame = cls(*([f"{name}\udcff", b"\xff"] for name in cls.__struct_fields__))
-    assert frames.decode(frames.encode(frame)) == frame
+    assert frame_codec.decode(frame_codec.encode(frame)) == frame
 
 
 def test_whole_numbers_in_a_report_stay_whole() -> None:
-    assert repr(frames.decode(frames.encode(frames.Report("rpc", {}, {"a": 3}, {}, []))).gauges) == "{'a': 3}"
+    assert repr(frame_codec.decode(frame_codec.encode(frames.Report("rpc", {}, {"a": 3}, {}, []))).gauges) == "{'a': 3}"
 
 
 @given(st.integers(0, 2**32 - 1), st.integers(0, 2**32 - 1), st.integers(0, 2**64 - 1))
 def test_the_envelope_contains_generations_and_sequence(sender: int, receiver: int, sequence: int) -> None:
-    message = frames.seal(frames.encode(frames.Fence(7)), sender, receiver, sequence)
-    assert frames.open_sealed(message) == (frames.Envelope(sender, receiver, sequence), frames.Fence(7))
+    message = frame_codec.seal(frame_codec.encode(frames.Fence(7)), sender, receiver, sequence)
+    assert frame_codec.open_sealed(message) == (frame_codec.Envelope(sender, receiver, sequence), frames.Fence(7))
 
 
 @pytest.mark.parametrize("body", [b"", b"\xc1", pack([999]), pack([2, "more", "fields"])[:-1], pack(7), pack([0, 1])])
 def test_invalid_bytes_raise_an_internal_error(body: bytes) -> None:
     with pytest.raises(InternalError, match="cannot be decoded"):
-        frames.open_sealed(frames.seal(body, 1, 1))
+        frame_codec.open_sealed(frame_codec.seal(body, 1, 1))
 
 
 @given(values_of(Request))
 def test_requests_to_the_core_survive_the_bus(request_: Request) -> None:
-    assert plain.from_plain(frames.decode(frames.encode(frames.Request(1, "", request_))).body) == request_
+    assert plain.from_plain(frame_codec.decode(frame_codec.encode(frames.Request(1, "", request_))).body) == request_
 
 
 def test_an_answer_arrives_with_the_type_that_its_question_declares() -> None:
-    response = frames.decode(frames.encode(frames.Response(1, Reloaded(True, ["x"]), "")))
+    response = frame_codec.decode(frame_codec.encode(frames.Response(1, Reloaded(True, ["x"]), "")))
     assert ReloadConfig().read_answer(response.value).lines == ["x"]

@@ -1,7 +1,7 @@
 """The copy of a named table."""
 
 from serfmp.model.owned_tags import Drain
-from serfmp.process import frames
+from serfmp.process import frame_codec, frames
 from serfmp.process.table_copy import TableCopy
 
 A, B, C = (Drain(owner, "", 1.0) for owner in "abc")
@@ -18,6 +18,6 @@ def test_a_snapshot_replaces_the_rows_when_it_is_complete_and_reports_only_diffe
         (False, False, {"a": None, "x": None}, {"d": C}),
     ]
     for first, last, rows, expected in steps:
-        copy.update(frames.decode(frames.encode(frames.TableRows("t", first, last, rows))))
+        copy.update(frame_codec.decode(frame_codec.encode(frames.TableRows("t", first, last, rows))))
         assert copy.rows == expected
     assert changes == [("a", A), ("b", B), ("b", None), ("d", C), ("a", None)]

@@ -16,7 +16,7 @@ from collections import deque
 from typing import TYPE_CHECKING, Annotated, Final
 
 from serfmp.bound import Bound
-from serfmp.process import frames
+from serfmp.process import frame_codec, frames
 from serfmp.process.log import BATCH_CHARACTERS, BATCH_LINES, level_number
 from serfmp.process.loop import WRITE
 
@@ -128,7 +128,7 @@ class LogFeed:
         while self._queue and not self._blocked:
             lines = self._take_batch()
             try:
-                self._writer.send(frames.encode(frames.LogLines(lines)))
+                self._writer.send(frame_codec.encode(frames.LogLines(lines)))
             except BlockingIOError:
                 self._queue.extendleft(reversed(lines))
                 self._blocked = True

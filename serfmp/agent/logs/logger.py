@@ -23,7 +23,7 @@ from serfmp.agent.logs.syslog import SyslogConnection
 from serfmp.bound import Bound
 from serfmp.errors import UserError, system_error_text
 from serfmp.paths import containing_directory, open_file
-from serfmp.process import frames
+from serfmp.process import frame_codec, frames
 from serfmp.process.background import BackgroundThread
 from serfmp.process.frames import LogLine
 from serfmp.process.log import line_format, received_messages
@@ -196,7 +196,7 @@ class Logger:
 
     def _read(self) -> None:
         for message in received_messages(self._loop, self._feed):
-            for line in frames.decode_log_lines(message):
+            for line in frame_codec.decode_log_lines(message):
                 for writer in self._writers:
                     writer.add(line)
         for writer in self._writers:

@@ -21,7 +21,7 @@ from msgspec import structs
 
 from serfmp.bound import Bound
 from serfmp.plurals import counted
-from serfmp.process import frames
+from serfmp.process import frame_codec, frames
 from serfmp.process.child import Child
 from serfmp.process.endpoints import PACKET_HWM, make_socket
 from serfmp.process.loop import ZmqSocket
@@ -109,7 +109,7 @@ class DetectorFeed:
                 message = frame.message
                 frame = structs.replace(frame, message=b"")
         self._sequence += 1
-        body = frames.encode(frame)
+        body = frame_codec.encode(frame)
         self._bytes += len(body)
         self.message_bytes += len(message)
         self._waiting.append(_Entry(self._sequence, body, message, len(message), is_of_stream))
@@ -127,7 +127,7 @@ class DetectorFeed:
             return
         while self._waiting:
             sequence, body, message, *_ = self._waiting[0]
-            sealed = frames.seal(body, self._child.generation, self._generation, sequence)
+            sealed = frame_codec.seal(body, self._child.generation, self._generation, sequence)
             if not self._socket.send(*((sealed, message) if message else (sealed,))):
                 self._socket.when_writable(self._flush)
                 return

@@ -23,7 +23,7 @@ from serfmp.io.gossip.refusals import PERIOD, AllowedSources, RefusalLog
 from serfmp.io.gossip.resolver import resolve
 from serfmp.io.gossip.streams import Streams
 from serfmp.io.gossip.udp_socket import Received, UdpSocket
-from serfmp.process import frames
+from serfmp.process import frame_codec, frames
 from serfmp.process.background import BackgroundThread
 from serfmp.process.child import Child
 from serfmp.process.endpoints import PACKET_HWM, make_socket
@@ -280,7 +280,7 @@ class GossipProcess:
         self._streams.repeat_unanswered()
 
     def _on_message(self, message: bytes) -> None:
-        envelope, frame = frames.open_sealed(message)
+        envelope, frame = frame_codec.open_sealed(message)
         if envelope.receiver == self._child.generation:
             self._handle(frame)
         else:

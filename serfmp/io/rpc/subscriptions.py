@@ -15,7 +15,7 @@ from serfmp.bound import Bound
 from serfmp.io.rpc.encoding import encode_header
 from serfmp.model.handler_specs import Pattern, parse_pattern
 from serfmp.model.rpc_commands import LOG_RECORD
-from serfmp.process import frames
+from serfmp.process import frame_codec, frames
 from serfmp.process.frames import LogLine
 from serfmp.process.log import RING_LINES, format_line, level_number, received_messages
 from serfmp.process.packing import pack
@@ -210,7 +210,7 @@ class LogReceiver:
 
     def _receive(self) -> None:
         for message in received_messages(self._loop, self._socket):
-            for line in frames.decode_log_lines(message):
+            for line in frame_codec.decode_log_lines(message):
                 if line.number > self._last:
                     self._add_with_gap(line)
 

@@ -10,7 +10,7 @@ import pytest
 
 from serfmp.agent.logs.log_feed import INTERVAL, QUEUE_LIMIT, LogFeed
 from serfmp.agent.logs.log_hub import LogHub
-from serfmp.process import frames
+from serfmp.process import frame_codec, frames
 from serfmp.process.log import LINE_BYTES, RING_LINES, ChildLog, decode_lines
 from serfmp.process.loop import Loop
 
@@ -43,7 +43,7 @@ def read(feed: LogFeed, loop: Loop) -> list[frames.LogLine]:
                 return found
             loop.run_once()
         else:
-            found += frames.decode_log_lines(message)
+            found += frame_codec.decode_log_lines(message)
 
 
 def test_the_feed_queues_a_limited_number_of_lines_for_a_reader_that_does_not_read(loop: Loop, feed: LogFeed) -> None:

@@ -16,7 +16,7 @@ from serfmp.agent.sockets import bind_gossip
 from serfmp.config.settings import AgentConfig
 from serfmp.detector.gossip_channel import receive_frame
 from serfmp.io.gossip.process import COMPRESSED_PER_SECOND, RECENT_BYTES, RecentMessages
-from serfmp.process import frames
+from serfmp.process import frame_codec, frames
 from serfmp.process.endpoints import Endpoints, make_socket
 from serfmp.process.loop import ZmqSocket
 from serfmp.wire.crypto import Keyring
@@ -82,7 +82,7 @@ class Gossip(Role):
         """Send a frame as the detector, when gossip is connected."""
         network = self.network
         assert network is not None
-        message = frames.seal(frames.encode(frame), self.detector, self.process.generation)
+        message = frame_codec.seal(frame_codec.encode(frame), self.detector, self.process.generation)
         self.until(lambda: network.send(message), "gossip takes the frame")
 
     def of(self, kind: type) -> list[Any]:

@@ -19,7 +19,7 @@ from serfmp.client.protocol import BaseClient
 from serfmp.errors import InternalError
 from serfmp.io.rpc.request_reader import RequestReader
 from serfmp.io.rpc.tls_handshakes import encode_plain_answer
-from serfmp.process import frames, packing
+from serfmp.process import frame_codec, packing
 from serfmp.wire import msgpack_raw
 from serfmp.wire.errors import WireError
 
@@ -46,7 +46,7 @@ def read_answer(data: bytes) -> Any:
         (read_answer, ProtocolError),
         (bus_monitor._unpack, ProtocolError),
         (packing.unpack, ValueError),
-        (frames.decode, InternalError),
+        (frame_codec.decode, InternalError),
         (msgpack_raw.read_value, WireError),
     ],
 )

@@ -1,0 +1,98 @@
+"""Turns frames into bytes and back.
+
+A frame becomes the MessagePack array `[kind, field, …]`, where the kind is its index among all frames. On the bus, each
+message is an `Envelope` and a frame.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Iterator, Sequence
+from typing import Final
+
+import msgpack
+from msgspec import Struct, ValidationError, convert, structs
+from msgspec.msgpack import Decoder
+
+from serfmp.errors import InternalError
+from serfmp.process.frames import FORMAT, Frame, FrameBatch, GossipFrame, LogLine, LogLines
+from serfmp.process.packing import pack, unpack
+
+BATCH_SIZE: Final = 256 * 1024
+"""Size in bytes from which on a `FrameBatch` is complete."""
+
+_HEADER: Final = struct.Struct(">BIIQ")
+
+
+class Envelope(Struct, frozen=True):
+    """Where a message comes from, and for whom it is. The receiver drops what was meant for an earlier generation."""
+
+    sender: int
+    """Generation of the sender."""
+    receiver: int
+    """Generation of the process that the message is for."""
+    sequence: int
+    """Number of the message between gossip and detector; otherwise 0."""
+
+
+_FRAMES: Final = (*Frame.__subclasses__(), *GossipFrame.__subclasses__())
+_KINDS: Final = {frame: kind for kind, frame in enumerate(_FRAMES)}
+
+
+def encode(frame: Frame) -> bytes:
+    """Return a frame as bytes."""
+    return pack((_KINDS[type(frame)], *structs.astuple(frame)))
+
+
+def decode(body: bytes) -> Frame:
+    """Return the frame in these bytes. Raise `InternalError` for bytes that no process of this release sends."""
+    try:
+        kind, *fields = unpack(body)
+        cls = _FRAMES[kind]
+        frame: Frame = cls(*fields) if cls.__base__ is GossipFrame else convert(fields, cls, builtin_types=(bytes,))
+        return frame
+    except (ValueError, TypeError, IndexError, ValidationError, msgpack.exceptions.UnpackException) as error:
+        raise InternalError(f"a frame of {len(body)} bytes on the bus cannot be decoded: {error}") from error
+
+
+def decode_log_lines(body: bytes) -> list[LogLine]:
+    """Return the lines of a message of a log feed."""
+    frame = decode(body)
+    return frame.rows if isinstance(frame, LogLines) else []
+
+
+def prepare_decoding() -> None:
+    """Let msgspec analyze the frames, which it otherwise does at their first use. Forked processes share the result."""
+    for frame in Frame.__subclasses__():
+        Decoder(frame)
+
+
+def batch(bodies: Sequence[bytes]) -> Iterator[tuple[int, bytes]]:
+    """Combine encoded frames. Yield each batch with the number of frames in it; a single frame stays as it is."""
+    start = size = 0
+    for end, body in enumerate(bodies, 1):
+        size += len(body)
+        if size >= BATCH_SIZE or end == len(bodies):
+            count = end - start
+            yield count, body if count == 1 else encode(FrameBatch(list(bodies[start:end])))
+            start, size = end, 0
+
+
+def unbatch(frame: Frame) -> list[Frame]:
+    """Return the frames of a `FrameBatch`, or a list of the frame itself."""
+    return [decode(body) for body in frame.frames] if type(frame) is FrameBatch else [frame]
+
+
+def seal(body: bytes, sender: int, receiver: int, sequence: int = 0) -> bytes:
+    """Return the message with this envelope and encoded frame."""
+    return _HEADER.pack(FORMAT, sender, receiver, sequence) + body
+
+
+def open_sealed(message: bytes) -> tuple[Envelope, Frame]:
+    """Return the envelope and the frame of a message. Raise `InternalError`."""
+    if len(message) < _HEADER.size:
+        raise InternalError(f"a message of {len(message)} bytes on the bus has no header")
+    version, sender, receiver, sequence = _HEADER.unpack_from(message)
+    if version != FORMAT:
+        raise InternalError(f"a message on the bus has format {version}, this process speaks {FORMAT}")
+    return Envelope(sender, receiver, sequence), decode(message[_HEADER.size :])
