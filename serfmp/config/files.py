@@ -284,7 +284,9 @@ def _converted(key: str, value: Json, errors: list[str]) -> Json:
         return {name: _expect(f"{key}[{name}]", str, item, errors) for name, item in value.items()}
     if kind in {Texts, Handlers}:
         if not isinstance(value, list):
-            errors.append(f"'{key}': source data must be an array or slice, got {_go_type(value)}")
+            is_object = kind == Handlers and isinstance(value, dict)
+            advice = f"; write a list: [[{key}]] in TOML, [{{...}}] in JSON" if is_object else ""
+            errors.append(f"'{key}': source data must be an array or slice, got {_go_type(value)}{advice}")
             return []
         if kind == Handlers:
             return ["" if item is None else item for item in value]

@@ -77,6 +77,9 @@ def test_services_of_files_and_flags_are_combined_and_a_mistake_has_its_line(tmp
     file.write_text(file.read_text() + '[[services]]\nname = "db"\nprot = 1\n')
     with pytest.raises(UserError, match=r"services\[1\]\.prot: unknown key \(did you mean port\?\).*\(line 4\)"):
         build([str(file)])
+    file.write_text('[services]\nname = "web"\n')
+    with pytest.raises(UserError, match=r"write a list: \[\[services\]\] in TOML"):
+        build([str(file)])
 
 
 @pytest.mark.parametrize(
