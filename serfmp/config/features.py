@@ -44,11 +44,19 @@ def build_features(config: AgentConfig) -> dict[str, Body]:
         raise SettingError("dns_ttl", f"Invalid dns ttl: {config.dns_ttl:g}s. It must be whole seconds")
     return {
         "services": services,
-        "dns_addr": config.dns_addr and join_host_port(*addresses.parse_address("dns_addr", config.dns_addr, DNS_PORT)),
+        "dns_addr": config.dns_addr and join_host_port(*_host_and_port("dns_addr", config.dns_addr, DNS_PORT)),
         "dns_domain": _domain(config.dns_domain),
         "http_addr": config.http_addr and _http_address(config),
         "state_dir": _state_dir(config),
     }
+
+
+def _host_and_port(key: str, text: str, default_port: int) -> tuple[str, int]:
+    # The resolver would take a port without a host for an IPv4 address.
+    if text.isdecimal() or "/" in text:
+        name = key.removesuffix("_addr")
+        raise SettingError(key, f"Invalid {name} address: {text}; write host:port, such as 127.0.0.1:{default_port}")
+    return addresses.parse_address(key, text, default_port)
 
 
 def _domain(text: str) -> str:
@@ -69,9 +77,7 @@ def _http_address(config: AgentConfig) -> str:
         if not path.startswith("/"):
             raise SettingError("http_addr", f"Invalid http address: {text}: the path of a unix socket must be absolute")
         return f"unix:/{path.lstrip('/')}"
-    if "://" in text:
-        raise SettingError("http_addr", f"Invalid http address: {text} is a URL; write host:port or unix:PATH")
-    host, port = addresses.parse_address("http_addr", text, HTTP_PORT)
+    host, port = _host_and_port("http_addr", text, HTTP_PORT)
     if not config.rpc_auth and not ipaddress.ip_address(host).is_loopback:
         raise SettingError(
             "http_addr",
@@ -91,7 +97,7 @@ def _state_dir(config: AgentConfig) -> str:
         if name != node:
             name += f"-{short_digest(node.encode(errors='surrogateescape'))}"
         path = f"{_state_base()}/serfmp/nodes/{name}"
-    return path and str(Path(path).absolute())
+    return path and str(Path(os.path.expanduser(path)).absolute())  # noqa: PTH111  see `_state_base`
 
 
 def _state_base() -> str:

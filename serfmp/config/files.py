@@ -205,7 +205,7 @@ def decode(
             if key not in _MAY_HAVE_NUL and _has_nul(value):
                 raise UserError("it contains a NUL byte (\\u0000)")
             if SETTINGS[key].type is float:
-                values[key] = _duration(str(value))
+                values[key] = _duration(str(value or ""))
             elif SETTINGS[key].type == Handlers and isinstance(value, list):
                 parse_entries(key, value)
         except UserError as error:
@@ -291,6 +291,9 @@ def _converted(key: str, value: Json, errors: list[str]) -> Json:
         if kind == Handlers:
             return ["" if item is None else item for item in value]
         return [_expect(f"{key}[{number}]", str, item, errors) for number, item in enumerate(value)]
+    if kind is float and type(value) in {int, float} and not SETTINGS[key].in_serf:
+        errors.append(f"'{key}' is a duration, which needs a unit and quotation marks, as in \"{value}s\"")
+        return None
     return _expect(key, str if kind is float else kind, value, errors)
 
 

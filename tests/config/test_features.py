@@ -2,6 +2,7 @@
 
 import base64
 import os
+from pathlib import Path
 
 import pytest
 
@@ -30,7 +31,8 @@ def build(paths=(), **flags):
         ({"http_addr": "unix:///run/x"}, "http_addr", "unix:/run/x"),
         ({"http_addr": ":80", "rpc_auth": "t"}, "http_addr", "0.0.0.0:80"),
         ({**LOCAL, "bind": "0.0.0.0", "encrypt_key": KEY}, "orchestration", True),
-        ({"state_dir": "here/"}, "state_dir", os.path.abspath("here")),  # noqa: PTH100
+        ({"state_dir": "~/x"}, "state_dir", str(Path.home() / "x")),
+        ({"state_dir": "here/"}, "state_dir", str(Path.cwd() / "here")),
     ],
 )
 def test_a_value_is_brought_into_one_form(given, field, value):
@@ -49,7 +51,8 @@ def test_a_value_is_brought_into_one_form(given, field, value):
         ({"dns_ttl": 0.5}, "It must be whole seconds"),
         ({"dns_ttl": 86401.0}, "Invalid dns ttl: 86401s"),
         ({"http_addr": ":8500"}, "other hosts can reach :8500 .* set 'rpc_auth'"),
-        ({"http_addr": "http://127.0.0.1:8500"}, "is a URL"),
+        ({"http_addr": "http://127.0.0.1:8500"}, "write host:port, such as 127.0.0.1:8500"),
+        ({"dns_addr": "8600"}, "Invalid dns address: 8600; write host:port"),
         ({"http_addr": "unix:x.sock"}, "must be absolute"),
         ({**LOCAL, "bind": "0.0.0.0", "advertise": "127.0.0.1"}, "orchestration needs encrypted gossip"),
         ({**LOCAL, "tags": {"serfmp": "0"}}, "the agent sets the tag serfmp itself"),
@@ -105,3 +108,9 @@ def test_each_node_name_has_a_default_directory_of_its_own(monkeypatch):
     names = ["a/b", "a_b", "a b", "..", ".", "../x", "x" * 100, "x" * 101]
     found = {os.path.normpath(build(**{**LOCAL, "state_dir": "", "node_name": name}).state_dir) for name in names}
     assert [path.rpartition("/")[0] for path in found] == ["/state/serfmp/nodes"] * len(names)
+
+
+def test_a_duration_without_a_unit_is_explained(tmp_path):
+    (tmp_path / "a.toml").write_text("dns_ttl = 5")
+    with pytest.raises(UserError, match=r'needs a unit and quotation marks, as in "5s"$'):
+        build([str(tmp_path / "a.toml")])
