@@ -18,20 +18,21 @@ from collections import Counter
 from collections.abc import Sequence
 from itertools import accumulate
 from operator import add, attrgetter
-from typing import Final
+from typing import Annotated, Final
 
+from serfmp.bound import Bound
 from serfmp.io.discovery import dns_messages as dns
 from serfmp.io.discovery.catalog import Catalog, Host, Listing, Readiness
 from serfmp.io.discovery.dns_messages import ASKED_NAME, AUTHORITATIVE, ECHOED, HEADER, RESPONSE, DnsQuestion
 
-NETWORK_SIZE: Final = 1232
-"""Maximum bytes of a UDP answer to another host. A longer one may be split into fragments, which networks lose."""
+NETWORK_SIZE: Final[Annotated[int, Bound("the answer is truncated", "serfmp.dns.truncated")]] = 1232
+"""Maximum bytes of a DNS answer over UDP to another host. Networks lose the fragments of longer ones."""
 
-LOOPBACK_SIZE: Final = 8192
-"""Maximum bytes of a UDP answer to a client on loopback."""
+LOOPBACK_SIZE: Final[Annotated[int, Bound("the answer is truncated", "serfmp.dns.truncated")]] = 8192
+"""Maximum bytes of a DNS answer over UDP to a client on loopback."""
 
-STREAM_SIZE: Final = 65535
-"""Maximum bytes of an answer over TCP."""
+STREAM_SIZE: Final[Annotated[int, Bound("the answer is truncated", "serfmp.dns.truncated")]] = 65535
+"""Maximum bytes of a DNS answer over TCP."""
 
 _ADDRESS_TYPES: Final = {4: dns.A, 16: dns.AAAA}
 """Types of records by the length of their address."""

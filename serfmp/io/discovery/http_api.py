@@ -33,11 +33,11 @@ CLIENT_LIMIT: Final[
 ] = 512
 """Maximum number of connections to `http_addr`."""
 
-FIRST_BYTES_TIME: Final = 10.0
-"""Seconds within which the first request of a connection must begin."""
+FIRST_BYTES_TIME: Final[Annotated[float, Bound("the connection is closed")]] = 10.0
+"""Maximum seconds until the first request of a connection to `http_addr` begins."""
 
-IDLE_TIME: Final = 120.0
-"""Seconds within which a further request must begin. Go's clients close an idle connection after 90."""
+IDLE_TIME: Final[Annotated[float, Bound("the connection is closed")]] = 120.0
+"""Maximum seconds between two requests of a connection to `http_addr`. Go's clients keep it for 90."""
 
 KEEP_ALIVE_PERIOD: Final = 15.0
 """Seconds between comments in streams of events, by which proxies and both ends notice a lost connection."""

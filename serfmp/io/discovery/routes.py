@@ -9,10 +9,11 @@ from __future__ import annotations
 import re
 from collections.abc import Callable
 from functools import cache
-from typing import Final
+from typing import Annotated, Final
 
 from msgspec import structs
 
+from serfmp.bound import Bound
 from serfmp.errors import UserError
 from serfmp.escaping import visible
 from serfmp.io.discovery.answers import (
@@ -31,8 +32,8 @@ from serfmp.io.http_messages import HttpRequest, HttpResponse, HttpStream
 from serfmp.model.services import NAME_RULE, is_service_name, ordinary_tags
 from serfmp.wire.address import join_host_port
 
-FILTER_LIMIT: Final = 8
-"""Maximum number of `tag` options in a request. Each takes time for every member."""
+FILTER_LIMIT: Final[Annotated[int, Bound("the answer is 400")]] = 8
+"""Maximum number of `tag` options in an HTTP request. Each takes time for every member."""
 
 KEEP_ALIVE: Final = b":\n\n"
 """A comment in a stream of server-sent events."""
