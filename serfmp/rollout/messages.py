@@ -1,0 +1,299 @@
+"""The plan of a rollout, and the messages between its driver and the nodes (docs/protocol/rollouts.md).
+
+A request is the payload of a query named `QUERY`, and a `Reply` is its response. Both are MessagePack arrays. Readers
+ignore further items at the end, so a later version can add fields. Every request can be repeated.
+
+A *tagged* node has `orchestration`, and keeps its own record. Other nodes, such as Serf agents, are *untagged*: a
+tagged node, the *keeper*, stores a *mark* for each of them.
+"""
+
+from __future__ import annotations
+
+import zlib
+from enum import IntEnum, StrEnum
+from typing import Annotated, Final, TypeVar
+
+import msgpack
+import msgspec
+from msgspec import Meta
+
+from serfmp.bound import Bound
+from serfmp.errors import RemoteError
+
+QUERY: Final = "_serfmp_run"
+TAG: Final = "serfmp"
+"""The tag of agents with `orchestration`. Requests have a filter for it, so other agents only pass them on."""
+
+ID_PATTERN: Final = r"\A[0-9a-f]{8}\Z"
+
+NAME_LIMIT: Final = 64
+"""Maximum bytes of the name of a rollout's query."""
+
+PAYLOAD_LIMIT: Final[Annotated[int, Bound("the rollout is refused", process="command")]] = 512
+"""Maximum bytes of the payload of a rollout."""
+
+TARGETS_LIMIT: Final[Annotated[int, Bound("the rollout is refused", process="command")]] = 4096
+"""Maximum number of nodes in a rollout."""
+
+UNTAGGED_LIMIT: Final[Annotated[int, Bound("the rollout is refused", process="command")]] = 256
+"""Maximum number of nodes without `orchestration` in a rollout. All their marks must fit into one response."""
+
+PART_SIZE: Final = 600
+"""Bytes of a compressed plan in one query. A query has 1024 bytes, with the names of its sender and its filters."""
+
+PARTS_LIMIT: Final[Annotated[int, Bound("the rollout is refused", process="command")]] = 64
+"""Maximum number of queries that carry the plan of a rollout."""
+
+PLAN_LIMIT: Final = 1024 * 1024
+"""Maximum bytes of a plan after decompression."""
+
+OUTPUT_LIMIT: Final[Annotated[int, Bound("the beginning is dropped", process="worker")]] = 32 * 1024
+"""Maximum bytes of output that a node keeps of its run in a rollout."""
+
+DETAIL_LIMIT: Final = 160
+"""Maximum bytes of `NodeStatus.detail`."""
+
+SECONDS_LIMIT: Final = 7 * 24 * 3600.0
+"""Longest timeout, drain and gate."""
+
+HOLD: Final = 2.0
+"""Seconds for which a node delays its response to `StartRun`, unless the run ends earlier."""
+
+QUERY_TIME: Final = 4.0
+"""Timeout of a request in seconds."""
+
+MARK_GRACE: Final = 10.0
+"""Seconds beyond the timeout or the gate for which a keeper waits for the next mark of an untagged node."""
+
+RolloutId = Annotated[str, Meta(pattern=ID_PATTERN)]
+Seconds = Annotated[float, Meta(ge=0, le=SECONDS_LIMIT)]
+Epoch = Annotated[float, Meta(ge=0, le=1e11)]
+Count = Annotated[int, Meta(ge=0, le=TARGETS_LIMIT)]
+
+T = TypeVar("T")
+
+
+class RunState(StrEnum):
+    """The state of one node in one rollout."""
+
+    WAITING = "waiting"
+    STARTING = "starting"
+    """The driver has asked the node to start, and has no response yet. Only in reports."""
+    DRAINING = "draining"
+    RUNNING = "running"
+    CHECKING = "checking"
+    """The handler has ended, and the node waits for its health checks or its reboot."""
+    OK = "ok"
+    FAILED = "failed"
+    UNHEALTHY = "unhealthy"
+    INTERRUPTED = "interrupted"
+    """The worker, the agent or the host ended during the run."""
+    UNKNOWN = "unknown"
+    """The node does not respond. It may have run, or still run."""
+    SKIPPED = "skipped"
+    """The node has not run, and was left out or has ended the rollout. Only in reports."""
+
+
+ACTIVE: Final = frozenset({RunState.DRAINING, RunState.RUNNING, RunState.CHECKING})
+FAILURES: Final = frozenset({RunState.FAILED, RunState.UNHEALTHY, RunState.INTERRUPTED, RunState.UNKNOWN})
+FINISHED: Final = FAILURES | {RunState.OK}
+
+
+class RolloutTask(msgspec.Struct, frozen=True, array_like=True):
+    """What each node of a rollout does. Times are in seconds."""
+
+    id: RolloutId
+    name: Annotated[str, Meta(min_length=1, max_length=NAME_LIMIT)]
+    """The node runs its handler for `query:NAME`."""
+    payload: Annotated[bytes, Meta(max_length=PAYLOAD_LIMIT)]
+    timeout: Seconds
+    drain: Seconds
+    """Time between the drain and the run; 0: no drain."""
+    gate: Seconds
+    """Time in which the checks must pass after the run; 0: no health gate."""
+    reboot: bool
+    created: Epoch
+    """Seconds since the epoch, on the clock of the first driver."""
+    origin: str
+    """The node through whose agent the rollout was created."""
+    size: Count
+    """Number of targets."""
+
+
+class RolloutPlan(msgspec.Struct, frozen=True, array_like=True):
+    """A rollout. Every target stores all of it, so that any host can resume it."""
+
+    task: RolloutTask
+    targets: Annotated[tuple[str, ...], Meta(min_length=1, max_length=TARGETS_LIMIT)]
+    """Names, in the order of their starts."""
+    untagged: Annotated[tuple[str, ...], Meta(max_length=UNTAGGED_LIMIT)]
+    keeper: str
+    """Empty if there are no untagged targets, or no tagged members."""
+    parallel: Annotated[int, Meta(ge=1)]
+    canary: Count
+    max_failures: Count
+    nodes: tuple[str, ...] = ()
+    """The expressions that selected the targets by name. They and `tags` only serve to list later members."""
+    tags: dict[str, str] = {}
+    left_out: tuple[str, ...] = ()
+    """Matching members that the operator excluded."""
+
+    @property
+    def participants(self) -> tuple[str, ...]:
+        """The nodes that store the plan: the tagged targets and the keeper."""
+        untagged = {*self.untagged, self.keeper}
+        return (*filter(None, [self.keeper]), *(name for name in self.targets if name not in untagged))
+
+
+class NodeStatus(msgspec.Struct, frozen=True, array_like=True):
+    """How far one node is."""
+
+    state: RunState = RunState.WAITING
+    version: int = 0
+    """Grows with each change, because responses may overtake each other."""
+    code: int | None = None
+    """Exit code of the handler, if it is known."""
+    started: Epoch = 0.0
+    """Seconds since the epoch; 0 before the start."""
+    seconds: Epoch = 0.0
+    """Time from the start to the end, or to the response."""
+    detail: Annotated[str, Meta(max_length=DETAIL_LIMIT)] = ""
+    """Why the node has failed, and the last line of its output."""
+
+
+class Mark(msgspec.Struct, frozen=True, array_like=True):
+    """The status of an untagged target."""
+
+    position: Count
+    """Index in `RolloutPlan.targets`."""
+    token: int
+    """The random number of the driver that may send the query to this target."""
+    status: NodeStatus
+
+
+class Detail(IntEnum):
+    """What `ShowRun` asks for, besides the node's status."""
+
+    NONE = 0
+    MARKS = 1
+    PLAN = 2
+    OUTPUT = 3
+
+
+class ClaimRun(msgspec.Struct, frozen=True, array_like=True, tag="claim"):
+    """A part of a compressed plan. A participant that has all parts stores the plan, and holds the handler's name."""
+
+    id: RolloutId
+    part: Annotated[int, Meta(ge=0, lt=PARTS_LIMIT)]
+    parts: Annotated[int, Meta(ge=1, le=PARTS_LIMIT)]
+    data: Annotated[bytes, Meta(max_length=PART_SIZE)]
+
+
+class StartRun(msgspec.Struct, frozen=True, array_like=True, tag="start"):
+    """Run the handler, unless the node has started for this ID. The response comes at the end, or after `HOLD`."""
+
+    id: RolloutId
+
+
+class ShowRun(msgspec.Struct, frozen=True, array_like=True, tag="show"):
+    """Respond with the status of a rollout."""
+
+    id: RolloutId
+    detail: Detail = Detail.NONE
+
+
+class ListRuns(msgspec.Struct, frozen=True, array_like=True, tag="list"):
+    """Respond with an entry for each rollout that the node remembers."""
+
+
+class EndRun(msgspec.Struct, frozen=True, array_like=True, tag="end"):
+    """Start nothing more for this ID, and free the handler's name once the run is over."""
+
+    id: RolloutId
+
+
+class MarkRun(msgspec.Struct, frozen=True, array_like=True, tag="mark"):
+    """Store a mark, unless another token has the target. The response has the stored mark."""
+
+    id: RolloutId
+    mark: Mark
+
+
+RunRequest = ClaimRun | StartRun | ShowRun | ListRuns | EndRun | MarkRun
+
+
+class RunEntry(msgspec.Struct, frozen=True, array_like=True):
+    """A rollout in the response to `ListRuns`."""
+
+    task: RolloutTask
+    counts: dict[RunState, int]
+    """Number of targets by state: the node itself, and those whose marks it keeps."""
+    is_ended: bool
+
+
+class Reply(msgspec.Struct, frozen=True, array_like=True):
+    """The response to any request. It shows only what the node has on its disk."""
+
+    error: str = ""
+    """Why the node refuses the request, as a phrase that follows its name."""
+    has_plan: bool = False
+    is_ended: bool = False
+    status: NodeStatus | None = None
+    """None unless the node is a target."""
+    marks: tuple[Mark, ...] = ()
+    data: bytes = b""
+    """The compressed plan or the output, if the request asks for it."""
+    entries: tuple[RunEntry, ...] = ()
+
+
+class _Envelope(msgspec.Struct, array_like=True):
+    request: RunRequest
+
+
+def encode(value: msgspec.Struct) -> bytes:
+    """Return the bytes of a message or a record. Its texts may hold bytes that are not UTF-8, as names of nodes do."""
+    data: bytes = msgpack.packb(msgspec.to_builtins(value, builtin_types=(bytes,)), unicode_errors="surrogateescape")
+    return data
+
+
+def decode(data: bytes, kind: type[T]) -> T:
+    """Return the value that `encode` has encoded. Raise `RemoteError`."""
+    try:
+        return msgspec.convert(msgpack.unpackb(data, unicode_errors="surrogateescape"), kind, builtin_types=(bytes,))
+    except (ValueError, msgspec.ValidationError, msgpack.UnpackException) as error:
+        raise RemoteError(f"invalid message of a rollout: {error}") from None
+
+
+def decode_request(data: bytes) -> RunRequest:
+    """Return the request in the payload of a query. Raise `RemoteError`."""
+    return decode(b"\x91" + data, _Envelope).request  # an array of one item, because `decode` takes no union
+
+
+def pack_plan(plan: RolloutPlan) -> bytes:
+    """Return the compressed plan."""
+    return zlib.compress(encode(plan), 9)
+
+
+def unpack_plan(data: bytes) -> RolloutPlan:
+    """Return the plan that `pack_plan` has compressed. Raise `RemoteError`."""
+    reader = zlib.decompressobj()
+    try:
+        content = reader.decompress(data, PLAN_LIMIT)
+    except zlib.error as error:
+        raise RemoteError(f"invalid plan of a rollout: {error}") from None
+    if not reader.eof:
+        raise RemoteError("invalid plan of a rollout: it is incomplete or too large")
+    return decode(content, RolloutPlan)
+
+
+def claims(rollout: str, packed: bytes) -> list[ClaimRun]:
+    """Return the requests that carry a compressed plan."""
+    starts = range(0, len(packed), PART_SIZE)
+    return [ClaimRun(rollout, part, len(starts), packed[at : at + PART_SIZE]) for part, at in enumerate(starts)]
+
+
+def describe_end(reason: str, output: bytes = b"") -> str:
+    """Return `NodeStatus.detail` for a run: why it has failed, if it has, and the last line of its output."""
+    line = output.rstrip().rpartition(b"\n")[2].strip()
+    text = b": ".join(filter(None, [reason.encode(errors="replace"), line])).decode(errors="replace").encode()
+    return text.decode() if len(text) <= DETAIL_LIMIT else text[: DETAIL_LIMIT - 3].decode(errors="ignore") + "…"

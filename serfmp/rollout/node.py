@@ -1,0 +1,272 @@
+"""A tagged node in rollouts: answers the requests of drivers, as a target and as the keeper of untagged targets.
+
+Three rules make any number of drivers safe, without a leader:
+
+- A claim holds the handler's name for one ID. Two rollouts of the same name with a common target cannot both get all
+  their claims.
+- A node starts once for an ID, and never after the ID has ended (`serfmp.rollout.runs`). It also remembers the end of
+  an ID that it does not know, because the claim may still be on its way.
+- The first token that marks an untagged target has it. Only that driver sends the target its query. If the driver's
+  marks stop, the keeper waits for the timeout and then stores `unknown`.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterable
+from typing import Annotated, Final
+
+from msgspec.structs import replace
+
+from serfmp.bound import Bound
+from serfmp.errors import RemoteError, UserError
+from serfmp.rollout.messages import (
+    ACTIVE,
+    FINISHED,
+    HOLD,
+    MARK_GRACE,
+    UNTAGGED_LIMIT,
+    ClaimRun,
+    Detail,
+    EndRun,
+    ListRuns,
+    Mark,
+    MarkRun,
+    NodeStatus,
+    Reply,
+    RolloutPlan,
+    RolloutTask,
+    RunEntry,
+    RunRequest,
+    RunState,
+    ShowRun,
+    StartRun,
+    unpack_plan,
+)
+from serfmp.rollout.records import RecordDisk, RunRecord, RunRecords
+from serfmp.rollout.runs import SAVE_RETRY, OwnRuns, RunHost
+
+PARTIAL_PLANS: Final[
+    Annotated[int, Bound("the oldest is dropped; its driver repeats it", memory="it * 40 * 1024", process="worker")]
+] = 8
+"""Maximum number of plans of rollouts of which only some parts have arrived."""
+
+HELD_LIMIT: Final[Annotated[int, Bound("the node responds at once", process="worker")]] = 256
+"""Maximum number of requests of rollouts whose responses wait for the end of a run."""
+
+LOST: Final = "has lost its record of this rollout, and may have run"
+
+Respond = Callable[[Reply], None]
+
+
+class RolloutNode:
+    """The rollouts of one node, beginning with the `stored` records."""
+
+    def __init__(self, host: RunHost, disk: RecordDisk, stored: Iterable[RunRecord]) -> None:
+        self._host = host
+        self.records = RunRecords(disk, stored)
+        self.runs = OwnRuns(host, self.records, self._release)
+        self._parts: dict[str, dict[int, bytes]] = {}
+        self._held: dict[Respond, str] = {}
+        """The `StartRun` requests without a response, with their IDs."""
+        self._watched: dict[tuple[str, int], float] = {}
+        """Time at which an untagged target becomes `unknown`, by ID and position."""
+        self.runs.recover()
+        for record in self.records.stored.values():
+            for mark in record.marks:
+                self._watch(record, mark)
+
+    def handle(self, request: RunRequest, respond: Respond) -> None:
+        """Carry out a request. `respond` is called at most once. Raise `RemoteError` for an invalid plan."""
+        match request:
+            case ClaimRun():
+                self._on_claim(request, respond)
+            case StartRun(rollout):
+                self._on_start(rollout, respond)
+            case ShowRun(rollout, detail):
+                respond(self._reply(rollout, detail=detail))
+            case ListRuns():
+                records = self.records.stored.values()
+                respond(Reply(entries=tuple(_entry(record, record.task) for record in records if record.task)))
+            case EndRun(rollout):
+                self.records.change(
+                    rollout, self._end, lambda error: respond(self._reply(rollout, error, Detail.MARKS))
+                )
+            case MarkRun(rollout, mark):
+                self._on_mark(rollout, mark, respond)
+
+    def _reply(self, rollout: str, error: str = "", detail: Detail = Detail.NONE) -> Reply:
+        record = self.records.get(rollout)
+        status = record.status
+        if status is not None and status.state in ACTIVE:
+            status = replace(status, seconds=max(0.0, self._host.wall_time() - status.started))
+        return Reply(
+            error or (LOST if record.is_lost and not record.is_ended else ""),
+            record.task is not None,
+            record.is_ended,
+            status,
+            record.marks if detail is Detail.MARKS else (),
+            {Detail.PLAN: record.plan, Detail.OUTPUT: record.output}.get(detail, b""),
+        )
+
+    def _end(self, record: RunRecord) -> RunRecord:
+        return replace(record, is_ended=True)
+
+    # --- claims -------------------------------------------------------------------------------------------------------
+
+    def _on_claim(self, claim: ClaimRun, respond: Respond) -> None:
+        if claim.id in self.records.stored:
+            if claim.part == claim.parts - 1:
+                respond(self._reply(claim.id))
+            return
+        packed = self._assemble(claim)
+        if packed is None:
+            return
+        plan = unpack_plan(packed)
+        if plan.task.id != claim.id:
+            raise RemoteError(f"invalid plan of a rollout: it has the ID {plan.task.id}, not {claim.id}")
+        if self._host.name in plan.participants:
+            self.records.change(
+                claim.id,
+                lambda record: self._claim(record, plan, packed),
+                lambda error: respond(self._reply(claim.id, error)),
+            )
+
+    def _assemble(self, claim: ClaimRun) -> bytes | None:
+        """Keep a part of a plan. Return the plan if it is complete."""
+        parts = self._parts.pop(claim.id, {})
+        parts[claim.part] = claim.data
+        if all(number in parts for number in range(claim.parts)):
+            return b"".join(parts[number] for number in range(claim.parts))
+        if len(self._parts) >= PARTIAL_PLANS:
+            del self._parts[next(iter(self._parts))]
+        self._parts[claim.id] = parts
+        return None
+
+    def _claim(self, record: RunRecord, plan: RolloutPlan, packed: bytes) -> RunRecord:
+        if record.id in self.records.stored:
+            return record
+        is_target = self._host.name in plan.targets
+        if is_target:
+            self._host.check_handler(plan.task.name)
+            if plan.task.reboot and not self._host.boot:
+                raise UserError("cannot detect a reboot, because its system has no boot ID")
+            self._require_free(plan.task.name)
+        return replace(record, task=plan.task, plan=packed, status=NodeStatus() if is_target else None)
+
+    def _require_free(self, name: str) -> None:
+        for other in self.records.stored.values():
+            if other.is_open and other.status is not None and other.task is not None and other.task.name == name:
+                if other.is_ended:
+                    raise UserError(f"still runs '{name}' for rollout {other.id}; wait until that has ended")
+                raise UserError(
+                    f"holds '{name}' for rollout {other.id}; "
+                    f"finish that with 'serfmp rollout -resume {other.id}', or give it up with '-abort {other.id}'"
+                )
+
+    # --- the own run --------------------------------------------------------------------------------------------------
+
+    def _on_start(self, rollout: str, respond: Respond) -> None:
+        record = self.records.get(rollout)
+        if record.task is None or record.status is None:
+            respond(self._reply(rollout, "" if record.is_ended else LOST))
+            return
+
+        def on_started(error: str) -> None:
+            if error or self.records.get(rollout).state not in ACTIVE:
+                self._release(rollout, error)
+
+        self._held[respond] = rollout
+        if len(self._held) > HELD_LIMIT:
+            self._respond_to_held(respond)
+        else:
+            self._host.call_later(HOLD, lambda: self._respond_to_held(respond))
+        self.runs.start(record.task, on_started)
+
+    def _release(self, rollout: str, error: str = "") -> None:
+        for respond in [respond for respond, held in self._held.items() if held == rollout]:
+            self._respond_to_held(respond, error)
+
+    def _respond_to_held(self, respond: Respond, error: str = "") -> None:
+        if (rollout := self._held.pop(respond, None)) is not None:
+            respond(self._reply(rollout, error))
+
+    # --- marks --------------------------------------------------------------------------------------------------------
+
+    def _on_mark(self, rollout: str, mark: Mark, respond: Respond) -> None:
+        def change(record: RunRecord) -> RunRecord:
+            if record.task is None:
+                raise UserError(LOST)
+            old = _find_mark(record, mark.position)
+            if old is None and len(record.marks) >= UNTAGGED_LIMIT:
+                raise UserError(f"keeps {UNTAGGED_LIMIT} marks already")
+            return _with_mark(record, mark) if self._accepts(record, old, mark) else record
+
+        def on_saved(error: str) -> None:
+            record = self.records.get(rollout)
+            stored = _find_mark(record, mark.position)
+            if stored is not None and stored.token == mark.token:
+                # Also for a repeated mark: its driver sends the query only when a response has reached it.
+                self._watch(record, stored)
+            respond(replace(self._reply(rollout, error), marks=(stored,) if stored else ()))
+
+        self.records.change(rollout, change, on_saved)
+
+    def _accepts(self, record: RunRecord, old: Mark | None, new: Mark) -> bool:
+        """Return whether a mark replaces the stored one. With `waiting`, a driver gives up a target before its query."""
+        state = new.status.state
+        if old is None or (old.status.state is RunState.WAITING and old.token != new.token):
+            return state is RunState.WAITING or (state is RunState.RUNNING and not record.is_ended)
+        if old.token != new.token:
+            return False
+        match old.status.state:
+            case RunState.RUNNING:
+                return state is not RunState.RUNNING
+            case RunState.CHECKING | RunState.UNKNOWN:
+                return state in FINISHED and state is not old.status.state
+        return False
+
+    def _watch(self, record: RunRecord, mark: Mark) -> None:
+        if record.task is None or mark.status.state not in ACTIVE:
+            return
+        key = record.id, mark.position
+        seconds = (record.task.timeout if mark.status.state is RunState.RUNNING else record.task.gate) + MARK_GRACE
+        is_new = key not in self._watched
+        self._watched[key] = self._host.now() + seconds
+        if is_new:
+            self._expire(*key)
+
+    def _expire(self, rollout: str, position: int) -> None:
+        """Store `unknown` for an active mark whose time is over. Otherwise look again later."""
+
+        def change(record: RunRecord) -> RunRecord:
+            mark = _find_mark(record, position)
+            if mark is None or mark.status.state not in ACTIVE or self._host.now() < self._watched[rollout, position]:
+                return record
+            detail = "the command that started it did not report its end"
+            return _with_mark(record, replace(mark, status=replace(mark.status, state=RunState.UNKNOWN, detail=detail)))
+
+        def on_saved(_error: str) -> None:
+            mark = _find_mark(self.records.get(rollout), position)
+            if mark is None or mark.status.state not in ACTIVE:
+                del self._watched[rollout, position]
+            else:
+                self._host.call_later(SAVE_RETRY, lambda: self._expire(rollout, position))
+
+        self.records.change(rollout, change, on_saved)
+
+
+def _find_mark(record: RunRecord, position: int) -> Mark | None:
+    return next((mark for mark in record.marks if mark.position == position), None)
+
+
+def _with_mark(record: RunRecord, mark: Mark) -> RunRecord:
+    old = _find_mark(record, mark.position)
+    status = replace(mark.status, version=old.status.version + 1 if old else 1)
+    others = [other for other in record.marks if other is not old]
+    return replace(record, marks=(*others, replace(mark, status=status)))
+
+
+def _entry(record: RunRecord, task: RolloutTask) -> RunEntry:
+    statuses = [record.status, *(mark.status for mark in record.marks)]
+    return RunEntry(task, dict(Counter(status.state for status in statuses if status)), record.is_ended)

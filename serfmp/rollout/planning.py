@@ -1,0 +1,194 @@
+"""Makes the plan of a new rollout from the operator's options and the members of the cluster."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Protocol, TypeVar
+
+from serfmp.errors import UserError, suggestion
+from serfmp.filters import Filter, FilterError
+from serfmp.rollout.messages import (
+    NAME_LIMIT,
+    PART_SIZE,
+    PARTS_LIMIT,
+    PAYLOAD_LIMIT,
+    PLAN_LIMIT,
+    SECONDS_LIMIT,
+    TAG,
+    TARGETS_LIMIT,
+    UNTAGGED_LIMIT,
+    RolloutPlan,
+    RolloutTask,
+    encode,
+    pack_plan,
+)
+from serfmp.rollout.procedures import names
+
+
+class Candidate(Protocol):
+    """A member of the cluster."""
+
+    @property
+    def name(self) -> str:
+        """Its name."""
+
+    @property
+    def status(self) -> str:
+        """One of alive, leaving, left and failed."""
+
+    @property
+    def tags(self) -> Mapping[str, str]:
+        """Its tags."""
+
+
+M = TypeVar("M", bound=Candidate)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RolloutOptions:
+    """The options of a new rollout, as the flags of `serfmp rollout`. Times are in seconds."""
+
+    nodes: Sequence[str] = ()
+    """RE2 expressions, one of which must match the whole name."""
+    tags: Mapping[str, str] = field(default_factory=dict)
+    """RE2 expressions by tag, each of which must match the whole value."""
+    skip: Collection[str] = ()
+    parallel: int | str = 1
+    """A number of nodes, or a share such as `25%`. So are `canary` and `max_failures`."""
+    canary: int | str = 0
+    max_failures: int | str = 0
+    timeout: float = 600.0
+    drain: float = 0.0
+    gate: float = 120.0
+    reboot: bool = False
+
+
+def make_plan(
+    rollout: str,
+    name: str,
+    payload: bytes,
+    options: RolloutOptions,
+    members: Sequence[Candidate],
+    origin: str,
+    created: float,
+) -> RolloutPlan:
+    """Return the plan for the matching members, in the order of their names. Raise `UserError`."""
+    _check_options(name, payload, options)
+    nodes = [options.nodes] if isinstance(options.nodes, str) else list(options.nodes)
+    skip = [options.skip] if isinstance(options.skip, str) else list(options.skip)
+    chosen = _choose(members, nodes, options.tags, skip)
+    targets = tuple(sorted(member.name for member in chosen))
+    tagged = tagged_members(members)
+    untagged = tuple(sorted(set(targets).difference(tagged)))
+    if options.reboot and untagged:
+        raise UserError(f"-reboot needs the setting orchestration, which {names(untagged)} lack; leave them out with -skip")
+    if len(untagged) > UNTAGGED_LIMIT:
+        raise UserError(f"{len(untagged)} nodes lack the setting orchestration; a rollout takes at most {UNTAGGED_LIMIT}")
+    keepers = sorted(set(tagged).difference(skip), key=lambda node: (node not in targets, node))
+    size = len(targets)
+    times = float(options.timeout), float(options.drain), float(options.gate)
+    plan = RolloutPlan(
+        RolloutTask(rollout, name, payload, *times, options.reboot, created, origin, size),
+        targets,
+        untagged,
+        keepers[0] if untagged and keepers else "",
+        _read_count("parallel", options.parallel, size, least=1),
+        _read_count("canary", options.canary, size),
+        _read_count("max-failures", options.max_failures, size, rounds_to_zero=True),
+        tuple(nodes),
+        dict(options.tags),
+        tuple(sorted(set(skip))),
+    )
+    if size > TARGETS_LIMIT or len(encode(plan)) >= PLAN_LIMIT or len(pack_plan(plan)) > PARTS_LIMIT * PART_SIZE:
+        raise UserError(f"The plan for {size} nodes is too large; divide them among several rollouts with -tag")
+    return plan
+
+
+def find_warnings(plan: RolloutPlan) -> list[str]:
+    """Return what the operator must know about the untagged targets of a plan."""
+    warnings = []
+    if plan.untagged and not plan.keeper:
+        warnings.append("no member has the setting orchestration, so this rollout leaves no record and cannot be resumed")
+    if plan.untagged and plan.task.drain:
+        warnings.append(f"nodes without the setting orchestration are not drained: {names(plan.untagged)}")
+    return warnings
+
+
+def find_newcomers(plan: RolloutPlan, members: Iterable[Candidate]) -> tuple[str, ...]:
+    """Return the living members that match the filters of a plan, but are not in it."""
+    living = {member.name for member in _match(members, plan.nodes, plan.tags) if member.status == "alive"}
+    return tuple(sorted(living.difference(plan.targets, plan.left_out)))
+
+
+def tagged_members(members: Iterable[Candidate]) -> list[str]:
+    """Return the names of the living members with `orchestration`."""
+    return sorted(member.name for member in members if member.status == "alive" and member.tags.get(TAG))
+
+
+def require_known(flag: str, given: Iterable[str], known: Collection[str], what: str) -> None:
+    """Raise `UserError` if a name that was given with this flag is not known."""
+    for name in given:
+        if name not in known:
+            raise UserError(f"Invalid -{flag}: '{name}' is no {what}{suggestion(name, known)}")
+
+
+def _choose(members: Sequence[M], nodes: Sequence[str], tags: Mapping[str, str], skip: Collection[str]) -> list[M]:
+    """Return the targets. A mistyped name or a failed member must not silently drop out of a rollout."""
+    known = [member.name for member in members]
+    require_known("skip", skip, known, "member")
+    present = [member for member in members if member.status in {"alive", "failed"}]
+    for expression in nodes:
+        if not _match(present, [expression], {}):
+            similar = suggestion(expression, [member.name for member in present])
+            raise UserError(f"Invalid -node: '{expression}' matches the whole name of no living member{similar}")
+    chosen = [member for member in _match(present, nodes, tags) if member.name not in skip]
+    if failed := [member.name for member in chosen if member.status == "failed"]:
+        raise UserError(f"These matching members have failed: {names(failed)}; wait for them, or leave them out with -skip")
+    if not chosen:
+        raise UserError("No living member matches; -tag and -node must match the whole value")
+    return chosen
+
+
+def _match(members: Iterable[M], nodes: Sequence[str], tags: Mapping[str, str]) -> list[M]:
+    by_name = [_compile("node", expression) for expression in nodes]
+    by_tag = {key: _compile("tag", expression) for key, expression in tags.items()}
+    return [
+        member
+        for member in members
+        if (not by_name or any(wanted.matches(member.name) for wanted in by_name))
+        and all(wanted.matches(member.tags.get(key, "")) for key, wanted in by_tag.items())
+    ]
+
+
+def _compile(flag: str, expression: str) -> Filter:
+    try:
+        Filter(expression)  # alone, because `a)|(b` would be valid between the parentheses
+        return Filter(f"(?:{expression})", anchored=True)
+    except FilterError as error:
+        raise UserError(f"Invalid -{flag}: '{expression}' is no RE2 expression: {error}") from None
+
+
+def _check_options(name: str, payload: bytes, options: RolloutOptions) -> None:
+    if not 0 < len(name.encode(errors="surrogateescape")) <= NAME_LIMIT or name.startswith(("_serf_", "_serfmp_")):
+        raise UserError(f"Invalid name '{name}': it needs 1 to {NAME_LIMIT} bytes, and must not be an internal query")
+    if len(payload) > PAYLOAD_LIMIT:
+        raise UserError(f"The payload has {len(payload)} bytes, more than {PAYLOAD_LIMIT}; send a version or a URL")
+    for flag, seconds in (("timeout", options.timeout), ("drain", options.drain), ("gate", options.gate)):
+        if not 0 <= seconds <= SECONDS_LIMIT or (flag == "timeout" and not seconds):
+            least = "above 0" if flag == "timeout" else "at least 0"
+            raise UserError(f"Invalid -{flag}: {seconds:g}s; it must be {least} and at most {SECONDS_LIMIT / 3600:g}h")
+    if options.reboot and not options.gate:
+        raise UserError("-reboot needs a -gate above 0: it is the time in which the host must begin to reboot")
+
+
+def _read_count(flag: str, given: int | str, size: int, *, least: int = 0, rounds_to_zero: bool = False) -> int:
+    """Return a number of nodes. A share is rounded down, but not to 0 unless `rounds_to_zero`."""
+    found = re.fullmatch(r"([0-9]{1,9})(%?)", str(given))
+    if found is None or int(found[1]) < least or (found[2] and int(found[1]) > 100):  # noqa: PLR2004  percent
+        raise UserError(f"Invalid -{flag}: '{given}' is neither a number from {least} nor a share such as 25%")
+    number = int(found[1])
+    if found[2] and number:
+        return max(0 if rounds_to_zero else 1, size * number // 100)
+    return min(number, size)

@@ -1,0 +1,138 @@
+"""What a node remembers of its rollouts, and the only way to change it: first on the disk, then in memory.
+
+Changes are carried out one after another. Each is a function of the stored record, and is called when its turn comes.
+So a decision, such as "the name is free" or "no token has this target", cannot be overtaken by another one, and no
+response shows a state that a crash could take back.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterable
+from typing import Annotated, Final, Protocol
+
+import msgspec
+
+from serfmp.bound import Bound
+from serfmp.errors import UserError
+from serfmp.rollout.messages import ACTIVE, Mark, NodeStatus, RolloutId, RolloutTask, RunState
+
+RECORDS_LIMIT: Final[
+    Annotated[int, Bound("the oldest one that has ended is forgotten", memory="it * 128 * 1024", process="worker")]
+] = 64
+"""Maximum number of rollouts that a node remembers."""
+
+UNUSED_KEPT: Final = 16
+"""Number of ended rollouts without a run that are kept at the expense of older ones that ran."""
+
+CHANGES_LIMIT: Final[Annotated[int, Bound("the request is refused", process="worker")]] = 512
+"""Maximum number of requests of rollouts that wait for the disk."""
+
+
+class RunRecord(msgspec.Struct, frozen=True, array_like=True):
+    """One rollout on one node."""
+
+    id: RolloutId
+    serial: int = 0
+    """Grows with each record of this node. Clocks are no reliable order."""
+    task: RolloutTask | None = None
+    """None if the rollout was ended before its plan arrived, or if the record is lost."""
+    plan: bytes = b""
+    """The compressed plan."""
+    status: NodeStatus | None = None
+    """None unless the node is a target."""
+    marks: tuple[Mark, ...] = ()
+    is_ended: bool = False
+    is_lost: bool = False
+    """Whether this record replaces a damaged one. The node may have run, so it must not start."""
+    boot: str = ""
+    """The host's boot ID at the start of the run."""
+    output: bytes = b""
+
+    @property
+    def state(self) -> RunState:
+        """The state of the node's own run."""
+        return self.status.state if self.status else RunState.WAITING
+
+    @property
+    def is_open(self) -> bool:
+        """Whether the node may still run for this rollout, or keep marks for it."""
+        return self.task is not None and (not self.is_ended or self.state in ACTIVE)
+
+
+class RecordDisk(Protocol):
+    """Where records survive the worker and the host."""
+
+    def save(self, record: RunRecord, done: Callable[[str], None]) -> None:
+        """Replace a record atomically and sync it. Call `done(error)` later; after an error it may still be written."""
+
+    def remove(self, rollout: str) -> None:
+        """Remove a record."""
+
+
+Change = Callable[[RunRecord], RunRecord]
+"""Returns the new record for the stored one, which is empty if there is none. Raises `UserError` to refuse."""
+
+
+class RunRecords:
+    """The records of one node."""
+
+    def __init__(self, disk: RecordDisk, stored: Iterable[RunRecord]) -> None:
+        self._disk = disk
+        self.stored = {record.id: record for record in sorted(stored, key=lambda record: record.serial)}
+        """The records on the disk by ID, oldest first."""
+        self._serial = max((record.serial for record in self.stored.values()), default=0)
+        self._changes: deque[tuple[str, Change, Callable[[str], None]]] = deque()
+        self.is_saving = False
+
+    def get(self, rollout: str) -> RunRecord:
+        """Return the stored record, or an empty one."""
+        return self.stored.get(rollout) or RunRecord(rollout, self._serial + 1)
+
+    def change(self, rollout: str, change: Change, done: Callable[[str], None]) -> None:
+        """Change a record. Call `done(error)` when it is stored, refused or unchanged, possibly at once."""
+        if len(self._changes) >= CHANGES_LIMIT:
+            done("has too many requests that wait for its disk")
+            return
+        self._changes.append((rollout, change, done))
+        self._save_next()
+
+    def _save_next(self) -> None:
+        while self._changes and not self.is_saving:
+            rollout, change, done = self._changes.popleft()
+            old = self.get(rollout)
+            try:
+                new = change(old)
+                if new != old and rollout not in self.stored:
+                    self._make_room()
+            except UserError as refusal:
+                done(str(refusal))
+                continue
+            if new == old:
+                done("")
+            else:
+                self._save(new, done)
+
+    def _save(self, record: RunRecord, done: Callable[[str], None]) -> None:
+        def on_saved(error: str) -> None:
+            if not error:
+                self.stored[record.id] = record
+            self.is_saving = False
+            done(error and f"cannot write its record: {error}")
+            self._save_next()
+
+        self.is_saving = True
+        self._serial = max(self._serial, record.serial)
+        self._disk.save(record, on_saved)
+
+    def _make_room(self) -> None:
+        while len(self.stored) >= RECORDS_LIMIT:
+            closed = [record for record in self.stored.values() if not record.is_open]
+            if not closed:
+                oldest = next(iter(self.stored))
+                raise UserError(f"has {RECORDS_LIMIT} open rollouts; end the oldest: serfmp rollout -abort {oldest}")
+            # A script that repeats a refused rollout must not erase the history of the node.
+            unused = [record for record in closed if record.state is RunState.WAITING and not record.marks]
+            forgotten = (unused if len(unused) > UNUSED_KEPT else closed)[0].id
+            del self.stored[forgotten]
+            self._disk.remove(forgotten)

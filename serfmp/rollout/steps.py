@@ -1,0 +1,178 @@
+"""How a driver talks to the cluster, without input and output.
+
+A *procedure* is a generator that yields *steps*, such as "ask these nodes until all have responded", and returns its
+result. `RolloutDriver` runs it. The caller repeats this until `is_done`:
+
+1. Call `poll`, and send the queries that it returns, one after another.
+2. Wait for an answer, at most `TICK` seconds, and pass it to the `on_answer` of its query.
+
+Queries and responses may be lost, repeated and reordered. Times are seconds of the caller's monotonic clock.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from typing import Annotated, Final, Generic, Protocol, TypeVar
+
+from serfmp.bound import Bound
+from serfmp.errors import RemoteError
+from serfmp.rollout.messages import (
+    QUERY,
+    QUERY_TIME,
+    ClaimRun,
+    EndRun,
+    Reply,
+    RunRequest,
+    decode,
+    encode,
+)
+
+TICK: Final = 0.1
+"""Maximum seconds between two calls of `RolloutDriver.poll`."""
+
+QUERY_RATE: Final[Annotated[int, Bound("further ones are sent later", process="command")]] = 20
+"""Maximum number of queries per second of a rollout. Every member of the cluster passes each of them on."""
+
+QUERY_ROOM: Final = 700
+"""Bytes of a query for its payload and the names in its filter."""
+
+REPEAT: Final = 1.0
+"""Seconds after which a request is repeated for the nodes that have not responded."""
+
+GATHER_TIME: Final = 6.0
+"""Seconds after which a node that has not responded to any repetition counts as silent."""
+
+T = TypeVar("T")
+
+
+@dataclass(frozen=True, slots=True)
+class RolloutQuery:
+    """A query to send. One named `QUERY` also needs the filter for `TAG`; any other one asks for failures."""
+
+    name: str
+    payload: bytes
+    nodes: tuple[str, ...]
+    """Empty: all nodes."""
+    timeout: float
+    on_answer: Callable[[str, bytes, bool], None]
+    """Gets the node, the payload, and whether it is the failure of a handler and not a response."""
+
+
+class Step(Protocol):
+    """A part of a procedure that sends queries."""
+
+    def advance(self, now: float) -> bool:
+        """Take the answers and the time into account. Return whether the step is over."""
+
+    def next_query(self, now: float) -> RolloutQuery | None:
+        """Return a query that is due. It is sent at once."""
+
+
+Procedure = Generator[Step, None, T]
+
+
+class RolloutDriver(Generic[T]):
+    """Runs a procedure."""
+
+    result: T
+    """What the procedure has returned, once it `is_done`."""
+
+    def __init__(self, procedure: Procedure[T]) -> None:
+        self._procedure = procedure
+        self._step: Step | None = None
+        self._sent: deque[float] = deque(maxlen=QUERY_RATE)
+        self.is_done = False
+
+    def poll(self, now: float) -> list[RolloutQuery]:
+        """Return the queries to send now. Raise what the procedure raises."""
+        while self._step is None or self._step.advance(now):
+            try:
+                self._step = next(self._procedure)
+            except StopIteration as end:
+                self.is_done, self.result = True, end.value
+                return []
+        queries = []
+        while (len(self._sent) < QUERY_RATE or now - self._sent[0] >= 1.0) and (query := self._step.next_query(now)):
+            self._sent.append(now)
+            queries.append(query)
+        return queries
+
+
+def ask(request: RunRequest, nodes: Sequence[str], on_reply: Callable[[str, Reply], None]) -> RolloutQuery:
+    """Return the query for a request. A response that cannot be read counts as a refusal."""
+
+    def on_answer(node: str, payload: bytes, _is_failure: bool) -> None:
+        try:
+            reply = decode(payload, Reply)
+        except RemoteError as error:
+            reply = Reply(f"sent an {error}")
+        on_reply(node, reply)
+
+    return RolloutQuery(QUERY, encode(request), tuple(nodes), QUERY_TIME, on_answer)
+
+
+def in_batches(request: RunRequest, nodes: Iterable[str]) -> Iterator[list[str]]:
+    """Divide nodes into groups whose names fit into the filter of one query."""
+    room = QUERY_ROOM - len(encode(request))
+    batch: list[str] = []
+    used = 0
+    for node in nodes:
+        size = len(node.encode(errors="surrogateescape")) + 3
+        if batch and used + size > room:
+            yield batch
+            batch, used = [], 0
+        batch.append(node)
+        used += size
+    if batch:
+        yield batch
+
+
+class Gather:
+    """A step that repeats requests until each of the nodes has responded to one of them, or the time is over.
+
+    It also ends with the first reply that `is_enough`.
+    """
+
+    def __init__(
+        self, requests: Sequence[RunRequest], nodes: Iterable[str], is_enough: Callable[[Reply], bool] = lambda _: False
+    ) -> None:
+        self._is_enough = is_enough
+        self._requests = requests
+        self.silent = dict.fromkeys(nodes)
+        """The nodes that have not responded, in the given order."""
+        self.replies: dict[str, Reply] = {}
+        self._round: deque[RolloutQuery] = deque()
+        self._rounds = 0
+        self._next_round = 0.0
+        self._is_over = False
+
+    def advance(self, now: float) -> bool:
+        """See `Step`. Rounds are counted, not seconds, because a round of a large cluster takes longer."""
+        if self.silent and not self._round and (not self._rounds or now >= self._next_round):
+            self._rounds += 1
+            self._is_over |= self._rounds > GATHER_TIME / REPEAT
+            self._round.extend(query for request in self._requests for query in self._queries(request))
+        self._is_over |= not self.silent
+        return self._is_over
+
+    def next_query(self, now: float) -> RolloutQuery | None:
+        """See `Step`."""
+        if not self._round:
+            return None
+        self._next_round = now + REPEAT
+        return self._round.popleft()
+
+    def _queries(self, request: RunRequest) -> list[RolloutQuery]:
+        batches = list(in_batches(request, self.silent))
+        # Only `EndRun` changes a node that is not meant. A claim names its nodes in the plan, and leaves little room.
+        if not isinstance(request, EndRun) and (len(batches) > 1 or isinstance(request, ClaimRun)):
+            batches = [[]]
+        return [ask(request, batch, self._on_reply) for batch in batches]
+
+    def _on_reply(self, node: str, reply: Reply) -> None:
+        if node in self.silent and not self._is_over:
+            del self.silent[node]
+            self.replies[node] = reply
+            self._is_over = self._is_enough(reply)

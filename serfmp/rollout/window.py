@@ -1,0 +1,282 @@
+"""The step that runs the targets of a rollout: order, window, canaries and the failure budget.
+
+A target gets a *slot* only after all earlier ones of the plan have had one, and only while fewer than `parallel` slots
+are open. A slot closes when its target has finished. Since order and number are fixed in the plan, and a finished node
+stays finished, any number of drivers together keep to the window. They need not know of each other.
+
+A tagged target is asked to start again and again, which is also the poll. An untagged one is first marked at the
+keeper. The driver whose token wins sends it the plain query, once, and reports the result with further marks.
+
+After a *halt* no slot opens, and the step ends when the open ones have closed. Their polls cannot start a run then.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Final, Protocol
+
+from msgspec.structs import replace
+
+from serfmp.rollout.messages import (
+    ACTIVE,
+    FAILURES,
+    FINISHED,
+    HOLD,
+    MARK_GRACE,
+    QUERY_TIME,
+    Mark,
+    MarkRun,
+    NodeStatus,
+    Reply,
+    RunRequest,
+    RunState,
+    ShowRun,
+    StartRun,
+    describe_end,
+)
+from serfmp.rollout.progress import RolloutOutcome, RolloutProgress
+from serfmp.rollout.steps import RolloutQuery, ask, in_batches
+
+POLL: Final = 0.5
+"""Minimum seconds between two polls."""
+
+POLL_AGAIN: Final = HOLD - POLL - 0.2
+"""Seconds after which a running target is due again. Its last request is still open then, so no end is noticed late."""
+
+
+class DriverHost(Protocol):
+    """What a driver needs besides queries."""
+
+    token: int
+    """A random number that no other driver has."""
+    is_interrupted: bool
+    """Whether the operator wants the rollout to stop."""
+
+    def wall_time(self) -> float:
+        """Return the seconds since the epoch."""
+
+    def find_trouble(self, node: str) -> str:
+        """Return why a member is not alive with all its services up; empty if it is."""
+
+
+@dataclass(slots=True)
+class _Slot:
+    target: str
+    position: int
+    state: RunState
+    """The state to which `since` refers."""
+    since: float
+    asked_at: float = -math.inf
+    started_at: float = -math.inf
+    """When the target was last sent something that can start it."""
+    won_at: float = -math.inf
+    """When the last mark was sent that won an untagged target."""
+    gate_at: float | None = None
+    """When the health gate of an untagged target began."""
+    checked_at: float = -math.inf
+    is_idle: bool = False
+    """Whether the target has not started, and none of this driver's requests can start it any more."""
+
+
+class RolloutWindow:
+    """Runs the targets that have not finished. All participants have the plan, and `progress` has their replies."""
+
+    def __init__(self, progress: RolloutProgress, host: DriverHost) -> None:
+        self._progress = progress
+        self._host = host
+        self._plan = plan = progress.plan
+        self._task = plan.task
+        self._counted = [(at, name) for at, name in enumerate(plan.targets) if name not in progress.skip]
+        self._queue = deque((at, name) for at, name in self._counted if self._stored(name) is RunState.WAITING)
+        self._slots: dict[str, _Slot] = {}
+        self._is_new = True
+        self._polled_at = -math.inf
+        self.is_halted = False
+
+    def advance(self, now: float) -> bool:
+        """See `Step`."""
+        if self._is_new:
+            self._is_new = False
+            for position, target in self._counted:
+                if self._stored(target) in ACTIVE:
+                    self._open(position, target, now)
+        for slot in list(self._slots.values()):
+            self._observe(slot, now)
+            if self._is_closed(slot, now):
+                del self._slots[slot.target]
+                self._progress.starting.discard(slot.target)
+        self._check_failures()
+        if self._progress.ended:
+            self._halt("")
+        elif self._host.is_interrupted and not self.is_halted:
+            self._progress.outcome = RolloutOutcome.INTERRUPTED
+            self._halt("")
+        while self._queue and not self.is_halted and self._has_room(self._queue[0][0]):
+            self._open(*self._queue.popleft(), now)
+        return not self._slots
+
+    def next_query(self, now: float) -> RolloutQuery | None:
+        """See `Step`."""
+        for slot in self._slots.values():
+            if slot.target in self._progress.untagged and (query := self._query_untagged(slot, now)):
+                return query
+        return self._query_tagged(now)
+
+    # --- slots --------------------------------------------------------------------------------------------------------
+
+    def _stored(self, target: str) -> RunState:
+        return self._progress.stored[target].state
+
+    def _has_room(self, position: int) -> bool:
+        canary = self._plan.canary
+        waits_for_canary = position >= canary and any(slot.position < canary for slot in self._slots.values())
+        return len(self._slots) < self._plan.parallel and not waits_for_canary
+
+    def _open(self, position: int, target: str, now: float) -> None:
+        self._slots[target] = _Slot(target, position, self._stored(target), now)
+        self._progress.starting.add(target)
+
+    def _is_closed(self, slot: _Slot, now: float) -> bool:
+        state, task = self._stored(slot.target), self._task
+        if state is not slot.state:
+            slot.state, slot.since = state, now
+        if slot.target in self._progress.observed:
+            if self._progress.observed[slot.target].state is state and state in FINISHED:
+                return True
+        elif state in FINISHED or (state is RunState.WAITING and slot.is_idle):
+            return True
+        # A change of the state is seen up to one query later.
+        patience = task.timeout + QUERY_TIME + {RunState.DRAINING: task.drain, RunState.CHECKING: task.gate}.get(state, 0)
+        if slot.target in self._progress.untagged:
+            patience += 2 * MARK_GRACE
+        if now < slot.since + patience:
+            return False
+        recorder = self._progress.recorder(slot.target)
+        who = slot.target if recorder == slot.target else f"{recorder}, the keeper of {slot.target},"
+        self._halt(f"{who} has not reported an end within the timeout of {task.timeout:g}s")
+        return True
+
+    def _check_failures(self) -> None:
+        if self.is_halted:
+            return
+        failed = [(at, name) for at, name in self._counted if self._progress.status(name).state in FAILURES]
+        if failed and failed[0][0] < self._plan.canary:
+            self._halt(f"the canary {failed[0][1]} has failed")
+        elif len(failed) > self._plan.max_failures:
+            nodes = "node has" if len(failed) == 1 else "nodes have"
+            self._halt(f"{len(failed)} {nodes} failed, and -max-failures is {self._plan.max_failures}")
+
+    def _halt(self, problem: str) -> None:
+        self.is_halted = True
+        if problem and problem not in self._progress.problems:
+            self._progress.problems.append(problem)
+
+    def _on_reply(self, node: str, reply: Reply) -> None:
+        self._progress.absorb(node, reply)
+        if reply.error:
+            self._halt(f"{node} {reply.error}")
+        elif reply.is_ended:
+            self._halt("")
+
+    # --- tagged targets -----------------------------------------------------------------------------------------------
+
+    def _query_tagged(self, now: float) -> RolloutQuery | None:
+        slots = [slot for slot in self._slots.values() if slot.target not in self._progress.untagged]
+        if now >= self._polled_at + POLL:
+            # All that are due become new, because their names may need several queries.
+            for slot in slots:
+                if now >= slot.asked_at + (POLL if self.is_halted else POLL_AGAIN):
+                    slot.asked_at, self._polled_at = -math.inf, now
+        request = self._poll_request()
+        names = next(in_batches(request, (slot.target for slot in slots if slot.asked_at == -math.inf)), None)
+        if names is None:
+            return None
+        for name in names:
+            self._slots[name].asked_at = now
+            if isinstance(request, StartRun):
+                self._slots[name].started_at = now
+
+        def on_reply(node: str, reply: Reply) -> None:
+            if node in names:
+                self._on_reply(node, reply)
+                slot = self._slots.get(node)
+                if slot is not None and (reply.is_ended or now >= slot.started_at + QUERY_TIME):
+                    slot.is_idle = True
+
+        return ask(request, names, on_reply)
+
+    def _poll_request(self) -> RunRequest:
+        return ShowRun(self._task.id) if self.is_halted else StartRun(self._task.id)
+
+    # --- untagged targets ---------------------------------------------------------------------------------------------
+
+    def _query_untagged(self, slot: _Slot, now: float) -> RolloutQuery | None:
+        status, keeper = self._progress.observed.get(slot.target), self._plan.keeper
+        if status is None:
+            # An old win is not used: this process may have been stopped for longer than the keeper waits.
+            if not self.is_halted and (not keeper or now < slot.won_at + QUERY_TIME):
+                return self._send_plain(slot, now)
+            status = NodeStatus() if self.is_halted else NodeStatus(RunState.RUNNING, started=self._host.wall_time())
+        elif status.state is self._stored(slot.target):
+            return None
+        if not keeper or now < slot.asked_at + POLL_AGAIN:
+            return None
+        slot.asked_at = now
+
+        def on_reply(node: str, reply: Reply) -> None:
+            if node != keeper:
+                return
+            self._on_reply(node, reply)
+            slot.is_idle |= status.state is RunState.WAITING
+            if self._has_won(reply):
+                slot.won_at = max(slot.won_at, now)
+
+        return ask(MarkRun(self._task.id, Mark(slot.position, self._host.token, status)), [keeper], on_reply)
+
+    def _has_won(self, reply: Reply) -> bool:
+        return any(mark.token == self._host.token and mark.status.state is RunState.RUNNING for mark in reply.marks)
+
+    def _send_plain(self, slot: _Slot, now: float) -> RolloutQuery:
+        slot.started_at = slot.since = now
+        self._progress.observed[slot.target] = NodeStatus(RunState.RUNNING, started=self._host.wall_time())
+        return RolloutQuery(self._task.name, self._task.payload, (slot.target,), self._task.timeout, self._reader(slot))
+
+    def _reader(self, slot: _Slot) -> Callable[[str, bytes, bool], None]:
+        def on_answer(node: str, payload: bytes, is_failure: bool) -> None:
+            if node != slot.target or self._progress.observed[node].state is not RunState.RUNNING:
+                return
+            if is_failure:
+                reason, _, errors = payload.partition(b"\n")
+                self._set(slot, RunState.FAILED, describe_end(reason.decode(errors="replace"), errors))
+            else:
+                self._set(slot, RunState.CHECKING, describe_end("", payload))
+
+        return on_answer
+
+    def _observe(self, slot: _Slot, now: float) -> None:
+        """Judge the timeout and the health gate of an untagged target that this driver has started."""
+        status = self._progress.observed.get(slot.target)
+        if status is None:
+            slot.is_idle |= self.is_halted and not self._progress.recorder(slot.target)
+            return
+        if status.state is RunState.RUNNING and now >= slot.started_at + self._task.timeout:
+            self._set(slot, RunState.UNKNOWN, "no response: the handler failed, printed nothing, or still runs")
+        elif status.state is RunState.CHECKING and now >= slot.checked_at + POLL:
+            slot.checked_at = now
+            slot.gate_at = now if slot.gate_at is None else slot.gate_at
+            trouble = self._host.find_trouble(slot.target) if self._task.gate else ""
+            if not trouble:
+                self._set(slot, RunState.OK, status.detail)
+            elif now >= slot.gate_at + self._task.gate:
+                self._set(slot, RunState.UNHEALTHY, describe_end(trouble))
+        if not self._plan.keeper:
+            self._progress.stored[slot.target] = self._progress.observed[slot.target]
+
+    def _set(self, slot: _Slot, state: RunState, detail: str) -> None:
+        old = self._progress.observed[slot.target]
+        seconds = max(0.0, self._host.wall_time() - old.started)
+        self._progress.observed[slot.target] = replace(old, state=state, seconds=seconds, detail=detail)
+        slot.asked_at = -math.inf
