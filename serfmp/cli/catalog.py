@@ -29,6 +29,7 @@ COMMANDS: Final = {
     "reachability": "Check whether gossip reaches all nodes",
     "reload": "Read the agent's configuration files again",
     "render": "Write configuration files from the members of the cluster",
+    "rollout": "Run a handler on the nodes, a few at a time",
     "rtt": "Estimate the round-trip time between two nodes",
     "tags": "Change the tags of the agent's node",
     "top": "Show a live view of an agent",

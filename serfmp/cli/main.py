@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from serfmp.cli.flags import Options, Subcommand
 
 ACTIONS: Final = frozenset(
-    {"agent", "event", "force-leave", "join", "keys", "leave", "query", "reload", "render", "tags"}
+    {"agent", "event", "force-leave", "join", "keys", "leave", "query", "reload", "render", "rollout", "tags"}
 )
 """Commands that do more than print, as does `handlers run`. Lost output does not change their exit code."""
 

@@ -1,0 +1,202 @@
+"""`serfmp rollout`: flags, signals and exit codes. `serfmp.cli.rollout_view` prints."""
+
+from __future__ import annotations
+
+import contextlib
+import shlex
+import signal
+import sys
+from collections.abc import Callable, Iterator
+from typing import Final
+
+from serfmp.cli.connection import RpcOptions, connected, explained, require_format
+from serfmp.cli.event import PAYLOAD_FILE, name_and_payload
+from serfmp.cli.flags import UsageError, command, duration, flag, format_flag, parse_tags, repeated, switch
+from serfmp.cli.output import complain, write
+from serfmp.cli.rollout_view import ProgressView, print_list, print_plan, print_report
+from serfmp.client.rollouts import Rollouts
+from serfmp.escaping import visible, visible_lines
+from serfmp.rollout.messages import FAILURES
+from serfmp.rollout.planning import RolloutOptions
+from serfmp.rollout.progress import RolloutOutcome, RolloutReport
+
+EXIT_NOT_OK: Final = 1
+EXIT_NOT_STARTED: Final = 2
+EXIT_INTERRUPTED: Final = 3
+
+_EXIT_CODES: Final = {
+    RolloutOutcome.OK: 0,
+    RolloutOutcome.REFUSED: EXIT_NOT_STARTED,
+    RolloutOutcome.INTERRUPTED: EXIT_INTERRUPTED,
+}
+_MODES: Final = {"list": (), "show": ("output",), "resume": ("skip",), "abort": ()}
+"""The flags that act on existing rollouts, with the flags that each accepts besides `-format`."""
+
+_DEFAULTS: Final = RolloutOptions()
+
+
+class _RolloutFlags(RpcOptions):
+    node = repeated("node=<regexp>", "Run only on nodes whose whole name matches this RE2 expression. Can be repeated.")
+    tag = repeated("tag <key>=<regexp>", "Run only on nodes whose whole tag matches. Can be repeated.")
+    skip = repeated("skip=name", "Leave out this node; with -resume, also ignore its failure. Can be repeated.")
+    parallel = flag("parallel=1", "Number of nodes that run at once, or a share such as 25%.", "1")
+    canary = flag("canary=0", "Number or share of nodes that must all succeed before any other starts.", "0")
+    max_failures = flag("max-failures=0", "Number or share of nodes that may fail before the rollout stops.", "0")
+    timeout = duration("timeout=10m", "Time to wait for a node's handler. It does not end the handler.", _DEFAULTS.timeout)
+    drain = duration("drain=0s", "Drain each node, and wait this long before its handler runs. 0: no drain.")
+    gate = duration("gate=2m", "Time in which a node's checks must pass after its handler. 0: no gate.", _DEFAULTS.gate)
+    reboot = switch("reboot", "The handler reboots the host: a node succeeds only after its next boot.")
+    payload_file = PAYLOAD_FILE
+    dry_run = switch("dry-run", "Print the plan, and start nothing.")
+    list = switch("list", "List the rollouts that the nodes remember.")
+    show = flag("show=ID", "Show the state of each node in a rollout.")
+    output = flag("output=name", "With -show: print the output of this node.")
+    resume = flag("resume=ID", "Continue a rollout, from any host.")
+    abort = flag("abort=ID", "End a rollout. Running nodes finish, and no others start.")
+    format = format_flag()
+
+
+@command(
+    "rollout [options] name [payload]",
+    _RolloutFlags,
+    examples=[
+        "serfmp rollout deploy v1.2.3 -tag role=web -parallel=25% -canary=1 -drain=5s",
+        "serfmp rollout -list",
+        "serfmp rollout -show 5f0c2a9e -output web3",
+        "serfmp rollout -resume 5f0c2a9e",
+    ],
+    error_code=EXIT_NOT_STARTED,
+)
+def run(options: _RolloutFlags, words: list[str]) -> int:
+    """Run the handler for query:NAME on the matching nodes, in the order of their names and a few at a time. The nodes
+    keep the record, so any host can show or resume a rollout. Ctrl-C lets the running nodes finish.
+
+    Exit code 0: all nodes are ok. 1: not all are. 2: nothing was started. 3: interrupted.
+    """
+    require_format(options.format)
+    mode = _find_mode(options, words)
+    if not mode:
+        name, payload = name_and_payload(words, "The name of a query must be specified.", options.payload_file)
+    view = ProgressView(options.format)
+    with connected(options) as client, explained("Error querying agent"):
+        rollouts = Rollouts(client, on_progress=view.update, on_warning=lambda text: complain(visible(f"Warning: {text}")))
+        if mode == "resume":
+            return _follow(options, rollouts, view, lambda: rollouts.resume(options.resume, options.skip))
+        if mode:
+            return _inspect(options, rollouts, mode)
+        plan = rollouts.plan(name, payload, _read_options(options))
+        if options.dry_run:
+            print_plan(options.format, plan)
+            return 0
+        return _follow(options, rollouts, view, lambda: rollouts.run(plan))
+
+
+def _find_mode(options: _RolloutFlags, words: list[str]) -> str:
+    """Return the flag of `_MODES` that was given, or nothing for a new rollout. Raise `UsageError`."""
+    general = {one.name for one in RpcOptions.flags()} | {"format"}
+    given = [name for name in options.texts if name not in general and (name != "list" or options.list)]
+    mode = next((name for name in given if name in _MODES), "")
+    if not mode:
+        if "output" in given:
+            raise UsageError("-output needs -show ID.")
+    elif words:
+        raise UsageError(f"-{mode} takes no name or payload.")
+    elif wrong := [name for name in given if name not in {mode, *_MODES[mode]}]:
+        reason = " The plan of a rollout cannot be changed." if mode == "resume" else ""
+        raise UsageError(f"-{wrong[0]} cannot be used with -{mode}.{reason}")
+    return mode
+
+
+def _read_options(options: _RolloutFlags) -> RolloutOptions:
+    tags = parse_tags(options.tag)
+    if len(tags) < len(options.tag):
+        raise UsageError("-tag has the same key twice. For one of several values, write -tag 'role=web|db'.")
+    return RolloutOptions(
+        nodes=options.node,
+        tags=tags,
+        skip=options.skip,
+        parallel=options.parallel,
+        canary=options.canary,
+        max_failures=options.max_failures,
+        timeout=options.timeout,
+        drain=options.drain,
+        gate=options.gate,
+        reboot=options.reboot,
+    )
+
+
+def _inspect(options: _RolloutFlags, rollouts: Rollouts, mode: str) -> int:
+    if mode == "list":
+        print_list(options.format, rollouts.list())
+        return 0
+    if mode == "abort":
+        report = rollouts.abort(options.abort)
+        print_report(options.format, report)
+        return EXIT_NOT_OK if report.problems else 0
+    if "output" in options.texts:
+        if options.format != "text":
+            raise UsageError("-output prints the output as it is, and has no -format.")
+        text = rollouts.output(options.show, options.output).decode(errors="surrogateescape")
+        write(visible_lines(text) if sys.stdout.isatty() else text)
+        return 0
+    report = rollouts.show(options.show)
+    print_report(options.format, report, _advise(options, report))
+    return _EXIT_CODES.get(report.outcome, EXIT_NOT_OK)
+
+
+def _follow(options: _RolloutFlags, rollouts: Rollouts, view: ProgressView, drive: Callable[[], RolloutReport]) -> int:
+    try:
+        with _stopped_by_signals(rollouts, view):
+            report = drive()
+    except KeyboardInterrupt:
+        view.close()
+        if view.last is not None:
+            complain(f"Running nodes go on. Continue with: {_command(options, view.last, 'resume', options.skip)}")
+        return EXIT_INTERRUPTED
+    view.finish(report, _advise(options, report))
+    return _EXIT_CODES.get(report.outcome, EXIT_NOT_OK)
+
+
+@contextlib.contextmanager
+def _stopped_by_signals(rollouts: Rollouts, view: ProgressView) -> Iterator[None]:
+    """Let the first SIGINT or SIGTERM stop the rollout, and the second one raise `KeyboardInterrupt`."""
+
+    def on_signal(_number: int, _frame: object) -> None:
+        if view.is_stopping:
+            raise KeyboardInterrupt
+        view.is_stopping = True
+        rollouts.interrupt()
+
+    earlier = {number: signal.signal(number, on_signal) for number in (signal.SIGINT, signal.SIGTERM)}
+    try:
+        yield
+    finally:
+        for number, handler in earlier.items():
+            signal.signal(number, handler)
+
+
+def _advise(options: _RolloutFlags, report: RolloutReport) -> list[tuple[str, str]]:
+    """Return what the operator can do next: each purpose with its command."""
+    plan = report.plan
+    if not plan.participants:
+        return []
+    failed = [name for name, status in report.nodes.items() if status.state in FAILURES]
+    with_output = [name for name in failed if report.nodes[name].code is not None]
+    advice = []
+    if with_output:
+        advice.append(("See the output", f"{_command(options, report, 'show')} -output {shlex.quote(with_output[0])}"))
+    if report.is_ended or (report.outcome is RolloutOutcome.REFUSED and not options.resume):
+        return advice
+    skip = options.skip if options.resume else ()
+    blocking = [name for name in failed if name not in skip]
+    is_canary = any(name in plan.targets[: plan.canary] for name in blocking)
+    if is_canary or len(blocking) > plan.max_failures or report.outcome is RolloutOutcome.REFUSED:
+        advice.append(("Continue in spite of this", _command(options, report, "resume", (*skip, *blocking))))
+    else:
+        advice.append(("Continue", _command(options, report, "resume", skip)))
+    return [*advice, (f"Give up, and free '{visible(plan.task.name)}'", _command(options, report, "abort"))]
+
+
+def _command(options: _RolloutFlags, report: RolloutReport, mode: str, skip: tuple[str, ...] = ()) -> str:
+    words = ["serfmp", "rollout", *(f"-rpc-addr={address}" for address in options.texts.get("rpc-addr", ())[-1:])]
+    return shlex.join([*words, f"-{mode}", report.plan.task.id, *(f"-skip={name}" for name in skip)])

@@ -1,0 +1,303 @@
+"""The output of `serfmp rollout`.
+
+While a rollout runs, a terminal gets a table that is redrawn in place, and a file or a pipe a line for each change.
+Formats other than text print only the result to stdout; the ID goes to stderr at once, so that a killed command can
+be resumed. No error of the output stops a rollout.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shutil
+import sys
+import time
+from collections.abc import Iterable, Mapping, Sequence
+from typing import TYPE_CHECKING, Final
+
+from serfmp.cli.output import OutputError, complain, flush, iso_time, say, show, write
+from serfmp.escaping import visible
+from serfmp.plurals import counted
+from serfmp.rollout.messages import ACTIVE, FAILURES, FINISHED, NodeStatus, RolloutPlan, RolloutTask, RunState
+from serfmp.rollout.procedures import names
+from serfmp.rollout.progress import RolloutOutcome, RolloutReport, RolloutSummary
+
+if TYPE_CHECKING:
+    from serfmp.cli.output import Plain
+
+REDRAW: Final = 0.1
+"""Minimum seconds between two drawings of the live table."""
+
+BAR_WIDTH: Final = 24
+PAYLOAD_SHOWN: Final = 40
+"""Maximum characters of the payload in a heading or a table for people."""
+
+STOPPING: Final = "Stopping: running nodes finish, and no others start. Press Ctrl-C again to exit at once."
+
+_BUSY: Final = ACTIVE | {RunState.STARTING}
+_COLUMNS: Final = ("node", "state", "payload", "code", "started", "seconds", "detail")
+
+
+class ProgressView:
+    """Shows a rollout while it runs."""
+
+    def __init__(self, form: str) -> None:
+        self._form = form
+        self._is_live = form == "text" and sys.stdout.isatty() and os.environ.get("TERM", "dumb") != "dumb"
+        self.last: RolloutReport | None = None
+        self.is_stopping = False
+        """Whether the operator has interrupted the command. A signal handler sets it."""
+        self._shows_stopping = False
+        self._began_at = time.monotonic()
+        self._busy_since: dict[str, float] = {}
+        self._drawn_at = 0.0
+        self._drawn_lines = 0
+
+    def update(self, report: RolloutReport) -> None:
+        """Show the present state."""
+        if self.last is None:
+            (say if self._form == "text" else complain)(_heading(report.plan))
+        if self._is_live:
+            self._draw(report)
+        elif self._form == "text" or sys.stderr.isatty():
+            self._print_changes(report)
+        self.last = report
+        with contextlib.suppress(OutputError):
+            flush()
+
+    def close(self) -> None:
+        """Remove the live table."""
+        if self._drawn_lines:
+            write(f"\r\x1b[{self._drawn_lines}A\x1b[J")
+            self._drawn_lines = 0
+
+    def finish(self, report: RolloutReport, advice: Sequence[tuple[str, str]]) -> None:
+        """Print the result."""
+        self.update(report)
+        self.close()
+        if self._form != "text":
+            print_report(self._form, report, advice)
+            return
+        if self._is_live and report.outcome is not RolloutOutcome.REFUSED:
+            say(_table(_node_rows(report.nodes)))
+        _print_summary(report, advice, f" after {_duration(time.monotonic() - self._began_at)}")
+
+    def _print_changes(self, report: RolloutReport) -> None:
+        print_line = say if self._form == "text" else complain
+        if self.is_stopping and not self._shows_stopping:
+            self._shows_stopping = True
+            print_line(STOPPING)
+        if report.outcome is RolloutOutcome.REFUSED:
+            return
+        changed = [
+            (name, status)
+            for name, status in report.nodes.items()
+            if status.state is not (self.last.nodes[name].state if self.last else RunState.WAITING)
+        ]
+        for name, status in sorted(changed, key=lambda item: item[1].state not in FINISHED):
+            text = f"{time.strftime('%H:%M:%S')} {name} {status.state}"
+            if status.state in FINISHED:
+                text += f" after {_duration(status.seconds)}" + (f": {status.detail}" if status.detail else "")
+            print_line(visible(text))
+
+    def _draw(self, report: RolloutReport) -> None:
+        now = time.monotonic()
+        if now < self._drawn_at + REDRAW:
+            return
+        self._drawn_at = now
+        width, height = shutil.get_terminal_size()
+        running = {
+            name: now - self._busy_since.setdefault(name, now - status.seconds)
+            for name, status in report.nodes.items()
+            if status.state in _BUSY
+        }
+        finished = sum(status.state in FINISHED for status in report.nodes.values())
+        bar = "#" * (BAR_WIDTH * finished // len(report.nodes))
+        progress = f"[{bar:-<{BAR_WIDTH}}] {finished}/{len(report.nodes)} in {_duration(now - self._began_at)}"
+        footer = [f"{progress}: {_counts(report.counts)}", *([STOPPING] if self.is_stopping else [])]
+        rows = _node_rows(_most_urgent(report.nodes, max(1, height - len(footer) - 3)), running)
+        lines = [*_table(rows).split("\n"), *(line[: width - 1] for line in footer)]
+        # Without wrapping (DECAWM), a long name cannot make the table higher than the cursor moves back.
+        back = f"\x1b[{self._drawn_lines}A" if self._drawn_lines else ""
+        write(f"\r{back}\x1b[?7l" + "".join(f"\x1b[K{line}\n" for line in lines) + "\x1b[J\x1b[?7h")
+        self._drawn_lines = len(lines)
+
+
+def print_plan(form: str, plan: RolloutPlan) -> None:
+    """Print the targets of a rollout that has not begun."""
+    untagged = set(plan.untagged)
+    columns = ("order", "node", "canary", "orchestration")
+    rows: list[list[Plain]] = [
+        [position + 1, name, position < plan.canary, name not in untagged] for position, name in enumerate(plan.targets)
+    ]
+    if form == "text":
+        say(_heading(plan, has_id=False))
+        say(_table([columns, *rows]))
+    else:
+        nodes = [dict(zip(columns, row, strict=True)) for row in rows]
+        show(form, {**_describe_plan(plan), "id": None, "nodes": nodes}, columns, rows)
+
+
+def print_report(form: str, report: RolloutReport, advice: Sequence[tuple[str, str]] = ()) -> None:
+    """Print the state of each node, and `advice`: purposes with their commands."""
+    task = report.plan.task
+    if form == "text":
+        say(_heading(report.plan))
+        say(f"Created {_local_time(task.created)} on {visible(task.origin)}")
+        say(_table(_node_rows(report.nodes, payload=_short_payload(task))))
+        _print_summary(report, advice)
+        return
+    rows: list[list[Plain]] = [
+        [
+            name,
+            str(status.state),
+            _payload(task) if status.started else None,
+            status.code,
+            iso_time(status.started) if status.started else None,
+            round(status.seconds, 3),
+            status.detail,
+        ]
+        for name, status in report.nodes.items()
+    ]
+    result: dict[str, Plain] = {
+        **_describe_plan(report.plan),
+        "outcome": str(report.outcome),
+        "ended": report.is_ended,
+        "nodes": [dict(zip(_COLUMNS, row, strict=True)) for row in rows],
+        "problems": report.problems,
+        "newcomers": report.newcomers,
+    }
+    show(form, result, _COLUMNS, rows)
+    for line in [*report.problems, *(f"{purpose}: {command}" for purpose, command in advice)]:
+        complain(visible(line))
+
+
+def print_list(form: str, summaries: Sequence[RolloutSummary]) -> None:
+    """Print rollouts, one in a row."""
+    if form != "text":
+        objects: list[dict[str, Plain]] = [
+            {
+                **_describe_task(one.task),
+                "size": one.task.size,
+                "states": {str(state): number for state, number in one.counts.items()},
+                "held_by": one.held_by,
+            }
+            for one in summaries
+        ]
+        columns = ("id", "created", "origin", "name", "payload", "size", "states", "held_by")
+        show(form, {"rollouts": objects}, columns, [[one[key] for key in columns] for one in objects], objects)
+    elif summaries:
+        rows = [
+            [
+                one.task.id,
+                _local_time(one.task.created),
+                one.task.name,
+                _short_payload(one.task),
+                "open" if one.held_by else "ended",
+                f"{one.counts.get(RunState.OK, 0)}/{one.task.size}",
+                sum(one.counts.get(state, 0) for state in FAILURES),
+            ]
+            for one in summaries
+        ]
+        say(_table([("id", "time", "name", "payload", "status", "ok", "failures"), *rows]))
+    else:
+        say("No node remembers a rollout.")
+
+
+def _print_summary(report: RolloutReport, advice: Sequence[tuple[str, str]], when: str = "") -> None:
+    for problem in report.problems:
+        say(visible(f"Problem: {problem}"))
+    if report.newcomers:
+        say(visible(f"Not included, because they appeared later: {names(report.newcomers)}"))
+    if report.outcome is RolloutOutcome.REFUSED:
+        say(f"Rollout {report.plan.task.id} is refused: no node was started.")
+    else:
+        say(f"Rollout {report.plan.task.id} is {report.outcome}{when}: {_counts(report.counts)}.")
+    failed = [name for name, status in report.nodes.items() if status.state in FAILURES - {RunState.UNKNOWN}]
+    if report.plan.task.drain and (drained := set(failed).difference(report.plan.untagged)):
+        say(visible(f"Left drained, until a later rollout succeeds or 'serfmp undrain' runs there: {names(drained)}"))
+    for purpose, command in advice:
+        say(visible(f"{purpose}: {command}"))
+
+
+def _heading(plan: RolloutPlan, *, has_id: bool = True) -> str:
+    task = plan.task
+    parts = [f"{plan.parallel} at a time"]
+    parts += [counted(plan.canary, "canary", "canaries")] if plan.canary else []
+    parts += [f"up to {counted(plan.max_failures, 'failure')}"] if plan.max_failures else []
+    parts += [f"drained for {task.drain:g}s"] if task.drain else []
+    parts += ["with a reboot"] if task.reboot else []
+    parts += [f"without {names(plan.left_out)}"] if plan.left_out else []
+    what = f"{task.name} {_short_payload(task)}".rstrip()
+    title = f"Rollout {task.id}" if has_id else "Plan"
+    return visible(f"{title}: {what} on {counted(task.size, 'node')}, {', '.join(parts)}")
+
+
+def _node_rows(
+    nodes: Mapping[str, NodeStatus], running: Mapping[str, float] | None = None, payload: str = ""
+) -> list[list[Plain]]:
+    """Return a table for people. `running` has the seconds of busy nodes; with `payload` it has more columns."""
+    rows: list[list[Plain]] = [["node", "state", *(["payload", "started"] if payload else []), "took", "detail"]]
+    for name, status in nodes.items():
+        seconds = (running or {}).get(name, status.seconds if status.started else None)
+        more = [payload, _local_time(status.started)] if status.started else ["", ""]
+        took = "" if seconds is None else _duration(seconds)
+        rows.append([name, str(status.state), *(more if payload else []), took, status.detail])
+    return rows
+
+
+def _most_urgent(nodes: Mapping[str, NodeStatus], limit: int) -> dict[str, NodeStatus]:
+    """Return at most `limit` nodes in their order: the busy ones, then failed ones, then those that start next."""
+    ranks = {**dict.fromkeys(_BUSY, 0), **dict.fromkeys(FAILURES, 1), RunState.WAITING: 2}
+    chosen = set(sorted(nodes, key=lambda name: ranks.get(nodes[name].state, 3))[:limit])
+    return {name: status for name, status in nodes.items() if name in chosen}
+
+
+def _table(rows: Iterable[Sequence[Plain]]) -> str:
+    from serfmp.cli.formats import format_rows  # 15 ms, which a rollout without a terminal does not need
+
+    columns, *cells = rows
+    return format_rows("table", [str(name) for name in columns], cells).removesuffix("\n")
+
+
+def _describe_task(task: RolloutTask) -> dict[str, Plain]:
+    created = iso_time(task.created)
+    return {"id": task.id, "name": task.name, "payload": _payload(task), "created": created, "origin": task.origin}
+
+
+def _describe_plan(plan: RolloutPlan) -> dict[str, Plain]:
+    task = plan.task
+    return {
+        **_describe_task(task),
+        "parallel": plan.parallel,
+        "canary": plan.canary,
+        "max_failures": plan.max_failures,
+        "timeout": task.timeout,
+        "drain": task.drain,
+        "gate": task.gate,
+        "reboot": task.reboot,
+        "keeper": plan.keeper or None,
+        "left_out": plan.left_out,
+    }
+
+
+def _payload(task: RolloutTask) -> str:
+    return task.payload.decode(errors="replace")
+
+
+def _short_payload(task: RolloutTask) -> str:
+    text = _payload(task).strip()
+    return text if len(text) <= PAYLOAD_SHOWN else f"{text[: PAYLOAD_SHOWN - 1]}…"
+
+
+def _counts(counts: Mapping[RunState, int]) -> str:
+    return ", ".join(f"{number} {state}" for state, number in counts.items())
+
+
+def _local_time(at: float) -> str:
+    return time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(at))
+
+
+def _duration(seconds: float) -> str:
+    minutes, rest = divmod(int(seconds), 60)
+    return f"{minutes}m{rest:02}s" if minutes else f"{seconds:.1f}s"
