@@ -14,7 +14,7 @@ from random import Random
 from typing import Final
 
 from serfmp.errors import UserError
-from serfmp.rollout.messages import QUERY, NodeStatus, RolloutTask, decode, decode_request, encode
+from serfmp.rollout.messages import QUERY, EndRun, NodeStatus, Reply, RolloutTask, decode, decode_request, encode
 from serfmp.rollout.node import RolloutNode
 from serfmp.rollout.records import RunRecord
 from serfmp.rollout.runs import RunEnd
@@ -151,12 +151,21 @@ class SimulatedTagged(SimulatedTarget):
         self.boot = "0"
         self.files: dict[str, bytes] = {}
         self.disk_error = ""
+        self.ended: set[str] = set()
+        """The rollouts whose end it has confirmed."""
         self._healthy_at = 0.0
         self._node = RolloutNode(self, self, ())
 
     def receive(self, query: RolloutQuery, respond: Callable[[bytes], None]) -> None:
         """Handle a request."""
-        self._node.handle(decode_request(query.payload), lambda reply: respond(encode(reply)))
+        request = decode_request(query.payload)
+
+        def on_reply(reply: Reply) -> None:
+            if isinstance(request, EndRun) and not reply.error:
+                self.ended.add(request.id)
+            respond(encode(reply))
+
+        self._node.handle(request, on_reply)
 
     def restart(self, *, reboots: bool = False) -> None:
         """Start the agent again, with what its disk has."""

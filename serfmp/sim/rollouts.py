@@ -9,7 +9,7 @@ Throughout, these must hold, judged by what really happened on the nodes:
     budget    a driver that knows of too many failures starts nothing, and no driver gets further than the window
     alone     two rollouts with a common tagged target never run on it, or anywhere, at the same time
     report    a state in a report is true, and only `ok` has ended a drain
-    free      afterwards, a new rollout gets all its claims and completes
+    free      a node never holds a name after the end, and afterwards a new rollout gets all claims and completes
 """
 
 from __future__ import annotations
@@ -49,6 +49,7 @@ COMMAND_TIME: Final = 2000.0
 """Seconds within which every command must end."""
 
 TIMEOUT: Final = 15.0
+FIRST_ID: Final = "00000000"
 
 
 class RolloutHistory:
@@ -80,10 +81,10 @@ class RolloutHistory:
         rng = self._rng
         self._begin()
         actions = [self._begin, self._resume, self._resume, self._stop_command, self._stop_command, self._abort]
-        actions += [self._restart, self._restart, self._cut, self._fill_disk, self._set_clock, self._wipe]
+        actions += [self._restart, self._restart, self._cut, self._fill_disk, self._set_clock, self._wipe, self._wipe]
         for _ in range(rng.randrange(14)):
             self._scheduler.after(FAULT_TIME * rng.random() ** 2, rng.choice(actions))
-        self._pass(FAULT_TIME + 20)
+        self._pass(FAULT_TIME + 45)
         self._wait_for_commands()
         self._network.conditions, self._world.failure_rate = Conditions(), 0.0
         self._pass(5)
@@ -91,10 +92,13 @@ class RolloutHistory:
         return self.counts
 
     def _clean_up(self) -> None:
+        for node in self._tagged:
+            held = [rollout for rollout in node.ended if self._holds(rollout, node)]
+            self._require(not held, f"free: {node.name} holds {held}, although it has confirmed their end")
         for rollout in list(self._plans):
             self._resume(rollout)
             self._wait_for_commands()
-            if self._holders(rollout):
+            if any(self._holds(rollout, node) for node in self._tagged):
                 self._abort(rollout)
                 self._wait_for_commands()
         self._pass(60)
@@ -104,10 +108,8 @@ class RolloutHistory:
         for (rollout, node), run in self._world.runs.items():
             self._require(run.handler_runs <= 1, f"once: {node} ran {run.handler_runs} times for {rollout}")
 
-    def _holders(self, rollout: str) -> bool:
-        """Return whether an operator would see the rollout as held: it has started or was not refused."""
-        records = [decode(node.files[rollout], RunRecord) for node in self._tagged if rollout in node.files]
-        return any(not record.is_ended for record in records)
+    def _holds(self, rollout: str, node: SimulatedTagged) -> bool:
+        return rollout in node.files and not decode(node.files[rollout], RunRecord).is_ended
 
     # --- operators ----------------------------------------------------------------------------------------------------
 
@@ -175,24 +177,28 @@ class RolloutHistory:
     # --- faults -------------------------------------------------------------------------------------------------------
 
     def _restart(self) -> None:
-        self._take_down(self._rng.choice(list(self._world.nodes.values())))
-
-    def _wipe(self) -> None:
-        """Lose the disk of one node while another remembers a start. Without such a node there is no guarantee."""
-        node = self._rng.choice(self._tagged)
-        others = [other for other in self._tagged if other is not node]
-        if not self._wiped and len(self._plans) == 1 and all(self._has_started("0" * 8, one) for one in others):
-            self._say(f"wipes the disk of {node.name}")
-            self._wiped.add(node.name)
-            self._take_down(node)
-            node.files.clear()
-
-    def _take_down(self, node: SimulatedTarget) -> None:
+        node = self._rng.choice(list(self._world.nodes.values()))
         if node.is_up:
             self._say(f"restarts {node.name}")
             node.crash()
             reboots = not self._rng.randrange(3)
-            self._scheduler.after(self._rng.choice((0.05, 3.0, 15.0)), lambda: node.restart(reboots=reboots))
+            self._scheduler.after(self._rng.choice((0.05, 3.0, 25.0)), lambda: node.restart(reboots=reboots))
+
+    def _wipe(self) -> None:
+        """Lose the disk of a node that has started, with the commands that run.
+
+        Two other nodes remember a start, since a resume may skip one. If none did, there would be no guarantee.
+        """
+        started = [node for node in self._tagged if node.is_up and self._has_started(FIRST_ID, node)]
+        if not self._wiped and len(self._plans) == 1 and len(started) >= 3:  # noqa: PLR2004  see above
+            node = self._rng.choice(started)
+            self._say(f"wipes the disk of {node.name}")
+            self._wiped.add(node.name)
+            for host in (node, *self._commands):
+                host.crash()
+            node.files.clear()
+            node.ended.clear()
+            self._scheduler.after(15, node.restart)
 
     def _cut(self) -> None:
         names = list(self._world.nodes)
@@ -201,7 +207,7 @@ class RolloutHistory:
         self._network.cut(side, set(names).difference(side))
         if self._rng.randrange(3):
             self._network.cut(set(names).difference(side), side)
-        self._scheduler.after(self._rng.uniform(1, 19), self._network.heal)
+        self._scheduler.after(self._rng.uniform(1, 40), self._network.heal)
 
     def _fill_disk(self) -> None:
         node = self._rng.choice(self._tagged)
