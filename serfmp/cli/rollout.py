@@ -12,8 +12,9 @@ from typing import Final
 from serfmp.cli.connection import RpcOptions, connected, explained, require_format
 from serfmp.cli.event import PAYLOAD_FILE, name_and_payload
 from serfmp.cli.flags import UsageError, command, duration, flag, format_flag, parse_tags, repeated, switch
-from serfmp.cli.output import complain, write
+from serfmp.cli.output import OutputError, complain, flush, write
 from serfmp.cli.rollout_view import ProgressView, print_list, print_plan, print_report
+from serfmp.client import ClientError
 from serfmp.client.rollouts import Rollouts
 from serfmp.escaping import visible, visible_lines
 from serfmp.rollout.messages import FAILURES
@@ -81,14 +82,20 @@ def run(options: _RolloutFlags, words: list[str]) -> int:
     with connected(options) as client, explained("Error querying agent"):
         rollouts = Rollouts(client, on_progress=view.update, on_warning=lambda text: complain(visible(f"Warning: {text}")))
         if mode == "resume":
-            return _follow(options, rollouts, view, lambda: rollouts.resume(options.resume, options.skip))
-        if mode:
-            return _inspect(options, rollouts, mode)
-        plan = rollouts.plan(name, payload, _read_options(options))
-        if options.dry_run:
-            print_plan(options.format, plan)
+            code = _follow(options, rollouts, view, lambda: rollouts.resume(options.resume, options.skip))
+        elif mode:
+            code = _inspect(options, rollouts, mode)
+        elif options.dry_run:
+            print_plan(options.format, rollouts.plan(name, payload, _read_options(options)))
             return 0
-        return _follow(options, rollouts, view, lambda: rollouts.run(plan))
+        else:
+            plan = rollouts.plan(name, payload, _read_options(options))
+            code = _follow(options, rollouts, view, lambda: rollouts.run(plan))
+        with contextlib.suppress(ClientError, OutputError, KeyboardInterrupt):
+            flush()
+            if code != EXIT_INTERRUPTED and "serfmp" not in client.stats():
+                rollouts.settle()
+        return code
 
 
 def _find_mode(options: _RolloutFlags, words: list[str]) -> str:
@@ -190,11 +197,10 @@ def _advise(options: _RolloutFlags, report: RolloutReport) -> list[tuple[str, st
     skip = options.skip if options.resume else ()
     blocking = [name for name in failed if name not in skip]
     is_canary = any(name in plan.targets[: plan.canary] for name in blocking)
+    abort = f"Give up, and free '{plan.task.name}' for another rollout", _command(options, report, "abort")
     if is_canary or len(blocking) > plan.max_failures or report.outcome is RolloutOutcome.REFUSED:
-        advice.append(("Continue in spite of this", _command(options, report, "resume", (*skip, *blocking))))
-    else:
-        advice.append(("Continue", _command(options, report, "resume", skip)))
-    return [*advice, (f"Give up, and free '{visible(plan.task.name)}'", _command(options, report, "abort"))]
+        return [*advice, abort, ("Continue in spite of this", _command(options, report, "resume", (*skip, *blocking)))]
+    return [*advice, ("Continue", _command(options, report, "resume", skip)), abort]
 
 
 def _command(options: _RolloutFlags, report: RolloutReport, mode: str, skip: tuple[str, ...] = ()) -> str:

@@ -205,6 +205,7 @@ def print_list(form: str, summaries: Sequence[RolloutSummary]) -> None:
 
 
 def _print_summary(report: RolloutReport, advice: Sequence[tuple[str, str]], when: str = "") -> None:
+    """Print the last lines of a report. `when` is empty unless this command has driven the rollout."""
     for problem in report.problems:
         say(visible(f"Problem: {problem}"))
     if report.newcomers:
@@ -212,9 +213,10 @@ def _print_summary(report: RolloutReport, advice: Sequence[tuple[str, str]], whe
     if report.outcome is RolloutOutcome.REFUSED:
         say(f"Rollout {report.plan.task.id} is refused: no node was started.")
     else:
-        say(f"Rollout {report.plan.task.id} is {report.outcome}{when}: {_counts(report.counts)}.")
+        verb = "has" if report.outcome is RolloutOutcome.FAILED else "is"
+        say(f"Rollout {report.plan.task.id} {verb} {report.outcome}{when}: {_counts(report.counts)}.")
     failed = [name for name, status in report.nodes.items() if status.state in FAILURES - {RunState.UNKNOWN}]
-    if report.plan.task.drain and (drained := set(failed).difference(report.plan.untagged)):
+    if when and report.plan.task.drain and (drained := set(failed).difference(report.plan.untagged)):
         say(visible(f"Left drained, until a later rollout succeeds or 'serfmp undrain' runs there: {names(drained)}"))
     for purpose, command in advice:
         say(visible(f"{purpose}: {command}"))

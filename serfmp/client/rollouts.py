@@ -18,7 +18,7 @@ from serfmp.client.errors import ClientError
 from serfmp.errors import UserError
 from serfmp.model.services import ServiceState, read_instances
 from serfmp.rollout import planning, procedures
-from serfmp.rollout.messages import ID_PATTERN, QUERY, TAG, RolloutPlan, unpack_plan
+from serfmp.rollout.messages import ID_PATTERN, QUERY, QUERY_TIME, TAG, RolloutPlan, unpack_plan
 from serfmp.rollout.planning import RolloutOptions
 from serfmp.rollout.progress import RolloutOutcome, RolloutProgress, RolloutReport, RolloutSummary
 from serfmp.rollout.steps import TICK, Procedure, RolloutDriver, RolloutQuery
@@ -66,6 +66,8 @@ class Rollouts:
         self._on_progress = on_progress
         self._on_warning = on_warning
         self._host = _ClientHost(client)
+        self._requests: list[Query] = []
+        """The queries of `QUERY` whose timeout may not have passed."""
 
     def plan(self, name: str, payload: bytes = b"", options: RolloutOptions | None = None) -> RolloutPlan:
         """Return the plan of a new rollout of the handler for `query:NAME`. Nothing is sent to other nodes."""
@@ -121,6 +123,16 @@ class Rollouts:
             self._on_warning(text)
         return tuple(summaries)
 
+    def settle(self) -> None:
+        """Wait until the agent has ended the requests to nodes, for some seconds at most.
+
+        Call this before the connection to a Serf agent is closed: Serf logs an error for each query that outlives it.
+        """
+        until = time.monotonic() + QUERY_TIME + 1
+        for answers in self._requests:
+            while answers.next_answer(max(0.0, until - time.monotonic())) is not None:
+                pass
+
     def _tagged_members(self) -> Collection[str]:
         members = planning.tagged_members(self._client.members())
         if not members:
@@ -171,8 +183,12 @@ class Rollouts:
                     if answers.done:
                         del running[answers]
         finally:
-            for answers in running:
-                answers.close()
+            self._requests = [answers for answers in self._requests if answers.sequence in self._client.subscriptions]
+            for answers, query in running.items():
+                if query.name == QUERY:
+                    self._requests.append(answers)
+                else:
+                    answers.close()
 
     def _send(self, query: RolloutQuery) -> Query:
         is_request = query.name == QUERY

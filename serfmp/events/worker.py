@@ -26,7 +26,7 @@ from serfmp.events.ledger import NUMBER_STEP, Ledger
 from serfmp.events.query_answers import QueryAnswers
 from serfmp.events.runner import STOP_POLL, Runner
 from serfmp.model.check_status import ShowChecks
-from serfmp.model.events import Event, EventKind, HandlersChanged, MemberEvent
+from serfmp.model.events import Event, EventKind, HandlersChanged, MemberEvent, QueryReceived
 from serfmp.model.handler_runs import HandlerStatus, RunHandler, ShowHandlers, StartedRun
 from serfmp.model.handler_specs import MEMBER_KINDS, HandlerSpec
 from serfmp.model.values import VALUES_TABLE, ValueEntry
@@ -39,7 +39,11 @@ from serfmp.process.table_copy import TableCopy
 
 if TYPE_CHECKING:
     from serfmp.events.checks import Checks
+    from serfmp.events.jobs import Jobs
     from serfmp.events.value_runs import ValueRuns
+
+ROLLOUT_QUERY: Final = "_serfmp_run"
+"""`serfmp.rollout.messages.QUERY`, which only an agent with `orchestration` imports."""
 
 EVENTS_TIME: Final = 0.05
 """Seconds per loop iteration for queuing events. With many handlers, a burst would alarm the watchdog."""
@@ -83,6 +87,7 @@ class Worker:
         """Events that are not in the ledger yet. The detector's window of unacknowledged events limits them."""
         # Before the channel subscribes again, which acknowledges all that it has received.
         child.on_restart("detector", lambda _generation: self._take_events(math.inf))
+        self._has_jobs = child.config.orchestration and child.start.index == 0
         after, events = self._ledger.last_event, self._wanted_events()
         values = [TableCopy(VALUES_TABLE, ValueEntry)] if child.config.orchestration else []
         self._detector = DetectorChannel(
@@ -102,6 +107,11 @@ class Worker:
             self._value_runs = value_runs.ValueRuns(child, self._dispatcher, values[0])
         self._checks: Checks | None = None
         self._configure_checks()
+        self._jobs: Jobs | None = None
+        if self._has_jobs and self._checks is not None:
+            from serfmp.events import jobs
+
+            self._jobs = jobs.Jobs(child, self._detector, self._dispatcher, self._checks)
         child.on(frames.Reconfigure, lambda _frame: self._configure_checks())
         child.on(frames.Stop, self._on_stop)
         child.respond_to(ShowChecks, lambda _question: self._checks.rows() if self._checks else [])
@@ -140,6 +150,8 @@ class Worker:
             self._render_all()
             if self._value_runs is not None:
                 self._value_runs.update_handlers()
+        elif self._jobs is not None and isinstance(event, QueryReceived) and event.name == ROLLOUT_QUERY:
+            self._jobs.on_query(event)
         else:
             matching = [spec for spec in self._ledger.handlers for _ in range(spec.runs(event))]
             self._keep_last_event(event, matching)
@@ -150,7 +162,7 @@ class Worker:
         patterns = {
             str(one) for spec in self._ledger.handlers for one in spec.patterns if one.kind is not EventKind.VALUE
         }
-        return ["handlers", *sorted(patterns)]
+        return ["handlers", *sorted(patterns), *([f"query:{ROLLOUT_QUERY}"] if self._has_jobs else [])]
 
     def _keep_last_event(self, event: Event, specs: Iterable[HandlerSpec]) -> None:
         is_kept = not isinstance(event, MemberEvent) or len(event.members) <= LAST_EVENT_MEMBERS
@@ -204,6 +216,8 @@ class Worker:
     def _on_stop(self, stop: frames.Stop) -> None:
         if self._checks is not None:
             self._checks.stop()
+        if self._jobs is not None:
+            self._jobs.stop()
         self._runner.stop(stop.grace, self._on_stopped)
 
     def _on_stopped(self) -> None:
@@ -218,7 +232,8 @@ class Worker:
         self._wait_for_answers()
 
     def _wait_for_answers(self) -> None:
-        if self._answers.unanswered and self._detector.live and self._loop.clock() < self._exit_at:
+        is_saving = self._jobs is not None and self._jobs.is_saving
+        if (is_saving or (self._answers.unanswered and self._detector.live)) and self._loop.clock() < self._exit_at:
             self._loop.call_later(STOP_POLL, self._wait_for_answers)
         else:
             self._loop.stop()
