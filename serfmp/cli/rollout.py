@@ -43,7 +43,9 @@ class _RolloutFlags(RpcOptions):
     parallel = flag("parallel=1", "Number of nodes that run at once, or a share such as 25%.", "1")
     canary = flag("canary=0", "Number or share of nodes that must all succeed before any other starts.", "0")
     max_failures = flag("max-failures=0", "Number or share of nodes that may fail before the rollout stops.", "0")
-    timeout = duration("timeout=10m", "Time to wait for a node's handler. It does not end the handler.", _DEFAULTS.timeout)
+    timeout = duration(
+        "timeout=10m", "Time to wait for a node's handler. It does not end the handler.", _DEFAULTS.timeout
+    )
     drain = duration("drain=0s", "Drain each node, and wait this long before its handler runs. 0: no drain.")
     gate = duration("gate=2m", "Time in which a node's checks must pass after its handler. 0: no gate.", _DEFAULTS.gate)
     reboot = switch("reboot", "The handler reboots the host: a node succeeds only after its next boot.")
@@ -76,11 +78,13 @@ def run(options: _RolloutFlags, words: list[str]) -> int:
     """
     require_format(options.format)
     mode = _find_mode(options, words)
-    if not mode:
-        name, payload = name_and_payload(words, "The name of a query must be specified.", options.payload_file)
+    missing = "The name of a query must be specified."
+    name, payload = ("", b"") if mode else name_and_payload(words, missing, options.payload_file)
     view = ProgressView(options.format)
     with connected(options) as client, explained("Error querying agent"):
-        rollouts = Rollouts(client, on_progress=view.update, on_warning=lambda text: complain(visible(f"Warning: {text}")))
+        rollouts = Rollouts(
+            client, on_progress=view.update, on_warning=lambda text: complain(visible(f"Warning: {text}"))
+        )
         if mode == "resume":
             code = _follow(options, rollouts, view, lambda: rollouts.resume(options.resume, options.skip))
         elif mode:
@@ -93,7 +97,7 @@ def run(options: _RolloutFlags, words: list[str]) -> int:
             code = _follow(options, rollouts, view, lambda: rollouts.run(plan))
         with contextlib.suppress(ClientError, OutputError, KeyboardInterrupt):
             flush()
-            if code != EXIT_INTERRUPTED and "serfmp" not in client.stats():
+            if code != EXIT_INTERRUPTED and client.stats()["runtime"]["version"].startswith("go"):
                 rollouts.settle()
         return code
 

@@ -10,7 +10,7 @@ import dataclasses
 import re
 import secrets
 import time
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
 from typing import TYPE_CHECKING, TypeVar
 
 from serfmp.client.calls import as_list
@@ -83,7 +83,7 @@ class Rollouts:
         progress = RolloutProgress(plan)
         return self._follow(progress, procedures.begin(progress, self._host))
 
-    def resume(self, rollout: str, skip: Collection[str] = ()) -> RolloutReport:
+    def resume(self, rollout: str, skip: Sequence[str] = ()) -> RolloutReport:
         """Continue the rollout with this ID, like `run`. The targets in `skip` are not started, and do not count."""
         packed = self._find(rollout)
         plan, skip = unpack_plan(packed), as_list(skip)

@@ -268,4 +268,6 @@ class _WorkerHost:
         if error and task.drain:
             error += "; the node stays drained until 'serfmp undrain' or a successful rollout"
         child.log("WARN" if error else "INFO", "agent", f"{text}: {error}" if error else text)
-        child.reporter.publish("rollout.changed", {"id": task.id, "name": task.name, "state": str(state), "error": error})
+        child.reporter.publish(
+            "rollout.changed", {"id": task.id, "name": task.name, "state": str(state), "error": error}
+        )

@@ -29,25 +29,25 @@ ID_PATTERN: Final = r"\A[0-9a-f]{8}\Z"
 NAME_LIMIT: Final = 64
 """Maximum bytes of the name of a rollout's query."""
 
-PAYLOAD_LIMIT: Final[Annotated[int, Bound("the rollout is refused", process="command")]] = 512
+PAYLOAD_LIMIT: Final[Annotated[int, Bound("the rollout is refused")]] = 512
 """Maximum bytes of the payload of a rollout."""
 
-TARGETS_LIMIT: Final[Annotated[int, Bound("the rollout is refused", process="command")]] = 4096
+TARGETS_LIMIT: Final[Annotated[int, Bound("the rollout is refused")]] = 4096
 """Maximum number of nodes in a rollout."""
 
-UNTAGGED_LIMIT: Final[Annotated[int, Bound("the rollout is refused", process="command")]] = 256
+UNTAGGED_LIMIT: Final[Annotated[int, Bound("the rollout is refused")]] = 256
 """Maximum number of nodes without `orchestration` in a rollout. All their marks must fit into one response."""
 
 PART_SIZE: Final = 600
 """Bytes of a compressed plan in one query. A query has 1024 bytes, with the names of its sender and its filters."""
 
-PARTS_LIMIT: Final[Annotated[int, Bound("the rollout is refused", process="command")]] = 64
+PARTS_LIMIT: Final[Annotated[int, Bound("the rollout is refused")]] = 64
 """Maximum number of queries that carry the plan of a rollout."""
 
 PLAN_LIMIT: Final = 1024 * 1024
 """Maximum bytes of a plan after decompression."""
 
-OUTPUT_LIMIT: Final[Annotated[int, Bound("the beginning is dropped", process="worker")]] = 32 * 1024
+OUTPUT_LIMIT: Final[Annotated[int, Bound("the beginning is dropped")]] = 32 * 1024
 """Maximum bytes of output that a node keeps of its run in a rollout."""
 
 DETAIL_LIMIT: Final = 160

@@ -46,12 +46,10 @@ from serfmp.rollout.messages import (
 from serfmp.rollout.records import RecordDisk, RunRecord, RunRecords
 from serfmp.rollout.runs import SAVE_RETRY, OwnRuns, RunHost
 
-PARTIAL_PLANS: Final[
-    Annotated[int, Bound("the oldest is dropped; its driver repeats it", memory="it * 40 * 1024", process="worker")]
-] = 8
+PARTIAL_PLANS: Final[Annotated[int, Bound("the oldest is dropped; its driver repeats it", memory="it * 40 * 1024")]] = 8
 """Maximum number of plans of rollouts of which only some parts have arrived."""
 
-HELD_LIMIT: Final[Annotated[int, Bound("the node responds at once", process="worker")]] = 256
+HELD_LIMIT: Final[Annotated[int, Bound("the node responds at once")]] = 256
 """Maximum number of requests of rollouts whose responses wait for the end of a run."""
 
 LOST: Final = "has lost its record of this rollout, and may have run"
@@ -213,7 +211,7 @@ class RolloutNode:
         self.records.change(rollout, change, on_saved)
 
     def _accepts(self, record: RunRecord, old: Mark | None, new: Mark) -> bool:
-        """Return whether a mark replaces the stored one. With `waiting`, a driver gives up a target before its query."""
+        """Return whether a mark replaces the stored one. With `waiting`, a driver gives a target back."""
         state = new.status.state
         if old is None or (old.status.state is RunState.WAITING and old.token != new.token):
             return state is RunState.WAITING or (state is RunState.RUNNING and not record.is_ended)

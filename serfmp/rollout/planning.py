@@ -83,9 +83,13 @@ def make_plan(
     tagged = tagged_members(members)
     untagged = tuple(sorted(set(targets).difference(tagged)))
     if options.reboot and untagged:
-        raise UserError(f"-reboot needs the setting orchestration, which {names(untagged)} lack; leave them out with -skip")
+        raise UserError(
+            f"-reboot needs the setting orchestration, which {names(untagged)} lack; leave them out with -skip"
+        )
     if len(untagged) > UNTAGGED_LIMIT:
-        raise UserError(f"{len(untagged)} nodes lack the setting orchestration; a rollout takes at most {UNTAGGED_LIMIT}")
+        raise UserError(
+            f"{len(untagged)} nodes lack the setting orchestration; a rollout takes at most {UNTAGGED_LIMIT}"
+        )
     keepers = sorted(set(tagged).difference(skip), key=lambda node: (node not in targets, node))
     size = len(targets)
     times = float(options.timeout), float(options.drain), float(options.gate)
@@ -110,7 +114,9 @@ def find_warnings(plan: RolloutPlan) -> list[str]:
     """Return what the operator must know about the untagged targets of a plan."""
     warnings = []
     if plan.untagged and not plan.keeper:
-        warnings.append("no member has the setting orchestration, so this rollout leaves no record and cannot be resumed")
+        warnings.append(
+            "no member has the setting orchestration, so this rollout leaves no record and cannot be resumed"
+        )
     if plan.untagged and plan.task.drain:
         warnings.append(f"nodes without the setting orchestration are not drained: {names(plan.untagged)}")
     return warnings
@@ -145,7 +151,9 @@ def _choose(members: Sequence[M], nodes: Sequence[str], tags: Mapping[str, str],
             raise UserError(f"Invalid -node: '{expression}' matches the whole name of no living member{similar}")
     chosen = [member for member in _match(present, nodes, tags) if member.name not in skip]
     if failed := [member.name for member in chosen if member.status == "failed"]:
-        raise UserError(f"These matching members have failed: {names(failed)}; wait for them, or leave them out with -skip")
+        raise UserError(
+            f"These matching members have failed: {names(failed)}; wait for them, or leave them out with -skip"
+        )
     if not chosen:
         raise UserError("No living member matches; -tag and -node must match the whole value")
     return chosen
@@ -186,7 +194,7 @@ def _check_options(name: str, payload: bytes, options: RolloutOptions) -> None:
 def _read_count(flag: str, given: int | str, size: int, *, least: int = 0, rounds_to_zero: bool = False) -> int:
     """Return a number of nodes. A share is rounded down, but not to 0 unless `rounds_to_zero`."""
     found = re.fullmatch(r"([0-9]{1,9})(%?)", str(given))
-    if found is None or int(found[1]) < least or (found[2] and int(found[1]) > 100):  # noqa: PLR2004  percent
+    if found is None or int(found[1]) < least or (found[2] and int(found[1]) > 100):
         raise UserError(f"Invalid -{flag}: '{given}' is neither a number from {least} nor a share such as 25%")
     number = int(found[1])
     if found[2] and number:

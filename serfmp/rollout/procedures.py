@@ -68,12 +68,14 @@ def resume(progress: RolloutProgress, packed: bytes, host: DriverHost) -> Proced
 def find(rollout: str, members: Collection[str]) -> Procedure[bytes]:
     """Return the compressed plan of a rollout from one of these tagged members. Raise `UserError` if none has it."""
     asked: set[str] = set()
+    silent = ""
     for _ in range(PLAN_SOURCES):
         others = [node for node in members if node not in asked]
         survey = Gather([ShowRun(rollout)], others, is_enough=lambda reply: reply.has_plan)
         yield survey
         source = next((node for node, reply in survey.replies.items() if reply.has_plan), None)
         if source is None:
+            silent = f" ({names(survey.silent)} did not respond)" if survey.silent else ""
             break
         fetch = Gather([ShowRun(rollout, Detail.PLAN)], [source])
         yield fetch
@@ -81,8 +83,9 @@ def find(rollout: str, members: Collection[str]) -> Procedure[bytes]:
             return packed
         asked.add(source)
     if asked:
-        raise UserError(f"The plan of rollout {rollout} did not arrive from {names(asked)}; it may need TCP to this node")
-    silent = f" ({names(survey.silent)} did not respond)" if survey.silent else ""
+        raise UserError(
+            f"The plan of rollout {rollout} did not arrive from {names(asked)}; it may need TCP to this node"
+        )
     raise UserError(f"No node has a record of rollout {rollout}{silent}; serfmp rollout -list shows all")
 
 

@@ -17,15 +17,13 @@ from serfmp.bound import Bound
 from serfmp.errors import UserError
 from serfmp.rollout.messages import ACTIVE, Mark, NodeStatus, RolloutId, RolloutTask, RunState
 
-RECORDS_LIMIT: Final[
-    Annotated[int, Bound("the oldest one that has ended is forgotten", memory="it * 128 * 1024", process="worker")]
-] = 64
+RECORDS_LIMIT: Final[Annotated[int, Bound("the oldest one that has ended is forgotten", memory="it * 128 * 1024")]] = 64
 """Maximum number of rollouts that a node remembers."""
 
 UNUSED_KEPT: Final = 16
 """Number of ended rollouts without a run that are kept at the expense of older ones that ran."""
 
-CHANGES_LIMIT: Final[Annotated[int, Bound("the request is refused", process="worker")]] = 512
+CHANGES_LIMIT: Final[Annotated[int, Bound("the request is refused")]] = 512
 """Maximum number of requests of rollouts that wait for the disk."""
 
 

@@ -32,7 +32,7 @@ from serfmp.rollout.messages import (
 TICK: Final = 0.1
 """Maximum seconds between two calls of `RolloutDriver.poll`."""
 
-QUERY_RATE: Final[Annotated[int, Bound("further ones are sent later", process="command")]] = 20
+QUERY_RATE: Final[Annotated[int, Bound("further ones are sent later")]] = 20
 """Maximum number of queries per second of a rollout. Every member of the cluster passes each of them on."""
 
 QUERY_ROOM: Final = 700

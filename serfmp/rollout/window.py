@@ -149,7 +149,9 @@ class RolloutWindow:
         elif state in FINISHED or (state is RunState.WAITING and slot.is_idle):
             return True
         # A change of the state is seen up to one query later.
-        patience = task.timeout + QUERY_TIME + {RunState.DRAINING: task.drain, RunState.CHECKING: task.gate}.get(state, 0)
+        patience = (
+            task.timeout + QUERY_TIME + {RunState.DRAINING: task.drain, RunState.CHECKING: task.gate}.get(state, 0)
+        )
         if slot.target in self._progress.untagged:
             patience += 2 * MARK_GRACE
         if now < slot.since + patience:

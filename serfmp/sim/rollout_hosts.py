@@ -97,7 +97,9 @@ class SimulatedClocks:
     def call_later(self, seconds: float, callback: Callable[[], None]) -> None:
         """Call `callback()` later, unless the process dies first."""
         generation = self._generation
-        self.world.scheduler.after(seconds / self._speed, lambda: callback() if generation == self._generation else None)
+        self.world.scheduler.after(
+            seconds / self._speed, lambda: callback() if generation == self._generation else None
+        )
 
     def crash(self) -> None:
         """Kill the process."""

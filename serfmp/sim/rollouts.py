@@ -35,7 +35,7 @@ from serfmp.rollout.messages import (
     unpack_plan,
 )
 from serfmp.rollout.planning import RolloutOptions, make_plan, tagged_members
-from serfmp.rollout.progress import RolloutOutcome, RolloutProgress
+from serfmp.rollout.progress import RolloutProgress
 from serfmp.rollout.records import RunRecord
 from serfmp.rollout.steps import Procedure, RolloutQuery
 from serfmp.sim.invariants import BrokenError
@@ -80,7 +80,14 @@ class RolloutHistory:
         """Return `counts`. Raise `BrokenError`."""
         rng = self._rng
         self._begin()
-        actions = [self._begin, self._resume, self._resume, self._stop_command, self._stop_command, self._abort]
+        actions: list[Callable[[], None]] = [
+            self._begin,
+            self._resume,
+            self._resume,
+            self._stop_command,
+            self._stop_command,
+            self._abort,
+        ]
         actions += [self._restart, self._restart, self._cut, self._fill_disk, self._set_clock, self._wipe, self._wipe]
         for _ in range(rng.randrange(14)):
             self._scheduler.after(FAULT_TIME * rng.random() ** 2, rng.choice(actions))
@@ -102,18 +109,19 @@ class RolloutHistory:
                 self._abort(rollout)
                 self._wait_for_commands()
         self._pass(60)
-        progress = self._begin(RolloutOptions(parallel="100%", timeout=TIMEOUT, gate=0))
+        succeeded = self.counts["outcome ok"]
+        self._begin(RolloutOptions(parallel="100%", timeout=TIMEOUT, gate=0))
         self._wait_for_commands()
-        self._require(progress.report().outcome is RolloutOutcome.OK, f"free: {progress.problems}")
-        for (rollout, node), run in self._world.runs.items():
-            self._require(run.handler_runs <= 1, f"once: {node} ran {run.handler_runs} times for {rollout}")
+        self._require(self.counts["outcome ok"] > succeeded, "free: the last rollout has not succeeded")
+        for (rollout, name), run in self._world.runs.items():
+            self._require(run.handler_runs <= 1, f"once: {name} ran {run.handler_runs} times for {rollout}")
 
     def _holds(self, rollout: str, node: SimulatedTagged) -> bool:
         return rollout in node.files and not decode(node.files[rollout], RunRecord).is_ended
 
     # --- operators ----------------------------------------------------------------------------------------------------
 
-    def _begin(self, options: RolloutOptions | None = None) -> RolloutProgress:
+    def _begin(self, options: RolloutOptions | None = None) -> None:
         rng, members = self._rng, list(self._world.nodes.values())
         options = options or RolloutOptions(
             parallel=rng.choice((1, 2, 2, 3, "50%")),
@@ -129,7 +137,6 @@ class RolloutHistory:
         progress, command = RolloutProgress(plan), self._command(f"begins {plan}")
         self._watch(command, progress)
         command.drive(procedures.begin(progress, command), lambda: self._check_report(progress))
-        return progress
 
     def _resume(self, rollout: str = "") -> None:
         skip = [] if rollout or self._rng.randrange(5) else [self._rng.choice(list(self._world.nodes))]
@@ -190,7 +197,7 @@ class RolloutHistory:
         Two other nodes remember a start, since a resume may skip one. If none did, there would be no guarantee.
         """
         started = [node for node in self._tagged if node.is_up and self._has_started(FIRST_ID, node)]
-        if not self._wiped and len(self._plans) == 1 and len(started) >= 3:  # noqa: PLR2004  see above
+        if not self._wiped and len(self._plans) == 1 and len(started) >= 3:
             node = self._rng.choice(started)
             self._say(f"wipes the disk of {node.name}")
             self._wiped.add(node.name)
@@ -276,7 +283,9 @@ class RolloutHistory:
                 is_true = self._may_be_ok(rollout, name)
             elif status.state in FINISHED and status.state is not RunState.UNKNOWN:
                 is_drained = run.is_drained or not progress.plan.task.drain or status.state is RunState.INTERRUPTED
-                is_true = not is_tagged or (not run.is_busy and (run.has_failed or progress.plan.task.reboot) and is_drained)
+                is_true = not is_tagged or (
+                    not run.is_busy and (run.has_failed or progress.plan.task.reboot) and is_drained
+                )
             elif status.state is RunState.SKIPPED and progress.recorder(name) in progress.ended:
                 is_true = not run.handler_runs or progress.recorder(name) in self._wiped
             self._require(is_true, f"report: {name} is {status.state} in {rollout}, but {run}")

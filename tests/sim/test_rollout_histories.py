@@ -20,8 +20,18 @@ RULES = {
     "an ended ID does not start": (OwnRuns._may_start, " and not record.is_ended", "", "report|alone"),
     "a run waits for the disk": (OwnRuns.start, "if is_new and not error:", "if is_new:", "once|report|window|alone"),
     "a restart does not run again": (OwnRuns.recover, "self._begin_gate(task, None)", "self._run(task)", "once"),
-    "the gate waits for the checks": (OwnRuns._find_obstacle, "if task.gate else", "if False else", "report|window|budget"),
-    "the gate waits for the reboot": (OwnRuns._find_obstacle, "if task.reboot and", "if False and", "report|window|budget"),
+    "the gate waits for the checks": (
+        OwnRuns._find_obstacle,
+        "if task.gate else",
+        "if False else",
+        "report|window|budget",
+    ),
+    "the gate waits for the reboot": (
+        OwnRuns._find_obstacle,
+        "if task.reboot and",
+        "if False and",
+        "report|window|budget",
+    ),
     "only ok undrains": (
         OwnRuns._finish,
         "self._enter(",
@@ -35,7 +45,12 @@ RULES = {
         "is_ended=True) if record.task else record",
         "free",
     ),
-    "the first token wins": (RolloutNode._accepts, "            return False\n        match", "            return True\n        match", "once"),
+    "the first token wins": (
+        RolloutNode._accepts,
+        "            return False\n        match",
+        "            return True\n        match",
+        "once",
+    ),
     "only the winner sends the query": (RolloutWindow._has_won, "mark.token == self._host.token and ", "", "once"),
     "the keeper waits for the timeout": (RolloutNode._watch, "self._host.now() + seconds", "0", "window|alone"),
     "the order is fixed": (
@@ -44,7 +59,12 @@ RULES = {
         "        self._queue.rotate(host.token % 5)\n        self._slots:",
         "window|budget",
     ),
-    "the window is limited": (RolloutWindow._has_room, "< self._plan.parallel", "<= self._plan.parallel", "window|budget"),
+    "the window is limited": (
+        RolloutWindow._has_room,
+        "< self._plan.parallel",
+        "<= self._plan.parallel",
+        "window|budget",
+    ),
     "a resumed run keeps its slot": (RolloutWindow.advance, "self._stored(target) in ACTIVE", "False", "window|budget"),
     "others wait for the canaries": (RolloutWindow._has_room, " and not waits_for_canary", "", "window"),
     "a failed canary stops": (RolloutWindow._check_failures, "if failed and", "if False and", "window"),
@@ -61,7 +81,7 @@ def remove_rule(monkeypatch, function, text, replacement):
     assert source.count(text) == 1
     namespace = {}
     block = "if True:\n" if source.startswith(" ") else ""
-    exec(f"from __future__ import annotations\n{block}{source.replace(text, replacement)}", namespace)  # noqa: S102
+    exec(f"from __future__ import annotations\n{block}{source.replace(text, replacement)}", namespace)
     monkeypatch.setattr(function, "__code__", namespace[function.__name__].__code__)
 
 

@@ -1,0 +1,186 @@
+"""`serfmp rollout` with real agents: `a`, `b` and `c` have orchestration, and `u` has not."""
+
+import fcntl
+import json
+import os
+import pty
+import re
+import shlex
+import signal
+import struct
+import termios
+from contextlib import suppress
+
+import pytest
+
+from serfmp.client import Client
+from serfmp.client.rollouts import RolloutOptions, Rollouts
+from tests.harness import Launcher, LoopbackAllocator
+from tests.harness.rollouts import Fleet, finish, states
+
+TAGGED = "-node=[abc]"
+
+
+@pytest.fixture(scope="module")
+def fleet(tmp_path_factory):
+    directory = tmp_path_factory.mktemp("rollouts")
+    with LoopbackAllocator() as loopback, Launcher(directory / "agents", loopback) as launch:
+        fleet = Fleet(launch, directory / "fleet", profile="lan")
+        fleet.add("a", tags={"role": "web"}, extra=[f"-event-handler=query=echo $SERF_QUERY_NAME >> {directory}/all"])
+        fleet.add("b", tags={"role": "web"})
+        fleet.add("c", tags={"role": "webmail"})
+        fleet.add("u", "untagged")
+        fleet.wait_alive()
+        yield fleet
+        assert not (directory / "all").exists(), "a handler for all queries has run"
+
+
+def id_of(text):
+    return re.search(r"Rollout (\w{8})", text)[1]
+
+
+def advised(done, purpose):
+    """Return the arguments of the command that the output suggests."""
+    return shlex.split(re.search(f"^{purpose}.*?: serfmp rollout (.*)", done.stdout + done.stderr, re.MULTILINE)[1])
+
+
+def test_a_rollout_keeps_order_and_window_and_any_host_shows_it(fleet):
+    fleet.hook("v1", '[ $SERF_SELF_NAME = u ] || { seq 20000; echo "id $SERF_ROLLOUT_ID"; }')
+    done = fleet.run("u", "deploy", "v1", "-parallel=50%", "-canary=1")
+    rollout = id_of(done.stdout)
+    assert done.returncode == 0, done
+    assert re.findall(r"(?m)^\d\d:\d\d:\d\d (\w) starting$", done.stdout) == ["a", "b", "c", "u"]
+    assert done.stdout.endswith(": 4 ok.\n")
+    assert [(line.node, line.is_end) for line in fleet.trace("v1")][:2] == [("a", False), ("a", True)]
+    assert fleet.most_at_once("v1") <= 2
+
+    shown = json.loads(fleet.run("c", "-show", rollout, "-format=json").stdout)
+    assert [(row["node"], row["state"], row["payload"], row["code"], row["detail"]) for row in shown["nodes"]] == [
+        (node, "ok", "v1", None if node == "u" else 0, "runs v1") for node in "abcu"
+    ]
+    output = fleet.run("u", "-show", rollout, "-output", "b").stdout
+    assert len(output) == 32 * 1024
+    assert output.endswith(f"20000\nid {rollout}\nruns v1\n")
+    assert re.search(rf"(?m)^{rollout} .* deploy +v1 +ended +4/4 +0$", fleet.run("b", "-list").stdout)
+
+
+def test_exit_code_0_is_success_without_any_output(fleet):
+    fleet.hook("quiet", "exit 0")
+    assert states(fleet.run("a", "deploy", "quiet", "-tag", "role=web", "-format=json")) == {"a": "ok", "b": "ok"}
+
+
+def test_a_failure_stops_the_rollout_which_holds_its_name_until_it_is_resumed(fleet):
+    fleet.hook("bad", "[ $SERF_SELF_NAME != b ] || { printf 'no \\033[2Jspace\\n'; exit 3; }")
+    failed = fleet.run("a", "deploy", "bad")
+    assert failed.returncode == 1
+    assert re.search(r"b failed after .*: exit status 3: no \\x1b\[2Jspace\n", failed.stdout)
+    assert fleet.begun("bad") == ["a", "b"]
+
+    rival = fleet.run("c", "deploy", "rival")
+    assert rival.returncode == 2
+    assert f"each of a, b, c holds 'deploy' for rollout {id_of(failed.stdout)}" in rival.stdout
+    assert fleet.begun("rival") == []
+
+    resumed = fleet.run("c", *advised(failed, "Continue"), "-format=json")
+    assert (resumed.returncode, states(resumed)) == (1, {"a": "ok", "b": "failed", "c": "ok", "u": "ok"})
+    assert fleet.begun("bad") == ["a", "b", "c", "u"]
+
+
+def test_failures_within_the_budget_do_not_stop_the_rollout(fleet):
+    fleet.hook("flaky", "case $SERF_SELF_NAME in a|u) exit 1;; esac")
+    done = fleet.run("a", "deploy", "flaky", "-max-failures=1", "-format=json")
+    assert (done.returncode, states(done)) == (1, {"a": "failed", "b": "ok", "c": "ok", "u": "failed"})
+    assert json.loads(done.stdout)["ended"]
+
+
+def test_ctrl_c_lets_running_nodes_finish_and_prints_how_to_resume(fleet):
+    release = fleet.block("slow")
+    command = fleet.spawn("a", "deploy", "slow", TAGGED)
+    fleet.wait_begun("slow", "a")
+    command.send_signal(signal.SIGINT)
+    assert any(line.startswith("Stopping") for line in iter(command.stdout.readline, ""))
+    release.touch()
+    done = finish(command)
+    assert done.returncode == 3
+    assert [(line.node, line.is_end) for line in fleet.trace("slow")] == [("a", False), ("a", True)]
+    assert fleet.run("u", *advised(done, "Continue")).returncode == 0
+    assert fleet.begun("slow") == ["a", "b", "c"]
+
+
+def test_an_abort_from_another_host_ends_the_rollout_after_the_running_node(fleet):
+    release = fleet.block("wrong")
+    command = fleet.spawn("a", "deploy", "wrong", "-format=json")
+    rollout = id_of(command.stderr.readline())
+    fleet.wait_begun("wrong", "a")
+    aborted = fleet.run("b", "-abort", rollout, "-format=json")
+    assert (aborted.returncode, states(aborted)["a"]) == (0, "running")
+    assert "a still runs 'deploy'" in fleet.run("b", "deploy", "early").stdout
+    release.touch()
+    done = finish(command)
+    assert (done.returncode, states(done)) == (1, {"a": "ok", "b": "skipped", "c": "skipped", "u": "skipped"})
+    assert "has ended" in fleet.run("b", "-resume", rollout).stdout
+    assert fleet.begun("wrong") == ["a"]
+
+
+def test_a_terminal_gets_a_live_table_that_fits_it(fleet):
+    release = fleet.block("live", "b")
+    reader, terminal = pty.openpty()
+    fcntl.ioctl(terminal, termios.TIOCSWINSZ, struct.pack("4H", 6, 60, 0, 0))
+    command = fleet.spawn(
+        "a", "deploy", "live", stdout=terminal, env={"TERM": "xterm", "NO_COLOR": "1", "LINES": "", "COLUMNS": ""}
+    )
+    os.close(terminal)
+    screen = ""
+    with suppress(OSError), open(reader, "rb", buffering=0) as stream:
+        while data := stream.read(4096):
+            screen += data.decode(errors="replace")
+            if re.search(r"b +running.*\n.*c +waiting.*\n.*\[#{6}-{18}\] 1/4", screen):
+                release.touch()
+    assert finish(command).returncode == 0
+    assert max(map(int, re.findall(r"\x1b\[(\d+)A", screen))) < 6
+    assert re.findall(r"(?m)^(\w) +ok ", screen.rpartition("\x1b[J")[2]) == ["a", "b", "c", "u"]
+
+
+def test_a_dry_run_shows_the_plan_and_leaves_no_record(fleet):
+    before = sorted(fleet.directory.glob("state-*/rollout-*"))
+    plan = json.loads(fleet.run("a", "deploy", "dry", "-dry-run", "-skip=b", "-canary=1", "-format=json").stdout)
+    assert [tuple(row.values()) for row in plan["nodes"]] == [
+        (1, "a", True, True),
+        (2, "c", False, True),
+        (3, "u", False, False),
+    ]
+    assert sorted(fleet.directory.glob("state-*/rollout-*")) == before
+
+
+@pytest.mark.parametrize(
+    ("words", "error"),
+    [
+        ("delpoy", "has no handler with the filter query:delpoy (did you mean deploy?)"),
+        ("deploy -paralel=2", "did you mean -parallel?"),
+        ("deploy -tag role=web -tag role=db", "the same key twice"),
+        ("-resume 0123abcd -parallel=2", "-parallel cannot be used with -resume"),
+        ("-show 0123abcd", "No node has a record of rollout 0123abcd"),
+        ("-abort=", "Invalid ID ''"),
+    ],
+)
+def test_a_mistake_gives_exit_code_2(fleet, words, error):
+    done = fleet.run("a", *words.split())
+    assert done.returncode == 2
+    assert error in done.stdout + done.stderr
+
+
+def test_the_client_drives_interrupts_and_resumes_a_rollout(fleet):
+    def on_progress(report):
+        if report.nodes["a"].state == "starting" and not interrupted:
+            interrupted.append(True)
+            rollouts.interrupt()
+
+    interrupted = []
+    with Client(str(fleet.agents["b"].options.rpc)) as client:
+        rollouts = Rollouts(client, on_progress=on_progress)
+        plan = rollouts.plan("deploy", b"py", RolloutOptions(tags={"role": "web"}))
+        first = rollouts.run(plan)
+        assert (first.outcome, first.counts) == ("interrupted", {"ok": 1, "waiting": 1})
+        assert rollouts.list()[-1].held_by == ("a", "b")
+        assert rollouts.resume(plan.task.id).outcome == "ok"
+        assert rollouts.output(plan.task.id, "b") == b"runs py\n"

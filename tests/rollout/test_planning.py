@@ -1,0 +1,103 @@
+"""The plan of a rollout: which members, how many at once, and what is refused."""
+
+from random import Random
+from types import SimpleNamespace
+
+import pytest
+
+from serfmp.errors import UserError
+from serfmp.rollout.messages import TARGETS_LIMIT, UNTAGGED_LIMIT
+from serfmp.rollout.planning import RolloutOptions, find_newcomers, find_warnings, make_plan
+
+
+def member(name, status="alive", *, tagged=True, **tags):
+    return SimpleNamespace(name=name, status=status, tags={**tags, **({"serfmp": "1"} if tagged else {})})
+
+
+MEMBERS = [
+    member("web2", role="web"),
+    member("web10", role="web"),
+    member("web1", role="web"),
+    member("old-web2", role="webmail", tagged=False),
+    member("db", role="db"),
+    member("gone", "left", role="web"),
+]
+
+
+def plan(members=MEMBERS, name="deploy", payload=b"", **options):
+    return make_plan("0123abcd", name, payload, RolloutOptions(**options), members, "db", 0.0)
+
+
+@pytest.mark.parametrize(
+    ("options", "targets"),
+    [
+        ({}, "db old-web2 web1 web10 web2"),
+        ({"tags": {"role": "web"}}, "web1 web10 web2"),
+        ({"nodes": ["web1|web2"]}, "web1 web2"),
+        ({"nodes": ["db", "web."]}, "db web1 web2"),
+        ({"nodes": "web1"}, "web1"),
+        ({"tags": {"role": "web|db"}, "skip": ["web10"]}, "db web1 web2"),
+    ],
+)
+def test_filters_match_whole_values_and_targets_are_in_the_order_of_names(options, targets):
+    assert plan(**options).targets == tuple(targets.split())
+
+
+@pytest.mark.parametrize(
+    ("given", "parallel", "canary", "failures"), [("1%", 1, 1, 0), ("50%", 2, 2, 2), ("100%", 5, 5, 5), (9, 5, 5, 5)]
+)
+def test_a_share_is_rounded_down_but_a_window_never_to_zero(given, parallel, canary, failures):
+    made = plan(parallel=given, canary=given, max_failures=given)
+    assert (made.parallel, made.canary, made.max_failures) == (parallel, canary, failures)
+
+
+@pytest.mark.parametrize(
+    ("options", "error"),
+    [
+        ({"parallel": 0}, "Invalid -parallel: '0'"),
+        ({"parallel": "101%"}, "Invalid -parallel"),
+        ({"canary": "-1"}, "Invalid -canary"),
+        ({"max_failures": "1.5"}, "Invalid -max-failures"),
+        ({"timeout": 0}, "Invalid -timeout"),
+        ({"drain": float("nan")}, "Invalid -drain"),
+        ({"gate": -1}, "Invalid -gate"),
+        ({"reboot": True, "gate": 0}, "-reboot needs a -gate"),
+        ({"reboot": True}, "-reboot needs the setting orchestration.*old-web2"),
+        ({"nodes": ["web1", "wbe2"]}, r"'wbe2' matches .* no living member \(did you mean web2\?\)"),
+        ({"nodes": ["gone"]}, "no living member"),
+        ({"nodes": ["a)|(.*"]}, "no RE2 expression"),
+        ({"skip": ["web11"]}, "'web11' is no member"),
+        ({"tags": {"role": "we"}}, "No living member matches"),
+        ({"payload": bytes(513)}, "513 bytes, more than 512"),
+        ({"name": "_serf_ping"}, "Invalid name"),
+        ({"name": ""}, "Invalid name"),
+    ],
+)
+def test_a_wrong_option_is_named(options, error):
+    with pytest.raises(UserError, match=error):
+        plan(**options)
+
+
+def test_a_failed_member_must_be_skipped_by_name_and_is_no_newcomer_when_it_returns():
+    with pytest.raises(UserError, match="have failed: web3"):
+        plan([*MEMBERS, member("web3", "failed")])
+    made = plan([*MEMBERS, member("web3", "failed", role="web")], skip=["web3"], tags={"role": "web"})
+    later = [*MEMBERS, member("web3", role="web"), member("web4", role="web"), member("db2", role="db")]
+    assert find_newcomers(made, later) == ("web4",)
+
+
+def test_the_keeper_is_the_first_tagged_target_or_else_another_member():
+    assert plan(nodes=[".*web2"]).keeper == "web2"
+    assert plan(nodes=["old-web2"]).participants == ("db",)
+    assert plan(nodes=["web2"]).keeper == ""
+    alone = plan([member("serf", tagged=False)], drain=1)
+    assert alone.participants == ()
+    assert [text.rpartition(" ")[2] for text in find_warnings(alone)] == ["resumed", "serf"]
+
+
+def test_the_largest_cluster_fits_unless_its_names_are_random():
+    assert plan([member(f"web-{n}.dc1.example.com") for n in range(TARGETS_LIMIT)]).task.size == TARGETS_LIMIT
+    with pytest.raises(UserError, match="too large"):
+        plan([member(Random(n).randbytes(16).hex()) for n in range(TARGETS_LIMIT)])
+    with pytest.raises(UserError, match=f"at most {UNTAGGED_LIMIT}"):
+        plan([member(str(n), tagged=False) for n in range(UNTAGGED_LIMIT + 1)])
