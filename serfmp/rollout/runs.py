@@ -26,7 +26,7 @@ GATE_POLL: Final = 0.05
 """Seconds between two looks at the health checks during a gate."""
 
 SAVE_RETRY: Final = 1.0
-"""Seconds until a state that could not be written is written again."""
+"""Seconds until a state or the end of a drain that could not be written is written again."""
 
 
 class RunEnd(msgspec.Struct, frozen=True):
@@ -172,10 +172,25 @@ class OwnRuns:
 
     def _pass(self, task: RolloutTask, end: RunEnd | None) -> None:
         def on_undrained(error: str) -> None:
-            self._finish(task, RunState.FAILED if error else RunState.OK, error and f"cannot undrain: {error}", end)
+            if error:
+                self._host.call_later(SAVE_RETRY, lambda: self._pass(task, end))
+            else:
+                self._finish(task, RunState.OK, end=end)
 
-        # Also without a drain of this rollout: it may repair what an earlier one has left drained.
-        self._host.drain(task, False, on_undrained)
+        if self._may_be_drained(task.name):
+            self._host.drain(task, False, on_undrained)
+        else:
+            on_undrained("")
+
+    def _may_be_drained(self, name: str) -> bool:
+        """Return whether a rollout with this name has drained the node, and none has succeeded since."""
+        for record in reversed(self._records.stored.values()):
+            if record.task is not None and record.task.name == name and record.state is not RunState.WAITING:
+                if record.state is RunState.OK:
+                    return False
+                if record.task.drain:
+                    return True
+        return False
 
     # --- states -------------------------------------------------------------------------------------------------------
 

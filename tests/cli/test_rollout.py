@@ -131,7 +131,7 @@ def test_a_terminal_gets_a_live_table_that_fits_it(fleet):
     )
     os.close(terminal)
     screen = ""
-    with suppress(OSError), open(reader, "rb", buffering=0) as stream:
+    with suppress(OSError), os.fdopen(reader, "rb", buffering=0) as stream:
         while data := stream.read(4096):
             screen += data.decode(errors="replace")
             if re.search(r"b +running.*\n.*c +waiting.*\n.*\[#{6}-{18}\] 1/4", screen):

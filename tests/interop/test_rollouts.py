@@ -47,5 +47,4 @@ def test_no_node_is_deployed_twice_or_forgotten_after_a_kill(launch, tmp_path, t
     counts = Counter()
     for number in range(rollouts):
         counts += survive_kill(fleet, f"v{number}", VICTIMS[number % 3], rng, parallel=2)
-    print(dict(counts))
     assert counts["ok"] >= rollouts * (tagged + serf - 3)
