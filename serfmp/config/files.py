@@ -292,7 +292,7 @@ def _converted(key: str, value: Json, errors: list[str]) -> Json:
             return ["" if item is None else item for item in value]
         return [_expect(f"{key}[{number}]", str, item, errors) for number, item in enumerate(value)]
     if kind is float and type(value) in {int, float} and not SETTINGS[key].in_serf:
-        errors.append(f"'{key}' is a duration, which needs a unit and quotation marks, as in \"{value}s\"")
+        errors.append(f"'{key}' is a duration, which needs a unit and quotation marks, as in \"5s\"")
         return None
     return _expect(key, str if kind is float else kind, value, errors)
 

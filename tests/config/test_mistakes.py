@@ -79,7 +79,7 @@ def test_no_setting_or_option_takes_a_number_that_is_not_finite_or_is_huge(tmp_p
         forms.append(f"{{{handlers}}}" if is_json else handlers)
     for form in forms:
         for number in NUMBERS[name]:
-            with pytest.raises(UserError, match=r"NaN|large|huge|expected type|invalid duration|none of|size|whole"):
+            with pytest.raises(UserError, match=r"NaN|large|huge|expected type|duration|none of|size|whole"):
                 load(tmp_path / name, form.replace("NUMBER", number))
 
 
@@ -134,6 +134,6 @@ def test_the_size_of_all_handlers_has_a_limit(tmp_path: Path) -> None:
 
 def test_only_rpc_gets_the_handlers_with_the_configuration(tmp_path: Path) -> None:
     config, _warnings = load(tmp_path / "c.json", '{"event_handlers": ["user=x", {"run": ["y"], "env": ["A"]}]}')
-    rpc, gossip = (AgentConfig("").changed(unpack(pack(config.to_plain(role)))) for role in ("rpc", "gossip"))
+    rpc, gossip = (AgentConfig("").changed(unpack(pack(config.to_plain(for_clients=on)))) for on in (True, False))
     assert [spec.title for spec in rpc.handlers] == ["x", "y"]
     assert (rpc.handlers, gossip.handlers) == (config.handlers, ())
