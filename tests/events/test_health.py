@@ -1,0 +1,93 @@
+"""How results change the state of a service: rise, fall, hold, and the gate of rollouts."""
+
+import random
+from itertools import pairwise
+
+import pytest
+
+from serfmp.events.health import FLAP_WINDOW, Health
+from serfmp.model.service_specs import CheckTiming
+
+
+def states(results, **timing):
+    """Return the state after each result, for one result a second. `+` is a success and passing."""
+    health, found = Health(CheckTiming(**timing)), ""
+    for second, result in enumerate(results):
+        health.record(second, second, is_success=result == "+")
+        found += "+" if health.is_passing else "-"
+    return found
+
+
+def seconds_down(found):
+    return [len(part) for part in found.split("+") if part]
+
+
+@pytest.mark.parametrize(
+    ("results", "expected"),
+    [
+        ("+", "+"),
+        ("-++", "--+"),
+        ("+--+--+", "+++++++"),
+        ("+---+-++", "+++----+"),
+    ],
+)
+def test_the_first_result_counts_alone_and_later_ones_in_a_row(results, expected):
+    assert states(results, rise=2, fall=3) == expected
+
+
+def test_the_hold_begins_with_the_second_fall_and_doubles_up_to_its_maximum():
+    found = states("+" + ("-" + "+" * 59) * 6, rise=1, fall=1, hold=50.0)
+    assert seconds_down(found) == [1, 10, 20, 40, 50, 50]
+
+
+def test_a_hold_of_zero_holds_nothing():
+    assert states("+-" * 20, rise=1, fall=1, hold=0.0) == "+-" * 20
+
+
+def test_falls_outside_the_window_do_not_count():
+    found = states("+" + ("-" + "+" * int(FLAP_WINDOW)) * 3, rise=1, fall=1)
+    assert seconds_down(found) == [1, 1, 1]
+
+
+def test_the_hold_removes_most_changes_of_a_flapping_service():
+    hour = ("+" * 10 + "-" * 10) * 180
+    free, held = (sum(a != b for a, b in pairwise(states(hour, hold=hold))) for hold in (0.0, 120.0))
+    assert free == 359
+    assert held < free / 4
+
+
+def test_only_runs_that_began_after_a_deploy_verify_it():
+    health = Health(CheckTiming(rise=2))
+    for began, is_verified in ((1, False), (9, False), (10, False), (12, True)):
+        health.record(began, began + 2, is_success=True)
+        assert (health.is_passing, health.is_verified(10)) == (True, is_verified)
+    health.record(14, 15, is_success=False)
+    assert (health.is_passing, health.is_verified(10)) == (True, False)
+
+
+def test_a_held_service_is_not_verified_until_its_falls_are_forgotten():
+    health = Health(CheckTiming(rise=1, fall=1))
+    for second, result in enumerate("+-+-+"):
+        health.record(second, second, is_success=result == "+")
+    assert (health.held_for(4), health.is_verified(4)) == (9, False)
+    health.forget_falls()
+    health.record(5, 5, is_success=True)
+    assert health.is_verified(4)
+
+
+@pytest.mark.parametrize("seed", range(30))
+def test_each_change_has_its_results_and_none_is_later_than_the_hold(seed):
+    chance = random.Random(seed)
+    rise, fall, hold = chance.randint(1, 4), chance.randint(1, 4), chance.choice([0, 15, 120])
+    results = "".join(chance.choice("+-") * chance.choice([1, 1, 2, 5, 200]) for _ in range(60))
+    found = states(results, rise=rise, fall=fall, hold=hold)
+    fell_at = -hold
+    for now in range(1, len(results)):
+        past, change = results[: now + 1], found[now - 1 : now + 1]
+        if change[0] == "+":
+            assert (change == "+-") == past.endswith("-" * fall)
+            fell_at = now if change == "+-" else fell_at
+        elif change == "-+":
+            assert past.endswith("+" * rise)
+        else:
+            assert not past.endswith("+" * rise) or now - fell_at < hold
