@@ -15,7 +15,7 @@ import psutil
 
 from scripts.bench.bench import OURS, SERF, Bench
 from scripts.bench.table import Table
-from serfmp.model.core_config import PROFILES
+from serfmp.model.core_config import LAN
 from serfmp.wire.messages import Ping, encode
 from tests.harness import Agent, eventually
 from tests.harness.addresses import Endpoint
@@ -170,5 +170,5 @@ def _measure_acks(bench: Bench, table: Table) -> None:
             udp.recv(2048)
             delays.append(time.monotonic() - sent_at)
             time.sleep(0.01)
-    limit = PROFILES["lan"].probe_timeout * 1000
+    limit = LAN.probe_timeout * 1000
     table.add(f"slowest ack with {SERVICES} hung checks, ms", OURS, max(delays) * 1000, at_most=limit)
