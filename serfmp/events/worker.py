@@ -26,9 +26,9 @@ from serfmp.events.ledger import NUMBER_STEP, Ledger
 from serfmp.events.query_answers import QueryAnswers
 from serfmp.events.runner import STOP_POLL, Runner
 from serfmp.model.check_status import ShowChecks
-from serfmp.model.events import Event, EventKind, HandlersChanged, MemberEvent, QueryReceived
+from serfmp.model.events import Event, EventKind, HandlersChanged, MemberEvent, QueryReceived, ValueChanged
 from serfmp.model.handler_runs import HandlerStatus, RunHandler, ShowHandlers, StartedRun
-from serfmp.model.handler_specs import MEMBER_KINDS, HandlerSpec
+from serfmp.model.handler_specs import MEMBER_KINDS, HandlerEvent, HandlerSpec
 from serfmp.model.values import VALUES_TABLE, ValueEntry
 from serfmp.plurals import counted
 from serfmp.process import frames
@@ -89,7 +89,7 @@ class Worker:
         child.on_restart("detector", lambda _generation: self._take_events(math.inf))
         self._has_jobs = child.config.orchestration and child.start.index == 0
         after, events = self._ledger.last_event, self._wanted_events()
-        values = [TableCopy(VALUES_TABLE, ValueEntry)] if child.config.orchestration else []
+        values = self._values = [TableCopy(VALUES_TABLE, ValueEntry)] if child.config.orchestration else []
         self._detector = DetectorChannel(
             child, members=False, on_event=self._received.append, after=after, events=events, tables=values
         )
@@ -177,8 +177,8 @@ class Worker:
         """Run the handlers that keep a file in step with the members: after a start, and after a reload."""
         for spec in self._ledger.handlers:
             kinds = [kind for kind in MEMBER_KINDS if spec.template and spec.runs(MemberEvent(0, kind, ()))]
-            if kinds:
-                self._dispatcher.submit(spec, MemberEvent(0, kinds[0], ()))
+            if kinds or (spec.template and any(pattern.kind is EventKind.VALUE for pattern in spec.patterns)):
+                self._dispatcher.submit(spec, MemberEvent(0, kinds[0] if kinds else EventKind.MEMBER_UPDATE, ()))
 
     def _compact_ledger(self) -> None:
         if self._table.compact_some():
@@ -193,9 +193,17 @@ class Worker:
 
     def _run_again(self, question: RunHandler) -> StartedRun | None:
         spec = next((spec for spec in self._ledger.handlers if spec.identity == question.identity), None)
-        last = self._last_events.get(question.identity) if question.prefers_last else None
-        number = None if spec is None else self._dispatcher.submit(spec, last or question.event)
+        if spec is None:
+            return None
+        last = self._last_event(spec) if question.prefers_last else None
+        number = self._dispatcher.submit(spec, last or question.event)
         return None if number is None else StartedRun(number, last is not None)
+
+    def _last_event(self, spec: HandlerSpec) -> HandlerEvent | None:
+        """Return the last event of a handler, or else the newest value that it runs for."""
+        values = [ValueChanged(entry) for table in self._values for entry in table.rows.values()]
+        newest = max(filter(spec.runs, values), key=lambda value: value.entry.rank, default=None)
+        return self._last_events.get(spec.identity, newest)
 
     def _before_report(self) -> None:
         gauge, lanes = self._child.metrics.gauge, self._dispatcher.lanes

@@ -4,6 +4,7 @@ import json
 
 import pytest
 
+from serfmp.client import Client
 from serfmp.events.script_input import script_input
 from serfmp.model.events import UserEventReceived, ValueChanged
 from serfmp.model.handler_specs import parse_handlers, parse_pattern
@@ -44,11 +45,16 @@ def test_a_script_gets_the_value_unchanged(value, stdin, deleted):
     assert variables.items() >= (expected | {"SERF_VALUE_DELETED": deleted}).items()
 
 
-def test_a_handler_of_values_can_be_tried_with_a_key_and_a_value(launch, tmp_path):
+def test_a_handler_of_values_can_be_run_for_a_given_or_the_newest_value(launch, tmp_path):
     handler = "value:app/=echo $SERF_VALUE_KEY is $(cat)"
     agent = launch.serfmp("a", handlers=[handler], extra=["-orchestration", f"-state-dir={tmp_path}/state"])
     done = run_command(agent, "handlers", "run", handler, "value:app/color", "blue")
     assert (done.returncode, "app/color is blue" in done.stdout) == (0, True), done.stderr
+    with Client(str(agent.options.rpc)) as client:
+        for key, value in (("app/a", b"old"), ("app/b", b"new"), ("other", b"newer")):
+            client.set_value(key, value)
+    agent.wait_log("app/b is new", 60)
+    assert "app/b is new" in run_command(agent, "handlers", "run", handler).stdout
 
 
 def test_a_response_is_sent_whole_up_to_its_limit_and_not_at_all_beyond(launch, tmp_path):
