@@ -55,8 +55,8 @@ class _RenderOptions(RpcOptions):
     ],
 )
 def run(options: _RenderOptions, _words: list[str]) -> int:
-    """Write configuration files from Jinja templates and the members of the cluster, and reload the services that read
-    them. Runs until interrupted; SIGHUP reads templates and settings again.
+    """Write configuration files from Jinja templates and the members, services and values of the cluster, and reload
+    the programs that read them. Runs until interrupted; SIGHUP reads templates and settings again.
     """
     is_single = options.once or options.handler or options.dry_run
     if not is_single:

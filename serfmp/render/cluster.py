@@ -1,4 +1,4 @@
-"""The members of an agent as templates and the core see them. Errors of the connection are logged once."""
+"""The members and values of an agent as templates and the core see them. Errors of the connection are logged once."""
 
 from __future__ import annotations
 
@@ -8,8 +8,11 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Final
 
-from serfmp.client import ClientError
+from serfmp.client import AgentError, ClientError
 from serfmp.client.watch import MemberWatch
+from serfmp.errors import UserError
+from serfmp.model.owned_tags import ORCHESTRATION_TAG
+from serfmp.model.values import NEEDS_ORCHESTRATION
 from serfmp.render.filters import Node, StatusText, TextMap
 from serfmp.render.plan import View
 
@@ -39,6 +42,7 @@ class FollowedCluster:
         with suppress(ClientError):
             if self._watch.wait(None if until == math.inf else until, wake):
                 self._refresh()
+        self._has_changed |= bool(self._watch.take_value_changes())
         error = self._watch.error
         if (error is not None) != self._was_lost:
             self._was_lost = error is not None
@@ -49,7 +53,7 @@ class FollowedCluster:
                 self._log("WARN", f"no connection to the agent, trying again: {error}")
 
     def take_change(self) -> bool:
-        """Return whether members have changed since the last call."""
+        """Return whether members or values have changed since the last call."""
         has_changed, self._has_changed = self._has_changed, False
         return has_changed
 
@@ -67,6 +71,17 @@ class FollowedCluster:
         statuses = {name: str.__str__(node.status) for name, node in self._nodes.items()}
         view = View(time.time(), self._own, statuses, self._connected_at[1], is_joining)
         return view, list(self._nodes.values())
+
+    def values(self) -> TextMap:
+        """Return the retained values, and follow them. Raise `UserError` if the agent keeps none, or `ClientError`."""
+        own = self._nodes.get(self._own)
+        if own is None or ORCHESTRATION_TAG not in own.tags:
+            raise UserError(NEEDS_ORCHESTRATION)  # an older agent would close the connection after the request
+        try:
+            entries = sorted(self._watch.values().items())
+        except AgentError as error:
+            raise UserError(str(error)) from None
+        return TextMap({key: (entry.value or b"").decode(errors="surrogateescape") for key, entry in entries})
 
     def round_trip_s(self, name: str) -> float | None:
         """Estimate the round trip from the agent to a member; None if it is unknown. Raise `ClientError`."""

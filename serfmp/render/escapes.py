@@ -14,7 +14,6 @@ import ipaddress
 import json
 import re
 import shlex
-import zlib
 from collections.abc import Callable, Mapping
 from functools import lru_cache
 from typing import Final
@@ -22,9 +21,7 @@ from typing import Final
 from msgspec import Struct, structs
 
 from serfmp.errors import UserError
-
-LABEL_LIMIT: Final = 63
-"""Maximum length of a label in the DNS."""
+from serfmp.model.labels import label_digest, zone_label
 
 ADDRESSES_CACHED: Final = 16384
 """Maximum number of addresses that are remembered as valid: checking one takes 10 µs."""
@@ -32,7 +29,6 @@ ADDRESSES_CACHED: Final = 16384
 _ZONE: Final = re.compile(r"[A-Za-z0-9_.-]+")
 """The interface behind the `%` of an IPv6 address. Python accepts any text there."""
 _NOT_HAPROXY: Final = re.compile(r"[^A-Za-z0-9_.:-]")
-_NOT_LABEL: Final = re.compile(r"[^a-z0-9-]")
 _NOT_YAML: Final = re.compile(r"[\x7f-\x9f\u2028\u2029\ufeff\ufffe\uffff]")
 _NOT_UNICODE: Final = re.compile(r"[\ud800-\udfff]")
 
@@ -41,17 +37,7 @@ def haproxy_name(value: object) -> str:
     """Return a name for a server, backend or frontend of haproxy."""
     text = str(value)
     name = _NOT_HAPROXY.sub("_", text)
-    return name if name == text and name else f"{name}-{digest(text)}"
-
-
-def zone_label(value: object) -> str:
-    """Return one label of a domain name, in lower case."""
-    text = str(value)
-    label = _NOT_LABEL.sub("-", text.lower()).strip("-")
-    if label == text.lower() and 0 < len(label) <= LABEL_LIMIT:
-        return label
-    suffix = digest(text)
-    return f"{label[: LABEL_LIMIT - len(suffix) - 1].rstrip('-')}-{suffix}".lstrip("-")
+    return name if name == text and name else f"{name}-{label_digest(text)}"
 
 
 def shell(value: object) -> str:
@@ -121,11 +107,6 @@ def _is_address(text: str) -> bool:
     except ValueError:
         return False
     return "%" not in text
-
-
-def digest(text: str) -> str:
-    """Return eight characters that depend on the text."""
-    return f"{zlib.crc32(text.encode(errors='surrogateescape')):08x}"
 
 
 def _plain(value: object) -> dict[str, object]:

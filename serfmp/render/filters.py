@@ -1,14 +1,17 @@
-"""Members as templates see them, and the filters that select, order and name them."""
+"""Members and services as templates see them, and the filters that select, order and name them."""
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable, Iterable, Mapping
 from typing import Final
 
 import msgspec
 
 from serfmp.errors import UserError, suggestion
-from serfmp.render.escapes import digest, haproxy_name, zone_label
+from serfmp.model.labels import second_label, zone_label
+from serfmp.model.services import NAME_RULE, ServiceState, is_service_name, read_instances
+from serfmp.render.escapes import haproxy_name, is_ip
 
 STATUSES: Final = ("alive", "leaving", "left", "failed", "none")
 
@@ -17,7 +20,7 @@ RoundTrip = Callable[[str], float | None]
 
 
 class TextMap(dict[str, str]):
-    """Tags of a member, or environment variables: `map.NAME` is always an entry, never a method."""
+    """Tags, retained values or environment variables: `map.NAME` is always an entry, never a method."""
 
 
 def require_status(text: str) -> None:
@@ -31,14 +34,28 @@ class StatusText(str):
 
     __slots__ = ()
     __hash__ = str.__hash__
+    _require = staticmethod(require_status)
 
     def __eq__(self, other: object) -> bool:
         if type(other) is str and other:
-            require_status(other)
+            self._require(other)
         return str.__eq__(self, other) is True
 
     def __ne__(self, other: object) -> bool:
         return not self == other
+
+
+def _require_state(text: str) -> None:
+    states = [str(state) for state in ServiceState]
+    if text not in states:
+        raise UserError(f"unknown state '{text}'{suggestion(text, states)}; known are {', '.join(states)}")
+
+
+class StateText(StatusText):
+    """The state of an instance. Comparing it with an unknown state is an error."""
+
+    __slots__ = ()
+    _require = staticmethod(_require_state)
 
 
 class Node(msgspec.Struct, frozen=True):
@@ -50,6 +67,55 @@ class Node(msgspec.Struct, frozen=True):
     """Port of the agent, not of a service."""
     status: str
     tags: TextMap
+
+
+class ServiceNode(Node, frozen=True):
+    """An instance of a service: its member, with the port of the service. All filters for members accept it."""
+
+    service: str
+    state: str
+    node: str
+    """The same as `name`, as in the JSON of `serfmp services`."""
+
+
+class ServiceMap(dict[str, list[ServiceNode]]):
+    """Instances by service. A service that no member offers has none, so that its last instance can leave a file."""
+
+    def __missing__(self, name: str) -> list[ServiceNode]:
+        if not is_service_name(str(name)):
+            raise UserError(f"'{name}' is not the name of a service, which has {NAME_RULE}")
+        return []
+
+
+def find_services(nodes: Iterable[Node]) -> ServiceMap:
+    """Return the instances that these members offer, with the services in the order of their names."""
+    found: dict[str, list[ServiceNode]] = {}
+    for node in nodes:
+        instances = read_instances(node.name, node.address, str.__str__(node.status), node.tags)
+        for it in instances if instances and is_ip(node.address) else ():
+            state = StateText(it.state.value)
+            instance = ServiceNode(node.name, node.address, it.port, node.status, node.tags, it.service, state, it.node)
+            found.setdefault(it.service, []).append(instance)
+    return ServiceMap(sorted(found.items()))
+
+
+def passing(instances: Iterable[object]) -> list[ServiceNode]:
+    """Return the instances that can be used."""
+    found = []
+    for instance in instances:
+        if not isinstance(instance, ServiceNode):
+            raise UserError("passing needs the instances of one service, as in services.web | passing")
+        if str.__eq__(instance.state, ServiceState.PASSING):
+            found.append(instance)
+    return found
+
+
+def from_json(text: object) -> object:
+    """Return the value that a JSON text stands for."""
+    try:
+        return json.loads(str(text))
+    except ValueError as error:
+        raise UserError(f"from_json: the text is not JSON: {error}") from None
 
 
 def alive(nodes: Iterable[Node]) -> list[Node]:
@@ -108,7 +174,7 @@ def labeled(nodes: Iterable[Node], kind: str, taken: Iterable[str] = ()) -> list
     for plain, node in sorted(pairs, key=lambda pair: pair[0] != pair[1].name):
         label = plain
         while label in used:
-            label = f"{plain[:54].rstrip('-')}-{digest(f'{node.name} {label}')}"
+            label = second_label(node.name, label)
         used.add(label)
         labels[node.name] = label
     return [(labels[node.name], node) for _, node in pairs]

@@ -14,7 +14,7 @@ import time
 from collections.abc import Callable, Generator, Iterator
 from contextlib import contextmanager, suppress
 from enum import Enum
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from random import Random
 from typing import Final
@@ -112,8 +112,9 @@ class Renderer:
             group.parts = [(part[0], self._keep_source(*part), part[2]) for part in group.parts]
         with self._interruptible():
             view, nodes = self._cluster.look()
+            values = cache(self._cluster.values)
             drafts = [
-                draft(template, file, partial(source.render, nodes, view.own), view.now)
+                draft(template, file, partial(source.render, nodes, view.own, read_values=values), view.now)
                 for template, source, file in group.parts
             ]
         return drafts, view

@@ -1,8 +1,10 @@
 """Reads and renders Jinja templates.
 
-A template sees `members` (a list, by name), `self` (the agent's own member), `env` (the environment variables of this
-process) and `serial` (a number that grows with each change of the file). Undefined names are errors. Templates run in
-the sandbox of Jinja: they can only read these values.
+A template sees `members` (a list, by name), `self` (the agent's own member), `services` (instances by service),
+`values` (retained values by key), `env` (the environment variables of this process) and `serial` (a number that grows
+with each change of the file). Undefined names are errors. Templates run in the sandbox of Jinja: they can only read.
+
+`services` and `values` are made when a template first uses them, so other templates work with any agent.
 
 Each file is read once, so a template that is being edited has no effect. Files that a template names are read with it,
 and may be anywhere. A name that is computed may come from the network: it must be below the template's directory, and
@@ -15,23 +17,37 @@ import os
 import re
 import traceback
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import cache
 from pathlib import Path
 from typing import Final
 
 import jinja2
 import jinja2.ext
+import jinja2.filters
+import jinja2.runtime
 import jinja2.sandbox
 from jinja2 import nodes as syntax
 from jinja2.lexer import Token, TokenStream
+from jinja2.utils import missing
 
 from serfmp.client import ClientError
 from serfmp.config.text_files import read_text
 from serfmp.errors import UserError
+from serfmp.render import filters
 from serfmp.render.escapes import ESCAPES, TESTS
-from serfmp.render.filters import Node, RoundTrip, TextMap, alive, by_rtt, group_by_tag, labeled, require_status, where
+from serfmp.render.filters import Node, RoundTrip, ServiceMap, TextMap, by_rtt, require_status
 
 _SELF: Final = "_self"
 """Name of the variable `self` in the compiled template, where Jinja itself uses `self` for blocks."""
+
+_FILTERS: Final = (
+    filters.alive,
+    filters.from_json,
+    filters.group_by_tag,
+    filters.labeled,
+    filters.passing,
+    filters.where,
+)
 
 _INCLUDES: Final = (syntax.Include, syntax.Import, syntax.FromImport, syntax.Extends)
 
@@ -57,7 +73,7 @@ class Source:
             keep_trailing_newline=True,
             cache_size=-1,
         )
-        environment.filters.update(ESCAPES, alive=alive, where=where, group_by_tag=group_by_tag, labeled=labeled)
+        environment.filters.update(ESCAPES, items=_items, **{function.__name__: function for function in _FILTERS})
         environment.filters["by_rtt"] = lambda nodes: by_rtt(nodes, round_trip_s)
         environment.tests.update(TESTS)
         environment.texts = self.texts
@@ -116,12 +132,18 @@ class Source:
             self._read(name, path)
         return self.texts[name], str(path), None
 
-    def render(self, members: Sequence[Node], own: str, serial: int) -> bytes:
-        """Return the content of the file. Raise a `UserError` that names file and line, or `ClientError`."""
+    def render(
+        self, members: Sequence[Node], own: str, serial: int, read_values: Callable[[], TextMap] = TextMap
+    ) -> bytes:
+        """Return the content of the file. Raise a `UserError` that names file and line, or `ClientError`.
+
+        `read_values` returns the retained values, and raises `UserError` if the agent keeps none.
+        """
         if self.error is not None:
             raise UserError(str(self.error))
         me = next((member for member in members if member.name == own), None)
         values = {"members": members, _SELF: me, "env": TextMap(os.environ), "serial": serial}
+        self._environment.lazy = {"services": cache(lambda: filters.find_services(members)), "values": read_values}
         try:
             return self._environment.get_template(self._path.name).render(values).encode(errors="surrogateescape")
         except ClientError:
@@ -143,23 +165,55 @@ class Source:
         return UserError(text if text.startswith(f"{place}:") else f"{place}: {text}")
 
 
+class _Unavailable(jinja2.StrictUndefined):
+    """A variable that the agent cannot provide."""
+
+    __slots__ = ()
+
+
+def _items(mapping: Mapping[str, object]) -> Iterator[tuple[str, object]]:
+    """Return the result of Jinja's filter `items`, which would take an unavailable variable for an empty one."""
+    if isinstance(mapping, _Unavailable):
+        mapping._fail_with_undefined_error()  # noqa: SLF001  documented by Jinja
+    return jinja2.filters.do_items(mapping)
+
+
+class _LazyContext(jinja2.runtime.Context):
+    """The variables of a template, of which some are made at their first use."""
+
+    environment: _Environment
+
+    def resolve_or_missing(self, key: str) -> object:
+        """Return a variable. One that cannot be made is undefined, because a template may set its own of this name."""
+        found: object = super().resolve_or_missing(key)
+        if found is missing and key in self.environment.lazy:
+            try:
+                return self.environment.lazy[key]()
+            except UserError as error:
+                return _Unavailable(str(error))
+        return found
+
+
 class _Environment(jinja2.sandbox.ImmutableSandboxedEnvironment):
     """The sandbox, with a short way to the fields of members: its general checks take most of the time."""
 
     texts: dict[str, str]
     """The files by name."""
+    lazy: Mapping[str, Callable[[], object]]
+    """The functions that make variables, by name."""
+    context_class = _LazyContext
 
     def getattr(self, obj: object, attribute: str) -> object:
         """Return a field or a tag; see the base class for everything else."""
-        if type(obj) is Node and attribute in Node.__struct_fields__:
+        if isinstance(obj, Node) and attribute in obj.__struct_fields__:
             return getattr(obj, attribute)
-        return self.getitem(obj, attribute) if type(obj) is TextMap else super().getattr(obj, attribute)
+        return self.getitem(obj, attribute) if type(obj) in {TextMap, ServiceMap} else super().getattr(obj, attribute)
 
     def getitem(self, obj: object, argument: str) -> object:
-        """Return a tag, and never a method of the same name."""
+        """Return a tag, a value or a service, and never a method of the same name."""
         if type(obj) is TextMap:
             return obj[argument] if argument in obj else self.undefined(f"'{argument}' is not set")
-        return super().getitem(obj, argument)
+        return obj[argument] if type(obj) is ServiceMap else super().getitem(obj, argument)
 
 
 class _Tokens(jinja2.ext.Extension):

@@ -1,0 +1,97 @@
+"""`services` and `values` in templates."""
+
+import json
+
+import pytest
+
+from serfmp.client import Client
+from serfmp.errors import UserError
+from serfmp.render.filters import TextMap
+from tests.harness import eventually
+from tests.harness.commands import run_command
+from tests.render.test_render import DEADLINE_S, renderer
+from tests.render.test_templates import compiled, node
+
+NODES = [
+    node("a", dc="x", **{"svc.web": "80", "svc.items": "1"}),
+    node("bb", **{"svc.web": "81:down"}),
+    node("ccc", "failed", **{"svc.web": "82"}),
+]
+VALUES = TextMap({"app/limits": '{"open": 5}', "items": "x"})
+FOLLOWED = "{{ services.web | passing | length }} {{ values['app/color'] | default('none') }}"
+
+
+def render(directory, text, read_values=lambda: VALUES):
+    return compiled(directory, text).render(NODES, "a", 7, read_values).decode()
+
+
+@pytest.mark.parametrize(
+    ("template", "result"),
+    [
+        ("{% for s in services.web %}{{ s.node }}:{{ s.port }}:{{ s.state }} {% endfor %}",
+         "a:80:passing bb:81:failing ccc:82:unreachable "),
+        ("{{ services.web | passing | map(attribute='name') | join }}", "a"),
+        ("{{ services.web | where(tag='dc=x') | length }}{{ (services.web | by_rtt)[0].node }}", "1bb"),
+        ("{{ services.web | selectattr('state', 'eq', 'failing') | list | length }}", "1"),
+        ("{{ services['none'] | passing | length }} {{ services.items[0].port }}", "0 1"),
+        ("{% for name, all in services | items %}{{ name }}={{ all | length }} {% endfor %}", "items=1 web=3 "),
+        ("{{ '\"state\": \"passing\"' in services | json }}", "True"),
+        ("{{ (values['app/limits'] | from_json).open }} {{ values.items }} {{ values.no | default(1) }}", "5 x 1"),
+        ("{{ values | items | map('first') | join(' ') }}", "app/limits items"),
+    ],
+)  # fmt: skip
+def test_a_template_reads_services_and_values(tmp_path, template, result):
+    assert render(tmp_path, template) == result
+
+
+@pytest.mark.parametrize(
+    ("template", "error"),
+    [
+        ("{{ services.Web }}", "'Web' is not the name of a service"),
+        ("{{ services.web[0].state == 'pasing' }}", "unknown state 'pasing' (did you mean passing?)"),
+        ("{{ members | passing }}", "passing needs the instances of one service"),
+        ("{{ services | passing }}", "passing needs the instances of one service"),
+        ("{{ values['app/no'] }}", "'app/no' is not set"),
+        ("{{ values['app/no'] | from_json }}", "'app/no' is not set"),
+        ("{{ values.items | from_json }}", "from_json: the text is not JSON"),
+    ],
+)
+def test_a_mistake_names_its_line(tmp_path, template, error):
+    with pytest.raises(UserError) as raised:
+        render(tmp_path, f"\n{template}")
+    assert str(raised.value).startswith(f"{tmp_path}/t.j2:2: {error}")
+
+
+@pytest.mark.parametrize("template", ["{{ values.a | default('b') }}", "{{ values | items | list }}"])
+def test_values_need_orchestration_but_a_variable_of_that_name_does_not(launch, tmp_path, template):
+    agent = launch.serfmp("plain")
+    (tmp_path / "uses.j2").write_text(template)
+    (tmp_path / "sets.j2").write_text("{% if members %}{% set values = 3 %}{% endif %}{{ values }}")
+    flags = [f"-template={tmp_path}/{name}.j2:{tmp_path}/{name}" for name in ("uses", "sets")]
+    done = run_command(agent, "render", "-once", *flags)
+    assert done.returncode == 1
+    assert "uses.j2:1: retained values need orchestration" in done.stderr
+    assert ((tmp_path / "uses").exists(), (tmp_path / "sets").read_text()) == (False, "3")
+
+
+@pytest.mark.parametrize("is_handler", [False, True], ids=["command", "handler"])
+def test_a_change_of_a_service_or_a_value_renders_again(launch, tmp_path, is_handler):
+    source, out = tmp_path / "t.j2", tmp_path / "out"
+    source.write_text(FOLLOWED)
+    handlers = [{"render": {"source": str(source), "destination": str(out), "wait": "50ms:1s"}}] if is_handler else []
+    config = {"services": [{"name": "web", "port": 80}], "state_dir": f"{tmp_path}/state", "event_handlers": handlers}
+    (tmp_path / "a.json").write_text(json.dumps(config))
+    agent = launch.serfmp("one", extra=["-orchestration", f"-config-file={tmp_path}/a.json"])
+
+    def wait_for(text):
+        eventually(lambda: out.exists() and out.read_text() == text, DEADLINE_S, f"the file has {text!r}")
+
+    destination = tmp_path / "unused" if is_handler else out
+    with renderer(agent, f"-template={source}:{destination}"), Client(str(agent.options.rpc)) as client:
+        wait_for("1 none")
+        client.drain()
+        wait_for("0 none")
+        client.set_value("app/color", b"green")
+        wait_for("0 green")
+        client.delete_value("app/color")
+        wait_for("0 none")
