@@ -56,8 +56,8 @@ class _TopOptions(RpcOptions):
 
 @command("top [options]", _TopOptions, examples=["serfmp top -sort=rtt", "serfmp top -once"])
 def run(options: _TopOptions, _words: list[str]) -> None:
-    """Show a live view of an agent: members with round-trip times, the last events, probes, queues, handlers, and
-    processes with CPU time and memory. Press ? for the keys, q to quit.
+    """Show a live view of an agent: members with round-trip times, services, the last events, probes, queues,
+    handlers, and processes with CPU time and memory. Press ? for the keys, q to quit.
     """
     require_format(options.format, ("text", "json"))
     sort = options.sort or ("name" if options.format == "json" else "status")

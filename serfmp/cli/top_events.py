@@ -40,7 +40,7 @@ def is_about(item: ShownEvent, node: str) -> bool:
     family = item["topic"].partition(".")[0]
     if family == "member":
         return node in _member_names(item)
-    return bool(family == "suspicion" and item["body"]["node"] == node)
+    return bool(family in {"suspicion", "service"} and item["body"]["node"] == node)
 
 
 def summary(item: ShownEvent) -> str:
@@ -62,6 +62,15 @@ def summary(item: ShownEvent) -> str:
         case "handler":
             result = f"failed ({body['error']})" if body["error"] else "succeeded"
             return f"handler for {body['event']} {result} after {body['seconds']:.2f} s: {body['handler']}"
+        case "service":
+            return f"service {body['service']} on {body['node']} is {body['state'] or 'gone'}"
+        case "check":
+            return f"check of {body['service']} {'passes' if body['is_passing'] else 'fails: ' + body['error']}"
+        case "value":
+            return f"value {body['key']} {rest} by {body['writer']}"
+        case "rollout":
+            error = f": {body['error']}" if body["error"] else ""
+            return f"rollout {body['id']} of {body['name']} is {body['state']} here{error}"
         case "process":
             reason = f": {body['reason']}" if body.get("reason") else ""
             return f"process {body['name']} (pid {body['pid']}) {rest}{reason}"

@@ -73,6 +73,18 @@ class ShownProcess(Struct, frozen=True):
     last_end: str
 
 
+class ShownService(Struct, frozen=True):
+    """A service with the number of its instances in each state."""
+
+    name: str
+    passing: int
+    failing: int
+    draining: int
+    unreachable: int
+    check: str
+    """The last result of its check on the agent's node; empty without a check."""
+
+
 class ShownEvent(TypedDict):
     """A message of the bus, as in `recent` of a snapshot. The keys of the body depend on the topic."""
 

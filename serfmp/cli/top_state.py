@@ -3,18 +3,26 @@
 from __future__ import annotations
 
 import time
-from collections import deque
-from typing import TYPE_CHECKING, Final
+from collections import Counter, defaultdict, deque
+from typing import TYPE_CHECKING, Final, TypeVar
 
-from msgspec import convert
+from msgspec import Struct, convert, structs
 
-from serfmp.cli.top_rows import ShownEvent, ShownHandler, ShownMember, ShownProcess
+from serfmp.cli.top_rows import ShownEvent, ShownHandler, ShownMember, ShownProcess, ShownService
 from serfmp.client.bus_monitor import BusMessage
+from serfmp.model.check_status import CheckStatus
+from serfmp.model.owned_tags import Drain
+from serfmp.model.service_texts import describe_check, describe_drains
+from serfmp.model.services import ServiceState, read_instances
 from serfmp.wire.address import join_host_port
 
 if TYPE_CHECKING:
+    from collections.abc import Mapping
+
     from serfmp.cli.output import Plain
     from serfmp.client.bus_monitor import BusMonitor, Gap
+
+_Row = TypeVar("_Row", bound=Struct)
 
 RECENT: Final = 200
 """Number of events kept."""
@@ -27,11 +35,18 @@ _STATUS_ORDER: Final = {"failed": 0, "leaving": 1, "alive": 2, "left": 3}
 _QUIET: Final = frozenset({"bus", "metric", "log", "probe"})
 """Families of topics that are not shown as events."""
 
-_TABLES: Final = frozenset({"member.row", "member.table", "handler.table", "process.table"})
+_TABLES: Final = frozenset(
+    {"member.row", "member.table", "handler.table", "process.table", "check.table", "drain.table"}
+)
 """Topics with new state instead of an event."""
 
 _LATENESS: Final = "serfmp.loop.late_ms."
 """Prefix of the gauge that each report of metrics contains. The name of the process follows."""
+
+
+def _read(kind: type[_Row], row: Mapping[str, object]) -> _Row:
+    """Return a struct of the model for a map of the bus, without the keys that later agents have added."""
+    return kind(**{field.name: row[field.name] for field in structs.fields(kind) if field.name in row})
 
 
 class TopState:
@@ -72,6 +87,22 @@ class TopState:
     def processes(self) -> list[ShownProcess]:
         """Return the agent's processes."""
         return convert(self.monitor.processes, list[ShownProcess])
+
+    def services(self) -> list[ShownService]:
+        """Return the services of all members, by name."""
+        counts: defaultdict[str, Counter[ServiceState]] = defaultdict(Counter)
+        for row in self.members():
+            for instance in read_instances(row.name, row.address, row.status, row.tags):
+                counts[instance.service][instance.state] += 1
+        checks = {row["service"]: describe_check(_read(CheckStatus, row)) for row in self.monitor.checks}
+        return [
+            ShownService(name, check=checks.get(name, ""), **{state.value: found[state] for state in ServiceState})
+            for name, found in sorted(counts.items())
+        ]
+
+    def drains(self) -> str:
+        """Return who has drained the agent's node and why; an empty text without a drain."""
+        return describe_drains(_read(Drain, row) for row in self.monitor.drains)
 
     def lateness_ms(self) -> dict[str, float]:
         """Return the lateness of each process's loop in the last second."""
@@ -182,6 +213,9 @@ class TopState:
             "handlers": monitor.handlers,
             "processes": monitor.processes,
             "recent": [{**item} for item in self.events()],
+            "services": [structs.asdict(service) for service in self.services()],
+            "checks": monitor.checks,
+            "drains": monitor.drains,
         }
 
     def events(self) -> list[ShownEvent]:

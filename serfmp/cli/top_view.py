@@ -4,7 +4,7 @@ Text from the cluster must go through `_text`, which escapes control characters 
 are red and warnings yellow; colors never carry information that the text does not have.
 
 On a terminal the view never needs more lines than there are. Its lists share the room, and each begins with its most
-important rows: failed members, the newest events, handlers and processes in trouble.
+important rows: failed members, the newest events, services, handlers and processes in trouble.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from rich.text import Text
 
 from serfmp.cli.formats import fit
 from serfmp.cli.top_events import is_about, is_notable, summary
-from serfmp.cli.top_rows import ShownEvent, ShownHandler, ShownMember, ShownProcess
+from serfmp.cli.top_rows import ShownEvent, ShownHandler, ShownMember, ShownProcess, ShownService
 from serfmp.cli.top_state import TopState
 from serfmp.escaping import visible
 from serfmp.plurals import counted
@@ -39,7 +39,7 @@ MEMBERS: Final = 20
 """Number of members if the height is unknown."""
 
 HANDLERS: Final = 8
-"""Number of handlers if the height is unknown."""
+"""Number of handlers, and of services, if the height is unknown."""
 
 EVENTS: Final = 10
 """Maximum number of events in the overview."""
@@ -84,10 +84,12 @@ def make_view(state: TopState, height: int | None = None) -> RenderableType:
             "escape: back   ↑↓ other members   q quit",
         )
     members, handlers, processes = state.rows(), state.handlers(), state.processes()
+    services = state.services()
     events = [item for item in state.events() if is_notable(item)]
     wanted = {
         "members": min(len(members), height or MEMBERS),
         "events": min(len(events), EVENTS),
+        "services": min(len(services), height or HANDLERS),
         "processes": len(processes),
         "handlers": min(len(handlers), height or HANDLERS),
     }
@@ -96,6 +98,7 @@ def make_view(state: TopState, height: int | None = None) -> RenderableType:
         return Group(
             _title(state),
             _members(members, state, room["members"]),
+            *([_services(services, room["services"])] if services else []),
             _events(events, room["events"]),
             _probes(state),
             _queues(state.monitor.queues, with_empty=height is None or height >= LOW),
@@ -207,6 +210,8 @@ def _title(state: TopState) -> Text:
     line.append(Text(", ").join(statuses))
     line.append("  health score ")
     line.append(str(score), "green" if score == 0 else "yellow" if score < 3 else "bold red")
+    if drains := state.drains():
+        line.append(f"  {visible(drains)}", "bold yellow")
     if state.frozen is not None:
         line.append("  PAUSED", "bold yellow")
     if state.typing or state.filter:
@@ -235,6 +240,22 @@ def _members(members: list[ShownMember], state: TopState, room: int) -> _Table:
             _age(member.age(time.time())),
             _text(_tags(member, ",")),
             style="reverse" if member.name == state.selected else "",
+        )
+    return table
+
+
+def _services(services: list[ShownService], room: int) -> _Table:
+    title = _list_title("Services", room, len(services))
+    order = (title, "passing", "failing", "check here", "unreachable", "draining")
+    table = _Table("", (title, ">passing", ">failing", ">draining", ">unreachable", "check here"), order)
+    for row in _most_important(services, room, lambda row: (not row.passing, bool(row.failing or row.unreachable))):
+        table.add_row(
+            _text(row.name),
+            _text(str(row.passing), "" if row.passing else "bold red"),
+            _count(row.failing, bad=True),
+            _text(str(row.draining), "yellow" if row.draining else ""),
+            _count(row.unreachable, bad=True),
+            _text(row.check or "-", "" if row.check in {"", "ok"} else "red"),
         )
     return table
 

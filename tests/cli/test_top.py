@@ -121,6 +121,7 @@ def watched(*rows: dict[str, Any]) -> BusMonitor:
     table = {"node": "one", "lifecycle": "alive", "recent": [], "stats": {"health_score": "4"}}
     members = {row["name"]: row for row in rows}
     made = SimpleNamespace(table=table, members=members, gauges={}, queues={}, handlers=[], processes=[], gaps=0)
+    made.checks, made.drains = [], []
     return cast("BusMonitor", made)
 
 

@@ -1,0 +1,32 @@
+"""Puts the results of checks and the drains of a node into words, for `services`, `top` and `doctor`."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from serfmp.model.check_status import CheckStatus
+    from serfmp.model.owned_tags import Drain
+
+
+def describe_check(check: CheckStatus) -> str:
+    """Return the last result of a check, and why its service is still down if that result is good."""
+    if not check.at:
+        return "no result yet"
+    if check.error:
+        return check.error + (f" ({check.failures} times in a row)" if check.failures > 1 else "")
+    if check.is_passing:
+        return "ok"
+    if check.held_for > 0:
+        return f"ok, but held down for {max(1, round(check.held_for))} s, because it fails often"
+    return "ok, but not yet often enough in a row"
+
+
+def describe_drains(drains: Iterable[Drain]) -> str:
+    """Return who has drained the node and why; an empty text without a drain."""
+    return "; ".join(
+        f"drained{f' by a {drain.owner}' if drain.owner else ''}{f': {drain.reason}' if drain.reason else ''}"
+        for drain in drains
+    )
