@@ -213,6 +213,7 @@ def _print_configuration(source: ConfigSource, form: str) -> None:
     from serfmp.doctor.finding import Status
     from serfmp.doctor.handlers import check_programs
     from serfmp.doctor.host import check_runtime_dir
+    from serfmp.doctor.orchestration import check_state_dir
     from serfmp.doctor.start import check_start, check_timing
 
     if form not in {"text", "json"}:
@@ -220,7 +221,12 @@ def _print_configuration(source: ConfigSource, form: str) -> None:
     warn = complain if form == "json" else say
     config = configure(source, warn, starts=False)
     handlers = check_programs(config.handlers, ".")
-    for finding in [*check_start(config), check_runtime_dir(config.runtime_dir), *handlers]:
+    for finding in [
+        *check_start(config),
+        check_runtime_dir(config.runtime_dir),
+        *check_state_dir(config.state_dir),
+        *handlers,
+    ]:
         if finding.status in {Status.WARNING, Status.ERROR}:
             warn(f"==> Warning: {finding.check}: {visible(finding.seen)}; {visible(finding.advice)}")
     if any(getattr(config, name) for name in TUNED):

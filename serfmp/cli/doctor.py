@@ -8,7 +8,7 @@ Without a running agent, the doctor checks the host and the given configuration 
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any, Final
 
@@ -16,12 +16,15 @@ from serfmp.cli.agent import configure
 from serfmp.cli.connection import RpcOptions, connected, require_format
 from serfmp.cli.flags import command, flag, format_flag, integer, repeated
 from serfmp.cli.output import say, show
-from serfmp.client import ClientError
+from serfmp.client import Client, ClientError
 from serfmp.config.source import ConfigSource, read_files
-from serfmp.doctor.cluster import check_cluster, query_agent
+from serfmp.doctor.cluster import Subject, check_cluster, query_agent
+from serfmp.doctor.discovery import check_discovery
 from serfmp.doctor.finding import Finding, Status, verdict
 from serfmp.doctor.handlers import check_all_runs
 from serfmp.doctor.host import check_host
+from serfmp.doctor.orchestration import check_rollouts, check_values
+from serfmp.doctor.services import check_own_services, check_services
 from serfmp.doctor.start import check_start
 from serfmp.errors import UserError
 from serfmp.escaping import visible
@@ -45,8 +48,9 @@ class _DoctorOptions(RpcOptions):
 @command("doctor [options]", _DoctorOptions, examples=["serfmp doctor", "serfmp doctor -config-file=/etc/serfmp.json"])
 def run(options: _DoctorOptions, _words: list[str]) -> int:
     """Find out why an agent cannot reach its cluster. With a running agent, check ports in both directions by UDP and
-    TCP, packet size, addresses, keys and names. Without one, check whether an agent can start with the given
-    configuration files. Always check the host's clock and limits, and the programs of handlers.
+    TCP, packet size, addresses, keys and names, and its services, DNS, HTTP, values and rollouts. Without one, check
+    whether an agent can start with the given configuration files. Always check the host's clock, limits and
+    directories, and the programs of handlers.
     """
     require_format(options.format)
     if not 1 <= options.peers <= PEERS_MAX:
@@ -57,9 +61,11 @@ def run(options: _DoctorOptions, _words: list[str]) -> int:
             subject = query_agent(client)
             findings = [found(Status.OK, f"'{subject.own.name}' with {counted(len(subject.members), 'member')}")]
             findings += check_cluster(subject, client, options.peers, options.keyring_file, options.label)
+            findings += check_services(subject.members)
             settings = subject.settings
             if settings is not None:
                 findings += check_all_runs(client)
+                findings += _check_features(subject, client, options)
     except (UserError, ClientError) as error:
         advice = "check that an agent is running, -rpc-addr, and whether it requires -rpc-auth or -rpc-tls"
         findings, settings = _check_files(options.config_file)
@@ -80,6 +86,17 @@ def run(options: _DoctorOptions, _words: list[str]) -> int:
         maps = [dict(zip(columns, row, strict=True)) for row in rows]
         show(options.format, {"findings": maps, "verdict": verdict(findings)}, columns, rows)
     return 1 if any(finding.status is Status.ERROR for finding in findings) else 0
+
+
+def _check_features(subject: Subject, client: Client, options: RpcOptions) -> Iterator[Finding]:
+    """Yield the findings about those of services, DNS, HTTP and orchestration that a serfmp agent has."""
+    settings = subject.settings or {}
+    if "services" in settings:  # older agents close the connection after the request
+        yield from check_own_services(client.service_report())
+    yield from check_discovery(subject, options.rpc_addr, options.rpc_auth)
+    if settings.get("orchestration"):
+        yield from check_values(client.stats().get("serf", {}))
+        yield from check_rollouts(client)
 
 
 def _check_files(paths: Sequence[str]) -> tuple[list[Finding], Mapping[str, Any] | None]:

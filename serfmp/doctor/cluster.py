@@ -11,7 +11,7 @@ import socket
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from functools import partial
-from typing import Any, Final
+from typing import Any
 
 import psutil
 from msgspec import Struct
@@ -19,7 +19,7 @@ from msgspec import Struct
 from serfmp.client import Client, ClientError, KeysError, Member
 from serfmp.config.keyring import read_keyring_file
 from serfmp.doctor import gossip
-from serfmp.doctor.finding import Finding, Status
+from serfmp.doctor.finding import SHOWN, Finding, Status, list_some
 from serfmp.doctor.gossip import FULL_PACKET
 from serfmp.doctor.start import check_encryption
 from serfmp.errors import UserError
@@ -27,9 +27,6 @@ from serfmp.plurals import counted
 from serfmp.wire.address import join_host_port
 from serfmp.wire.crypto import Keyring
 from serfmp.wire.packet import PacketFormat
-
-SHOWN: Final = 5
-"""Maximum number of nodes in the result of a check."""
 
 
 class Subject(Struct, frozen=True):
@@ -158,9 +155,9 @@ def _check_failed_members(failed: Sequence[Member], limit: int, packet_format: P
             "this program reaches members that the agent does not reach: compare firewall rules for users, and the "
             "agent's -bind; serfmp why NODE shows why the agent considers a member failed"
         )
-        return found(Status.ERROR, _list_nodes(answering), advice)
+        return found(Status.ERROR, list_some(answering), advice)
     advice = "start them, or check the network; to remove members that will not return: serfmp force-leave NODE"
-    return found(Status.WARNING, _list_nodes(errors), advice)
+    return found(Status.WARNING, list_some(errors), advice)
 
 
 def _check_peers(check: str, peers: Sequence[Member], errors: Mapping[str, str], tried: str, advice: str) -> Finding:
@@ -170,7 +167,7 @@ def _check_peers(check: str, peers: Sequence[Member], errors: Mapping[str, str],
         return found(Status.SKIPPED, "no member can be reached")
     wrong = {name: error for name, error in errors.items() if error}
     if wrong:
-        return found(Status.ERROR, _list_nodes(wrong), advice)
+        return found(Status.ERROR, list_some(wrong), advice)
     return found(Status.OK, "all answered" if len(peers) > 1 else "it answered")
 
 
@@ -194,17 +191,21 @@ def check_duplicate_addresses(subject: Subject) -> Finding:
     return found(Status.ERROR, seen, advice)
 
 
-def check_advertised_address(subject: Subject) -> Finding:
-    """Return whether other members can use the advertised address."""
-    found = partial(Finding, "advertised address", "compared the advertised address with the interfaces of this host")
-    own = subject.own
-    address = ipaddress.ip_address(own.address)
-    local = {
+def local_addresses() -> set[str]:
+    """Return the IP addresses of this host's interfaces."""
+    return {
         entry.address.partition("%")[0]
         for entries in psutil.net_if_addrs().values()
         for entry in entries
         if entry.family in {socket.AF_INET, socket.AF_INET6}
     }
+
+
+def check_advertised_address(subject: Subject) -> Finding:
+    """Return whether other members can use the advertised address."""
+    found = partial(Finding, "advertised address", "compared the advertised address with the interfaces of this host")
+    own = subject.own
+    address = ipaddress.ip_address(own.address)
     has_remote = any(
         member.name != own.name and member.address and not ipaddress.ip_address(member.address).is_loopback
         for member in subject.members
@@ -212,7 +213,7 @@ def check_advertised_address(subject: Subject) -> Finding:
     if address.is_unspecified or (address.is_loopback and has_remote):
         seen = f"other hosts cannot reach {own.address}: for them, it means themselves"
         return found(Status.ERROR, seen, "set an address of this host with -bind or -advertise")
-    if own.address not in local and not address.is_loopback:
+    if own.address not in local_addresses() and not address.is_loopback:
         advice = "correct if NAT forwards it to this host, UDP and TCP, to the same port; otherwise change -advertise"
         return found(Status.WARNING, f"{own.address} is on no interface of this host", advice)
     return found(Status.OK, join_host_port(own.address, own.port))
@@ -234,7 +235,7 @@ def check_name(own: Member, member_lists: Mapping[str, Mapping[str, tuple[str, i
             f"here it is at {join_host_port(own.address, own.port)}: if two hosts have this name, rename one with "
             "-node; if the address of this host has just changed, wait"
         )
-        return found(Status.ERROR, _list_nodes(others), advice)
+        return found(Status.ERROR, list_some(others), advice)
     missing = [node for node, members in member_lists.items() if own.name not in members]
     if missing:
         advice = "if this lasts, gossip about this agent does not reach them: see the checks of ports"
@@ -251,7 +252,7 @@ def check_keys(subject: Subject, client: Client) -> Finding:
         result = client.list_keys()
     except KeysError as error:
         messages = error.result.messages
-        seen = f"{error} ({_list_nodes(messages)})" if messages else str(error)
+        seen = f"{error} ({list_some(messages)})" if messages else str(error)
         return found(Status.ERROR, seen, "a node that does not answer may have other keys: compare its keyring file")
     except ClientError as error:
         return found(Status.SKIPPED, str(error))
@@ -264,10 +265,3 @@ def check_keys(subject: Subject, client: Client) -> Finding:
     if result.nodes == 1:
         return found(Status.OK, f"the only node has {keys}")
     return found(Status.OK, f"all {result.nodes} nodes have the same {'key' if len(result.keys) == 1 else keys}")
-
-
-def _list_nodes(texts: Mapping[str, str]) -> str:
-    """Return the first nodes with their texts, and the number of the others."""
-    shown = [f"{name}: {text}" for name, text in sorted(texts.items())[:SHOWN]]
-    more = len(texts) - len(shown)
-    return "; ".join(shown) + (f"; and {more} more" if more else "")

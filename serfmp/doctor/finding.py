@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from enum import Enum
+from typing import Final
 
 from msgspec import Struct
 
 from serfmp.plurals import counted
+
+SHOWN: Final = 5
+"""Maximum number of nodes, services or files in the result of a check."""
 
 
 class Status(Enum):
@@ -30,6 +34,13 @@ class Finding(Struct, frozen=True):
     status: Status
     seen: str
     advice: str = ""
+
+
+def list_some(texts: Mapping[str, str]) -> str:
+    """Return the first names with their texts, and the number of the others."""
+    shown = [f"{name}: {text}" for name, text in sorted(texts.items())[:SHOWN]]
+    more = len(texts) - len(shown)
+    return "; ".join(shown) + (f"; and {more} more" if more else "")
 
 
 def verdict(findings: Sequence[Finding]) -> str:

@@ -13,6 +13,7 @@ from serfmp.agent.sockets import UDP_RECEIVE_BUFFER
 from serfmp.config.build import default_runtime_dir
 from serfmp.doctor.finding import Finding, Status
 from serfmp.doctor.handlers import check_handlers
+from serfmp.doctor.orchestration import check_state_dir
 from serfmp.errors import UserError, system_error_text
 from serfmp.paths import SOCKET_PATH_LIMIT, containing_directory
 from serfmp.plurals import counted
@@ -31,7 +32,12 @@ def check_host(settings: Mapping[str, Any] | None) -> list[Finding]:
         advice = "start the agent, or name its configuration with -config-file"
         seen = "the configuration is not known"
         return [*findings, Finding("handlers", "searched for handlers", Status.SKIPPED, seen, advice)]
-    return [*findings, *check_certificates(settings), *check_handlers(settings)]
+    return [
+        *findings,
+        *check_state_dir(settings.get("state_dir") or ""),
+        *check_certificates(settings),
+        *check_handlers(settings),
+    ]
 
 
 def check_certificates(settings: Mapping[str, Any]) -> list[Finding]:

@@ -12,7 +12,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from serfmp.agent.sockets import bind_gossip, listen_for_metrics, listen_for_rpc
+from serfmp.agent.sockets import PortSockets, bind_dns, bind_gossip, listen_for_http, listen_for_metrics, listen_for_rpc
 from serfmp.config.settings import AgentConfig
 from serfmp.config.timing import detection_times, timing_profile
 from serfmp.detector.swim.push_pull import interval_factor
@@ -41,20 +41,25 @@ MEMBER_SIZE: Final = 15
 def check_start(config: AgentConfig) -> list[Finding]:
     """Return whether ports and snapshot can be used and gossip is encrypted, and the effects of the timing."""
     gossip = join_host_port(config.bind_host, config.bind_port)
-    metrics = config.metrics_addr
     # All ports are bound at the same time, because two settings can have the same one.
     with ExitStack() as bound:
+
+        def bind_both(sockets: PortSockets) -> None:
+            bound.enter_context(sockets.udp)
+            bound.enter_context(sockets.tcp)
+
+        binders: dict[str, tuple[str, Callable[[str], object]]] = {
+            "gossip": (gossip, lambda _address: bind_both(bind_gossip(config.bind_host, config.bind_port))),
+            "rpc": (config.rpc_addr, lambda address: bound.callback(listen_for_rpc(address).close)),
+            "metrics": (config.metrics_addr, lambda address: bound.callback(listen_for_metrics(address).close)),
+            "dns": (config.dns_addr, lambda address: bind_both(bind_dns(address))),
+            "http": (config.http_addr, lambda address: bound.callback(listen_for_http(address).close)),
+        }
         findings = [
-            _check_port("gossip port", gossip, lambda: _bind_gossip(config, bound), "-bind"),
-            _check_port(
-                "rpc port", config.rpc_addr, lambda: bound.callback(listen_for_rpc(config.rpc_addr).close), "-rpc-addr"
-            ),
+            _check_port(f"{name} port", address, bind, "-bind" if name == "gossip" else f"-{name}-addr")
+            for name, (address, bind) in binders.items()
+            if address
         ]
-        if metrics:
-            listen = partial(listen_for_metrics, metrics)
-            findings.append(
-                _check_port("metrics port", metrics, lambda: bound.callback(listen().close), "-metrics-addr")
-            )
     if config.snapshot_path:
         findings.append(check_snapshot(config.snapshot_path))
     host = config.advertise_host or config.bind_host
@@ -98,20 +103,14 @@ def check_snapshot(path: str) -> Finding:
     return found(Status.OK, "it can")
 
 
-def _bind_gossip(config: AgentConfig, bound: ExitStack) -> None:
-    sockets = bind_gossip(config.bind_host, config.bind_port)
-    bound.enter_context(sockets.udp)
-    bound.enter_context(sockets.tcp)
-
-
-def _check_port(check: str, address: str, try_to_bind: Callable[[], object], flag: str) -> Finding:
+def _check_port(check: str, address: str, try_to_bind: Callable[[str], object], flag: str) -> Finding:
     found = partial(Finding, check, f"checked whether {address} is free")
     fault = ""
     if address.startswith("unix:"):
         fault = _unix_fault(Path("/" + address.removeprefix("unix:").lstrip("/")))
     else:
         try:
-            try_to_bind()
+            try_to_bind(address)
         except UserError as error:
             cause = error.__cause__
             fault = ((cause.strerror if isinstance(cause, OSError) else None) or str(error)).lower()

@@ -1,0 +1,118 @@
+"""Checks retained values, rollouts that hold their name, and the state directory."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import stat
+from collections.abc import Iterable, Iterator, Mapping
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+from serfmp.doctor.finding import Finding, Status, list_some
+from serfmp.errors import UserError, system_error_text
+from serfmp.model.values import KEYS_LIMIT, MAP_LIMIT
+from serfmp.paths import containing_directory
+from serfmp.plurals import counted
+
+if TYPE_CHECKING:
+    from serfmp.client import Client
+    from serfmp.rollout.progress import RolloutSummary
+
+NEARLY_FULL: Final = 0.9
+"""Share of a limit of retained values from which the doctor warns."""
+
+FREE_BYTES: Final = 16 * 1024 * 1024
+"""Free space in the state directory below which the doctor warns: a full map of values and the records of rollouts."""
+
+_ACTIVE: Final = frozenset({"draining", "running", "checking"})
+
+
+def check_values(stats: Mapping[str, str]) -> Iterator[Finding]:
+    """Yield whether the agent can store all values. `stats` is its section `serf`."""
+    if "values" not in stats:
+        return
+    found = partial(Finding, "values", "read the statistics of retained values")
+    keys, size, refused = (int(stats[name]) for name in ("values", "values_bytes", "values_refused"))
+    seen = f"{keys} of {KEYS_LIMIT} keys, {size} of {MAP_LIMIT} bytes"
+    delete = "serfmp value list shows the sizes; delete values that are not needed"
+    if error := stats.get("values_error"):
+        yield found(Status.ERROR, error, "this agent cannot keep values over a restart: repair its state directory")
+    elif refused:
+        seen = f"{counted(refused, 'entry', 'entries')} of other members refused since the start; {seen}"
+        yield found(Status.WARNING, seen, f"this agent may lack values, and its log has the reason: {delete}")
+    elif max(keys / KEYS_LIMIT, size / MAP_LIMIT) >= NEARLY_FULL:
+        yield found(Status.WARNING, seen, f"writes beyond a limit are refused: {delete}")
+    else:
+        yield found(Status.OK, f"{seen}; agents that agree have the digest {stats['values_digest']}")
+
+
+def check_rollouts(client: Client) -> Iterator[Finding]:
+    """Yield the rollouts that block others. Raise `ClientError`."""
+    from serfmp.client.rollouts import Rollouts
+
+    found = partial(Finding, "rollouts", "requested the rollouts of all members with orchestration")
+    silent: list[str] = []
+    try:
+        summaries = Rollouts(client, on_warning=silent.append).list()
+    except UserError as error:
+        yield found(Status.SKIPPED, str(error))
+        return
+    findings = [found(Status.WARNING, *texts) for texts in _describe_held(summaries)]
+    if silent:
+        advice = "a rollout does not start without these nodes: run serfmp doctor on them, or use -skip"
+        findings.append(found(Status.WARNING, "; ".join(silent), advice))
+    yield from findings or [found(Status.OK, "no stopped rollout holds its name")]
+
+
+def _describe_held(summaries: Iterable[RolloutSummary]) -> Iterator[tuple[str, str]]:
+    for summary in summaries:
+        task = summary.task
+        if summary.held_by and not any(state.value in _ACTIVE for state, count in summary.counts.items() if count):
+            nodes = counted(len(summary.held_by), "node")
+            seen = f"rollout {task.id} of {task.name} runs on no node, but has not ended on {nodes}"
+            resume = f"serfmp rollout -resume {task.id}, or serfmp rollout -abort {task.id}"
+            yield seen, f"it blocks other rollouts of this name: {resume}"
+
+
+def check_state_dir(directory: str) -> Iterator[Finding]:
+    """Yield whether an agent can keep its files in this directory; nothing without one."""
+    if directory:
+        found = partial(Finding, "state directory", f"checked the state directory {directory}")
+        try:
+            yield found(*_examine(Path(directory)))
+        except PermissionError as error:
+            yield found(Status.SKIPPED, system_error_text(error), "run serfmp doctor as the user of the agent")
+        except OSError as error:
+            yield found(Status.ERROR, system_error_text(error), "choose another directory with -state-dir")
+
+
+def _examine(path: Path) -> tuple[Status, str, str]:
+    """Return status, result and advice for a state directory. Raise `OSError`."""
+    other = "choose another directory with -state-dir"
+    existing = next(place for place in (path, *path.parents) if place.exists())
+    status = existing.stat()
+    if not stat.S_ISDIR(status.st_mode):
+        return Status.ERROR, f"{existing} is no directory", other
+    if existing == path and status.st_uid not in {os.geteuid(), 0}:
+        return Status.SKIPPED, f"it belongs to another user (uid {status.st_uid})", "run serfmp doctor as that user"
+    if not os.access(existing, os.W_OK | os.X_OK):
+        seen = f"this user cannot write to {existing}"
+        if status.st_uid == os.geteuid():
+            return Status.ERROR, seen, f"change its mode, or mount it for writing, or {other}"
+        return Status.WARNING, seen, f"correct if the agent runs as another user; otherwise {other}"
+    if existing != path:
+        return Status.OK, "it does not exist yet; an agent creates it", ""
+    try:
+        with containing_directory(f"{path}/.", private=True):
+            pass
+    except OSError as error:
+        return Status.ERROR, error.strerror or str(error), f"an agent cannot use it: change its mode, or {other}"
+    free = shutil.disk_usage(path).free
+    if free < FREE_BYTES:
+        advice = "free some space: on a full disk, drains, rollouts and writes of values fail"
+        return Status.WARNING if free else Status.ERROR, f"only {counted(free, 'byte is', 'bytes are')} free", advice
+    if damaged := {file.name: "was damaged, and set aside" for file in path.glob("*.damaged")}:
+        return Status.WARNING, list_some(damaged), "check the disk, then remove these files"
+    return Status.OK, f"{free // 2**20} MiB are free", ""
