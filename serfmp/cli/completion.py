@@ -1,12 +1,13 @@
-"""`serfmp completion`: prints a script with which the shell completes commands, flags, values and names of members.
+"""`serfmp completion`: prints a script with which the shell completes commands, flags, values and names.
 
 The script is click's. At each completion it runs `serfmp` with the command line in the environment, and `main` calls
-`complete`. Names of members are requested from the agent that the `-rpc-…` flags on the command line name.
+`complete`. Names of members, services and keys are requested from the agent that the `-rpc-…` flags name.
 """
 
 from __future__ import annotations
 
 import re
+from contextlib import suppress
 from glob import glob
 from typing import TYPE_CHECKING, Final
 
@@ -19,9 +20,11 @@ from serfmp.cli.output import say
 from serfmp.errors import SerfmpError, UserError
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
+    from collections.abc import Callable, Iterable, Sequence
 
     from click.shell_completion import ShellComplete
+
+    from serfmp.client import Client
 
 SHELLS: Final = ("bash", "zsh", "fish")
 
@@ -32,9 +35,9 @@ MEMBER_COMMANDS: Final = frozenset({"force-leave", "rtt", "why"})
 """Commands that expect names of members."""
 
 REQUEST_LIMIT_S: Final = 1.0
-"""Seconds to wait for names of members."""
+"""Seconds to wait for names from the agent."""
 
-_SAFE_NAME: Final = r"[\w.][\w.:@+-]*"
+_SAFE_NAME: Final = r"[\w.][\w.:@+/-]*"
 """Other names are not offered: bash would run the command in `$(reboot)` when it completes that name."""
 
 
@@ -44,7 +47,7 @@ _SAFE_NAME: Final = r"[\w.][\w.:@+-]*"
     examples=['eval "$(serfmp completion bash)"', "serfmp completion fish | source"],
 )
 def run(_options: Options, words: list[str]) -> None:
-    """Print a script with which the shell completes commands, flags, values and names of members. Load it as below, or
+    """Print a script with which the shell completes commands, flags, members, services and keys. Load it as below, or
     save it where the shell looks for such scripts: /etc/bash_completion.d/serfmp, _serfmp in a directory of $fpath, or
     ~/.config/fish/completions/serfmp.fish.
     """
@@ -102,23 +105,45 @@ def suggest(words: Sequence[str], typed: str, *, can_list_files: bool) -> Iterab
     else:
         option, prefix = flags.get(words[-1].lstrip("-")) if words[-1].startswith("-") else None, ""
     if option is None or option.is_boolean:
-        values = _member_names(target, words[1:]) if words[0] in MEMBER_COMMANDS else WORDS.get(words[0], ())
+        values = _arguments(words[0], target, words[1:])
     elif option.shown.endswith("=path"):
         if can_list_files or not prefix:
             return [CompletionItem(typed, type="file")]
         values = glob(f"{typed.removeprefix(prefix)}*")  # noqa: PTH207  a path as typed
     else:
         known = words[1:] if prefix else words[1:-1]
-        values = _member_names(target, known) if option.name == "node" else option.choices
+        values = _ask(target, known, _member_names) if option.name == "node" else option.choices
     return [CompletionItem(prefix + value) for value in values if (prefix + value).startswith(typed)]
 
 
-def _member_names(target: Subcommand[Options], words: Sequence[str]) -> Sequence[str]:
+def _arguments(name: str, target: Subcommand[Options], words: Sequence[str]) -> Sequence[str]:
+    """Return the arguments that can follow `words` in a command."""
+    if name in MEMBER_COMMANDS:
+        return _ask(target, words, _member_names)
+    if name == "services":
+        return _ask(target, words, lambda client: (instance.service for instance in client.services()))
+    if name == "value":
+        from serfmp.cli.value import OPERATIONS
+
+        with suppress(UserError):
+            given = target.parse(words)[1]
+            if len(given) == 1:
+                return _ask(target, words, lambda client: (entry.key for entry in client.list_values()))
+            return () if given else tuple(OPERATIONS)
+    return WORDS.get(name, ())
+
+
+def _member_names(client: Client) -> Iterable[str]:
+    return (member.name for member in client.members())
+
+
+def _ask(target: Subcommand[Options], words: Sequence[str], read: Callable[[Client], Iterable[str]]) -> Sequence[str]:
+    """Return the names that `read` gets from the agent; none after an error."""
     from serfmp.cli.connection import RpcOptions, connected
 
     try:
         given, _words = target.parse(words)
         with connected(RpcOptions({**given.texts, "rpc-timeout": [f"{REQUEST_LIMIT_S}s"]})) as client:
-            return [member.name for member in client.members() if re.fullmatch(_SAFE_NAME, member.name)]
+            return sorted({name for name in read(client) if re.fullmatch(_SAFE_NAME, name)})
     except SerfmpError:
         return []

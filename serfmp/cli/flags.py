@@ -156,15 +156,23 @@ def command(
     flags_first: bool = False,
     prefix: str = "",
     error_code: int = 1,
+    uses_stderr: bool = False,
 ) -> Callable[[Callable[[OptionsT, list[str]], int | None]], Subcommand[OptionsT]]:
     """Return a decorator that makes a function a `Subcommand`. Its docstring is the help.
 
     The function gets the options and the words, and returns the exit code; None is 0. `examples` are command lines for
     the help. `flags_first`: the first word ends the flags, as in Serf. `prefix` precedes errors, and `error_code`
-    is the exit code after them.
+    is the exit code after them. `uses_stderr`: errors go to stderr; Serf prints most of them to stdout.
     """
     return lambda run: Subcommand(
-        run, usage, options, examples, flags_first=flags_first, prefix=prefix, error_code=error_code
+        run,
+        usage,
+        options,
+        examples,
+        flags_first=flags_first,
+        prefix=prefix,
+        error_code=error_code,
+        uses_stderr=uses_stderr,
     )
 
 
@@ -181,6 +189,7 @@ class Subcommand(Generic[OptionsT]):
         flags_first: bool,
         prefix: str,
         error_code: int,
+        uses_stderr: bool,
     ) -> None:
         self.run = run
         self.usage = usage
@@ -188,6 +197,7 @@ class Subcommand(Generic[OptionsT]):
         self.flags_first = flags_first
         self.prefix = prefix
         self.error_code = error_code
+        self.uses_stderr = uses_stderr
         self.flags = {name: found for found in options.flags() for name in (found.name, found.alias) if name}
         """The flags by their names without dash."""
         self._options = options

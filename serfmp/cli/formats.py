@@ -26,7 +26,7 @@ Plain: TypeAlias = bool | int | float | str | bytes | Sequence["Plain"] | Mappin
 """A value that a command prints: a cell of a table, or JSON after `with_text`."""
 
 _GAP: Final = "  "
-WHOLE: Final = frozenset({"name", "node", "address", "status", "pid", "key", "time"})
+WHOLE: Final = frozenset({"name", "node", "address", "status", "state", "service", "port", "pid", "key", "time"})
 """Columns that are never cut, because they identify the row or its state."""
 _LEAST_WIDTH: Final = 12
 """Minimum width of the other columns. If less is left, the column is omitted."""
@@ -36,9 +36,10 @@ _FORMULA: Final = r"(?![+-]([0-9]+(\.[0-9]*)?|\.[0-9]+)([eE][+-]?[0-9]+)?\Z) *[-
 """Matches the beginning of a formula, but not a number. Some spreadsheets skip blanks and accept full-width signs."""
 _BOLD: Final = "1"
 _COLORS: Final = {
-    **dict.fromkeys(("alive", "ok", "true", "answered"), "32"),
-    **dict.fromkeys(("leaving", "left", "warning"), "33"),
-    **dict.fromkeys(("failed", "missing", "surplus", "error"), "31"),
+    **dict.fromkeys(("alive", "ok", "true", "answered", "passing"), "32"),
+    **dict.fromkeys(("leaving", "left", "warning", "draining", "running", "checking", "starting"), "33"),
+    **dict.fromkeys(("failed", "missing", "surplus", "error", "failing", "unreachable"), "31"),
+    **dict.fromkeys(("unhealthy", "interrupted", "unknown"), "31"),
 }
 """ANSI colors of cells with exactly this text."""
 

@@ -1,7 +1,8 @@
 """The entry point of the command line: finds the command, runs it and prints its errors, as Serf does.
 
-- `-v` or `--version` anywhere prints the version. `-h`, `-help` or `--help` anywhere before `--` prints help to stdout,
-  with exit code 0. Without a known command, the list of commands is printed to stderr, with exit code 127.
+- `-v` or `--version` anywhere prints the version; commands that Serf does not have can get it as a word after `--`.
+- `-h`, `-help` or `--help` anywhere before `--` prints help to stdout, with exit code 0. Without a known command, the
+  list of commands is printed to stderr, with exit code 127.
 - An error follows the help, or precedes only a short form of it, so that it stays on the screen.
 - Unless a command names others, exit codes are 0 or 1: the result of the action, even if its output cannot be
   written. Only commands that do nothing but print fail on a full disk. A reader that closes the pipe is no error.
@@ -10,6 +11,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import gc
 import os
 import sys
@@ -24,9 +26,13 @@ if TYPE_CHECKING:
     from serfmp.cli.flags import Options, Subcommand
 
 ACTIONS: Final = frozenset(
-    {"agent", "event", "force-leave", "join", "keys", "leave", "query", "reload", "render", "rollout", "tags"}
+    {"agent", "event", "force-leave", "join", "keys", "leave", "query", "tags"}
+    | {"drain", "reload", "render", "rollout", "undrain"}
 )
-"""Commands that do more than print, as does `handlers run`. Lost output does not change their exit code."""
+"""Commands that do more than print. Lost output does not change their exit code."""
+
+_ACTION_WORDS: Final = {"handlers": {"run"}, "value": {"set", "delete"}}
+"""Commands that do more than print if their first argument is one of these."""
 
 EXIT_NO_COMMAND: Final = 127
 
@@ -49,9 +55,16 @@ def main(argv: list[str] | None = None) -> int:
     except OutputError as error:
         if not error.is_closed:
             complain(f"Error writing the output: {error}")
-            name, _flags, rest = _find_command(words)
-            return code if name in ACTIONS or (name == "handlers" and "run" in rest) else 1
+            return code if _is_action(words) else 1
     return code
+
+
+def _is_action(words: list[str]) -> bool:
+    name, _flags, rest = _find_command(words)
+    if name in _ACTION_WORDS:
+        with contextlib.suppress(UserError):
+            return not _ACTION_WORDS[name].isdisjoint(load_command(name).parse(rest)[1][:1])
+    return name in ACTIONS
 
 
 def _dispatch(words: list[str]) -> int:
@@ -63,7 +76,8 @@ def _dispatch(words: list[str]) -> int:
     before = words[: words.index("--")] if "--" in words else words
     wants_help = any(word in _HELP_FLAGS for word in before)
     name, flags, rest = _find_command(words)
-    if any(word in _VERSION_FLAGS for word in words):
+    is_like_serf = name not in COMMANDS or (before != words and load_command(name).flags_first)
+    if any(word in _VERSION_FLAGS for word in (words if is_like_serf else before)):
         name, flags = "version", []
     if wants_help and not name:
         say(command_list())
@@ -100,16 +114,17 @@ def _find_command(words: list[str]) -> tuple[str, list[str], list[str]]:
 def _run(command: Subcommand[Options], words: list[str]) -> int:
     from serfmp.cli.flags import FlagError, UsageError
 
+    report = complain if command.uses_stderr else say
     try:
         options, rest = command.parse(words)
         for text in command.warnings(words, rest):
             complain(visible(f"Warning: {text}"))
         return command.run(options, rest) or 0
     except FlagError as error:
-        say(f"{command.prefix}{command.help_text()}\n")
+        report(f"{command.prefix}{command.help_text()}\n")
         complain(visible_lines(str(error)))
     except UsageError as error:
-        say(f"{error}\n\n{command.short_help_text()}" if str(error) else command.help_text())
+        report(f"{error}\n\n{command.short_help_text()}" if str(error) else command.help_text())
     except UserError as error:
-        say(command.prefix + visible_lines(str(error)))
+        report(command.prefix + visible_lines(str(error)))
     return command.error_code

@@ -15,7 +15,8 @@ from tests.harness.commands import SERFMP, run_command
 
 NO_AGENT: Final = "-rpc-addr=127.0.0.1:1"
 
-OURS: Final = ("bus", "completion", "config", "doctor", "handlers", "reload", "render", "top", "why")
+OURS = ("bus", "completion", "config", "doctor", "drain", "handlers", "reload", "render", "services", "top")
+OURS += ("undrain", "value", "why")
 """Commands that Serf does not have."""
 
 

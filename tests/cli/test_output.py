@@ -26,6 +26,7 @@ RUNS: Final[dict[str, tuple[tuple[str, ...], ...]]] = {
     "completion": (("bash",),),
     "config": (("show",),),
     "doctor": (("-format=jsonl",),),
+    "drain": ((),),
     "event": (("deploy", "v1"),),
     "force-leave": ((),),
     "handlers": (("-format=table",), ("run", "exit 3")),
@@ -40,9 +41,12 @@ RUNS: Final[dict[str, tuple[tuple[str, ...], ...]]] = {
     "reload": ((),),
     "render": ((),),
     "rtt": (("one", "one"),),
+    "services": ((),),
     "tags": (("-set", "a=b"), ("-list",)),
     "top": (("-once",),),
+    "undrain": ((),),
     "uptime": ((),),
+    "value": (("set", "a", "b"), ("list", "-format=json")),
     "version": ((),),
     "why": (("unknown",),),
 }
@@ -53,7 +57,7 @@ RUNS: Final[dict[str, tuple[tuple[str, ...], ...]]] = {
 def one(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agent]:
     with LoopbackAllocator() as loopback, Launcher(tmp_path_factory.mktemp("agents"), loopback) as launch:
         # Without a tag, `tags -list` would print nothing.
-        flags = [f"-encrypt={KEY}", "-tag=role=web"]
+        flags = [f"-encrypt={KEY}", "-tag=role=web", "-orchestration", f"-state-dir={tmp_path_factory.mktemp('state')}"]
         yield launch.serfmp("one", handlers=["query:load=echo 0.5", "query:bad=exit 3"], extra=flags)
 
 
@@ -98,7 +102,7 @@ def test_the_exit_code_is_that_of_the_action(one: Agent, words: tuple[str, ...])
     kept, closed, full, gone = map(end, [start(one, words, stdout) for stdout in ("kept", "closed", "full", "gone")])
     assert closed == kept
     assert gone == kept
-    code = kept[0] if words[0] in ACTIONS or "run" in words else 1
+    code = kept[0] if words[0] in ACTIONS or {"run", "set"} & set(words) else 1
     assert full == (code, f"{kept[1]}Error writing the output: No space left on device\n")
 
 

@@ -1,0 +1,238 @@
+"""`serfmp value`: writes, reads and follows retained values. See docs/values.md.
+
+Errors go to stderr, so that `$(serfmp value get KEY)` is never the text of an error.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+import time
+from typing import TYPE_CHECKING, Final
+
+from serfmp.cli.connection import RpcOptions, connect, connected, explained, require_format
+from serfmp.cli.flags import UsageError, command, duration, format_flag, switch
+from serfmp.cli.output import accept_interrupts, complain, flush, iso_time, say, show, table, write
+from serfmp.client import AgentError, ClientError
+from serfmp.client.watch import RETRY_LIMIT_S, RETRY_S
+from serfmp.errors import UserError, suggestion
+from serfmp.escaping import json_text, visible, visible_lines
+from serfmp.model.values import VALUE_LIMIT, ValueEntry, check_key
+from serfmp.plurals import counted
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from serfmp.cli.output import Plain
+    from serfmp.client import Client
+
+OPERATIONS: Final = {"set": "KEY VALUE", "get": "KEY", "list": "[PREFIX]", "delete": "KEY", "watch": "[PREFIX]"}
+"""The operations with their arguments."""
+
+COLUMNS: Final = ("key", "version", "writer", "size", "value")
+
+PREVIEW: Final = 60
+"""Maximum number of characters of a value in the text of `list` and `watch`."""
+
+NAMES_SHOWN: Final = 10
+"""Maximum number of members that an error names."""
+
+
+class _ValueOptions(RpcOptions):
+    format = format_flag()
+    timeout = duration("timeout=10s", "Maximum time for -wait.", 10.0)
+    wait = switch(
+        "wait",
+        "With set and delete: wait until all living members with -orchestration have the change. The exit code is 1 "
+        "if some do not; the change stays.",
+    )
+
+
+@command(
+    "value [options] set|get|list|delete|watch [key] [value]",
+    _ValueOptions,
+    uses_stderr=True,
+    examples=[
+        "serfmp value set app/color green",
+        "serfmp value set app/config @config.json -wait",
+        "serfmp value get app/config",
+        "serfmp value list app/",
+        "serfmp value delete app/color",
+        "serfmp value watch app/ -format=json",
+    ],
+)
+def run(options: _ValueOptions, words: list[str]) -> int:
+    """Write and read retained values. Each agent with -orchestration keeps all of them, also one that joins later.
+
+    set takes a text, @FILE, or @- for standard input. Write @@ for a text that begins with @, and -- before one that
+    begins with a dash. get prints the value exactly as it was set; the exit code is 1 without one.
+
+    list and watch take the beginning of keys. watch prints the present values, then each change, until interrupted.
+    In JSON, a value that is not UTF-8 is in the field base64.
+    """
+    operation, *arguments = words or [""]
+    if operation not in OPERATIONS:
+        unknown = f"Unknown operation: {visible(operation)}{suggestion(operation, OPERATIONS)}. " if words else ""
+        raise UsageError(f"{unknown}Expected: set, get, list, delete or watch.")
+    expected = OPERATIONS[operation]
+    if len(arguments) != len(expected.split()) and (arguments or expected != "[PREFIX]"):
+        raise UsageError(f"Expected: serfmp value {operation} {expected}")
+    if options.wait and operation not in {"set", "delete"}:
+        raise UsageError("-wait is for set and delete.")
+    if "timeout" in options.texts and not (options.wait and options.timeout > 0):
+        raise UsageError("-timeout needs -wait, and must be more than 0s.")
+    require_format(options.format)
+    key = arguments[0] if arguments else ""
+    if expected != "[PREFIX]":
+        check_key(key)
+    if operation in {"set", "delete"}:
+        return _change(options, key, _read_value(arguments[1]) if operation == "set" else None)
+    {"get": _get, "list": _list, "watch": _watch}[operation](options, key)
+    return 0
+
+
+def _read_value(word: str) -> bytes:
+    """Return the value that an argument stands for. Raise `UserError` if its file cannot be used."""
+    if not word.startswith("@") or word.startswith("@@"):
+        return os.fsencode(word.removeprefix("@"))
+    from serfmp.config.text_files import TextFileError, read_bytes, read_stream
+
+    path = word[1:]
+    try:
+        return read_stream(sys.stdin.buffer, path, VALUE_LIMIT) if path == "-" else read_bytes(path, VALUE_LIMIT)
+    except OSError as error:
+        raise UserError(f"Error reading the value from '{path}': {error.strerror}; for a text, write @{word}") from None
+    except TextFileError as error:
+        raise UserError(f"Error reading the value from '{path}': {error.cause}") from None
+
+
+def _change(options: _ValueOptions, key: str, value: bytes | None) -> int:
+    """Set a value, or delete it for None. Return the exit code."""
+    wait_s = options.timeout if options.wait else 0.0
+    with connected(options) as client, explained(f"Error {'deleting' if value is None else 'setting'} {key}"):
+        if value is None:
+            if client.get_value(key) is None:
+                complain(f"Warning: the agent has no value {key}")  # other members may have one
+            done = client.delete_value(key, wait_s=wait_s)
+        else:
+            done = client.set_value(key, value, wait_s=wait_s)
+    if options.format == "text":
+        change = f"Deleted {key}" if value is None else f"Set {key} ({counted(len(value), 'byte')})"
+        say(change + (" on all members" if options.wait and not done.missing else ""))
+    else:
+        row: dict[str, Plain] = {"key": key, "version": done.version, "missing": done.missing if options.wait else None}
+        show(options.format, row, tuple(row), [tuple(row.values())])
+    if done.missing:
+        more = len(done.missing) - NAMES_SHOWN
+        names = visible(", ".join(done.missing[:NAMES_SHOWN])) + (f" and {more} more" if more > 0 else "")
+        complain(f"Not confirmed within {wait_s:g}s by {names}. They get the change when they can be reached")
+    return 1 if done.missing else 0
+
+
+def _get(options: _ValueOptions, key: str) -> None:
+    with connected(options) as client, explained(f"Error getting {key}"):
+        entry = client.get_value(key)
+        if entry is None:
+            keys = [other.key for other in client.list_values()]
+            raise UserError(f"The agent has no value {key}{suggestion(key, keys)}")
+    text = _text(entry)
+    if options.format != "text":
+        show(options.format, _map(entry), COLUMNS, [_cells(entry)], [_map(entry)])
+    elif sys.stdout.isatty():
+        say(visible_lines(text.removesuffix("\n")))
+    else:
+        write(text)  # stdout encodes it to the same bytes
+
+
+def _list(options: _ValueOptions, prefix: str) -> None:
+    with connected(options) as client, explained("Error listing values"):
+        entries = client.list_values(prefix)
+    if options.format != "text":
+        maps = [_map(entry) for entry in entries]
+        show(options.format, {"values": maps}, COLUMNS, [_cells(entry) for entry in entries], maps)
+    elif entries:
+        rows = [[*(visible(str(cell)) for cell in _cells(entry)[:-1]), _preview(entry)] for entry in entries]
+        say(table([COLUMNS, *([cell.replace("|", "¦") for cell in row] for row in rows)]))
+    else:
+        say(f"No key begins with {visible(prefix)}." if prefix else "The agent has no values.")
+
+
+def _watch(options: _ValueOptions, prefix: str) -> None:
+    """Print all values, then each change, until interrupted. Only the first connection must succeed."""
+    if options.format not in {"text", "json", "jsonl"}:
+        raise UserError(f"watch has the formats text and json, not {options.format}")
+    accept_interrupts()
+    known: dict[str, ValueEntry] = {}
+    with explained("Error connecting to Serf agent"):
+        client = connect(options)
+    while True:
+        try:
+            with client:
+                for entry in _changes(client, prefix, known):
+                    _print_change(entry, options.format)
+        except AgentError as error:
+            raise UserError(f"Error watching values: {error}") from None
+        except ClientError as error:
+            complain(visible(f"Connection lost, trying again: {error}"))
+        client = _connect_again(options)
+        complain("Connected again")
+
+
+def _changes(client: Client, prefix: str, known: dict[str, ValueEntry]) -> Iterator[ValueEntry]:
+    """Yield the entries that differ from `known`, and update it. Raise `ClientError` when the connection ends."""
+    subscription = client.watch_values(prefix)
+    for key in sorted(known.keys() - {entry.key for entry in client.list_values(prefix)}):
+        del known[key]
+        yield ValueEntry(key, 0, "", None)  # deleted while there was no connection
+    for entry in subscription:
+        if entry.value is None:
+            if known.pop(entry.key, None) is not None:
+                yield entry
+        elif entry != known.get(entry.key):
+            known[entry.key] = entry
+            yield entry
+
+
+def _connect_again(options: RpcOptions) -> Client:
+    pause = RETRY_S
+    while True:
+        time.sleep(pause)
+        try:
+            return connect(options)
+        except AgentError as error:  # for example, the token has changed
+            raise UserError(f"Error connecting to Serf agent: {error}") from None
+        except ClientError:
+            pause = min(2 * pause, RETRY_LIMIT_S)
+
+
+def _print_change(entry: ValueEntry, form: str) -> None:
+    event = "deleted" if entry.value is None else "set"
+    if form == "text":
+        cells = [time.strftime("%Y/%m/%d %H:%M:%S"), f"{event:7}", entry.key, visible(entry.writer), _preview(entry)]
+        say("  ".join(cells).rstrip())
+    else:
+        say(json_text({"time": iso_time(time.time()), "event": event, **_map(entry)}))
+    flush()
+
+
+def _text(entry: ValueEntry) -> str:
+    return (entry.value or b"").decode(errors="surrogateescape")
+
+
+def _preview(entry: ValueEntry) -> str:
+    text = _text(entry).removesuffix("\n")
+    return visible(text if len(text) <= PREVIEW else text[: PREVIEW - 1] + "…")
+
+
+def _cells(entry: ValueEntry) -> list[Plain]:
+    return [entry.key, entry.version, entry.writer, len(entry.value or b""), _text(entry)]
+
+
+def _map(entry: ValueEntry) -> dict[str, Plain]:
+    fields = dict(zip(COLUMNS, _cells(entry), strict=True))
+    try:
+        return fields | {"value": None if entry.value is None else entry.value.decode()}
+    except UnicodeDecodeError:
+        import base64
+
+        return fields | {"value": None, "base64": base64.b64encode(entry.value or b"").decode()}

@@ -1,0 +1,145 @@
+"""`serfmp value` beside real agents."""
+
+import base64
+import json
+import os
+import select
+import signal
+import subprocess
+
+import pytest
+
+from serfmp.cli.completion import suggest
+from serfmp.cli.main import main
+from tests.harness import Launcher, LoopbackAllocator, eventually
+from tests.harness.commands import SERFMP
+
+DEADLINE_S = 60.0
+
+
+def start(launch, directory, name, **options):
+    return launch.serfmp(name, extra=["-orchestration", f"-state-dir={directory}/state-{name}"], **options)
+
+
+@pytest.fixture(scope="module")
+def agent(tmp_path_factory):
+    directory = tmp_path_factory.mktemp("agents")
+    with LoopbackAllocator() as loopback, Launcher(directory, loopback) as launch:
+        yield start(launch, directory, "one")
+
+
+@pytest.fixture
+def value(capsys):
+    """Return a function that runs the command beside an agent, and returns exit code, stdout and stderr."""
+
+    def run(agent, *words):
+        code = main(["value", f"-rpc-addr={agent.options.rpc}", *words])
+        return code, *capsys.readouterr()
+
+    return run
+
+
+def test_get_prints_exactly_the_bytes_that_were_set(agent, value):
+    command = [*SERFMP, "value", f"-rpc-addr={agent.options.rpc}"]
+    data = bytes(range(256)) * 255 + b"\r\n\n"
+    subprocess.run([*command, "set", "blob", "@-"], input=data, check=True, timeout=DEADLINE_S)
+    assert subprocess.run([*command, "get", "blob"], capture_output=True, check=True).stdout == data
+    fields = json.loads(value(agent, "get", "blob", "-format=json")[1])
+    assert (fields["value"], base64.b64decode(fields["base64"]), fields["size"]) == (None, data, len(data))
+
+
+@pytest.mark.parametrize(
+    ("words", "stored"), [([""], ""), (["@@home"], "@home"), (["--", "-v"], "-v"), (["-"], "-"), (["é\n"], "é\n")]
+)
+def test_a_text_is_stored_as_it_is(agent, value, words, stored):
+    assert value(agent, "set", "text", *words)[0] == 0
+    assert value(agent, "get", "text") == (0, stored, "")
+
+
+def test_values_are_listed_completed_and_deleted(agent, value, tmp_path):
+    (tmp_path / "file").write_text("a|b\n\x1b" + "x" * 100)
+    assert value(agent, "set", "app/file", f"@{tmp_path}/file") == (0, "Set app/file (105 bytes)\n", "")
+    version = json.loads(value(agent, "set", "app/color", "green", "-format=json")[1])["version"]
+    rows = [line.split() for line in value(agent, "list", "app/")[1].splitlines()]
+    assert rows[:2] == [["key", "version", "writer", "size", "value"], ["app/color", str(version), "one", "5", "green"]]
+    assert rows[2][4] == r"a¦b\n\x1b" + "x" * 54 + "…"
+    for words, typed, expected in ([], "d", ["delete"]), (["get"], "app/", ["app/color", "app/file"]):
+        offered = suggest(["value", f"-rpc-addr={agent.options.rpc}", *words], typed, can_list_files=True)
+        assert [item.value for item in offered] == expected
+    assert value(agent, "get", "app/colour") == (1, "", "The agent has no value app/colour (did you mean app/color?)\n")
+    assert value(agent, "delete", "app/file") == (0, "Deleted app/file\n", "")
+    assert value(agent, "delete", "app/file")[2] == "Warning: the agent has no value app/file\n"
+    assert json.loads(value(agent, "list", "app/", "-format=json")[1]) == {
+        "values": [{"key": "app/color", "version": version, "writer": "one", "size": 5, "value": "green"}]
+    }
+
+
+@pytest.mark.parametrize(
+    ("line", "error"),
+    [
+        ("", "Expected: set, get"),
+        ("lst", "Unknown operation: lst (did you mean list?)"),
+        ("set key", "Expected: serfmp value set KEY VALUE"),
+        ("set key two words", "Expected: serfmp value set KEY VALUE"),
+        ("list a b", "Expected: serfmp value list [PREFIX]"),
+        ("set ../key x", "'../key' is not a valid key"),
+        ("set key @missing", "for a text, write @@missing"),
+        ("set key @/dev/zero", "Error reading the value from '/dev/zero'"),
+        ("set key x -timeout=1s", "-timeout needs -wait"),
+        ("set key x -format=xml", "Invalid format: xml"),
+        ("get key -wait", "-wait is for set and delete"),
+        ("get key -nope", "flag provided but not defined: -nope"),
+        ("watch -format=csv", "watch has the formats text and json"),
+    ],
+)
+def test_a_mistake_is_reported_on_stderr_and_changes_nothing(agent, value, line, error):
+    code, out, errors = value(agent, *line.split())
+    assert (code, out, error in errors) == (1, "", True), errors
+    assert value(agent, "get", "key")[0] == 1
+
+
+def test_an_agent_without_orchestration_names_the_setting(launch, value):
+    plain = launch.serfmp("plain")
+    for line in ("set a b", "get a", "list", "delete a", "watch"):
+        code, out, errors = value(plain, *line.split())
+        assert (code, out, "-orchestration" in errors) == (1, "", True), errors
+
+
+def test_wait_names_the_members_that_lack_the_value(launch, value, tmp_path):
+    one = start(launch, tmp_path, "one", profile="wan")  # a silent member stays alive for long
+    two = start(launch, tmp_path, "two", profile="wan", join=[one])
+    one.wait_statuses({"one": "alive", "two": "alive"}, DEADLINE_S)
+    assert value(one, "set", "a", "1", "-wait", "-timeout=1m") == (0, "Set a (1 byte) on all members\n", "")
+    assert value(two, "get", "a")[1] == "1"
+    two.pause_tree()
+    code, _, errors = value(one, "delete", "a", "-wait", "-timeout=300ms")
+    two.resume_tree()
+    assert (code, errors.partition(". ")[0]) == (1, "Not confirmed within 0.3s by two")
+
+
+def test_watch_prints_each_change_once_also_those_while_the_agent_was_away(launch, value, tmp_path):
+    one = start(launch, tmp_path, "one")
+    for key in ("app/kept", "app/gone", "other"):
+        value(one, "set", key, "1")
+    command = [*SERFMP, "value", "watch", "app/", "-format=json", f"-rpc-addr={one.options.rpc}"]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, bufsize=0) as watch:
+
+        def read(count):
+            assert select.select([watch.stdout], [], [], DEADLINE_S)[0]
+            row = json.loads(watch.stdout.readline())
+            return [(row["event"], row["key"], row["value"]), *(read(count - 1) if count > 1 else ())]
+
+        try:
+            assert sorted(read(2)) == [("set", "app/gone", "1"), ("set", "app/kept", "1")]
+            os.kill(watch.pid, signal.SIGSTOP)
+            one.kill()
+            one = start(launch, tmp_path, "one", bind=one.bind, rpc=one.options.rpc)
+            eventually(lambda: value(one, "delete", "app/gone")[0] == 0, DEADLINE_S, "the agent is back")
+            os.kill(watch.pid, signal.SIGCONT)
+            assert read(1) == [("deleted", "app/gone", None)]
+            value(one, "set", "app/new", "2")
+            assert read(1) == [("set", "app/new", "2")]
+            value(one, "delete", "app/kept")
+            assert read(1) == [("deleted", "app/kept", None)]
+        finally:
+            watch.kill()
