@@ -14,25 +14,26 @@ from serfmp.render.templates import Source
 EXAMPLES = Path(__file__).resolve().parents[2] / "examples"
 ODD = ["ns", "web1", "Web1", "WEB1", "a b", "x\nevil A 6.6.6.6", "@", "*", "$INCLUDE", "#", "", "k\udcf6ln", "n" * 200]
 NAMES = sorted({*ODD, haproxy_name("a b"), zone_label("a b")})
-BAD_TAGS = [
-    {"port": "80\nevil A 6.6.6.6"},
-    {"port": "0"},
-    {"port": "²"},
-    {"ipv6": "::1%x\nevil A 6.6.6.6\n;"},
-    {"ipv6": "fe80::1%eth0"},
-    {"role": 'x"\nevil: [', "port": "80"},
-]
+BAD_PORTS = ["80\nevil A 6.6.6.6", "0", "²", '80"\nevil: [', "", "65536"]
+ZONE = """\
+$ORIGIN example.test.
+@  5 SOA ns hostmaster {{ serial }} 60 60 3600 5
+@  5 NS  ns
+ns 5 A   127.0.0.1
+{% for label, m in members | labeled('zone_label', taken=['ns']) if m.address is ip %}
+{{ label }} 5 A {{ m.address }}
+{% endfor %}
+"""
 
 
-def render(template, role, tmp_path):
-    """Render an example. The members of `NAMES` have a valid port, and the others must not appear with one."""
-    tags = [{"role": role, "port": "080"}] * len(NAMES) + [{"role": role, **bad} for bad in BAD_TAGS]
-    names = [*NAMES, *(f"bad{number}" for number in range(len(BAD_TAGS)))]
+def render(template, service, tmp_path):
+    """Render an example. The members of `NAMES` have a valid instance, and the others must not appear with one."""
+    ports = dict.fromkeys(NAMES, "080") | {f"bad{number}": port for number, port in enumerate(BAD_PORTS)}
     members = [
-        Node(name, f"127.0.1.{number}", 7946, StatusText("alive"), TextMap(own))
-        for number, (name, own) in enumerate(zip(names, tags, strict=True), 1)
+        Node(name, f"127.0.1.{number}", 7946, StatusText("alive"), TextMap({f"svc.{service}": port}))
+        for number, (name, port) in enumerate(ports.items(), 1)
     ]
-    members.append(Node("cache", "127.0.2.1", 7946, StatusText("alive"), TextMap(role="memcached", port="1")))
+    members.append(Node("nowhere", "", 7946, StatusText("alive"), TextMap({f"svc.{service}": "80"})))
     path = tmp_path / "out"
     path.write_bytes(Source(str(EXAMPLES / template), lambda _name: None, print).render(members, "web1", 1))
     return path
@@ -54,15 +55,16 @@ def test_haproxy_has_a_server_for_each_member_with_a_port(tmp_path, monkeypatch)
 
 
 def test_each_name_of_the_zone_has_the_address_of_one_member(tmp_path):
-    path = render("dns/example.zone.j2", "web", tmp_path)
+    (tmp_path / "zone.j2").write_text(ZONE)
+    path = render(tmp_path / "zone.j2", "web", tmp_path)
     check("nsd-checkzone", "example.test", path)
-    records = [words for words in map(str.split, path.read_text().splitlines()) if words[1] in {"A", "AAAA"}]
-    addresses = {name: address for name, _, address in records}
-    assert len(addresses) == len(records) == len(NAMES) + len(BAD_TAGS) + 2
+    records = [words for words in map(str.split, path.read_text().splitlines()) if words[2:3] == ["A"]]
+    addresses = {name: address for name, _, _, address in records}
+    assert len(addresses) == len(records) == len(NAMES) + len(BAD_PORTS) + 1
     assert (addresses["ns"], addresses["web1"]) == ("127.0.0.1", f"127.0.1.{NAMES.index('web1') + 1}")
 
 
-def test_twemproxy_has_a_server_for_each_member_with_a_port(tmp_path):
+def test_twemproxy_has_a_server_for_each_instance_though_the_other_pool_is_empty(tmp_path):
     path = render("redis-memcached/nutcracker.yml.j2", "redis", tmp_path)
     check("nutcracker", "-t", "-c", path)
     assert path.read_text().count(":80:1 ") == len(NAMES)

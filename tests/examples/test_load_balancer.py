@@ -131,7 +131,7 @@ def web(launch: Launcher, name: str, balancer: Balancer, stack: contextlib.ExitS
     stack.enter_context(web_server(name, endpoint))
     # haproxy connects to the member's address, so agent and web server share it.
     bind = Endpoint(endpoint.host, launch.options("agent").bind.port)
-    return launch.serfmp(name, bind=bind, tags={"role": "web", "port": str(endpoint.port)}, join=[balancer.agent])
+    return launch.serfmp(name, bind=bind, tags={"svc.web": str(endpoint.port)}, join=[balancer.agent])
 
 
 def test_requests_reach_exactly_the_servers_that_are_members(launch: Launcher, balancer: Balancer) -> None:
@@ -158,7 +158,7 @@ def test_members_with_invalid_ports_and_odd_names_leave_a_valid_configuration(
     with contextlib.ExitStack() as stack:
         web(launch, "good", balancer, stack)
         for number, port in enumerate(invalid_ports):
-            launch.serfmp(f"invalid {number} {{}};", tags={"role": "web", "port": port}, join=[balancer.agent])
+            launch.serfmp(f"invalid {number} {{}};", tags={"svc.web": port}, join=[balancer.agent])
         web(launch, "odd name; x", balancer, stack)
         balancer.until_answered_by("good", "odd name; x")
         assert [re.sub("-[0-9a-f]{8}$", "", name) for name in balancer.servers] == ["good", "odd_name__x"]

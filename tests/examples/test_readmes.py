@@ -24,9 +24,9 @@ LIMIT_S = 60.0
 """Seconds for a block to print its output."""
 
 PROGRAMS = {
-    "configuration": ("curl",),
+    "configuration": (),
     "deploy": ("nginx", "curl"),
-    "dns": ("nsd", "dig"),
+    "dns": ("dig",),
     "load-balancer": ("haproxy", "curl"),
     "redis-memcached": ("nutcracker", "redis-server", "memcached"),
 }
@@ -93,10 +93,13 @@ def test_the_commands_of_an_example_print_what_its_readme_shows(name: str, tmp_p
     if missing:
         pytest.skip(f"not installed: {', '.join(missing)}")
     page = (ROOT / "examples" / name / "README.md").read_text()
+    blocks = BLOCK.findall(page)
+    assert sum(bool(expected) for _, expected in blocks) == page.count("```text") > 0
+    assert 2 * (len(blocks) + page.count("```text")) == page.count("```"), "a block is not run"
     shell = Shell(tmp_path, re.search("DIR=(/tmp/[a-z-]+)", page)[1])  # type: ignore[index]
     try:
         shell.run("trap 'kill $(jobs -p)' TERM")
-        for commands, expected in BLOCK.findall(page):
+        for commands, expected in blocks:
             if not expected:
                 output = shell.run(f"trap 'echo FAILED: $BASH_COMMAND' ERR\n{commands}\ntrap - ERR")
                 assert "FAILED: " not in output, output + shell.errors()
