@@ -106,8 +106,9 @@ class Request(Expected, Generic[S_co, A_co]):
             return self._result if self.records is None else self.records
         if self._error_type is not None and self._result is not None:
             raise self._error_type(self._error, self._result)
-        if self._error == "Unsupported command" and COMMANDS[self.command].is_extension:
-            raise UnsupportedError(f"{self._error}: only serfmp agents have it")
+        command = COMMANDS[self.command]
+        if self._error == "Unsupported command" and command.is_extension:
+            raise UnsupportedError(f"{self._error}: only serfmp agents have it {command.needs}".rstrip())
         raise AgentError(self._error)
 
 
@@ -361,6 +362,8 @@ def set_value(key: str, value: bytes, *, wait_s: float = 0.0) -> Call[ValueWrite
     With `wait_s`, also wait that long for all living members with `orchestration` to have it. The result names those
     that do not. The agent executes no other call of this client meanwhile.
     """
+    if not isinstance(value, bytes | bytearray | memoryview | str):  # the agent would close the connection
+        raise TypeError(f"a value must be bytes, not {type(value).__name__}; encode it first, for example as JSON")
     return _write("value-set", wait_s, key, _checked(value))
 
 

@@ -50,7 +50,7 @@ def find_instances(members: Iterable[Member], name: str = "", *, passing: bool =
 
 
 def make_service_report(
-    checks: Rows, checks_error: str, drains: Rows, rows: Sequence[tuple[str, str, int, str, str]], node: str
+    checks: Rows, checks_error: str, drains: Rows, node: str, rows: Sequence[tuple[str, str, int, str, str]]
 ) -> ServiceReport:
     """Return the answer to `services`."""
     instances = tuple(

@@ -44,7 +44,7 @@ WAIT_LIMIT_S: Final[Annotated[int, Bound("the write fails with an error", proces
 class RpcCommand:
     """A command of the protocol."""
 
-    __slots__ = ("answer", "answer_with_error", "body", "is_extension")
+    __slots__ = ("answer", "answer_with_error", "body", "is_extension", "needs")
 
     def __init__(
         self,
@@ -53,14 +53,17 @@ class RpcCommand:
         *,
         answer_with_error: bool = False,
         is_extension: bool = False,
+        needs: str = "",
     ) -> None:
         self.body = body
         self.answer = answer
         """Type of the answer's body. None: the answer is only a header, which may have an error."""
         self.answer_with_error = answer_with_error
         """Whether an answer with an error has a body too."""
-        self.is_extension = is_extension
+        self.is_extension = is_extension or bool(needs)
         """Whether agents of the original Serf do not have it."""
+        self.needs = needs
+        """Which serfmp agents have it, if not all do. It continues the sentence "only serfmp agents have it"."""
 
 
 REQUEST_HEADER: Final = Fields(Command=TEXT, Seq=UNSIGNED)
@@ -140,8 +143,10 @@ CHECK: Final = Fields(
 VALUE: Final = Fields(Deleted=BOOLEAN, Digest=BYTES, Key=TEXT, Value=BYTES, Version=UNSIGNED, Writer=TEXT)
 """A retained value, in answers and as the record after `value-watch`."""
 
-_SERVICES: Final = Fields(
-    Checks=list_of(CHECK), ChecksError=TEXT, Drains=list_of(DRAIN), Instances=list_of(INSTANCE), Node=TEXT
+_SECOND_RELEASE: Final = "from version 0.2.0 on"
+_ORCHESTRATION: Final = f"{_SECOND_RELEASE}, with the setting orchestration = true"
+SERVICES: Final = Fields(
+    Checks=list_of(CHECK), ChecksError=TEXT, Drains=list_of(DRAIN), Node=TEXT, Services=list_of(INSTANCE)
 )
 _VALUES: Final = Fields(Values=list_of(VALUE))
 _WRITE: Final = Fields(Missing=list_of(TEXT), Version=UNSIGNED)
@@ -194,14 +199,14 @@ COMMANDS: Final = {
     "why": RpcCommand(
         Fields(Node=TEXT), Fields(Entries=list_of(EVIDENCE), Node=TEXT, Now=REAL, Status=TEXT), is_extension=True
     ),
-    "services": RpcCommand(Fields(Name=TEXT), _SERVICES, is_extension=True),
-    "drain": RpcCommand(Fields(Reason=TEXT), is_extension=True),
-    "undrain": RpcCommand(is_extension=True),
-    "value-set": RpcCommand(Fields(Key=TEXT, Value=BYTES, Wait=REAL), _WRITE, is_extension=True),
-    "value-delete": RpcCommand(Fields(Key=TEXT, Wait=REAL), _WRITE, is_extension=True),
-    "value-get": RpcCommand(Fields(Key=TEXT), _VALUES, is_extension=True),
-    "value-list": RpcCommand(Fields(Prefix=TEXT), _VALUES, is_extension=True),
-    "value-watch": RpcCommand(Fields(Prefix=TEXT), is_extension=True),
+    "services": RpcCommand(Fields(Name=TEXT), SERVICES, needs=_SECOND_RELEASE),
+    "drain": RpcCommand(Fields(Reason=TEXT), needs=_SECOND_RELEASE),
+    "undrain": RpcCommand(needs=_SECOND_RELEASE),
+    "value-set": RpcCommand(Fields(Key=TEXT, Value=BYTES, Wait=REAL), _WRITE, needs=_ORCHESTRATION),
+    "value-delete": RpcCommand(Fields(Key=TEXT, Wait=REAL), _WRITE, needs=_ORCHESTRATION),
+    "value-get": RpcCommand(Fields(Key=TEXT), _VALUES, needs=_ORCHESTRATION),
+    "value-list": RpcCommand(Fields(Prefix=TEXT), _VALUES, needs=_ORCHESTRATION),
+    "value-watch": RpcCommand(Fields(Prefix=TEXT), needs=_ORCHESTRATION),
 }
 """Commands by name."""
 

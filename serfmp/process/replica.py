@@ -67,13 +67,9 @@ class Replica:
         """Return the member with this name."""
         return _decode(self.rows[name]) if name in self.rows else None
 
-    def members(self, *, tags_contain: str = "") -> Iterator[Member]:
-        """Yield the members; with `tags_contain`, only those with this text in a key or value of their tags.
-
-        Each is decoded, so keep an index with `on_change` instead of calling this often.
-        """
-        text = tags_contain.encode()
-        return (_decode(row) for row in self.rows.values() if text in row[2])
+    def members(self) -> Iterator[Member]:
+        """Yield all members. Each is decoded, so keep an index with `on_change` instead of calling this often."""
+        return map(_decode, self.rows.values())
 
     def counts(self) -> Counter[MemberStatus]:
         """Return the number of members by status."""

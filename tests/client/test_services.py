@@ -47,8 +47,10 @@ def test_both_kinds_of_agent_list_the_same_instances(launch):
         for call in (client.services, client.service_report):
             with pytest.raises(AgentError, match="invalid service name 'Web'"):
                 call("Web")
-    with Client(str(serf.options.rpc)) as client, pytest.raises(UnsupportedError):
+    with Client(str(serf.options.rpc)) as client, pytest.raises(UnsupportedError, match=r"version 0\.2\.0"):
         client.service_report()
+    with Client(str(serf.options.rpc)) as client, pytest.raises(UnsupportedError, match="orchestration = true"):
+        client.get_value("key")
 
     watch = MemberWatch(lambda: Client(str(serf.options.rpc)))
     watch.connect()

@@ -63,6 +63,8 @@ def test_a_client_reads_its_writes_and_gets_errors_for_invalid_ones(start):
         ):
             with pytest.raises(AgentError, match=error):
                 call()
+        with pytest.raises(TypeError, match="must be bytes, not dict"):
+            client.set_value("a", {"debug": 1})
         assert client.get_value("a") is None
 
 

@@ -24,11 +24,12 @@ from serfmp.io.monitor.process_usage import ProcessStatus
 from serfmp.io.monitor.prometheus import Family
 from serfmp.io.monitor.server_name import ServerName
 from serfmp.io.rpc.agent_copy import AgentCopy
-from serfmp.model.members import MemberStatus
+from serfmp.model.members import Member, MemberStatus
 from serfmp.model.questions import DumpMetrics
-from serfmp.model.services import TAG_PREFIX, ServiceState, read_instances
+from serfmp.model.services import ServiceState, read_instances
 from serfmp.process.child import Child
 from serfmp.process.packing import unpack
+from serfmp.process.replica import Row
 
 STALE: Final = 5.0
 """Seconds without a heartbeat of the detector after which the agent is not healthy."""
@@ -55,16 +56,34 @@ class MetricsOutlets:
         self._child = child
         self._state = state
         self._replica = replica
+        self._instances: Counter[tuple[str, ServiceState]] = Counter()
+        """Number of instances by service and state. Counting all of a large cluster for each request takes too long."""
+        self._counted: dict[str, Row] = {}
+        """The members in `_instances`."""
         counters = child.metrics.counters
         if child.config.statsd_addr:
             state.on_report.append(_start_sink(child, "statsd", child.config.statsd_addr).take)
         if child.config.statsite_addr:
             state.on_report.append(_start_sink(child, "statsite", child.config.statsite_addr).take)
         if "metrics" in child.descriptors:
+            replica.on_change.append(self._count_instances)
             listener = socket.socket(fileno=child.descriptors["metrics"])
             pages = {"/metrics": self._metrics, "/health": self._health, "/ready": self._ready}
             MetricsServer(child.loop, listener, pages, counters)
         child.respond_to(DumpMetrics, lambda _question: state.metrics.dump())
+
+    def _count_instances(self, name: str, member: Member | None) -> None:
+        before = self._counted.pop(name, None)
+        if before is not None:
+            _, status, tags = before
+            for instance in read_instances(name, "", status.label, unpack(tags)):
+                key = instance.service, instance.state
+                self._instances[key] -= 1
+                if not self._instances[key]:
+                    del self._instances[key]
+        if member is not None and (instances := read_instances(name, "", member.status.label, member.tags)):
+            self._counted[name] = self._replica.rows[name]
+            self._instances.update((instance.service, instance.state) for instance in instances)
 
     # --- pages --------------------------------------------------------------------------------------------------------
 
@@ -89,7 +108,7 @@ class MetricsOutlets:
         yield Family("serfmp_lamport_time", "gauge", "Lamport clocks.", times)
 
     def _services(self) -> Iterator[Family]:
-        counts = _count_instances(self._replica)
+        counts = self._instances
         # Peers choose the names, so the local services come first.
         own = {spec.name for spec in self._child.config.services}
         names = sorted({name for name, _ in counts}, key=lambda name: (name not in own, name))
@@ -145,16 +164,6 @@ class MetricsOutlets:
         elif self._replica.lifecycle != "alive":
             problems.append(f"the node is {self._replica.lifecycle}")
         return _health_page(problems)
-
-
-def _count_instances(replica: AgentCopy) -> Counter[tuple[str, ServiceState]]:
-    """Return the number of instances by service and state. Members with equal tags and status are read once."""
-    prefix = TAG_PREFIX.encode()
-    counts: Counter[tuple[str, ServiceState]] = Counter()
-    for (status, tags), members in Counter(row[1:] for row in replica.rows.values() if prefix in row[2]).items():
-        for instance in read_instances("", "", status.label, unpack(tags)):
-            counts[instance.service, instance.state] += members
-    return counts
 
 
 def _health_page(problems: list[str]) -> Page:

@@ -20,11 +20,11 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Annotated, Final
 
-import msgpack
 import zmq
 
 from serfmp.bound import Bound
 from serfmp.io.monitor.public_socket import PublicSocket
+from serfmp.io.rpc.encoding import encode_with_rows
 from serfmp.model.questions import Body
 from serfmp.process.endpoints import PUBLIC_EVENTS, PUBLIC_SNAPSHOT, make_context
 from serfmp.process.loop import Loop
@@ -185,15 +185,8 @@ class MonitorBus:
                 "time": time.time(),
                 **state,
             }
-            frame = zmq.Frame(_with_members(body, members))
+            frame = zmq.Frame(encode_with_rows(body, "members", members))
             # So building snapshots takes at most a tenth of the time, however large they are.
             until = now + max(SNAPSHOT_AGE, 10 * (self._loop.clock() - now))
             cached = self._snapshot = (until, frame)
         return cached[1]
-
-
-def _with_members(body: Mapping[str, Body], members: Sequence[bytes]) -> bytes:
-    """Return an encoded map with the additional key `members`, whose rows are already encoded."""
-    nothing = pack(None)
-    head = pack({**body, "members": None}).removesuffix(nothing)
-    return b"".join((head, msgpack.Packer().pack_array_header(len(members)), *members))

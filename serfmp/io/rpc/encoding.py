@@ -39,9 +39,10 @@ def encode_answer(command: str, *values: Body) -> bytes:
     return b"" if answer is None else pack(answer.write(*values))
 
 
-def encode_members(members: Sequence[bytes]) -> bytes:
-    """Encode the answer to `members` from encoded members."""
-    return b"".join((b"\x81\xa7Members", _array_packer.pack_array_header(len(members)), *members))
+def encode_with_rows(body: Mapping[str, Body], key: str, rows: Sequence[bytes]) -> bytes:
+    """Encode a map with a further, last key, whose value is a list of rows that are already encoded."""
+    head = pack({**body, key: None}).removesuffix(pack(None))
+    return b"".join((head, _array_packer.pack_array_header(len(rows)), *rows))
 
 
 def encode_event(event: MemberEvent | UserEventReceived) -> bytes:

@@ -6,7 +6,7 @@ from functools import cache
 from typing import TYPE_CHECKING
 
 from serfmp.filters import member_filter
-from serfmp.io.rpc.encoding import encode_members
+from serfmp.io.rpc.encoding import encode_with_rows
 from serfmp.model.members import Member, MemberStatus
 from serfmp.process.packing import unpack
 
@@ -27,7 +27,7 @@ class MemberAnswers:
     def encode(self, tags: Mapping[str, str], status: str, name: str) -> bytes:
         """Return the members that match all expressions. Raise `UserError` for an invalid one."""
         if not (tags or status or name):
-            self._all = self._all or encode_members([encoded for encoded, _, _ in self._rows.values()])
+            self._all = self._all or encode_with_rows({}, "Members", [encoded for encoded, _, _ in self._rows.values()])
             return self._all
         name_pattern = member_filter(name) if name else None
         status_pattern = member_filter(status) if status else None
@@ -39,14 +39,16 @@ class MemberAnswers:
             found = unpack(encoded)
             return all(pattern.matches(found.get(key, "")) for key, pattern in tag_patterns)
 
-        return encode_members(
+        return encode_with_rows(
+            {},
+            "Members",
             [
                 encoded
                 for node, (encoded, node_status, node_tags) in self._rows.items()
                 if node_status in statuses
                 and (not tag_patterns or has_tags(node_tags))
                 and (name_pattern is None or name_pattern.matches(node))
-            ]
+            ],
         )
 
     def _forget(self, _name: str, _member: Member | None) -> None:

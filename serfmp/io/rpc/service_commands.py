@@ -4,19 +4,27 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
+from serfmp.errors import UserError
 from serfmp.io.rpc.command_group import CommandGroup
+from serfmp.io.rpc.encoding import encode_with_rows
 from serfmp.model.requests import DrainRequest
-from serfmp.model.rpc_commands import DRAIN, INSTANCE
+from serfmp.model.rpc_commands import DRAIN, INSTANCE, SERVICES
 from serfmp.model.services import NAME_RULE, TAG_PREFIX, is_service_name, read_instances
+from serfmp.process.packing import pack
 from serfmp.wire.address import to_text
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator, Mapping
+
     from serfmp.io.rpc.client_connection import Connection
     from serfmp.io.rpc.request_reader import ClientRequest
     from serfmp.model.check_status import CheckStatus
     from serfmp.model.questions import Body
 
 CHECKS_PROCESS: Final = "worker-0"
+
+MEMBERS_PER_STEP: Final = 128
+"""Members whose instances are encoded in one loop iteration. All instances of a large cluster take over a second."""
 
 CHECKS_TIMEOUT: Final = 1.0
 """Seconds for the worker to describe its checks. If it hangs, the client gets the instances without them."""
@@ -27,15 +35,15 @@ class ServiceCommands(CommandGroup):
 
     def _do_services(self, client: Connection, request: ClientRequest, name: str) -> None:
         if name and not is_service_name(name):
-            client.answer(request, f"invalid service name {name!r}: a name has {NAME_RULE}")
-            return
+            raise UserError(f"invalid service name {name!r}: a name has {NAME_RULE}")
         has_checks = any(spec.check and name in {"", spec.name} for spec in self._child.config.services)
 
         def respond(values: list[list[CheckStatus]]) -> None:
             checks = [row for rows in values for row in rows if name in {"", row.service}]
             error = f"{CHECKS_PROCESS} does not respond; see the agent's log" if has_checks and not values else ""
             drains = [DRAIN.write(row.owner, row.reason, row.since) for row in self._replica.drains.values()]
-            client.answer_with(request, checks, error, drains, self._instances(name), self._child.config.node)
+            body = SERVICES.write(checks, error, drains, self._child.config.node)
+            self._answer_in_steps(client, request, self._encode_instances(name, body))
 
         if has_checks:
             from serfmp.model.check_status import ShowChecks
@@ -52,13 +60,26 @@ class ServiceCommands(CommandGroup):
         self._child.log("INFO", "agent.ipc", f"Undrain requested by {client.name}")
         self._forward(client, request, DrainRequest(drain=False))
 
-    def _instances(self, name: str) -> list[Body]:
-        """Return the instances of a service, or of all services, sorted by service and node."""
-        found = [
-            instance
-            for member in self._replica.members(tags_contain=TAG_PREFIX + name)
-            for instance in read_instances(member.name, to_text(member.address), member.status.label, member.tags)
-            if name in {"", instance.service}
-        ]
-        found.sort(key=lambda instance: (instance.service, instance.node))
-        return [INSTANCE.write(row.address, row.node, row.port, row.service, row.state.value) for row in found]
+    def _answer_in_steps(self, client: Connection, request: ClientRequest, steps: Iterator[bytes]) -> None:
+        """Take a step in each loop iteration, until one yields the body of the answer or the client has gone."""
+        if body := next(steps):
+            client.answer(request, body=body)
+        elif client.open:
+            self._child.loop.call_soon(
+                lambda: self._guard(client, request, self._answer_in_steps, client, request, steps)
+            )
+
+    def _encode_instances(self, name: str, body: Mapping[str, Body]) -> Iterator[bytes]:
+        """Yield empty steps, and then `body` with the instances of one or all services, sorted by service and node."""
+        prefix = (TAG_PREFIX + name).encode()
+        nodes = sorted(node for node, (_, _, tags) in self._replica.rows.items() if prefix in tags)
+        by_service: dict[str, list[bytes]] = {}
+        for start in range(0, len(nodes), MEMBERS_PER_STEP):
+            if start:
+                yield b""
+            for member in filter(None, map(self._replica.member, nodes[start : start + MEMBERS_PER_STEP])):
+                for row in read_instances(member.name, to_text(member.address), member.status.label, member.tags):
+                    if name in {"", row.service}:
+                        values = INSTANCE.write(row.address, row.node, row.port, row.service, row.state.value)
+                        by_service.setdefault(row.service, []).append(pack(values))
+        yield encode_with_rows(body, "Services", [row for service in sorted(by_service) for row in by_service[service]])
