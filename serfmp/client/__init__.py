@@ -35,9 +35,12 @@ if TYPE_CHECKING:
         Setting,
         UserEvent,
     )
+    from serfmp.client.rollouts import Rollouts
     from serfmp.client.service_records import CheckStatus, Drain, Instance, ServiceReport, ServiceState
     from serfmp.client.tls import Tls
     from serfmp.client.value_records import ValueEntry, ValueWrite
+    from serfmp.rollout.planning import RolloutOptions
+    from serfmp.rollout.progress import RolloutOutcome, RolloutReport
 
 __all__ = [
     "AgentError",
@@ -72,6 +75,10 @@ __all__ = [
     "QueryAnswer",
     "QueryEvent",
     "ReloadResult",
+    "RolloutOptions",
+    "RolloutOutcome",
+    "RolloutReport",
+    "Rollouts",
     "ServiceReport",
     "ServiceState",
     "Setting",
@@ -85,27 +92,21 @@ __all__ = [
 ]
 
 _MODULES = {
-    "AsyncClient": "asyncio_client",
-    "AsyncQuery": "asyncio_client",
-    "AsyncRecords": "asyncio_client",
-    "BusMessage": "bus_monitor",
-    "BusMonitor": "bus_monitor",
-    "Client": "blocking_client",
-    "Gap": "bus_monitor",
-    "Member": "members",
-    "Monitor": "blocking_client",
-    "Query": "blocking_client",
-    "Stream": "blocking_client",
-    "Tls": "tls",
-    "ValueWatch": "blocking_client",
-    **dict.fromkeys(("CheckStatus", "Drain", "Instance", "ServiceReport", "ServiceState"), "service_records"),
-    **dict.fromkeys(("ValueEntry", "ValueWrite"), "value_records"),
+    "asyncio_client": {"AsyncClient", "AsyncQuery", "AsyncRecords"},
+    "blocking_client": {"Client", "Monitor", "Query", "Stream", "ValueWatch"},
+    "bus_monitor": {"BusMessage", "BusMonitor", "Gap"},
+    "members": {"Member"},
+    "rollouts": {"Rollouts", "RolloutOptions", "RolloutOutcome", "RolloutReport"},
+    "service_records": {"CheckStatus", "Drain", "Instance", "ServiceReport", "ServiceState"},
+    "tls": {"Tls"},
+    "value_records": {"ValueEntry", "ValueWrite"},
 }
-"""Modules of names that are not in `records`."""
+"""The names that are not in `records`, by module."""
 
 
 def __getattr__(name: str) -> object:
     """Import a name when it is first used, because most programs need only a few modules."""
     if name in __all__:
-        return getattr(importlib.import_module(f"serfmp.client.{_MODULES.get(name, 'records')}"), name)
+        module = next((module for module, names in _MODULES.items() if name in names), "records")
+        return getattr(importlib.import_module(f"serfmp.client.{module}"), name)
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

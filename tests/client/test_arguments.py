@@ -56,3 +56,9 @@ def test_a_monitor_returns_the_messages_of_any_prefix_without_gaps(launch, topic
             client.event(name, coalesce=False)
         items = [monitor.next(DEADLINE_S) for _ in expected]
     assert [item.topic if isinstance(item, BusMessage) else item for item in items] == expected
+
+
+def test_every_public_name_can_be_imported() -> None:
+    import serfmp.client
+
+    assert [name for name in serfmp.client.__all__ if not hasattr(serfmp.client, name)] == []
