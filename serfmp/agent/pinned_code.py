@@ -19,16 +19,24 @@ from typing import TYPE_CHECKING, Final
 if TYPE_CHECKING:
     from types import CodeType
 
+    from serfmp.config.settings import AgentConfig
+
 _PACKAGE: Final = Path(__file__).absolute().parent.parent
 
 _NOT_IN_AGENTS: Final = frozenset({"cli", "client", "doctor", "render", "sim", "__pycache__"})
 
+_OF_ORCHESTRATION: Final = frozenset({"rollout", "values"})
 
-def pin_code() -> None:
+
+def pin_code(config: AgentConfig) -> None:
     """Let later imports of the agent's modules use the files as they are now."""
+    # No reload switches these features on.
+    unused = _NOT_IN_AGENTS if config.orchestration else _NOT_IN_AGENTS | _OF_ORCHESTRATION
+    if not (config.dns_addr or config.http_addr):
+        unused |= {"discovery"}
     sources: dict[str, _KeptSource] = {}
     for directory, subdirectories, files in os.walk(_PACKAGE):
-        subdirectories[:] = set(subdirectories) - _NOT_IN_AGENTS
+        subdirectories[:] = set(subdirectories) - unused
         package = ".".join(Path(directory).relative_to(_PACKAGE.parent).parts)
         for file in files:
             name = f"{package}.{file.removesuffix('.py')}".removesuffix(".__init__")

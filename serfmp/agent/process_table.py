@@ -111,7 +111,7 @@ class ProcessTable:
         for role, descriptors in roles.items():
             self._add(role, 0, descriptors)
         self._add_workers()
-        _prepare_forks([process.role for process in self._processes])
+        _prepare_forks([process.role for process in self._processes], self._agent.config)
         for process in self._processes:
             self._start(process)
         self._loop.on_poll = self._note_lateness
@@ -373,7 +373,7 @@ class ProcessTable:
         self._loop.call_later(STOP_GRACE, self._loop.stop)
 
 
-def _prepare_forks(roles: list[Role]) -> None:
+def _prepare_forks(roles: list[Role], config: AgentConfig) -> None:
     """Import the modules of all roles, so that children share their memory, and return free memory to the system.
 
     `serfmp.cli.agent` has disabled the garbage collector until now.
@@ -381,7 +381,7 @@ def _prepare_forks(roles: list[Role]) -> None:
     for role in roles:
         importlib.import_module(role.module)
     frame_codec.prepare_decoding()
-    pin_code()
+    pin_code(config)
     trim_heap()
     gc.freeze()
     gc.enable()
