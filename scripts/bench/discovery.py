@@ -192,7 +192,7 @@ def _coredns(bench: Bench, program: str) -> Iterator[Server]:
 
 
 def _compare(bench: Bench, servers: dict[str, Server]) -> None:
-    table, seconds = bench.table(*servers), bench.choose(1.5, short=0.1)
+    table, seconds = bench.table(*servers), bench.choose(1.0, short=0.1)
     ratios = bench.table(OURS) if len(servers) > 1 else table
     cases = [(service, kind, 0) for service in SIZES for kind in ("A", "SRV")]
     for service, kind, rate in bench.choose([*cases, ("few", "A", 1000)], short=cases[-1:]):
@@ -219,12 +219,10 @@ def _compare(bench: Bench, servers: dict[str, Server]) -> None:
     for column, server in servers.items():
         if server.http is not None:
             for number in range(bench.choose(6, short=1)):
-                took = _wake_clients(
-                    server, server.http, bench.choose(WAITING_CLIENTS, short=20), is_up=number % 2 == 1
-                )
-                table.add(
-                    f"until {WAITING_CLIENTS} blocking queries have a change, ms", column, 1000 * took, at_most=100
-                )
+                clients = bench.choose(WAITING_CLIENTS, short=20)
+                took, cost = _wake_clients(server, server.http, clients, is_up=number % 2 == 1)
+                table.add(f"until {clients} blocking queries have a change, ms", column, 1000 * took, at_most=100)
+                table.add("CPU time of the server for that, ms", column, 1000 * cost)
 
 
 def _dnsperf(bench: Bench, server: Server, question: str, seconds: float) -> list[str]:
@@ -244,8 +242,8 @@ def _dnsperf(bench: Bench, server: Server, question: str, seconds: float) -> lis
     ]
 
 
-def _wake_clients(server: Server, at: Endpoint, clients: int, *, is_up: bool) -> float:
-    """Return the seconds from a change until the last of the waiting clients has its whole response."""
+def _wake_clients(server: Server, at: Endpoint, clients: int, *, is_up: bool) -> tuple[float, float]:
+    """Return the seconds from a change until the last waiting client has its whole response, and the CPU seconds."""
     path = "/v1/health/service/many?passing"
     request = f"GET {path}&index={http_get(at, path).headers['X-Consul-Index']} HTTP/1.0\r\n\r\n".encode()
     with contextlib.ExitStack() as stack, selectors.DefaultSelector() as selector:
@@ -257,17 +255,17 @@ def _wake_clients(server: Server, at: Endpoint, clients: int, *, is_up: bool) ->
             selector.register(client, selectors.EVENT_READ, client)
         if selector.select(0.5):
             raise RuntimeError("a blocking query was answered before the change")
-        began = time.monotonic()
+        before, began = cpu_time(server.pid), time.monotonic()
         server.change(is_up)
         while selector.get_map() and (ready := selector.select(DEADLINE_S)):
             for key, _ in ready:
                 received[key.data].append(key.data.recv(1 << 18))
                 if not received[key.data][-1]:
                     selector.unregister(key.data)
-        took = time.monotonic() - began
+        took, cost = time.monotonic() - began, cpu_time(server.pid) - before
     if {b"".join(parts).count(b'"Checks"') for parts in received.values()} != {SIZES["many"] - (not is_up)}:
         raise RuntimeError("a client did not get the changed instances")
-    return took
+    return took, cost
 
 
 def _ping_under_load(bench: Bench, agent: Agent, server: Server) -> list[float]:

@@ -4,7 +4,11 @@
                       -> STREAMING
 
 Each request gets a new h11 parser, which sees at most `HEAD_LIMIT` bytes; what follows the request stays in our buffer.
-Bodies are never read, so a request with a body ends its connection. Every state but QUEUED and STREAMING has a timer.
+Bodies are never read, so a request with a body ends its connection. A stream ends with its connection, too. Every
+state but STREAMING has a timer.
+
+Responses are written without h11, which would double the time until hundreds of waiting clients have a change. Their
+headers contain no text of clients or members.
 """
 
 from __future__ import annotations
@@ -13,6 +17,7 @@ import socket
 from collections import deque
 from contextlib import suppress
 from enum import Enum, auto
+from functools import lru_cache
 from http import HTTPStatus
 from typing import Annotated, Final, Protocol
 
@@ -81,9 +86,10 @@ class HttpConnection:
         self._owner = owner
         self._phase = _Phase.READING
         self._events = READ
-        self._parser = h11.Connection(h11.SERVER)
         self._request: HttpRequest | None = None
         self._is_head = False
+        self._is_last = True
+        """Whether the connection ends after the response."""
         self._wait_until: float | None = None
         self._in = b""
         self._out: deque[bytes] = deque()
@@ -113,8 +119,9 @@ class HttpConnection:
     def respond(self, response: HttpResponse) -> None:
         """Send the response to the request."""
         self._enter(_Phase.WRITING, TIME_LIMIT)
-        head = self._head(response, ("Content-Length", str(len(response.body))))
-        self._send(head, h11.Data(b"" if self._is_head else response.body), h11.EndOfMessage())
+        self._send(
+            self._head(response, f"Content-Length: {len(response.body)}"), b"" if self._is_head else response.body
+        )
 
     def wait(self, seconds: float) -> None:
         """Keep the request until `resume` is called, or until these seconds of its first wait are over."""
@@ -134,13 +141,14 @@ class HttpConnection:
             self.respond(first)
         else:
             self._enter(_Phase.STREAMING)
-            self._send(self._head(first), h11.Data(first.body))
+            self._is_last = True
+            self._send(self._head(first, ""), first.body)
         return self._phase is _Phase.STREAMING
 
     def continue_stream(self, data: bytes) -> bool:
         """Send more of a stream. Return False if the client is too far behind."""
         self._streamed += len(data)
-        self._send(h11.Data(data))
+        self._send(b"", data)
         return min(self.unsent, self._streamed) <= BEHIND_LIMIT
 
     def close(self) -> None:
@@ -184,8 +192,8 @@ class HttpConnection:
         self._owner.schedule(self)
 
     def _parse(self) -> HttpRequest | HttpResponse | None:
-        self._parser = parser = h11.Connection(h11.SERVER, max_incomplete_event_size=HEAD_LIMIT - 1)
-        self._is_head = False
+        parser = h11.Connection(h11.SERVER, max_incomplete_event_size=HEAD_LIMIT - 1)
+        self._is_head, self._is_last = False, True
         data = self._in[:HEAD_LIMIT]
         # As HTTP/1.0, a request ends its connection and needs no `Host`, which simple health checks omit.
         parser.receive_data(data if self._limits.idle else data.replace(b" HTTP/1.1", b" HTTP/1.0", 1))
@@ -205,6 +213,7 @@ class HttpConnection:
             return text_response(405, "Only GET and HEAD are served here.", ("Allow", "GET, HEAD"))
         with suppress(h11.RemoteProtocolError):
             parser.next_event()  # the end of the message, unless it has a body
+        self._is_last = parser.their_state is not h11.DONE
         self._in = self._in[len(data) - len(parser.trailing_data[0]) :]
         path, _, query = event.target.decode("ascii").partition("?")
         headers = {name.decode("ascii"): value.decode("utf-8", "surrogateescape") for name, value in event.headers}
@@ -222,27 +231,22 @@ class HttpConnection:
             self._request.may_wait = False
             self.resume()
         elif self._in and self._phase in {_Phase.READING, _Phase.QUEUED}:
-            self._parser, self._is_head = h11.Connection(h11.SERVER), False
+            self._is_head, self._is_last = False, True
             self.respond(text_response(408, f"The request was not complete after {TIME_LIMIT:g} s."))
         else:
             self.close()
 
     # --- output -------------------------------------------------------------------------------------------------------
 
-    def _head(self, response: HttpResponse, *framing: tuple[str, str]) -> h11.Response:
-        headers = [("Content-Type", response.kind), *framing, ("Cache-Control", "no-store"), *response.headers]
-        if self._parser.their_state is not h11.DONE:
-            headers.append(("Connection", "close"))
-        return h11.Response(status_code=response.status, reason=HTTPStatus(response.status).phrase, headers=headers)
+    def _head(self, response: HttpResponse, framing: str) -> bytes:
+        return _encode_head(response.status, response.kind, response.headers, framing, self._is_last)
 
-    def _send(self, *events: h11.Event) -> None:
-        pieces = [piece for event in events for piece in self._parser.send_with_data_passthrough(event) or () if piece]
-        size = sum(map(len, pieces))
+    def _send(self, start: bytes, body: bytes) -> None:
         was_stalled = bool(self._out)
-        for piece in [b"".join(pieces)] if size <= JOINED_SIZE else pieces:
+        for piece in (start + body,) if len(body) <= JOINED_SIZE or not start else (start, body):
             self._out.append(piece)
             self._owner.hold(piece, 1)
-        self.unsent += size
+            self.unsent += len(piece)
         if not was_stalled:
             self._write()
 
@@ -269,7 +273,7 @@ class HttpConnection:
 
     def _end_response(self) -> None:
         self._request = self._wait_until = None
-        if self._parser.our_state is not h11.DONE or self._parser.their_state is not h11.DONE:
+        if self._is_last:
             # Read until the client closes the connection. If unread data is left, a reset may overtake the response.
             self._phase, self._in = _Phase.CLOSING, b""
             self._sock.shutdown(socket.SHUT_WR)
@@ -277,3 +281,10 @@ class HttpConnection:
             self._on_request_bytes(self._in, is_first=True)
         else:
             self._enter(_Phase.READING, self._limits.idle)
+
+
+@lru_cache(maxsize=16)  # clients that waited for one change get the same head
+def _encode_head(status: int, kind: str, headers: tuple[tuple[str, str], ...], framing: str, is_last: bool) -> bytes:
+    lines = [f"HTTP/1.1 {status} {HTTPStatus(status).phrase}", f"Content-Type: {kind}", framing]
+    lines += ["Cache-Control: no-store", *map(": ".join, headers), "Connection: close" if is_last else ""]
+    return "".join(f"{line}\r\n" for line in lines if line).encode("ascii") + b"\r\n"

@@ -172,11 +172,11 @@ def test_a_new_client_replaces_an_idle_one_and_is_refused_if_all_wait(site):
 
 def test_a_stream_is_closed_when_it_is_behind_by_more_than_its_first_body(site):
     reader, deaf = site.get("/stream"), site.get("/stream")
-    site.server.publish(b"x" * BEHIND_LIMIT)
-    site.read(reader, b"x\r\n")
+    site.server.publish(b"end".rjust(BEHIND_LIMIT, b"x"))
+    site.read(reader, b"end")
     assert not site.counters["x.refused"]
     site.server.publish(b"y")
-    assert site.read(reader, b"y\r\n") == b"1\r\ny\r\n"
+    assert site.read(reader, b"y") == b"y"
     assert b"x" not in site.read(deaf)[200:]
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable
+from functools import lru_cache
 from typing import Annotated, Final
 from urllib.parse import parse_qsl
 
@@ -41,7 +42,7 @@ class QueryOptions:
     def __init__(self, query: str, known: Collection[str]) -> None:
         """Refuse other options than `known`: if one was meant to narrow the result, ignoring it would mislead."""
         self._values: dict[str, list[str]] = {}
-        for name, value in parse_qsl(query, keep_blank_values=True, errors="surrogateescape"):
+        for name, value in _split_query(query):
             if name not in known:
                 listed = f"this path has {', '.join(sorted(known))}" if known else "this path has none"
                 hint = suggestion(name, known) if len(name) < 32 else ""
@@ -69,6 +70,11 @@ class QueryOptions:
     def key(self, *names: str) -> str:
         """Return a text that is equal for two requests if these options are."""
         return repr([self._values.get(name) for name in names])
+
+
+@lru_cache(maxsize=16)  # clients that wait for one change have sent the same text
+def _split_query(query: str) -> list[tuple[str, str]]:
+    return parse_qsl(query, keep_blank_values=True, errors="surrogateescape")
 
 
 class BodyCache:

@@ -13,6 +13,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 from enum import Enum
 from functools import lru_cache
+from itertools import chain
 from math import inf
 from typing import Final
 
@@ -69,13 +70,6 @@ class Listing(Struct, eq=False):
     """Its place in the fixed order of this agent. Agents have different orders, so their truncated answers differ."""
     views: dict[str, bytes] = field(default_factory=dict)
 
-    def view(self, name: str, encode: Callable[[Listing], bytes]) -> bytes:
-        """Return `encode(self)`, which is computed once for each name."""
-        found = self.views.get(name)
-        if found is None:
-            found = self.views[name] = encode(self)
-        return found
-
 
 class ListedService(Struct, eq=False):
     """A service with at least one instance."""
@@ -83,11 +77,16 @@ class ListedService(Struct, eq=False):
     index: int
     listings: dict[str, Listing] = field(default_factory=dict)
     """By the name of the node."""
+    selected: dict[bool, list[Listing]] = field(default_factory=dict)
+    """The results of `select` since the last change."""
 
     def select(self, *, passing: bool = False) -> list[Listing]:
         """Return all listings or the passing ones, sorted by node."""
-        found = [self.listings[node] for node in sorted(self.listings)]
-        return [one for one in found if one.instance.state is ServiceState.PASSING] if passing else found
+        if not self.selected:
+            found = [self.listings[node] for node in sorted(self.listings)]
+            usable = ServiceState.PASSING
+            self.selected = {False: found, True: [one for one in found if one.instance.state is usable]}
+        return self.selected[passing]
 
 
 class Catalog:
@@ -127,7 +126,7 @@ class Catalog:
     def select(self, service: str | None, *, passing: bool = False) -> list[Listing]:
         """Return the listings of one service or of all, sorted by service and node."""
         names = sorted(self.services) if service is None else [service] if service in self.services else []
-        return [listing for name in names for listing in self.services[name].select(passing=passing)]
+        return list(chain.from_iterable(self.services[name].select(passing=passing) for name in names))
 
     def round_trip(self, node: str) -> float | None:
         """Return the estimated seconds to a node with services, if they are known."""
@@ -189,6 +188,7 @@ class Catalog:
     def _list(self, name: str, node: str, listing: Listing | None) -> None:
         service = self.services.get(name) or self.services.setdefault(name, ListedService(0))
         service.index = self.services_index = self.next_index()
+        service.selected.clear()
         if listing is not None:
             service.listings[node] = listing
         else:
@@ -233,6 +233,11 @@ class Catalog:
             self._claim(host, label)
         if not waiting:
             self._displaced.pop(label, None)
+
+
+def list_views(listings: Iterable[Listing], name: str, encode: Callable[[Listing], bytes]) -> list[bytes]:
+    """Return `encode(listing)` for each listing, which keeps it under this name."""
+    return [one.views.get(name) or one.views.setdefault(name, encode(one)) for one in listings]
 
 
 def scatter(text: str) -> int:

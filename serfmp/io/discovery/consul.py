@@ -9,6 +9,7 @@ A *blocking query* names the index of the answer that the client has, and waits 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from functools import lru_cache
 from typing import Annotated, Final
 
 import serfmp
@@ -27,7 +28,7 @@ from serfmp.io.discovery.answers import (
     require_service,
     to_json,
 )
-from serfmp.io.discovery.catalog import Catalog, Host, Listing, scatter
+from serfmp.io.discovery.catalog import Catalog, Host, Listing, list_views, scatter
 from serfmp.io.http_messages import HttpRequest, HttpResponse, Wait
 from serfmp.model.members import MemberStatus
 from serfmp.model.services import ServiceState, ordinary_tags
@@ -43,6 +44,8 @@ _COMMON: Final = frozenset({"index", "wait", "dc", "stale", "consistent", "cache
 _WEIGHTS: Final = {"Passing": 1, "Warning": 1}
 _CHECK_STATES: Final = ("any", "passing", "warning", "critical")
 
+_parse_wait: Final = lru_cache(maxsize=16)(parse_duration)
+
 
 class ConsulQuery:
     """The options of a request, with those of a blocking query. `own` are the further options of its route."""
@@ -55,7 +58,7 @@ class ConsulQuery:
         if not (index.isascii() and index.isdigit() and len(index) <= 20):
             raise RequestError(400, f"The option 'index' must be a number from X-Consul-Index, not '{visible(index)}'.")
         try:
-            seconds = parse_duration(options.text("wait") or "0")
+            seconds = _parse_wait(options.text("wait") or "0")
         except UserError as error:
             raise RequestError(400, f"The option 'wait' is invalid: {visible(str(error))}.") from None
         self._known_index = int(index) if request.may_wait else 0
@@ -139,7 +142,7 @@ class ConsulRoutes:
 
         def build() -> bytes:
             listings = [one for one in self._catalog.select(None) if state in {"any", _status(one)}]
-            return json_array(listing.view("check", _check_json) for listing in listings)
+            return json_array(list_views(listings, "check", _check_json))
 
         return self._answer(query, "services", self._catalog.services_index, state, build)
 
@@ -166,7 +169,7 @@ class ConsulRoutes:
             listings = catalog.select(name, passing=passing)
             if tags:
                 listings = [one for one in listings if tags.issubset(_tag_texts(one.host.member.tags))]
-            return json_array(one.view(view, encode) for one in (catalog.nearest_first(listings) if near else listings))
+            return json_array(list_views(catalog.nearest_first(listings) if near else listings, view, encode))
 
         variant = view + options.key("passing", "near", "tag")
         return self._answer(query, f"service/{name}", catalog.index_of(name), variant, build)

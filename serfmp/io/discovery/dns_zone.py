@@ -22,7 +22,7 @@ from typing import Annotated, Final
 
 from serfmp.bound import Bound
 from serfmp.io.discovery import dns_messages as dns
-from serfmp.io.discovery.catalog import Catalog, Host, Listing, Readiness
+from serfmp.io.discovery.catalog import Catalog, Host, Listing, Readiness, list_views
 from serfmp.io.discovery.dns_messages import ASKED_NAME, AUTHORITATIVE, ECHOED, HEADER, RESPONSE, DnsQuestion
 
 NETWORK_SIZE: Final[Annotated[int, Bound("the answer is truncated", "serfmp.dns.truncated")]] = 1232
@@ -204,7 +204,7 @@ class Zone:
 
     def _node_records(self, host: Host, kind: int) -> RecordSet:
         if kind == _ADDRESS_TYPES[len(host.address)]:
-            return RecordSet([self._address_record(ASKED_NAME, host)])
+            return RecordSet([dns.encode_record(ASKED_NAME, kind, self._ttl, host.address)])
         if kind == dns.TXT and self._shows_tags:
             tags = {f"{key}={value}".encode(errors="surrogateescape") for key, value in host.member.tags.items()}
             return RecordSet(
@@ -219,26 +219,25 @@ class Zone:
             if is_near:
                 answers = [self._srv_record(one, min(rank, 0xFFFF)) for rank, one in enumerate(listings, 1)]
             else:
-                answers = [one.view("srv", self._srv_record) for one in listings]
+                answers = list_views(listings, "srv", self._srv_record)
             return RecordSet(answers, self._target_records(name, answers, listings))
         # Several agents can have one address, and a record must not be repeated.
-        hosts = {one.host.address: one.host for one in listings if _ADDRESS_TYPES[len(one.host.address)] == kind}
-        chosen = list(hosts.values())[: 1 if is_near else None]
-        return RecordSet([self._address_record(ASKED_NAME, host) for host in chosen], rotates=True)
+        chosen = [one for one in listings if _ADDRESS_TYPES[len(one.host.address)] == kind][: 1 if is_near else None]
+        tails = dict.fromkeys(list_views(chosen, "address", self._address_tail))
+        return RecordSet([ASKED_NAME + tail for tail in tails], rotates=True)
 
-    def _address_record(self, name: bytes, host: Host) -> bytes:
-        return dns.encode_record(name, _ADDRESS_TYPES[len(host.address)], self._ttl, host.address)
+    def _address_tail(self, listing: Listing) -> bytes:
+        """Return the record with the address of an instance, without the name at its beginning."""
+        address = listing.host.address
+        return dns.encode_record(b"", _ADDRESS_TYPES[len(address)], self._ttl, address)
 
     def _target_records(self, asked: bytes, answers: list[bytes], listings: list[Listing]) -> list[bytes]:
         """Return the address of each SRV record's target. Its name points to that target, as far as pointers reach."""
-
-        def without_name(listing: Listing) -> bytes:
-            return self._address_record(b"", listing.host)
-
+        tails = list_views(listings, "address", self._address_tail)
         starts = accumulate(map(len, answers), initial=dns.HEADER_SIZE + len(asked) + 4 + _TARGET_OFFSET)
         return [
-            (dns.encode_pointer(start) or answer[_TARGET_OFFSET:]) + listing.view("address", without_name)
-            for start, answer, listing in zip(starts, answers, listings, strict=False)
+            (dns.encode_pointer(start) or answer[_TARGET_OFFSET:]) + tail
+            for start, answer, tail in zip(starts, answers, tails, strict=False)
         ]
 
     def _srv_record(self, listing: Listing, priority: int = 1) -> bytes:

@@ -27,7 +27,7 @@ from serfmp.io.discovery.answers import (
     require_service,
     to_json,
 )
-from serfmp.io.discovery.catalog import Catalog, Host, Listing
+from serfmp.io.discovery.catalog import Catalog, Host, Listing, list_views
 from serfmp.io.http_messages import HttpRequest, HttpResponse, HttpStream
 from serfmp.model.services import NAME_RULE, is_service_name, ordinary_tags
 from serfmp.wire.address import join_host_port
@@ -58,7 +58,7 @@ class OwnRoutes:
             has_name, has_status = _matcher(options.text("name")), _matcher(options.text("status"))
             has_tags = _tag_filter(options)
             return b'{"members":%s}' % json_array(
-                member_json(host)
+                _member_json(host)
                 for name, host in sorted(self._catalog.hosts.items())
                 if has_status(host.member.status.label) and has_tags(host) and has_name(name)
             )
@@ -73,7 +73,7 @@ class OwnRoutes:
             listings = self._select(name, options)
             if options.flag("near"):
                 return b'{"services":%s}' % json_array(map(self._with_distance, self._catalog.nearest_first(listings)))
-            return b'{"services":%s}' % json_array(map(instance_json, listings))
+            return b'{"services":%s}' % _instances_json(listings)
 
         require_service(self._catalog, _check_name(name))
         return json_response(self._bodies.get(f"services/{name}{options.key('passing', 'near', 'tag')}", build))
@@ -84,7 +84,7 @@ class OwnRoutes:
         name = options.text("service")
 
         def build() -> bytes:
-            return json_array(listing.view("prometheus", _target_json) for listing in self._select(name, options))
+            return json_array(list_views(self._select(name, options), "prometheus", _target_json))
 
         require_service(self._catalog, _check_name(name))
         return json_response(self._bodies.get(f"prometheus/{name}{options.key('passing', 'tag')}", build))
@@ -95,8 +95,8 @@ class OwnRoutes:
         require_known(self._catalog)
 
         def build() -> bytes:
-            members = json_array(member_json(host) for _, host in sorted(self._catalog.hosts.items()))
-            services = json_array(map(instance_json, self._catalog.select(None)))
+            members = json_array(_member_json(host) for _, host in sorted(self._catalog.hosts.items()))
+            services = _instances_json(self._catalog.select(None))
             local = to_json(self._catalog.local)
             return _RETRY + _event(b"snapshot", b'{"node":%s,"members":%s,"services":%s}' % (local, members, services))
 
@@ -132,7 +132,7 @@ class ChangeFeed:
         if host is None:
             self._events.append(_event(b"member-removed", to_json({"name": name})))
         else:
-            self._events.append(_event(b"member", member_json(host)))
+            self._events.append(_event(b"member", _member_json(host)))
 
     def _on_listing(self, service: str, node: str, listing: Listing | None) -> None:
         if not self._has_readers():
@@ -140,10 +140,10 @@ class ChangeFeed:
         if listing is None:
             self._events.append(_event(b"service-removed", to_json({"service": service, "node": node})))
         else:
-            self._events.append(_event(b"service", instance_json(listing)))
+            self._events.append(_event(b"service", _instance_json(listing)))
 
 
-def member_json(host: Host) -> bytes:
+def _member_json(host: Host) -> bytes:
     """Return a member as `serfmp members -format=json` prints it."""
     if not host.json:
         member = host.member
@@ -161,9 +161,13 @@ def member_json(host: Host) -> bytes:
     return host.json
 
 
-def instance_json(listing: Listing) -> bytes:
+def _instance_json(listing: Listing) -> bytes:
     """Return an instance as `serfmp services -format=json` prints it."""
-    return listing.view("instance", lambda one: to_json(structs.asdict(one.instance)))
+    return to_json(structs.asdict(listing.instance))
+
+
+def _instances_json(listings: list[Listing]) -> bytes:
+    return json_array(list_views(listings, "instance", _instance_json))
 
 
 def _target_json(listing: Listing) -> bytes:
