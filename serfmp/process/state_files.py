@@ -112,18 +112,15 @@ def list_state_files(child: Child, prefix: str, callback: Callback[list[str]]) -
 def _limit_wait(child: Child, failure: str, callback: Callback[T]) -> Callback[T]:
     """Return a function that calls `callback` once. After `DISK_TIMEOUT` it is called with an error."""
     waiting = [callback]
+    timed_out = f"{failure}: the disk has not responded for {DISK_TIMEOUT:g} s"
 
     def finish(value: T | None, error: str) -> None:
         timer.cancel()
         if waiting:
             waiting.pop()(value, error)
 
-    timer = child.loop.call_later(DISK_TIMEOUT, lambda: finish(None, _describe_timeout(failure)))
+    timer = child.loop.call_later(DISK_TIMEOUT, lambda: finish(None, timed_out))
     return finish
-
-
-def _describe_timeout(failure: str) -> str:
-    return f"{failure}: the disk has not responded for {DISK_TIMEOUT:g} s"
 
 
 class StateFile:
@@ -167,7 +164,8 @@ class StateFile:
                 self._report(error)
             callback(result, error)
 
-        self._child.disk.submit(read, _limit_wait(self._child, f"cannot read {self.path}", on_read))
+        finish = _limit_wait(self._child, f"cannot read {self.path}", on_read)
+        self._child.disk.submit(read, finish)
 
     def save(self, content: bytes | None, callback: Callable[[str], None]) -> None:
         """Replace the content. Call `callback(error)` when it is on the disk, or when that has failed.
