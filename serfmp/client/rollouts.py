@@ -62,6 +62,8 @@ class Rollouts:
         on_progress: Callable[[RolloutReport], None] | None = None,
         on_warning: Callable[[str], None] = lambda _text: None,
     ) -> None:
+        if client.is_async:
+            raise TypeError("Rollouts needs a blocking Client; with asyncio, run it in asyncio.to_thread")
         self._client = client
         self._on_progress = on_progress
         self._on_warning = on_warning
@@ -69,10 +71,11 @@ class Rollouts:
         self._requests: list[Query] = []
         """The queries of `QUERY` whose timeout may not have passed."""
 
-    def plan(self, name: str, payload: bytes = b"", options: RolloutOptions | None = None) -> RolloutPlan:
+    def plan(self, name: str, payload: bytes | str = b"", options: RolloutOptions | None = None) -> RolloutPlan:
         """Return the plan of a new rollout of the handler for `query:NAME`. Nothing is sent to other nodes."""
         members, origin = self._client.members(), self._client.stats()["agent"]["name"]
         options = options or RolloutOptions()
+        payload = payload.encode(errors="surrogateescape") if isinstance(payload, str) else bytes(payload)
         plan = planning.make_plan(secrets.token_hex(4), name, payload, options, members, origin, time.time())
         for text in planning.find_warnings(plan):
             self._on_warning(text)
@@ -160,7 +163,7 @@ class Rollouts:
             return self._with_newcomers(progress.report())
         except ClientError as error:
             progress.outcome = RolloutOutcome.INTERRUPTED
-            progress.problems.append(f"cannot go on through this agent: {error}")
+            progress.problems.append(f"cannot go on through this agent: {error}; nodes that are starting or busy go on")
             return progress.report()
         finally:
             self._host = _ClientHost(self._client)

@@ -57,7 +57,7 @@ SECONDS_LIMIT: Final = 7 * 24 * 3600.0
 """Longest timeout, drain and gate."""
 
 HOLD: Final = 2.0
-"""Seconds for which a node delays its response to `StartRun`, unless the run ends earlier."""
+"""Maximum seconds for which a node delays a response: for the end of its run, or for its disk."""
 
 QUERY_TIME: Final = 4.0
 """Timeout of a request in seconds."""
@@ -244,6 +244,8 @@ class Reply(msgspec.Struct, frozen=True, array_like=True):
     data: bytes = b""
     """The compressed plan or the output, if the request asks for it."""
     entries: tuple[RunEntry, ...] = ()
+    is_pending: bool = False
+    """Whether the request still waits for the disk. The driver repeats it to learn the result."""
 
 
 class _Envelope(msgspec.Struct, array_like=True):

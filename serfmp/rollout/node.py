@@ -43,7 +43,7 @@ from serfmp.rollout.messages import (
     StartRun,
     unpack_plan,
 )
-from serfmp.rollout.records import RecordDisk, RunRecord, RunRecords
+from serfmp.rollout.records import Change, RecordDisk, RunRecord, RunRecords
 from serfmp.rollout.runs import SAVE_RETRY, OwnRuns, RunHost
 
 PARTIAL_PLANS: Final[Annotated[int, Bound("the oldest is dropped; its driver repeats it", memory="it * 40 * 1024")]] = 8
@@ -67,6 +67,7 @@ class RolloutNode:
         self._parts: dict[str, dict[int, bytes]] = {}
         self._held: dict[Respond, str] = {}
         """The `StartRun` requests without a response, with their IDs."""
+        self._starting: set[str] = set()
         self._watched: dict[tuple[str, int], float] = {}
         """Time at which an untagged target becomes `unknown`, by ID and position."""
         self.runs.recover()
@@ -87,9 +88,7 @@ class RolloutNode:
                 records = self.records.stored.values()
                 respond(Reply(entries=tuple(_entry(record, record.task) for record in records if record.task)))
             case EndRun(rollout):
-                self.records.change(
-                    rollout, self._end, lambda error: respond(self._reply(rollout, error, Detail.MARKS))
-                )
+                self._store(rollout, self._end, respond, Detail.MARKS)
             case MarkRun(rollout, mark):
                 self._on_mark(rollout, mark, respond)
 
@@ -106,6 +105,17 @@ class RolloutNode:
             record.marks if detail is Detail.MARKS else (),
             {Detail.PLAN: record.plan, Detail.OUTPUT: record.output}.get(detail, b""),
         )
+
+    def _store(self, rollout: str, change: Change, respond: Respond, detail: Detail = Detail.NONE) -> None:
+        """Respond when a change is stored or refused, or after `HOLD` that the disk has not finished."""
+        waiting = [respond]
+
+        def respond_once(reply: Reply) -> None:
+            if waiting:
+                waiting.pop()(reply)
+
+        self._host.call_later(HOLD, lambda: respond_once(Reply(is_pending=True)))
+        self.records.change(rollout, change, lambda error: respond_once(self._reply(rollout, error, detail)))
 
     def _end(self, record: RunRecord) -> RunRecord:
         return replace(record, is_ended=True)
@@ -124,11 +134,7 @@ class RolloutNode:
         if plan.task.id != claim.id:
             raise RemoteError(f"invalid plan of a rollout: it has the ID {plan.task.id}, not {claim.id}")
         if self._host.name in plan.participants:
-            self.records.change(
-                claim.id,
-                lambda record: self._claim(record, plan, packed),
-                lambda error: respond(self._reply(claim.id, error)),
-            )
+            self._store(claim.id, lambda record: self._claim(record, plan, packed), respond)
 
     def _assemble(self, claim: ClaimRun) -> bytes | None:
         """Keep a part of a plan. Return the plan if it is complete."""
@@ -171,6 +177,7 @@ class RolloutNode:
             return
 
         def on_started(error: str) -> None:
+            self._starting.remove(rollout)
             if error or self.records.get(rollout).state not in ACTIVE:
                 self._release(rollout, error)
 
@@ -179,7 +186,10 @@ class RolloutNode:
             self._respond_to_held(respond)
         else:
             self._host.call_later(HOLD, lambda: self._respond_to_held(respond))
-        self.runs.start(record.task, on_started)
+        # Repetitions that queued behind a frozen disk would start the run after the driver has got its refusal.
+        if rollout not in self._starting:
+            self._starting.add(rollout)
+            self.runs.start(record.task, on_started)
 
     def _release(self, rollout: str, error: str = "") -> None:
         for respond in [respond for respond, held in self._held.items() if held == rollout]:

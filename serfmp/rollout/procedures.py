@@ -192,7 +192,7 @@ def _absorb(progress: RolloutProgress, gather: Gather) -> None:
 
 def _refusals(gather: Gather) -> dict[str, str]:
     errors = {node: reply.error for node, reply in gather.replies.items() if reply.error}
-    return errors | dict.fromkeys(gather.silent, "does not respond")
+    return errors | gather.silent
 
 
 def _grouped(refusals: Mapping[str, str]) -> list[str]:

@@ -140,8 +140,8 @@ class Gather:
     ) -> None:
         self._is_enough = is_enough
         self._requests = requests
-        self.silent = dict.fromkeys(nodes)
-        """The nodes that have not responded, in the given order."""
+        self.silent = dict.fromkeys(nodes, "does not respond")
+        """The nodes without a reply, in the given order, each with the reason."""
         self.replies: dict[str, Reply] = {}
         self._round: deque[RolloutQuery] = deque()
         self._rounds = 0
@@ -172,7 +172,11 @@ class Gather:
         return [ask(request, batch, self._on_reply) for batch in batches]
 
     def _on_reply(self, node: str, reply: Reply) -> None:
-        if node in self.silent and not self._is_over:
+        if node not in self.silent or self._is_over:
+            return
+        if reply.is_pending:
+            self.silent[node] = "cannot write its record: its disk does not respond"
+        else:
             del self.silent[node]
             self.replies[node] = reply
             self._is_over = self._is_enough(reply)

@@ -153,6 +153,7 @@ class SimulatedTagged(SimulatedTarget):
         self.boot = "0"
         self.files: dict[str, bytes] = {}
         self.disk_error = ""
+        self.disk_delay = 0.0
         self.ended: set[str] = set()
         """The rollouts whose end it has confirmed."""
         self._healthy_at = 0.0
@@ -163,7 +164,7 @@ class SimulatedTagged(SimulatedTarget):
         request = decode_request(query.payload)
 
         def on_reply(reply: Reply) -> None:
-            if isinstance(request, EndRun) and not reply.error:
+            if isinstance(request, EndRun) and not (reply.error or reply.is_pending):
                 self.ended.add(request.id)
             respond(encode(reply))
 
@@ -187,7 +188,7 @@ class SimulatedTagged(SimulatedTarget):
                 self.files[record.id] = content
             self.call_later(self.world.rng.expovariate(30), lambda: done(error))
 
-        self.call_later(self.world.rng.expovariate(30), write)
+        self.call_later(self.disk_delay + self.world.rng.expovariate(30), write)
 
     def remove(self, rollout: str) -> None:
         """Remove a record."""

@@ -1,7 +1,7 @@
 """Random histories of rollouts: `python -m serfmp.sim.rollouts -seeds 1000`, or `-seed N` for the story of one.
 
 Operators begin, double, interrupt, kill, resume and abort rollouts of the same name, while packets are lost, the
-network is cut, agents restart, disks fill up and clocks jump. Then the faults end, and one operator cleans up.
+network is cut, agents restart, disks fill up or hang and clocks jump. Then the faults end, and one operator cleans up.
 Throughout, these must hold, judged by what really happened on the nodes:
 
     once      no node runs twice for one ID
@@ -218,9 +218,15 @@ class RolloutHistory:
 
     def _fill_disk(self) -> None:
         node = self._rng.choice(self._tagged)
-        self._say(f"fills the disk of {node.name}")
-        node.disk_error = "no space left on device"
-        self._scheduler.after(self._rng.uniform(1, 15), lambda: setattr(node, "disk_error", ""))
+        self._say(f"fills or freezes the disk of {node.name}")
+        node.disk_error, node.disk_delay = self._rng.choice(
+            (("no space left on device", 0.0), ("", 3.0), ("timeout", 9.0))
+        )
+
+        def repair() -> None:
+            node.disk_error, node.disk_delay = "", 0.0
+
+        self._scheduler.after(self._rng.uniform(1, 15), repair)
 
     def _set_clock(self) -> None:
         host = self._rng.choice([*self._tagged, *self._commands])

@@ -178,7 +178,7 @@ def test_the_client_drives_interrupts_and_resumes_a_rollout(fleet):
     interrupted = []
     with Client(str(fleet.agents["b"].options.rpc)) as client:
         rollouts = Rollouts(client, on_progress=on_progress)
-        plan = rollouts.plan("deploy", b"py", RolloutOptions(tags={"role": "web"}))
+        plan = rollouts.plan("deploy", "py", RolloutOptions(tags={"role": "web"}))
         first = rollouts.run(plan)
         assert (first.outcome, first.counts) == ("interrupted", {"ok": 1, "waiting": 1})
         assert rollouts.list()[-1].held_by == ("a", "b")

@@ -164,3 +164,15 @@ def test_a_damaged_message_is_read_or_raises_the_remote_error(data):
 @given(st.text(), st.binary())
 def test_the_detail_of_any_end_fits_its_limit(reason, output):
     assert len(describe_end(reason * 9, output * 9).encode()) <= DETAIL_LIMIT
+
+
+@pytest.mark.parametrize(("delay", "outcome"), [(3, "ok"), (9, "refused")])
+def test_a_slow_disk_delays_a_claim_and_a_frozen_one_is_named(delay, outcome):
+    world = make_world(["a"])
+    world.nodes["a"].disk_delay = delay
+    command, progress = SimulatedCommand(world, "a"), RolloutProgress(plan_for(world, 0))
+    command.drive(procedures.begin(progress, command), lambda: None)
+    while command.is_up:
+        assert world.scheduler.step(5000)
+    assert progress.report().outcome == outcome
+    assert ("a cannot write its record: its disk does not respond" in progress.problems) == (outcome == "refused")
