@@ -25,7 +25,7 @@ LIMIT_S = 60.0
 
 PROGRAMS = {
     "configuration": (),
-    "deploy": ("nginx", "curl"),
+    "deploy": ("nginx", "haproxy", "curl"),
     "dns": ("dig",),
     "load-balancer": ("haproxy", "curl"),
     "redis-memcached": ("nutcracker", "redis-server", "memcached"),

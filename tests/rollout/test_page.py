@@ -1,0 +1,34 @@
+"""The configuration, the commands and the program of docs/rollouts.md work as written."""
+
+import os
+import re
+import subprocess
+import sys
+
+from tests.harness.agents import ROOT
+from tests.harness.cluster import wait_alive
+
+
+def test_the_blocks_of_the_page_work(launch, tmp_path):
+    blocks = re.findall(r"(?ms)^```(\w+)\n(.*?)^```", (ROOT / "docs/rollouts.md").read_text())
+    assert [kind for kind, _ in blocks] == ["toml", "sh", "sh", "python"]
+    settings, run, inspect, program = (text for _, text in blocks)
+    (tmp_path / "agent.toml").write_text(settings)
+    (tmp_path / "web1").mkdir()
+    (tmp_path / "web1/deploy").write_text('#!/bin/sh\necho "has $(cat)"\n')
+    (tmp_path / "web1/deploy").chmod(0o755)
+    flags = [f"-config-file={tmp_path}/agent.toml", f"-state-dir={tmp_path}/state"]
+    agent = launch.serfmp("web1", directory=tmp_path / "web1", tags={"role": "web"}, extra=flags)
+    wait_alive([agent])
+    address = str(agent.options.rpc)
+
+    def execute(*command):
+        environment = {**os.environ, "SERF_RPC_ADDR": address}
+        done = subprocess.run(
+            command, cwd=ROOT, env=environment, capture_output=True, text=True, timeout=90, check=False
+        )
+        assert done.returncode == 0, done.stdout + done.stderr
+        return done.stdout
+
+    assert "\nhas v1.2.3\n" in execute("sh", "-ec", f'serfmp() {{ {sys.executable} -m serfmp "$@"; }}\n{run}{inspect}')
+    assert execute(sys.executable, "-c", program.replace("127.0.0.1:7373", address)) == "web1 ok has v1.2.4\n"
