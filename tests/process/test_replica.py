@@ -5,7 +5,6 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from serfmp.model.members import Member, MemberStatus
-from serfmp.model.plain import to_plain
 from serfmp.process.frames import MemberRow, MemberRows
 from serfmp.process.replica import Replica
 
@@ -15,15 +14,15 @@ ROW = Member("a\udcff", b"\x7f\0\0\1", 7946, {"role": "web", "Tags": "\udcfe"}, 
 def test_a_member_is_returned_as_it_was_received():
     replica = Replica()
     for row in (*(replace(ROW, status=status) for status in MemberStatus), replace(ROW, tags={})):
-        replica.update(MemberRow(to_plain(row)))
+        replica.update(MemberRow(row))
         assert list(replica.members()) == [replica.member(ROW.name)] == [row]
 
 
 def test_only_the_differences_of_a_new_table_are_reported():
     replica, changes = Replica(), []
     same, moved, gone = (replace(ROW, name=name) for name in ("same", "moved", "gone"))
-    replica.update(MemberRows(True, True, [to_plain(row) for row in (same, moved, gone)]))
+    replica.update(MemberRows(True, True, [same, moved, gone]))
     replica.on_change.append(lambda *change: changes.append(change))
-    replica.update(MemberRows(True, False, [to_plain(same)]))
-    replica.update(MemberRows(False, True, [to_plain(replace(moved, port=1))]))
+    replica.update(MemberRows(True, False, [same]))
+    replica.update(MemberRows(False, True, [replace(moved, port=1)]))
     assert changes == [("moved", replace(moved, port=1)), ("gone", None)]

@@ -12,7 +12,7 @@ import msgpack
 import pytest
 from msgspec.structs import replace
 
-from serfmp.io.rpc import commands, server
+from serfmp.io.rpc import cluster_commands, server
 from serfmp.io.rpc.client_connection import OUT_LIMIT, READ_SIZE
 from serfmp.io.rpc.command_group import CommandGroup
 from serfmp.io.rpc.request_reader import VALUE_LIMIT
@@ -287,7 +287,7 @@ def test_a_request_is_sent_again_to_a_restarted_detector(stage: RpcStage) -> Non
 
 
 def test_a_request_fails_if_the_detector_does_not_answer_in_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(commands, "DETECTOR_TIMEOUT", 0.2)
+    monkeypatch.setattr(cluster_commands, "DETECTOR_TIMEOUT", 0.2)
     with RpcStage(member("rpc1")) as silent:
         client = silent.client()
         error = "the detector did not answer within 0.2 s"
