@@ -118,14 +118,18 @@ def _measure_cost(bench: Bench, table: Table) -> None:
         for kind in kinds:
             eventually(lambda agent=agents[kind]: _count_passing(agent) == SERVICES, 60, "all services pass")  # type: ignore[misc]
         bench.log(f"{SERVICES} checks a second run for {seconds:g} s")
-        before = {kind: _cpu_time(agent) for kind, agent in agents.items()}
+        before = {kind: cpu_time(agent.pid) for kind, agent in agents.items()}
+        commands_before = _cpu_time_of_commands(agents["command"])
         time.sleep(seconds)
-        used = {kind: _cpu_time(agent) - before[kind] for kind, agent in agents.items()}
-        for kind in kinds:
+        used = {kind: cpu_time(agent.pid) - before[kind] for kind, agent in agents.items()}
+        commands = _cpu_time_of_commands(agents["command"]) - commands_before
+        shares = {kind: 100 * (used[kind] - used["idle"]) / seconds for kind in kinds}
+        for kind, share in shares.items():
             if _count_passing(agents[kind]) != SERVICES:
                 raise RuntimeError(f"services with a {kind} check have failed:\n{agents[kind].log()}")
-            share = 100 * (used[kind] - used["idle"]) / seconds
-            table.add(f"{SERVICES} {kind} checks a second, % of a processor", OURS, share, at_most=2.0)
+            table.add(f"{SERVICES} {kind} checks a second, % of a processor in the agent", OURS, share, at_most=2.0)
+        total = shares["command"] + 100 * commands / seconds
+        table.add("the same with the processes of the command `true`", OURS, total, at_most=2.0)
         for agent in agents.values():
             agent.close()
 
@@ -145,11 +149,11 @@ def _count_passing(agent: Agent) -> int:
     return list(agent.members()[agent.node].tags.values()).count(str(PORT))
 
 
-def _cpu_time(agent: Agent) -> float:
-    """Return the CPU time of an agent, with that of the commands that have ended."""
+def _cpu_time_of_commands(agent: Agent) -> float:
+    """Return the CPU time of the commands that have ended."""
     workers = [pid for role, pids in agent.pids_by_role().items() if role.startswith("worker") for pid in pids]
     ended = [psutil.Process(pid).cpu_times() for pid in workers]
-    return cpu_time(agent.pid) + sum(times.children_user + times.children_system for times in ended)
+    return sum(times.children_user + times.children_system for times in ended)
 
 
 def _measure_acks(bench: Bench, table: Table) -> None:
