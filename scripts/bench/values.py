@@ -11,7 +11,7 @@ from contextlib import ExitStack, closing
 
 from scripts.bench.bench import OURS, Bench
 from serfmp.client import Client
-from serfmp.model.values import KEYS_LIMIT, MAP_LIMIT, VALUE_LIMIT
+from serfmp.model.values import MAP_LIMIT, VALUE_LIMIT
 from tests.harness import Agent, Sniffer, can_sniff
 from tests.harness.cluster import DEADLINE_S, wait_alive
 
@@ -34,10 +34,10 @@ def measure(bench: Bench) -> None:
             table.add(f"a value of {label} is on all of {size} agents, s", OURS, seconds, at_most=limit)
 
     bench.log("filling the map")
-    keys = bench.choose(KEYS_LIMIT, short=16)
+    keys = bench.choose(256, short=16)
     expected = {f"k{number}": os.urandom(MAP_LIMIT // keys) for number in range(keys - 1)}
     expected["timed"] = os.urandom(MAP_LIMIT // keys)
-    _write_all(agents, dict(reversed(expected.items())))
+    _write_all(agents[:2], dict(reversed(expected.items())))
     for agent in agents:
         _wait_for(agent, expected)
     time.sleep(bench.choose(5.0, short=0.0))

@@ -77,7 +77,8 @@ _user_length: Final = integer(0, MAX_USER_MESSAGE)
 
 def seal_stream(message: bytes, fmt: PacketFormat, outbound: bool) -> bytes:
     """Add the layers of a stream to a message. Only the side that connected (`outbound`) sends the label."""
-    if fmt.compress and fmt.compress_over < len(message) <= COMPRESS_UP_TO:
+    # User messages can be frequent, and LZW would take the time that both sides need for push/pulls.
+    if fmt.compress and fmt.compress_over < len(message) <= COMPRESS_UP_TO and message[0] != MessageType.USER:
         message = compressed_if_shorter(message)
     if fmt.keyring:
         header = b"\x0a" + (len(message) + OVERHEAD).to_bytes(4, "big")

@@ -32,6 +32,9 @@ DIGEST_PERIOD: Final = 10.0
 REPEATS: Final = 3
 """Number of gossip intervals in which a change is sent again."""
 
+PROMPT_INTERVAL: Final = 0.1
+"""Minimum seconds between two rounds of digests. Without it, a burst of writes multiplies the packets of every node."""
+
 HAVE_INTERVAL: Final = 1.0
 """Minimum seconds between two haves of a node."""
 
@@ -93,7 +96,7 @@ class ValueExchange:
     def _send_round(self) -> None:
         context = self._context
         self._send_digest(context.profile.gossip_nodes)
-        self._next_prompt = context.now + context.config.prompt_delay
+        self._next_prompt = context.now + PROMPT_INTERVAL
         self._news = {key: rounds - 1 for key, rounds in self._news.items() if rounds > 1}
         self._rounds -= 1
         if self._rounds:
