@@ -257,7 +257,7 @@ class Dispatcher:
             self._ledger.finish([invocation])
             self.lanes.finish(invocation)
             self._counters["serfmp.events.failed" if run.error else "serfmp.events.finished"] += 1
-        for level, text in log_lines(spec, cause.kind, result):
+        for level, text in log_lines(spec, cause.kind, result, wants_tail=bool(cause.job and cause.job.output_limit)):
             self._log(level, text)
         if pause is not None:
             self._counters["serfmp.events.retried"] += 1

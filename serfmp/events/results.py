@@ -65,12 +65,16 @@ class Result(msgspec.Struct, frozen=True):
         return status if self.signal or self.code else ""
 
 
-def log_lines(spec: HandlerSpec, event: str, result: Result) -> Iterator[tuple[str, str]]:
-    """Yield level and text of the log lines about a run. `event` is the kind of its event."""
+def log_lines(spec: HandlerSpec, event: str, result: Result, *, wants_tail: bool = False) -> Iterator[tuple[str, str]]:
+    """Yield level and text of the log lines about a run. `event` is the kind of its event.
+
+    `wants_tail`: only the end of the output is wanted, so its truncation is no warning.
+    """
     script = spec.title
     kept = len(result.output)
     if result.output_size > kept:
-        yield "WARN", f"Script '{script}' generated {result.output_size} bytes of output, truncated to {kept}"
+        level = "DEBUG" if wants_tail else "WARN"
+        yield level, f"Script '{script}' generated {result.output_size} bytes of output, truncated to {kept}"
     if not result.error:
         yield "DEBUG", f"Event '{event}' script output: {result.output.decode(errors='surrogateescape')}"
     if result.errors:

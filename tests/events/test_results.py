@@ -37,6 +37,7 @@ def test_the_log_says_that_output_was_truncated() -> None:
     lines = list(log_lines(invocation().spec, "user", Result(0, output=b"\xff" * 8192, output_size=8193)))
     assert lines[0] == ("WARN", "Script 'x.sh' generated 8193 bytes of output, truncated to 8192")
     assert lines[1] == ("DEBUG", f"Event 'user' script output: {chr(0xDCFF) * 8192}")
+    assert next(log_lines(invocation().spec, "query", Result(0, output_size=1), wants_tail=True))[0] == "DEBUG"
 
 
 @pytest.mark.parametrize(
