@@ -220,6 +220,8 @@ class TopState:
 
     def events(self) -> list[ShownEvent]:
         """Return the last events, the latest last, including those before this program started."""
-        first = self.recent[0]["time"] if self.recent else float("inf")
-        before = self.monitor.table.get("recent", ())
-        return [*(item for item in before if item["topic"] not in _TABLES and item["time"] < first), *self.recent]
+        # Processes report in batches, so a message can be older than events of the snapshot, or be in a later one.
+        seen = {(item["topic"], item["time"]) for item in self.recent}
+        snapshot = [item for item in self.monitor.table.get("recent", ()) if item["topic"] not in _TABLES]
+        before = [item for item in snapshot if (item["topic"], item["time"]) not in seen]
+        return sorted([*before, *self.recent], key=lambda item: item["time"])

@@ -215,6 +215,14 @@ def test_messages_update_round_trips_and_events_and_control_characters_are_escap
         assert "health score 4" in text
 
 
+def test_a_late_message_hides_no_event_of_the_snapshot_and_none_is_shown_twice():
+    state = TopState(watched())
+    state.monitor.table["recent"] = [{"topic": f"user.e{at}", "time": at, "ltime": 1, "body": {}} for at in (2, 3)]
+    for at in (1, 3):
+        state.take(BusMessage(f"user.e{at}", 1, 1, "one", at, 1, {}))
+    assert [item["topic"] for item in state.events()] == ["user.e1", "user.e2", "user.e3"]
+
+
 def busy_agent() -> TopState:
     """Return the state of an agent with more of everything than a screen holds."""
     monitor = watched(*(member(f"web{number}") for number in range(100)), member("zulu", "failed"))
