@@ -113,7 +113,7 @@ def passing(instances: Iterable[object]) -> list[ServiceNode]:
 def from_json(text: object) -> object:
     """Return the value that a JSON text stands for."""
     try:
-        return json.loads(str(text))
+        return json.loads(str(text).removeprefix("\ufeff"))  # editors on Windows begin a file with it
     except ValueError as error:
         raise UserError(f"from_json: the text is not JSON: {error}") from None
 

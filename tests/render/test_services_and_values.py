@@ -17,7 +17,7 @@ NODES = [
     node("bb", **{"svc.web": "81:down"}),
     node("ccc", "failed", **{"svc.web": "82"}),
 ]
-VALUES = TextMap({"app/limits": '{"open": 5}', "items": "x"})
+VALUES = TextMap({"app/limits": '\ufeff{"open": 5}', "items": "x"})
 FOLLOWED = "{{ services.web | passing | length }} {{ values['app/color'] | default('none') }}"
 
 
