@@ -15,6 +15,9 @@ from tests.harness import LoopbackAllocator
 WITHOUT_DEFAULT = {
     *(
         "advertise",
+        "dns_addr",
+        "http_addr",
+        "state_dir",
         "discover",
         "encrypt_key",
         "interface",

@@ -16,7 +16,7 @@ from tests.harness.commands import SERFMP, run_command
 NO_AGENT: Final = "-rpc-addr=127.0.0.1:1"
 
 OURS = ("bus", "completion", "config", "doctor", "drain", "handlers", "reload", "render", "services", "top")
-OURS += ("undrain", "value", "why")
+OURS += ("rollout", "undrain", "value", "why")
 """Commands that Serf does not have."""
 
 

@@ -40,6 +40,7 @@ RUNS: Final[dict[str, tuple[tuple[str, ...], ...]]] = {
     "reachability": ((),),
     "reload": ((),),
     "render": ((),),
+    "rollout": (("load", "-dry-run"),),
     "rtt": (("one", "one"),),
     "services": ((),),
     "tags": (("-set", "a=b"), ("-list",)),
