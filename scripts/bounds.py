@@ -33,7 +33,8 @@ PROCESSES: Final = {
     "gossip": ("io.gossip", "wire"),
     "detector": ("detector", "model.core_config"),
     "rpc": ("io",),
-    "worker": ("events", "model"),
+    "discovery": ("io.discovery",),
+    "worker": ("events", "model", "rollout"),
     "logger": ("agent.logs.logger",),
     "mdns": ("io.mdns",),
 }
@@ -52,9 +53,8 @@ HARMLESS: Final = {
         model.core_config:CoreConfig.user_event_size_limit model.core_config:CoreConfig.queue_depth_warning
         detector.serf.sent_queries:RELAY_FACTOR_MAX detector.serf.cluster_keys:ROOM_PER_KEY
         detector.swim.join:PORT_LIMIT detector.swim.membership:INCARNATION_LIMIT detector.swim.broadcast_queue:NO_LIMIT
-        events.scripts:NICE_MAX events.spawn:OOM_SCORE_MAX model.handler_specs:CONCURRENCY_MAX
-        model.handler_specs:NICE_MAX model.handler_specs:OUTPUT_MAX model.handler_specs:QUEUE_MAX
-        model.handler_specs:RETRIES_MAX
+        events.spawn:OOM_SCORE_MAX model.run_policy:NICE_MAX model.run_policy:RETRIES_MAX model.labels:LABEL_LIMIT
+        detector.values.value_map:FUTURE_LIMIT
         wire.coordinate:_MAX_DIMENSIONS wire.lzw:MAX_WIDTH wire.messages:META_MAX wire.messages:NAME_MAX
         wire.messages:MESSAGE_MAX
         wire.msgpack_raw:LTIME_MAX wire.snapshot:CLOCK_MAX detector.swim.local_node:LARGEST_STEP""",
@@ -62,7 +62,9 @@ HARMLESS: Final = {
         wire.msgpack_raw:MAX_ARRAY wire.msgpack_raw:MAX_ODD_FIELDS wire.packet:MAX_PARTS wire.push_pull:MAX_NODES
         wire.push_pull:MAX_USER wire.serf_state:MAX_EVENT wire.serf_state:MAX_EVENTS wire.serf_state:MAX_MEMBERS
         wire.serf_state:MAX_SLOTS wire.stream:MAX_MAP wire.stream:MAX_FIELDS wire.stream:MAX_SHORT_MEMBERS
-        wire.stream:MAX_USER_MESSAGE detector.serf.layer:GOSSIP_LIMIT""",
+        wire.stream:MAX_USER_MESSAGE detector.serf.layer:GOSSIP_LIMIT detector.values.value_map:PART_BYTES
+        detector.values.value_map:WRITER_LIMIT events.jobs:RESPONSE_LIMIT rollout.messages:DETAIL_LIMIT
+        rollout.messages:NAME_LIMIT rollout.messages:PLAN_LIMIT rollout.steps:QUERY_ROOM""",
     "Buffers and caches below 1 MiB": """
         process.log:LINE_BYTES agent.sockets:BACKLOG detector.host_monitor:WINDOW
         detector.records:_TAGS_CACHED io.monitor.public_socket:REQUEST_LIMIT

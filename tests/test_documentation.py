@@ -38,6 +38,9 @@ TESTED_ELSEWHERE = {
     "serfmp agent -rpc-addr=0.0.0.0:7373 -rpc-tls-cert": "tests/client/test_tls.py",
     "serfmp agent -metrics-addr": "tests/agent/test_metrics.py",
     ".venv/bin/python -m serfmp.sim -table": "tests/sim/test_figures.py",
+    ".venv/bin/python -m serfmp.sim -values": "tests/sim/test_value_histories.py",
+    ".venv/bin/python -m scripts.bench": "tests/test_bench.py",
+    "serfmp rollout": "tests/rollout/test_page.py",
     "openssl req -x509": "tests/config/test_certificates.py",
     "python3 -c '": "tests/client/test_bus_monitor.py",
 }
@@ -89,6 +92,7 @@ def prepare(directory: Path) -> dict[str, str]:
     )
     program.chmod(0o755)
     (directory / "agent.json").write_text(json.dumps({"event_handlers": HANDLERS}))
+    (directory / "config.json").write_text("{}")
     inherited = {name: value for name, value in os.environ.items() if not name.startswith("SERF_")}
     return inherited | {"PATH": f"{program.parent}:{os.environ['PATH']}", "PYTHONPATH": str(ROOT)}
 
@@ -103,6 +107,7 @@ def test_the_commands_of_a_page_work(launch: Launcher, tmp_path: Path, page: Pat
         keyring = tmp_path / f"{name}-keyring.json"
         keyring.write_text('["HvY8ubRZMgafUOWvrOadwOckVa1wN3QWAo46FVKbVN8="]')
         flags = [f"-keyring-file={keyring}", f"-config-file={tmp_path}/agent.json", "-tag=role=web"]
+        flags += ["-orchestration", f"-state-dir={tmp_path}/{name}-state"]
         agents.append(launch.serfmp(name, extra=flags, join=agents))
     web1, web2 = agents
     web1.wait_statuses({"web1": "alive", "web2": "alive"}, 60)

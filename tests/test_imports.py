@@ -51,6 +51,7 @@ PURE = {
     "serfmp.detector.serf",
     "serfmp.detector.values",
     "serfmp.rollout",
+    "serfmp.events.health",
     "serfmp.events.lanes",
 }
 """Code without sockets, files, clocks, threads and global random numbers. The same holds for all that it imports."""

@@ -80,6 +80,8 @@ def terminal(tmp_path):
 def test_a_walk_works_from_top_to_bottom(terminal, page):
     blocks = re.findall(r"^```(sh|console)\n(.*?)^```", (ROOT / page).read_text(), re.MULTILINE | re.DOTALL)
     assert blocks
+    if missing := [name for name in ("dig", "curl") if f"$ {name} " in str(blocks) and not shutil.which(name)]:
+        pytest.skip(f"not installed: {', '.join(missing)}")
     for kind, block in blocks:
         steps = [(block, "")] if kind == "sh" else re.findall(r"^\$ (.*)\n((?:(?!\$ ).*\n)*)", block, re.MULTILINE)
         for commands, expected in steps:

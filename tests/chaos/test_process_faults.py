@@ -15,7 +15,7 @@ from tests.harness.gossip_capture import Watch
 from tests.harness.load import FAILURES, HANDLED, EventLoad, Repeater, find_repeated, time_request
 from tests.harness.recovery import DEADLINE_S, Victim
 
-ROLES = ("gossip", "detector", "rpc", "worker")
+ROLES = ("gossip", "detector", "rpc", "worker", "discovery")
 ALL_ROLES = (*ROLES, "logger", "mdns")
 
 SILENT = {Fault.STOP, Fault.SPIN}
@@ -93,8 +93,10 @@ def check_events(agent, victim, load, peer_stream, client, margin):
     ],
 )
 @retried
-def test_no_peer_notices_a_fault_of_a_process_and_no_event_is_lost(launch, tmp_path, roles, faults, calm_s, working_s):
-    victim = Victim(tmp_path, discovers="mdns" in roles)
+def test_no_peer_notices_a_fault_of_a_process_and_no_event_is_lost(
+    launch, loopback, tmp_path, roles, faults, calm_s, working_s
+):
+    victim = Victim(tmp_path, discovers="mdns" in roles, dns=loopback.endpoint())
     agents = start_mixed(launch, **victim.options)
     agent, *peers = agents
     streams, client, results = [peer.stream("*") for peer in peers], Client(agent), []

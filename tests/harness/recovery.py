@@ -6,7 +6,9 @@ import time
 from pathlib import Path
 from typing import Any, Final
 
+from tests.harness.addresses import Endpoint
 from tests.harness.agents import Agent
+from tests.harness.discovery import ask_dns
 from tests.harness.faults import Fault, environment, inject
 from tests.harness.gossip_capture import time_ping
 from tests.harness.load import FAILURES, HANDLED
@@ -22,13 +24,15 @@ TRY_S: Final = 0.1
 class Victim:
     """The files and settings of an agent whose processes fail. `handled` gets the payloads of `HANDLED` events."""
 
-    def __init__(self, directory: Path, *, discovers: bool = False) -> None:
+    def __init__(self, directory: Path, *, discovers: bool = False, dns: Endpoint | None = None) -> None:
         self.handled = directory / "handled"
         self._directory = directory
         self._probed = directory / "probed"
         self._log = directory / "agent.log"
         self._cluster = new_cluster()
         discovery = [f"-discover={self._cluster}", f"-mdns-iface={loopback_name()}"] if discovers else []
+        self._dns = dns
+        discovery += [f"-dns-addr={dns}"] if dns else []
         self.options: dict[str, Any] = {
             "handlers": [f"user:{HANDLED}=exec cat >> '{self.handled}'", f"user:probe=exec cat >> '{self._probed}'"],
             "env": environment(directory),
@@ -64,6 +68,8 @@ class Victim:
                 return bool(agent.connect().members())
             case "mdns":
                 return str(agent.bind) in find_agents(self._cluster)
+            case "discovery" if self._dns:
+                return bool(ask_dns(self._dns, f"{agent.node}.node.serf").answer)  # the query waits for the restart
             case "logger":
                 size = self._log.stat().st_size
                 agent.connect().close()  # the agent logs each new client
