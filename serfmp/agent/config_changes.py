@@ -27,8 +27,9 @@ def describe_reloaded(running: AgentConfig, new: AgentConfig, tags: Mapping[str,
     """Return a line for each change that a reload applies. `tags` are those after the reload."""
     lines = list(_describe_handlers(running.handlers, new.handlers))
     lines += _describe_services(running, new)
+    lines += [f"Python module imported: {module}" for module in new.python_code]
     for key, setting in SETTINGS.items():
-        if setting.reload and key not in {"event_handlers", "services", "tags"}:
+        if setting.reload and key not in {"event_handlers", "handlers", "services", "tags"}:
             lines += _describe_setting(setting, running, new)
     for field, name in _CERTIFICATES.items():
         if getattr(running, field) != getattr(new, field):

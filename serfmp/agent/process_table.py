@@ -160,7 +160,7 @@ class ProcessTable:
                 directory=str(self._runtime.bus),
                 public=str(self._runtime.public),
                 generations={other.name: other.generation for other in self._processes if other is not process},
-                config=config.to_plain(for_clients=process.role.serves_clients),
+                config=config.to_plain(for_clients=process.role.serves_clients, for_scripts=process.role.runs_scripts),
                 handlers=self.assignment.handlers.get(process.name, ()),
                 consumers=[other.name for other in self._processes if other.role.gets_events],
             )

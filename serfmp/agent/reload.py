@@ -1,6 +1,7 @@
 """Reloads the configuration of a running agent, on SIGHUP or over RPC.
 
-1. Flags and files are read and checked as at the start. An error is reported and changes nothing.
+1. Flags and files are read and checked as at the start. An error is reported and changes nothing. Other processes
+   import the modules of Python handlers, while the supervisor goes on with its work.
 2. The supervisor adopts the new values, so each process that starts later has them, and sends them to the others.
 3. If handlers have changed, the detector publishes them. The result is reported when it has done so.
 
@@ -14,11 +15,12 @@ import os
 import traceback
 from collections import deque
 from collections.abc import Callable
+from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from serfmp.agent.config_changes import describe_kept, describe_reloaded
 from serfmp.agent.handler_warnings import describe_withheld
-from serfmp.config.features import check_tag_room, offered_services
+from serfmp.config.features import check_tag_room, offered_services, python_calls
 from serfmp.config.settings import SETTINGS
 from serfmp.errors import UserError
 from serfmp.model.questions import Body, Reloaded
@@ -26,13 +28,15 @@ from serfmp.model.requests import TagsRequest
 from serfmp.wire.tags import encode_tags
 
 if TYPE_CHECKING:
+    from socket import socket
+
     from serfmp.agent.logs.log_hub import AgentLog
     from serfmp.agent.service_manager import ServiceManager
     from serfmp.config.settings import AgentConfig
     from serfmp.config.source import ConfigSource
     from serfmp.process.loop import Loop
 
-_RELOADED: Final = {"handlers", "services", "rpc_tls_authorities", "rpc_tls_identity"} | {
+_RELOADED: Final = {"handlers", "python_code", "services", "rpc_tls_authorities", "rpc_tls_identity"} | {
     setting.field for setting in SETTINGS.values() if setting.reload and setting.field not in {"role", "tags"}
 }
 """Fields that a reload replaces. Of the tags it changes only those that the files changed, so that tags set while the
@@ -106,28 +110,68 @@ class Reload:
                 output(f"Reloaded: {text}")
             finish(ok=True)
 
-        self._service.reloading()
-        self._log.terminal.output(reason)
-        self._log.terminal.output("Reloading configuration...")
-        try:
+        def read_files() -> None:
             self._source.read()
             read = self._source.build(lambda text: output(text.removeprefix("==> ")))
+            if read.python_handlers or python_calls(read):
+                self._inspect(read, lambda result: attempt(lambda: adopt(result())))
+            else:
+                adopt(read)
+
+        def adopt(read: AgentConfig) -> None:
             withheld = set(describe_withheld(read)) - set(describe_withheld(self._running()))
             for warning in (*self._source.latest.warnings, *withheld):
                 lines.append(f"Warning: {warning}")
                 self._log.log("WARN", warning)
             change, changes = self._compare(read)
             self._apply(change, lambda: complete(changes))
+
+        def attempt(step: Callable[[], None]) -> None:
+            if error := self._try(step):
+                output(error)
+                output("Failed to reload configs")
+                finish(ok=False)
+
+        self._service.reloading()
+        self._log.terminal.output(reason)
+        self._log.terminal.output("Reloading configuration...")
+        attempt(read_files)
+
+    def _try(self, step: Callable[[], None]) -> str:
+        """Run a step of a reload. Return its error; empty if there is none."""
+        try:
+            step()
         except UserError as error:
-            output(str(error))
+            return str(error)
         except Exception as error:  # noqa: BLE001  the agent goes on with the configuration that it has
             for line in traceback.format_exc().splitlines():
                 self._log.log("ERR", f"reload: {line}")
-            output(f"Internal error: {type(error).__name__}: {error}; see the agent's log")
-        else:
-            return
-        output("Failed to reload configs")
-        finish(ok=False)
+            return f"Internal error: {type(error).__name__}: {error}; see the agent's log"
+        return ""
+
+    def _inspect(self, read: AgentConfig, on_end: Callable[[Callable[[], AgentConfig]], None]) -> None:
+        """Let the modules of Python handlers be imported. Then pass `Inspection.finish` to `on_end`."""
+        from serfmp.config.python_modules import Inspection
+
+        inspection = Inspection(read)
+        waiting = set(inspection.sockets)
+
+        def end() -> None:
+            timer.cancel()
+            for channel in waiting:
+                self._loop.remove(channel)
+            on_end(inspection.finish)
+
+        def on_readable(channel: socket, _events: int) -> None:
+            if inspection.read(channel):
+                self._loop.remove(channel)
+                waiting.remove(channel)
+                if not waiting:
+                    end()
+
+        timer = self._loop.call_later(inspection.seconds if waiting else 0.0, end)
+        for channel in waiting:
+            self._loop.add(channel, partial(on_readable, channel))
 
     def _compare(self, read: AgentConfig) -> tuple[Change, list[str]]:
         """Return the change to a new configuration, and its description. Raise `UserError` if it is impossible."""

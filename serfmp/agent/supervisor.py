@@ -117,7 +117,9 @@ class Supervisor:
         self.log_hub.set_level(self.config.log_level)
         for process in self.processes:
             if process is not sender:
-                plain = self.config.to_plain(for_clients=process.role.serves_clients)
+                plain = self.config.to_plain(
+                    for_clients=process.role.serves_clients, for_scripts=process.role.runs_scripts
+                )
                 process.send(frames.Reconfigure({name: plain[name] for name in fields if name in plain}))
 
     def _apply(self, change: Change, on_applied: Callable[[], None]) -> None:

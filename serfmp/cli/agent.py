@@ -155,6 +155,7 @@ def configure(source: ConfigSource, warn: Callable[[str], None], *, starts: bool
     from serfmp.agent.handler_warnings import describe_environment_files, describe_withheld
     from serfmp.agent.sockets import rpc_path
     from serfmp.config.build import check_config, read_secondary_files
+    from serfmp.config.features import python_calls
 
     def check(config: AgentConfig, is_valid: bool) -> AgentConfig:
         is_start = starts and is_valid
@@ -180,6 +181,10 @@ def configure(source: ConfigSource, warn: Callable[[str], None], *, starts: bool
         source.read()
     try:
         config = source.build(warn, check)
+        if config.python_handlers or python_calls(config):
+            from serfmp.config.python_modules import Inspection
+
+            config = Inspection(config).wait()
     except UserError:
         # A value that was dropped may be the cause.
         warn_of(source.latest.warnings)

@@ -19,6 +19,7 @@ from serfmp.wire.address import join_host_port
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
+    from serfmp.model.handler_specs import PythonCall
     from serfmp.model.owned_tags import OfferedService
     from serfmp.model.questions import Body
 
@@ -36,10 +37,7 @@ def build_features(config: AgentConfig) -> dict[str, Body]:
     """Return the checked and derived fields. Raise `SettingError`."""
     with setting_errors("services"):
         services = parse_entries("services", config.service_entries) if config.service_entries else ()
-    for spec in () if config.orchestration else config.handlers:
-        if any(str(pattern).startswith("value") for pattern in spec.patterns):
-            text = f"Handler '{spec.title}' is for retained values, which need orchestration; set -orchestration"
-            raise SettingError("event_handlers", text)
+    check_value_handlers(config)
     if config.dns_ttl % 1:
         raise SettingError("dns_ttl", f"Invalid dns ttl: {config.dns_ttl:g}s. It must be whole seconds")
     return {
@@ -49,6 +47,22 @@ def build_features(config: AgentConfig) -> dict[str, Body]:
         "http_addr": config.http_addr and _http_address(config),
         "state_dir": _state_dir(config),
     }
+
+
+def check_value_handlers(config: AgentConfig) -> None:
+    """Raise `SettingError` for a handler of retained values in an agent that has none."""
+    for spec in () if config.orchestration else config.handlers:
+        if any(str(pattern).startswith("value") for pattern in spec.patterns):
+            text = f"Handler '{spec.title}' is for retained values, which need orchestration; set -orchestration"
+            raise SettingError("event_handlers", text)
+
+
+def python_calls(config: AgentConfig) -> list[PythonCall]:
+    """Return the actions of the handlers and checks that are Python functions."""
+    from serfmp.model.handler_specs import PythonCall  # the detector imports this module, and needs no handlers
+
+    specs = [*config.handlers, *(service.check.handler for service in config.services if service.check)]
+    return [spec.action for spec in specs if isinstance(spec.action, PythonCall)]
 
 
 def _host_and_port(key: str, text: str, default_port: int) -> tuple[str, int]:

@@ -329,7 +329,8 @@ class AgentConfig(Struct, frozen=True):
         "in object form.",
         flag="withhold-secrets", reload=True, in_serf=False)] = False
     handlers: "tuple[HandlerSpec, ...]" = ()
-    """The parsed `event_handlers`. Of the other processes only rpc has them here: workers get their share."""
+    """The parsed `event_handlers`, then those of `python_handlers`. Of the other processes only rpc has them here:
+    workers get their share."""
     load_id: str = ""
     """A random text, new at each start and reload. Handlers that render read their templates when it has changed."""
 
@@ -364,15 +365,27 @@ class AgentConfig(Struct, frozen=True):
         "subdirectory of the user's or the system's state directory.",
         flag="state-dir", value="path", in_serf=False)] = ""
     """Absolute; empty if the agent has none."""
+
+    # --- Python handlers ----------------------------------------------------------------------------------------------
+
+    python_handlers: Annotated[Texts, Setting(
+        "Python file, directory or module whose decorated functions are handlers. Can be repeated.",
+        flag="handlers", value="path-or-module", key="handlers", reload=True, in_serf=False)] = ()
+    import_timeout: Annotated[float, Setting(
+        "Maximum time for importing a module with Python handlers at the start and at a reload.",
+        minimum=0.1, maximum=3600.0, reload=True, in_serf=False)] = 10.0
+    python_code: dict[str, bytes] = {}
+    """By module, the code that the last start or reload has accepted (`serfmp.handlers.loading`)."""
     # fmt: on
 
     def __repr__(self) -> str:
         """Return a text without secrets."""
         return f"AgentConfig(node={self.node!r})"
 
-    def to_plain(self, *, for_clients: bool = True) -> "dict[str, Body]":
+    def to_plain(self, *, for_clients: bool = True, for_scripts: bool = True) -> "dict[str, Body]":
         """Return the fields for another process. Only one that serves clients needs handlers and certificates."""
         withheld = ("event_handlers", "service_entries", *(() if for_clients else _FOR_CLIENTS))
+        withheld += () if for_scripts else ("python_code",)
         return {name: value for name, value in structs.asdict(self).items() if name not in withheld}
 
     def changed(self, fields: Mapping[str, Any]) -> Self:

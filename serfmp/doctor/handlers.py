@@ -17,7 +17,7 @@ from serfmp.config.text_files import find_path_fault
 from serfmp.doctor.finding import Finding, Status
 from serfmp.errors import UserError
 from serfmp.events.command import OF_SHELLS, find_program
-from serfmp.model.handler_specs import HandlerSpec, parse_handlers
+from serfmp.model.handler_specs import HandlerSpec, PythonCall, parse_handlers
 from serfmp.plurals import counted
 
 if TYPE_CHECKING:
@@ -25,6 +25,8 @@ if TYPE_CHECKING:
 
 LONG_RUN_S: Final = 60.0
 """Seconds after which a run is reported."""
+
+_NOT_IMPORTED: Final = "doctor runs no Python code; serfmp agent -check imports it"
 
 _SHELL_WORDS: Final = frozenset("|&;<>()$`{}*?[]#~!\n")
 
@@ -47,7 +49,11 @@ def check_handlers(settings: Mapping[str, Any], directory: str = "") -> list[Fin
         specs = parse_handlers(settings.get("event_handlers") or ())
     except UserError as error:
         return [Finding("handlers", "read the handlers", Status.ERROR, str(error), "correct the configuration")]
-    return check_programs(specs, directory)
+    modules = [
+        Finding("handler", f"searched for the Python handlers in {module}", Status.SKIPPED, _NOT_IMPORTED)
+        for module in settings.get("handlers") or ()
+    ]
+    return modules + (check_programs(specs, directory) if specs or not modules else [])
 
 
 def check_programs(specs: Sequence[HandlerSpec], directory: str = "") -> list[Finding]:
@@ -60,6 +66,8 @@ def check_programs(specs: Sequence[HandlerSpec], directory: str = "") -> list[Fi
 def _check_program(spec: HandlerSpec, directory: str) -> Finding:
     """Return whether the program of a handler exists and can be executed, and its script or template."""
     found = partial(Finding, "handler", f"searched for the program of the handler '{spec.title[:SHOWN_NAME]}'")
+    if isinstance(spec.action, PythonCall):
+        return found(Status.SKIPPED, _NOT_IMPORTED)
     words = command_words(spec.command)
     if isinstance(spec.command, str) and not spec.command.strip():
         return found(Status.ERROR, "it has no command", "write it after the filter: user:deploy=./deploy.sh")

@@ -21,7 +21,7 @@ from serfmp.process.packing import pack
 RESULTS: Final = 10
 """Results kept of each handler."""
 
-HANDLERS: Final[Annotated[int, Bound("the oldest is forgotten", memory="it * RESULTS * 1024")]] = 1024
+HANDLERS: Final[Annotated[int, Bound("the oldest is forgotten", memory="it * RESULTS * 2560")]] = 1024
 """Maximum number of handlers whose last runs `serfmp handlers` shows."""
 
 ROWS_SIZE_LIMIT: Final[Annotated[int, Bound("only the last result and the beginning of commands are shown")]] = (

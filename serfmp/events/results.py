@@ -19,6 +19,9 @@ ERROR_LINES: Final = 20
 TAIL: Final = 512
 """Maximum bytes of output that `serfmp handlers` shows of a run."""
 
+TRACEBACK_TAIL: Final = 2048
+"""The same for a Python function that has failed."""
+
 
 class Result(msgspec.Struct, frozen=True):
     """How a run has ended."""
@@ -40,11 +43,13 @@ class Result(msgspec.Struct, frozen=True):
     """Size of the whole standard error in bytes."""
     explanation: str = ""
     """The likely cause of the exit code."""
+    failure: str = ""
+    """How a Python function has failed, such as `raised KeyError`. It has none of the function's texts."""
 
     @property
     def tail(self) -> bytes:
         """The last bytes of output and standard error."""
-        return (self.output + self.errors)[-TAIL:]
+        return (self.output + self.errors)[-(TRACEBACK_TAIL if self.failure else TAIL) :]
 
     @property
     def total_size(self) -> int:
@@ -56,13 +61,15 @@ class Result(msgspec.Struct, frozen=True):
         """Why the run has failed, such as `exit status 3` or `signal: killed`; empty if it has not."""
         if self.error:
             return self.error
-        if self.signal:
+        if self.failure:
+            status = self.failure
+        elif self.signal:
             status = f"signal: {(signal.strsignal(self.signal) or f'signal {self.signal}').lower()}"
         else:
             status = f"exit status {self.code}" + (f" ({self.explanation})" if self.explanation else "")
         if self.timed_out:
             return f"time limit exceeded ({status})"
-        return status if self.signal or self.code else ""
+        return status if self.signal or self.code or self.failure else ""
 
 
 def log_lines(spec: HandlerSpec, event: str, result: Result, *, wants_tail: bool = False) -> Iterator[tuple[str, str]]:

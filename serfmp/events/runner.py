@@ -21,7 +21,7 @@ from serfmp.events.invocation import Invocation
 from serfmp.events.lanes import RESERVED_SLOTS, SLOTS
 from serfmp.events.results import Result
 from serfmp.model.handler_runs import CurrentRun
-from serfmp.model.handler_specs import Action, HandlerSpec, SocketProbe
+from serfmp.model.handler_specs import Action, HandlerSpec, PythonCall, SocketProbe
 from serfmp.plurals import counted
 from serfmp.process.child import Child
 from serfmp.process.loop import Timer
@@ -77,6 +77,7 @@ class Runner:
         self._executors: dict[type[Action], Executor] = {}
         self._running: dict[int, WatchedRun] = {}
         """By the number of the invocation, oldest first."""
+        self._retained: Collection[HandlerSpec] = ()
         self.is_stopping = False
         self._watch = RunWatch(SLOTS - RESERVED_SLOTS, self._log)
         self._loop.call_every(CHECK_PERIOD, self._check)
@@ -108,8 +109,9 @@ class Runner:
 
     def retain(self, specs: Collection[HandlerSpec]) -> None:
         """Let the executors release what they keep for other handlers than these."""
+        self._retained = () if self.is_stopping else specs
         for executor in self._executors.values():
-            executor.retain(specs)
+            executor.retain(self._retained)
 
     def rows(self) -> dict[str, list[CurrentRun]]:
         """Return the runs that have not ended, by the identity of their handler."""
@@ -130,7 +132,6 @@ class Runner:
         """
         if not self.is_stopping:
             self.is_stopping = True
-            self.retain(())
             self._wait_for_runs(on_stopped)
             self._loop.call_later(grace + TERM_TIME + KILL_TIME, on_stopped)
         elif grace:
@@ -144,6 +145,10 @@ class Runner:
                 from serfmp.events.executors.probe import ProbeExecutor
 
                 self._executors[kind] = ProbeExecutor(self._loop)
+            elif kind is PythonCall:
+                from serfmp.events.executors.python import PythonExecutor
+
+                self._executors[kind] = PythonExecutor(self._child, self.children, self._scripts)
             else:
                 self._executors[kind] = self._scripts
         return self._executors[kind]
@@ -153,6 +158,7 @@ class Runner:
 
     def _check(self) -> None:
         self.children.count_groups()
+        self.retain(self._retained)
         self._watch.check(self._handler_runs(), self._loop.clock())
 
     def _stop_runs(self) -> None:
@@ -162,6 +168,7 @@ class Runner:
             watched.run.stop(TERM_TIME, "still runs while the agent stops")
 
     def _wait_for_runs(self, on_stopped: Callable[[], None]) -> None:
+        self.retain(())
         if self.children.count_groups() or self._running:
             self._loop.call_later(STOP_POLL, lambda: self._wait_for_runs(on_stopped))
         else:

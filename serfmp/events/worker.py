@@ -127,6 +127,11 @@ class Worker:
             self._checks = Checks(self._child, self._detector, self._runner)
         if self._checks is not None:
             self._checks.configure(config.services)
+        self._retain()
+
+    def _retain(self) -> None:
+        checks = [service.check.handler for service in self._child.config.services if service.check]
+        self._runner.retain([*self._ledger.handlers, *checks])
 
     # --- events -------------------------------------------------------------------------------------------------------
 
@@ -145,8 +150,7 @@ class Worker:
             specs = msgspec.convert(event.handlers.get(self._child.name, ()), list[HandlerSpec])
             self._dispatcher.change_handlers(event.sequence, specs)
             self._detector.filter_events(self._wanted_events(), lambda _value, _error: None)
-            checks = [service.check.handler for service in self._child.config.services if service.check]
-            self._runner.retain([*self._ledger.handlers, *checks])
+            self._retain()
             self._render_all()
             if self._value_runs is not None:
                 self._value_runs.update_handlers()

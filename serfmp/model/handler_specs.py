@@ -9,9 +9,9 @@ The string form is Serf's:
 Nothing is trimmed, and names match exactly. The script runs once for each matching filter: `user,*=x` runs `x` twice.
 Retained values are an addition to Serf's grammar, and `*` does not match them.
 
-The object form has a list of filters, `on`, and a command, `run`, or a template, `render`; the handler runs once per
-event, even if several filters match. `serfmp.model.run_policy` declares the other keys. An error message
-lists all mistakes, each with its place.
+The object form has a list of filters, `on`, and a command, `run`, a template, `render`, or a function, `python`; the
+handler runs once per event, even if several filters match. `serfmp.model.run_policy` declares the other keys. An error
+message lists all mistakes, each with its place.
 """
 
 import json
@@ -29,7 +29,7 @@ from serfmp.digest import short_digest
 from serfmp.errors import UserError, suggestion
 from serfmp.model.events import Event, EventKind, MemberEvent, ValueChanged
 from serfmp.model.objects import Option, build, read_object, read_text, read_texts, readers
-from serfmp.model.run_policy import DEFAULT, DEFAULT_QUEUE, Order, Overflow, QueuePolicy, RunPolicy
+from serfmp.model.run_policy import DEFAULT, DEFAULT_QUEUE, HOST_KEYS, Order, Overflow, QueuePolicy, RunPolicy
 from serfmp.model.template import build_template
 
 HANDLERS_LIMIT: Final[Annotated[int, Bound("the start or the reload fails", process="supervisor")]] = 1024
@@ -106,7 +106,20 @@ class SocketProbe(msgspec.Struct, frozen=True, tag="probe"):
         return f"http {self.path}" if self.path else "tcp"
 
 
-Action = Command | Render | SocketProbe
+class PythonCall(msgspec.Struct, frozen=True, tag="python"):
+    """The action of a handler that is a Python function."""
+
+    module: str
+    """The path of a file, or the name of a module."""
+    function: str
+
+    @property
+    def text(self) -> str:
+        """The action as one string."""
+        return f"{self.module}:{self.function}"
+
+
+Action = Command | Render | SocketProbe | PythonCall
 """What a handler does. Each kind has an executor in `serfmp.events.executors`."""
 
 
@@ -248,7 +261,7 @@ def parse_object(value: object) -> HandlerSpec:
         forms.append("render")
         patterns, name = head.on or _MEMBER_EVENTS, name or f"render {head.render.destination}"
     run, queue = build(RunPolicy, found, *forms), build(QueuePolicy, found, *forms)
-    return HandlerSpec(patterns, head.render or head.run, name, True, run, queue)
+    return HandlerSpec(patterns, head.render or head.python or head.run, name, True, run, queue)
 
 
 def _find_faults(found: Mapping[str, object], given: Collection[str]) -> Iterator[str]:
@@ -262,8 +275,14 @@ def _find_faults(found: Mapping[str, object], given: Collection[str]) -> Iterato
             yield ".queue.policy: coalesce is for member events only; 'on' also lets others through"
     if is_template and "run" in given:
         yield ".render: a handler has either 'run' or 'render'"
-    if not is_template and "run" not in given:
-        yield f".run: {_NO_COMMAND}"
+    if "python" in given:
+        yield from (f".python: a handler has either '{key}' or 'python'" for key in ("run", "render") if key in given)
+        if found.get("output.separate") is False:
+            yield ".output.separate: what a function prints is always separate from its response"
+    else:
+        yield from (f".{key}: only a handler with 'python' has this key" for key in HOST_KEYS if found.get(key))
+        if not is_template and "run" not in given:
+            yield f".run: {_NO_COMMAND}"
 
 
 def _patterns(value: object) -> tuple[Pattern, ...]:
@@ -294,6 +313,14 @@ def read_command(value: object) -> Command:
     return Command(str(value))
 
 
+def read_python(value: object) -> PythonCall:
+    """Return the action of `MODULE:FUNCTION`. Raise `UserError`. Nothing is imported."""
+    module, _, function = read_text(value).rpartition(":")
+    if not module or not function.isidentifier():
+        raise UserError(f"'{value}' names no function; write package.module:function or /path/file.py:function")
+    return PythonCall(module, function)
+
+
 def _render(value: object) -> Render:
     template = build_template(value)
     text = json.dumps(value, sort_keys=True)
@@ -308,6 +335,7 @@ class _Head(msgspec.Struct):
     on: Annotated[tuple[Pattern, ...], Option(_patterns)] = ()
     run: Annotated[Command, Option(read_command)] = Command("")
     render: Annotated[Render | None, Option(_render)] = None
+    python: Annotated[PythonCall | None, Option(read_python)] = None
 
 
 _NO_COMMAND: Final = "what to run is missing: a shell line, or a list with a program and its arguments"

@@ -120,9 +120,16 @@ class RunPolicy(msgspec.Struct, frozen=True, omit_defaults=True):
     """Whether the asker of a query gets the end of the standard error of a failed run."""
     response_limit: Annotated[int, Option(size(LONG_RESPONSE_LIMIT))] = 0
     """Bytes up to which a response that is too long for a packet is sent by TCP."""
+    max_runs: Annotated[int, Option(whole(0, 2**62))] = 0
+    """Runs after which the host of a Python handler is replaced."""
+    max_memory: Annotated[int, Option(size(2**62))] = 0
+    """Resident memory above which the host of a Python handler is replaced after a run."""
 
 
 DEFAULT: Final = RunPolicy()
+
+HOST_KEYS: Final = ("max_runs", "max_memory")
+"""The options that only Python handlers have."""
 
 
 class QueuePolicy(msgspec.Struct, frozen=True, omit_defaults=True):

@@ -13,9 +13,9 @@ import msgspec
 from msgspec.structs import replace
 
 from serfmp.errors import UserError
-from serfmp.model.handler_specs import Command, HandlerSpec, SocketProbe, read_command
+from serfmp.model.handler_specs import Command, HandlerSpec, PythonCall, SocketProbe, read_command, read_python
 from serfmp.model.objects import Option, build, describe, read_object, read_seconds, read_text, readers, whole
-from serfmp.model.run_policy import RunPolicy
+from serfmp.model.run_policy import HOST_KEYS, RunPolicy
 from serfmp.model.services import NAME_RULE, is_service_name
 
 SHORTEST_PERIOD: Final = 0.1
@@ -24,9 +24,9 @@ SHORTEST_PERIOD: Final = 0.1
 CHECK_GRACE: Final = 0.5
 """Seconds between SIGTERM and SIGKILL for a check's command."""
 
-_ACTIONS: Final = ("http", "tcp", "run")
+_ACTIONS: Final = ("http", "tcp", "run", "python")
 _COMMAND_KEYS: Final = ("env", "cwd")
-"""Options of handlers that a check with `run` also has."""
+"""Options of handlers that a check with `run` or `python` also has."""
 
 _FORMS: Final = "write NAME:PORT for a TCP check, such as web:8080, or web:8080/health for an HTTP check"
 
@@ -42,7 +42,7 @@ class CheckTiming(msgspec.Struct, frozen=True):
     """When a check runs, and how its results change the state of the service. Times in seconds."""
 
     every: Annotated[float, Option(_period)] = 2.0
-    timeout: Annotated[float, Option(_period, defaults={"run": 5.0})] = 1.0
+    timeout: Annotated[float, Option(_period, defaults={"run": 5.0, "python": 5.0})] = 1.0
     rise: Annotated[int, Option(whole(1, 100))] = 2
     """Number of successes in a row after which a failing service passes."""
     fall: Annotated[int, Option(whole(1, 100))] = 3
@@ -59,8 +59,10 @@ class CheckSpec(msgspec.Struct, frozen=True):
 
     @property
     def text(self) -> str:
-        """What the check does: `tcp`, `http /health` or `run ./ping`."""
+        """What the check does: `tcp`, `http /health`, `run ./ping` or `python checks:ping`."""
         action = self.handler.action
+        if isinstance(action, PythonCall):
+            return f"python {action.text}"
         return f"run {action.text}" if isinstance(action, Command) else action.text
 
 
@@ -141,23 +143,28 @@ class _Actions(msgspec.Struct):
     http: Annotated[SocketProbe | None, Option(_http)] = None
     tcp: Annotated[SocketProbe | None, Option(_tcp)] = None
     run: Annotated[Command, Option(read_command)] = Command("")
+    python: Annotated[PythonCall | None, Option(read_python)] = None
 
 
 def _check(value: object) -> CheckSpec:
-    checks = readers(_Actions, CheckTiming) | {key: readers(RunPolicy)[key] for key in _COMMAND_KEYS}
+    checks = readers(_Actions, CheckTiming) | {key: readers(RunPolicy)[key] for key in (*_COMMAND_KEYS, *HOST_KEYS)}
     found = read_object(value, checks, find_faults=_find_faults)
     actions, timing = build(_Actions, found), build(CheckTiming, found, *found)
     # The nice value of handlers would let a busy host fail the checks of working services.
     policy = replace(build(RunPolicy, found), timeout=timing.timeout, grace=CHECK_GRACE, nice=0)
-    return CheckSpec(HandlerSpec((), actions.http or actions.tcp or actions.run, is_object=True, run=policy), timing)
+    action = actions.http or actions.tcp or actions.python or actions.run
+    return CheckSpec(HandlerSpec((), action, is_object=True, run=policy), timing)
 
 
 def _find_faults(_found: Mapping[str, object], given: Collection[str]) -> Iterator[str]:
     kinds = [key for key in _ACTIONS if key in given]
     if len(kinds) != 1:
         yield f": a check needs exactly one of the keys {', '.join(_ACTIONS)}, and has {' and '.join(kinds) or 'none'}"
-    elif "run" not in kinds:
-        yield from (f".{key}: only a check with 'run' has this key" for key in _COMMAND_KEYS if key in given)
+    elif "python" not in kinds:
+        yield from (f".{key}: only a check with 'python' has this key" for key in HOST_KEYS if key in given)
+        for key in () if "run" in kinds else _COMMAND_KEYS:
+            if key in given:
+                yield f".{key}: only a check with 'run' or 'python' has this key"
 
 
 class _Service(msgspec.Struct):

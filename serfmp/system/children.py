@@ -60,14 +60,19 @@ def start_fork(run: Callable[[], int]) -> int:
     return pid
 
 
-def start_interpreter(module: str, argument: int, inherited: Collection[int]) -> int:
-    """Call `run(argument)` of our `module` in a new interpreter, with all signals blocked. Return the pid.
+def interpreter_command(module: str, argument: int) -> list[str]:
+    """Return the command that calls `run(argument)` of our `module`. Further words are in `sys.argv[4:]`.
 
     The interpreter imports nothing from the working directory, and ignores the same variables as this one.
     """
     flags = {"-P": True, "-E": sys.flags.ignore_environment, "-s": sys.flags.no_user_site}
     options = [flag for flag, is_set in flags.items() if is_set]
-    command = [sys.executable, *options, "-c", _RUN_MODULE, _PACKAGE_PARENT, module, str(argument)]
+    return [sys.executable, *options, "-c", _RUN_MODULE, _PACKAGE_PARENT, module, str(argument)]
+
+
+def start_interpreter(module: str, argument: int, inherited: Collection[int]) -> int:
+    """Start `interpreter_command` with all signals blocked. Return the pid."""
+    command = interpreter_command(module, argument)
     for number in inherited:
         os.set_inheritable(number, True)
     try:

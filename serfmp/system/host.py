@@ -142,6 +142,13 @@ def hard_limit(kind: Limit) -> int | None:
     return None if hard == resource.RLIM_INFINITY else hard
 
 
+def allow_cpu_seconds(seconds: int) -> None:
+    """Let this process get SIGXCPU when it has used this much more CPU time, or up to a second more."""
+    hard = resource.getrlimit(resource.RLIMIT_CPU)[1]
+    soft = int(time.process_time()) + 1 + seconds
+    resource.setrlimit(resource.RLIMIT_CPU, (soft if hard == resource.RLIM_INFINITY else min(soft, hard), hard))
+
+
 def add_nice(increment: int) -> int:
     """Change the nice value of this process as far as it may. Return the change."""
     before = os.getpriority(os.PRIO_PROCESS, 0)

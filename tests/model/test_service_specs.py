@@ -52,14 +52,17 @@ def test_a_mistake_in_a_service_is_reported_with_its_place(entry, fault):
 @pytest.mark.parametrize(
     ("check", "fault"),
     [
-        ({}, ": a check needs exactly one of the keys http, tcp, run, and has none"),
-        ({"http": "/", "tcp": True}, ": a check needs exactly one of the keys http, tcp, run, and has http and tcp"),
+        ({}, ": a check needs exactly one of the keys http, tcp, run, python, and has none"),
+        (
+            {"http": "/", "tcp": True},
+            ": a check needs exactly one of the keys http, tcp, run, python, and has http and tcp",
+        ),
         ({"http": "http://localhost/health"}, ".http: a path such as '/health' is expected"),
         ({"http": "/a\r\nHost: other"}, ".http: the path contains '\\r'"),
         ({"tcp": "localhost:80"}, ".tcp: true is expected, not 'localhost:80'"),
         ({"tcp": False}, ".tcp: true is expected; for a service without a check"),
-        ({"tcp": True, "cwd": "/"}, ".cwd: only a check with 'run' has this key"),
-        ({"tcp": True, "interval": "1s"}, ".interval: unknown key; known are http, tcp, run, every"),
+        ({"tcp": True, "cwd": "/"}, ".cwd: only a check with 'run' or 'python' has this key"),
+        ({"tcp": True, "interval": "1s"}, ".interval: unknown key; known are http, tcp, run, python, every"),
         ({"tcp": True, "timeout": 0}, ".timeout: 0 is below the minimum of 100ms"),
         ({"tcp": True, "every": "5"}, ".every: time: missing unit"),
         ({"tcp": True, "fall": 0}, ".fall: 0 is not between 1 and 100"),

@@ -40,4 +40,7 @@ class Executor(Protocol):
         """Start a run, or raise `ShortageError` or `StartError`. Call `on_end` once, but not before returning."""
 
     def retain(self, specs: Collection[HandlerSpec]) -> None:
-        """Release what is kept between runs, except for these handlers. There are none when the worker stops."""
+        """Release what is kept between runs, except for these handlers. There are none when the worker stops.
+
+        It is called after each change and every second, because runs of other handlers may end later.
+        """

@@ -18,6 +18,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from serfmp.config.settings import AgentConfig
 from serfmp.events.environment import AgentEnvironment
 from serfmp.events.executors import ShortageError, StartError
 from serfmp.events.executors.children import Children, group_exists
@@ -43,6 +44,19 @@ SHORT_RUN: Final = 0.01
 the others."""
 
 
+def rpc_address(config: AgentConfig) -> str:
+    """Return the address at which handlers reach the agent. Workers have the path of the certificate, not its text."""
+    has_tls = config.rpc_tls_cert and not config.rpc_addr.startswith("unix:")
+    return f"tls://{config.rpc_addr}" if has_tls else config.rpc_addr
+
+
+def start_error(error: OSError) -> ShortageError | StartError:
+    """Return the error to raise for a process that could not be started."""
+    if error.errno in SHORTAGES:
+        return ShortageError(describe_shortage(error))
+    return StartError(f"fork/exec {error.filename or SHELL}: {(error.strerror or str(error)).lower()}")
+
+
 class ScriptExecutor:
     """Starts scripts with the environment and the limits of their handlers."""
 
@@ -51,7 +65,7 @@ class ScriptExecutor:
         self._children = children
         self._environments = {flag: AgentEnvironment(os.environb, flag) for flag in (False, True)}
         """By whether they withhold secrets."""
-        self._spawner = Spawner()
+        self.spawner = Spawner()
 
     def start(self, invocation: Invocation, on_end: Callable[[Result], None]) -> Script:
         """Start a script."""
@@ -59,13 +73,11 @@ class ScriptExecutor:
         # Checks log only changes of their state.
         log = (lambda _text: None) if invocation.cause.tick else self._log
         environment, stdin = self._prepare(invocation, nice, log)
-        self._child.loop.call_before_wait(self._spawner.restore_oom_score)
+        self._child.loop.call_before_wait(self.spawner.restore_oom_score)
         try:
-            script = Script(self._child.loop, invocation, self._spawner, environment, stdin, nice, log)
+            script = Script(self._child.loop, invocation, self.spawner, environment, stdin, nice, log)
         except OSError as error:
-            if error.errno in SHORTAGES:
-                raise ShortageError(describe_shortage(error)) from None
-            raise StartError(f"fork/exec {error.filename or SHELL}: {(error.strerror or str(error)).lower()}") from None
+            raise start_error(error) from None
         except ValueError:
             raise StartError(f"fork/exec {SHELL}: the script's text holds a NUL byte") from None
         self._children.watch(script.pid, lambda status: on_end(script.end(status)))
@@ -73,6 +85,13 @@ class ScriptExecutor:
 
     def retain(self, specs: Collection[HandlerSpec]) -> None:
         """Do nothing: scripts keep nothing between runs."""
+
+    def environment(
+        self, spec: HandlerSpec, variables: dict[str, str], from_file: dict[bytes, bytes] | None
+    ) -> dict[bytes, bytes]:
+        """Return the environment for a process of a handler."""
+        withholds = spec.withholds_secrets(from_all=self._child.config.withhold_secrets)
+        return self._environments[withholds].script(spec.run, variables, from_file)
 
     def _prepare(
         self, invocation: Invocation, nice: int, log: Callable[[str], None]
@@ -86,10 +105,9 @@ class ScriptExecutor:
             variables |= cause.job.variables
         if spec.template:
             variables |= {LOAD_ID: config.load_id, AGENT_NICE: str(nice), "SERF_RPC_AUTH": config.rpc_auth}
-            variables["SERF_RPC_ADDR"] = f"tls://{config.rpc_addr}" if config.rpc_tls_identity else config.rpc_addr
+            variables["SERF_RPC_ADDR"] = rpc_address(config)
         from_file, invocation.variables = invocation.variables, None
-        environment = self._environments[spec.withholds_secrets(from_all=config.withhold_secrets)]
-        return environment.script(spec.run, variables, from_file), stdin
+        return self.environment(spec, variables, from_file), stdin
 
     def _log(self, text: str) -> None:
         self._child.log("WARN", "agent", text)
@@ -112,14 +130,22 @@ class Output:
         """Read the output as it comes."""
         self._loop.add(self._descriptor, lambda _events: self._read(READ_SIZE))
 
+    def restart(self, limit: int) -> None:
+        """Forget what was read, and keep the last `limit` bytes of what follows."""
+        self._limit, self.tail, self.size = limit, b"", 0
+
+    def read_available(self) -> None:
+        """Read what the pipe contains now."""
+        if self._descriptor >= 0 and (available := unread_bytes(self._descriptor)):
+            self._read(available)
+
     def finish(self) -> None:
         """Read what the pipe contains now, and close it. What other processes write later is discarded.
 
         Raise OSError if there are such processes and their output cannot be read.
         """
         try:
-            if self._descriptor >= 0 and (available := unread_bytes(self._descriptor)):
-                self._read(available)
+            self.read_available()
             if self._descriptor >= 0 and self._has_writers():
                 start_discarding(self._descriptor)
         finally:

@@ -1,0 +1,122 @@
+"""Makes events and calls handlers in tests, without an agent.
+
+    assert testing.call(load, testing.query("load")) == b"0.5"
+
+All functions that make events take `node`, `tags` and `attempt`, and a `client` for handlers that use one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Mapping
+from types import MappingProxyType
+from typing import TYPE_CHECKING, Any, TypedDict, TypeVar
+
+from serfmp.errors import UserError
+from serfmp.handlers.arguments import Check, Event, Member, MemberEvent, Query, UserEvent, ValueChange, to_output
+from serfmp.handlers.decorators import find_mark
+from serfmp.model.handler_specs import Pattern, parse_object
+
+if TYPE_CHECKING:
+    from typing import Unpack
+
+__all__ = ["call", "check", "member", "member_event", "query", "user_event", "value"]
+
+_EventT = TypeVar("_EventT", bound=Event)
+
+_STATUSES = {"join": "alive", "update": "alive", "leave": "left", "failed": "failed", "reap": "failed"}
+
+
+class _Context(TypedDict, total=False):
+    node: str
+    tags: Mapping[str, str]
+    attempt: int
+    client: object
+
+
+def call(handler: Callable[[_EventT], object], event: _EventT) -> bytes | None:
+    """Call a handler once, also an `async` one. Return its response, or None if there is none.
+
+    Its exceptions pass through. Raise `UserError` if an agent would refuse its options, or not run it for this event.
+    """
+    if mark := find_mark(handler):
+        place = f"{mark.file}:{mark.line}"
+        try:
+            spec = parse_object(mark.to_object("handler", "module:handler"))
+        except UserError as error:
+            raise UserError("\n".join(f"{place}: {line.lstrip('.')}" for line in str(error).split("\n"))) from None
+        if not any(_matches(pattern, event) for pattern in spec.patterns):
+            raise UserError(f"{place}: the handler runs only for {', '.join(mark.filters)}, not for {event}")
+    returned = handler(event)
+    if isinstance(returned, Awaitable):
+        returned = asyncio.run(_wait_for(returned))
+    return to_output(event, returned) or None
+
+
+def user_event(name: str, payload: bytes | str = b"", *, ltime: int = 1, **context: Unpack[_Context]) -> UserEvent:
+    """Return a user event."""
+    return UserEvent(name=name, payload=_encode(payload), ltime=ltime, **_common("user", context))
+
+
+def query(
+    name: str, payload: bytes | str = b"", *, source: str = "asker", rollout: str = "", **context: Unpack[_Context]
+) -> Query:
+    """Return a query without a deadline."""
+    common = _common("query", context)
+    return Query(name=name, payload=_encode(payload), ltime=1, source=source, deadline=None, rollout=rollout, **common)
+
+
+def member(
+    name: str, address: str = "127.0.0.1", *, tags: Mapping[str, str] | None = None, status: str = "alive"
+) -> Member:
+    """Return a member for `member_event`."""
+    return Member(name, address, 7946, MappingProxyType(dict(tags or {})), status, 1, 5, 2, 2, 5, 5)
+
+
+def member_event(kind: str, *members: Member | str, **context: Unpack[_Context]) -> MemberEvent:
+    """Return an event of a kind such as `member-failed`. A name stands for a member without tags."""
+    statuses = {f"member-{word}": status for word, status in _STATUSES.items()}
+    if kind not in statuses:
+        raise UserError(f"'{kind}' is none of {', '.join(statuses)}")
+    found = tuple(member(one, status=statuses[kind]) if isinstance(one, str) else one for one in members)
+    return MemberEvent(members=found, **_common(kind, context))
+
+
+def value(key: str, content: bytes | str | None, *, version: int = 1, **context: Unpack[_Context]) -> ValueChange:
+    """Return the change of a retained value; with None, its deletion."""
+    encoded = None if content is None else _encode(content)
+    return ValueChange(key=key, value=encoded, version=version, writer="writer", **_common("value", context))
+
+
+def check(service: str, port: int, address: str = "127.0.0.1", **context: Unpack[_Context]) -> Check:
+    """Return the argument of a health check."""
+    return Check(service=service, address=address, port=port, **_common("check", context))
+
+
+def _common(kind: str, context: _Context) -> dict[str, Any]:
+    if unknown := context.keys() - _Context.__optional_keys__:
+        raise TypeError(f"unexpected keyword arguments: {', '.join(sorted(unknown))}")
+
+    def connect() -> object:
+        if "client" not in context:
+            raise UserError("the handler uses event.client; make the event with client=, a Client or a stand-in")
+        return context["client"]
+
+    node, tags = context.get("node", "test"), MappingProxyType(dict(context.get("tags", {})))
+    return {"kind": kind, "node": node, "tags": tags, "attempt": context.get("attempt", 1), "_connect": connect}
+
+
+def _matches(pattern: Pattern, event: Event) -> bool:
+    if pattern.kind is None or pattern.kind.label != event.kind:
+        return pattern.kind is None and not isinstance(event, ValueChange | Check)
+    if isinstance(event, ValueChange):
+        return event.key.startswith(pattern.name)
+    return not isinstance(event, UserEvent | Query) or pattern.name in {"", event.name}
+
+
+def _encode(payload: bytes | str) -> bytes:
+    return payload.encode() if isinstance(payload, str) else payload
+
+
+async def _wait_for(awaitable: Awaitable[object]) -> object:
+    return await awaitable

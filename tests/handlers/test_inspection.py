@@ -1,0 +1,88 @@
+"""How modules with handlers are found, and how their mistakes are reported."""
+
+import contextlib
+import os
+
+import pytest
+
+from serfmp.config.build import build_config
+from serfmp.config.python_modules import Inspection
+from serfmp.errors import UserError
+
+HEAD = "from serfmp.handlers import *\n"
+HANDLER = HEAD + "@user_event\ndef {}(event): pass\n"
+
+
+@pytest.fixture
+def inspect(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+    def run(files, **settings):
+        for name, text in files.items():
+            (tmp_path / name).parent.mkdir(exist_ok=True)
+            (tmp_path / name).write_bytes(text if isinstance(text, bytes) else text.encode())
+        inspection = Inspection(build_config({"node_name": "n", **settings}, print))
+        try:
+            return inspection.wait()
+        finally:
+            for inspector in inspection.sockets.values():
+                with contextlib.suppress(ChildProcessError):
+                    os.waitpid(inspector.pid, 0)
+
+    return run
+
+
+def test_files_directories_packages_and_modules_are_searched(inspect):
+    files = {
+        "my file.v2.py": b"\xef\xbb\xbf" + HANDLER.format("one").replace("\n", "\r\n").encode(),
+        "folder/a.py": HANDLER.format("two") + "print('{noise}')",
+        "folder/b.py": "from a import two\nimport _helper\n" + HANDLER.format("three"),
+        "folder/_helper.py": "",
+        "folder/.a.py": "an editor's copy",
+        "package/__init__.py": "from .inner import four",
+        "package/inner.py": HANDLER.format("four"),
+        "company/ops.py": HANDLER.format("five"),
+    }
+    config = inspect(files, handlers=["my file.v2.py", "folder", "./package/", "company.ops"])
+    assert [spec.name for spec in config.handlers] == ["one", "two", "three", "four", "five"]
+
+
+@pytest.mark.parametrize(
+    ("text", "error"),
+    [
+        ("\ndef broken(:\n", r"ops.py:2: SyntaxError"),
+        ("\nimport not_installed", r"ops.py:2: ModuleNotFoundError: .*PYTHONPATH"),
+        ("import json\njson.loads('')", r"ops.py:2: JSONDecodeError: .*raised at .*decoder.py"),
+        ("import sys\nsys.exit(0)", r"ops.py:2: SystemExit"),
+        ("import os\nos._exit(0)", r"ops.py: the import ended its process"),
+        ("import os\nos.kill(os.getpid(), 11)", r"ops.py:2: the import crashed: segmentation fault"),
+        ("x = 1".encode("utf-16"), r"ops.py:1: SyntaxError: .*save it as UTF-8"),
+        ("def plain(event): pass", r"ops.py: it has no handler"),
+        (HEAD + "@query(timeout='soon')\ndef a(e): pass", r"ops.py:2: timeout: "),
+        (HEAD + "@query(retires=1)\ndef a(e): pass", r"ops.py:2: retires: unknown key \(did you mean retries"),
+        (HEAD + "@query\ndef a(): pass", r"ops.py:2: TypeError: a handler must take one argument"),
+        (HEAD + "@query\ndef a(e): pass\n@user_event\ndef a(e): pass", r"ops.py:5: 'a' is also defined in line 3"),
+        (HEAD + "@query\ndef a(e): pass\n@query(name='a')\ndef b(e): pass", r"ops.py:4: the name 'a' .*ops.py:2"),
+        (HEAD + "@value\ndef a(e): pass", r"'a' is for retained values"),
+    ],
+)
+def test_a_mistake_is_reported_with_its_place(inspect, text, error):
+    with pytest.raises(UserError, match=error):
+        inspect({"ops.py": text}, handlers=["ops.py"])
+
+
+def test_an_import_that_hangs_is_ended(inspect):
+    with pytest.raises(UserError, match=r"ops.py:2: the import takes more than 2 s"):
+        inspect({"ops.py": "import signal\nsignal.pause()"}, handlers=["ops.py"], import_timeout=2.0)
+
+
+def test_the_mistakes_of_all_modules_are_reported_at_once(inspect):
+    with pytest.raises(UserError) as caught:
+        inspect(
+            {"ops.py": "def deploy(event): pass\ndef ping(): pass", "queue.py": ""},
+            handlers=["missing.py", "queue.py"],
+            event_handlers=[{"python": "ops:depoly"}],
+            services=[{"name": "db", "port": 1, "check": {"python": "ops:ping"}}],
+        )
+    for text in ("missing.py: no such file", "rename the file", "(did you mean deploy?)", "ops.py:2: ping: a handler"):
+        assert text in str(caught.value)
