@@ -166,7 +166,7 @@ def test_events_follow_a_snapshot_and_have_the_documented_form(directory, peer, 
 @pytest.mark.parametrize(
     ("path", "text"),
     [
-        ("/services?pasing", "did you mean passing?"),
+        ("/services?passng", "did you mean passing?"),
         ("/services?passing=yes", "true or false"),
         ("/services/Web%0a%ff", r"'Web\n\xff' is not the name of a service"),
         ("/members?tag=role", "tag=KEY=EXPRESSION"),
