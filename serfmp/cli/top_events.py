@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from serfmp.cli.observations import sentence
 from serfmp.client import Evidence
+from serfmp.model.observations import sentence
 
 if TYPE_CHECKING:
     from serfmp.cli.top_rows import ShownEvent

@@ -22,11 +22,9 @@ if TYPE_CHECKING:
     from serfmp.client.members import Member
     from serfmp.client.records import (
         Event,
-        Evidence,
         Handler,
         HandlerResult,
         HandlerRun,
-        History,
         KeyResult,
         MemberEvent,
         QueryAnswer,
@@ -39,6 +37,7 @@ if TYPE_CHECKING:
     from serfmp.client.service_records import CheckStatus, Drain, Instance, ServiceReport, ServiceState
     from serfmp.client.tls import Tls
     from serfmp.client.value_records import ValueEntry, ValueWrite
+    from serfmp.model.history import Evidence, History
     from serfmp.rollout.planning import RolloutOptions
     from serfmp.rollout.progress import RolloutOutcome, RolloutReport
 

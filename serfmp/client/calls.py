@@ -20,9 +20,10 @@ if TYPE_CHECKING:
     from serfmp.client.asyncio_client import AsyncQuery, AsyncRecords
     from serfmp.client.blocking_client import Monitor, Query, Stream, ValueWatch
     from serfmp.client.protocol import Records
-    from serfmp.client.records import Event, Handler, History, KeyResult, QueryEvent, ReloadResult, Setting
+    from serfmp.client.records import Event, Handler, KeyResult, QueryEvent, ReloadResult, Setting
     from serfmp.client.service_records import ServiceReport
     from serfmp.client.value_records import ValueWrite
+    from serfmp.model.history import History
     from serfmp.model.questions import Body
     from serfmp.model.services import Instance
     from serfmp.model.values import ValueEntry

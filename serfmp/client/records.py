@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from typing import Any, TypeAlias, TypeVar
 
 from serfmp.client.members import Member, make_members
+from serfmp.model.history import Evidence, History
 from serfmp.model.rpc_commands import (
     EVIDENCE,
     HANDLER_RESULT,
@@ -155,35 +156,6 @@ class Handler:
     def text(self) -> str:
         """The handler in the form of `-event-handler`. Use it to distinguish handlers with the same command."""
         return f"{','.join(self.on)}={self.command}"
-
-
-@dataclass(frozen=True, slots=True)
-class Evidence:
-    """An observation about the state of a node."""
-
-    at: float
-    """Seconds since the epoch."""
-    finding: str
-    by: str
-    """The node that made the observation."""
-    source: str
-    """Address of the node that reported the observation. Empty if the agent made the observation itself."""
-    score: int
-    """Health score of the agent at that time."""
-    late: float
-    """Seconds for which the agent's event loop was delayed at that time."""
-    facts: Mapping[str, Any]
-
-
-@dataclass(frozen=True, slots=True)
-class History:
-    """The observations that led to a node's state, the oldest first."""
-
-    node: str
-    status: str
-    now: float
-    """The agent's time when it answered, in seconds since the epoch."""
-    entries: tuple[Evidence, ...]
 
 
 def make_key_result(

@@ -1,4 +1,4 @@
-"""Puts the observations of the failure detector into words, for `serfmp why` and `serfmp top`.
+"""Puts the observations of the failure detector into words, for `serfmp why`, `serfmp top` and the page.
 
 `sentence` describes one observation. It ends with the agent's health score and its lateness if they made the
 observation less reliable. `cause` sums up the latest incident, and claims no more than its observations show.
@@ -15,7 +15,7 @@ from serfmp.plurals import counted
 if TYPE_CHECKING:
     from collections.abc import Callable, Container, Mapping, Sequence
 
-    from serfmp.client import Evidence, History
+    from serfmp.model.history import Evidence, History
 
 RELATED_S: Final = 60.0
 """Maximum seconds between a stall of the agent and an accusation that it explains."""
