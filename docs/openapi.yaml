@@ -2,10 +2,10 @@ openapi: 3.1.0
 info:
   title: serfmp
   version: "1"
-  summary: The members and services that an agent knows, at its `http_addr`.
+  summary: The members, services, rollouts and values that an agent knows, at its `http_addr`.
   description: >-
     All routes are read-only and also answer HEAD. Later versions may add fields and kinds of events. The routes below
-    `/v1` have the form of Consul's API and are listed in discovery.md.
+    `/v1` have the form of Consul's API and are listed in discovery.md. `/` and `/static/NAME` are the files of the page.
 servers:
   - url: http://127.0.0.1:8500
 security:
@@ -77,7 +77,7 @@ paths:
   /events:
     get:
       operationId: followChanges
-      summary: A snapshot, then each change of a member or an instance.
+      summary: A snapshot, then each change of a member or an instance, and each new entry of the timeline.
       responses:
         "200":
           description: >-
@@ -89,11 +89,14 @@ paths:
               x-events:
                 snapshot:
                   type: object
-                  required: [node, members, services]
+                  required: [node, members, services, orchestration, timeline]
                   properties:
                     node: {type: string, description: Name of the agent that answers.}
                     members: {type: array, items: {$ref: "#/components/schemas/Member"}}
                     services: {type: array, items: {$ref: "#/components/schemas/Instance"}}
+                    orchestration: {type: boolean, description: Whether `/values` and `/rollouts` are available.}
+                    timeline: {type: array, items: {$ref: "#/components/schemas/TimelineEntry"}}
+                timeline: {$ref: "#/components/schemas/TimelineEntry"}
                 member: {$ref: "#/components/schemas/Member"}
                 member-removed:
                   type: object
@@ -107,6 +110,152 @@ paths:
                   properties:
                     service: {$ref: "#/components/schemas/ServiceName"}
                     node: {type: string}
+        default: {$ref: "#/components/responses/Error"}
+  /round-trips:
+    get:
+      operationId: listRoundTrips
+      summary: The estimated round trip to each living member.
+      responses:
+        "200":
+          description: Seconds by the name of the member, if its coordinate is known.
+          content:
+            application/json:
+              schema:
+                type: object
+                required: [at, round_trips]
+                properties:
+                  at: {$ref: "#/components/schemas/CollectedAt"}
+                  round_trips: {type: object, additionalProperties: {type: number}}
+        default: {$ref: "#/components/responses/Error"}
+  /coordinates:
+    get:
+      operationId: listCoordinates
+      summary: The network coordinates of the living members.
+      responses:
+        "200":
+          description: The known ones, sorted by node. Above 512 members they are a stable sample with the local node.
+          content:
+            application/json:
+              schema:
+                type: object
+                required: [at, total, coordinates]
+                properties:
+                  at: {$ref: "#/components/schemas/CollectedAt"}
+                  total: {type: integer, description: Number of living members.}
+                  coordinates: {type: array, items: {$ref: "#/components/schemas/Coordinate"}}
+        default: {$ref: "#/components/responses/Error"}
+  /why:
+    get:
+      operationId: explainMember
+      summary: The text of `serfmp why`.
+      parameters:
+        - {name: node, in: query, description: The default is the local node., schema: {type: string}, example: web1}
+      responses:
+        "200":
+          description: The cause of a member's status, and the observations, the oldest first.
+          content:
+            application/json:
+              schema:
+                type: object
+                required: [at, node, status, cause, entries]
+                properties:
+                  at: {$ref: "#/components/schemas/CollectedAt"}
+                  node: {type: string}
+                  status: {$ref: "#/components/schemas/Status"}
+                  cause: {type: string, description: Empty if the observations show none.}
+                  entries:
+                    type: array
+                    items:
+                      type: object
+                      required: [at, text]
+                      properties:
+                        at: {$ref: "#/components/schemas/Time"}
+                        text: {type: string}
+        default: {$ref: "#/components/responses/Error"}
+  /checks:
+    get:
+      operationId: listChecks
+      summary: The last results of the local node's checks.
+      responses:
+        "200":
+          description: The checks in the order of the configuration.
+          content:
+            application/json:
+              schema:
+                type: object
+                required: [at, error, checks]
+                properties:
+                  at: {$ref: "#/components/schemas/CollectedAt"}
+                  error: {type: string, description: Why the checks are missing; usually empty.}
+                  checks: {type: array, items: {$ref: "#/components/schemas/Check"}}
+        default: {$ref: "#/components/responses/Error"}
+  /values:
+    get:
+      operationId: listValues
+      summary: The retained values without their content. Needs `orchestration`.
+      responses:
+        "200":
+          description: The values, sorted by key.
+          content:
+            application/json:
+              schema:
+                type: object
+                required: [values]
+                properties:
+                  values: {type: array, items: {$ref: "#/components/schemas/Value"}}
+        default: {$ref: "#/components/responses/Error"}
+  /rollouts:
+    get:
+      operationId: listRollouts
+      summary: The rollouts that living members remember. Needs `orchestration`.
+      responses:
+        "200":
+          description: The 50 newest, the newest first.
+          content:
+            application/json:
+              schema:
+                type: object
+                required: [at, problems, rollouts]
+                properties:
+                  at: {$ref: "#/components/schemas/CollectedAt"}
+                  problems: {type: array, items: {type: string}, description: Members that have not responded.}
+                  rollouts: {type: array, items: {$ref: "#/components/schemas/Rollout"}}
+        default: {$ref: "#/components/responses/Error"}
+  /rollouts/{name}:
+    get:
+      operationId: showRollout
+      summary: The state of each node in a rollout. Needs `orchestration`.
+      parameters:
+        - {name: name, in: path, required: true, schema: {$ref: "#/components/schemas/RolloutId"}, example: 5f0c2a9e}
+      responses:
+        "200":
+          description: The nodes in the order of the plan.
+          content:
+            application/json:
+              schema:
+                type: object
+                required: [at, id, error, nodes]
+                properties:
+                  at: {$ref: "#/components/schemas/CollectedAt"}
+                  id: {$ref: "#/components/schemas/RolloutId"}
+                  error: {type: string, description: "Why there are no nodes, as for an unknown ID; usually empty."}
+                  nodes: {type: array, items: {$ref: "#/components/schemas/RolloutNode"}}
+        default: {$ref: "#/components/responses/Error"}
+  /page:
+    get:
+      operationId: describeAccess
+      summary: What a client must know before it has a token.
+      security: []
+      responses:
+        "200":
+          description: Whether the other routes need a token.
+          content:
+            application/json:
+              schema:
+                type: object
+                required: [needs_token]
+                properties:
+                  needs_token: {type: boolean}
         default: {$ref: "#/components/responses/Error"}
 components:
   securitySchemes:
@@ -144,13 +293,20 @@ components:
     Error:
       description: >-
         400 for an unknown or invalid option, 401 for a missing or wrong token, 403 for a foreign `Host`, and 503 before
-        the first join or if all connections are taken.
+        the first join, if all connections are taken, or while a first answer is being collected.
       content:
         text/plain:
           schema: {type: string}
   schemas:
     ServiceName: {type: string, pattern: "^[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?$"}
     State: {type: string, enum: [passing, failing, draining, unreachable]}
+    Status: {type: string, enum: [alive, leaving, left, failed, none]}
+    Time: {type: number, description: Seconds since the epoch.}
+    CollectedAt: {type: number, description: "When the agent collected this answer, in seconds since the epoch."}
+    RolloutId: {type: string, pattern: "^[0-9a-f]{8}$"}
+    RunState:
+      type: string
+      enum: [waiting, draining, running, checking, ok, failed, unhealthy, interrupted, unknown, skipped]
     Member:
       type: object
       required: [name, addr, port, tags, status, protocol]
@@ -159,7 +315,7 @@ components:
         addr: {type: string, description: Address and port of its gossip.}
         port: {type: integer}
         tags: {type: object, additionalProperties: {type: string}}
-        status: {type: string, enum: [alive, leaving, left, failed, none]}
+        status: {$ref: "#/components/schemas/Status"}
         protocol:
           type: object
           required: [max, min, version]
@@ -177,6 +333,78 @@ components:
         port: {type: integer, minimum: 1, maximum: 65535}
         state: {$ref: "#/components/schemas/State"}
         rtt: {type: [number, "null"], description: "Estimated round trip in seconds, if known. Only with `near`."}
+    TimelineEntry:
+      type: object
+      description: Something that this agent has seen. Lists begin with the oldest.
+      required: [at, kind, node, name, state]
+      properties:
+        at: {$ref: "#/components/schemas/Time"}
+        kind: {type: string, enum: [join, leave, failed, service, event]}
+        node: {type: string, description: Empty for a user event.}
+        name: {type: string, description: The service or the user event; else empty.}
+        state: {type: string, enum: ["", passing, failing, draining, removed], description: Of the service.}
+    Coordinate:
+      type: object
+      description: All but `error` are seconds.
+      required: [node, vector, height, adjustment, error]
+      properties:
+        node: {type: string}
+        vector: {type: array, items: {type: number}}
+        height: {type: number}
+        adjustment: {type: number}
+        error: {type: number}
+    Check:
+      type: object
+      required: [service, port, check, is_passing, successes, failures, held_for, at, seconds, error, output]
+      properties:
+        service: {$ref: "#/components/schemas/ServiceName"}
+        port: {type: integer}
+        check: {type: string, description: "What it does, such as `http /health`."}
+        is_passing: {type: boolean, description: A drain does not change it.}
+        successes: {type: integer, description: Runs since the last failure.}
+        failures: {type: integer, description: Runs since the last success.}
+        held_for: {type: number, description: Seconds for which a flapping service stays down.}
+        at: {type: number, description: Time of the last result; 0 before the first.}
+        seconds: {type: number, description: Duration of the last run.}
+        error: {type: string}
+        output: {type: string}
+    Value:
+      type: object
+      required: [key, version, writer, size]
+      properties:
+        key: {type: string}
+        version: {type: integer}
+        writer: {type: string}
+        size: {type: integer, description: Bytes.}
+    Rollout:
+      type: object
+      required: [id, name, payload, created, origin, size, status, states]
+      properties:
+        id: {$ref: "#/components/schemas/RolloutId"}
+        name: {type: string}
+        payload: {type: string}
+        created: {$ref: "#/components/schemas/Time"}
+        origin: {type: string, description: The node through whose agent it was created.}
+        size: {type: integer, description: Number of its nodes.}
+        status:
+          type: string
+          enum: [running, stopped, ok, ended]
+          description: "`stopped` waits for `-resume` or `-abort`. `ended` is over, and not all nodes report `ok`."
+        states:
+          type: object
+          description: Number of nodes in each state. Those whose records are out of reach are missing.
+          propertyNames: {$ref: "#/components/schemas/RunState"}
+          additionalProperties: {type: integer}
+    RolloutNode:
+      type: object
+      required: [node, state, code, started, seconds, detail]
+      properties:
+        node: {type: string}
+        state: {$ref: "#/components/schemas/RunState"}
+        code: {type: [integer, "null"], description: Exit code of the handler.}
+        started: {type: number, description: Seconds since the epoch; 0 before the start.}
+        seconds: {type: number}
+        detail: {type: string, description: "Why it has failed, and the last line of its output."}
     Target:
       type: object
       required: [targets, labels]

@@ -24,7 +24,7 @@ BELOW = {
     "handlers": {"client"},
     "agent": {"io", "events", "detector"},
     "sim": {"detector", "rollout"},
-    "io": {"process"},
+    "io": {"process", "rollout"},
     "events": {"process", "rollout"},
     "detector": {"process"},
     "process": {"config"},

@@ -28,6 +28,8 @@ class HttpResponse(Struct, frozen=True):
     body: bytes
     kind: str = PLAIN
     headers: tuple[tuple[str, str], ...] = ()
+    is_public: bool = False
+    """Whether it needs no token, and so does not show that the client has one."""
 
 
 class Wait(Struct, frozen=True):

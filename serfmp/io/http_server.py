@@ -158,7 +158,8 @@ class HttpServer:
         self._end_wait(connection)
         result = self._handler(request) if isinstance(request, HttpRequest) else request
         # A client without the token does not rise above those that have only connected.
-        self._clients.touch(connection, int(not isinstance(result, HttpResponse) or result.status != 401))
+        is_stranger = isinstance(result, HttpResponse) and (result.status == 401 or result.is_public)
+        self._clients.touch(connection, int(not is_stranger))
         if isinstance(result, Wait):
             self._topics[connection] = result.topic
             self._waiting.setdefault(result.topic, set()).add(connection)

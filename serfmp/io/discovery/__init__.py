@@ -2,4 +2,7 @@
 
 `catalog` indexes the members. `dns_zone`, `routes` and `consul` turn requests into answers, and use neither sockets nor
 timers. `dns_server` and `serfmp.io.http_server` own the sockets, and `process` connects all parts.
+
+The page for browsers is in `static`, which `page_files` serves. Beside `/events` with the `timeline`, it reads
+`page_routes`, which ask other processes and nodes through `shared_results`.
 """

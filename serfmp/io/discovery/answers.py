@@ -98,6 +98,11 @@ class BodyCache:
             self._size += size
         return body
 
+    def forget(self, key: str) -> None:
+        """Forget one body."""
+        if (body := self._bodies.pop(key, None)) is not None:
+            self._size -= len(key) + len(body) + _ENTRY_SIZE
+
     def clear(self) -> None:
         """Forget all bodies."""
         self._bodies.clear()

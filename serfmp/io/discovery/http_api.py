@@ -1,14 +1,16 @@
 """The server at `http_addr`: checks who may ask, and passes each request to its route.
 
-With `rpc_auth`, every request needs that token. Without it the address is loopback or a unix socket, which the
-configuration ensures. A browser on this host can still be sent there by a foreign page whose name resolves to
-127.0.0.1, so `Host` must then be an address or `localhost`. Browsers cannot reach a unix socket.
+With `rpc_auth`, every request needs that token, except those for the files of the page, which asks for it. Without it
+the address is loopback or a unix socket, which the configuration ensures. A browser on this host can still be sent
+there by a foreign page whose name resolves to 127.0.0.1, so `Host` must then be an address or `localhost`. Browsers
+cannot reach a unix socket.
 """
 
 from __future__ import annotations
 
 import socket
-from collections.abc import Callable
+import time
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Annotated, Final, TypeAlias
 from urllib.parse import unquote
@@ -19,12 +21,16 @@ from serfmp.io.discovery.answers import NO_SNIFFING, BodyCache, RequestError
 from serfmp.io.discovery.catalog import Catalog
 from serfmp.io.discovery.consul import ConsulRoutes
 from serfmp.io.discovery.consul_kv import KeyValueRoute
+from serfmp.io.discovery.page_files import PageFiles
+from serfmp.io.discovery.page_routes import PageRoutes
 from serfmp.io.discovery.routes import KEEP_ALIVE, ChangeFeed, OwnRoutes
+from serfmp.io.discovery.timeline import Timeline
 from serfmp.io.http_connection import HttpLimits
 from serfmp.io.http_messages import HttpRequest, HttpResponse, HttpStream, Wait, text_response
 from serfmp.io.http_server import HttpServer
-from serfmp.model.values import NEEDS_ORCHESTRATION
+from serfmp.model.values import NEEDS_ORCHESTRATION, ValueEntry
 from serfmp.process.child import Child
+from serfmp.process.detector_channel import DetectorChannel
 
 CLIENT_LIMIT: Final[
     Annotated[
@@ -51,15 +57,27 @@ _RETRY_SOON: Final = ("Retry-After", "1")
 class HttpApi:
     """Serves a listening socket."""
 
-    def __init__(self, child: Child, listener: socket.socket, catalog: Catalog) -> None:
+    def __init__(
+        self,
+        child: Child,
+        listener: socket.socket,
+        catalog: Catalog,
+        detector: DetectorChannel,
+        values: Mapping[str, ValueEntry],
+    ) -> None:
         self._child = child
+        self._files = PageFiles(needs_token=bool(child.config.rpc_auth))
         self._checks_host = listener.family in {socket.AF_INET, socket.AF_INET6}
         limits = HttpLimits(CLIENT_LIMIT, FIRST_BYTES_TIME, IDLE_TIME)
         self._server = server = HttpServer(
             child.loop, listener, self._handle, limits, child.metrics.counters, "serfmp.api"
         )
         bodies = BodyCache(catalog)
-        own, consul = OwnRoutes(catalog, bodies), ConsulRoutes(catalog, bodies, server.wake)
+        is_orchestrated = child.config.orchestration
+        self.timeline = Timeline(time.time)
+        own = OwnRoutes(catalog, bodies, self.timeline, is_orchestrated=is_orchestrated)
+        consul = ConsulRoutes(catalog, bodies, server.wake)
+        self.page = page = PageRoutes(child, detector, catalog, values, server.wake)
         self.values = KeyValueRoute(catalog, bodies, server.wake)
         self._routes: dict[str, Route] = {
             "/members": own.members,
@@ -67,20 +85,28 @@ class HttpApi:
             "/services/": own.services,
             "/events": own.events,
             "/prometheus": own.prometheus,
+            "/round-trips": page.round_trips,
+            "/coordinates": page.coordinates,
+            "/why": page.why,
+            "/checks": page.checks,
+            "/values": page.values if is_orchestrated else _refuse_values,
+            "/rollouts": page.rollouts if is_orchestrated else _refuse_rollouts,
+            "/rollouts/": page.rollouts if is_orchestrated else _refuse_rollouts,
             "/v1/agent/self": consul.agent,
             "/v1/catalog/nodes": consul.nodes,
             "/v1/catalog/services": consul.services,
             "/v1/catalog/service/": consul.instances,
             "/v1/health/service/": consul.health,
             "/v1/health/state/": consul.checks,
-            "/v1/kv/": self.values.get if child.config.orchestration else _refuse_values,
+            "/v1/kv/": self.values.get if is_orchestrated else _refuse_values,
         }
         """A path that ends with a slash is a prefix, and its route gets the rest."""
         self._prefixes = [path for path in self._routes if path.endswith("/")]
-        self._feed = ChangeFeed(catalog, lambda: server.has_streams)
+        self._feed = ChangeFeed(catalog, self.timeline, lambda: server.has_streams)
         # Before the server handles requests, so that no snapshot is followed by older changes.
         child.loop.before_wait.append(self._publish_changes)
         child.loop.call_every(KEEP_ALIVE_PERIOD, lambda: server.publish(KEEP_ALIVE))
+        child.loop.call_every(KEEP_ALIVE_PERIOD, self.timeline.expire)
 
     def _publish_changes(self) -> None:
         if events := self._feed.take():
@@ -88,7 +114,10 @@ class HttpApi:
 
     def _handle(self, request: HttpRequest) -> HttpResponse | Wait | HttpStream:
         try:
-            self._check_access(request)
+            file = self._files.get(request.path)
+            self._check_access(request, is_public=file is not None)
+            if file is not None:
+                return file
             route, rest = self._find_route(request.path)
             return route(request, rest)
         except RequestError as error:
@@ -107,10 +136,12 @@ class HttpApi:
             if path.startswith(prefix):
                 return self._routes[prefix], unquote(path.removeprefix(prefix), errors="surrogateescape")
         listed = [f"{known}NAME" if known in self._prefixes else known for known in self._routes]
-        raise RequestError(404, f"There is {', '.join(listed)}.")
+        raise RequestError(404, f"There is {', '.join([*self._files.listed, *listed])}.")
 
-    def _check_access(self, request: HttpRequest) -> None:
+    def _check_access(self, request: HttpRequest, *, is_public: bool) -> None:
         token = self._child.config.rpc_auth
+        if token and is_public:
+            return
         if token:
             from hmac import compare_digest  # loads OpenSSL
 
@@ -129,6 +160,10 @@ class HttpApi:
 
 def _refuse_values(_request: HttpRequest, _key: str) -> HttpResponse:
     raise RequestError(400, NEEDS_ORCHESTRATION)  # not 404, which means to clients that the key has no value
+
+
+def _refuse_rollouts(_request: HttpRequest, _rollout: str) -> HttpResponse:
+    raise RequestError(400, "To show rollouts, start the agent with -orchestration, or set orchestration = true.")
 
 
 def _is_own_host(text: str) -> bool:

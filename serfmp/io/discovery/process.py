@@ -1,7 +1,7 @@
 """The discovery process: serves DNS and HTTP from a replica of the detector's members and retained values.
 
-It has no state of its own. The supervisor holds its sockets, and a new generation reads them only when its replica is
-complete. So during a restart, queries and connections wait in the kernel and then get the right answer.
+Its only own state is the timeline. The supervisor holds its sockets, and a new generation reads them only when its
+replica is complete. So during a restart, requests wait in the kernel and then get the right answer.
 
 A new agent knows only itself, and clients would drop all their servers for such a list. So requests fail until the
 first join, for `JOIN_TIME` at most (`catalog.Readiness`).
@@ -18,6 +18,7 @@ from serfmp.io.discovery.catalog import Catalog, Readiness
 from serfmp.io.discovery.round_trips import RoundTrips
 from serfmp.model.services import invalid_tags
 from serfmp.model.values import VALUES_TABLE, ValueEntry
+from serfmp.process import frames
 from serfmp.process.detector_channel import DetectorChannel
 from serfmp.process.log import LimitedLog
 from serfmp.process.replica import Replica
@@ -26,7 +27,8 @@ from serfmp.process.table_copy import TableCopy
 from serfmp.system.descriptors import allow_descriptors
 
 if TYPE_CHECKING:
-    from serfmp.io.discovery.consul_kv import KeyValueRoute
+    from serfmp.io.discovery.http_api import HttpApi
+    from serfmp.model.events import UserEventReceived
     from serfmp.model.members import Member
     from serfmp.process.child import Child
     from serfmp.process.loop import Timer
@@ -53,18 +55,29 @@ class Discovery:
         self._replica.on_table.append(self._start)
         self._values = TableCopy(VALUES_TABLE, ValueEntry, self._on_value)
         tables = [self._values] if child.config.orchestration and "http" in child.descriptors else []
-        self._value_route: KeyValueRoute | None = None
+        self._api: HttpApi | None = None
         self._is_serving = False
         self._merge_timer: Timer | None = None
-        detector = DetectorChannel(
+        self._detector = DetectorChannel(
             child,
             members=True,
-            events=(),
-            on_event=lambda _event: None,
-            on_frame=self._replica.update,
+            events=["user"] if "http" in child.descriptors else [],
+            on_event=self._on_event,
+            on_frame=self._on_frame,
             tables=tables,
         )
-        RoundTrips(child.loop, detector, self._catalog)
+        RoundTrips(child.loop, self._detector, self._catalog)
+
+    def _on_frame(self, frame: frames.Frame) -> None:
+        if self._api is not None and isinstance(frame, frames.QueryUpdate):
+            self._api.page.on_query(frame)
+        else:
+            self._replica.update(frame)
+
+    def _on_event(self, event: UserEventReceived) -> None:
+        if self._api is not None:
+            self._api.timeline.add_event(event.name)
+        self._detector.acknowledge(event.sequence)
 
     def _on_member(self, name: str, member: Member | None) -> None:
         known = self._catalog.hosts.get(name)
@@ -74,14 +87,17 @@ class Discovery:
                     self._child.metrics.counters["serfmp.discovery.invalid_tags"] += 1
                     self._log.write("tag", "WARN", f"Ignoring the tag {key!r} of {name}: {reason}", INVALID_TAG_LINES)
         self._catalog.update(name, member)
+        # The members that an agent learns of in its own join are not new to the cluster.
+        if self._api is not None and member is not None and self._catalog.readiness is not Readiness.JOINING:
+            self._api.timeline.add_change(None if known is None else known.member, member)
         if known is None and self._is_serving and self._catalog.readiness is not Readiness.READY:
             if self._merge_timer is not None:
                 self._merge_timer.cancel()
             self._merge_timer = self._child.loop.call_later(MERGE_PAUSE, self._become_ready)
 
     def _on_value(self, key: str, entry: ValueEntry | None) -> None:
-        if self._value_route is not None:
-            self._value_route.update(key, None if entry is None else entry.value)
+        if self._api is not None:
+            self._api.values.update(key, None if entry is None else entry.value)
 
     def _become_ready(self) -> None:
         self._catalog.readiness = Readiness.READY
@@ -118,7 +134,7 @@ class Discovery:
         from serfmp.io.discovery.http_api import HttpApi
 
         listener = socket.socket(fileno=self._child.descriptors["http"])
-        self._value_route = HttpApi(self._child, listener, self._catalog).values
+        self._api = HttpApi(self._child, listener, self._catalog, self._detector, self._values.rows)
         for key, entry in self._values.rows.items():
             self._on_value(key, entry)
 

@@ -7,8 +7,9 @@ flags: RE2 expressions that match the whole value.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import cache
+from io import BytesIO
 from typing import Annotated, Final
 
 from msgspec import structs
@@ -28,6 +29,7 @@ from serfmp.io.discovery.answers import (
     to_json,
 )
 from serfmp.io.discovery.catalog import Catalog, Host, Listing, list_views
+from serfmp.io.discovery.timeline import Timeline, TimelineEntry
 from serfmp.io.http_messages import HttpRequest, HttpResponse, HttpStream
 from serfmp.model.services import NAME_RULE, is_service_name, ordinary_tags
 from serfmp.wire.address import join_host_port
@@ -45,9 +47,12 @@ _RETRY: Final = b"retry: 1000\n"
 class OwnRoutes:
     """Each route takes the request and the rest of its path, and raises `RequestError`."""
 
-    def __init__(self, catalog: Catalog, bodies: BodyCache) -> None:
+    def __init__(self, catalog: Catalog, bodies: BodyCache, timeline: Timeline, *, is_orchestrated: bool) -> None:
         self._catalog = catalog
         self._bodies = bodies
+        self._timeline = timeline
+        self._is_orchestrated = is_orchestrated
+        timeline.on_change.append(lambda _entry: bodies.forget("events"))
 
     def members(self, request: HttpRequest, _rest: str) -> HttpResponse:
         """Return the members, sorted by name."""
@@ -95,10 +100,17 @@ class OwnRoutes:
         require_known(self._catalog)
 
         def build() -> bytes:
-            members = json_array(_member_json(host) for _, host in sorted(self._catalog.hosts.items()))
-            services = _instances_json(self._catalog.select(None))
-            local = to_json(self._catalog.local)
-            return _RETRY + _event(b"snapshot", b'{"node":%s,"members":%s,"services":%s}' % (local, members, services))
+            # One buffer, and no encoded row is kept: with 10,000 members, each copy takes 2 MB.
+            body = BytesIO()
+            body.write(b'%sevent: snapshot\ndata: {"node":%s,"members":' % (_RETRY, to_json(self._catalog.local)))
+            hosts = self._catalog.hosts
+            _write_array(body, (hosts[name].json or _encode_member(hosts[name]) for name in sorted(hosts)))
+            body.write(b',"services":')
+            _write_array(body, map(_instance_json, self._catalog.select(None)))
+            body.write(b',"orchestration":%s,"timeline":' % to_json(self._is_orchestrated))
+            _write_array(body, (to_json(structs.asdict(entry)) for entry in self._timeline.entries()))
+            body.write(b"}\n\n")
+            return body.getvalue()
 
         return HttpStream(HttpResponse(200, self._bodies.get("events", build), "text/event-stream", (NO_SNIFFING,)))
 
@@ -113,18 +125,23 @@ class OwnRoutes:
 
 
 class ChangeFeed:
-    """Collects the server-sent events for changes of the catalog, while `has_readers()` is true."""
+    """Collects the server-sent events for changes of the catalog and the timeline, while `has_readers()` is true."""
 
-    def __init__(self, catalog: Catalog, has_readers: Callable[[], bool]) -> None:
+    def __init__(self, catalog: Catalog, timeline: Timeline, has_readers: Callable[[], bool]) -> None:
         self._has_readers = has_readers
         self._events: list[bytes] = []
         catalog.on_host.append(self._on_host)
         catalog.on_listing.append(self._on_listing)
+        timeline.on_change.append(self._on_entry)
 
     def take(self) -> bytes:
         """Return the events since the last call."""
         events, self._events = self._events, []
         return b"".join(events)
+
+    def _on_entry(self, entry: TimelineEntry | None) -> None:
+        if entry is not None and self._has_readers():
+            self._events.append(_event(b"timeline", to_json(structs.asdict(entry))))
 
     def _on_host(self, name: str, host: Host | None) -> None:
         if not self._has_readers():
@@ -144,21 +161,30 @@ class ChangeFeed:
 
 
 def _member_json(host: Host) -> bytes:
-    """Return a member as `serfmp members -format=json` prints it."""
-    if not host.json:
-        member = host.member
-        low, high, current = member.versions[3:]
-        host.json = to_json(
-            {
-                "name": member.name,
-                "addr": join_host_port(host.address_text, member.port),
-                "port": member.port,
-                "tags": member.tags,
-                "status": member.status.label,
-                "protocol": {"max": high, "min": low, "version": current},
-            }
-        )
+    host.json = host.json or _encode_member(host)
     return host.json
+
+
+def _encode_member(host: Host) -> bytes:
+    """Return a member as `serfmp members -format=json` prints it."""
+    member = host.member
+    low, high, current = member.versions[3:]
+    return to_json(
+        {
+            "name": member.name,
+            "addr": join_host_port(host.address_text, member.port),
+            "port": member.port,
+            "tags": member.tags,
+            "status": member.status.label,
+            "protocol": {"max": high, "min": low, "version": current},
+        }
+    )
+
+
+def _write_array(body: BytesIO, items: Iterable[bytes]) -> None:
+    body.write(b"[")
+    body.writelines(b"," + item if number else item for number, item in enumerate(items))
+    body.write(b"]")
 
 
 def _instance_json(listing: Listing) -> bytes:

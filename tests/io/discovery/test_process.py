@@ -1,7 +1,6 @@
 """DNS and HTTP of running agents. The services are plain tags of a second agent, as those of Serf are."""
 
 import contextlib
-import http.client
 import json
 import re
 import signal
@@ -16,7 +15,6 @@ import dns.rcode
 import jsonschema
 import psutil
 import pytest
-import yaml
 
 from serfmp.client import Client
 from serfmp.io.discovery import dns_server
@@ -24,8 +22,8 @@ from tests.harness import Endpoint, Launcher, LoopbackAllocator, eventually, pro
 from tests.harness.agents import ROOT
 from tests.harness.commands import run_command
 from tests.harness.discovery import DEADLINE_S, Directory, ask_dns, own_network
+from tests.harness.http_api import SPEC, follow, resolve
 
-SPEC = yaml.safe_load((ROOT / "docs/openapi.yaml").read_text())
 TAGS = {"svc.web": "8080", "svc.db": "5432:down", "role": "web", "rack-id": "\u2028é"}
 
 
@@ -61,60 +59,29 @@ def list_nodes(directory, path):
     return [instance["node"] for instance in directory.get(path).json()["services"]]
 
 
-@contextlib.contextmanager
-def follow(directory):
-    """Yield an iterator over the kind and data of server-sent events."""
-
-    def read(response):
-        kind = ""
-        for line in response:
-            field, _, value = line.decode().rstrip("\n").partition(": ")
-            if field == "event":
-                kind = value
-            elif field == "data":
-                yield kind, json.loads(value)
-
-    with contextlib.closing(http.client.HTTPConnection(directory.http.host, directory.http.port, DEADLINE_S)) as client:
-        client.request("GET", "/events")
-        with client.getresponse() as response:
-            assert response.headers["Content-Type"] == "text/event-stream"
-            yield read(response)
-
-
 # --- our own routes ---------------------------------------------------------------------------------------------------
 
 
-def resolve(value):
-    """Return a part of the OpenAPI file without references. Its objects allow no undocumented fields."""
-    if isinstance(value, list):
-        return list(map(resolve, value))
-    if not isinstance(value, dict):
-        return value
-    if "$ref" in value:
-        _, _, kind, name = value["$ref"].split("/")
-        return resolve(SPEC["components"][kind][name])
-    closed = {"additionalProperties": False} if "properties" in value else {}
-    return closed | {key: resolve(item) for key, item in value.items()}
-
-
-@pytest.mark.parametrize("path", SPEC["paths"])
+@pytest.mark.parametrize("path", [path for path in SPEC["paths"] if path != "/page"])
 def test_a_route_has_the_options_and_the_form_that_the_openapi_file_states(directory, path):
     operation = resolve(SPEC["paths"][path]["get"])
     options = {one["name"]: one["example"] for one in operation.get("parameters", ()) if one["in"] == "query"}
-    path = path.replace("{name}", "web")
+    path = path.replace("{name}", "5f0c2a9e" if "rollouts" in path else "web")
     refusal = directory.get(f"{path}?unknown")
     assert (refusal.status, refusal.headers.get_content_type()) == (400, "text/plain")
     assert refusal.body.decode().endswith(f"this path has {', '.join(sorted(options)) or 'none'}.\n")
     ((kind, content),) = operation["responses"]["200"]["content"].items()
     for query in ({}, options) if kind == "application/json" else ():
         reply = directory.get(f"{path}?{urlencode(query, doseq=True)}")
-        assert (reply.headers["Content-Type"], b"web1" in reply.body) == (kind, True)
+        assert reply.headers["Content-Type"] == kind
+        # test_page_routes.py checks the answers of the other routes with content.
+        assert b"web1" in reply.body or not path.startswith(("/members", "/services", "/prometheus"))
         jsonschema.validate(reply.json(), content["schema"])
 
 
 def test_each_route_is_in_the_openapi_file_or_the_page(directory):
-    reply = directory.get("/")
-    routes = re.findall(r"/[\w/]+", reply.body.decode())
+    reply = directory.get("/unknown")
+    routes = re.findall(r"/[\w/-]+", reply.body.decode())
     assert reply.status == 404
     assert {route.replace("NAME", "{name}") for route in routes if "/v1/" not in route} == SPEC["paths"].keys()
     page = (ROOT / "docs/discovery.md").read_text()
@@ -141,7 +108,8 @@ def test_filters_select_instances(directory):
 
 def test_events_follow_a_snapshot_and_have_the_documented_form(directory, peer, launch):
     schemas = resolve(SPEC["paths"]["/events"]["get"]["responses"]["200"]["content"]["text/event-stream"]["x-events"])
-    with follow(directory) as events:
+    with follow(directory) as all_events:
+        events = (event for event in all_events if event[0] != "timeline")
         seen = [next(events)]
         peer.client().tags({"svc.db": "5432"})
         seen += [next(events), next(events)]
@@ -158,7 +126,7 @@ def test_events_follow_a_snapshot_and_have_the_documented_form(directory, peer, 
         ("member", "failed"),
         ("service", "unreachable"),
     ]
-    assert dict(seen).keys() == schemas.keys()
+    assert dict(seen).keys() == schemas.keys() - {"timeline"}
     for kind, data in seen:
         jsonschema.validate(data, schemas[kind])
 
@@ -182,6 +150,7 @@ def test_events_follow_a_snapshot_and_have_the_documented_form(directory, peer, 
         ("/v1/health/service/web?wait=5", "missing unit"),
         ("/v1/health/service/", "name of a service"),
         ("/v1/health/state/fine", "any, passing"),
+        ("/rollouts/5F0C", "not the ID of a rollout"),
         ("/v1/kv/", "must end with a key"),
     ],
 )

@@ -1,0 +1,216 @@
+"""The routes that the page polls beside `/events`. docs/openapi.yaml describes them.
+
+The detector gets its questions in small portions, each after the answer to the last, so that they delay no ack.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from functools import partial
+from heapq import nsmallest
+from typing import TYPE_CHECKING, Annotated, Final
+from zlib import crc32
+
+from msgspec import convert, structs
+
+from serfmp.bound import Bound
+from serfmp.io.discovery.answers import QueryOptions, json_response, require_known, to_json
+from serfmp.io.discovery.catalog import Catalog
+from serfmp.io.discovery.round_trips import NODES_PER_REQUEST
+from serfmp.io.discovery.shared_results import Deliver, SharedResults
+from serfmp.io.http_messages import HttpRequest, HttpResponse, Wait
+from serfmp.model.check_status import CheckStatus, ShowChecks
+from serfmp.model.members import MemberStatus
+from serfmp.model.requests import CoordinateRequest, RoundTripsRequest, WhyRequest
+from serfmp.wire.address import join_host_port
+
+if TYPE_CHECKING:
+    from serfmp.io.discovery.rollout_routes import RolloutRoutes
+    from serfmp.model.questions import Body
+    from serfmp.model.values import ValueEntry
+    from serfmp.process import frames
+    from serfmp.process.child import Child
+    from serfmp.process.detector_channel import DetectorChannel
+
+COORDINATES_LIMIT: Final[Annotated[int, Bound("the map shows a sample", memory="it * 1024")]] = 512
+"""Maximum number of members on the map of the page."""
+
+EXPLAINED_LIMIT: Final[Annotated[int, Bound("the answer is 503", memory="it * 16384")]] = 32
+"""Maximum number of members for which `/why` is answered within `LOCAL_PERIOD`."""
+
+LOCAL_PERIOD: Final = 0.5
+"""Seconds for which checks and observations count as fresh."""
+
+DISTANCE_PERIOD: Final = 1.5
+"""Least seconds for which round trips and coordinates count as fresh."""
+
+ROUND_TRIPS_RATE: Final = 1000
+COORDINATES_RATE: Final = 100
+"""Members per second for which the detector is asked on average. A coordinate costs it ten times as much."""
+
+COORDINATES_AT_ONCE: Final = 32
+
+CHECKS_PROCESS: Final = "worker-0"
+CHECKS_TIMEOUT: Final = 0.9
+"""Seconds for the worker to describe its checks."""
+
+
+class PageRoutes:
+    """Each route takes the request and the rest of its path, and raises `RequestError`."""
+
+    def __init__(
+        self,
+        child: Child,
+        detector: DetectorChannel,
+        catalog: Catalog,
+        values: Mapping[str, ValueEntry],
+        wake: Callable[[str], None],
+    ) -> None:
+        self._child = child
+        self._detector = detector
+        self._catalog = catalog
+        self._values = values
+        self._wake = wake
+        self._round_trips = SharedResults(child.loop, wake, self._collect_round_trips)
+        self._coordinates = SharedResults(child.loop, wake, self._collect_coordinates)
+        self._histories = SharedResults(child.loop, wake, self._collect_history, EXPLAINED_LIMIT)
+        self._checks = SharedResults(child.loop, wake, self._collect_checks)
+        self._rollouts: RolloutRoutes | None = None
+
+    def round_trips(self, request: HttpRequest, _rest: str) -> HttpResponse | Wait:
+        """Return the estimated round trip to each living member."""
+        QueryOptions(request.query, ())
+        require_known(self._catalog)
+        return self._round_trips.answer(request)
+
+    def coordinates(self, request: HttpRequest, _rest: str) -> HttpResponse | Wait:
+        """Return the coordinates of the living members, or of a sample."""
+        QueryOptions(request.query, ())
+        require_known(self._catalog)
+        return self._coordinates.answer(request)
+
+    def why(self, request: HttpRequest, _rest: str) -> HttpResponse | Wait:
+        """Return what `serfmp why` prints."""
+        return self._histories.answer(
+            request, QueryOptions(request.query, {"node"}).text("node") or self._catalog.local
+        )
+
+    def checks(self, request: HttpRequest, _rest: str) -> HttpResponse | Wait:
+        """Return the last results of the local checks."""
+        QueryOptions(request.query, ())
+        return self._checks.answer(request)
+
+    def values(self, request: HttpRequest, _rest: str) -> HttpResponse:
+        """Return the retained values without their content."""
+        QueryOptions(request.query, ())
+        require_known(self._catalog)
+        rows = [
+            {"key": key, "version": entry.version, "writer": entry.writer, "size": len(entry.value)}
+            for key, entry in sorted(self._values.items())
+            if entry.value is not None
+        ]
+        return json_response(to_json({"values": rows}))
+
+    def rollouts(self, request: HttpRequest, rollout: str) -> HttpResponse | Wait:
+        """Return the list of rollouts, or the nodes of one."""
+        QueryOptions(request.query, ())
+        require_known(self._catalog)
+        if self._rollouts is None:
+            from serfmp.io.discovery.rollout_routes import RolloutRoutes
+
+            self._rollouts = RolloutRoutes(self._child.loop, self._detector, self._catalog, self._wake)
+        return self._rollouts.answer(request, rollout)
+
+    def on_query(self, update: frames.QueryUpdate) -> None:
+        """Take an answer to a query of this process."""
+        if self._rollouts is not None:
+            self._rollouts.on_query(update)
+
+    def _living(self) -> list[str]:
+        return [name for name, host in self._catalog.hosts.items() if host.member.status is MemberStatus.ALIVE]
+
+    def _collect_round_trips(self, _key: str, deliver: Deliver) -> None:
+        nodes = self._living()
+        found: dict[str, float] = {}
+
+        def ask(start: int) -> None:
+            if start < len(nodes):
+                request = RoundTripsRequest(tuple(nodes[start : start + NODES_PER_REQUEST]))
+                self._detector.ask(request, partial(receive, start, request.nodes))
+            else:
+                deliver({"round_trips": found}, max(DISTANCE_PERIOD, len(nodes) / ROUND_TRIPS_RATE))
+
+        def receive(start: int, asked: tuple[str, ...], seconds: list[float | None] | None, _error: str) -> None:
+            found.update(
+                (node, round(one, 6)) for node, one in zip(asked, seconds or (), strict=False) if one is not None
+            )
+            ask(start + NODES_PER_REQUEST)
+
+        ask(0)
+
+    def _collect_coordinates(self, _key: str, deliver: Deliver) -> None:
+        living, local = self._living(), self._catalog.local
+        # By a hash, so that the sample keeps its members while others come and go.
+        sample = nsmallest(
+            COORDINATES_LIMIT, living, lambda name: (name != local, crc32(name.encode(errors="replace")))
+        )
+        unasked, unanswered = sorted(sample, reverse=True), set[str]()
+        rows: list[dict[str, object]] = []
+
+        def ask() -> None:
+            portion = [unasked.pop() for _ in range(min(COORDINATES_AT_ONCE, len(unasked)))]
+            unanswered.update(portion)
+            for node in portion:
+                self._detector.ask(CoordinateRequest(node), partial(receive, node))
+            if not portion:
+                seconds = max(DISTANCE_PERIOD, len(sample) / COORDINATES_RATE)
+                deliver({"total": len(living), "coordinates": rows}, seconds)
+
+        def receive(node: str, coordinate: tuple[list[float], float, float, float] | None, _error: str) -> None:
+            if coordinate is not None:
+                vector, error, adjustment, height = coordinate
+                rows.append(
+                    {"node": node, "vector": vector, "height": height, "adjustment": adjustment, "error": error}
+                )
+            unanswered.remove(node)
+            if not unanswered:
+                ask()
+
+        ask()
+
+    def _collect_history(self, node: str, deliver: Deliver) -> None:
+        from serfmp.model.history import Evidence, History
+        from serfmp.model.observations import cause, sentence
+
+        def receive(rows: list[dict[str, Body]] | None, error: str) -> None:
+            host = self._catalog.hosts.get(node)
+            status = "none" if host is None else host.member.status.label
+            entries = tuple(convert({**row, "source": _source_text(row["source"])}, Evidence) for row in rows or ())
+            reason = error or cause(History(node, status, 0.0, entries))
+            texts = [{"at": entry.at, "text": sentence(entry)} for entry in entries]
+            deliver({"node": node, "status": status, "cause": reason, "entries": texts}, LOCAL_PERIOD)
+
+        self._detector.ask(WhyRequest(node), receive)
+
+    def _collect_checks(self, _key: str, deliver: Deliver) -> None:
+        is_over = False
+
+        def receive(checks: list[CheckStatus] | None, error: str) -> None:
+            nonlocal is_over
+            if not is_over:
+                is_over = True
+                deliver({"error": error, "checks": [structs.asdict(check) for check in checks or ()]}, LOCAL_PERIOD)
+
+        if any(service.check for service in self._child.config.services):
+            self._child.request(CHECKS_PROCESS, ShowChecks(), receive)
+            silence = f"{CHECKS_PROCESS} does not respond; see the agent's log"
+            self._child.loop.call_later(CHECKS_TIMEOUT, lambda: receive(None, silence))
+        else:
+            receive([], "")
+
+
+def _source_text(source: Body) -> str:
+    match source:
+        case [str(host), int(port)]:
+            return join_host_port(host, port)
+    return ""

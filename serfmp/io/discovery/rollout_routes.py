@@ -1,0 +1,158 @@
+"""`/rollouts` and `/rollouts/ID`: asks the nodes for their records, as `serfmp rollout -list` and `-show` do.
+
+Each refresh is a query that all members pass on, and to which each node with a record responds. So the pause between
+two refreshes grows with the number of those nodes.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Mapping
+from typing import TYPE_CHECKING, Annotated, Final
+
+from serfmp.bound import Bound
+from serfmp.errors import RemoteError, UserError
+from serfmp.escaping import visible
+from serfmp.io.discovery.answers import RequestError
+from serfmp.io.discovery.shared_results import Deliver, SharedResults
+from serfmp.model.members import MemberStatus
+from serfmp.model.requests import QueryRequest
+from serfmp.rollout import procedures
+from serfmp.rollout.messages import ACTIVE, ID_PATTERN, TAG, RunState, unpack_plan
+from serfmp.rollout.progress import RolloutProgress, RolloutSummary
+from serfmp.rollout.steps import TICK, Procedure, RolloutDriver, RolloutQuery
+
+if TYPE_CHECKING:
+    from serfmp.io.discovery.catalog import Catalog
+    from serfmp.io.http_messages import HttpRequest, HttpResponse, Wait
+    from serfmp.process import frames
+    from serfmp.process.detector_channel import DetectorChannel
+    from serfmp.process.loop import Loop
+
+LISTED_LIMIT: Final[Annotated[int, Bound("older ones are left out")]] = 50
+"""Maximum number of rollouts on the page."""
+
+FOLLOWED_LIMIT: Final[Annotated[int, Bound("the answer is 503", memory="it * 2097152")]] = 4
+"""Maximum number of rollouts whose nodes are shown on pages at one time."""
+
+PAUSE: Final = 1.5
+"""Least seconds between the end of a refresh and the next one."""
+
+RESPONSE_RATE: Final = 20
+"""Responses per second that the refreshes of one route cause on average."""
+
+_Fields = Mapping[str, object]
+
+
+class RolloutRoutes:
+    """The two routes. They need `on_query` for each `QueryUpdate` of the detector."""
+
+    def __init__(self, loop: Loop, detector: DetectorChannel, catalog: Catalog, wake: Callable[[str], None]) -> None:
+        self._loop = loop
+        self._detector = detector
+        self._catalog = catalog
+        self._results = {
+            False: SharedResults(loop, wake, lambda _key, deliver: self._run(self._list(), deliver)),
+            True: SharedResults(loop, wake, lambda key, deliver: self._run(self._show(key), deliver), FOLLOWED_LIMIT),
+        }
+        self._queries: dict[int, RolloutQuery] = {}
+        """The queries of running procedures, by the numbers of their requests."""
+        self._followed: dict[str, RolloutProgress] = {}
+        """The rollouts that were shown last, so that their plans are fetched once."""
+        self._counts: dict[str, dict[RunState, int]] = {}
+        """The states in the previous list. They show progress until `_counts_expire`."""
+        self._counts_expire = 0.0
+
+    def answer(self, request: HttpRequest, rollout: str) -> HttpResponse | Wait:
+        """Return the nodes of a rollout, or the list if the ID is empty."""
+        if rollout and not re.match(ID_PATTERN, rollout):
+            raise RequestError(400, f"'{visible(rollout)}' is not the ID of a rollout, which has 8 hexadecimal digits.")
+        return self._results[bool(rollout)].answer(request, rollout)
+
+    def on_query(self, update: frames.QueryUpdate) -> None:
+        """Pass a response to the procedure that has asked."""
+        if update.kind == "response" and update.number in self._queries:
+            self._queries[update.number].on_answer(update.node, update.payload, False)
+
+    def _run(self, procedure: Procedure[tuple[_Fields, int]], deliver: Deliver) -> None:
+        """Run a procedure that returns the fields of the result, and the number of nodes that it has asked."""
+        driver = RolloutDriver(procedure)
+        numbers = []
+
+        def poll() -> None:
+            for query in driver.poll(self._loop.clock()):
+                request = QueryRequest(query.name, query.payload, query.nodes, {TAG: "."}, False, 0, query.timeout)
+                # A query that cannot be sent is repeated like a lost one, and its nodes count as silent in the end.
+                numbers.append(self._detector.ask(request, lambda _start, _error: None))
+                self._queries[numbers[-1]] = query
+            if not driver.is_done:
+                self._loop.call_later(TICK, poll)
+                return
+            for number in numbers:
+                self._queries.pop(number, None)
+            fields, asked = driver.result
+            deliver(fields, _pause(asked))
+
+        poll()
+
+    def _tagged(self) -> list[str]:
+        members = (host.member for host in self._catalog.hosts.values())
+        return [member.name for member in members if member.status is MemberStatus.ALIVE and member.tags.get(TAG)]
+
+    def _list(self) -> Procedure[tuple[_Fields, int]]:
+        tagged = self._tagged()
+        before = self._counts if self._loop.clock() < self._counts_expire else {}
+        summaries, problems = yield from procedures.list_all(tagged)
+        newest = summaries[::-1][:LISTED_LIMIT]
+        self._counts = {one.task.id: one.counts for one in newest}
+        self._counts_expire = self._loop.clock() + 5 * _pause(len(tagged))
+        rows = [_describe(one, before.get(one.task.id, one.counts)) for one in newest]
+        return {"problems": problems, "rollouts": rows}, len(tagged)
+
+    def _show(self, rollout: str) -> Procedure[tuple[_Fields, int]]:
+        tagged = set(self._tagged())
+        progress = self._followed.pop(rollout, None)
+        if progress is None:
+            try:
+                progress = RolloutProgress(unpack_plan((yield from procedures.find(rollout, tagged))))
+            except (UserError, RemoteError) as error:
+                return {"id": rollout, "error": str(error), "nodes": []}, len(tagged)
+        self._followed[rollout] = progress
+        if len(self._followed) > FOLLOWED_LIMIT:
+            del self._followed[next(iter(self._followed))]
+        living = [node for node in progress.plan.participants if node in tagged]
+        progress.silent.update(set(progress.plan.participants) - tagged)
+        yield from procedures.refresh(progress, living)
+        rows = [
+            {"node": node, "state": one.state.value}
+            | {"code": one.code, "started": one.started, "seconds": one.seconds, "detail": one.detail}
+            for node, one in progress.report().nodes.items()
+        ]
+        return {"id": rollout, "error": "", "nodes": rows}, len(living)
+
+
+def _pause(asked: int) -> float:
+    return max(PAUSE, asked / RESPONSE_RATE)
+
+
+def _describe(summary: RolloutSummary, earlier_counts: Mapping[RunState, int]) -> _Fields:
+    task, counts = summary.task, summary.counts
+    if counts.get(RunState.OK) == task.size:
+        status = "ok"
+    elif not ACTIVE.isdisjoint(counts):
+        status = "running"
+    elif not summary.held_by:
+        status = "ended"
+    else:
+        # No node is active for a moment between two of them, and never for long if the handler is fast.
+        status = "running" if counts.get(RunState.OK, 0) > earlier_counts.get(RunState.OK, 0) else "stopped"
+    return {
+        "id": task.id,
+        "name": task.name,
+        "payload": task.payload.decode(errors="replace"),
+        "created": task.created,
+        "origin": task.origin,
+        "size": task.size,
+        "status": status,
+        "states": {state.value: number for state, number in counts.items()},
+    }

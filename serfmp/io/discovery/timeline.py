@@ -1,0 +1,85 @@
+"""The recent changes of the cluster, as this process has seen them. They are only in its memory."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from operator import attrgetter
+from typing import Annotated, Final
+
+from msgspec import Struct
+
+from serfmp.bound import Bound
+from serfmp.model.members import Member, MemberStatus
+from serfmp.model.services import read_instances
+
+CHANGES_LIMIT: Final[Annotated[int, Bound("the oldest is dropped", memory="it * 512")]] = 400
+"""Maximum number of changes of members and services in the timeline of the page."""
+
+EVENTS_LIMIT: Final[Annotated[int, Bound("the oldest is dropped")]] = 100
+"""Maximum number of user events in the timeline of the page. They are counted apart, so they displace no failure."""
+
+AGE_LIMIT: Final[Annotated[float, Bound("it is dropped")]] = 24 * 3600.0
+"""Maximum seconds for which an entry is in the timeline of the page."""
+
+_KINDS: Final = {MemberStatus.ALIVE: "join", MemberStatus.LEFT: "leave", MemberStatus.FAILED: "failed"}
+
+
+class TimelineEntry(Struct, frozen=True, gc=False):
+    """Something that has happened. docs/openapi.yaml describes the fields."""
+
+    at: float
+    kind: str
+    node: str = ""
+    name: str = ""
+    state: str = ""
+
+
+class Timeline:
+    """The entries. `clock()` returns seconds since the epoch."""
+
+    def __init__(self, clock: Callable[[], float]) -> None:
+        self._clock = clock
+        self._changes: deque[TimelineEntry] = deque(maxlen=CHANGES_LIMIT)
+        self._events: deque[TimelineEntry] = deque(maxlen=EVENTS_LIMIT)
+        self.on_change: list[Callable[[TimelineEntry | None], None]] = []
+        """Called with each new entry, and with None when one has expired."""
+
+    def entries(self) -> list[TimelineEntry]:
+        """Return all entries, the oldest first."""
+        return sorted([*self._changes, *self._events], key=attrgetter("at"))
+
+    def add_event(self, name: str) -> None:
+        """Note a user event."""
+        self._add(self._events, TimelineEntry(self._clock(), "event", name=name))
+
+    def add_change(self, old: Member | None, new: Member) -> None:
+        """Note the new status of a member or, if it stays alive, the new states of its services."""
+        if old is None or old.status is not new.status:
+            # A member that is first heard of as failed or left has done that at an unknown time.
+            if new.status in _KINDS and (old is not None or new.status is MemberStatus.ALIVE):
+                self._add(self._changes, TimelineEntry(self._clock(), _KINDS[new.status], new.name))
+        elif new.status is MemberStatus.ALIVE:
+            before, after = _service_states(old), _service_states(new)
+            for service, state in sorted((dict.fromkeys(before, "removed") | after).items()):
+                if state != before.get(service):
+                    self._add(self._changes, TimelineEntry(self._clock(), "service", new.name, service, state))
+
+    def expire(self) -> None:
+        """Drop the entries that are older than `AGE_LIMIT`."""
+        for entries in (self._changes, self._events):
+            while entries and entries[0].at < self._clock() - AGE_LIMIT:
+                entries.popleft()
+                self._report(None)
+
+    def _add(self, entries: deque[TimelineEntry], entry: TimelineEntry) -> None:
+        entries.append(entry)
+        self._report(entry)
+
+    def _report(self, entry: TimelineEntry | None) -> None:
+        for callback in self.on_change:
+            callback(entry)
+
+
+def _service_states(member: Member) -> dict[str, str]:
+    return {one.service: one.state.value for one in read_instances(member.name, "", member.status.label, member.tags)}
