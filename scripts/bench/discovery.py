@@ -15,7 +15,7 @@ import socket
 import subprocess
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Final
 
@@ -60,13 +60,13 @@ def measure(bench: Bench) -> None:
     bench.require("dnsperf", "curl", "ip")
     bench.require_root()
     programs = {CONSUL: conda_program("consul"), COREDNS: conda_program("coredns")}
-    with own_network(), _answer_pings(), contextlib.ExitStack() as stack:
+    with own_network(), answer_pings(), contextlib.ExitStack() as stack:
         plain = bench.start(OURS, "plain")
-        alone, _ = _start_agent(bench, 0, {})
+        alone, _ = start_agent(bench, 0, {})
         memory = pss_mb(alone.pid) - pss_mb(plain.pid)
         plain.close()
         alone.close()
-        agent, ours = _start_agent(bench, max(SIZES.values()), SIZES)
+        agent, ours = start_agent(bench, max(SIZES.values()), SIZES)
         servers = {OURS: ours}
         for kind, start in ((CONSUL, _consul), (COREDNS, _coredns)):
             if program := programs[kind]:
@@ -91,7 +91,7 @@ def measure(bench: Bench) -> None:
 
 
 @contextlib.contextmanager
-def _answer_pings() -> Iterator[None]:
+def answer_pings() -> Iterator[None]:
     """Answer pings for all invented members, so that they stay alive."""
 
     def serve() -> None:
@@ -116,7 +116,7 @@ def _answer_pings() -> Iterator[None]:
             thread.join()
 
 
-def _start_agent(bench: Bench, members: int, sizes: dict[str, int]) -> tuple[Agent, Server]:
+def start_agent(bench: Bench, members: int, sizes: dict[str, int], flags: Sequence[str] = ()) -> tuple[Agent, Server]:
     """Start an agent that knows so many invented members. The first ones offer the services."""
 
     def announce(number: int, incarnation: int = 1, *, is_up: bool = True) -> Alive:
@@ -132,7 +132,7 @@ def _start_agent(bench: Bench, members: int, sizes: dict[str, int]) -> tuple[Age
 
     incarnations = iter(range(2, 1 << 20))
     at_dns, at_http = Endpoint("127.0.0.1", 8601), Endpoint("127.0.0.1", 8501)
-    agent = bench.start(OURS, "agent", extra=[f"-dns-addr={at_dns}", f"-http-addr={at_http}"])
+    agent = bench.start(OURS, "agent", extra=[f"-dns-addr={at_dns}", f"-http-addr={at_http}", *flags])
     with socket.create_connection((agent.bind.host, agent.bind.port), DEADLINE_S) as connection:
         rows = [PushPullNode(announce(number), 0) for number in range(members)]
         connection.sendall(seal_stream(encode_push_pull(False, rows, b""), PLAIN, outbound=True))
@@ -296,7 +296,7 @@ def _ping_under_load(bench: Bench, agent: Agent, server: Server) -> list[float]:
 def _cost_of_change(bench: Bench, members: int) -> float:
     """Return the CPU seconds of the process for a change, together with the next HTTP, A and SRV answer."""
     bench.log(f"{members:,} members")
-    agent, server = _start_agent(bench, members, {"many": members // 10})
+    agent, server = start_agent(bench, members, {"many": members // 10})
     (pid,) = agent.pids_by_role()["discovery"]
     at, path, index, costs = server.http or server.dns, "/v1/health/service/many?passing", "0", []
     for number in range(bench.choose(22, short=4)):
