@@ -124,8 +124,14 @@ class RolloutRoutes:
         progress.silent.update(set(progress.plan.participants) - tagged)
         yield from procedures.refresh(progress, living)
         rows = [
-            {"node": node, "state": one.state.value}
-            | {"code": one.code, "started": one.started, "seconds": one.seconds, "detail": one.detail}
+            {
+                "node": node,
+                "state": one.state.value,
+                "code": one.code,
+                "started": one.started,
+                "seconds": one.seconds,
+                "detail": one.detail,
+            }
             for node, one in progress.report().nodes.items()
         ]
         return {"id": rollout, "error": "", "nodes": rows}, len(living)

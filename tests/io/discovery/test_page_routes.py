@@ -101,7 +101,7 @@ def test_an_agent_without_coordinates_has_none(launch, loopback, tmp_path):
 def test_checks_have_their_output_or_the_reason_why_not(directory):
     answer = read(directory, "/checks", lambda answer: any(check["at"] for check in answer["checks"]))
     assert answer["checks"][0]["output"].startswith("<b>é")
-    with processes.stopped(*directory.agent.pids_by_role()["worker-0"]):
+    with processes.stopped(*directory.agent.pids_by_role()["worker"]):
         assert "worker-0" in read(directory, "/checks", lambda answer: not answer["checks"])["error"]
     assert read(directory, "/checks", lambda answer: answer["checks"])["error"] == ""
 
@@ -200,19 +200,21 @@ def test_a_rollout_is_shown_while_it_runs_when_it_has_stopped_and_at_its_end(dir
 
 def test_requests_share_the_queries_for_rollouts_and_none_is_sent_without_one(directory):
     def count_queries():
+        """Wait for longer than the pause, because the statistics are up to a second old."""
+        later = time.time() + PAUSE
+        read(directory, "/round-trips", lambda answer: answer["at"] > later)
         with Client(str(directory.agent.options.rpc)) as client:
             return int(client.stats()["serf"]["query_time"])
 
     def collect(_number):
         return read(directory, "/rollouts")["at"]
 
-    began, before, times = time.monotonic(), count_queries(), set()
+    before, began, times = count_queries(), time.monotonic(), set()
     with ThreadPoolExecutor(10) as pool:
         eventually(lambda: times.update(pool.map(collect, range(10))) or len(times) > 2, DEADLINE_S, "two refreshes")
-    assert 2 <= count_queries() - before <= 1 + (time.monotonic() - began)  # a lost one is repeated after a second
-    before = count_queries()
-    read(directory, "/round-trips", lambda answer: answer["at"] > max(times) + 2 * PAUSE)
-    assert count_queries() == before
+    seconds, after = time.monotonic() - began, count_queries()
+    assert 2 <= after - before <= 1 + seconds  # a lost one is repeated after a second
+    assert count_queries() == after
 
 
 def test_an_unknown_rollout_has_an_error_and_displaces_others_in_time(directory):
