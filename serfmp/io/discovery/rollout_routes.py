@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 from typing import TYPE_CHECKING, Annotated, Final
 
 from serfmp.bound import Bound
@@ -103,7 +104,13 @@ class RolloutRoutes:
         tagged = self._tagged()
         before = self._counts if self._loop.clock() < self._counts_expire else {}
         summaries, problems = yield from procedures.list_all(tagged)
-        newest = summaries[::-1][:LISTED_LIMIT]
+        # A success is final, also if one of its nodes has failed since and its record is out of reach.
+        newest = [
+            replace(one, counts=known)
+            if (known := self._counts.get(one.task.id)) == {RunState.OK: one.task.size}
+            else one
+            for one in summaries[::-1][:LISTED_LIMIT]
+        ]
         self._counts = {one.task.id: one.counts for one in newest}
         self._counts_expire = self._loop.clock() + 5 * _pause(len(tagged))
         rows = [_describe(one, before.get(one.task.id, one.counts)) for one in newest]

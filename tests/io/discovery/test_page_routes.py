@@ -198,6 +198,21 @@ def test_a_rollout_is_shown_while_it_runs_when_it_has_stopped_and_at_its_end(dir
     assert wait_for("ok", {"ok": 3})["payload"] == "v3"
 
 
+def test_a_rollout_stays_ok_when_one_of_its_nodes_dies(launch, loopback, tmp_path):
+    fleet = Fleet(launch, tmp_path / "fleet")
+    directory = Directory(fleet.add, loopback, "a")
+    other = fleet.add("b")
+    fleet.wait_alive()
+    assert fleet.run("a", "deploy", "v1").returncode == 0
+    (rollout,) = read(directory, "/rollouts")["rollouts"]
+    assert rollout["status"] == "ok"
+    other.kill()
+    directory.agent.wait_statuses({"a": "alive", "b": "failed"}, DEADLINE_S)
+    now = time.time()
+    assert read(directory, "/rollouts", lambda answer: answer["at"] > now)["rollouts"] == [rollout]
+    assert [one["state"] for one in read(directory, f"/rollouts/{rollout['id']}")["nodes"]] == ["ok", "unknown"]
+
+
 def test_requests_share_the_queries_for_rollouts_and_none_is_sent_without_one(directory):
     def count_queries():
         """Wait for longer than the pause, because the statistics are up to a second old."""
