@@ -293,7 +293,7 @@ components:
     Error:
       description: >-
         400 for an unknown or invalid option, 401 for a missing or wrong token, 403 for a foreign `Host`, and 503 before
-        the first join, if all connections are taken, or while a first answer is being collected.
+        the first join or if all connections are taken. 202 while the first answer of a route with `at` is being collected.
       content:
         text/plain:
           schema: {type: string}

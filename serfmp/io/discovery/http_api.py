@@ -123,7 +123,7 @@ class HttpApi:
         except RequestError as error:
             if error.status in {401, 403}:
                 self._child.metrics.counters["serfmp.api.denied"] += 1
-            advice = {401: [_CHALLENGE], 503: [_RETRY_SOON]}.get(error.status, [])
+            advice = {202: [_RETRY_SOON], 401: [_CHALLENGE], 503: [_RETRY_SOON]}.get(error.status, [])
             return text_response(error.status, str(error), NO_SNIFFING, *advice)
         except Exception as error:  # noqa: BLE001  no request may end the process, which also answers DNS
             self._child.log_exception()

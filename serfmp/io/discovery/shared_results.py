@@ -64,7 +64,7 @@ class SharedResults:
         if result.is_collecting and request.may_wait:
             return Wait(self._topic(key), PATIENCE)
         if not result.body:
-            raise RequestError(503, "The agent is still collecting the answer; try again.")
+            raise RequestError(202, "The agent is still collecting the answer; try again.")
         return json_response(result.body)
 
     def _store(self, key: str, result: _Result, fields: Mapping[str, object], seconds: float) -> None:

@@ -10,6 +10,7 @@ import jsonschema
 import pytest
 
 from serfmp.client import Client
+from serfmp.io.discovery.page_routes import LOCAL_PERIOD
 from serfmp.io.discovery.rollout_routes import FOLLOWED_LIMIT, PAUSE
 from tests.harness import Launcher, LoopbackAllocator, eventually, processes
 from tests.harness.agents import ROOT
@@ -52,7 +53,7 @@ def read(directory, path, is_expected=lambda _answer: True):
 
     def attempt():
         reply = directory.get(path)
-        if reply.status == 503:
+        if reply.status in {202, 503}:
             return None
         jsonschema.validate(answer := reply.json(), schema)
         return is_expected(answer) and answer
@@ -104,6 +105,17 @@ def test_checks_have_their_output_or_the_reason_why_not(directory):
     with processes.stopped(*directory.agent.pids_by_role()["worker"]):
         assert "worker-0" in read(directory, "/checks", lambda answer: not answer["checks"])["error"]
     assert read(directory, "/checks", lambda answer: answer["checks"])["error"] == ""
+
+
+def test_a_request_gets_202_or_the_previous_answer_while_the_detector_is_silent(launch, loopback):
+    directory = Directory(launch.serfmp, loopback, "a")
+    previous = read(directory, "/why")
+    eventually(lambda: time.time() > previous["at"] + LOCAL_PERIOD, DEADLINE_S, "the answer is not fresh")
+    with processes.stopped(*directory.agent.pids_by_role()["detector"]):
+        with ThreadPoolExecutor() as pool:
+            first, again = pool.map(directory.get, ("/coordinates", "/why"))
+        assert (first.status, first.headers["Retry-After"], again.json()) == (202, "1", previous)
+    assert read(directory, "/coordinates")["total"] == 1
 
 
 def test_values_have_their_writer_and_size(directory, fleet):

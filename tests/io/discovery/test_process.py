@@ -72,7 +72,8 @@ def test_a_route_has_the_options_and_the_form_that_the_openapi_file_states(direc
     assert refusal.body.decode().endswith(f"this path has {', '.join(sorted(options)) or 'none'}.\n")
     ((kind, content),) = operation["responses"]["200"]["content"].items()
     for query in ({}, options) if kind == "application/json" else ():
-        reply = directory.get(f"{path}?{urlencode(query, doseq=True)}")
+        target = f"{path}?{urlencode(query, doseq=True)}"
+        reply = eventually(lambda at=target: (one := directory.get(at)).status != 202 and one, DEADLINE_S, "an answer")
         assert reply.headers["Content-Type"] == kind
         # test_page_routes.py checks the answers of the other routes with content.
         assert b"web1" in reply.body or not path.startswith(("/members", "/services", "/prometheus"))
