@@ -81,7 +81,7 @@ def test_the_mistakes_of_all_modules_are_reported_at_once(inspect):
         inspect(
             {"ops.py": "def deploy(event): pass\ndef ping(): pass", "queue.py": ""},
             handlers=["missing.py", "queue.py"],
-            event_handlers=[{"python": "ops:depoly"}],
+            event_handlers=[{"python": "ops:deplo"}],
             services=[{"name": "db", "port": 1, "check": {"python": "ops:ping"}}],
         )
     for text in ("missing.py: no such file", "rename the file", "(did you mean deploy?)", "ops.py:2: ping: a handler"):
