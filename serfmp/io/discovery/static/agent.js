@@ -1,0 +1,171 @@
+// All requests to the agent: the stream of changes, and polls for what the stream does not have.
+//
+// The stream is read with `fetch`, because `EventSource` cannot send the token in a header. Each connection begins with
+// a snapshot, so a gap needs no repair. A hidden tab sends nothing: all tabs share six connections to a host.
+
+const RETRY_MS = 1000;
+
+/** Time without a byte after which the agent counts as lost. It sends a comment every 15 s. */
+const SILENCE_MS = 20000;
+
+/** Maximum time of any other request. */
+const ANSWER_MS = 10000;
+
+const TOKEN_KEY = "serfmp-token";
+
+class Refusal extends Error {
+  constructor(status, text) {
+    super(text);
+    this.status = status;
+  }
+}
+
+/** Return the storage of this tab, or nothing if the browser forbids it. */
+function storage() {
+  try {
+    return sessionStorage;
+  } catch {
+    return undefined;
+  }
+}
+
+/** Call `onEvent(kind, data)` for each server-sent event, and `onChunk()` for any bytes, until the stream ends. */
+async function readEvents(response, onEvent, onChunk) {
+  const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
+  let [begun, kind] = ["", ""];
+  for (let chunk = await reader.read(); !chunk.done; chunk = await reader.read()) {
+    onChunk();
+    const lines = chunk.value.split("\n");
+    lines[0] = begun + lines[0];
+    begun = lines.pop();
+    for (const line of lines) {
+      if (line.startsWith("event: ")) kind = line.slice("event: ".length);
+      else if (line.startsWith("data: ")) onEvent(kind, JSON.parse(line.slice("data: ".length)));
+    }
+  }
+}
+
+export class Agent {
+  /** One of "connecting", "live", "lost" and "locked", which waits for a token. */
+  state = "connecting";
+  /** What the agent said when it refused the last connection. */
+  reason = "";
+  /** Seconds since the epoch: when the agent was lost, and when it was regained. */
+  gap = { from: 0, to: 0 };
+
+  #token = storage()?.getItem(TOKEN_KEY) ?? "";
+  #connection;
+  #retry;
+  #polls = new Map();
+  #onEvent;
+  #onChange;
+
+  constructor(onEvent, onChange) {
+    this.#onEvent = onEvent;
+    this.#onChange = onChange;
+    document.addEventListener("visibilitychange", () => this.connect());
+  }
+
+  unlock(token) {
+    this.#token = token;
+    this.connect();
+  }
+
+  /** Follow the agent on a new connection, and keep trying. */
+  async connect() {
+    clearTimeout(this.#retry);
+    this.#connection?.abort();
+    const connection = new AbortController();
+    this.#connection = connection;
+    if (this.state === "live") this.#enter("connecting");
+    if (document.hidden) return;
+    let heardAt = this.state === "lost" ? this.gap.from : Date.now() / 1000;
+    let silence = setTimeout(() => connection.abort(), ANSWER_MS);
+    const onChunk = () => {
+      heardAt = Date.now() / 1000;
+      clearTimeout(silence);
+      silence = setTimeout(() => connection.abort(), SILENCE_MS);
+    };
+    let refusal;
+    try {
+      // Asked each time: the token is not sent to an agent that needs none.
+      const { needs_token: needsToken } = await (await this.#get("page", connection.signal, "")).json();
+      if (!needsToken) this.#token = "";
+      else if (!this.#token) throw new Refusal(401, "");
+      await readEvents(await this.#get("events", connection.signal), this.#receive.bind(this), onChunk);
+    } catch (error) {
+      if (error instanceof Refusal) refusal = error;
+    }
+    clearTimeout(silence);
+    const wasSilent = connection.signal.aborted;
+    connection.abort();
+    if (connection !== this.#connection) return;
+    if (refusal?.status === 401) {
+      this.#token = "";
+      storage()?.removeItem(TOKEN_KEY);
+      this.#enter("locked", refusal.message);
+      return;
+    }
+    if (this.state !== "lost") this.gap = { from: wasSilent ? heardAt : Date.now() / 1000, to: 0 };
+    this.#enter("lost", refusal?.message);
+    this.#retry = setTimeout(() => this.connect(), RETRY_MS);
+  }
+
+  /** Return `{data, error}`, the last answer for a path. It is asked for again and again until `endUnusedPolls`. */
+  poll(path, periodMs = 2000) {
+    if (!this.#polls.has(path)) this.#polls.set(path, { data: undefined, error: "" });
+    const poll = Object.assign(this.#polls.get(path), { isUsed: true, periodMs });
+    if (!poll.isRunning) this.#repeat(path, poll);
+    return poll;
+  }
+
+  /** End the polls that nobody has asked for since the last call. */
+  endUnusedPolls() {
+    for (const [path, poll] of this.#polls) {
+      if (!poll.isUsed) this.#polls.delete(path);
+      poll.isUsed = false;
+    }
+  }
+
+  async #repeat(path, poll) {
+    poll.isRunning = true;
+    while (this.state === "live" && this.#polls.get(path) === poll) {
+      let pauseMs = RETRY_MS;
+      try {
+        poll.data = await (await this.#get(path, AbortSignal.timeout(ANSWER_MS))).json();
+        poll.error = "";
+        pauseMs = poll.periodMs;
+      } catch (error) {
+        // With 202, the agent is still collecting the answer.
+        if (error.status !== 202) poll.error = error instanceof Refusal ? error.message : "The agent does not answer.";
+      }
+      this.#onChange();
+      await new Promise((resolve) => setTimeout(resolve, pauseMs));
+    }
+    poll.isRunning = false;
+  }
+
+  async #get(path, signal, token = this.#token) {
+    // A header has one byte for each character.
+    const bytes = String.fromCharCode(...new TextEncoder().encode(token));
+    const headers = token ? { Authorization: `Bearer ${bytes}` } : {};
+    const response = await fetch(path, { headers, signal, cache: "no-store", redirect: "error" });
+    if (response.status !== 200) throw new Refusal(response.status, (await response.text()).trim().slice(0, 300));
+    return response;
+  }
+
+  #receive(kind, data) {
+    this.#onEvent(kind, data);
+    if (kind === "snapshot") {
+      if (this.#token) storage()?.setItem(TOKEN_KEY, this.#token);
+      if (this.gap.from && !this.gap.to) this.gap.to = Date.now() / 1000;
+      this.#enter("live");
+    }
+    this.#onChange();
+  }
+
+  #enter(state, reason = "") {
+    Object.assign(this, { state, reason });
+    this.#onChange();
+  }
+}

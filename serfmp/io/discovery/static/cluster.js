@@ -1,0 +1,101 @@
+// The page's copy of the cluster, which the events of the stream keep current.
+
+/** Maximum number of entries of the timeline, as in the agent. */
+export const TIMELINE_LIMIT = 500;
+
+/** Return a key that sorts `web2` before `web10`. Comparing such keys is much faster than `Intl.Collator`. */
+export function natural(text) {
+  return text.toLowerCase().replace(/\d+/g, (digits) => digits.padStart(8, "0"));
+}
+
+export function compare(a, b) {
+  return a < b ? -1 : Number(a > b);
+}
+
+/** Return the tags of a member as pairs, without those that announce services. */
+export function ordinaryTags(member) {
+  const tags = Object.entries(member.tags).filter(([key]) => !member.instances.has(/^svc\.(.*)/.exec(key)?.[1]));
+  return tags.sort(([a], [b]) => compare(a, b));
+}
+
+/** Return a map from each value of `keyOf` to the items that have it. */
+export function groupBy(items, keyOf) {
+  const groups = new Map();
+  for (const item of items) {
+    const key = keyOf(item);
+    if (groups.has(key)) groups.get(key).push(item);
+    else groups.set(key, [item]);
+  }
+  return groups;
+}
+
+export class Cluster {
+  /** Name of the agent's node; undefined before the first snapshot. */
+  node;
+  hasOrchestration = false;
+  /** Members by name. Each has `instances`, a map from the name of a service, and a cache `derived`. */
+  members = new Map();
+  /** Oldest first. */
+  timeline = [];
+
+  #sorted;
+  #entries = 0;
+
+  /** Return the members in the order of their names. */
+  sortedMembers() {
+    this.#sorted ??= [...this.members.values()].sort((a, b) => compare(a.order, b.order));
+    return this.#sorted;
+  }
+
+  /** Return all instances of services, in the order of their nodes. */
+  instances() {
+    const all = [];
+    for (const member of this.sortedMembers()) for (const instance of member.instances.values()) all.push(instance);
+    return all;
+  }
+
+  apply(kind, data) {
+    switch (kind) {
+      case "snapshot":
+        Object.assign(this, {
+          node: data.node,
+          hasOrchestration: data.orchestration,
+          members: new Map(),
+          timeline: [],
+        });
+        this.#sorted = undefined;
+        for (const member of data.members) this.apply("member", member);
+        for (const instance of data.services) this.apply("service", instance);
+        for (const entry of data.timeline) this.apply("timeline", entry);
+        break;
+      case "member":
+        Object.assign(this.#change(data.name), data);
+        break;
+      case "member-removed":
+        this.members.delete(data.name);
+        this.#sorted = undefined;
+        break;
+      case "service":
+        this.#change(data.node).instances.set(data.service, data);
+        break;
+      case "service-removed":
+        if (this.members.has(data.node)) this.#change(data.node).instances.delete(data.service);
+        break;
+      case "timeline":
+        this.timeline.push({ ...data, number: this.#entries++ });
+        if (this.timeline.length > TIMELINE_LIMIT) this.timeline.shift();
+        break;
+    }
+  }
+
+  /** Return a member that is about to change. It is added if necessary: its service can arrive just before it. */
+  #change(name) {
+    if (!this.members.has(name)) {
+      this.members.set(name, { name, addr: "", status: "alive", tags: {}, order: natural(name), instances: new Map() });
+      this.#sorted = undefined;
+    }
+    const member = this.members.get(name);
+    member.derived = {};
+    return member;
+  }
+}

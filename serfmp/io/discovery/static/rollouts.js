@@ -1,0 +1,94 @@
+// The list of rollouts, and the progress of one by node.
+
+import { natural } from "./cluster.js";
+import { html } from "./dom.js";
+import { href } from "./route.js";
+import { pagedTable, table } from "./table.js";
+import * as ui from "./widgets.js";
+
+/** Maximum number of problems that are listed. Each silent node is one. */
+const PROBLEM_ROWS = 5;
+
+/** Return pairs of a state and its number of nodes. Nodes that have not answered are unknown. */
+function countStates({ states, size }) {
+  const silent = size - Object.values(states).reduce((sum, nodes) => sum + nodes, 0);
+  const unknown = (states.unknown ?? 0) + Math.max(silent, 0);
+  return Object.entries({ ...states, unknown }).filter(([, nodes]) => nodes > 0);
+}
+
+function progress(rollout) {
+  return html("div", { class: "progress" }, ui.bar(countStates(rollout)), ui.tally(countStates(rollout)));
+}
+
+export function rolloutTable(rollouts) {
+  const name = ({ id, name: text, payload }) => [
+    ui.link(href("rollout", { id }), text),
+    " ",
+    payload && ui.code(payload),
+  ];
+  const columns = [
+    { title: "Rollout", cell: name },
+    { title: "State", cell: (rollout) => ui.state(rollout.status) },
+    { title: "Started", cell: (rollout) => [ui.time(rollout.created), ui.faint(" from ", rollout.origin)] },
+    { title: "Nodes", class: "wide third", cell: progress },
+  ];
+  return table(columns, rollouts, (rollout) => rollout.id);
+}
+
+function problemList(problems) {
+  const more = problems.length - PROBLEM_ROWS;
+  const lines = [...problems.slice(0, PROBLEM_ROWS), ...(more > 0 ? [`and ${ui.number(more)} more`] : [])];
+  return (
+    lines.length > 0 && ui.card("The list may be incomplete", null, ui.body(lines.map((line) => ui.paragraph(line))))
+  );
+}
+
+export function rolloutsView({ cluster, agent }) {
+  const title = html("h1", {}, "Rollouts");
+  if (!cluster.hasOrchestration) return [title, ui.needsOrchestration("Rollouts")];
+  const poll = agent.poll("rollouts");
+  const advice = [
+    "Give nodes a handler for ",
+    ui.code("query:deploy"),
+    ", and run ",
+    ui.code("serfmp rollout deploy v2"),
+  ];
+  const show = ({ rollouts }) => (rollouts.length ? rolloutTable(rollouts) : ui.empty("No rollouts yet", advice, "."));
+  return [title, ui.card(null, null, ui.answer(poll, show)), problemList(poll.data?.problems ?? [])];
+}
+
+const NODE_COLUMNS = [
+  { title: "Node", sort: "node", key: (row) => natural(row.node), cell: (row) => ui.memberLink(row.node) },
+  { title: "State", sort: "state", key: (row) => ui.rankOf(row.state), cell: (row) => ui.state(row.state) },
+  { title: "Started", cell: (row) => row.started > 0 && ui.time(row.started) },
+  { title: "Duration", class: "number labeled", cell: (row) => row.seconds > 0 && ui.duration(row.seconds) },
+  { title: "Exit code", class: "number labeled", cell: (row) => row.code },
+  { title: "Last output", class: "wide", cell: (row) => row.detail && html("pre", {}, row.detail) },
+];
+
+function summary(rollout) {
+  const command = (flag) => ui.code(`serfmp rollout -${flag} ${rollout.id}`);
+  const facts = ui.facts([
+    ["ID", ui.code(rollout.id)],
+    ["Payload", rollout.payload && ui.code(rollout.payload)],
+    ["Started", [ui.time(rollout.created), " from ", ui.memberLink(rollout.origin)]],
+    ["Nodes", progress(rollout)],
+    ["To go on", rollout.status === "stopped" && command("resume")],
+    ["To give up", rollout.status === "stopped" && command("abort")],
+  ]);
+  return ui.card(null, null, ui.body(facts));
+}
+
+export function rolloutView({ cluster, agent, route }) {
+  if (!cluster.hasOrchestration) return rolloutsView({ cluster });
+  const id = route.get("id");
+  const rollout = agent.poll("rollouts").data?.rollouts.find((one) => one.id === id);
+  const missing = (error) => ui.empty("This rollout is not known", error, " ", ui.link(href("rollouts"), "See all"));
+  const show = ({ error, nodes }) =>
+    nodes.length ? pagedTable(route, NODE_COLUMNS, nodes, (row) => row.node) : missing(error);
+  return [
+    html("h1", {}, `Rollout ${rollout?.name ?? id} `, rollout && ui.state(rollout.status)),
+    rollout && summary(rollout),
+    ui.card("Progress by node", null, /^\w+$/.test(id) ? ui.answer(agent.poll(`rollouts/${id}`), show) : missing("")),
+  ];
+}

@@ -1,0 +1,34 @@
+// The keys of the retained values. Their contents are not fetched.
+
+import { natural } from "./cluster.js";
+import { html } from "./dom.js";
+import { pagedTable } from "./table.js";
+import * as ui from "./widgets.js";
+
+const COLUMNS = [
+  { title: "Key", class: "wide", sort: "key", key: (value) => natural(value.key), cell: (value) => ui.code(value.key) },
+  { title: "Version", class: "mono labeled", sort: "version", key: (one) => one.version, cell: (one) => one.version },
+  {
+    title: "Writer",
+    class: "labeled",
+    sort: "writer",
+    key: (one) => natural(one.writer),
+    cell: (one) => ui.memberLink(one.writer),
+  },
+  { title: "Size", class: "number", sort: "size", key: (one) => one.size, cell: (one) => ui.count(one.size, "byte") },
+];
+
+export function valuesView({ cluster, agent, route }) {
+  if (!cluster.hasOrchestration) return [html("h1", {}, "Values"), ui.needsOrchestration("Values")];
+  const poll = agent.poll("values");
+  const show = ({ values }) => {
+    if (!values.length) return ui.empty("No values yet", "Try ", ui.code("serfmp value set app/color blue"), ".");
+    const rows = route.filter(values, (value) => `${value.key} ${value.writer}`);
+    return pagedTable(route, COLUMNS, rows, (value) => value.key, "key");
+  };
+  return [
+    html("h1", {}, "Values ", poll.data && ui.faint(ui.number(poll.data.values.length))),
+    poll.data?.values.length > 0 && ui.controls(ui.search(route, "key or writer")),
+    ui.card(null, null, ui.answer(poll, show)),
+  ];
+}

@@ -1,0 +1,126 @@
+"""The page of a lone agent: its token, its loss and return, empty views, and long tables."""
+
+import itertools
+import json
+import math
+import random
+
+import pytest
+from playwright.sync_api import expect
+
+from tests.harness.invented_members import fill
+
+
+def test_a_lost_agent_is_reported_and_regained(open_tab, launch, loopback):
+    http = loopback.endpoint()
+    agent = launch.serfmp("one", extra=[f"-http-addr={http}"], tags={"life": "first"})
+    tab = open_tab(http, tolerated="net::ERR_")
+    page = tab.show("members")
+    expect(page.locator("#link")).to_contain_text("live")
+    agent.kill()
+    expect(page.locator("#notice")).to_contain_text("No connection to the agent since")
+    expect(page.locator("tbody")).to_contain_text("life=first")
+    expect(tab.show().locator("h1")).to_have_text("The present state is unknown")
+
+    tab.show("members")
+    launch.serfmp("two", extra=[f"-http-addr={http}"])
+    expect(page.locator("#notice")).to_contain_text("Connected again")
+    expect(page.locator("tbody td:first-child")).to_have_text(["two"])
+    assert tab.requests.count(tab.url) == 1
+
+
+def test_the_token_is_asked_for_and_is_in_no_address(open_tab, launch, loopback, tmp_path):
+    def start(rpc_auth):
+        (tmp_path / "agent.json").write_text(json.dumps({"rpc_auth": rpc_auth, "http_addr": str(http)}))
+        return launch.serfmp("one", extra=[f"-config-file={tmp_path}/agent.json"])
+
+    http, token = loopback.endpoint(), "sésame-€-ouvre"
+    agent = start(token)
+    tab = open_tab(http, tolerated="Failed to load resource")
+    page = tab.show("member?name=one")
+    field = page.get_by_label("Token")
+    expect(field).to_be_focused()
+    assert tab.errors == []
+    field.fill("wrong")
+    field.press("Enter")
+    expect(page.get_by_role("alert")).to_contain_text("The token is not")
+    field.fill(token)
+    field.press("Enter")
+    expect(page.locator("h1")).to_have_text("one alive")
+    page.reload()
+    expect(page.locator("h1")).to_have_text("one alive")
+    assert [text for text in (*tab.requests, page.url, page.content()) if "ouvre" in text] == []
+    assert page.context.storage_state() == {"cookies": [], "origins": []}
+
+    agent.kill()
+    start("another")
+    expect(field).to_be_focused()
+    assert page.evaluate("sessionStorage.length") == 0
+
+
+@pytest.fixture
+def lone(open_tab, launch, loopback):
+    http = loopback.endpoint()
+    return launch.serfmp("one", extra=[f"-http-addr={http}"]), open_tab(http)
+
+
+def test_a_silent_agent_counts_as_lost(lone):
+    agent, tab = lone
+    tab.page.clock.install()
+    page = tab.show()
+    expect(page.locator("h1")).to_have_text("All is well")
+    agent.pause_tree()
+    page.clock.fast_forward(20_000)
+    expect(page.locator("#notice")).to_contain_text("No connection")
+    agent.resume_tree()
+    expect(page.locator("#notice")).to_contain_text("Connected again")
+
+
+def test_a_hidden_tab_disconnects_and_catches_up(lone):
+    agent, tab = lone
+    page = tab.show("timeline")
+    expect(page.locator("#link")).to_contain_text("live")
+    # A headless browser hides no tab by itself.
+    hide = """(value) => Object.defineProperty(document, "hidden", { value, configurable: true })
+        .dispatchEvent(new Event("visibilitychange"))"""
+    with page.expect_event("requestfailed", lambda request: request.url.endswith("/events")):
+        page.evaluate(hide, True)
+    agent.event("meanwhile")
+    page.evaluate(hide, False)
+    expect(page.locator("tbody")).to_contain_text("meanwhile")
+    expect(page.locator("#notice")).to_be_empty()
+
+
+def test_empty_views_say_what_to_do(lone):
+    _, tab = lone
+    advice = {"": "serfmp join", "services": "-service=", "map": "two living members"}
+    for view, text in (advice | {"rollouts": "-orchestration", "values": "-orchestration"}).items():
+        expect(tab.show(view).locator(".empty")).to_contain_text(text)
+
+
+def test_a_long_table_has_pages(lone):
+    agent, tab = lone
+    page = tab.show()
+    expect(page.locator("h1")).to_have_text("All is well")
+    fill(agent, 121)
+    page.get_by_role("link", name="See all 120").click()
+    expect(page.locator("tbody tr")).to_have_count(50)
+    for shown in ("51 to 100 of 120", "101 to 120 of 120"):
+        page.get_by_role("link", name="Next").click()
+        expect(page.locator(".pager")).to_contain_text(shown)
+    expect(page.locator("tbody tr").last).to_contain_text("crowd-00119")
+    page.get_by_label("Filter").fill("crowd-000")
+    expect(page.locator(".pager")).to_contain_text("1 to 50 of 100")
+
+
+def test_the_projection_keeps_the_distances_within_a_plane(lone):
+    page, rng = lone[1].show(), random.Random(1)
+    for dimensions in (0, 1, 2, 2, 2):
+        origin, *axes = ([rng.gauss(0, 0.01) for _ in range(8)] for _ in range(dimensions + 1))
+        weights = [[rng.random() for _ in axes] for _ in range(12)]
+        vectors = [
+            [origin[i] + sum(w * a[i] for w, a in zip(ws, axes, strict=True)) for i in range(8)] for ws in weights
+        ]
+        places = page.evaluate("async (all) => (await import('./static/projection.js')).project(all)", vectors)
+        flat, true = (list(itertools.starmap(math.dist, itertools.combinations(all_, 2))) for all_ in (places, vectors))
+        assert flat == pytest.approx(true, abs=1e-9)

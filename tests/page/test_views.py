@@ -1,0 +1,206 @@
+"""Each view, in a live cluster with an agent of Serf."""
+
+import json
+import re
+from pathlib import Path
+
+import pytest
+from playwright.sync_api import expect
+
+from tests.harness import needs_serf
+from tests.harness.commands import run_command
+from tests.harness.rollouts import Fleet, finish
+
+pytestmark = [needs_serf, pytest.mark.interop]
+
+LEGIBILITY = Path(__file__).with_name("legibility.js").read_text()
+HOSTILE = "<img src=x onerror=alert(1)>&\"'#?%"
+
+
+@pytest.fixture
+def fleet(browser, launch, tmp_path):
+    return Fleet(launch, tmp_path / "fleet")
+
+
+@pytest.fixture
+def tab(fleet, loopback, open_tab, tmp_path):
+    """Start web1, which serves the page and checks the service `web`, and old, an agent of Serf."""
+    output, http = tmp_path / "output", loopback.endpoint()
+    output.write_text("ready for requests")
+    check = {"run": f"cat {output}; grep -q ready {output}", "every": 0.2, "fall": 1, "rise": 1, "hold": 0}
+    (tmp_path / "web.json").write_text(json.dumps({"services": [{"name": "web", "port": 80, "check": check}]}))
+    flags = [f"-http-addr={http}", f"-config-file={tmp_path}/web.json"]
+    fleet.add("web1", extra=flags, tags={"role": "web", "zone": "east"})
+    fleet.add("old", "serf", tags={"role": "db", "zone": "west", "svc.db": "5432"})
+    return open_tab(http)
+
+
+def row(page, *texts):
+    rows = page.locator("tbody tr")
+    for text in texts:
+        rows = rows.filter(has_text=text)
+    return rows.first
+
+
+def names(page):
+    return page.locator("tbody td:first-child")
+
+
+def assert_legible(page):
+    """Check the view in light on a desktop, and in dark on a small phone."""
+    backgrounds = set()
+    for scheme, width in (("dark", 320), ("light", 1280)):
+        page.emulate_media(color_scheme=scheme)
+        page.set_viewport_size({"width": width, "height": 720})
+        assert page.evaluate(LEGIBILITY) == []
+        backgrounds.add(page.evaluate("getComputedStyle(document.body).backgroundColor"))
+    assert len(backgrounds) == 2
+
+
+def test_failures_come_first_and_are_explained(fleet, tab, tmp_path):
+    page = tab.show()
+    expect(page.locator("h1")).to_have_text("All is well")
+    expect(page.locator(".tile").nth(1)).to_contain_text("2 of 2 passing")
+    assert_legible(page)
+
+    (tmp_path / "output").write_text("the disk is full")
+    fleet.agents["old"].kill()
+    expect(page.locator("h1")).to_have_text("1 member has failed, 1 service instance is failing")
+    expect(page.locator("h2").first).to_have_text("Failed members")
+    expect(row(page, "db", "old", "unreachable")).to_be_visible()
+    assert_legible(page)
+
+    page.get_by_role("link", name="old").first.click()
+    expect(page.locator("h1")).to_have_text("old failed")
+    expect(page.locator("[data-key='What web1 has observed']")).to_contain_text("probe")
+    assert_legible(page)
+
+    page.get_by_role("link", name="Services").click()
+    expect(row(page, "db", "1 unreachable")).to_be_visible()
+    assert_legible(page)
+    row(page, "web", "1 failing").get_by_role("link").click()
+    expect(page.locator("h1")).to_have_text("web")
+    expect(row(page, "failing", "the disk is full")).to_be_visible()
+    assert_legible(page)
+
+    fleet.agents["web1"].event("backup", b"a secret payload")
+    page.get_by_role("link", name="Timeline").click()
+    expect(page.locator("tbody tr").first).to_contain_text("User event backup")
+    page.reload()
+    for texts in (("joined", "old"), ("failed", "old"), ("failing", "web on web1")):
+        expect(row(page, *texts)).to_be_visible()
+    assert "secret" not in page.content()
+    assert_legible(page)
+    page.get_by_label("Kind").select_option("failed")
+    expect(page.locator("tbody tr")).to_have_text([re.compile("Member old")])
+
+
+def test_members_are_filtered_and_sorted_by_keyboard_and_in_the_address(fleet, tab):
+    fleet.add("web10", "serf", tags={"role": "web"})
+    fleet.add("web2", "serf", tags={"role": "web"})
+    page = tab.show("members")
+    expect(names(page)).to_have_text(["old", "web1", "web2", "web10"])
+    expect(row(page, "old")).to_contain_text(re.compile(rf"{fleet.agents['old'].bind}role=db.*db passing[\d.,]+ ms"))
+    assert_legible(page)
+
+    page.keyboard.press("/")
+    page.keyboard.type("role=web")
+    expect(names(page)).to_have_text(["web1", "web2", "web10"])
+    for key in ("Tab", "Tab", "Enter"):
+        page.keyboard.press(key)
+    expect(names(page)).to_have_text(["web10", "web2", "web1"])
+    assert page.url == f"{tab.url}#/members?q=role%3Dweb&sort=-name"
+    page.reload()
+    expect(names(page)).to_have_text(["web10", "web2", "web1"])
+    expect(page.get_by_label("Filter")).to_have_value("role=web")
+
+    # The focus stays on its row, also when that moves.
+    tab.show("members?sort=-state")
+    page.get_by_role("link", name="web2").focus()
+    fleet.agents["web2"].leave()
+    expect(page.locator("tbody tr").first).to_contain_text("web2left")
+    expect(page.get_by_role("link", name="web2")).to_be_focused()
+
+    tab.show("members?q=role%3Ddb")
+    expect(names(page)).to_have_text(["old"])
+    fleet.agents["web10"].client().tags({"role": "DB"})
+    expect(names(page)).to_have_text(["old", "web10"])
+
+    tab.show("members?q=nobody&page=x&sort=%")
+    page.get_by_role("link", name="Clear the filter").click()
+    expect(names(page)).to_have_count(4)
+
+
+def test_the_map_has_a_scale_and_marks_by_a_tag(tab):
+    page = tab.show("map?tag=zone")
+    expect(page.locator(".legend li")).to_have_text(["zone=east (1)", "zone=west (1)", "this agent"])
+    expect(page.locator("svg.map > text")).to_have_text(re.compile(r"[\d.]+ ms"))
+    assert len({mark.get_attribute("d") for mark in page.locator("a .mark").all()}) == 2
+    assert_legible(page)
+    page.get_by_label("Mark by the tag").select_option("role")
+    expect(page.locator(".legend li").first).to_have_text("role=db (1)")
+    page.get_by_role("link", name="old, role=db").press("Enter")
+    expect(page.locator("h1")).to_have_text("old alive")
+
+
+def test_a_rollout_is_followed_until_it_stops(fleet, tab):
+    for node in ("web2", "web3"):
+        fleet.add(node, tags={"role": "web"})
+    fleet.wait_alive()
+    page = tab.show("rollouts")
+    expect(page.locator(".empty")).to_contain_text("No rollouts yet")
+    release = fleet.directory / "release"
+    fleet.hook(
+        "v2", f"[ $SERF_SELF_NAME = web1 ] || {{ until [ -e {release} ]; do sleep 0.05; done; echo no; exit 7; }}"
+    )
+    command = fleet.spawn("web1", "deploy", "v2", "-tag=role=web")
+    try:
+        expect(row(page, "deploy v2", "1 running", "1 ok")).to_be_visible()
+        assert_legible(page)
+        page.get_by_role("link", name="deploy").click()
+        expect(row(page, "web1", "ok", "runs v2")).to_be_visible()
+        expect(row(page, "web2", "running")).to_be_visible()
+    finally:
+        release.touch()
+        finish(command)
+    expect(row(page, "web2", "failed").locator("[data-title='Exit code']")).to_have_text("7")
+    expect(page.locator("dl")).to_contain_text("serfmp rollout -resume")
+    assert_legible(page)
+    identifier = page.url.rpartition("=")[2]
+    expect(tab.show().locator("h1")).to_have_text("1 rollout has stopped")
+    fleet.run("web1", "-abort", identifier)
+    expect(page.locator("h1")).to_have_text("1 rollout has ended with failures")
+    assert fleet.run("web1", "deploy", "v1", "-tag=role=web").returncode == 0
+    expect(page.locator("h1")).to_have_text("All is well")
+
+
+def test_hostile_names_stay_text(fleet, tab, launch, tmp_path):
+    web1 = fleet.agents["web1"]
+    tags = {"<b>": HOSTILE, "__proto__": "x" * 200, "turn": "a\u202eb", "svc.db": "1"}
+    for number, node in enumerate((HOSTILE, "__proto__")):
+        launch.serf(node, join=[web1], tags=tags, directory=tmp_path / f"hostile-{number}")
+    (tmp_path / "output").write_text(f"ready {HOSTILE}")
+    web1.event(f"event {HOSTILE}")
+    assert run_command(web1, "value", "set", "app/color", "<b>blue</b>").returncode == 0
+    assert fleet.run("web1", "deploy", HOSTILE, "-node=web1", "-gate=0").returncode == 0
+
+    for view, *texts in (
+        ("members", f"<b>={HOSTILE}", "__proto__=xxx", r"turn=a\u202eb"),
+        ("member?name=__proto__", "__proto__ alive"),
+        ("services", f"ready {HOSTILE}"),
+        ("service?name=db", HOSTILE),
+        ("map?tag=%3Cb%3E", f"<b>={HOSTILE} (2)"),
+        ("timeline", f"Member {HOSTILE}", f"User event event {HOSTILE}"),
+        ("rollouts", f"deploy {HOSTILE}"),
+        ("values", "app/color", "web111 bytes"),
+        ("member?name=%3Cb%3E", "<b>No member has this name"),
+        ("rollout?id=../%3Cb%3E", "This rollout is not known"),
+        ("constructor", "There is no such view"),
+    ):
+        page = tab.show(view)
+        for text in texts:
+            expect(page.locator("main")).to_contain_text(text)
+        assert page.locator("main img, main b").count() == 0
+        assert_legible(page)
+    tab.show("members").get_by_role("link", name=HOSTILE).click()
+    expect(tab.page.locator("h1")).to_have_text(f"{HOSTILE} alive")
