@@ -46,7 +46,7 @@ def test_the_output_of_a_script_is_the_response_to_its_query(tmp_path: Path) -> 
         )
         assert sorted(stage.requests) == [
             ("failure", [8, 80, b"exit status 3"]),
-            ("respond", [7, 70, b"pp\nload 7\n"]),
+            ("respond", [7, 70, b"pp\nload 7\n", 0]),
         ]
     finally:
         stage.close()
@@ -206,7 +206,7 @@ def test_a_worker_applies_the_options_of_a_handler(tmp_path: Path, monkeypatch: 
         stage.until(lambda: stage.logged("[ERR]", "fork/exec ./missing: no such file or directory"), "nothing to run")
         stage.until(lambda: stage.logged("[ERR]", "signal: cpu time limit exceeded"), "the processor time is over")
         stage.until(lambda: stage.requests, "the query is answered")
-        assert stage.requests == [("respond", [7, 70, b"answer\n"])]
+        assert stage.requests == [("respond", [7, 70, b"answer\n", 0])]
         assert stage.logged("'exit 5'") == ["[ERR] agent: Error invoking script 'exit 5': exit status 5"]
     finally:
         stage.close()
