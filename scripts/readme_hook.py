@@ -10,6 +10,7 @@ from typing import Any
 
 from hatchling.metadata.plugin.interface import MetadataHookInterface
 
+RELATIVE_PICTURE = re.compile(r"!\[[^]]*\]\((?!https?:)[^)]+\)\n*")
 RELATIVE_LINK = re.compile(r"\[([^]]+)\]\((?!https?:|#)([^)]+)\)")
 
 
@@ -26,5 +27,6 @@ class ReadmeHook(MetadataHookInterface):
                 return f"[{text}]({source}/blob/HEAD/{path})"
             return path if text == path else f"{text} ({path})"
 
-        readme = RELATIVE_LINK.sub(adapted, (Path(self.root) / "README.md").read_text(encoding="utf-8"))
+        readme = (Path(self.root) / "README.md").read_text(encoding="utf-8")
+        readme = RELATIVE_LINK.sub(adapted, RELATIVE_PICTURE.sub("", readme))
         metadata["readme"] = {"content-type": "text/markdown", "text": readme}
