@@ -92,7 +92,7 @@ def test_a_walk_works_from_top_to_bottom(terminal, page):
 
 
 def test_the_first_command_runs_an_agent_until_it_is_interrupted(terminal):
-    command = re.search(r"\| run an agent.*`(.*)` \|", (ROOT / "README.md").read_text())[1]
+    command = re.search(r"\| run one agent.*`(.*)` \|", (ROOT / "README.md").read_text())[1]
     terminal.run(f"{command} > agent.log &")
     terminal.expect("./scripts/serfmp members", "…  10.0.0.1:7946  alive\n")
     assert terminal.run("kill -INT $! && wait $!")[0] == 0

@@ -251,7 +251,7 @@ def test_a_timeout_interrupts_the_function_and_kills_it_if_that_fails(start):
             signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
             signal.pause()
 
-        @user_event(timeout=2)
+        @user_event(timeout=8)  # for the pause after a failed import, and the start of a host
         def imports(event):
             pass
 

@@ -74,7 +74,7 @@ class Victim:
                 size = self._log.stat().st_size
                 agent.connect().close()  # the agent logs each new client
                 return eventually(lambda: self._log.stat().st_size > size, TRY_S, "a line", interval_s=POLL_S)
-        # Each process of the worker has its own payload, so that an earlier attempt counts, too.
-        payload = f"{agent.pids_by_role().get(role)}"
-        agent.event("probe", payload.encode())
-        return eventually(lambda: payload in self._probed.read_text(), TRY_S, "a run", ignoring=(OSError,))
+        # An earlier attempt for this process counts, too. The time tells a second attempt from a repeated event.
+        process = f"{agent.pids_by_role().get(role)}"
+        agent.event("probe", f"{process} {time.monotonic()}".encode())
+        return eventually(lambda: process in self._probed.read_text(), TRY_S, "a run", ignoring=(OSError,))
