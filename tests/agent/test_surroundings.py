@@ -33,7 +33,7 @@ for name in ("memfd_create", "pidfd_open", "eventfd", "pidfd_send_signal"):
 
 def replace_process(agent: Agent, role: str, number: int = signal.SIGKILL) -> None:
     """End a process with a signal, and wait for its successor."""
-    (pid,) = agent.pids_by_role()[role]
+    (pid,) = eventually(lambda: agent.pids_by_role().get(role), 60, f"{role} has its title")
     os.kill(pid, number)
     eventually(lambda: set(agent.pids_by_role().get(role, ())) - {pid}, 60, f"the next {role} runs")
 
