@@ -1,6 +1,17 @@
 """Calls that differ between systems, kernels and builds of Python: one module for each interface.
 
-Only this package uses `ctypes`, `fcntl`, `resource`, procfs, `fork` and `epoll`. It imports nothing of serfmp except
-`errors`, and callers never ask which system they run on. A missing optimization is never an error: the function then
-does nothing, or returns a neutral value that its docstring names.
+Only this package uses `sys.platform`, `ctypes`, `fcntl`, `resource`, procfs, `fork` and `epoll`. It imports nothing of
+serfmp except `errors`, and callers never ask which system they run on. A missing optimization is never an error: the
+function then does nothing, or returns a neutral value that its docstring names.
+
+An interface that differs much takes its functions from the module of the same name in `linux`, `posix` or `windows`.
 """
+
+import os
+import sys
+
+BACK_END = "windows" if sys.platform == "win32" else "linux" if sys.platform == "linux" else "posix"
+"""`SERFMP_SYSTEM=posix` selects the back end of macOS on Linux, too."""
+
+if BACK_END == "linux" and os.environ.get("SERFMP_SYSTEM") == "posix":
+    BACK_END = "posix"
