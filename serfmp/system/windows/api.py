@@ -1,0 +1,40 @@
+"""What the modules for Windows share of ctypes: the library, the declaration of functions, and the closing of handles.
+
+Each module declares the functions that it calls. A declaration is required: without it ctypes passes and returns a C
+`int`, which cuts a handle to 32 bits.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import sys
+from collections.abc import Callable
+from ctypes import wintypes
+from typing import Final
+
+assert sys.platform == "win32"
+
+INVALID_HANDLE: Final = wintypes.HANDLE(-1).value
+"""`INVALID_HANDLE_VALUE`, as a function with the result `HANDLE` returns it."""
+
+
+def declare(
+    name: str, result: type, *arguments: type, failure: int | None = 0, library: str = "kernel32"
+) -> Callable[..., int]:
+    """Return a function of a system library, with the ctypes of its result and its arguments.
+
+    If it returns `failure`, it raises OSError with the `winerror` of `GetLastError`. A null handle or pointer counts as
+    0. With `failure=None` it never raises, and `ctypes.get_last_error()` has the error. Calls release the GIL.
+    """
+    function = ctypes.WINFUNCTYPE(result, *arguments, use_last_error=True)((name, ctypes.WinDLL(library)))
+
+    def call(*values: object) -> int:
+        returned = int(function(*values) or 0)
+        if returned == failure:
+            raise ctypes.WinError(ctypes.get_last_error())
+        return returned
+
+    return call
+
+
+close_handle: Final = declare("CloseHandle", wintypes.BOOL, wintypes.HANDLE)
