@@ -1,7 +1,5 @@
 """`scripts/demo`: the commands that it prints do what it says, and nothing outlives it."""
 
-import contextlib
-import os
 import re
 import shutil
 import signal
@@ -12,28 +10,10 @@ from pathlib import Path
 import psutil
 import pytest
 
-from tests.harness import Endpoint, eventually, processes
+from tests.demo import FIRST_PORT, follow_instructions, list_states, run_demo
+from tests.harness import eventually, processes
 from tests.harness.agents import ROOT
-from tests.harness.discovery import DEADLINE_S, http_get
-
-FIRST_PORT = 10_000 + os.getpid() % 300 * 25
-"""Below the ports of the harness, and different for each process that runs tests."""
-
-
-@contextlib.contextmanager
-def run_demo():
-    """Yield the demo, its instructions, and all its processes."""
-    command = ["./scripts/demo", f"--port={FIRST_PORT}"]
-    with subprocess.Popen(command, cwd=ROOT, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as demo:
-        root, text = psutil.Process(demo.pid), ""
-        try:
-            while "Ctrl-C" not in text:
-                line = demo.stdout.readline()
-                assert line, text
-                text += line
-            yield demo, text, processes.tree(root)
-        finally:
-            processes.kill_tree(root)
+from tests.harness.discovery import DEADLINE_S
 
 
 def wait_ended(started):
@@ -41,28 +21,10 @@ def wait_ended(started):
     eventually(lambda: not any(map(processes.is_running, started)), DEADLINE_S, "all processes have ended")
 
 
-def get(path):
-    return http_get(Endpoint("127.0.0.1", FIRST_PORT), path).json()
-
-
-def list_states():
-    return [instance["state"] for instance in get("/services")["services"]]
-
-
 @pytest.mark.skipif(not shutil.which("dig"), reason="not installed: dig")
 def test_the_printed_commands_work_and_ctrl_c_ends_everything():
     with run_demo() as (demo, text, started):
-        assert f"http://127.0.0.1:{FIRST_PORT}/ " in text
-        assert list_states() == ["passing"] * 5
-        commands = "\n".join(re.findall(r"^  (.*)", text, re.MULTILINE))
-        done = subprocess.run(["sh", "-ec", commands], cwd=ROOT, capture_output=True, text=True, check=False)
-        assert done.returncode == 0, done.stdout + done.stderr
-        assert len(re.findall(r"web\d\.node\.serf", done.stdout)) == 5
-        assert "5 ok" in done.stdout
-        assert [value["key"] for value in get("/values")["values"]] == ["app/color"]
-        expected = ["passing", "failing", "passing", "unreachable", "passing"]
-        eventually(lambda: list_states() == expected, DEADLINE_S, "a service and an agent are down")
-        eventually(lambda: "version v2" in get("/checks")["checks"][0]["output"], DEADLINE_S, "the new version")
+        follow_instructions(text, ROOT)
         eventually(lambda: list_states() == ["passing"] * 5, DEADLINE_S, "both are back", interval_s=0.5)
         started.extend(processes.tree(psutil.Process(demo.pid)))
         directory = Path(re.search(r"are in (.*)\.$", text, re.MULTILINE)[1])

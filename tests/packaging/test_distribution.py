@@ -3,23 +3,20 @@
 from __future__ import annotations
 
 import email
-import os
 import re
 import shutil
 import subprocess
 import sys
 import tarfile
-import tempfile
 import zipfile
 from pathlib import Path
 from typing import Final
 
 import pytest
 
-from tests.harness import LoopbackAllocator, eventually
+from tests.demo import follow_instructions, get, run_demo
 
 ROOT: Final = Path(__file__).parents[2]
-DEADLINE_S: Final = 60.0
 
 
 @pytest.fixture(scope="module")
@@ -36,7 +33,7 @@ def distributions(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture
 def installed(distributions: Path, tmp_path: Path) -> Path:
-    """Return the names of the files in the wheel."""
+    """Return a directory with the files of the wheel."""
     (wheel,) = distributions.glob("*.whl")
     with zipfile.ZipFile(wheel) as archive:
         archive.extractall(tmp_path)
@@ -63,26 +60,21 @@ def test_the_description_for_package_indexes_has_no_relative_links(installed: Pa
     assert re.findall(r"\]\((?!https?:)[^)]*\)", description) == []
 
 
-def test_an_agent_of_the_wheel_runs_and_answers_commands(installed: Path, loopback: LoopbackAllocator) -> None:
-    (entry_points,) = installed.glob("*.dist-info/entry_points.txt")
-    match = re.search(r"^serfmp = ([\w.]+):(\w+)$", entry_points.read_text(), re.MULTILINE)
-    assert match is not None
-    code = f"import sys; from {match[1]} import {match[2]}; sys.exit({match[2]}())"
-    serfmp = [sys.executable, "-P", "-c", code]
-    environment = {**os.environ, "PYTHONPATH": str(installed)}
-    address = loopback.address()
-    bind, rpc = loopback.endpoint(address), loopback.endpoint(address)
-    command = [*serfmp, "agent", "-node=one", f"-bind={bind}", f"-rpc-addr={rpc}"]
-    with (
-        tempfile.TemporaryDirectory(prefix="s") as short,  # unix sockets have short paths
-        subprocess.Popen([*command, f"-runtime-dir={short}"], env=environment, stdout=subprocess.DEVNULL) as agent,
-    ):
-        try:
-
-            def members() -> str:
-                command = [*serfmp, "members", f"-rpc-addr={rpc}"]
-                return subprocess.run(command, env=environment, capture_output=True, text=True, check=False).stdout
-
-            eventually(lambda: members() == f"one  {bind}  alive\n", DEADLINE_S, "the member")
-        finally:
-            agent.terminate()
+@pytest.mark.timeout(600)
+@pytest.mark.skipif(not shutil.which("dig"), reason="not installed: dig")
+@pytest.mark.parametrize("source", ["*.whl", "*.tar.gz", "git"])
+def test_an_installation_runs_the_demo_and_serves_the_page(distributions, tmp_path, source):
+    if source == "git" and subprocess.run(["git", "rev-parse", "HEAD"], cwd=ROOT, check=False).returncode:
+        pytest.skip("this is no git checkout")
+    package = f"git+{ROOT.as_uri()}" if source == "git" else next(distributions.glob(source))
+    subprocess.run([sys.executable, "-m", "venv", tmp_path], check=True)
+    install = [tmp_path / "bin/pip", "install", "--quiet", "--no-compile", "--retries=1"]
+    if subprocess.run([*install, "--dry-run", "hatchling"], check=False).returncode:
+        pytest.skip("no package index can be reached")
+    subprocess.run([*install, package], cwd=tmp_path, check=True)
+    # The demo prints commands for the `serfmp` beside it.
+    demo = shutil.copy(ROOT / "scripts/demo_cluster.py", tmp_path / "bin")
+    with run_demo([tmp_path / "bin/python", "-P", demo], tmp_path) as (_, text, _):
+        follow_instructions(text, tmp_path)
+        for file in (ROOT / "serfmp/io/discovery/static").iterdir():
+            assert get("/" if file.name == "index.html" else f"/static/{file.name}").body == file.read_bytes()
