@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 from hypothesis import HealthCheck, settings
 
+from serfmp.system import BACK_END
 from tests.harness import Launcher, LoopbackAllocator, Sniffer, can_sniff
 
 # No deadline per example: the machines that run this are shared, and time is not what these tests are about.
@@ -22,7 +23,9 @@ def pytest_configure() -> None:
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:
-    """Skip tests that need root for other users."""
+    """Skip tests that need root for other users, and those of the Linux back end on the others."""
+    if item.get_closest_marker("linux") is not None and BACK_END != "linux":
+        pytest.skip("only the Linux back end guarantees this")
     if item.get_closest_marker("root") is not None and os.geteuid() != 0:
         pytest.skip("needs root")
 

@@ -7,6 +7,8 @@ contains the fault:
 * `spin`: an endless loop.
 * `memory`: use all address space that the process may have, then continue.
 * `clock SECONDS`: shift the wall clock of the process.
+
+With SERFMP_SYSTEM=posix it also takes away what macOS lacks. See `without_linux.py`.
 """
 
 import os
@@ -53,3 +55,8 @@ def _fail(_number: int, _frame: FrameType | None) -> None:
 
 if "SERFMP_FAULT" in os.environ:
     signal.signal(signal.SIGRTMIN, _fail)
+
+if os.environ.get("SERFMP_SYSTEM") == "posix":
+    import without_linux
+
+    without_linux.install()
