@@ -34,8 +34,9 @@ def _prepare_signals() -> None:
     import signal
 
     if sys.argv[1:2] == ["agent"]:
-        # They would end the process now. The supervisor unblocks them.
-        signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2, signal.SIGALRM})
+        from serfmp.system import reload_signal
+
+        reload_signal.hold(with_others=True)  # the supervisor unblocks them
         if os.getpid() != 1:
             # Service managers count an end by this signal as a success, and exit code 1 as a failure.
             signal.signal(signal.SIGINT, signal.SIG_DFL)

@@ -10,6 +10,24 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+_WINSOCK_TEXTS: dict[int | None, str] = {
+    10013: "permission denied",
+    10024: "too many open files",
+    10040: "message too long",
+    10047: "address family not supported by protocol",
+    10048: "address already in use",
+    10049: "cannot assign requested address",
+    10050: "network is down",
+    10051: "network is unreachable",
+    10053: "software caused connection abort",
+    10054: "connection reset by peer",
+    10055: "no buffer space available",
+    10060: "connection timed out",
+    10061: "connection refused",
+    10065: "no route to host",
+}
+"""Errors of sockets on Windows, in the words of Linux. Its own texts are whole sentences in the user's language."""
+
 
 class SerfmpError(Exception):
     """Base of every error that the project raises on purpose."""
@@ -29,7 +47,7 @@ class InternalError(SerfmpError):
 
 def system_error_text(error: OSError) -> str:
     """Return the reason of a system error as it appears in our messages: `connection refused`."""
-    return error.strerror.lower() if error.strerror else str(error)
+    return _WINSOCK_TEXTS.get(error.errno) or (error.strerror.lower() if error.strerror else str(error))
 
 
 def suggestion(name: str, known: Iterable[str], prefix: str = "") -> str:

@@ -21,6 +21,7 @@ from typing import Final, TypeAlias
 from rich.cells import cell_len, set_cell_size
 
 from serfmp.escaping import json_text, visible
+from serfmp.system.terminal import enable_escapes
 
 Plain: TypeAlias = bool | int | float | str | bytes | Sequence["Plain"] | Mapping[str, "Plain"] | None
 """A value that a command prints: a cell of a table, or JSON after `with_text`."""
@@ -56,9 +57,8 @@ def format_rows(
         return "".join(f"{json_text(value)}\n" for value in found)
     if form == "csv":
         return csv_text([columns, *cells])
-    is_terminal = sys.stdout.isatty()
-    colored = is_terminal and not os.environ.get("NO_COLOR") and os.environ.get("TERM") not in {None, "", "dumb"}
-    width = shutil.get_terminal_size().columns if is_terminal else None
+    colored = not os.environ.get("NO_COLOR") and enable_escapes(sys.stdout)
+    width = shutil.get_terminal_size().columns if sys.stdout.isatty() else None
     return table_text([columns, *cells], width, colored=colored) + "\n"
 
 

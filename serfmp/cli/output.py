@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Final
 
 from serfmp.errors import UserError
 from serfmp.escaping import json_text
+from serfmp.system.terminal import is_closed_pipe
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -30,7 +31,7 @@ class OutputError(Exception):
 
     def __init__(self, error: OSError) -> None:
         super().__init__(error.strerror or str(error))
-        self.is_closed = isinstance(error, BrokenPipeError)
+        self.is_closed = is_closed_pipe(error)
         """Whether the reader has closed the pipe, which is no error."""
 
 
@@ -39,7 +40,7 @@ _failure: Final[list[OSError]] = []
 
 
 def open_streams() -> None:
-    """Replace standard streams that the caller has closed by /dev/null, and write UTF-8.
+    """Replace standard streams that the caller has closed by /dev/null, and write the same bytes on all systems.
 
     Otherwise the next file or socket would get the descriptor, and receive the output of libraries.
     """
@@ -49,7 +50,7 @@ def open_streams() -> None:
             setattr(sys, name, open(os.devnull, mode, encoding="utf-8"))  # noqa: PTH123, SIM115  open until the end
     for stream in (sys.stdout, sys.stderr):
         if hasattr(stream, "reconfigure"):
-            stream.reconfigure(encoding="utf-8", errors="surrogateescape")
+            stream.reconfigure(encoding="utf-8", errors="surrogateescape", newline="\n")
 
 
 def write(text: str) -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import signal
 from pathlib import Path
 
 from serfmp.cli.connection import RpcOptions, connected, explained
@@ -13,7 +12,6 @@ from serfmp.cli.output import say
 from serfmp.client import UnsupportedError
 from serfmp.errors import UserError, system_error_text
 from serfmp.escaping import visible_lines
-from serfmp.system.descriptors import lock_for_process
 
 
 class _ReloadOptions(RpcOptions):
@@ -27,8 +25,7 @@ class _ReloadOptions(RpcOptions):
 def run(options: _ReloadOptions, _words: list[str]) -> int:
     """Read the agent's configuration files again. Print the changes, and those that need a restart."""
     if options.pid_file:
-        pid = running_pid(options.pid_file)
-        os.kill(pid, signal.SIGHUP)
+        pid = _send_signal(options.pid_file)
         say(f"Sent SIGHUP to the agent (pid {pid}); its log has the changes")
         return 0
     with connected(options) as client, explained("Error reloading"):
@@ -41,8 +38,14 @@ def run(options: _ReloadOptions, _words: list[str]) -> int:
     return 0 if result.ok else 1
 
 
-def running_pid(path: str) -> int:
-    """Return the pid of the agent that has locked this file. Raise `UserError` if there is none."""
+def _send_signal(path: str) -> int:
+    """Send SIGHUP to the agent that has locked this file, and return its pid. Raise `UserError` if there is none."""
+    from serfmp.system import reload_signal
+
+    if not reload_signal.EXISTS:
+        raise UserError("Invalid -pid-file: this system has no SIGHUP; without the flag, the command uses RPC")
+    from serfmp.system.descriptors import lock_for_process
+
     try:
         with Path(path).open("r+", encoding="ascii") as file:
             with contextlib.suppress(OSError):
@@ -50,7 +53,7 @@ def running_pid(path: str) -> int:
                 raise UserError(f"No running agent uses {path}")
             pid = int(file.read())
             # Other users can lock files of their own that contain any pid.
-            if os.fstat(file.fileno()).st_uid != Path(f"/proc/{pid}").stat().st_uid:
+            if not reload_signal.send(pid, os.fstat(file.fileno()).st_uid):
                 raise UserError(f"Error reading the pid file: {path} belongs to another user than pid {pid}")
             return pid
     except OSError as error:

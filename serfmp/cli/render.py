@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import signal
 import sys
 import time
 from contextlib import closing
@@ -15,6 +14,7 @@ from serfmp.cli.output import complain, write
 from serfmp.client.watch import MemberWatch
 from serfmp.errors import UserError
 from serfmp.escaping import log_text
+from serfmp.system import reload_signal
 
 if TYPE_CHECKING:
     from serfmp.model.template import Template
@@ -60,8 +60,7 @@ def run(options: _RenderOptions, _words: list[str]) -> int:
     """
     is_single = options.once or options.handler or options.dry_run
     if not is_single:
-        # It would end the process now. The renderer unblocks it.
-        signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGHUP})
+        reload_signal.hold()  # the renderer unblocks it
     from serfmp.render.cluster import FollowedCluster
     from serfmp.render.plan import HeldError, require_evidence
     from serfmp.render.renderer import Mode, Renderer

@@ -8,7 +8,6 @@ be resumed. No error of the output stops a rollout.
 from __future__ import annotations
 
 import contextlib
-import os
 import shutil
 import sys
 import time
@@ -21,6 +20,7 @@ from serfmp.plurals import counted
 from serfmp.rollout.messages import ACTIVE, FAILURES, FINISHED, NodeStatus, RolloutPlan, RolloutTask, RunState
 from serfmp.rollout.procedures import names
 from serfmp.rollout.progress import RolloutOutcome, RolloutReport, RolloutSummary
+from serfmp.system.terminal import enable_escapes
 
 if TYPE_CHECKING:
     from serfmp.cli.output import Plain
@@ -43,7 +43,7 @@ class ProgressView:
 
     def __init__(self, form: str) -> None:
         self._form = form
-        self._is_live = form == "text" and sys.stdout.isatty() and os.environ.get("TERM", "dumb") != "dumb"
+        self._is_live = form == "text" and enable_escapes(sys.stdout)
         self.last: RolloutReport | None = None
         self.is_stopping = False
         """Whether the operator has interrupted the command. A signal handler sets it."""

@@ -1,22 +1,29 @@
-"""`serfmp top`: a live view of an agent, from its monitor bus. It does not slow the agent down. See docs/top.md."""
+"""`serfmp top`: a live view of an agent, from its monitor bus, or from RPC if it has none. See docs/top.md."""
 
 from __future__ import annotations
 
 import io
-import os
 import re
-import select
 import sys
 import time
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Final
 
 from serfmp.cli.connection import RpcOptions, connected, explained, require_format
 from serfmp.cli.flags import command, flag, switch
 from serfmp.cli.output import go_json, say, with_text, write
+from serfmp.client import AgentError, UnsupportedError
 from serfmp.errors import UserError
+from serfmp.system import terminal
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from rich.console import Console
+
+    from serfmp.cli.top_polling import PolledState
     from serfmp.cli.top_state import TopState
+    from serfmp.client import BusMonitor
 
 SORTS: Final = ("name", "status", "rtt", "age")
 
@@ -39,6 +46,7 @@ _KEYS: Final = {
     "\n": "enter",
     "\r": "enter",
     "\x7f": "delete",
+    "\b": "delete",
 }
 
 
@@ -63,27 +71,46 @@ def run(options: _TopOptions, _words: list[str]) -> None:
     sort = options.sort or ("name" if options.format == "json" else "status")
     if sort not in SORTS:
         raise UserError(f"Invalid -sort: {sort}; use one of {', '.join(SORTS)}")
-    with connected(options) as client, explained("Error querying agent"):
-        addresses = client.bus()
     from serfmp.cli.top_state import TopState
-    from serfmp.client.bus_monitor import BusMonitor
 
     is_single = options.once or options.svg or options.format == "json"
     try:
-        with explained("Error reading the monitor bus"), BusMonitor(*addresses) as monitor:
+        with _open_source(options) as monitor:
             state = TopState(monitor, sort, options.filter)
-            if is_single:
+            if is_single and state.has_bus:
                 _collect(state)
             if options.format == "json":
                 say(go_json(with_text(state.to_map())))
             elif is_single:
                 _draw_once(state, options.svg)
-            elif sys.stdin.isatty() and sys.stdout.isatty():
+            elif terminal.is_terminal(sys.stdin) and terminal.is_terminal(sys.stdout):
                 _live(state)
             else:
                 raise UserError("The output is not a terminal: use -once, -format=json or -svg")
     except OSError as error:
         raise UserError(f"Error writing the view: {error.strerror}") from error
+
+
+@contextmanager
+def _open_source(options: _TopOptions) -> Iterator[BusMonitor | PolledState]:
+    """Yield a monitor of the bus, or the state from RPC if the system of the agent or of this command has no bus."""
+    import zmq
+
+    from serfmp.cli.top_polling import PolledState
+    from serfmp.client.bus_monitor import BusMonitor
+
+    with connected(options) as client, explained("Error querying agent"):
+        try:
+            addresses = client.bus()
+        except UnsupportedError:
+            raise
+        except AgentError:
+            addresses = None
+        if addresses is None or not zmq.has("ipc"):
+            yield PolledState(client)
+            return
+    with explained("Error reading the monitor bus"), BusMonitor(*addresses) as monitor:
+        yield monitor
 
 
 def _collect(state: TopState) -> None:
@@ -100,7 +127,7 @@ def _draw_once(state: TopState, svg: str) -> None:
     from serfmp.cli.top_view import make_view
 
     if not svg:
-        console = Console(width=None if sys.stdout.isatty() else WIDTH)
+        console = _console()
         with console.capture() as drawn:
             console.print(make_view(state))
         write(drawn.get())
@@ -110,37 +137,30 @@ def _draw_once(state: TopState, svg: str) -> None:
     console.save_svg(svg, title="serfmp top")
 
 
-def _live(state: TopState) -> None:
-    import termios
-    import tty
-
+def _console() -> Console:
     from rich.console import Console
+
+    terminal.enable_escapes(sys.stdout)
+    if terminal.is_terminal(sys.stdout):
+        return Console()
+    return Console(width=WIDTH, legacy_windows=False)
+
+
+def _live(state: TopState) -> None:
     from rich.live import Live
 
     from serfmp.cli.top_view import make_view
 
-    console = Console()
-    before = termios.tcgetattr(sys.stdin)
+    console = _console()
     drawn_at = 0.0
-    try:
-        tty.setcbreak(sys.stdin)
-        with Live(console=console, screen=True, auto_refresh=False) as live:
-            while all(map(state.press, _pressed_keys())):
-                state.take(state.monitor.next(REDRAW_PERIOD_S))
-                now = time.monotonic()
-                if now - drawn_at >= REDRAW_PERIOD_S:
-                    drawn_at = now
-                    live.update(make_view(state, height=console.height), refresh=True)
-    finally:
-        termios.tcsetattr(sys.stdin, termios.TCSADRAIN, before)
+    with terminal.Keyboard() as keyboard, Live(console=console, screen=True, auto_refresh=False) as live:
+        while (text := keyboard.read()) is not None and all(map(state.press, _split_keys(text))):
+            state.take(state.monitor.next(REDRAW_PERIOD_S))
+            now = time.monotonic()
+            if now - drawn_at >= REDRAW_PERIOD_S:
+                drawn_at = now
+                live.update(make_view(state, height=console.height), refresh=True)
 
 
-def _pressed_keys() -> list[str]:
-    """Return the keys pressed since the last call, or `q` if there is no terminal any more."""
-    text = ""
-    while select.select([sys.stdin], [], [], 0)[0]:
-        data = os.read(sys.stdin.fileno(), 64)
-        if not data:
-            return ["q"]
-        text += data.decode("utf-8", "replace")
+def _split_keys(text: str) -> list[str]:
     return [_KEYS.get(key, key) for key in re.findall(r"\x1b\[[AB]|.", text, re.DOTALL)]

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Final, TypeVar
 
 from msgspec import Struct, convert, structs
 
+from serfmp.cli.top_polling import PolledState
 from serfmp.cli.top_rows import ShownEvent, ShownHandler, ShownMember, ShownProcess, ShownService
 from serfmp.client.bus_monitor import BusMessage
 from serfmp.model.check_status import CheckStatus
@@ -52,8 +53,10 @@ def _read(kind: type[_Row], row: Mapping[str, object]) -> _Row:
 class TopState:
     """Changed by keys and by messages of the monitor bus."""
 
-    def __init__(self, monitor: BusMonitor, sort: str = "name", text: str = "") -> None:
+    def __init__(self, monitor: BusMonitor | PolledState, sort: str = "name", text: str = "") -> None:
         self.monitor = monitor
+        self.has_bus = not isinstance(monitor, PolledState)
+        """Whether events, probes, queues and processes are known."""
         self.sort = sort
         self.filter = text
         self.typing = False

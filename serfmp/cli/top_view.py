@@ -49,6 +49,8 @@ LOW: Final = 40
 
 HINT: Final = "q quit   ? keys   ↑↓ select   enter details   / filter   p pause"
 
+NO_BUS: Final = "Without a monitor bus, events, probes, queues and processes are not shown."
+
 KEYS: Final = {
     "↑ ↓ or k j": "select a member",
     "enter": "show the details of the selected member",
@@ -78,7 +80,7 @@ def make_view(state: TopState, height: int | None = None) -> RenderableType:
     if state.has_details and state.selected in state.monitor.members:
         about = [item for item in state.events() if is_about(item, state.selected)]
         return _Fitted(
-            lambda room: Group(_title(state), _details(state), _events(about, room["events"])),
+            lambda room: Group(_title(state), _details(state), _events(about, room["events"]) if state.has_bus else ""),
             {"events": min(len(about), 2 * EVENTS)},
             height,
             "escape: back   ↑↓ other members   q quit",
@@ -95,14 +97,20 @@ def make_view(state: TopState, height: int | None = None) -> RenderableType:
     }
 
     def overview(room: Mapping[str, int]) -> Group:
-        return Group(
+        cluster: list[RenderableType] = [
             _title(state),
             _members(members, state, room["members"]),
             *([_services(services, room["services"])] if services else []),
+        ]
+        handler_table = [_handlers(handlers, room["handlers"])] if handlers else []
+        if not state.has_bus:
+            return Group(*cluster, *handler_table, Text(NO_BUS, "dim"))
+        return Group(
+            *cluster,
             _events(events, room["events"]),
             _probes(state),
             _queues(state.monitor.queues, with_empty=height is None or height >= LOW),
-            *([_handlers(handlers, room["handlers"])] if handlers else []),
+            *handler_table,
             _processes(processes, state.lateness_ms(), room["processes"]),
         )
 

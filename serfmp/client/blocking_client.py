@@ -18,6 +18,7 @@ from serfmp.client.calls import CALL_LIMIT_S, Request
 from serfmp.client.dial import DEFAULT_ADDRESS, DIAL_TIMEOUT_S, dial
 from serfmp.client.errors import ConnectionLostError, ProtocolError
 from serfmp.client.protocol import READ_SIZE, BaseClient, Records
+from serfmp.system.terminal import LONGEST_WAIT_S
 
 if TYPE_CHECKING:
     import socket
@@ -160,14 +161,18 @@ class Client(BaseClient):
         return self._read_until(lambda: any(records.is_ready for records in subscriptions), limit_s)
 
     def _read_until(self, is_ready: Callable[[], bool], limit_s: float | None) -> bool:
-        until = None if limit_s is None else time.monotonic() + limit_s
+        until = time.monotonic() + (float("inf") if limit_s is None else limit_s)
         while not is_ready():
             if self.lost is not None:
                 raise self.lost
             try:
-                self._socket.settimeout(None if until is None else max(SHORTEST_WAIT_S, until - time.monotonic()))
+                self._socket.settimeout(min(max(SHORTEST_WAIT_S, until - time.monotonic()), LONGEST_WAIT_S))
                 data = self._socket.recv(READ_SIZE)
-            except TimeoutError:
+            except TimeoutError as error:
+                if error.errno:  # not our time limit: the kernel has given up the connection
+                    self._lose(error)
+                if time.monotonic() < until:
+                    continue
                 return False
             except OSError as error:
                 self._lose(error)
@@ -178,7 +183,7 @@ class Client(BaseClient):
             except ProtocolError as error:
                 self._lose(error)
             # While other subscriptions get many records, `recv` never waits, and never times out.
-            if until is not None and time.monotonic() >= until:
+            if time.monotonic() >= until:
                 return is_ready()
         return True
 

@@ -18,6 +18,9 @@ DEFAULT_ADDRESS: Final = "127.0.0.1:7373"
 DIAL_TIMEOUT_S: Final = 10.0
 """Seconds for connecting, and for sending a request."""
 
+_OWN_HOST: Final = {"": "localhost", "0.0.0.0": "127.0.0.1", "::": "::1"}
+"""Addresses on which a server listens everywhere. Windows does not connect to them."""
+
 
 def dial(address: str) -> socket.socket:
     """Connect, trying all addresses of the host. Raise `ConnectError` with the first failure."""
@@ -34,7 +37,7 @@ def dial(address: str) -> socket.socket:
             reason = "i/o timeout" if isinstance(error, TimeoutError) else f"connect: {system_error_text(error)}"
             failures.append(ConnectError(f"dial {shown}: {reason}"))
         else:
-            if family != socket.AF_UNIX:
+            if not isinstance(target, str):
                 connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             return connection
     raise failures[0]
@@ -45,12 +48,15 @@ def _resolve(address: str) -> list[tuple[int, str | tuple[object, ...], str]]:
     try:
         path = unix_path(address)
         if path is not None:
-            return [(socket.AF_UNIX, path, f"unix {path}")]
+            family = getattr(socket, "AF_UNIX", None)
+            if family is None:
+                raise ConnectError(f"dial unix {path}: this system has no unix sockets; use an address host:port")
+            return [(family, path, f"unix {path}")]
         host, port_text = split_host_port(address.removeprefix(TLS_SCHEME))
         port = port_number(port_text)
     except UserError as error:
         raise ConnectError(f"dial tcp: {error}") from error
-    name = host or "localhost"
+    name = _OWN_HOST.get(host, host)
     try:
         # As bytes, because for a text Python first imports its tables of other alphabets.
         found = socket.getaddrinfo(name.encode() if name.isascii() else name, port, type=socket.SOCK_STREAM)
@@ -58,6 +64,6 @@ def _resolve(address: str) -> list[tuple[int, str | tuple[object, ...], str]]:
         raise ConnectError(f"dial tcp: lookup {host}: no such host") from error
     found.sort(key=lambda entry: entry[0] != socket.AF_INET)
     return [
-        (family, target, f"tcp {join_host_port(str(target[0]) if host else '', port)}")
+        (family, target, f"tcp {join_host_port(host if host in _OWN_HOST else str(target[0]), port)}")
         for family, _, _, _, target in found
     ]

@@ -16,6 +16,7 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
 
 from serfmp.client.errors import AgentError, ClientError, UnsupportedError
+from serfmp.system.terminal import LONGEST_WAIT_S
 
 if TYPE_CHECKING:
     from serfmp.client import Client, Instance, Member, Stream, ValueEntry, ValueWatch
@@ -109,7 +110,7 @@ class MemberWatch:
         self._read_all = True
 
     def wait(self, until: float | None = None, wake: int | None = None) -> bool:
-        """Wait for a change until the monotonic time `until`, or until the descriptor `wake` is readable.
+        """Wait for a change until the monotonic time `until`, or until the socket `wake` is readable.
 
         Return True if members or values may have changed. Connection errors are not raised: the next calls connect
         again.
@@ -257,7 +258,11 @@ class MemberWatch:
 
     def _sleep(self, until: float, wake: int | None) -> None:
         watched = [source for source in (self._client, wake) if source is not None]
-        select.select(watched, [], [], max(0.0, until - time.monotonic()))
+        while (left := min(until - time.monotonic(), LONGEST_WAIT_S)) > 0:
+            if not watched:
+                time.sleep(left)  # `select` of Windows needs a socket
+            elif select.select(watched, [], [], left)[0]:
+                return
 
     def _lose(self, error: ClientError) -> None:
         self.close()

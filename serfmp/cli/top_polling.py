@@ -1,0 +1,54 @@
+"""The source of `serfmp top` for an agent without a monitor bus: RPC, which has no events, probes and processes."""
+
+from __future__ import annotations
+
+import time
+from dataclasses import asdict
+from typing import TYPE_CHECKING, Final
+
+from msgspec import structs
+
+if TYPE_CHECKING:
+    from serfmp.client import Client, Handler, Member
+    from serfmp.client.bus_monitor import Body
+
+PERIOD_S: Final = 1.0
+"""Seconds between two readings."""
+
+
+class PolledState:
+    """The attributes of `BusMonitor` that the view needs, as far as RPC has them. Methods raise `ClientError`."""
+
+    def __init__(self, client: Client) -> None:
+        self._client = client
+        self.processes: list[Body] = []
+        self.gauges: dict[str, float] = {}
+        self.queues: dict[str, dict[str, float | None]] = {}
+        self.gaps = 0
+        self._read()
+
+    def next(self, limit_s: float) -> None:
+        """Wait for `limit_s` seconds, then read the state again if that is due."""
+        time.sleep(limit_s)
+        if time.monotonic() >= self._read_at + PERIOD_S:
+            self._read()
+
+    def _read(self) -> None:
+        stats, report = self._client.stats(), self._client.service_report()
+        self.table: Body = {"node": report.node, "stats": stats.get("serf", {})}
+        self.members = {member.name: _member_row(member) for member in self._client.members()}
+        self.handlers = [_handler_row(handler) for handler in self._client.handlers()]
+        self.checks = [structs.asdict(check) for check in report.checks]
+        self.drains = [structs.asdict(drain) for drain in report.drains]
+        self._read_at = time.monotonic()
+
+
+def _member_row(member: Member) -> Body:
+    row = asdict(member)
+    versions = [row.pop(f"{layer}_{kind}") for layer in ("protocol", "delegate") for kind in ("min", "max", "cur")]
+    return {**row, "versions": versions, "since": None}
+
+
+def _handler_row(handler: Handler) -> Body:
+    row = {name: getattr(handler, name) for name in ("name", "queued", "running", "ended", "failed", "dropped")}
+    return {**row, "on": list(handler.on), "last": asdict(handler.last[-1]) if handler.last else None}
