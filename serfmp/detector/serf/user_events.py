@@ -46,6 +46,7 @@ class UserEvents:
         self._context = context
         self._gossip = gossip
         self._queue = queue
+        gossip.pace(queue)
         self._coalescing = coalescing
         self.clock = clock
         self.ring: MessageRing[KnownEvent] = MessageRing(

@@ -3,6 +3,8 @@
 *At once*: a new message is sent in the same loop iteration, but only once per `prompt_delay` on average, to a few
 random nodes, which all get the same packets. If one node has sent all new messages, it does not get them back.
 When many members change, only one membership message in each gossip interval is sent at once.
+*Paced*: user events are sent at once only while they are rare. Frequent ones wait for an interval and share packets,
+because a packet costs its receiver far more than an event in it. Other messages do not wait.
 *Retransmissions*: the periodic tick sends each queued message to a few random nodes, with a separate draw for each.
 What does not fit into a packet follows in further packets, `prompt_delay` apart. While nothing is queued, the tick
 rests. Pings, acks and nacks also carry queued messages if they have room.
@@ -26,7 +28,7 @@ from serfmp.detector.effects import Endpoint, SendPacket
 from serfmp.detector.swim.broadcast_queue import NO_LIMIT, TransmitQueue
 from serfmp.detector.swim.context import Context, Ticker
 from serfmp.detector.swim.node_table import NodeRecord, NodeState
-from serfmp.detector.swim.timers import NO_TIMER, CoreTimer
+from serfmp.detector.swim.timers import NO_TIMER
 
 COMPOUND_HEADER: Final = 2
 """Bytes before the messages of a packet: type and count."""
@@ -38,6 +40,14 @@ BUDGET_WARNING_INTERVAL: Final = 60.0
 """Minimum seconds between two warnings that the budget is used up."""
 BURST_TIME: Final = 0.1
 """Seconds of unused budget that can be saved for a burst."""
+OWN_EVENTS_INTERVAL: Final = 0.025
+"""Seconds between transmissions of frequent user events of the local node."""
+OTHERS_EVENTS_INTERVAL: Final = 0.05
+"""The same for events of other nodes. It is longer, because all nodes pass these on, and the earliest copy counts."""
+TICK_MARGIN: Final = 0.005
+"""Seconds by which such an interval may grow, so that it ends with a tick."""
+EVENTS_BURST: Final = 8
+"""Number of transmissions of user events that need no interval after a quiet time."""
 
 
 class ByteBudget:
@@ -59,6 +69,19 @@ class ByteBudget:
         return self._left > 0
 
 
+class Pace:
+    """Allows `EVENTS_BURST` transmissions at once, and then one in each interval."""
+
+    def __init__(self, interval: float) -> None:
+        self._interval = interval
+        self.earliest = -math.inf
+        """Earliest time of the next transmission."""
+
+    def spend(self, now: float) -> None:
+        """Record a transmission. After an early one, the next waits for one interval only."""
+        self.earliest = min(max(self.earliest, now - (EVENTS_BURST - 1) * self._interval), now) + self._interval
+
+
 class Gossip:
     """The queues of messages, and the packets that carry them."""
 
@@ -68,11 +91,15 @@ class Gossip:
         self._room = context.config.packet_budget - COMPOUND_HEADER
         self.message_limit = self._room - PART_OVERHEAD - CHECKSUM_OVERHEAD
         """Maximum size of a message that a packet can carry, in bytes."""
-        self._flush_timer: CoreTimer | None = None
+        self._flush_timer = NO_TIMER
         self._sender: Endpoint | None = None
         """The node that sent all messages of the next flush. None if they have several senders, or are our own."""
         self._next_flush = -math.inf
         """Earliest time of the next flush."""
+        self._paced_queue: TransmitQueue | None = None
+        self._own_pace, self._others_pace = Pace(OWN_EVENTS_INTERVAL), Pace(OTHERS_EVENTS_INTERVAL)
+        self._has_own_events = False
+        """Whether a paced message of the local node was queued since the last transmission."""
         self._retransmit_timer = NO_TIMER
         self._remaining = 0
         """Number of messages that the present tick still has to send. A message counts once for each target."""
@@ -90,6 +117,10 @@ class Gossip:
         queue = TransmitQueue(name, self._context.profile.retransmit_mult, population, depth_limit, self._is_eager)
         self.queues.append(queue)
         return queue
+
+    def pace(self, queue: TransmitQueue) -> None:
+        """Make this the queue of user events, whose new messages wait for an interval if they are frequent."""
+        self._paced_queue = queue
 
     def fits(self, message: bytes) -> bool:
         """Return whether a packet can carry this message."""
@@ -123,14 +154,21 @@ class Gossip:
             if not self._context.is_repeated(f"dropped {queue.name}"):
                 text = f"{queue.name} queue is full ({queue.depth_limit}), dropping messages!"
                 self._context.log("WARN", "serf", text)
-        if self._flush_timer is None:
+        if self._flush_timer is NO_TIMER:
             self._sender = sender
         elif sender != self._sender:
             self._sender = None
         if urgent:
             self._urgent = True
-        elif self._flush_timer is None and not (queue is self.membership and self._is_in_burst()):
-            self._plan_flush()
+        elif queue is self._paced_queue:
+            self._has_own_events |= sender is None
+            earliest = (self._own_pace if sender is None else self._others_pace).earliest
+            tick = self._ticker.deadline
+            # If the interval ends just before a tick, the tick's packets serve for both.
+            joins_tick = self._context.now < earliest < tick < earliest + TICK_MARGIN
+            self._plan_flush(tick if joins_tick else earliest)
+        else:
+            self._plan_flush(is_membership=queue is self.membership)
 
     def _is_in_burst(self) -> bool:
         """Return whether another membership message was sent at once within a gossip interval."""
@@ -150,12 +188,27 @@ class Gossip:
         """Send again."""
         self._paused = False
         self._sender = None
-        if self._flush_timer is None and self._has_fresh():
+        if self._has_fresh():
             self._plan_flush()
 
-    def _plan_flush(self) -> None:
+    def _plan_flush(self, earliest: float = -math.inf, *, is_membership: bool = False) -> None:
         """Flush after all present input, so that messages share packets, but not sooner than `prompt_delay` allows."""
-        self._flush_timer = self._context.timers.at(max(self._context.now, self._next_flush), self._flush)
+        deadline = max(self._context.now, self._next_flush, earliest)
+        if deadline < self._flush_timer.deadline and not (is_membership and self._is_in_burst()):
+            self._flush_timer.cancel()
+            self._flush_timer = self._context.timers.at(deadline, self._flush)
+
+    def _cancel_flush(self) -> None:
+        self._flush_timer.cancel()
+        self._flush_timer = NO_TIMER
+
+    def _spend_pace(self) -> None:
+        """Start the next interval if the following packets have new user events."""
+        if self._paced_queue is not None and self._paced_queue.has_fresh:
+            self._others_pace.spend(self._context.now)
+            if self._has_own_events:
+                self._own_pace.spend(self._context.now)
+        self._has_own_events = False
 
     # --- with other packets -------------------------------------------------------------------------------------------
 
@@ -171,17 +224,25 @@ class Gossip:
         if first:
             parts.append(first)
             free -= PART_OVERHEAD + len(first)
-        self._fill(parts, free)
+        # A waiting event would count as sent after this single copy, and reach further nodes only with the next tick.
+        paced = self._paced_queue
+        self._fill(parts, free, skipped=paced if self._is_eager and paced is not None and paced.has_fresh else None)
         if first and first in parts[2:]:
             del parts[parts.index(first, 2)]
         self._return_drawn()
         return tuple(parts)
 
     def _fill(
-        self, parts: list[bytes], free: int, copies: int = 1, fresh_only: bool = False, reverse: bool = False
+        self,
+        parts: list[bytes],
+        free: int,
+        copies: int = 1,
+        fresh_only: bool = False,
+        reverse: bool = False,
+        skipped: TransmitQueue | None = None,
     ) -> None:
         for queue in reversed(self.queues) if reverse else self.queues:
-            if queue.size:
+            if queue.size and queue is not skipped:
                 before = len(parts)
                 free -= queue.draw(parts, PART_OVERHEAD, free, copies, fresh_only)
                 if queue is not self.membership and len(parts) > before:
@@ -202,9 +263,7 @@ class Gossip:
     def _flush(self) -> None:
         """Send messages that were never sent to a few nodes, the same packets to each."""
         context = self._context
-        if self._flush_timer is not None:
-            self._flush_timer.cancel()
-            self._flush_timer = None
+        self._cancel_flush()
         if self._paused or not self._is_eager:
             return
         urgent, self._urgent = self._urgent, False
@@ -216,6 +275,7 @@ class Gossip:
             return
         # Two flushes may follow each other at once. Otherwise, an event that is a moment early would need a timer.
         self._next_flush = max(self._next_flush + context.config.prompt_delay, context.now)
+        self._spend_pace()
         for _ in range(context.config.prompt_packets):
             if not urgent and self._is_over_budget():
                 break
@@ -237,7 +297,11 @@ class Gossip:
     def _tick(self) -> None:
         begun = self._context.stopwatch()
         self._retransmit_timer.cancel()
+        self._spend_pace()
         self._retransmit(is_tick=True)
+        if not self._has_fresh():
+            # The tick has taken the place of the flush.
+            self._cancel_flush()
         self._context.sample("memberlist.gossip", (self._context.stopwatch() - begun) * 1000)
 
     def _retransmit(self, is_tick: bool = False) -> None:
@@ -251,17 +315,21 @@ class Gossip:
         if is_tick:
             self._remaining = queued * len(targets)
         all_count = not self._is_eager or all(target.gone for target in targets)
+        is_complete = True
         for target in targets:
             copies = 1 if all_count or not target.gone else 0
+            size = sum(queue.size for queue in self.queues)
             # At each tick, one packet to each target ignores the budget.
-            if self._remaining <= 0 or not self._retransmit_to(target, copies, exempt=int(is_tick)):
+            sent = self._retransmit_to(target, copies, exempt=int(is_tick)) if self._remaining > 0 else 0
+            is_complete &= sent == size
+            if not sent:
                 break
-        if self._remaining > 0 and targets and self._is_eager:
+        if self._remaining > 0 and not is_complete and self._is_eager:
             self._retransmit_timer = self._context.after(self._context.config.prompt_delay, self._retransmit)
 
-    def _retransmit_to(self, target: NodeRecord, copies: int, exempt: int) -> bool:
-        """Send packets to this target, `exempt` of them whatever the budget is. Return whether any was sent."""
-        sent = False
+    def _retransmit_to(self, target: NodeRecord, copies: int, exempt: int) -> int:
+        """Send packets to this target, `exempt` of them whatever the budget is. Return the number of messages."""
+        sent = 0
         for number in range(self._context.config.tick_packets):
             if number >= exempt and (self._remaining <= 0 or self._is_over_budget()):
                 break
@@ -271,7 +339,7 @@ class Gossip:
                 break
             self._send((target,), parts)
             self._remaining -= len(parts)
-            sent = True
+            sent += len(parts)
         self._return_drawn()
         return sent
 

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import itertools
 from typing import Any
 
 import pytest
 
 from serfmp.detector.effects import Count, SendPacket
+from serfmp.detector.swim.gossip import EVENTS_BURST, TICK_MARGIN
 from serfmp.model.core_config import LOCAL
+from serfmp.model.requests import EventRequest
 from serfmp.wire.messages import Ack, Ping, User
 from serfmp.wire.serf_messages import Query, UserEvent, encode_serf
 from tests.detector.rig import OWN, OWN_ADDRESS, PORT, Rig
@@ -33,6 +36,10 @@ def event_packets(rig: Rig) -> list[SendPacket]:
 
 def send_event(rig: Rig, name: str, payload: bytes = b"", ltime: int = 1) -> None:
     rig.serf(UserEvent(ltime, name, payload, coalesce=False))
+
+
+def send_query(rig: Rig, ltime: int) -> None:
+    rig.serf(Query(ltime, 7, OWN_ADDRESS, PORT, "asker", (), 0, 0, 10**9, "load", b""))
 
 
 def test_a_new_message_is_sent_to_several_nodes_at_once() -> None:
@@ -152,6 +159,8 @@ def test_a_full_queue_drops_and_counts_messages() -> None:
 def test_acks_carry_queued_messages() -> None:
     rig = rig_with(3)
     send_event(rig, "deploy")
+    rig.pass_time(0.011)
+    rig.take()
     rig.receive(Ping(7, OWN), ("127.0.0.9", 9))
     ((_, messages),) = rig.sent()
     assert messages[0] == Ack(7)
@@ -192,11 +201,72 @@ def test_regular_messages_need_no_timer_though_some_come_a_moment_early() -> Non
     rig.pass_time(1)
     rig.take()
     for number in range(20):
-        send_event(rig, f"e{number}", ltime=number + 1)
+        send_query(rig, ltime=number + 1)
         rig.core.advance(rig.now, rig.now)
         assert event_packets(rig)
         rig.pass_time(0.0099 if number % 2 else 0.0101)
         rig.take()
+
+
+def stream_events(rig: Rig, rate: int, *, own: bool) -> tuple[list[float], int]:
+    """Let a core send or receive events for 3 s. Return how long each waited, and the packets with new events."""
+    waiting: dict[bytes, float] = {}
+    waits, packets = [], 0
+    for step in range(3000):
+        if step % (1000 // rate) == 0:
+            payload = b"<%d>" % step
+            waiting[payload] = rig.now
+            if own:
+                rig.core.request(("rpc", 1, step), EventRequest("e", payload, False), rig.now)
+            else:
+                send_event(rig, "e", payload, ltime=step + 1)
+        for sequence in list(rig.core._context.pings):
+            rig.receive(Ack(sequence))
+        rig.pass_time(0.001)
+        sent = [b"".join(packet.parts) for packet in event_packets(rig)]
+        packets += sum(any(payload in packet for payload in waiting) for packet in sent)
+        waits += [rig.now - waiting.pop(payload) for payload in list(waiting) if payload in b"".join(sent)]
+    assert len(waiting) <= rate // 20
+    return waits, packets
+
+
+@pytest.mark.parametrize(
+    ("rate", "own", "longest_wait", "transmissions"),
+    [(10, True, 0, 10), (20, True, 0, 20), (20, False, 0, 20), (100, True, 0.025, 40), (100, False, 0.05, 20)],
+)
+def test_only_frequent_events_wait_to_share_packets(rate, own, longest_wait, transmissions) -> None:
+    rig = rig_with(5)
+    rig.pass_time(0.011)
+    waits, packets = stream_events(rig, rate, own=own)
+    assert max(waits) <= longest_wait + (TICK_MARGIN if longest_wait else 0) + 0.0011
+    assert packets <= 3 * (3 * transmissions + 2 * EVENTS_BURST)
+
+
+@pytest.mark.parametrize(
+    ("send", "text"), [(lambda rig: send_query(rig, 1), b"asker"), (lambda rig: rig.alive("newcomer"), b"newcomer")]
+)
+def test_other_messages_do_not_wait_for_frequent_events(send, text) -> None:
+    rig = rig_with(5)
+    stream_events(rig, 100, own=False)
+    for ltime in itertools.count(4000):
+        send_event(rig, "e", ltime=ltime)
+        rig.pass_time(0.01)
+        if event_packets(rig):
+            break
+    send_event(rig, "waits", ltime=ltime + 1)
+    rig.pass_time(0.01)
+    assert not any(b"waits" in part for packet in event_packets(rig) for part in packet.parts)
+    send(rig)
+    rig.pass_time(0)
+    assert sum(text in b"".join(packet.parts) for packet in event_packets(rig)) == 3
+
+
+def test_a_ping_does_not_take_an_event_that_waits_for_several_nodes() -> None:
+    rig = rig_with(5)
+    send_event(rig, "deploy")
+    assert rig.core._swim.gossip.piggyback(b"ping") == (b"ping",)
+    rig.pass_time(0.011)
+    assert len(rig.core._swim.gossip.piggyback(b"ping")) == 2
 
 
 def test_member_messages_and_events_share_packets_under_load() -> None:
