@@ -23,6 +23,7 @@ from serfmp.bound import Bound
 from serfmp.config.interfaces import ANY_HOSTS, private_addresses
 from serfmp.errors import UserError, system_error_text
 from serfmp.paths import SOCKET_PATH_LIMIT, containing_directory
+from serfmp.system.sockets import prepare_to_bind, unix_socket
 from serfmp.wire.address import join_host_port
 
 UDP_RECEIVE_BUFFER: Final[Annotated[int, Bound("the kernel drops packets", memory="it", process="gossip")]] = (
@@ -117,8 +118,7 @@ def _bind(kind: socket.SocketKind, host: str, *port_and_scope: int) -> socket.so
     try:
         if host == "::":
             bound.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
-        if kind == socket.SOCK_STREAM:
-            bound.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        prepare_to_bind(bound)
         bound.bind((host, *port_and_scope))
         if kind == socket.SOCK_STREAM:
             bound.listen(BACKLOG)
@@ -239,7 +239,7 @@ class UnixListener(ListeningSocket):
     """
 
     def __init__(self, path: str) -> None:
-        super().__init__(socket.socket(socket.AF_UNIX, socket.SOCK_STREAM), f"unix://{path}")
+        super().__init__(unix_socket(), f"unix://{path}")
         self._path = path
         try:
             with containing_directory(path) as (directory, name):
@@ -267,7 +267,7 @@ class UnixListener(ListeningSocket):
 def _remove_abandoned(path: str, directory: int, name: str) -> None:
     if not Path(path).is_socket():
         return
-    with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as probe:
+    with unix_socket() as probe:
         probe.settimeout(PROBE_S)
         try:
             probe.connect(path)

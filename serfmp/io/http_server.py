@@ -71,7 +71,7 @@ class HttpServer:
         self._holders: Counter[int] = Counter()
         """For the `id` of each unsent piece of output, the number of queues that it is in."""
         self._unsent = 0
-        Listener(loop, listener, self._accept, per_iteration=ACCEPTS_PER_ITERATION).start()
+        Listener(loop, listener, self._accept, per_iteration=ACCEPTS_PER_ITERATION, no_delay=True).start()
 
     @property
     def has_streams(self) -> bool:
@@ -117,8 +117,6 @@ class HttpServer:
     # --- internals ----------------------------------------------------------------------------------------------------
 
     def _accept(self, sock: socket.socket, _address: object) -> None:
-        with suppress(OSError):  # a unix socket has no such option
-            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         if self._clients.make_room(local=True):
             self._clients.add(HttpConnection(self._loop, sock, self._limits, self), local=True)
             return

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import socket
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Final
 
 from serfmp.process.loop import Loop
@@ -17,6 +18,8 @@ class Listener:
 
     The address begins with host and port; on a unix socket it means nothing. If the process has no descriptor or memory
     left, `on_shortage(error)` is called. Connections then wait in the kernel's queue and do not wake the loop.
+
+    With `no_delay`, TCP connections send small writes at once.
     """
 
     def __init__(
@@ -27,12 +30,15 @@ class Listener:
         on_shortage: Callable[[OSError], None] | None = None,
         *,
         per_iteration: int,
+        no_delay: bool = False,
     ) -> None:
         self._loop = loop
         self._listener = listener
         self._on_connection = on_connection
         self._on_shortage = on_shortage
         self._per_iteration = per_iteration
+        self._is_tcp = listener.family in {socket.AF_INET, socket.AF_INET6}
+        self._no_delay = no_delay and self._is_tcp
         self._started = False
         listener.setblocking(False)
 
@@ -52,12 +58,20 @@ class Listener:
                 connection, address = self._listener.accept()
             except BlockingIOError:
                 return
+            except ConnectionError:  # on macOS and Windows: the client has reset the connection while it was waiting
+                continue
             except OSError as error:
                 self._loop.remove(self._listener)
                 self._loop.call_later(SHORTAGE_PAUSE, self._resume)
                 if self._on_shortage is not None:
                     self._on_shortage(error)
                 return
+            if self._is_tcp and not address:  # another form of that on macOS
+                connection.close()
+                continue
+            if self._no_delay:
+                with suppress(OSError):  # macOS refuses options after a reset; the first read reports it
+                    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             self._on_connection(connection, address)
 
     def _resume(self) -> None:

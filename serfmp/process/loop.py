@@ -231,14 +231,17 @@ class Loop:
     # --- descriptors --------------------------------------------------------------------------------------------------
 
     def add(self, source: FileDescriptorLike, callback: Callable[[int], None], events: int = READ) -> None:
-        """Call `callback(events)` whenever the descriptor has one of `events` (READ, WRITE) or an error."""
+        """Call `callback(events)` whenever the descriptor has one of `events` (READ, WRITE) or an error.
+
+        On Windows it must be a socket. `serfmp.system.polling` says which events can be relied on.
+        """
         number = source if isinstance(source, int) else source.fileno()
         self._descriptors[number] = callback
         self._poller.register(number, events)
 
     def change(self, source: FileDescriptorLike, events: int) -> None:
         """Replace the events that a descriptor is watched for."""
-        self._poller.modify(source, events)
+        self._poller.modify(source if isinstance(source, int) else source.fileno(), events)
 
     def remove(self, source: FileDescriptorLike) -> None:
         """Stop watching a descriptor. Call this before closing it. Unknown descriptors are ignored."""
@@ -372,7 +375,7 @@ class Loop:
         if busy:
             wake_at = now
         self._wake_at = max(now, wake_at)
-        # epoll rounds up to whole milliseconds, so the loop never wakes up just before a deadline.
+        # The poller rounds up to whole milliseconds, so the loop never wakes up just before a deadline.
         return self._wake_at - now
 
     def _run_timers(self) -> None:

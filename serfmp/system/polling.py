@@ -1,38 +1,54 @@
-"""Waiting for descriptors, and waking a loop that waits."""
+"""Waiting for descriptors, and waking a loop that waits.
+
+A `Poller` has `register(fd, events)`, `modify(fd, events)`, `unregister(fd)` and `poll(seconds, limit)`. `poll` returns
+up to `limit` pairs of a descriptor and its events; other descriptors that are ready have their turn in the next calls.
+
+Callers can rely on this, on all systems:
+
+* A descriptor is reported for as long as it is ready. On Windows it must be a socket.
+* The end of the peer's data is READ. A connection that has failed has one of the wanted events or ERROR, and the next
+  call on it raises the error.
+* ERROR is a hint. Only Linux reports it for a descriptor without wanted events, and for a socket pair that has ended.
+"""
 
 from __future__ import annotations
 
-import os
-import select
+import sys
+import weakref
 from contextlib import suppress
-from typing import Final
 
-READ: Final = select.EPOLLIN
-WRITE: Final = select.EPOLLOUT
-ERROR: Final = select.EPOLLERR | select.EPOLLHUP
+from serfmp.system import BACK_END
+from serfmp.system.sockets import socket_pair
 
-Poller: Final = select.epoll
-"""Has `register(fd, events)`, `modify(fd, events)`, `unregister(fd)` and `poll(seconds, limit)`."""
+if sys.platform == "win32":
+    from serfmp.system.windows.polling import ERROR, READ, WRITE, Poller
+elif sys.platform == "linux" and BACK_END == "linux":
+    from serfmp.system.linux.polling import ERROR, READ, WRITE, Poller
+else:
+    from serfmp.system.posix.polling import ERROR, READ, WRITE, Poller
+
+__all__ = ["ERROR", "READ", "WRITE", "Poller", "Waker"]
 
 
 class Waker:
     """A descriptor that is readable from a call of `wake` until the next call of `clear`."""
 
     def __init__(self) -> None:
-        self._reader, self._writer = os.pipe()
-        os.set_blocking(self._reader, False)
-        os.set_blocking(self._writer, False)
+        self._reader, self._writer = socket_pair()
+        for end in (self._reader, self._writer):
+            end.setblocking(False)
+            weakref.finalize(self, end.close)
 
     def fileno(self) -> int:
         """Return the descriptor."""
-        return self._reader
+        return self._reader.fileno()
 
     def wake(self) -> None:
         """Make the descriptor readable. Any thread may call this."""
-        with suppress(BlockingIOError):  # it is readable already
-            os.write(self._writer, b"\0")
+        with suppress(OSError):  # it is readable already, or the process is exiting
+            self._writer.send(b"\0")
 
     def clear(self) -> None:
         """Consume earlier calls of `wake`. After thousands of them, the descriptor stays readable."""
         with suppress(BlockingIOError):
-            os.read(self._reader, 4096)
+            self._reader.recv(4096)

@@ -1,25 +1,31 @@
 """Lets a UDP socket that is bound to all addresses reply from the address that a packet was sent to.
 
 The kernel reports that address as ancillary data, and takes the source of a reply in the same form: `IP_PKTINFO` in
-ip(7), `IPV6_PKTINFO` in ipv6(7). An IPv6 socket also reports IPv4 addresses, mapped.
+ip(7), `IPV6_PKTINFO` in ipv6(7). An IPv6 socket also reports IPv4 addresses, mapped. Only Linux does all that:
+elsewhere, the routes choose the source.
 """
 
 from __future__ import annotations
 
 import socket
+import sys
 from typing import Final, TypeAlias
+
+from serfmp.system import BACK_END
 
 _IP_PKTINFO: Final = 8
 """The constant of Linux, which has no name in Python 3.11."""
 
-SPACE: Final = socket.CMSG_SPACE(20)
-"""Bytes of ancillary data that `recvmsg` needs."""
+_SPACE: Final = 64
+"""Bytes for the ancillary data of a packet."""
 
 Ancillary: TypeAlias = list[tuple[int, int, bytes]]
 
 
 def enable(sock: socket.socket) -> bool:
     """Let the kernel report the destination of each packet. Return False if it cannot."""
+    if sys.platform != "linux" or BACK_END != "linux":
+        return False
     try:
         if sock.family == socket.AF_INET6:
             sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_RECVPKTINFO, 1)
@@ -30,9 +36,19 @@ def enable(sock: socket.socket) -> bool:
     return True
 
 
-def for_reply(received: Ancillary) -> Ancillary:
-    """Return the ancillary data for `sendmsg`. The interface in it is cleared, so that the routing table chooses it."""
-    return [
+def receive(sock: socket.socket, size: int) -> tuple[bytes, tuple[str, int], Ancillary]:
+    """Return a packet, its source and its destination. `enable` must have succeeded. Raise OSError."""
+    assert sys.platform == "linux"  # noqa: S101  for mypy
+    packet, destination, _flags, source = sock.recvmsg(size, _SPACE)
+    return packet, source, destination
+
+
+def reply(sock: socket.socket, packet: bytes, target: tuple[str, int], asked: Ancillary) -> None:
+    """Send a packet from the destination that `receive` has returned. Raise OSError."""
+    assert sys.platform == "linux"  # noqa: S101  for mypy
+    # The interface is cleared, so that the routing table chooses it.
+    source = [
         (level, kind, data[:16] + bytes(4) if level == socket.IPPROTO_IPV6 else bytes(4) + data[4:])
-        for level, kind, data in received
+        for level, kind, data in asked
     ]
+    sock.sendmsg([packet], source, 0, target)

@@ -1,77 +1,92 @@
-"""Options of sockets that not every system has: arrival times of packets, and ICMP errors.
+"""Sockets: pairs, options for binding, unix sockets, arrival times of packets, and ICMP errors.
 
-ICMP errors come from the error queue of Linux (`IP_RECVERR` in ip(7)). A TCP socket gets them while it connects; older
-kernels report only the error number there. Where an option is missing, packets have no time and the queue stays empty.
+Only Linux has the last two. Elsewhere, `receive_packet` returns no time and `take_error` no error.
 """
 
 from __future__ import annotations
 
 import errno
 import socket
-import struct
+import sys
+from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import Final, NamedTuple
+from typing import Final
 
-# Constants of Linux without a name in Python; `_READ_ERRORS` is MSG_ERRQUEUE.
-_SO_TIMESTAMPNS: Final = 35
-_IPV4_OPTION: Final = (socket.IPPROTO_IP, 11)
-_IPV6_OPTION: Final = (socket.IPPROTO_IPV6, 25)
-_READ_ERRORS: Final = 0x2000
-_ICMP_ORIGINS: Final = frozenset({2, 3})
+from serfmp.system import BACK_END
 
-_EXTENDED_ERROR: Final = struct.Struct("=IB")
-"""The first fields of `struct sock_extended_err`: error number and origin."""
-_ERROR_SPACE: Final = 512
+if sys.platform == "linux" and BACK_END == "linux":
+    from serfmp.system.linux.sockets import (
+        peer_credentials,
+        queue_icmp_errors,
+        receive_packet,
+        stamp_packets,
+        take_error,
+    )
+else:
+    from serfmp.system.plain_sockets import (
+        peer_credentials,
+        queue_icmp_errors,
+        receive_packet,
+        stamp_packets,
+        take_error,
+    )
 
-_TIMESPECS: Final = {16: struct.Struct("=qq"), 8: struct.Struct("=II")}
-"""Seconds and nanoseconds, by their size: 64-bit and 32-bit programs."""
+__all__ = ["peer_credentials", "queue_icmp_errors", "receive_packet", "stamp_packets", "take_error"]
 
-STAMP_SPACE: Final = socket.CMSG_SPACE(max(_TIMESPECS))
-"""Bytes of ancillary data that `recvmsg` needs for an arrival time."""
+HAS_UNIX_SOCKETS: Final = sys.platform != "win32"
+"""Whether there are unix sockets, and with them `ipc://` of ZeroMQ and a syslog daemon."""
 
+BUFFER: Final = 256 * 1024
+"""Bytes of socket buffers where the default is too small: macOS has 8 KiB for pairs, and 9 KiB for sending UDP."""
 
-class QueuedError(NamedTuple):
-    """An error, with the destination of the packet that caused it."""
-
-    is_closed_port: bool
-    """Whether it is the ICMP error "port unreachable"."""
-    host: str
-    port: int
-
-
-def stamp_packets(sock: socket.socket) -> None:
-    """Let the kernel add the arrival time to each packet, for `read_stamp`."""
-    with suppress(OSError):
-        sock.setsockopt(socket.SOL_SOCKET, _SO_TIMESTAMPNS, 1)
+JOINED_BYTES: Final = 256 * 1024
+"""Maximum number of bytes that are copied for one call of `send` on Windows."""
 
 
-def read_stamp(ancillary: list[tuple[int, int, bytes]]) -> float | None:
-    """Return the wall time at which a packet arrived, or None if its ancillary data does not contain it."""
-    for _level, kind, data in ancillary:
-        if kind == _SO_TIMESTAMPNS and (timespec := _TIMESPECS.get(len(data))):
-            seconds, nanoseconds = timespec.unpack(data)
-            stamp: float = seconds + nanoseconds * 1e-9
-            return stamp
-    return None
+def socket_pair(buffer: int = 0) -> tuple[socket.socket, socket.socket]:
+    """Return two blocking stream sockets that are connected. Raise OSError.
+
+    About `buffer` bytes can be on their way in each direction; by default at least 200 KB.
+    """
+    pair = socket.socketpair()
+    for end in pair:
+        if buffer or BACK_END != "linux":
+            for option in (socket.SO_SNDBUF, socket.SO_RCVBUF):
+                with suppress(OSError):  # the default size works, too
+                    end.setsockopt(socket.SOL_SOCKET, option, buffer or BUFFER)
+        if sys.platform == "win32":  # the pair is a TCP connection
+            end.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    return pair
 
 
-def queue_icmp_errors(sock: socket.socket, *, is_on: bool) -> None:
-    """Let the kernel keep errors for `take_error`, or not."""
-    for option in (_IPV4_OPTION, _IPV6_OPTION) if sock.family == socket.AF_INET6 else (_IPV4_OPTION,):
-        with suppress(OSError):
-            sock.setsockopt(*option, is_on)
+def unix_socket(kind: socket.SocketKind = socket.SOCK_STREAM) -> socket.socket:
+    """Return a new unix socket. Raise OSError, also without `HAS_UNIX_SOCKETS`."""
+    if sys.platform == "win32":
+        raise OSError(errno.EAFNOSUPPORT, "unix sockets are not available on Windows")
+    return socket.socket(socket.AF_UNIX, kind)
 
 
-def take_error(sock: socket.socket) -> QueuedError | None:
-    """Remove the oldest error from the queue. Return None if it is empty."""
-    try:
-        _data, ancillary, _flags, target = sock.recvmsg(0, _ERROR_SPACE, _READ_ERRORS)
-    except OSError:
-        return None
-    errors = [_EXTENDED_ERROR.unpack_from(data) for *option, data in ancillary if _is_error(*option)]
-    is_closed = any(number == errno.ECONNREFUSED and origin in _ICMP_ORIGINS for number, origin in errors)
-    return QueuedError(is_closed, *(target or ("", 0))[:2])
+def prepare_to_bind(sock: socket.socket) -> None:
+    """Set the options of a TCP or UDP socket with which it shares no port, and can bind again after a restart."""
+    if sys.platform == "win32":
+        # There, SO_REUSEADDR would bind a port that is in use, and without this option other programs could do so.
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_EXCLUSIVEADDRUSE, 1)
+    elif sock.type == socket.SOCK_STREAM:
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    if sock.type == socket.SOCK_DGRAM and BACK_END != "linux":
+        with suppress(OSError):  # macOS refuses packets that are larger than the buffer
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, BUFFER)
 
 
-def _is_error(level: int, kind: int) -> bool:
-    return (level, kind) in {_IPV4_OPTION, _IPV6_OPTION}
+def parts_sender(sock: socket.socket) -> Callable[[Sequence[bytes | memoryview]], int]:
+    """Return a function that is like `sock.send`, but takes the data in parts."""
+    if sys.platform != "win32":
+        return sock.sendmsg
+
+    def send(parts: Sequence[bytes | memoryview]) -> int:
+        joined = bytearray()
+        for part in parts:
+            joined += memoryview(part)[: JOINED_BYTES - len(joined)]
+        return sock.send(joined)
+
+    return send

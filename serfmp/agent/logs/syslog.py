@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Final
 
 from serfmp.config.settings import SYSLOG_FACILITIES
 from serfmp.errors import UserError
+from serfmp.system.sockets import unix_socket
 
 if TYPE_CHECKING:
     from serfmp.process.frames import LogLine
@@ -99,7 +100,7 @@ def _connect(path: str) -> socket.socket:
 
 
 def _connect_as(kind: socket.SocketKind, path: str) -> socket.socket:
-    connection = socket.socket(socket.AF_UNIX, kind)
+    connection = unix_socket(kind)
     try:
         connection.connect(path)
     except OSError:

@@ -1,8 +1,6 @@
 """Writes the agent's standard output: banner, messages and log lines, without ever waiting for the reader.
 
-A chunk is written only if the descriptor takes it at once: after `poll`, at most PIPE_BUF bytes, which a writable pipe
-takes whole. The descriptor stays blocking, because it may be shared with the shell. Up to `QUEUE_LIMIT` bytes are
-queued; then log lines are dropped, and the next one is preceded by their number.
+Up to `QUEUE_LIMIT` bytes are queued; then log lines are dropped, and the next one is preceded by their number.
 
 Log lines are held back until the banner is written. If the start fails, they go to standard error as an explanation.
 Lines of one loop iteration are written together at its end. With `-log-json` every line is a JSON object, those of the
@@ -11,8 +9,6 @@ banner too.
 
 from __future__ import annotations
 
-import os
-import select
 import time
 from collections import deque
 from typing import TYPE_CHECKING, Annotated, Final
@@ -20,7 +16,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 from serfmp.bound import Bound
 from serfmp.process.frames import LogLine
 from serfmp.process.log import level_number, line_format
-from serfmp.process.loop import WRITE
+from serfmp.system.output import Output
 from serfmp.wire.address import join_host_port
 
 if TYPE_CHECKING:
@@ -39,7 +35,6 @@ HELD_LIMIT: Final[Annotated[int, Bound("the oldest is dropped", memory="it * 512
 """Maximum number of log lines held back until the agent has started."""
 
 INDENT: Final = "    "
-_CHUNK: Final = select.PIPE_BUF
 
 
 class Terminal:
@@ -49,13 +44,11 @@ class Terminal:
         self._is_json = config.log_json
         self._format = line_format(config)
         self._loop = loop
-        self._descriptor = descriptor
+        self._output = Output(descriptor)
         self._threshold = level_number(config.log_level)
-        self._poll = select.poll()
-        self._poll.register(descriptor, select.POLLOUT)
         self._queue = bytearray()
         self._is_watched = False
-        """Whether the loop reports when the descriptor is writable."""
+        """Whether the loop reports when the output takes more."""
         self._held: deque[str] | None = deque(maxlen=HELD_LIMIT)
         self.dropped = 0
         """Number of log lines lost because the reader was too slow."""
@@ -132,8 +125,9 @@ class Terminal:
         """Wait until the queue is written, for at most `seconds`."""
         deadline = time.monotonic() + seconds
         while self._queue and time.monotonic() < deadline:
-            self._poll.poll(50)
+            self._output.wait(0.05)
             self._flush()
+        self._output.finish(max(0.0, deadline - time.monotonic()))
 
     def _write_log(self, line: str) -> None:
         if len(self._queue) > QUEUE_LIMIT:
@@ -163,33 +157,20 @@ class Terminal:
             self._flush()
 
     def _flush(self) -> None:
-        while self._queue:
-            ready = self._poll.poll(0)
-            if not ready:
-                break
-            if ready[0][1] & (select.POLLERR | select.POLLHUP | select.POLLNVAL):
-                self._queue.clear()
-                break
-            try:
-                written = os.write(self._descriptor, self._queue[:_CHUNK])
-            except BlockingIOError:
-                break
-            except OSError:
-                self._queue.clear()
-                break
-            del self._queue[:written]
+        del self._queue[: self._output.offer(self._queue)]
         self._watch(bool(self._queue))
 
     def _watch(self, wanted: bool) -> None:
         if wanted == self._is_watched:
             return
+        descriptor, event = self._output.room_signal()
         if wanted:
             try:
-                self._loop.add(self._descriptor, lambda _events: self._flush(), WRITE)
+                self._loop.add(descriptor, lambda _events: self._flush(), event)
             except OSError:  # a regular file is always writable and cannot be watched
                 return
         else:
-            self._loop.remove(self._descriptor)
+            self._loop.remove(descriptor)
         self._is_watched = wanted
 
 

@@ -69,10 +69,10 @@ class DnsDatagrams:
         self._counters["serfmp.dns.queries"] += count
 
     def _answer(self) -> bool:
-        """Answer a query. Return False if none is waiting."""
+        """Answer a query. Return False if none was read."""
         try:
             query, client = self._sock.recvfrom(QUERY_LIMIT + 1)
-        except BlockingIOError:
+        except (BlockingIOError, ConnectionResetError):  # Windows: the client of an earlier answer had gone
             return False
         if answer := self._zone.answer(query, LOOPBACK_SIZE if _is_loopback(client[0]) else NETWORK_SIZE):
             self._sock.sendto(answer, client)
@@ -80,11 +80,11 @@ class DnsDatagrams:
 
     def _answer_from_asked(self) -> bool:
         try:
-            query, ancillary, _flags, client = self._sock.recvmsg(QUERY_LIMIT + 1, reply_source.SPACE)
+            query, client, destination = reply_source.receive(self._sock, QUERY_LIMIT + 1)
         except BlockingIOError:
             return False
         if answer := self._zone.answer(query, LOOPBACK_SIZE if _is_loopback(client[0]) else NETWORK_SIZE):
-            self._sock.sendmsg([answer], reply_source.for_reply(ancillary), 0, client)
+            reply_source.reply(self._sock, answer, client, destination)
         return True
 
 
@@ -96,10 +96,9 @@ class DnsStreams:
         self._zone = zone
         self._counters = counters
         self._clients: ConnectionSlots[_DnsClient] = ConnectionSlots(CLIENT_LIMIT, self._evict, levels=2)
-        Listener(loop, listener, self._accept, per_iteration=ACCEPTS_PER_ITERATION).start()
+        Listener(loop, listener, self._accept, per_iteration=ACCEPTS_PER_ITERATION, no_delay=True).start()
 
     def _accept(self, sock: socket.socket, address: tuple[str, int]) -> None:
-        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         is_local = _is_loopback(address[0])
         self._clients.make_room(local=is_local)
         self._clients.add(_DnsClient(self._loop, sock, self._answer, self._clients.remove), local=is_local)

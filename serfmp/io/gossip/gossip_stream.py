@@ -143,9 +143,9 @@ class GossipStream:
 
     def _fail_to_connect(self, number: int) -> None:
         """Fail with this error number. A reset and a firewall's ICMP error have the same one, but not the same text."""
-        error = take_error(self._sock)
-        cause = " (by ICMP, as a firewall does)" if error is not None and error.is_closed_port else ""
-        self.fail(f"connect: {os.strerror(number).lower()}{cause}")
+        is_closed_port, *_ = take_error(self._sock) or (False,)
+        cause = " (by ICMP, as a firewall does)" if is_closed_port else ""
+        self.fail(f"connect: {system_error_text(OSError(number, os.strerror(number)))}{cause}")
 
     def write(self, data: bytes, then: Callable[[], None]) -> None:
         """Send all of `data`, then call `then()`."""

@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
-from serfmp.system.sockets import STAMP_SPACE, queue_icmp_errors, read_stamp, stamp_packets, take_error
+from serfmp.system.sockets import queue_icmp_errors, receive_packet, stamp_packets, take_error
 from serfmp.wire.address import MAPPED_TEXT
 
 PACKET_SIZE: Final = 65536
@@ -68,12 +68,11 @@ class UdpSocket:
         """Return the next packet, or None if there is none."""
         before = time.monotonic()
         try:
-            data, ancillary, _flags, source = self._socket.recvmsg(PACKET_SIZE, STAMP_SPACE)
+            data, source, stamp = receive_packet(self._socket, PACKET_SIZE)
         except BlockingIOError:
             self._emptied_at = before
             return None
         now = time.monotonic()
-        stamp = read_stamp(ancillary)
         # On a system without stamps the time of reading must do, as in Serf: otherwise there would be no coordinates.
         arrival, is_exact = arrival_time(now if stamp is None else stamp + now - time.time(), self._emptied_at, now)
         return Received(data, source[0].removeprefix(MAPPED_TEXT), source[1], arrival, is_exact)
@@ -98,9 +97,10 @@ class UdpSocket:
             error = take_error(self._socket)
             if error is None:
                 return
-            if error.is_closed_port and time.monotonic() >= self._next_report:
+            is_closed_port, host, port = error
+            if is_closed_port and time.monotonic() >= self._next_report:
                 self._next_report = time.monotonic() + REPORT_INTERVAL
-                self._on_closed_port(error.host.removeprefix(MAPPED_TEXT), error.port)
+                self._on_closed_port(host.removeprefix(MAPPED_TEXT), port)
 
 
 def arrival_time(stamp: float, earliest: float, now: float) -> tuple[float, bool]:

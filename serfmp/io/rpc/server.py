@@ -12,10 +12,10 @@ connections. Without certificates, no module for TLS is imported.
 from __future__ import annotations
 
 import socket
-import struct
 from typing import TYPE_CHECKING, Annotated, Final
 
 from serfmp.bound import Bound
+from serfmp.errors import system_error_text
 from serfmp.io.connection_slots import ConnectionSlots
 from serfmp.io.listener import Listener
 from serfmp.io.monitor import public_socket
@@ -36,6 +36,7 @@ from serfmp.process.detector_channel import DetectorChannel
 from serfmp.process.log import LimitedLog
 from serfmp.process.resources import DESCRIPTORS
 from serfmp.system.descriptors import allow_descriptors
+from serfmp.system.sockets import peer_credentials
 from serfmp.wire.address import MAPPED_TEXT, join_host_port
 
 if TYPE_CHECKING:
@@ -91,9 +92,6 @@ lines may arrive a second late."""
 STOP_POLL: Final = 0.01
 """Seconds between checks, while the agent stops, whether all output has been written."""
 
-_CREDENTIALS: Final = struct.Struct("iII")
-"""`struct ucred` of Linux."""
-
 
 class Server:
     """Accepts clients, and delivers events and log lines to them."""
@@ -136,7 +134,7 @@ class Server:
         MetricsOutlets(child, self._monitor_state, self._replica)
         listener = socket.socket(fileno=child.descriptors["rpc"])
         self._listener = Listener(
-            self._loop, listener, self._accept, self._on_shortage, per_iteration=ACCEPTS_PER_ITERATION
+            self._loop, listener, self._accept, self._on_shortage, per_iteration=ACCEPTS_PER_ITERATION, no_delay=True
         )
         self._tls = _make_context(child.config)
         """For new connections; None without TLS."""
@@ -206,9 +204,7 @@ class Server:
 
     def _accept(self, sock: socket.socket, address: tuple[str, int] | str) -> None:
         peer = _identify(sock, address)
-        if sock.family != socket.AF_UNIX:
-            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        if sock.family == socket.AF_UNIX or self._tls is None:
+        if not isinstance(address, tuple) or self._tls is None:
             self._add_client(PlainChannel(sock), peer)
         else:
             if self._handshakes is None:
@@ -218,7 +214,7 @@ class Server:
             self._handshakes.start(sock, peer, self._tls)
 
     def _on_shortage(self, error: OSError) -> None:
-        text = f"Failed to accept client: {error.strerror}; new clients must wait"
+        text = f"Failed to accept client: {system_error_text(error)}; new clients must wait"
         self._limited_log.write("accept", "ERR", text)
 
     def _add_client(self, channel: Channel, peer: Peer, note: str = "") -> None:
@@ -339,7 +335,10 @@ class Server:
 def _identify(sock: socket.socket, address: tuple[str, int] | str) -> Peer:
     """Return the client's end of a connection. An IPv6 host has all addresses of its /64, this host all of 127/8."""
     if not isinstance(address, tuple):
-        pid, uid, gid = _CREDENTIALS.unpack(sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size))
+        credentials = peer_credentials(sock)
+        if credentials is None:
+            return Peer("unix", "unix", local=True)
+        pid, uid, gid = credentials
         return Peer(f"unix pid={pid} uid={uid} gid={gid}", f"uid={uid}", local=True)
     host = address[0].removeprefix(MAPPED_TEXT)
     name = join_host_port(host, address[1])

@@ -7,6 +7,8 @@ from typing import TYPE_CHECKING, Protocol
 
 import msgspec
 
+from serfmp.system.sockets import parts_sender
+
 if TYPE_CHECKING:
     import socket
 
@@ -47,5 +49,5 @@ class PlainChannel:
         sock.setblocking(False)
         self.fileno = sock.fileno
         self.receive = sock.recv
-        self.send = sock.sendmsg
+        self.send = parts_sender(sock)
         self.close = sock.close

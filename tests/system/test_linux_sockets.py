@@ -6,7 +6,7 @@ import time
 
 import pytest
 
-from serfmp.system.sockets import STAMP_SPACE, queue_icmp_errors, read_stamp, stamp_packets
+from serfmp.system.linux.sockets import STAMP_SPACE, queue_icmp_errors, read_stamp, stamp_packets
 
 
 def test_a_packet_has_the_time_of_its_arrival() -> None:

@@ -1,0 +1,89 @@
+"""What only sockets of Linux have: arrival times of packets, ICMP errors, and the credentials of a peer.
+
+ICMP errors come from the error queue of Linux (`IP_RECVERR` in ip(7)). A TCP socket gets them while it connects; older
+kernels report only the error number there. Where an option is missing, packets have no time and the queue stays empty.
+"""
+
+from __future__ import annotations
+
+import errno
+import socket
+import struct
+import sys
+from contextlib import suppress
+from typing import Final
+
+assert sys.platform == "linux"
+
+# Constants of Linux without a name in Python; `_READ_ERRORS` is MSG_ERRQUEUE.
+_SO_TIMESTAMPNS: Final = 35
+_IPV4_OPTION: Final = (socket.IPPROTO_IP, 11)
+_IPV6_OPTION: Final = (socket.IPPROTO_IPV6, 25)
+_READ_ERRORS: Final = 0x2000
+_ICMP_ORIGINS: Final = frozenset({2, 3})
+
+_EXTENDED_ERROR: Final = struct.Struct("=IB")
+"""The first fields of `struct sock_extended_err`: error number and origin."""
+_ERROR_SPACE: Final = 512
+
+_CREDENTIALS: Final = struct.Struct("iII")
+"""`struct ucred`."""
+
+_TIMESPECS: Final = {16: struct.Struct("=qq"), 8: struct.Struct("=II")}
+"""Seconds and nanoseconds, by their size: 64-bit and 32-bit programs."""
+
+STAMP_SPACE: Final = socket.CMSG_SPACE(max(_TIMESPECS))
+"""Bytes of ancillary data that `recvmsg` needs for an arrival time."""
+
+
+def stamp_packets(sock: socket.socket) -> None:
+    """Let the kernel add the arrival time to each packet, for `receive_packet`."""
+    with suppress(OSError):
+        sock.setsockopt(socket.SOL_SOCKET, _SO_TIMESTAMPNS, 1)
+
+
+def receive_packet(sock: socket.socket, size: int) -> tuple[bytes, tuple[str, int], float | None]:
+    """Return a packet, its source, and the wall time of its arrival if that is known. Raise OSError."""
+    data, ancillary, _flags, source = sock.recvmsg(size, STAMP_SPACE)
+    return data, source, read_stamp(ancillary)
+
+
+def read_stamp(ancillary: list[tuple[int, int, bytes]]) -> float | None:
+    """Return the wall time at which a packet arrived, or None if its ancillary data does not contain it."""
+    for _level, kind, data in ancillary:
+        if kind == _SO_TIMESTAMPNS and (timespec := _TIMESPECS.get(len(data))):
+            seconds, nanoseconds = timespec.unpack(data)
+            stamp: float = seconds + nanoseconds * 1e-9
+            return stamp
+    return None
+
+
+def queue_icmp_errors(sock: socket.socket, *, is_on: bool) -> None:
+    """Let the kernel keep errors for `take_error`, or not."""
+    for option in (_IPV4_OPTION, _IPV6_OPTION) if sock.family == socket.AF_INET6 else (_IPV4_OPTION,):
+        with suppress(OSError):
+            sock.setsockopt(*option, is_on)
+
+
+def take_error(sock: socket.socket) -> tuple[bool, str, int] | None:
+    """Remove the oldest error from the queue. Return None if it is empty.
+
+    Otherwise return whether it is the ICMP error "port unreachable", and host and port of the packet that caused it.
+    """
+    try:
+        _data, ancillary, _flags, target = sock.recvmsg(0, _ERROR_SPACE, _READ_ERRORS)
+    except OSError:
+        return None
+    errors = [_EXTENDED_ERROR.unpack_from(data) for *option, data in ancillary if _is_error(*option)]
+    is_closed = any(number == errno.ECONNREFUSED and origin in _ICMP_ORIGINS for number, origin in errors)
+    host, port = (target or ("", 0))[:2]
+    return is_closed, host, port
+
+
+def _is_error(level: int, kind: int) -> bool:
+    return (level, kind) in {_IPV4_OPTION, _IPV6_OPTION}
+
+
+def peer_credentials(sock: socket.socket) -> tuple[int, int, int] | None:
+    """Return process, user and group of the peer of a unix socket."""
+    return _CREDENTIALS.unpack(sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size))

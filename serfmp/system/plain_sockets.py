@@ -1,0 +1,55 @@
+"""The sockets of macOS and Windows, which have neither arrival times nor a queue of ICMP errors."""
+
+from __future__ import annotations
+
+import errno
+import socket
+import struct
+from typing import Final
+
+STALE_ERRORS: Final = 64
+"""Maximum number of errors about earlier packets that one call of `receive_packet` skips."""
+
+# From sys/un.h of macOS.
+_SOL_LOCAL: Final = 0
+_LOCAL_PEERCRED: Final = 1
+_LOCAL_PEERPID: Final = 2
+_CREDENTIALS: Final = struct.Struct("=4xI4xI60x")
+"""User and first group in `struct xucred`."""
+
+
+def stamp_packets(sock: socket.socket) -> None:
+    """Do nothing."""
+
+
+def receive_packet(sock: socket.socket, size: int) -> tuple[bytes, tuple[str, int], float | None]:
+    """Return a packet, its source and None. Raise OSError.
+
+    After an ICMP error about a sent packet, Windows fails a call without naming that packet. Such errors are skipped.
+    """
+    for _ in range(STALE_ERRORS):
+        try:
+            return *sock.recvfrom(size), None
+        except OSError as error:
+            if error.errno not in {errno.ECONNRESET, errno.ENETRESET}:
+                raise
+    return *sock.recvfrom(size), None
+
+
+def queue_icmp_errors(sock: socket.socket, *, is_on: bool) -> None:
+    """Do nothing."""
+
+
+def take_error(sock: socket.socket) -> tuple[bool, str, int] | None:
+    """Return None."""
+    del sock
+    return None
+
+
+def peer_credentials(sock: socket.socket) -> tuple[int, int, int] | None:
+    """Return process, user and group of the peer of a unix socket. Return None if they are unknown."""
+    try:
+        user, group = _CREDENTIALS.unpack(sock.getsockopt(_SOL_LOCAL, _LOCAL_PEERCRED, _CREDENTIALS.size))
+        return sock.getsockopt(_SOL_LOCAL, _LOCAL_PEERPID), user, group
+    except (OSError, struct.error):  # the peer has gone, or the system is not macOS
+        return None

@@ -1,0 +1,65 @@
+"""The output of macOS, which cannot poll a terminal, and of Windows, which polls only sockets: a thread writes."""
+
+from __future__ import annotations
+
+import threading
+import time
+from contextlib import suppress
+from queue import SimpleQueue
+from typing import Final
+
+from serfmp.system.polling import READ, Waker
+
+THREAD_CHUNK: Final = 64 * 1024
+"""Maximum number of bytes that the thread takes at once."""
+
+RETRY_PAUSE: Final = 0.01
+"""Seconds for which the thread waits if another program has made the descriptor non-blocking, and it is full."""
+
+
+class Output:
+    """A descriptor for writing; `serfmp.system.output` has the contract."""
+
+    def __init__(self, descriptor: int) -> None:
+        self._descriptor = descriptor
+        self._chunks: SimpleQueue[bytearray] = SimpleQueue()
+        self._idle = threading.Event()
+        self._idle.set()
+        self._waker = Waker()
+        threading.Thread(target=self._run, name="output", daemon=True).start()
+
+    def offer(self, data: bytearray) -> int:
+        """Take as much of `data` as is possible without waiting. Return the number of bytes."""
+        self._waker.clear()
+        if not data or not self._idle.is_set():
+            return 0
+        # A console takes only whole characters, so a chunk ends with a line if it can.
+        size = len(data) if len(data) <= THREAD_CHUNK else data.rfind(b"\n", 0, THREAD_CHUNK) + 1 or THREAD_CHUNK
+        self._idle.clear()
+        self._chunks.put(data[:size])
+        return size
+
+    def room_signal(self) -> tuple[int, int]:
+        """Return a descriptor and its event for a `Poller`, which signal that `offer` may take more."""
+        return self._waker.fileno(), READ
+
+    def wait(self, seconds: float) -> None:
+        """Wait until `offer` takes more, for at most `seconds`."""
+        self._idle.wait(seconds)
+
+    finish = wait
+    """Waits until all that was taken is written."""
+
+    def _run(self) -> None:
+        while True:
+            chunk = self._chunks.get()
+            # Unlike `os.write`, a file object converts UTF-8 for a console of Windows.
+            with suppress(OSError), open(self._descriptor, "wb", buffering=0, closefd=False) as file:
+                while chunk:
+                    written = file.write(chunk)
+                    if written:
+                        del chunk[:written]
+                    else:
+                        time.sleep(RETRY_PAUSE)
+            self._idle.set()
+            self._waker.wake()
