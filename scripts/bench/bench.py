@@ -18,6 +18,9 @@ OURS: Final = "serfmp"
 SERF: Final = "Serf"
 OTHER: Final = "other checkout"
 
+BASELINE: Final = "0.1.0"
+"""The release to which the targets of `Bench.target` are relative."""
+
 T = TypeVar("T")
 
 
@@ -35,7 +38,7 @@ class Bench:
     """Shows a line of progress."""
     is_short: bool = False
     against: Path | None = None
-    """Another checkout, which takes the place of Serf."""
+    """Another checkout, which takes the place of Serf, except in a `comparison`."""
     repeat: int = 1
     """Factor for the number of rounds."""
     tables: list[Table] = field(default_factory=list)
@@ -63,6 +66,17 @@ class Bench:
         """Add a table to the section. Without arguments, it has a column for each kind of agent."""
         self.tables.append(Table(columns or self.kinds, has_ratio=not columns and self.against is not None))
         return self.tables[-1]
+
+    def comparison(self) -> Table:
+        """Add a table with Serf also beside another checkout. Pass its `columns` to `turns`."""
+        is_beside_both = self.against is not None and shutil.which("serf") is not None
+        self.tables.append(Table((*self.kinds, SERF) if is_beside_both else self.kinds, has_ratio=bool(self.against)))
+        return self.tables[-1]
+
+    def target(self, ratio: float) -> dict[str, Any]:
+        """Return the arguments of `Table.add` for a limit relative to `BASELINE`; none beside another program."""
+        source = "" if self.against is None else (self.against / "serfmp/__init__.py").read_text(encoding="utf-8")
+        return {"at_most": ratio, "times": OTHER} if f'__version__ = "{BASELINE}"' in source else {}
 
     def turns(self, rounds: int = 1, columns: Sequence[str] = ()) -> Iterator[str]:
         """Yield each column once per round, each time another one first. The default are the kinds of agents."""

@@ -9,41 +9,65 @@ from typing import Final
 
 from scripts.bench.bench import Bench
 from tests.harness import Agent, NeverHeld, eventually
-from tests.harness.load import EventLoad
+from tests.harness.load import EventLoad, Sent
 from tests.harness.resources import cpu_time, quantile
 
 SETTLE_S: Final = 1.5
 """Seconds after the last event until a missing one counts as lost, and until its retransmissions have ended."""
+
+CLIENT_RATE: Final = 500
+"""Maximum number of events a second of one client.
+
+An agent executes the requests of a client one after another. Beyond the rate of `event` in the section `rpc`, events
+would wait in the client's connection, and their delay would only show how long the measurement lasts.
+"""
+
+SINGLE_RATE: Final = 14
+"""Events a second that are rare enough to be sent at once. They meet all phases of the gossip interval."""
 
 
 def measure(bench: Bench) -> None:
     """Send events at rising rates through a new pair of agents of each kind."""
     table, seconds = bench.table(), bench.choose(4.0, short=0.5)
     for kind in bench.turns():
-        agents = bench.cluster(kind, 2)
+        sender, receiver = agents = bench.cluster(kind, 2)
         # First, because a stream makes rpc take part in each event.
         before = sum(cpu_time(agent.pid) for agent in agents)
-        with EventLoad({agents[0]: 100}) as load:
-            time.sleep(seconds)
+        sent = send_events(sender, 100, seconds)
         time.sleep(SETTLE_S)
         used = sum(cpu_time(agent.pid) for agent in agents) - before
-        table.add("100 a second: CPU time of both agents for one, ms", kind, 1000 * used / len(load.sent))
+        table.add("100 a second: CPU time of both agents for one, ms", kind, 1000 * used / len(sent))
+        delays = time_single_events(sender, receiver, seconds)
+        table.add("a single event: median delay, ms", kind, 1000 * quantile(delays, 0.5), at_most=10)
         for rate in bench.choose((100, 500, 2000), short=(100,)):
-            lost, delays = _send(agents[0], agents[1], rate, seconds)
+            lost, delays = time_events(sender, receiver, rate, seconds)
             table.add(f"{rate:,} a second: lost, %", kind, 100 * lost, at_most=0)
-            table.add(f"{rate:,} a second: median delay, ms", kind, 1000 * quantile(delays, 0.5), at_most=10)
+            table.add(f"{rate:,} a second: median delay, ms", kind, 1000 * quantile(delays, 0.5), at_most=25)
             table.add(f"{rate:,} a second: 99 % within, ms", kind, 1000 * quantile(delays, 0.99))
         bench.close(agents)
 
 
-def _send(sender: Agent, receiver: Agent, rate: float, seconds: float) -> tuple[float, list[float]]:
+def send_events(sender: Agent, rate: float, seconds: float) -> list[Sent]:
+    """Send events at this rate, from as many clients as it needs. Return them."""
+    clients = math.ceil(rate / CLIENT_RATE)
+    with contextlib.ExitStack() as stack:
+        loads = [stack.enter_context(EventLoad({sender: rate / clients})) for _ in range(clients)]
+        time.sleep(seconds)
+    return [sent for load in loads for sent in load.sent]
+
+
+def time_events(sender: Agent, receiver: Agent, rate: float, seconds: float) -> tuple[float, list[float]]:
     """Return the share of the events that were lost or refused, and the delays of the others."""
     with receiver.connect() as client:
         stream = client.stream("user")
-        with EventLoad({sender: rate}) as load:
-            time.sleep(seconds)
+        events = send_events(sender, rate, seconds)
         with contextlib.suppress(NeverHeld):
-            eventually(lambda: not load.find_lost(dict(stream.user_events)), SETTLE_S, "all events", interval_s=0.2)
+            eventually(lambda: len(stream.user_events) >= len(events), SETTLE_S, "all events", interval_s=0.2)
     arrivals = dict(stream.user_events)
-    delays = [arrivals[sent.payload] - sent.at for sent in load.sent if sent.payload in arrivals]
-    return 1 - len(delays) / len(load.sent), delays or [math.inf]
+    delays = [arrivals[sent.payload] - sent.at for sent in events if sent.payload in arrivals]
+    return 1 - len(delays) / len(events), delays or [math.inf]
+
+
+def time_single_events(sender: Agent, receiver: Agent, seconds: float) -> list[float]:
+    """Return the delays of events that do not follow each other closely."""
+    return time_events(sender, receiver, SINGLE_RATE, seconds)[1]
