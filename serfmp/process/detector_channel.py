@@ -154,7 +154,7 @@ class DetectorChannel:
         self._is_blocked = False
         socket = make_socket(self._child.context, zmq.DEALER, hwm=CHANNEL_HWM)
         socket.setsockopt(zmq.IDENTITY, self._child.name.encode())
-        socket.connect(self._child.endpoints.consumers(generation))
+        self._child.endpoints.connect(socket, "consumers", generation)
         self._socket = self._loop.add_socket(socket, self._on_message)
         self.live = False
         self._acknowledged = -1

@@ -1,7 +1,4 @@
-"""Addresses and options of the ZeroMQ sockets between processes.
-
-The sockets are in a private directory of the agent. The detector binds, and all others connect. Its addresses end with
-its generation, so nothing can be sent into the connection to a dead detector.
+"""Options of the ZeroMQ sockets between processes. `serfmp.system.bus` has their addresses.
 
 No call blocks: if a message cannot be sent, sending fails at once.
 """
@@ -12,10 +9,10 @@ import os
 from pathlib import Path
 from typing import Final
 
-import msgspec
 import zmq
 
 from serfmp.process.resources import EXIT_SHORTAGE
+from serfmp.system.bus import Endpoints as Endpoints  # noqa: PLC0414
 from serfmp.system.children import exit_on_abort
 
 MESSAGE_LIMIT: Final = 48 * 1024 * 1024
@@ -32,30 +29,6 @@ PACKET_HWM: Final = 4096
 
 CHANNEL_HWM: Final = 8192
 """Maximum number of messages that wait in a DEALER or ROUTER socket."""
-
-
-class Endpoints(msgspec.Struct, frozen=True):
-    """The addresses of one agent. All sockets are in `directory`, and the detector binds them."""
-
-    directory: str
-
-    def packets(self, generation: int) -> str:
-        """Return the address on which this detector gets received packets and streams (PULL)."""
-        return f"ipc://{self.directory}/packets.{generation}"
-
-    def network(self, generation: int) -> str:
-        """Return the address on which this detector sends packets and streams to gossip (PUSH)."""
-        return f"ipc://{self.directory}/network.{generation}"
-
-    def consumers(self, generation: int) -> str:
-        """Return the address on which this detector serves rpc and the workers (ROUTER)."""
-        return f"ipc://{self.directory}/consumers.{generation}"
-
-    def remove_older(self, generation: int) -> None:
-        """Remove the sockets of earlier detectors."""
-        for path in Path(self.directory).iterdir():
-            if path.suffix != f".{generation}":
-                path.unlink(missing_ok=True)
 
 
 PUBLIC_EVENTS: Final = "events"

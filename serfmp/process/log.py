@@ -1,10 +1,10 @@
 """Log lines: levels, formats, and how they get from a process to the supervisor, which writes the log.
 
-Each process has a SEQPACKET socket to the supervisor, so that lines of a process that crashes are complete and survive
+Each process has a socket of its own to the supervisor, so that lines of a process that crashes are complete and survive
 it. Writing a line never blocks: if the socket is full, lines are dropped, and the next line says how many.
 
 Lines from DEBUG on are sent even if the agent's level is higher, because monitors may want them. They get only half of
-the socket's buffer, and are dropped without a note.
+the socket's buffer where the system shows its use, and are dropped without a note.
 
 A message costs more than a line, so lines below WARN wait for others, always in order: those that the agent logs until
 `BATCH_DELAY` after the last batch, and those for monitors for `MONITOR_BATCH_DELAY`. What is waiting is lost if the
@@ -14,7 +14,6 @@ process is killed.
 from __future__ import annotations
 
 import math
-import socket
 import time
 from datetime import UTC, datetime
 from functools import lru_cache, partial
@@ -26,10 +25,12 @@ from serfmp.bound import Bound
 from serfmp.config.settings import LOG_LEVELS
 from serfmp.escaping import json_text, log_text
 from serfmp.process.frames import LogLine
+from serfmp.process.log_stream import MessageWriter, split_messages
 from serfmp.process.packing import pack, unpack
-from serfmp.system.descriptors import unsent_bytes
+from serfmp.system.sockets import is_half_full
 
 if TYPE_CHECKING:
+    import socket
     from collections.abc import Callable, Iterator
 
     from serfmp.config.settings import AgentConfig
@@ -63,12 +64,6 @@ BATCH_CHARACTERS: Final = LINE_LIMIT
 
 _CUT_NOTE: Final = 64
 """Maximum number of characters of the note at the end of a line that was cut."""
-
-LINE_BYTES: Final = 4 * (BATCH_CHARACTERS + LINE_LIMIT) + 64 * 1024
-"""Maximum size of a batch in bytes."""
-
-MESSAGES_PER_ITERATION: Final = 16
-"""Messages with lines that are read from a socket in an iteration of the loop."""
 
 LIMITED_PERIOD: Final = 10.0
 """Default period of a `LimitedLog` in seconds."""
@@ -128,10 +123,9 @@ class ChildLog:
 
     def __init__(self, sock: socket.socket, process: str, level: str, loop: Loop) -> None:
         self._sock = sock
-        sock.setblocking(False)
+        self._writer = MessageWriter(loop, sock)
         self._process = process
         self._loop = loop
-        self._monitors_room = sock.getsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF) // 2
         self._threshold = self._lowest = 0
         self.set_level(level)
         self.dropped = 0
@@ -187,7 +181,7 @@ class ChildLog:
         lines, self._batch, self._characters = self._batch, [], 0
         self._sent_at = self._loop.clock()
         logged = [line for line in lines if level_number(line[1]) >= self._threshold]
-        if len(logged) < len(lines) and unsent_bytes(self._sock) > self._monitors_room:
+        if len(logged) < len(lines) and is_half_full(self._sock):
             self.dropped_for_monitors += len(lines) - len(logged)
             lines = logged
         if logged and self._unreported:
@@ -205,11 +199,7 @@ class ChildLog:
             self._timer = None
 
     def _send(self, lines: list[Line]) -> bool:
-        try:
-            self._sock.send(pack(lines))
-        except OSError:
-            return False
-        return True
+        return self._writer.send(pack(lines))
 
 
 def decode_lines(message: bytes) -> Iterator[Line]:
@@ -217,19 +207,27 @@ def decode_lines(message: bytes) -> Iterator[Line]:
     yield from map(tuple, unpack(message))
 
 
+MESSAGES_PER_ITERATION: Final = 16
+LINE_BYTES: Final = 256 * 1024
+_UNREAD: Final[dict[int, bytes]] = {}
+
+
 def received_messages(loop: Loop, sock: socket.socket, limit: int = MESSAGES_PER_ITERATION) -> Iterator[bytes]:
-    """Yield up to `limit` messages with lines that have arrived. Stop watching the socket when the sender has ended."""
+    """Yield messages that have arrived, for callers that do not use `MessageReader` yet."""
+    sock.setblocking(False)
     for _ in range(limit):
         try:
-            message = sock.recv(LINE_BYTES, socket.MSG_DONTWAIT)
+            data = sock.recv(LINE_BYTES)
         except BlockingIOError:
             return
         except OSError:
-            message = b""
-        if not message:
+            data = b""
+        if not data:
+            _UNREAD.pop(sock.fileno(), None)
             loop.remove(sock)
             return
-        yield message
+        messages, _UNREAD[sock.fileno()] = split_messages(_UNREAD.get(sock.fileno(), b"") + data)
+        yield from messages
 
 
 class LimitedLog:

@@ -53,3 +53,9 @@ def peer_credentials(sock: socket.socket) -> tuple[int, int, int] | None:
         return sock.getsockopt(_SOL_LOCAL, _LOCAL_PEERPID), user, group
     except (OSError, struct.error):  # the peer has gone, or the system is not macOS
         return None
+
+
+def is_half_full(sock: socket.socket) -> bool:
+    """Return False: the use of the send buffer is unknown."""
+    del sock
+    return False

@@ -16,6 +16,7 @@ from serfmp.system import BACK_END
 
 if sys.platform == "linux" and BACK_END == "linux":
     from serfmp.system.linux.sockets import (
+        is_half_full,
         peer_credentials,
         queue_icmp_errors,
         receive_packet,
@@ -24,6 +25,7 @@ if sys.platform == "linux" and BACK_END == "linux":
     )
 else:
     from serfmp.system.plain_sockets import (
+        is_half_full,
         peer_credentials,
         queue_icmp_errors,
         receive_packet,
@@ -31,7 +33,7 @@ else:
         take_error,
     )
 
-__all__ = ["peer_credentials", "queue_icmp_errors", "receive_packet", "stamp_packets", "take_error"]
+__all__ = ["is_half_full", "peer_credentials", "queue_icmp_errors", "receive_packet", "stamp_packets", "take_error"]
 
 HAS_UNIX_SOCKETS: Final = sys.platform != "win32"
 """Whether there are unix sockets, and with them `ipc://` of ZeroMQ and a syslog daemon."""

@@ -1,7 +1,7 @@
 """Sends log lines from the supervisor to a child: to rpc, for its monitors, or to the logger process.
 
 The supervisor never waits for the reader. Up to `QUEUE_LIMIT` lines are queued; then the oldest are dropped and
-counted, and the reader sees a gap in their numbers. The feed has its own SEQPACKET socketpair, so that a flood of lines
+counted, and the reader sees a gap in their numbers. The feed has its own socket pair, so that a flood of lines
 delays no control frame. A message costs the reader more than a line, so lines that follow each other within `INTERVAL`
 seconds are sent together. Without a reader they wait for up to `UNREAD_INTERVAL`.
 
@@ -18,7 +18,8 @@ from typing import TYPE_CHECKING, Annotated, Final
 from serfmp.bound import Bound
 from serfmp.process import frame_codec, frames
 from serfmp.process.log import BATCH_CHARACTERS, BATCH_LINES, level_number
-from serfmp.process.loop import WRITE
+from serfmp.process.log_stream import MessageWriter, discard_unread
+from serfmp.system.sockets import socket_pair
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -47,12 +48,9 @@ class LogFeed:
         self._loop = loop
         self._threshold = None if level is None else level_number(level)
         self._last = 0
-        self.reader, self._writer = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        self._writer.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, FEED_BUFFER)
-        self._writer.setblocking(False)
+        self.reader, self._socket = socket_pair(FEED_BUFFER)
+        self._writer = MessageWriter(loop, self._socket, self._send)
         self._queue: deque[frames.LogLine] = deque()
-        self._blocked = False
-        """Whether the socket is full."""
         self._next_at = 0.0
         """Time before which few lines are not sent."""
         self._timer: Timer | None = None
@@ -61,7 +59,6 @@ class LogFeed:
         """Whether the feed ends after the queued lines."""
         self.dropped = 0
         """Number of lines lost because the reader was too slow."""
-        loop.add(self._writer, lambda _events: self._on_writable(), 0)
 
     def set_level(self, level: str) -> None:
         """Set the minimum level of lines."""
@@ -75,13 +72,9 @@ class LogFeed:
 
     def restart(self, lines: Iterable[frames.LogLine]) -> None:
         """Discard all unread lines, and send these to a new reader."""
-        while True:
-            try:
-                self.reader.recv(1, socket.MSG_DONTWAIT)
-            except OSError:
-                break
+        discard_unread(self.reader)
         self._queue = deque(lines, QUEUE_LIMIT)
-        self._on_writable()
+        self._send()
 
     def add(self, line: frames.LogLine) -> None:
         """Send a line, now or later."""
@@ -107,15 +100,9 @@ class LogFeed:
 
     def close(self) -> None:
         """Close both ends."""
-        self._loop.remove(self._writer)
-        self._writer.close()
+        self._loop.remove(self._socket)
+        self._socket.close()
         self.reader.close()
-
-    def _on_writable(self) -> None:
-        if self._blocked:
-            self._blocked = False
-            self._loop.change(self._writer, 0)
-        self._send()
 
     def _on_timer(self) -> None:
         if self._timer is not None:
@@ -125,19 +112,14 @@ class LogFeed:
 
     def _send(self) -> None:
         self._next_at = self._loop.clock() + INTERVAL
-        while self._queue and not self._blocked:
+        while self._queue and not self._writer.is_waiting:
             lines = self._take_batch()
-            try:
-                self._writer.send(frame_codec.encode(frames.LogLines(lines)))
-            except BlockingIOError:
+            if not self._writer.send(frame_codec.encode(frames.LogLines(lines))):
                 self._queue.extendleft(reversed(lines))
-                self._blocked = True
-                self._loop.change(self._writer, WRITE)
-            except OSError:  # a line that is larger than the socket's buffer
-                self.dropped += len(lines)
-        if self._must_end and not self._queue:
+                break
+        if self._must_end and not self._queue and not self._writer.is_waiting:
             self._must_end = False
-            self._writer.shutdown(socket.SHUT_WR)
+            self._socket.shutdown(socket.SHUT_WR)
 
     def _take_batch(self) -> list[frames.LogLine]:
         """Remove the lines of the next message from the queue. A long line has a message of its own."""

@@ -26,7 +26,8 @@ from serfmp.paths import containing_directory, open_file
 from serfmp.process import frame_codec, frames
 from serfmp.process.background import BackgroundThread
 from serfmp.process.frames import LogLine
-from serfmp.process.log import line_format, received_messages
+from serfmp.process.log import line_format
+from serfmp.process.log_stream import MessageReader
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -189,13 +190,12 @@ class Logger:
         if config.enable_syslog:
             connection = SyslogConnection(config.syslog_socket, config.syslog_facility)
             self._writers.append(LogWriter(child, connection.write, "syslog", "serfmp.log.dropped.syslog"))
-        self._feed = socket.socket(fileno=child.descriptors["lines"])
-        self._loop.add(self._feed, lambda _events: self._read())
+        self._feed = MessageReader(self._loop, socket.socket(fileno=child.descriptors["lines"]), self._add_lines)
         child.on(frames.Reopen, lambda _frame: self._reopen())
         child.on(frames.Stop, lambda stop: self._stop(stop.grace))
 
-    def _read(self) -> None:
-        for message in received_messages(self._loop, self._feed):
+    def _add_lines(self, messages: list[bytes]) -> None:
+        for message in messages:
             for line in frame_codec.decode_log_lines(message):
                 for writer in self._writers:
                     writer.add(line)
@@ -208,18 +208,12 @@ class Logger:
 
     def _stop(self, grace: float) -> None:
         """Stop when all lines are written, at the latest `grace` seconds after the end of the feed."""
-        if not self._has_feed_ended():
+        if not self._feed.has_ended:
             self._loop.call_later(END_INTERVAL, lambda: self._stop(grace))
         elif grace <= 0 or all(writer.is_idle for writer in self._writers):
             self._loop.stop()
         else:
             self._loop.call_later(END_INTERVAL, lambda: self._stop(grace - END_INTERVAL))
-
-    def _has_feed_ended(self) -> bool:
-        try:
-            return not self._feed.recv(1, socket.MSG_PEEK | socket.MSG_DONTWAIT)
-        except BlockingIOError:
-            return False
 
 
 def main(child: Child) -> None:

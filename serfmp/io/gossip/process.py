@@ -17,6 +17,7 @@ import zmq
 
 from serfmp.bound import Bound
 from serfmp.config.interfaces import ANY_HOSTS
+from serfmp.errors import system_error_text
 from serfmp.io.gossip.ack_responder import AckResponder
 from serfmp.io.gossip.detector_feed import DetectorFeed
 from serfmp.io.gossip.refusals import PERIOD, AllowedSources, RefusalLog
@@ -271,7 +272,7 @@ class GossipProcess:
         if self._network is not None:
             self._network.close()
         network = make_socket(self._child.context, zmq.PULL, hwm=PACKET_HWM)
-        network.connect(self._child.endpoints.network(generation))
+        self._child.endpoints.connect(network, "network", generation)
         self._network = self._loop.add_socket(network, self._on_message)
         self._fences.clear()
         # The new detector may not have the events that its predecessor had.
@@ -352,7 +353,7 @@ class GossipProcess:
     def _explain(self, host: str, error: OSError) -> str:
         bound = self._udp.bound_host
         if bound in ANY_HOSTS or (":" in host) == (":" in bound):
-            return str(error.strerror)
+            return system_error_text(error)
         kind = "IPv6" if ":" in bound else "IPv4"
         return f"this agent is bound to {bound}, which reaches {kind} only; bind it to [::] for both kinds"
 

@@ -7,9 +7,11 @@ kernels report only the error number there. Where an option is missing, packets 
 from __future__ import annotations
 
 import errno
+import fcntl
 import socket
 import struct
 import sys
+import termios
 from contextlib import suppress
 from typing import Final
 
@@ -87,3 +89,12 @@ def _is_error(level: int, kind: int) -> bool:
 def peer_credentials(sock: socket.socket) -> tuple[int, int, int] | None:
     """Return process, user and group of the peer of a unix socket."""
     return _CREDENTIALS.unpack(sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size))
+
+
+def is_half_full(sock: socket.socket) -> bool:
+    """Return whether more than half of the send buffer is in use."""
+    try:
+        (used,) = struct.unpack("i", fcntl.ioctl(sock, termios.TIOCOUTQ, bytes(4)))
+    except OSError:
+        return False
+    return bool(2 * used > sock.getsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF))

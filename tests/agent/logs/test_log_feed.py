@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-import socket
+import select
 from typing import TYPE_CHECKING
 
 import pytest
@@ -11,8 +11,10 @@ import pytest
 from serfmp.agent.logs.log_feed import INTERVAL, QUEUE_LIMIT, LogFeed
 from serfmp.agent.logs.log_hub import LogHub
 from serfmp.process import frame_codec, frames
-from serfmp.process.log import LINE_BYTES, RING_LINES, ChildLog, decode_lines
+from serfmp.process.log import RING_LINES, ChildLog, decode_lines
+from serfmp.process.log_stream import MessageReader, split_messages
 from serfmp.process.loop import Loop
+from serfmp.system.sockets import socket_pair
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -35,15 +37,15 @@ def read(feed: LogFeed, loop: Loop) -> list[frames.LogLine]:
     found: list[frames.LogLine] = []
     over: list[bool] = []
     loop.call_later(2 * INTERVAL, lambda: over.append(True))
-    while True:
-        try:
-            message = feed.reader.recv(LINE_BYTES, socket.MSG_DONTWAIT)
-        except BlockingIOError:
-            if over:
-                return found
-            loop.run_once()
-        else:
-            found += frame_codec.decode_log_lines(message)
+
+    def add(messages: list[bytes]) -> None:
+        found.extend(line for message in messages for line in frame_codec.decode_log_lines(message))
+
+    reader = MessageReader(loop, feed.reader.dup(), add)
+    while not over or select.select([feed.reader], [], [], 0)[0]:
+        loop.run_once()
+    reader.close()
+    return found
 
 
 def test_the_feed_queues_a_limited_number_of_lines_for_a_reader_that_does_not_read(loop: Loop, feed: LogFeed) -> None:
@@ -96,32 +98,50 @@ def test_a_feed_with_a_level_numbers_only_the_lines_that_it_sends(loop: Loop) ->
     feed.close()
 
 
-def test_a_line_larger_than_the_socket_buffer_is_dropped_and_counted(loop: Loop, feed: LogFeed) -> None:
-    hub = LogHub()
-    hub.outputs.append(feed.add)
-    feed.add(frames.LogLine(0, 0.0, "INFO", "agent", "x" * 1_000_000))
-    hub.write("INFO", "agent", "after")
-    assert [line.text for line in read(feed, loop)] == ["after"]
-    assert feed.dropped == 1
+def test_a_line_larger_than_the_socket_buffer_arrives_whole(loop: Loop, feed: LogFeed) -> None:
+    texts = ["x" * 1_000_000, "after"]
+    for text in texts:
+        feed.add(frames.LogLine(0, 0.0, "INFO", "agent", text))
+    assert [line.text for line in read(feed, loop)] == texts
+
+
+def test_the_successor_of_a_reader_loses_only_the_message_that_was_read_in_part(loop: Loop, feed: LogFeed) -> None:
+    for number in (1, 2):
+        feed.add(frames.LogLine(number, 0.0, "INFO", "agent", "x" * 100))
+        feed.set_readers(True)
+    feed.reader.recv(50)
+    assert [line.number for line in read(feed, loop)] == [2]
+
+
+def test_messages_are_the_same_however_the_stream_is_cut(loop: Loop, feed: LogFeed) -> None:
+    for number in range(3):
+        feed.add(frames.LogLine(number, 0.0, "INFO", "agent", "x" * number))
+        feed.set_readers(True)
+    feed.end()
+    with feed.reader.makefile("rb") as file:
+        stream = file.read()
+    whole, _rest = split_messages(stream)
+    assert len(whole) == 3
+    for cut in range(len(stream)):
+        first, rest = split_messages(stream[:cut])
+        assert first + split_messages(rest + stream[cut:])[0] == whole
 
 
 class LogSocket:
     """The log of a process, and the socket on which its lines arrive."""
 
     def __init__(self, loop: Loop) -> None:
-        self._reader, self._writer = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        self._writer.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 64 * 1024)
+        self._reader, self._writer = socket_pair(64 * 1024)
         self._reader.setblocking(False)
         self.log = ChildLog(self._writer, "gossip", "INFO", loop)
 
     def read(self) -> list[list[tuple[float, str, str, str]]]:
         """Return the lines of each message that has arrived."""
-        messages = []
-        while True:
-            try:
-                messages.append([*decode_lines(self._reader.recv(LINE_BYTES))])
-            except BlockingIOError:
-                return messages
+        data = b""
+        with contextlib.suppress(BlockingIOError):
+            while True:
+                data += self._reader.recv(65536)
+        return [[*decode_lines(message)] for message in split_messages(data)[0]]
 
     def close(self) -> None:
         self._reader.close()
@@ -134,6 +154,7 @@ def child(loop: Loop) -> Iterator[LogSocket]:
         yield made
 
 
+@pytest.mark.linux
 def test_debug_lines_leave_room_for_those_of_the_agents_level(child: LogSocket) -> None:
     child.log.set_level("WARN")
     for _ in range(5000):

@@ -66,9 +66,9 @@ class Gossip(Role):
                 old.close()
         endpoints = Endpoints(str(self.directory))
         pull = make_socket(self.context, zmq.PULL, hwm=1000)
-        pull.bind(endpoints.packets(self.detector))
+        endpoints.bind(pull, "packets", self.detector)
         push = make_socket(self.context, zmq.PUSH, hwm=1000)
-        push.bind(endpoints.network(self.detector))
+        endpoints.bind(push, "network", self.detector)
 
         def receive(part: bytes) -> None:
             envelope, frame = receive_frame(packets, part)

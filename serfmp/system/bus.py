@@ -1,0 +1,114 @@
+"""The transport of the ZeroMQ sockets between the processes of an agent.
+
+The detector binds one socket for each of `CHANNELS`, and the other processes connect. A connection reaches only the
+generation of the detector for which it was made, so nothing is sent to a process that has other state.
+
+* With unix sockets, each channel is a file in a private directory, whose name ends with the generation.
+* Windows has TCP on 127.0.0.1, to which every local user can connect. So CURVE encrypts it, and no peer gets through
+  the handshake without the public key of the detector. The keys are derived from a secret that travels only in the
+  first frame of a child, and differ for each generation. The supervisor opens the ports and keeps them, so that no
+  other program can take one while the detector restarts.
+"""
+
+from __future__ import annotations
+
+import os
+import socket
+from collections.abc import Mapping
+from pathlib import Path
+from typing import TYPE_CHECKING, Final, Literal, TypeAlias, get_args
+
+from msgspec import Struct, structs
+
+from serfmp.system.sockets import HAS_UNIX_SOCKETS, prepare_to_bind
+
+if TYPE_CHECKING:
+    import zmq
+
+Channel: TypeAlias = Literal["packets", "network", "consumers"]
+"""From gossip to the detector (PULL), from the detector to gossip (PUSH), and for rpc and workers (ROUTER)."""
+
+CHANNELS: Final[tuple[Channel, ...]] = get_args(Channel)
+
+_HOST: Final = "127.0.0.1"
+
+
+class Endpoints(Struct, frozen=True):
+    """The addresses of one agent: a directory, or ports with a secret."""
+
+    directory: str
+    ports: dict[str, int] = {}
+    secret: bytes = b""
+    listeners: dict[str, int] = {}
+    """Descriptors of the listening sockets by channel, in the detector."""
+
+    def inherit(self, descriptors: Mapping[str, int]) -> Endpoints:
+        """Return the endpoints for a child with these descriptors."""
+        return structs.replace(self, listeners={name: descriptors[name] for name in CHANNELS if name in descriptors})
+
+    def packets(self, generation: int) -> str:
+        """Return an address, for callers that do not use `bind` yet."""
+        return self._address("packets", generation)
+
+    def network(self, generation: int) -> str:
+        """Return an address, for callers that do not use `bind` yet."""
+        return self._address("network", generation)
+
+    def consumers(self, generation: int) -> str:
+        """Return an address, for callers that do not use `bind` yet."""
+        return self._address("consumers", generation)
+
+    def bind(self, sock: zmq.Socket[bytes], channel: Channel, generation: int) -> None:
+        """Bind a socket of the detector."""
+        if self.ports:
+            listener = socket.socket(fileno=self.listeners[channel])
+            listener.setblocking(False)
+            sock.use_fd = listener.detach()
+            sock.curve_server = True
+            sock.curve_secretkey = self._keys(generation)[0]
+        sock.bind(self._address(channel, generation))
+
+    def connect(self, sock: zmq.Socket[bytes], channel: Channel, generation: int) -> None:
+        """Connect a socket to this generation of the detector, which need not have bound its own yet."""
+        if self.ports:
+            sock.curve_serverkey = self._keys(generation)[1]
+            sock.curve_secretkey, sock.curve_publickey = _key_pair(os.urandom(32))
+        sock.connect(self._address(channel, generation))
+
+    def remove_older(self, generation: int) -> None:
+        """Remove the files of the sockets of earlier detectors."""
+        for path in () if self.ports else Path(self.directory).iterdir():
+            if path.suffix != f".{generation}":
+                path.unlink(missing_ok=True)
+
+    def _address(self, channel: Channel, generation: int) -> str:
+        return (
+            f"tcp://{_HOST}:{self.ports[channel]}" if self.ports else f"ipc://{self.directory}/{channel}.{generation}"
+        )
+
+    def _keys(self, generation: int) -> tuple[bytes, bytes]:
+        from hashlib import blake2s
+
+        return _key_pair(blake2s(b"%d" % generation, key=self.secret).digest())
+
+
+def open_bus(directory: str, *, over_tcp: bool = not HAS_UNIX_SOCKETS) -> tuple[Endpoints, dict[str, socket.socket]]:
+    """Return the endpoints, and the listening sockets that each detector must inherit, by channel. Raise OSError."""
+    if not over_tcp:
+        return Endpoints(directory), {}
+    listeners: dict[str, socket.socket] = {channel: socket.socket() for channel in CHANNELS}
+    for listener in listeners.values():
+        prepare_to_bind(listener)
+        listener.bind((_HOST, 0))
+        listener.listen()
+    ports = {channel: listener.getsockname()[1] for channel, listener in listeners.items()}
+    return Endpoints(directory, ports, os.urandom(32)), listeners
+
+
+def _key_pair(random_bytes: bytes) -> tuple[bytes, bytes]:
+    """Return the secret and the public key of CURVE for 32 random bytes."""
+    import zmq
+    from zmq.utils import z85
+
+    secret = z85.encode(random_bytes)
+    return secret, zmq.curve_public(secret)
