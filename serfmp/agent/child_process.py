@@ -7,9 +7,7 @@ code: it ends by `os._exit`.
 
 from __future__ import annotations
 
-import contextlib
 import os
-import signal
 import socket
 import sys
 import time
@@ -21,11 +19,10 @@ from serfmp.agent.roles import ROLES, Descriptors
 from serfmp.bound import Bound
 from serfmp.errors import system_error_text
 from serfmp.process import child, frames
-from serfmp.process.control import ControlSocket, send_blocking
+from serfmp.process.control import ControlSocket
 from serfmp.process.log import MESSAGES_PER_ITERATION, decode_lines, received_messages
-from serfmp.process.loop import ERROR
 from serfmp.process.resources import EXIT_SHORTAGE, PROCESS_LIMITS
-from serfmp.system.children import has_exited, signal_name, start_fork, start_interpreter
+from serfmp.system.children import CAN_FORK, KILL, ChildProcess, signal_name, start_fork, start_interpreter
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -81,6 +78,8 @@ class Process:
         self.last_end = ""
         """Why the previous generation ended."""
         self.control: ControlSocket | None = None
+        self._child: ChildProcess
+        self._is_forked = False
         self._loop: Loop
         self._on_line: Callable[[float, str, str, str], None]
         self._on_end: Callable[[Process, int], None]
@@ -100,12 +99,14 @@ class Process:
         public: str = "",
         handlers: Sequence[HandlerSpec] = (),
         consumers: Sequence[str] = (),
+        agent_started_at: float = 0.0,
+        open_files: int = 0,
     ) -> None:
         """Start a new generation by `fork` or `exec`. Raise OSError if that fails.
 
         `on_end` gets the wait status. The keyword arguments are fields of `frames.Start`.
         """
-        ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_STREAM)
+        ours, theirs = socket.socketpair()
         log_ours, log_theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         log_theirs.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, LOG_BUFFER)
         self.generation += 1
@@ -125,16 +126,18 @@ class Process:
             public=public,
             handlers=tuple(handlers),
             consumers=tuple(consumers),
+            agent_started_at=agent_started_at,
+            open_files=open_files,
         )
-        if method == "fork":
-            self.pid = start_fork(lambda: _run_forked(theirs.fileno()))
+        self._is_forked = method == "fork" and CAN_FORK
+        if self._is_forked:
+            self._child = start_fork(lambda: _run_forked(theirs.fileno()))
         else:
             inherited = {theirs.fileno(), *start.descriptors.values()}
-            self.pid = start_interpreter(child.__name__, theirs.fileno(), inherited)
+            self._child = start_interpreter(child.__name__, theirs.fileno(), inherited)
         theirs.close()
         log_theirs.close()
-        with contextlib.suppress(OSError):  # it has ended already; `on_end` follows
-            send_blocking(ours, start)
+        self.pid = self._child.pid
         self.state = ProcessState.STARTING
         self.started_at = time.monotonic()
         self.serving_since = 0.0
@@ -143,17 +146,17 @@ class Process:
         self._loop = loop
         self._log = log_ours
         self._on_line, self._on_end = on_line, on_end
-        loop.add(log_ours, self._on_log_events)
-        self.control = ControlSocket(ours, loop, lambda received: on_frame(self, received), lambda: None)
+        loop.add(log_ours, lambda _events: self._read_log())
+        self.control = ControlSocket(ours, loop, lambda received: on_frame(self, received), self._expect_exit)
+        self.control.send(start)
 
     def collect(self) -> None:
         """If the process has exited, handle its last frames and log lines, and call `on_end`. Call this at SIGCHLD."""
-        if not self.running or not has_exited(self.pid):
+        if not self.running or (status := self._child.poll()) is None:
             return
         if self.control is not None:
             self.control.receive()
         self._read_log(sys.maxsize)
-        status = os.waitpid(self.pid, 0)[1]
         self._release()
         self._on_end(self, status)
 
@@ -182,22 +185,22 @@ class Process:
     def signal(self, number: int) -> None:
         """Send a signal, unless the process has ended."""
         if self.state is not ProcessState.ENDED:
-            os.kill(self.pid, number)
+            self._child.signal(number)
 
     def kill(self, reason: str) -> None:
         """Kill the process, unless it has ended, and give this reason in the log."""
         self.kill_reason = reason
-        self.signal(signal.SIGKILL)
+        self.signal(KILL)
 
     @property
     def running(self) -> bool:
         """Whether the process exists."""
         return self.state is not ProcessState.ENDED
 
-    def _on_log_events(self, events: int) -> None:
-        self._read_log()
-        if events & ERROR:
-            self._expect_exit()
+    @property
+    def is_loading(self) -> bool:
+        """Whether the process is a new interpreter that is not ready yet."""
+        return self.state is ProcessState.STARTING and not self._is_forked
 
     def _expect_exit(self, delay: float = EXIT_POLL) -> None:
         """Check for the exit of a process that has closed its sockets, in case no SIGCHLD reaches the loop."""
@@ -229,8 +232,6 @@ def _run_forked(control: int) -> int:
     """Run the child and return its exit code. No exception may reach the supervisor's stack frames."""
     try:
         return child.run(control)
-    except EOFError:
-        return 0
     except Exception as error:  # noqa: BLE001  see the docstring
         reason = system_error_text(error) if isinstance(error, OSError) else traceback.format_exc()
         os.write(2, f"serfmp: a child process could not start: {reason}\n".encode(errors="replace"))
@@ -242,4 +243,6 @@ def describe_status(status: int) -> str:
     code = os.waitstatus_to_exitcode(status)
     if code == EXIT_SHORTAGE:
         return f"no thread or process is left for it; raise the limit ({PROCESS_LIMITS})"
+    if code > 0xFFFF:
+        return f"exit code {code:#x}"
     return f"exit code {code}" if code >= 0 else f"signal {signal_name(-code)}"

@@ -9,7 +9,6 @@ from __future__ import annotations
 import gc
 import importlib
 import os
-import signal
 import time
 from typing import TYPE_CHECKING, Final, Protocol
 
@@ -25,8 +24,11 @@ from serfmp.model.requests import HandlersRequest
 from serfmp.process import frame_codec, frames, heartbeat, table
 from serfmp.process.child import EXIT_DO_NOT_RESTART
 from serfmp.process.orphans import end_orphans, reap_orphans
-from serfmp.process.resources import describe_shortage
-from serfmp.system.host import trim_heap
+from serfmp.process.resources import DESCRIPTORS, describe_shortage
+from serfmp.system.children import CAN_FORK, KILL
+from serfmp.system.descriptors import allow_descriptors
+from serfmp.system.guard import Guard
+from serfmp.system.host import read_age, trim_heap
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
@@ -87,6 +89,10 @@ class ProcessTable:
         self._page: heartbeat.HeartbeatPage
         self.watchdog: Watchdog
         self._relay: ReportRelay
+        self._guard = Guard()
+        self._started_at = time.monotonic() - (read_age(os.getpid()) or 0.0)
+        self._open_files = allow_descriptors(DESCRIPTORS)
+        """The limit of open files before it was raised for all processes."""
         self._own_lateness = 0.0
         """Seconds by which the supervisor's loop was late since the last check."""
 
@@ -163,6 +169,8 @@ class ProcessTable:
                 config=config.to_plain(for_clients=process.role.serves_clients, for_scripts=process.role.runs_scripts),
                 handlers=self.assignment.handlers.get(process.name, ()),
                 consumers=[other.name for other in self._processes if other.role.gets_events],
+                agent_started_at=self._started_at,
+                open_files=self._open_files,
             )
         except OSError as error:
             if not self._agent.started:
@@ -171,6 +179,7 @@ class ProcessTable:
             process.quick_crashes += 1
             self._restart(process, f"could not be started: {describe_shortage(error)}")
             return
+        self._guard.add(process.pid)
         self.send(frames.Restarted(process.name, process.generation), without=process)
         self._relay.publish_start(process)
 
@@ -244,6 +253,7 @@ class ProcessTable:
         return {process.pid for process in self._processes if process.running}
 
     def _on_end(self, process: Process, status: int) -> None:
+        self._guard.remove(process.pid)
         # The orphans that waitid() lists behind this process could not be collected before.
         reap_orphans(self._pids())
         process.last_end = process.kill_reason or describe_status(status)
@@ -309,6 +319,7 @@ class ProcessTable:
         now = self._loop.clock()
         interval = self.watchdog.check(self._processes, now, self._own_lateness)
         self._own_lateness = 0.0
+        self._guard.check()
         self._restore_runtime()
         self._loop.call_at(min(now + interval, self._loop.next_multiple(CHECK_INTERVAL)), self._check)
 
@@ -368,17 +379,17 @@ class ProcessTable:
         for process in self._processes:
             if process.running:
                 self._log("WARN", f"{process.name} did not stop within {limit:.0f} s and was killed")
-                process.signal(signal.SIGKILL)
+                process.signal(KILL)
         # A process that hangs in the kernel outlives SIGKILL.
         self._loop.call_later(STOP_GRACE, self._loop.stop)
 
 
 def _prepare_forks(roles: list[Role], config: AgentConfig) -> None:
-    """Import the modules of all roles, so that children share their memory, and return free memory to the system.
+    """Import the modules of all roles, so that forks share their memory, and return free memory to the system.
 
     `serfmp.cli.agent` has disabled the garbage collector until now.
     """
-    for role in roles:
+    for role in roles if config.start_method == "fork" and CAN_FORK else ():
         importlib.import_module(role.module)
     frame_codec.prepare_decoding()
     pin_code(config)

@@ -12,12 +12,12 @@ stops, and the service manager decides. Every other process is restarted until i
 from __future__ import annotations
 
 import os
-import signal
 import time
 from typing import TYPE_CHECKING, Annotated, Final
 
 from serfmp.bound import Bound
 from serfmp.process.resources import EXIT_SHORTAGE
+from serfmp.system.children import KILLED_CODES
 
 if TYPE_CHECKING:
     from serfmp.agent.child_process import Process
@@ -50,7 +50,7 @@ def is_own_fault(process: Process, status: int) -> bool:
     """Return whether the process itself caused an end with this wait status, for example because it was stuck."""
     if process.kill_reason:
         return process.was_stuck
-    return os.waitstatus_to_exitcode(status) not in {-signal.SIGKILL, EXIT_SHORTAGE}
+    return os.waitstatus_to_exitcode(status) not in {*KILLED_CODES, EXIT_SHORTAGE}
 
 
 def count_end(process: Process, *, own_fault: bool) -> None:

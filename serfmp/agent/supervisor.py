@@ -11,7 +11,6 @@ Exit codes: 0 after a complete leave, `EXIT_RESTART_BUDGET` if the agent cannot 
 from __future__ import annotations
 
 import os
-import signal
 import time
 import traceback
 from typing import TYPE_CHECKING, Final
@@ -29,8 +28,8 @@ from serfmp.agent.retry_join import RetryJoin
 from serfmp.agent.roles import Binder
 from serfmp.agent.runtime_directory import RuntimeDirectory, lock_snapshot
 from serfmp.agent.service_manager import ServiceManager
-from serfmp.agent.signals import SignalReceiver
 from serfmp.agent.sockets import advertised_address
+from serfmp.agent.watchdog import START_LIMIT
 from serfmp.config.interfaces import ANY_HOSTS
 from serfmp.errors import UserError
 from serfmp.model.questions import Body, Callback, DumpMetrics, ReloadConfig, Reloaded, ShowConfig
@@ -38,7 +37,8 @@ from serfmp.model.requests import AddressRequest, JoinRequest, LeaveRequest
 from serfmp.process import frames
 from serfmp.process.loop import Loop
 from serfmp.process.resources import describe_shortage, descriptor_warning
-from serfmp.system.children import become_subreaper
+from serfmp.system.children import KILL, REFUSAL, become_subreaper
+from serfmp.system.signals import Receiver, Request
 from serfmp.wire.address import Networks, to_text
 
 if TYPE_CHECKING:
@@ -51,9 +51,6 @@ if TYPE_CHECKING:
 
 EXIT_RESTART_BUDGET: Final = 70
 """The agent cannot run without a process that ends again and again (EX_SOFTWARE of sysexits.h)."""
-
-START_LIMIT: Final = 20.0
-"""Seconds within which all processes must be ready."""
 
 REPEATED_SIGNAL: Final = 0.05
 """Seconds within which a second signal counts as a copy: `timeout` and some shells signal process and group."""
@@ -147,6 +144,8 @@ class Supervisor:
 
     def start(self) -> None:
         """Bind the sockets and start all processes; `loop` must run afterwards. Raise `UserError` or OSError."""
+        if REFUSAL:
+            raise UserError(REFUSAL)
         self.terminal.output("Starting Serf agent...")
         self._runtime = RuntimeDirectory(self.config)
         if self.config.snapshot_path:
@@ -161,7 +160,8 @@ class Supervisor:
         self.config = structs.replace(self._binder.config, advertise_address=address, load_id=os.urandom(8).hex())
         self._check_own_network()
         become_subreaper()
-        self._signals = SignalReceiver(self.loop, self._on_signal)
+        signals = Receiver(self._on_signal)
+        self.loop.add(signals, lambda _events: signals.read())
         self._log_start()
         self._assign_work()
         self.processes.start(self._runtime, roles)
@@ -340,7 +340,7 @@ class Supervisor:
     def end(self) -> int:
         """Release everything after the loop has stopped. Return the exit code."""
         for process in self.processes:
-            process.signal(signal.SIGKILL)
+            process.signal(KILL)
         # Before any file is touched: while a disk hangs, the next agent can already bind the ports.
         self._binder.close()
         if self._runtime is not None:
@@ -351,24 +351,24 @@ class Supervisor:
 
     # --- signals ------------------------------------------------------------------------------------------------------
 
-    def _on_signal(self, number: int) -> None:
-        match number:
-            case signal.SIGCHLD:
+    def _on_signal(self, request: Request) -> None:
+        match request:
+            case Request.COLLECT:
                 self.processes.reap()
-            case signal.SIGUSR1:
+            case Request.METRICS:
                 self.processes.ask("rpc", DumpMetrics(), lambda text, _error: self._errors.raw(text or ""))
-            case signal.SIGHUP if not self._is_running and not self.processes.is_stopping:
+            case Request.RELOAD if not self._is_running and not self.processes.is_stopping:
                 self._reload_after_start = True
-            case signal.SIGHUP if not self.is_ending:
+            case Request.RELOAD if not self.is_ending:
                 self._on_hangup()
-            case signal.SIGINT | signal.SIGTERM | signal.SIGHUP:
-                self._on_stop_signal(number)
+            case Request.LEAVE | Request.STOP | Request.RELOAD:
+                self._on_stop_signal(request)
 
     def _on_hangup(self) -> None:
         self.processes.send(frames.Reopen())
         self._reload.request("Caught signal: hangup")
 
-    def _on_stop_signal(self, number: int) -> None:
+    def _on_stop_signal(self, request: Request) -> None:
         now = time.monotonic()
         if self.processes.is_stopping or now - self._signaled_at < REPEATED_SIGNAL:
             return
@@ -376,7 +376,7 @@ class Supervisor:
         if self._is_leaving:
             self.stop(1)
             return
-        is_interrupt = number == signal.SIGINT
+        is_interrupt = request is Request.LEAVE
         self.terminal.output(f"Caught signal: {'interrupt' if is_interrupt else 'terminated'}")
         leaves = not self.config.skip_leave_on_interrupt if is_interrupt else self.config.leave_on_terminate
         if leaves:

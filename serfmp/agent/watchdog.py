@@ -8,6 +8,7 @@ stuck unless one of these explains the delay:
   `STARVED_LIMIT`, or when a loop that has run before had a processor for `RAN_LIMIT` without completing an iteration.
 * The process is runnable but has hardly run, or it waits in the kernel uninterruptibly: for a disk or, as a worker, for
   a script that is starting without a processor.
+* The process is a new interpreter that is not ready yet. It has `START_LIMIT` for its imports.
 
 A stuck process gets SIGABRT, at which faulthandler writes its stack to standard error, and SIGKILL after `STACK_TIME`.
 The page is read once a second, and more often while a process is late. All times are in seconds.
@@ -15,12 +16,12 @@ The page is read once a second, and more often while a process is late. All time
 
 from __future__ import annotations
 
-import signal
 from typing import TYPE_CHECKING, Final
 
 from msgspec import Struct
 
 from serfmp.process.heartbeat import RUNNING_ITERATIONS, STALE_AFTER
+from serfmp.system.children import ABORT, KILL
 from serfmp.system.host import read_cpu_times, read_state
 
 if TYPE_CHECKING:
@@ -28,6 +29,9 @@ if TYPE_CHECKING:
 
     from serfmp.agent.child_process import Process
     from serfmp.process.heartbeat import HeartbeatPage, Stamp
+
+START_LIMIT: Final = 20.0
+"""Seconds within which a new interpreter must be ready, and at the start of the agent all processes."""
 
 CHECK_INTERVAL: Final = 1.0
 """Seconds between two checks while no process is late."""
@@ -110,6 +114,8 @@ class Watchdog:
             if stamp.when > seen.stamped_at:
                 seen.stamped_at = seen.fresh_at = stamp.when
                 seen.late_since = seen.aborted_at = 0.0
+            if process.is_loading and now - process.started_at < START_LIMIT:
+                seen.fresh_at = now
             if lost:
                 seen.fresh_at = min(now, seen.fresh_at + lost)
             age = now - seen.fresh_at
@@ -134,7 +140,7 @@ class Watchdog:
         age = now - seen.fresh_at
         if seen.aborted_at:
             if now - seen.aborted_at >= STACK_TIME:
-                process.signal(signal.SIGKILL)
+                process.signal(KILL)
             return
         ran, waited = read_cpu_times(process.pid)
         has_run = ran - stamp.cpu_time >= RAN_LIMIT
@@ -148,4 +154,4 @@ class Watchdog:
         process.was_stuck = True
         process.kill_reason = f"its main loop had not run for {age:.1f} s"
         self._log("ERR", f"{process.name} (pid {process.pid}) is stuck: {process.kill_reason}; ending it")
-        process.signal(signal.SIGABRT)
+        process.signal(ABORT)

@@ -3,9 +3,9 @@
 A child learns all that it needs from the first frame on its control socket, `frames.Start`, whether it was started by
 fork or by exec. `run` prepares the process and calls `main(child)` of the role's module.
 
-The child ends when the supervisor does, which closes the control socket. If the child is stuck, a parent-death signal
-ends it: SIGKILL or, for workers, which must end their scripts first, SIGTERM followed by SIGALRM. An exception that a
-role does not handle is logged and ends the process; the supervisor starts it again.
+The child ends when the supervisor does, which closes the control socket. A stuck child is killed then, by the
+kernel or by the supervisor's guard. An exception that a role does not handle is logged and ends the process; the
+supervisor starts it again.
 """
 
 from __future__ import annotations
@@ -15,7 +15,6 @@ import faulthandler
 import gc
 import importlib
 import os
-import signal
 import socket
 import sys
 import time
@@ -37,9 +36,9 @@ from serfmp.process.loop import Loop
 from serfmp.process.orphans import end_orphans
 from serfmp.process.reports import Reporter
 from serfmp.process.resources import EXIT_SHORTAGE, TRIM_PERIOD, HeapTrimmer, can_start_thread, describe_shortage
-from serfmp.system.children import end_with
-from serfmp.system.descriptors import close_all_except
+from serfmp.system.children import close_all_except, end_with, renumbered
 from serfmp.system.host import add_nice
+from serfmp.system.signals import leave_to_supervisor
 from serfmp.system.title import set_title
 
 if TYPE_CHECKING:
@@ -70,19 +69,6 @@ EXIT_CRASHED: Final = 1
 
 EXIT_DO_NOT_RESTART: Final = 78
 """Exit code of a process that would fail again (EX_CONFIG in sysexits.h)."""
-
-ORPHANED_WORKER_TIME: Final = 5
-"""Seconds after the supervisor's death after which a stuck worker is ended with its scripts."""
-
-LEFT_TO_SUPERVISOR: Final = (
-    signal.SIGINT,
-    signal.SIGTERM,
-    signal.SIGHUP,
-    signal.SIGUSR1,
-    signal.SIGUSR2,
-    signal.SIGALRM,
-)
-"""Signals that terminals and `systemctl kill` send to all processes. Children ignore them."""
 
 
 class Child:
@@ -244,16 +230,23 @@ class Child:
 
 def run(control_descriptor: int) -> int:
     """Run the child that the first frame on this descriptor describes. Return the exit code."""
-    control = socket.socket(fileno=control_descriptor)
     try:
+        own = renumbered()
+        control = socket.socket(fileno=own.get(control_descriptor, control_descriptor))
         start = receive_blocking(control)
+    except (EOFError, ConnectionError):  # the supervisor has died
+        return 0
     except InternalError:
         start = None
     if not isinstance(start, frames.Start) or start.format != frames.FORMAT:
         os.write(2, b"serfmp: the installed version differs from that of the running agent; restart the agent\n")
         return EXIT_DO_NOT_RESTART
-    close_all_except({0, 1, 2, control_descriptor, *start.descriptors.values()})
-    _prepare_signals(has_scripts=start.runs_scripts)
+    start.descriptors.update({name: own.get(number, number) for name, number in start.descriptors.items()})
+    close_all_except({0, 1, 2, control.fileno(), *start.descriptors.values()})
+    faulthandler.enable(2)
+    parent = os.getppid()
+    leave_to_supervisor()
+    end_with(parent, (lambda: end_orphans(set())) if start.runs_scripts else None)
     # Exclude what has been imported from garbage collection.
     gc.freeze()
     gc.set_threshold(*GC_THRESHOLDS)
@@ -268,39 +261,3 @@ def run(control_descriptor: int) -> int:
         return EXIT_CRASHED
     child.log_sink.flush()
     return 0
-
-
-def _ignore(_number: int, _frame: object) -> None:
-    """Ignore a signal. `SIG_IGN` would be inherited by scripts."""
-
-
-def _prepare_signals(*, has_scripts: bool) -> None:
-    """Install the handlers of a child, and unblock all signals."""
-    signal.set_wakeup_fd(-1)
-    for number in LEFT_TO_SUPERVISOR:
-        signal.signal(number, _ignore)
-        signal.siginterrupt(number, False)
-    signal.signal(signal.SIGCHLD, signal.SIG_DFL)
-    faulthandler.enable(2)
-    parent = os.getppid()
-    if has_scripts:
-        _end_scripts_after(parent)
-    signal.pthread_sigmask(signal.SIG_SETMASK, set())
-    end_with(parent, signal.SIGTERM if has_scripts else signal.SIGKILL)
-
-
-def _end_scripts_after(parent: int) -> None:
-    """Handle the parent-death signal of a worker: end its scripts if it has not done so itself in time."""
-
-    def on_signal(number: int, _frame: object) -> None:
-        if os.getppid() == parent:
-            return
-        if number == signal.SIGTERM:
-            signal.alarm(ORPHANED_WORKER_TIME)
-        else:
-            end_orphans(set())
-            os._exit(EXIT_CRASHED)
-
-    for number in (signal.SIGTERM, signal.SIGALRM):
-        signal.signal(number, on_signal)
-        signal.siginterrupt(number, False)

@@ -126,12 +126,6 @@ class ControlSocket:
             self._on_frame(frame_codec.decode(body))
 
 
-def send_blocking(sock: socket.socket, frame: frames.Frame) -> None:
-    """Send a frame before the event loop runs. Raise OSError."""
-    body = frame_codec.encode(frame)
-    sock.sendall(_LENGTH.pack(len(body)) + body)
-
-
 def receive_blocking(sock: socket.socket) -> frames.Frame:
     """Read a frame before the event loop runs. Raise EOFError if the other side has ended."""
     (length,) = _LENGTH.unpack(_read(sock, _LENGTH.size))

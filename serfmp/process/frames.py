@@ -21,7 +21,7 @@ from serfmp.model.questions import Body
 from serfmp.process.metrics import Summary
 from serfmp.wire.msgpack_raw import Buffer
 
-FORMAT: Final = 6
+FORMAT: Final = 7
 """Version of the frames. Raise it whenever a frame changes."""
 
 
@@ -67,6 +67,10 @@ class Start(Frame, frozen=True):
     """The handlers of a worker."""
     consumers: tuple[str, ...]
     """Processes for which the detector keeps events before they have subscribed."""
+    agent_started_at: float = 0.0
+    """When the supervisor started, on the monotonic clock."""
+    open_files: int = 0
+    """The soft limit of open files with which the agent was started, for scripts; 0 if the agent has not raised it."""
 
 
 class Ready(Frame, frozen=True):

@@ -90,7 +90,9 @@ def size_warning() -> str:
 
 def erase(descriptor: int) -> None:
     """Remove all records, for a writer that must not see them."""
-    memory.erase(descriptor)
+    with memory.attach(descriptor) as mapping:
+        mapping[:_HEADER] = bytes(_HEADER)
+        memory.release(mapping, _HEADER, len(mapping) - _HEADER)
 
 
 class Table:

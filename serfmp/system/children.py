@@ -1,12 +1,20 @@
-"""Starting child processes, and tying their lives to this one.
+"""Starting the processes of an agent, learning of their exits, and killing them.
 
-A parent learns of an exit by SIGCHLD, and signals a child by its pid. That is safe without a pidfd: the kernel does not
-give the pid to another process before the parent has collected the exit status.
+    start_fork(run) -> ChildProcess                        only if `CAN_FORK`
+    start_interpreter(module, argument, descriptors) -> ChildProcess
+    ChildProcess.pid, .poll() -> wait status or None, .signal(number)
+    renumbered() -> {number in the parent: own number}     in the child, once; other descriptors keep their numbers
+    close_all_except(descriptors)                          in the child
+
+Descriptors are those of sockets, or from `serfmp.system.memory`. `os.waitstatus_to_exitcode` decodes a wait status on
+all systems. A parent calls `poll` at SIGCHLD and, because Windows lacks that, when a socket of the child has ended.
+`signal` accepts `KILL` and `ABORT` everywhere. It never reaches another process that got the same pid.
+
+On Linux a child ties its life to its parent with `end_with`. Elsewhere the parent needs a `serfmp.system.guard.Guard`.
 """
 
 from __future__ import annotations
 
-import gc
 import os
 import signal
 import sys
@@ -14,14 +22,65 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from serfmp.system import libc
-from serfmp.system.host import read_stat
+from serfmp.system import BACK_END, libc
+
+if sys.platform == "win32":
+    from serfmp.system.windows.children import (
+        INTERPRETER,
+        INTERPRETER_VARIABLES,
+        KILL,
+        KILLED_CODES,
+        REFUSAL,
+        ChildProcess,
+        close_all_except,
+        end_with,
+        renumbered,
+        start_fork,
+        start_program,
+    )
+else:
+    from serfmp.system.posix.children import (
+        INTERPRETER,
+        INTERPRETER_VARIABLES,
+        KILL,
+        KILLED_CODES,
+        REFUSAL,
+        ChildProcess,
+        renumbered,
+        start_program,
+    )
+
+    if sys.platform == "linux" and BACK_END == "linux":
+        from serfmp.system.linux.children import close_all_except, end_with, start_fork
+    else:
+        from serfmp.system.posix.children import close_all_except, end_with, start_fork
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterator
+    from collections.abc import Collection, Iterator
 
-_PR_SET_PDEATHSIG: Final = 1
-_PR_SET_CHILD_SUBREAPER: Final = 36
+__all__ = [
+    "ABORT",
+    "CAN_FORK",
+    "INTERPRETER_VARIABLES",
+    "KILL",
+    "KILLED_CODES",
+    "REFUSAL",
+    "ChildProcess",
+    "close_all_except",
+    "end_with",
+    "exit_on_abort",
+    "interpreter_command",
+    "renumbered",
+    "signal_name",
+    "start_fork",
+    "start_interpreter",
+]
+
+CAN_FORK: Final = BACK_END == "linux"
+"""The libraries of macOS may crash in a forked process."""
+
+ABORT: Final = signal.SIGABRT
+"""Ends a child after faulthandler has written its stack. Windows shows no stack."""
 
 _SIGACTION_SIZE: Final = 256
 """Bytes reserved for a `struct sigaction`, which has 152 on 64-bit Linux."""
@@ -38,108 +97,27 @@ sys.exit(importlib.import_module(sys.argv[2]).run(int(sys.argv[3])))
 """Program of a new interpreter. It loads the parent's copy of serfmp, and nothing else from the directory around it."""
 
 
-def start_fork(run: Callable[[], int]) -> int:
-    """Call `run()` in a copy of this process, with all signals blocked, and exit with its result. Return the pid.
-
-    `run` must not raise an exception. The child is killed when this process dies.
-    """
-    signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
-    own = os.getpid()
-    try:
-        pid = os.fork()
-        if pid == 0:
-            # Until the child closes them it also holds the parent's ends of their sockets, so it would see no end of
-            # file if the parent were killed now.
-            end_with(own)
-            # The garbage of the parent may own descriptors whose numbers the child uses again, so it must not be
-            # collected. The same holds for the objects in the stack frames below.
-            gc.freeze()
-            os._exit(run())
-    finally:
-        signal.pthread_sigmask(signal.SIG_SETMASK, set())
-    return pid
-
-
 def interpreter_command(module: str, argument: int) -> list[str]:
     """Return the command that calls `run(argument)` of our `module`. Further words are in `sys.argv[4:]`.
 
-    The interpreter imports nothing from the working directory, and ignores the same variables as this one.
+    The interpreter imports nothing from the working directory, and ignores the same variables as this one. Its
+    environment must include `INTERPRETER_VARIABLES`.
     """
     flags = {"-P": True, "-E": sys.flags.ignore_environment, "-s": sys.flags.no_user_site}
     options = [flag for flag, is_set in flags.items() if is_set]
-    return [sys.executable, *options, "-c", _RUN_MODULE, _PACKAGE_PARENT, module, str(argument)]
+    return [INTERPRETER, *options, "-c", _RUN_MODULE, _PACKAGE_PARENT, module, str(argument)]
 
 
-def start_interpreter(module: str, argument: int, inherited: Collection[int]) -> int:
-    """Start `interpreter_command` with all signals blocked. Return the pid."""
-    command = interpreter_command(module, argument)
-    for number in inherited:
-        os.set_inheritable(number, True)
-    try:
-        return os.posix_spawn(sys.executable, command, os.environ, setsigmask=signal.valid_signals())
-    finally:
-        for number in inherited:
-            os.set_inheritable(number, False)
-
-
-def start_discarding(pipe: int) -> None:
-    """Start a process that reads a pipe until its last writer has closed it, and discards the data. Raise OSError.
-
-    The process has a session of its own, so it outlives this one. The caller must collect its exit status.
-    """
-    import subprocess  # `posix_spawn` cannot start a session in every build of Python
-
-    os.set_blocking(pipe, True)
-    path = os.pathsep.join([os.defpath, os.environ.get("PATH", os.defpath)])
-    null = subprocess.DEVNULL
-    process = subprocess.Popen(
-        ["cat"],  # noqa: S607  not every system has /bin/cat
-        stdin=pipe,
-        stdout=null,
-        stderr=null,
-        cwd="/",
-        env={"PATH": path},
-        start_new_session=True,
-    )
-    process.returncode = 0  # otherwise `subprocess` would later wait for this pid, which may be a script's by then
-
-
-def has_exited(pid: int) -> bool:
-    """Return whether a child has exited. Its exit status remains to be collected."""
-    return os.waitid(os.P_PID, pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) is not None
-
-
-def list_children() -> Iterator[int]:
-    """Yield the pid of each child that has not exited. Raise OSError if the processes cannot be listed."""
-    own = os.getpid()
-    for entry in os.listdir("/proc"):  # noqa: PTH208  names, not paths
-        if not entry.isdecimal():
-            continue
-        try:
-            fields = read_stat(int(entry))
-        except (FileNotFoundError, ProcessLookupError, PermissionError):  # it has ended, or is hidden
-            continue
-        if fields and int(fields[4]) == own and fields[3] != b"Z":
-            yield int(entry)
-
-
-def become_subreaper() -> None:
-    """Become the parent of orphaned descendants, if the system can."""
-    libc.call("prctl", _PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
-
-
-def end_with(parent: int, number: signal.Signals = signal.SIGKILL) -> None:
-    """Make the kernel send this signal when the parent dies, if it can. Exit if the parent has died already."""
-    libc.call("prctl", _PR_SET_PDEATHSIG, number, 0, 0, 0)
-    if os.getppid() != parent:
-        os._exit(1)
+def start_interpreter(module: str, argument: int, descriptors: Collection[int]) -> ChildProcess:
+    """Start `interpreter_command` with these descriptors, and with all signals blocked. Raise OSError."""
+    return start_program(interpreter_command(module, argument), descriptors)
 
 
 @contextmanager
 def exit_on_abort(code: int) -> Iterator[None]:
     """Within this block, let `abort()` of a C library exit with `code`, if the system can."""
     old_action = libc.buffer(_SIGACTION_SIZE)
-    if libc.call("sigaction", signal.SIGABRT, None, old_action) != 0:
+    if sys.platform == "win32" or libc.call("sigaction", signal.SIGABRT, None, old_action) != 0:
         yield
         return
     import ctypes
@@ -158,4 +136,50 @@ def signal_name(number: int) -> str:
     try:
         return signal.Signals(number).name
     except ValueError:
-        return f"SIGRTMIN+{number - signal.SIGRTMIN}" if signal.SIGRTMIN < number < signal.SIGRTMAX else str(number)
+        first, last = getattr(signal, "SIGRTMIN", 0), getattr(signal, "SIGRTMAX", 0)
+        return f"SIGRTMIN+{number - first}" if first < number < last else str(number)
+
+
+# --- until their users have moved ---
+
+if sys.platform != "win32":
+
+    def start_discarding(pipe: int) -> None:
+        """Start a process that reads a pipe until its last writer has closed it, and discards the data. Raise OSError.
+
+        The process has a session of its own, so it outlives this one. The caller must collect its exit status.
+        """
+        import subprocess  # `posix_spawn` cannot start a session in every build of Python
+
+        os.set_blocking(pipe, True)
+        path = os.pathsep.join([os.defpath, os.environ.get("PATH", os.defpath)])
+        null = subprocess.DEVNULL
+        process = subprocess.Popen(
+            ["cat"],  # noqa: S607  not every system has /bin/cat
+            stdin=pipe,
+            stdout=null,
+            stderr=null,
+            cwd="/",
+            env={"PATH": path},
+            start_new_session=True,
+        )
+        process.returncode = 0  # otherwise `subprocess` would later wait for this pid, which may be a script's by then
+
+    def list_children() -> Iterator[int]:
+        """Yield the pid of each child that has not exited. Raise OSError if the processes cannot be listed."""
+        from serfmp.system.host import read_stat
+
+        own = os.getpid()
+        for entry in os.listdir("/proc"):  # noqa: PTH208  names, not paths
+            if not entry.isdecimal():
+                continue
+            try:
+                fields = read_stat(int(entry))
+            except (FileNotFoundError, ProcessLookupError, PermissionError):  # it has ended, or is hidden
+                continue
+            if fields and int(fields[4]) == own and fields[3] != b"Z":
+                yield int(entry)
+
+    def become_subreaper() -> None:
+        """Become the parent of orphaned descendants, if the system can."""
+        libc.call("prctl", 36, 1, 0, 0, 0)

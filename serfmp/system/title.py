@@ -2,27 +2,30 @@
 
 from __future__ import annotations
 
+import sys
 from contextlib import suppress
 from pathlib import Path
 
-from serfmp.system.host import read_stat
+from serfmp.system import BACK_END
 
 
 def set_title(title: str, name: str = "") -> None:
     """Replace the command line in process lists, and the short name with `name` or the beginning of the title.
 
-    Bytes that are not UTF-8 appear as escapes. A title that is longer than the command line may be cut off.
+    Bytes that are not UTF-8 appear as escapes. A title that is longer than the command line may be cut off. Windows
+    has no titles.
     """
-    import setproctitle
+    if sys.platform != "win32":
+        import setproctitle
 
-    title = _encodable(title)
-    before = _shown()
-    setproctitle.setproctitle(title)
-    setproctitle.setthreadtitle(_encodable(name) or title)
-    if before and _shown() == before:
-        # The library does nothing if it cannot find the arguments: with an empty or changed environment, or with
-        # several kilobytes of them.
-        _overwrite_arguments(title.encode(), before)
+        title = _encodable(title)
+        before = _shown()
+        setproctitle.setproctitle(title)
+        setproctitle.setthreadtitle(_encodable(name) or title)
+        if before and _shown() == before:
+            # The library does nothing if it cannot find the arguments: with an empty or changed environment, or with
+            # several kilobytes of them.
+            _overwrite_arguments(title.encode(), before)
 
 
 def _encodable(text: str) -> str:
@@ -31,17 +34,18 @@ def _encodable(text: str) -> str:
 
 def _shown() -> bytes:
     try:
-        return Path("/proc/self/cmdline").read_bytes()
+        return Path("/proc/self/cmdline").read_bytes() if BACK_END == "linux" else b""
     except OSError:
         return b""
 
 
 def _overwrite_arguments(title: bytes, shown: bytes) -> None:
-    with suppress(OSError, KeyError, ImportError):
+    with suppress(OSError, IndexError, ImportError):
         import ctypes
 
-        fields = read_stat(0)
-        start, size = int(fields[48]), int(fields[49]) - int(fields[48])
+        # Fields 48 and 49 of proc(5). The second field, the name, is in parentheses and may contain anything.
+        fields = Path("/proc/self/stat").read_bytes().rpartition(b")")[2].split()
+        start, size = int(fields[45]), int(fields[46]) - int(fields[45])
         # An emulator or a sandbox may show other addresses than those of this process.
         if start and size == len(shown):
             ctypes.memmove(start, title[: size - 1].ljust(size, b"\0"), size)

@@ -75,7 +75,7 @@ import signal, socket
 from serfmp.agent.child_process import _run_forked
 from serfmp.system.children import start_fork
 ours, theirs = socket.socketpair()
-print(start_fork(lambda: _run_forked(theirs.fileno())), flush=True)
+print(start_fork(lambda: _run_forked(theirs.fileno())).pid, flush=True)
 signal.pause()
 """
 """A supervisor that never comes to send a child its first frame."""

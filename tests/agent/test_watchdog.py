@@ -43,6 +43,8 @@ class WatchedProcess:
     def __init__(self, pid: int) -> None:
         self.name, self.slot, self.generation, self.pid = "detector", SLOT, 1, pid
         self.running = True
+        self.is_loading = False
+        self.started_at = 0.0
         self.kill_reason = ""
         self.was_stuck = False
         self.signals: list[int] = []

@@ -1,0 +1,19 @@
+"""Kills processes when the process that has started them dies, even if they are stopped or stuck in C code.
+
+    Guard.add(pid)       kill this child when this process dies; on POSIX a negative number means a process group
+    Guard.remove(pid)    it has exited
+    Guard.check()        repair the guard if it was killed; call this once a second
+    Guard.close()        kill the remaining processes
+
+No method waits or raises an error: without a guard, processes that are not stuck still end with their sockets. On
+Linux a guard does nothing, because children ask the kernel for the same (`serfmp.system.children.end_with`).
+"""
+
+import sys
+
+if sys.platform == "win32":
+    from serfmp.system.windows.guard import Guard
+else:
+    from serfmp.system.posix.guard import Guard
+
+__all__ = ["Guard"]

@@ -1,0 +1,81 @@
+"""Signals as requests to the supervisor. Its children ignore them.
+
+On Windows, Ctrl-C and Ctrl-Break request a leave, and no other request arrives.
+"""
+
+from __future__ import annotations
+
+import signal
+import sys
+from enum import Enum, auto
+from typing import TYPE_CHECKING, Final
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+
+class Request(Enum):
+    """What a signal asks for. The configuration may let `LEAVE` stop, and `STOP` leave."""
+
+    LEAVE = auto()
+    STOP = auto()
+    RELOAD = auto()
+    METRICS = auto()
+    COLLECT = auto()
+    """A child has exited."""
+
+
+_REQUESTS: Final[dict[int, Request | None]] = {signal.SIGINT: Request.LEAVE, signal.SIGTERM: Request.STOP}
+if sys.platform == "win32":
+    _REQUESTS[signal.SIGBREAK] = Request.LEAVE
+else:
+    # SIGUSR2 and SIGALRM do nothing, as in Serf. Without a handler they would end the agent.
+    _REQUESTS.update({signal.SIGHUP: Request.RELOAD, signal.SIGUSR1: Request.METRICS, signal.SIGCHLD: Request.COLLECT})
+    _REQUESTS.update({signal.SIGUSR2: None, signal.SIGALRM: None})
+
+
+class Receiver:
+    """A descriptor that is readable when signals have arrived. A process can have only one."""
+
+    def __init__(self, on_request: Callable[[Request], None]) -> None:
+        import socket
+
+        self._on_request = on_request
+        self._reader, self._writer = socket.socketpair()
+        self._reader.setblocking(False)
+        self._writer.setblocking(False)
+        # Before the handlers: otherwise a signal that arrives in between would be lost.
+        signal.set_wakeup_fd(self._writer.fileno(), warn_on_full_buffer=False)
+        for number in _REQUESTS:
+            signal.signal(number, _ignore)
+        if sys.platform != "win32":
+            signal.pthread_sigmask(signal.SIG_UNBLOCK, _REQUESTS)
+
+    def fileno(self) -> int:
+        """Return the descriptor."""
+        return self._reader.fileno()
+
+    def read(self) -> None:
+        """Call `on_request(request)` for each signal that has arrived, in order."""
+        try:
+            numbers = self._reader.recv(4096)
+        except BlockingIOError:
+            return
+        for number in numbers:
+            if request := _REQUESTS.get(number):
+                self._on_request(request)
+
+
+def leave_to_supervisor() -> None:
+    """In a child: ignore the signals that terminals and `systemctl kill` send to all processes, and unblock all."""
+    signal.set_wakeup_fd(-1)
+    for number, request in _REQUESTS.items():
+        signal.signal(number, signal.SIG_DFL if request is Request.COLLECT else _ignore)
+        if sys.platform != "win32":
+            signal.siginterrupt(number, False)
+    if sys.platform != "win32":
+        signal.pthread_sigmask(signal.SIG_SETMASK, set())
+
+
+def _ignore(_number: int, _frame: object) -> None:
+    """Do nothing. With `SIG_IGN` the signal would not reach `Receiver`, and scripts would ignore it, too."""

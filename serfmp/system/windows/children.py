@@ -1,0 +1,113 @@
+"""Children on Windows: new interpreters that get copies of sockets.
+
+Winsock duplicates a socket for a given process, which must exist by then. So the parent starts the child, and then
+writes the descriptions of the copies to its standard input.
+"""
+
+from __future__ import annotations
+
+import _winapi
+import errno
+import marshal
+import msvcrt
+import os
+import socket
+import subprocess
+import sys
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Collection, Mapping
+
+assert sys.platform == "win32"
+
+INTERPRETER: Final[str] = getattr(sys, "_base_executable", sys.executable)
+"""`sys.executable` of a virtual environment is a launcher, which runs this program as a process with another pid."""
+
+INTERPRETER_VARIABLES: Final[Mapping[str, str]] = (
+    {} if sys.executable == INTERPRETER else {"__PYVENV_LAUNCHER__": sys.executable}
+)
+"""Names the virtual environment, as its launcher does."""
+
+REFUSAL: Final[str] = (
+    ""
+    if sys.hexversion >= 0x030D0000
+    else "On Windows the agent needs Python 3.13 or later, because the clock of older ones has steps of 15.6 ms"
+)
+
+KILL: Final = 9
+
+KILLED_CODES: Final = frozenset({KILL, 15, 0xFFFFFFFF})
+"""Exit codes after `os.kill`, psutil and `Stop-Process`. That of `taskkill` is 1, as after a crash."""
+
+_PIPE_SIZE: Final = 64 * 1024
+"""Bytes that the parent can write before the child reads. A socket takes 628."""
+
+
+class ChildProcess:
+    """A child of this process. Its handle keeps the pid from other processes."""
+
+    def __init__(self, process: subprocess.Popen[bytes]) -> None:
+        self.pid = process.pid
+        self._process = process
+
+    def poll(self) -> int | None:
+        """Return the wait status, or None if the process has not exited."""
+        code = self._process.poll()
+        return None if code is None else code << 8
+
+    def signal(self, number: int) -> None:
+        """Kill the process at once, with `number` as its exit code."""
+        with suppress(OSError):  # it is exiting
+            os.kill(self.pid, number)
+
+
+def start_program(command: list[str], descriptors: Collection[int]) -> ChildProcess:
+    """Start an interpreter that calls `renumbered`. Its own process group keeps Ctrl-C from it."""
+    handles = _winapi.CreatePipe(None, _PIPE_SIZE)
+    reader, writer = (msvcrt.open_osfhandle(handle, os.O_NOINHERIT) for handle in handles)
+    try:
+        process = subprocess.Popen(
+            command,
+            stdin=reader,
+            env={**os.environ, **INTERPRETER_VARIABLES},
+            creationflags=subprocess.CREATE_NEW_PROCESS_GROUP,
+        )
+        try:
+            # Shared memory has negative numbers, and is opened by name.
+            os.write(writer, marshal.dumps({each: _share(each, process.pid) for each in descriptors if each >= 0}))
+        except OSError:
+            process.kill()
+            raise
+    finally:
+        os.close(reader)
+        os.close(writer)
+    return ChildProcess(process)
+
+
+def _share(descriptor: int, pid: int) -> bytes:
+    borrowed = socket.socket(fileno=descriptor)
+    try:
+        return borrowed.share(pid)
+    finally:
+        borrowed.detach()
+
+
+def renumbered() -> dict[int, int]:
+    """Return the own number of each socket by its number in the parent. Raise EOFError if the parent has died."""
+    shared: dict[int, bytes] = marshal.load(sys.stdin.buffer)  # noqa: S302  from the parent
+    return {number: socket.fromshare(description).detach() for number, description in shared.items()}
+
+
+def start_fork(_run: Callable[[], int], /) -> ChildProcess:
+    """Raise OSError; see `CAN_FORK`."""
+    raise OSError(errno.ENOSYS, os.strerror(errno.ENOSYS))
+
+
+def close_all_except(_kept: set[int], /) -> None:
+    """Do nothing: the process has inherited only its standard handles."""
+
+
+def end_with(_parent: int, _clean_up: Callable[[], object] | None = None, /) -> None:
+    """Do nothing: the parent's `Guard` ends this process."""

@@ -1,0 +1,40 @@
+"""Shared memory on Windows: a mapping with a random name, backed by the paging file.
+
+A descriptor is a negative number that gives the name and the size, so children need no handle. Only processes of the
+same user and administrators may open the mapping. Its whole size counts toward the host's commit limit.
+"""
+
+from __future__ import annotations
+
+import _winapi
+import errno
+import mmap
+import os
+import sys
+from typing import Final
+
+assert sys.platform == "win32"
+
+_SIZES: Final = 1 << 16
+"""The remainder of a descriptor by this number is the size in pages, so the largest mapping has 256 MiB."""
+
+
+def allowed_size(wanted: int) -> int:
+    """Return `wanted` bytes, or the size of the largest mapping."""
+    return min(wanted, (_SIZES - 1) * mmap.PAGESIZE)
+
+
+def create(_name: str, size: int, /) -> int:
+    """Return the descriptor of a new mapping, whose handle stays open until this process exits."""
+    if size != allowed_size(size):
+        raise OSError(errno.EFBIG, os.strerror(errno.EFBIG))
+    pages = (size + mmap.PAGESIZE - 1) // mmap.PAGESIZE
+    descriptor = pages - (1 + int.from_bytes(os.urandom(6)) // 4) * _SIZES  # fits into 64 bits
+    size = pages * mmap.PAGESIZE
+    _winapi.CreateFileMapping(_winapi.INVALID_HANDLE_VALUE, 0, _winapi.PAGE_READWRITE, 0, size, f"serfmp{descriptor}")
+    return descriptor
+
+
+def attach(descriptor: int) -> mmap.mmap:
+    """Map all pages."""
+    return mmap.mmap(-1, descriptor % _SIZES * mmap.PAGESIZE, f"serfmp{descriptor}")
