@@ -93,9 +93,9 @@ def test_a_file_that_is_mounted_alone_is_written_in_place(place: Path, directory
         mount("--rbind", file.parent, file.parent)
         mount("-o", f"remount,bind,{directory}", file.parent)
         for content in (b"longer than before", b"short", b""):
-            write(file, content, mode=0o640, gid=OTHER, mtime=1000)
+            write(file, content, mode=0o640, gid=OTHER)
             assert (place / "disk/file").read_bytes() == content
-        assert (rights(file), file.stat().st_mtime) == ((0, OTHER, 0o640), 1000)
+        assert rights(file) == (0, OTHER, 0o640)
         snapshot = SnapshotFile(str(file))
         snapshot.write(["a"], replace=True)
         snapshot.write(["b"], replace=False)

@@ -6,8 +6,7 @@
       bus/                0700   sockets between its processes
       public/             0750   sockets for monitors, of the group `monitor_group`
 
-BASE is `-runtime-dir`, else `/run/serfmp` for root, else `$XDG_RUNTIME_DIR/serfmp`, else `~/.local/state/serfmp/run`,
-else `/tmp/serfmp-UID` for a user without a writable home directory.
+BASE is `-runtime-dir`, else `serfmp.system.files.runtime_base`. Without unix sockets, `bus` and `public` stay empty.
 
 On its path, no directory or link may belong to a user other than root and the agent's own, and no directory may be
 writable by others, unless it is sticky like `/tmp`. Otherwise another user could replace it by a directory of the host,
@@ -24,20 +23,20 @@ whose agents have ended.
 from __future__ import annotations
 
 import errno
+import math
 import os
 import re
-import stat
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
-from typing import IO, TYPE_CHECKING, Final
+from typing import IO, TYPE_CHECKING, Final, NamedTuple
 
-from serfmp.config.build import default_runtime_dir, group_id
+from serfmp.config.build import group_id
 from serfmp.digest import short_digest
 from serfmp.errors import UserError, system_error_text
 from serfmp.paths import PRIVATE_MODE, SOCKET_PATH_LIMIT, containing_directory, open_file
-from serfmp.system.descriptors import lock_for_process
+from serfmp.system import files
 from serfmp.system.host import network_identity
 
 if TYPE_CHECKING:
@@ -63,6 +62,37 @@ _NETWORK: Final = "network"
 _LONGEST_SOCKET: Final = len("/bus/consumers.4294967295")
 
 
+class _Place(NamedTuple):
+    """An open directory, as `files.open_directory` yields it."""
+
+    descriptor: files.Directory
+    prefix: str = ""
+
+    def names(self) -> list[str]:
+        return os.listdir(self.prefix or self.descriptor)  # noqa: PTH208  may be a descriptor
+
+    def remove(self, name: str) -> None:
+        with suppress(FileNotFoundError):
+            os.unlink(self.prefix + name, dir_fd=self.descriptor)
+
+    def remove_files(self) -> None:
+        for name in self.names():
+            self.remove(name)
+
+    @contextmanager
+    def enter(self, name: str, mode: int | None = None) -> Iterator[_Place]:
+        """Yield a directory of this user. With a `mode`, create it if needed, and set the mode. Raise OSError."""
+        if mode is not None:
+            with suppress(FileExistsError):
+                os.mkdir(self.prefix + name, mode, dir_fd=self.descriptor)
+        with files.open_directory(self.descriptor, self.prefix + name) as (descriptor, prefix):
+            if descriptor is not None:
+                if (user := os.fstat(descriptor).st_uid) != files.own_user():
+                    raise PermissionError(errno.EACCES, f"'{name}' belongs to another user (uid {user})")
+                files.set_rights(descriptor, mode)
+            yield _Place(descriptor, prefix)
+
+
 class RuntimeDirectory:
     """The directory of a running agent. The constructor creates, empties and locks it, and raises `UserError`."""
 
@@ -71,21 +101,21 @@ class RuntimeDirectory:
         try:
             self._open(config, identity)
         except _LockedError:
-            if not self._is_of_another_network():
+            if not network_identity() or not self._is_of_another_network():
                 raise
             self._open(config, f"{identity}\n{network_identity()}")
 
     def _open(self, config: AgentConfig, identity: str) -> None:
-        base = Path(config.runtime_dir or default_runtime_dir()).absolute()
+        base = Path(config.runtime_dir or files.runtime_base()).absolute()
         digest = short_digest(identity.encode(errors="surrogateescape"))
         name = f"{re.sub('[^A-Za-z0-9.-]', '_', config.node)[:24]}-{digest}"
-        if len(os.fsencode(base / name)) + _LONGEST_SOCKET > SOCKET_PATH_LIMIT:
+        if socket_room(base / name) < 0:
             name = digest
         self.path = base / name
         self.bus = self.path / "bus"
         self.public = self.path / "public"
         self._group = config.monitor_group
-        if len(os.fsencode(self.path)) + _LONGEST_SOCKET > SOCKET_PATH_LIMIT:
+        if socket_room(self.path) < 0:
             raise UserError(
                 f"the runtime directory '{self.path}' is too long for unix sockets "
                 f"({SOCKET_PATH_LIMIT} bytes in all); choose a shorter one with -runtime-dir"
@@ -128,13 +158,13 @@ class RuntimeDirectory:
             time.sleep(LOCKED_S / 50)
 
     @contextmanager
-    def _directories(self) -> Iterator[tuple[int, int, int]]:
-        """Yield descriptors of the agent's directory, of `bus` and of `public`; create them if they are missing."""
+    def _directories(self) -> Iterator[tuple[_Place, _Place, _Place]]:
+        """Yield the agent's directory, `bus` and `public`; create them if they are missing."""
         with (
             containing_directory(str(self.path), make_mode=BASE_MODE, private=True) as (base, name),
-            _own_directory(base, name, BASE_MODE) as own,
-            _own_directory(own, self.bus.name, BUS_MODE) as bus,
-            _own_directory(own, self.public.name, PUBLIC_MODE) as public,
+            _Place(base).enter(name, BASE_MODE) as own,
+            own.enter(self.bus.name, BUS_MODE) as bus,
+            own.enter(self.public.name, PUBLIC_MODE) as public,
         ):
             yield own, bus, public
 
@@ -145,17 +175,18 @@ class RuntimeDirectory:
 
     def has_sockets_of(self, detector: int) -> bool:
         """Return whether the sockets of this generation of the detector exist."""
-        return all((self.bus / f"{name}.{detector}").exists() for name in ("packets", "network", "consumers"))
+        names = ("packets", "network", "consumers") if files.HAS_SOCKETS else ()
+        return all((self.bus / f"{name}.{detector}").exists() for name in names)
 
     def restore(self) -> None:
         """Create and lock the directory again. Raise OSError or `UserError`."""
         self._lock.close()
         self._make()
 
-    def _acquire(self, directory: int) -> IO[str]:
-        lock = _open_lock(directory, _LOCK)
+    def _acquire(self, own: _Place) -> IO[str]:
+        lock = _open_lock(own.descriptor, own.prefix + _LOCK)
         try:
-            lock_for_process(lock)
+            files.lock_for_process(lock.fileno())
         except OSError as error:
             lock.seek(0)
             owner = lock.read().strip() or "unknown"
@@ -179,20 +210,20 @@ class RuntimeDirectory:
     def _empty(self) -> None:
         with self._directories() as (_own, *directories):
             for directory in directories:
-                _remove_files(directory)
+                directory.remove_files()
 
     def _remove_abandoned(self) -> None:
         """Remove the directories of agents that were killed. Raise OSError if BASE cannot be read."""
         limit = time.monotonic() + REMOVALS_S
         with (
             containing_directory(str(self.path), private=True) as (place, own_name),
-            _opened(".", place) as base,
-            os.scandir(base) as entries,
+            files.open_directory(place, str(Path(own_name).parent)) as (base, prefix),
+            os.scandir(prefix or base) as entries,
         ):
             for entry in entries:
-                if entry.name != own_name and _NAME.fullmatch(entry.name):
+                if prefix + entry.name != own_name and _NAME.fullmatch(entry.name):
                     with suppress(OSError):  # of another user, in use, or removed by another agent
-                        _remove_agent(base, entry.name)
+                        _remove_agent(_Place(base, prefix), entry.name)
                 if time.monotonic() > limit:
                     break
 
@@ -201,79 +232,52 @@ class _LockedError(UserError):
     """Another process holds the lock of the directory."""
 
 
-def _note_network(directory: int) -> None:
+def socket_room(directory: Path) -> float:
+    """Return by how many bytes the path of an agent's directory could be longer; negative if it is too long."""
+    return SOCKET_PATH_LIMIT - _LONGEST_SOCKET - len(os.fsencode(directory)) if files.HAS_SOCKETS else math.inf
+
+
+def _note_network(own: _Place) -> None:
     """Record the network namespace of this agent. A link is written at once, and takes no block of a disk."""
-    with suppress(FileNotFoundError):
-        os.unlink(_NETWORK, dir_fd=directory)
-    with suppress(OSError):
-        os.symlink(network_identity(), _NETWORK, dir_fd=directory)
+    own.remove(_NETWORK)
+    if identity := network_identity():
+        with suppress(OSError):
+            os.symlink(identity, own.prefix + _NETWORK, dir_fd=own.descriptor)
 
 
-def _remove_agent(base: int, name: str) -> None:
+def _remove_agent(base: _Place, name: str) -> None:
     """Remove the directory of an agent that has ended. Raise OSError, also if the agent runs."""
-    with _opened(name, base) as own:
-        if os.fstat(own).st_uid != os.geteuid():
-            return
-        with _opened(_LOCK, own, os.O_RDWR) as lock:
-            lock_for_process(lock)
-            if not os.fstat(lock).st_nlink:
-                return  # a new agent may have created the directory again
-            for part in ("bus", "public"):
-                with suppress(FileNotFoundError):
-                    with _opened(part, own) as directory:
-                        _remove_files(directory)
-                    os.rmdir(part, dir_fd=own)
+    with base.enter(name) as own, ExitStack() as opened:
+        lock = files.open_at(own.descriptor, own.prefix + _LOCK, os.O_RDWR)
+        opened.callback(os.close, lock)
+        files.lock_for_process(lock)
+        if not os.fstat(lock).st_nlink:
+            return  # a new agent may have created the directory again
+        for part in ("bus", "public"):
             with suppress(FileNotFoundError):
-                os.unlink(_NETWORK, dir_fd=own)
-            os.unlink(_LOCK, dir_fd=own)
-        os.rmdir(name, dir_fd=base)
+                with own.enter(part) as directory:
+                    directory.remove_files()
+                os.rmdir(own.prefix + part, dir_fd=own.descriptor)
+        own.remove(_NETWORK)
+        own.remove(_LOCK)
+    os.rmdir(base.prefix + name, dir_fd=base.descriptor)
 
 
-@contextmanager
-def _opened(name: str, parent: int, flags: int = os.O_RDONLY | os.O_DIRECTORY) -> Iterator[int]:
-    """Yield the descriptor of an entry of a directory. Raise OSError, also for a link."""
-    descriptor = os.open(name, flags | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=parent)
-    try:
-        yield descriptor
-    finally:
-        os.close(descriptor)
-
-
-def _remove_files(directory: int) -> None:
-    for entry in os.listdir(directory):
-        with suppress(FileNotFoundError):
-            os.unlink(entry, dir_fd=directory)
-
-
-@contextmanager
-def _own_directory(parent: int, name: str, mode: int) -> Iterator[int]:
-    """Create a directory unless it exists, set its mode, and yield its descriptor. Raise OSError."""
-    with suppress(FileExistsError):
-        os.mkdir(name, mode, dir_fd=parent)
-    with _opened(name, parent) as directory:
-        status = os.fstat(directory)
-        if status.st_uid != os.geteuid():
-            raise PermissionError(errno.EACCES, f"'{name}' belongs to another user (uid {status.st_uid})")
-        if stat.S_IMODE(status.st_mode) != mode:
-            os.fchmod(directory, mode)
-        yield directory
-
-
-def _open_lock(directory: int, name: str) -> IO[str]:
+def _open_lock(directory: files.Directory, name: str) -> IO[str]:
     """Open a lock file that other users cannot read: a read lock of theirs would keep the agent from starting."""
-    flags = os.O_RDWR | os.O_APPEND | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC
-    lock = os.fdopen(os.open(name, flags, PRIVATE_MODE, dir_fd=directory), "a+")
-    if os.fstat(lock.fileno()).st_uid == os.geteuid():
-        os.fchmod(lock.fileno(), PRIVATE_MODE)  # an existing file may be readable
+    descriptor = files.open_at(directory, name, os.O_RDWR | os.O_APPEND | os.O_CREAT, PRIVATE_MODE)
+    lock = os.fdopen(descriptor, "a+", newline="")
+    if os.fstat(descriptor).st_uid == files.own_user():
+        files.set_rights(descriptor, PRIVATE_MODE)  # an existing file may be readable
     return lock
 
 
-def _give_to_group(directory: int, path: Path, group: str) -> None:
+def _give_to_group(directory: _Place, path: Path, group: str) -> None:
     """Change the group of a directory. Raise `UserError` if there is no such group, or the agent is no member."""
-    if not group:
+    if not group or directory.descriptor is None:
         return
     try:
-        os.fchown(directory, -1, group_id(group))
+        files.set_rights(directory.descriptor, gid=group_id(group))
     except OSError as error:
         raise UserError(f"cannot give '{path}' to the group '{group}': {error.strerror}") from error
 
@@ -296,7 +300,7 @@ def lock_snapshot(path: str) -> IO[str]:
     except OSError as error:
         raise UserError(f"{prefix}: open {path}: {system_error_text(error)}") from None
     try:
-        lock_for_process(lock)
+        files.lock_for_process(lock.fileno())
     except OSError:
         lock.close()
         raise UserError(f"{prefix}: another agent uses {path}; give each agent a snapshot of its own") from None

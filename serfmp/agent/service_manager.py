@@ -26,6 +26,8 @@ if TYPE_CHECKING:
 QUEUE_LIMIT: Final[Annotated[int, Bound("the oldest is dropped")]] = 16
 """Maximum number of messages queued for the service manager."""
 
+_UNIX_FAMILY: Final[int] = getattr(socket, "AF_UNIX", 0)
+
 
 class ServiceManager:
     """Does nothing if there is no service manager. `log(level, text)` gets the first failure."""
@@ -33,7 +35,7 @@ class ServiceManager:
     def __init__(self, loop: Loop, environment: MutableMapping[str, str], log: Callable[[str, str], None]) -> None:
         self._loop = loop
         self._log = log
-        path = environment.pop("NOTIFY_SOCKET", "")
+        path = environment.pop("NOTIFY_SOCKET", "") if _UNIX_FAMILY else ""
         self._address = f"\0{path[1:]}" if path.startswith("@") else path
         period = environment.pop("WATCHDOG_USEC", "")
         owner = environment.pop("WATCHDOG_PID", "")
@@ -44,7 +46,7 @@ class ServiceManager:
         self._has_failed = False
         self._is_stopping = False
         if self._address:
-            self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
+            self._socket = socket.socket(_UNIX_FAMILY, socket.SOCK_DGRAM)
             self._socket.setblocking(False)
             loop.before_wait.append(self._flush)
 

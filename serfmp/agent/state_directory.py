@@ -18,8 +18,6 @@ from serfmp.system import files
 PARENT_MODE: Final = 0o755
 """Mode of missing directories above `state_dir`."""
 
-_FLAGS: Final = os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
-
 
 def lock_state_directory(path: str) -> None:
     """Create the directory, and lock it until the supervisor exits. Raise `UserError`."""
@@ -35,13 +33,13 @@ def lock_state_directory(path: str) -> None:
         raise UserError(f"{prefix}: {error.strerror}; choose another with -state-dir") from None
 
 
-def _lock(directory: int, name: str) -> None:
+def _lock(directory: files.Directory, name: str) -> None:
     """Lock a file without writing if possible: an agent can then start on a failed disk, and allows a remount."""
     if not os.access(name, os.F_OK, dir_fd=directory):
-        os.close(os.open(name, os.O_RDONLY | os.O_CREAT | _FLAGS, PRIVATE_MODE, dir_fd=directory))
+        os.close(files.open_at(directory, name, os.O_RDONLY | os.O_CREAT | files.NONBLOCK, PRIVATE_MODE))
     try:
-        files.lock(os.open(name, os.O_RDONLY | _FLAGS, dir_fd=directory), wait=False)
+        files.lock(files.open_at(directory, name, os.O_RDONLY | files.NONBLOCK), wait=False)
     except OSError as error:
         if error.errno != errno.EBADF:  # NFS locks only files that are open for writing
             raise
-        files.lock(os.open(name, os.O_RDWR | _FLAGS, dir_fd=directory), wait=False)
+        files.lock(files.open_at(directory, name, os.O_RDWR | files.NONBLOCK), wait=False)

@@ -7,7 +7,6 @@ First `build_config`, then `read_secondary_files`, then `check_config`. Errors a
 from __future__ import annotations
 
 import importlib.util
-import os
 import re
 import socket
 from collections.abc import Callable, Mapping
@@ -34,7 +33,7 @@ from serfmp.model.core_config import (
     is_valid_name,
 )
 from serfmp.model.handler_specs import parse_handlers
-from serfmp.system.files import named_group
+from serfmp.system.files import named_group, runtime_base
 from serfmp.wire.address import SRV_SCHEME, Networks
 from serfmp.wire.crypto import Keyring
 from serfmp.wire.messages import NAME_MAX
@@ -110,7 +109,7 @@ def build_config(given: Mapping[str, Body], warn: Warn) -> AgentConfig:
         metrics_addr=addresses.metrics_address(config.metrics_addr),
         protocol=config.protocol if config.protocol > 0 else SETTINGS["protocol"].default,
         retry_max_attempts=max(0, config.retry_max_attempts),
-        runtime_dir=config.runtime_dir or default_runtime_dir(),
+        runtime_dir=config.runtime_dir or runtime_base(),
         statsd_addr=addresses.sink_address(config.statsd_addr, "statsd"),
         statsite_addr=addresses.sink_address(config.statsite_addr, "statsite"),
         **changes,
@@ -199,18 +198,6 @@ def _gossip_addresses(config: AgentConfig, warn: Warn) -> dict[str, Body]:
     elif host not in ANY_HOSTS:
         addresses.require_host_address("bind", host)
     return {"bind_host": host, "bind_port": port, "advertise_host": advertise_host, "advertise_port": advertise_port}
-
-
-def default_runtime_dir() -> str:
-    """Return the directory in which the agents of this user have theirs."""
-    if os.geteuid() == 0:
-        return "/run/serfmp"
-    if "XDG_RUNTIME_DIR" in os.environ:
-        return f"{os.environ['XDG_RUNTIME_DIR']}/serfmp"
-    home = os.path.expanduser("~")  # noqa: PTH111  Path.home() raises RuntimeError for a user without a name
-    if os.access(home, os.W_OK | os.X_OK):
-        return f"{home}/.local/state/serfmp/run"
-    return f"/tmp/serfmp-{os.geteuid()}"  # noqa: S108  the agent refuses a directory of another user there
 
 
 def read_secondary_files(config: AgentConfig, warn: Warn = lambda _text: None) -> AgentConfig:

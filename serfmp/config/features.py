@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Final
 from serfmp.config import addresses
 from serfmp.config.settings import AgentConfig, SettingError, parse_entries, setting_errors
 from serfmp.digest import short_digest
+from serfmp.system.files import state_base
 from serfmp.wire.address import join_host_port
 
 if TYPE_CHECKING:
@@ -105,25 +106,16 @@ def _state_dir(config: AgentConfig) -> str:
     """Return the absolute path of the state directory, or an empty text if the agent needs none."""
     path, node = config.state_dir, config.node
     if not path and (config.orchestration or config.service_entries):
-        path = os.environ.get("STATE_DIRECTORY", "").partition(":")[0]
+        path = os.environ.get("STATE_DIRECTORY", "").partition(os.pathsep)[0]
     if not path and config.orchestration:
         name = re.sub("[^A-Za-z0-9._-]|^[.]", "_", node)[:64]
         if name != node:
             name += f"-{short_digest(node.encode(errors='surrogateescape'))}"
-        path = f"{_state_base()}/serfmp/nodes/{name}"
-    return path and str(Path(os.path.expanduser(path)).absolute())  # noqa: PTH111  see `_state_base`
-
-
-def _state_base() -> str:
-    if (chosen := os.environ.get("XDG_STATE_HOME", "")).startswith("/"):
-        return chosen
-    if os.geteuid() == 0:
-        return "/var/lib"
-    home = os.path.expanduser("~")  # noqa: PTH111  Path.home() raises RuntimeError for a user without a name
-    if not os.access(home, os.W_OK | os.X_OK):
-        text = "orchestration needs a directory for its files, and this user has no writable home; set 'state_dir'"
-        raise SettingError("orchestration", text)
-    return f"{home}/.local/state"
+        if not (base := state_base()):
+            text = "orchestration needs a directory for its files, and this user has no writable home; set 'state_dir'"
+            raise SettingError("orchestration", text)
+        path = f"{base}/serfmp/nodes/{name}"
+    return path and str(Path(os.path.expanduser(path)).absolute())  # noqa: PTH111  Path.expanduser() may raise
 
 
 def check_features(config: AgentConfig) -> None:

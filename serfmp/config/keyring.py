@@ -18,7 +18,7 @@ from typing import Final
 from serfmp.config.text_files import TextFileError, read_json
 from serfmp.errors import UserError, system_error_text
 from serfmp.paths import open_file, replace_file
-from serfmp.system.files import lock
+from serfmp.system.files import CAN_REPLACE_OPEN, lock
 from serfmp.wire.crypto import Keyring
 
 _BASE64: Final = re.compile(rb"((?:D{4})*)(D{2}==|D{3}=)?(D*)(.*)".replace(b"D", rb"[A-Za-z0-9+/]"), re.DOTALL)
@@ -92,18 +92,23 @@ def update_keyring_file(path: str, old: Collection[bytes], new: Collection[bytes
 def _locked(path: str) -> Iterator[None]:
     """Lock a keyring file, if it exists.
 
-    The lock is not on the directory, because then every user who can read the directory could hold it forever.
+    The lock is not on the directory, because then every user who can read the directory could hold it forever. Where an
+    open file cannot be replaced, it is on a file beside it.
     """
+    flags = os.O_RDONLY
+    if not CAN_REPLACE_OPEN:
+        path, flags = f"{path}.lock", os.O_RDONLY | os.O_CREAT
     with ExitStack() as opened:
         while True:
             try:
-                file = opened.enter_context(open(path, "rb", opener=open_file))
+                descriptor = open_file(path, flags)
             except OSError:
                 break
+            opened.callback(os.close, descriptor)
             with suppress(OSError):  # not every file system has this lock
-                lock(file.fileno())
+                lock(descriptor)
             with suppress(FileNotFoundError):
-                if os.path.samestat(os.fstat(file.fileno()), Path(path).stat()):
+                if os.path.samestat(os.fstat(descriptor), Path(path).stat()):
                     break  # otherwise another agent has replaced the file
         yield
 

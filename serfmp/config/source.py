@@ -153,7 +153,9 @@ class ConfigSource:
 
         Raise `UserError` if a file cannot be read. `build` reports wrong values, together with other mistakes.
         """
-        service = {name: value.partition(":")[0] for name, value in os.environ.items() if name.endswith("_DIRECTORY")}
+        service = {
+            name: value.partition(os.pathsep)[0] for name, value in os.environ.items() if name.endswith("_DIRECTORY")
+        }
         configuration = service.get("CONFIGURATION_DIRECTORY")
         paths = self._paths or ([configuration] if configuration else [])
         settings = read_files(paths, self._errors, PIPE_TIMEOUT if self._applied else None)

@@ -72,13 +72,13 @@ def read_bytes(
     """
     if fault := find_path_fault(path):
         raise TextFileError(ascii(path), fault)
-    extra = os.O_NONBLOCK if regular_only or timeout is not None else 0
+    extra = getattr(os, "O_NONBLOCK", 0) if regular_only or timeout is not None else 0
     with open(path, "rb", opener=lambda name, flags: (opener or os.open)(name, flags | extra)) as file:
         status = os.fstat(file.fileno())
         if not stat.S_ISREG(status.st_mode):
             if regular_only:
                 raise TextFileError(path, "it is not a regular file")
-            if timeout is not None:
+            if timeout is not None and extra:
                 return _read_limited(_timed_reader(file.fileno(), path, timeout), path, limit)
         elif status.st_size > limit:
             raise TextFileError(path, f"its size of {status.st_size} bytes exceeds the limit of {limit}")
@@ -102,11 +102,9 @@ def _timed_reader(descriptor: int, path: str, timeout: float) -> Callable[[int],
     import select
 
     deadline = time.monotonic() + timeout
-    poll = select.poll()
-    poll.register(descriptor, select.POLLIN)
 
     def read(size: int) -> bytes:
-        if not poll.poll(max(0.0, deadline - time.monotonic()) * 1000):
+        if not select.select([descriptor], [], [], max(0.0, deadline - time.monotonic()))[0]:
             raise TextFileError(path, f"it is a pipe or a device, and did not end within {timeout:g} s")
         return os.read(descriptor, size)
 

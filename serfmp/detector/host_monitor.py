@@ -8,7 +8,7 @@ host the agent itself is the cause. The file is read once a second while there i
 takes 35 µs and no disk.
 
 A suspend of the host is no lateness, because the monotonic clock stands still meanwhile. But acks and refutations of
-that time are lost. `CLOCK_BOOTTIME` includes suspends, so the difference between the clocks shows them.
+that time are lost. The difference to a clock that includes suspends shows them.
 """
 
 from __future__ import annotations
@@ -82,7 +82,8 @@ class Pressure:
         self.waiting_percent = None
         if self._descriptor >= 0:
             try:
-                text = os.pread(self._descriptor, 256, 0)
+                os.lseek(self._descriptor, 0, os.SEEK_SET)
+                text = os.read(self._descriptor, 256)
                 self.waiting_percent = float(text.split(b"avg10=", 1)[1].split(b" ", 1)[0])
             except (OSError, IndexError, ValueError):
                 pass
@@ -92,7 +93,7 @@ class Pressure:
 def _open_first(files: tuple[str, ...]) -> int:
     for file in files:
         try:
-            return os.open(file, os.O_RDONLY | os.O_CLOEXEC)
+            return os.open(file, os.O_RDONLY)
         except OSError:
             continue
     return -1

@@ -27,6 +27,7 @@ from serfmp.errors import system_error_text
 from serfmp.model.members import Lifecycle, MemberStatus
 from serfmp.paths import containing_directory, is_own_file, open_file, replace_file
 from serfmp.process.background import BackgroundThread
+from serfmp.system import files
 from serfmp.wire.address import join_host_port, to_text
 from serfmp.wire.snapshot import CLOCK_MAX, LEAVE, SnapshotState, replay, whole_lines
 
@@ -69,7 +70,7 @@ def load(path: str, rejoin: bool) -> tuple[SnapshotState, list[str]]:
         return SnapshotState(), []
 
 
-def _restore_compacted(directory: int, name: str) -> None:
+def _restore_compacted(directory: files.Directory, name: str) -> None:
     """Rename the compacted file that Serf leaves if it crashes during a compaction.
 
     Serf removes the old file before it renames the new one, which is complete or ends in a torn line.
@@ -80,7 +81,7 @@ def _restore_compacted(directory: int, name: str) -> None:
         compacted = f"{name}.compact"
         with contextlib.suppress(FileNotFoundError):
             if is_own_file(directory, compacted):
-                os.rename(compacted, name, src_dir_fd=directory, dst_dir_fd=directory)
+                files.rename(directory, compacted, name)
 
 
 class SnapshotFile:
@@ -95,6 +96,9 @@ class SnapshotFile:
         begun = time.perf_counter()
         data = "".join(f"{line}\n" for line in lines).encode("utf-8", "surrogateescape")
         if replace:
+            if self._descriptor >= 0 and not files.CAN_REPLACE_OPEN:
+                os.close(self._descriptor)
+                self._descriptor = -1
             descriptor, data = replace_file(self._path, data), b""
             if self._descriptor >= 0:
                 os.close(self._descriptor)
@@ -103,7 +107,7 @@ class SnapshotFile:
         while data:
             data = data[os.write(self._descriptor, data) :]
         if sync and not replace:
-            os.fsync(self._descriptor)
+            files.sync(self._descriptor)
         return (time.perf_counter() - begun) * 1000
 
 

@@ -7,21 +7,20 @@ import stat
 from collections.abc import Mapping
 from functools import partial
 from pathlib import Path
-from typing import Any, Final
+from typing import Any
 
+from serfmp.agent.runtime_directory import socket_room
 from serfmp.agent.sockets import UDP_RECEIVE_BUFFER
-from serfmp.config.build import default_runtime_dir
+from serfmp.digest import short_digest
 from serfmp.doctor.finding import Finding, Status
 from serfmp.doctor.handlers import check_handlers
 from serfmp.doctor.orchestration import check_state_dir
 from serfmp.errors import UserError, system_error_text
-from serfmp.paths import SOCKET_PATH_LIMIT, containing_directory
+from serfmp.paths import containing_directory
 from serfmp.plurals import counted
 from serfmp.process.resources import DESCRIPTORS
+from serfmp.system import files
 from serfmp.system.host import RECEIVE_BUFFER_FILE, hard_limit, is_clock_synchronized
-
-SOCKET_NAME_LENGTH: Final = len("/" + "x" * 12 + "/bus/consumers.4294967295")
-"""Minimum length of the path of a socket after the runtime directory."""
 
 
 def check_host(settings: Mapping[str, Any] | None) -> list[Finding]:
@@ -89,6 +88,8 @@ def check_open_files() -> Finding:
 
 def check_udp_buffer() -> Finding:
     """Return whether the gossip socket can have a large receive buffer."""
+    if not RECEIVE_BUFFER_FILE:
+        return Finding("udp buffer", "checked its maximum size", Status.SKIPPED, "the system does not show it")
     path = Path(RECEIVE_BUFFER_FILE)
     found = partial(Finding, "udp buffer", f"read {path}")
     try:
@@ -103,12 +104,12 @@ def check_udp_buffer() -> Finding:
 
 def check_runtime_dir(directory: str) -> Finding:
     """Return whether an agent can use the runtime directory: its length, owner and mode."""
-    base = Path(directory or default_runtime_dir()).absolute()
+    base = Path(directory or files.runtime_base()).absolute()
     found = partial(Finding, "runtime directory", f"checked the runtime directory {base}")
     other = "choose another directory with -runtime-dir"
-    room = SOCKET_PATH_LIMIT - len(os.fsencode(base)) - SOCKET_NAME_LENGTH
+    room = socket_room(base / short_digest(b""))
     if room < 0:
-        return found(Status.ERROR, f"its path is {counted(-room, 'byte')} too long for unix sockets", other)
+        return found(Status.ERROR, f"its path is {counted(int(-room), 'byte')} too long for unix sockets", other)
     try:
         status = base.stat()
     except FileNotFoundError:
@@ -121,7 +122,7 @@ def check_runtime_dir(directory: str) -> Finding:
         return found(Status.SKIPPED, system_error_text(error))
     if not stat.S_ISDIR(status.st_mode):
         return found(Status.ERROR, "it is not a directory", "choose another with -runtime-dir")
-    if status.st_uid not in {os.geteuid(), 0}:
+    if status.st_uid not in {files.own_user(), 0}:
         seen = f"it belongs to another user (uid {status.st_uid})"
         return found(Status.WARNING, seen, "correct if the agent runs as that user")
     try:
@@ -130,5 +131,7 @@ def check_runtime_dir(directory: str) -> Finding:
     except OSError as error:
         advice = f"an agent cannot use it: change its owner or mode, or {other}"
         return found(Status.ERROR, error.strerror or str(error), advice)
+    if not files.HAS_OWNERS:
+        return found(Status.OK, "it exists; its access list was not checked")
     mode = stat.S_IMODE(status.st_mode)
-    return found(Status.OK, f"mode {mode:04o}; its path could have {counted(room, 'more byte')}")
+    return found(Status.OK, f"mode {mode:04o}; its path could have {counted(int(room), 'more byte')}")

@@ -15,6 +15,7 @@ from serfmp.errors import UserError, system_error_text
 from serfmp.model.values import KEYS_LIMIT, MAP_LIMIT
 from serfmp.paths import containing_directory
 from serfmp.plurals import counted
+from serfmp.system.files import own_user
 
 if TYPE_CHECKING:
     from serfmp.client import Client
@@ -95,11 +96,11 @@ def _examine(path: Path) -> tuple[Status, str, str]:
     status = existing.stat()
     if not stat.S_ISDIR(status.st_mode):
         return Status.ERROR, f"{existing} is no directory", other
-    if existing == path and status.st_uid not in {os.geteuid(), 0}:
+    if existing == path and status.st_uid not in {own_user(), 0}:
         return Status.SKIPPED, f"it belongs to another user (uid {status.st_uid})", "run serfmp doctor as that user"
     if not os.access(existing, os.W_OK | os.X_OK):
         seen = f"this user cannot write to {existing}"
-        if status.st_uid == os.geteuid():
+        if status.st_uid == own_user():
             return Status.ERROR, seen, f"change its mode, or mount it for writing, or {other}"
         return Status.WARNING, seen, f"correct if the agent runs as another user; otherwise {other}"
     if existing != path:

@@ -17,11 +17,13 @@ import os
 import re
 import zlib
 from contextlib import suppress
+from pathlib import PurePath
 from typing import TYPE_CHECKING, Annotated, Final, TypeVar
 
 from serfmp.bound import Bound
 from serfmp.errors import UserError, system_error_text
-from serfmp.paths import containing_directory, exchange_file, is_own_file, open_file, sync_directory
+from serfmp.paths import containing_directory, exchange_file, is_own_file, open_file
+from serfmp.system import files
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -57,7 +59,7 @@ def read_state(path: str, version: int) -> bytes | None:
             header = _HEADER.match(data)
             if header is None or int(header[1], 16) != zlib.crc32(data[header.start(2) :]):
                 _set_aside(path, directory, name)
-                raise DamagedFileError(f"{path} is damaged, and was renamed to {name}.damaged")
+                raise DamagedFileError(f"{path} is damaged, and was renamed to {PurePath(name).name}.damaged")
     except FileNotFoundError:
         return None
     except OSError as error:
@@ -70,9 +72,9 @@ def read_state(path: str, version: int) -> bytes | None:
     return data[header.end() :]
 
 
-def _set_aside(path: str, directory: int, name: str) -> None:
+def _set_aside(path: str, directory: files.Directory, name: str) -> None:
     try:
-        os.replace(name, f"{name}.damaged", src_dir_fd=directory, dst_dir_fd=directory)
+        files.rename(directory, name, f"{name}.damaged")
     except OSError as error:
         raise UserError(f"{path} is damaged, and cannot be renamed: {system_error_text(error)}") from None
 
@@ -83,7 +85,7 @@ def write_state(path: str, version: int, content: bytes | None) -> None:
         if content is None:
             with suppress(FileNotFoundError), containing_directory(path) as (directory, name):
                 os.unlink(name, dir_fd=directory)
-                sync_directory(directory)
+                files.sync_directory(directory)
             return
         checked = b"%d\n%b" % (version, content)
         data = b"serfmp-state %08x %b" % (zlib.crc32(checked), checked)
@@ -134,7 +136,7 @@ class StateFile:
             raise ValueError(f"there is no file {name!r} in the state directory {child.config.state_dir!r}")
         self._child = child
         self._version = version
-        self.path = f"{child.config.state_dir}/{name}"
+        self.path = str(PurePath(child.config.state_dir, name))
         self.was_damaged = False
         """Whether `load` has set the file aside."""
         self._is_writing = False

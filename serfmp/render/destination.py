@@ -23,9 +23,9 @@ from serfmp.config.text_files import read_bytes
 from serfmp.digest import short_digest
 from serfmp.errors import UserError
 from serfmp.model.template import Template
-from serfmp.paths import containing_directory, open_file, replace_file
+from serfmp.paths import containing_directory, open_file, replace_file, write_at
 from serfmp.render.plan import Memory
-from serfmp.system.files import find_group, find_user, lock, read_attributes, write_attributes
+from serfmp.system.files import NONBLOCK, find_group, find_user, lock, own_user, set_rights
 
 SIZE_LIMIT: Final = 256 * 1024 * 1024
 """Maximum size of a destination and of its memory, in bytes."""
@@ -56,7 +56,7 @@ class Destination:
             real = Path(self.path).resolve()
             stem = str(real.with_name(f".{real.name}"))
             if not os.access(real.parent, os.W_OK) and not os.access(f"{stem}.lock", os.W_OK):
-                stem = f"{tempfile.gettempdir()}/serfmp-render-{os.geteuid()}/{short_digest(bytes(real))}"
+                stem = f"{tempfile.gettempdir()}/serfmp-render-{own_user()}/{short_digest(bytes(real))}"
                 with containing_directory(stem, make_mode=0o700, private=True):
                     pass
         with _explained("open", f"{stem}.lock"):
@@ -65,7 +65,7 @@ class Destination:
     def _open_lock(self, stem: str, locks: bool) -> None:
         flags = os.O_RDWR | os.O_CREAT if locks else os.O_RDONLY
         try:
-            descriptor = open_file(f"{stem}.lock", flags | os.O_NONBLOCK)
+            descriptor = open_file(f"{stem}.lock", flags | NONBLOCK)
         except (FileNotFoundError, PermissionError):
             if locks:
                 raise
@@ -101,9 +101,8 @@ class Destination:
             with _explained("write", f"{self._stem}.lock"):
                 # It grows first, so that a full disk leaves the old memory. Blanks behind JSON are valid.
                 size = os.fstat(self._lock).st_size
-                for part, offset in ((b" " * (len(data) - size), size), (data.ljust(size), 0)):
-                    if os.pwrite(self._lock, part, offset) < len(part):
-                        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+                write_at(self._lock, b" " * (len(data) - size), size)
+                write_at(self._lock, data.ljust(size), 0)
                 os.ftruncate(self._lock, len(data))
             self.memory = memory
 
@@ -141,14 +140,13 @@ class Destination:
             stack.callback(os.close, new)
             with suppress(PermissionError):
                 with suppress(FileNotFoundError):
-                    old = open_file(self.path, os.O_RDONLY | os.O_NONBLOCK)
+                    old = open_file(self.path, os.O_RDONLY | NONBLOCK)
                     stack.callback(os.close, old)
                     status = os.fstat(old)
                     mode = status.st_mode & 0o777
-                    os.fchown(new, status.st_uid, status.st_gid)
-                    write_attributes(new, read_attributes(old))
-                os.fchown(new, uid, gid)
-                os.fchmod(new, mode if template.mode is None else template.mode)
+                    set_rights(new, None, status.st_uid, status.st_gid, like=old)
+                set_rights(new, None, uid, gid)
+                set_rights(new, mode if template.mode is None else template.mode)
 
     @contextmanager
     def stage(self, content: bytes, template: Template) -> Iterator[str]:

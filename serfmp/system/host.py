@@ -1,39 +1,54 @@
 """What the kernel shows about the host and its processes, and what this process may ask of it.
 
-Containers and sandboxes hide parts of procfs, so no function here raises an error for a missing file. This module reads
-procfs itself, because psutil takes 1.6 MB of memory.
+Containers and sandboxes hide parts of procfs, so no function here raises an error for a missing file. On Linux this
+module reads procfs itself, because psutil takes 1.6 MB of memory. Other systems import psutil at its first use.
 """
 
 from __future__ import annotations
 
 import os
 import re
-import resource
+import sys
 import time
 from contextlib import suppress
 from pathlib import Path
-from typing import Final, Literal
+from typing import TYPE_CHECKING, Final, Literal, TypeVar
 
-from serfmp.system import libc
+from serfmp.system import BACK_END, libc
 
-PRESSURE_FILES: Final = ("/sys/fs/cgroup/cpu.pressure", "/proc/pressure/cpu")
+if sys.platform != "win32":
+    import resource
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    import psutil
+
+    T = TypeVar("T")
+
+_HAS_PROCFS: Final = BACK_END == "linux"
+
+CAN_TRIM_HEAP: Final = BACK_END == "linux"
+"""Whether `trim_heap` may have an effect."""
+
+PRESSURE_FILES: Final = ("/sys/fs/cgroup/cpu.pressure", "/proc/pressure/cpu") if _HAS_PROCFS else ()
 """Files with the CPU pressure (PSI): of the cgroup of a container, and of the host."""
 
-RECEIVE_BUFFER_FILE: Final = "/proc/sys/net/core/rmem_max"
-"""File with the maximum size of a socket's receive buffer, in bytes."""
+RECEIVE_BUFFER_FILE: Final = "/proc/sys/net/core/rmem_max" if _HAS_PROCFS else ""
+"""File with the maximum size of a socket's receive buffer, in bytes; empty if the system has none."""
 
 OOM_SCORE_FILE: Final = "/proc/self/oom_score_adj"
 """File with the adjustment of this process's OOM score, which its children inherit."""
 
-_TICKS: Final = os.sysconf("SC_CLK_TCK")
+if sys.platform == "win32":
+    _TICKS: Final = 0
+else:
+    _TICKS: Final = os.sysconf("SC_CLK_TCK")
 _M_MMAP_THRESHOLD: Final = -3
 _TIME_ERROR: Final = 5
 _TIMEX_SIZE: Final = 512
-_LIMITS: Final = {
-    "open_files": resource.RLIMIT_NOFILE,
-    "cpu_seconds": resource.RLIMIT_CPU,
-    "address_space": resource.RLIMIT_AS,
-}
+_BOOT_KEY: Final = r"SYSTEM\CurrentControlSet\Control\Session Manager\Memory Management\PrefetchParameters"
+_STATES: Final = {"running": "R", "disk-sleep": "D", "stopped": "T", "zombie": "Z"}
 
 Limit = Literal["open_files", "cpu_seconds", "address_space"]
 
@@ -42,29 +57,44 @@ Limit = Literal["open_files", "cpu_seconds", "address_space"]
 
 
 def suspended_seconds() -> float:
-    """Return for how long the host was suspended since its start, or 0.0 if the system does not show it."""
-    try:
-        return time.clock_gettime(time.CLOCK_BOOTTIME) - time.clock_gettime(time.CLOCK_MONOTONIC)
-    except (AttributeError, OSError):
-        return 0.0
+    """Return for how long the monotonic clock stood still in suspends of the host. That of Windows goes on."""
+    with suppress(AttributeError, OSError):
+        if sys.platform == "darwin":
+            return time.clock_gettime(time.CLOCK_MONOTONIC_RAW) - time.clock_gettime(time.CLOCK_UPTIME_RAW)
+        if sys.platform == "linux":
+            return time.clock_gettime(time.CLOCK_BOOTTIME) - time.clock_gettime(time.CLOCK_MONOTONIC)
+    return 0.0
 
 
 def is_clock_synchronized() -> bool | None:
     """Return whether a time daemon sets the wall clock, or None if the system does not show it."""
-    state = libc.call("adjtimex", libc.buffer(_TIMEX_SIZE))
+    state = libc.call("adjtimex", libc.buffer(_TIMEX_SIZE)) if BACK_END == "linux" else None
     return None if state is None or state < 0 else state != _TIME_ERROR
 
 
 def boot_id() -> str:
     """Return a text that changes at each start of the host, or an empty one if the system does not show it."""
-    try:
-        return Path("/proc/sys/kernel/random/boot_id").read_text(encoding="ascii").strip()
-    except OSError:
-        return ""
+    # The boot time of psutil would not do: it moves when the clock is set, which a rollout would take for a reboot.
+    with suppress(OSError):
+        if sys.platform == "win32":
+            import winreg
+
+            with winreg.OpenKey(winreg.HKEY_LOCAL_MACHINE, _BOOT_KEY) as key:
+                return str(winreg.QueryValueEx(key, "BootId")[0])
+        if _HAS_PROCFS:
+            return Path("/proc/sys/kernel/random/boot_id").read_text(encoding="ascii").strip()
+        text, size = libc.buffer(64), libc.buffer(8)
+        if text and size:
+            size.raw = len(text).to_bytes(8, sys.byteorder)
+            libc.call("sysctlbyname", b"kern.bootsessionuuid", text, size, None, None)
+            return text.value.decode("ascii")
+    return ""
 
 
 def network_identity() -> str:
-    """Return a text that differs between processes in different network namespaces."""
+    """Return a text that differs between processes in different network namespaces; empty if the system has none."""
+    if not _HAS_PROCFS:
+        return ""
     try:
         return str(Path("/proc/self/ns/net").readlink())
     except OSError:
@@ -72,6 +102,15 @@ def network_identity() -> str:
 
 
 # --- any process ------------------------------------------------------------------------------------------------------
+
+
+def _ask_psutil(pid: int, read: Callable[[psutil.Process], T]) -> T | None:
+    import psutil
+
+    try:
+        return read(psutil.Process(pid or None))
+    except (psutil.Error, OSError):
+        return None
 
 
 def read_stat(pid: int) -> dict[int, bytes]:
@@ -84,7 +123,12 @@ def read_stat(pid: int) -> dict[int, bytes]:
 
 
 def read_state(pid: int) -> str:
-    """Return the state of a process as a letter, as `ps` shows it; empty if it does not exist."""
+    """Return the state of a process as a letter, as `ps` shows it; empty if it does not exist.
+
+    macOS and Windows show a sleeping process as `R`, too.
+    """
+    if not _HAS_PROCFS:
+        return _ask_psutil(pid, lambda process: _STATES.get(process.status(), "S")) or ""
     try:
         return read_stat(pid)[3].decode()
     except (OSError, KeyError):
@@ -93,6 +137,8 @@ def read_state(pid: int) -> str:
 
 def read_age(pid: int) -> float | None:
     """Return the seconds since the start of a process, or None if the system does not show them."""
+    if not _HAS_PROCFS:
+        return _ask_psutil(pid, lambda process: max(0.0, time.time() - process.create_time()))
     try:
         return time.monotonic() + suspended_seconds() - int(read_stat(pid)[22]) / _TICKS
     except (OSError, KeyError, ValueError):
@@ -101,6 +147,8 @@ def read_age(pid: int) -> float | None:
 
 def read_cpu_seconds(pid: int) -> float | None:
     """Return the CPU time of all threads of a process, or None if the system does not show it."""
+    if not _HAS_PROCFS:
+        return _ask_psutil(pid, lambda process: float(sum(process.cpu_times()[:2])))
     try:
         fields = read_stat(pid)
         return (int(fields[14]) + int(fields[15])) / _TICKS
@@ -110,9 +158,11 @@ def read_cpu_seconds(pid: int) -> float | None:
 
 def read_cpu_times(pid: int) -> tuple[float, float]:
     """Return the seconds for which a process had a processor and waited for one; 0.0 if the kernel does not count."""
+    if not _HAS_PROCFS:
+        return read_cpu_seconds(pid) or 0.0, 0.0
     # This runs often while the host is busy, so it uses no file object.
     try:
-        descriptor = os.open(f"/proc/{pid}/schedstat", os.O_RDONLY | os.O_CLOEXEC)
+        descriptor = os.open(f"/proc/{pid}/schedstat", os.O_RDONLY)
     except OSError:
         return 0.0, 0.0
     try:
@@ -125,7 +175,12 @@ def read_cpu_times(pid: int) -> tuple[float, float]:
 
 
 def read_pss(pid: int) -> int | None:
-    """Return the bytes of memory of a process, shared pages in proportion, or None if the system does not show them."""
+    """Return the bytes of memory of a process, or None if the system does not show them.
+
+    Shared pages count in proportion on Linux, and in full elsewhere.
+    """
+    if not _HAS_PROCFS:
+        return _ask_psutil(pid, lambda process: process.memory_info().rss)
     try:
         found = re.search(rb"(?m)^Pss: +(\d+) kB", Path(f"/proc/{pid}/smaps_rollup").read_bytes())
     except OSError:
@@ -138,19 +193,31 @@ def read_pss(pid: int) -> int | None:
 
 def hard_limit(kind: Limit) -> int | None:
     """Return the value up to which this process may raise a resource limit, or None if it is unlimited."""
-    hard = resource.getrlimit(_LIMITS[kind])[1]
-    return None if hard == resource.RLIM_INFINITY else hard
+    if sys.platform != "win32":
+        names = {"open_files": resource.RLIMIT_NOFILE, "cpu_seconds": resource.RLIMIT_CPU}
+        hard = resource.getrlimit(names.get(kind, resource.RLIMIT_AS))[1]
+        if hard != resource.RLIM_INFINITY:
+            return hard
+    return None
 
 
 def allow_cpu_seconds(seconds: int) -> None:
     """Let this process get SIGXCPU when it has used this much more CPU time, or up to a second more."""
-    hard = resource.getrlimit(resource.RLIMIT_CPU)[1]
-    soft = int(time.process_time()) + 1 + seconds
-    resource.setrlimit(resource.RLIMIT_CPU, (soft if hard == resource.RLIM_INFINITY else min(soft, hard), hard))
+    if sys.platform != "win32":
+        hard = resource.getrlimit(resource.RLIMIT_CPU)[1]
+        soft = int(time.process_time()) + 1 + seconds
+        resource.setrlimit(resource.RLIMIT_CPU, (soft if hard == resource.RLIM_INFINITY else min(soft, hard), hard))
 
 
 def add_nice(increment: int) -> int:
     """Change the nice value of this process as far as it may. Return the change."""
+    if sys.platform == "win32":
+        # A process below the normal priority would hardly run on a busy host, so the priority is only ever raised.
+        if increment < 0:
+            import psutil
+
+            _ask_psutil(0, lambda process: process.nice(psutil.ABOVE_NORMAL_PRIORITY_CLASS))
+        return 0
     before = os.getpriority(os.PRIO_PROCESS, 0)
     with suppress(OSError):  # no privilege to lower it
         os.setpriority(os.PRIO_PROCESS, 0, before + increment)
@@ -159,10 +226,10 @@ def add_nice(increment: int) -> int:
 
 def resident_memory() -> int:
     """Return the resident memory of this process in bytes, or 0 if the system does not show it."""
-    try:
-        return int(Path("/proc/self/statm").read_bytes().split()[1]) * resource.getpagesize()
-    except (OSError, IndexError):
-        return 0
+    if sys.platform == "linux" and _HAS_PROCFS:
+        with suppress(OSError, IndexError):
+            return int(Path("/proc/self/statm").read_bytes().split()[1]) * resource.getpagesize()
+    return read_pss(os.getpid()) or 0
 
 
 def trim_heap() -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from functools import cache
 from typing import TYPE_CHECKING
 
@@ -12,6 +13,8 @@ if TYPE_CHECKING:
 
 @cache
 def _library() -> CDLL | None:
+    if sys.platform == "win32":
+        return None
     try:
         import ctypes
 

@@ -13,11 +13,11 @@ from typing import TYPE_CHECKING
 import pytest
 
 from serfmp.agent.runtime_directory import RuntimeDirectory, lock_snapshot
-from serfmp.config.build import default_runtime_dir
 from serfmp.config.settings import AgentConfig
 from serfmp.digest import short_digest
 from serfmp.errors import UserError
 from serfmp.paths import SOCKET_PATH_LIMIT
+from serfmp.system.files import runtime_base
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -105,7 +105,7 @@ def test_a_user_without_a_home_directory_gets_a_directory_in_tmp(monkeypatch: py
     monkeypatch.delenv("XDG_RUNTIME_DIR", raising=False)
     monkeypatch.setattr(os, "geteuid", lambda: 4242)
     monkeypatch.setenv("HOME", "/nonexistent")
-    assert default_runtime_dir() == "/tmp/serfmp-4242"
+    assert runtime_base() == "/tmp/serfmp-4242"
 
 
 def test_missing_directories_of_a_snapshot_are_created(tmp_path: Path) -> None:

@@ -1,0 +1,181 @@
+"""Files on Windows; `serfmp.system.posix.files` has the contract. Only access lists protect them from other users."""
+
+from __future__ import annotations
+
+import ctypes
+import errno
+import msvcrt
+import os
+import stat
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from ctypes.wintypes import BOOL, DWORD, HANDLE, LPCWSTR, LPVOID
+from pathlib import Path
+from typing import Final
+
+from serfmp.system.windows import api
+
+assert sys.platform == "win32"
+
+RENAME_S: Final = 0.5
+"""Seconds for which a rename is repeated while another program, such as a virus scanner, has one of the files open."""
+
+_GENERIC_READ: Final = 0x80000000
+_GENERIC_WRITE: Final = 0x40000000
+_WRITE_DAC: Final = 0x40000
+_SHARE_ALL: Final = 7
+"""Other programs may read, write and rename the file. With `os.open`, a log file could not be rotated."""
+_DISPOSITIONS: Final = {os.O_CREAT | os.O_EXCL: 1, os.O_CREAT | os.O_TRUNC: 2, 0: 3, os.O_CREAT: 4, os.O_TRUNC: 5}
+_DACL: Final = 4
+_SECURITY_SIZE: Final = 65 * 1024
+"""Bytes that suffice for a security descriptor with the largest access list."""
+_SHARING_VIOLATION: Final = 32
+_FAIL_IMMEDIATELY: Final = 1
+_EXCLUSIVE: Final = 2
+_LOCK_VIOLATION: Final = 33
+_LOCKED_BYTE: Final = 1 << 40
+"""A lock keeps others from reading the bytes that it covers, so it is far beyond the end of the file."""
+
+_create_file: Final = api.declare(
+    "CreateFileW", HANDLE, LPCWSTR, DWORD, DWORD, LPVOID, DWORD, DWORD, HANDLE, failure=api.INVALID_HANDLE
+)
+_reopen_file: Final = api.declare("ReOpenFile", HANDLE, HANDLE, DWORD, DWORD, DWORD, failure=api.INVALID_HANDLE)
+_lock_file: Final = api.declare("LockFileEx", BOOL, HANDLE, DWORD, DWORD, DWORD, DWORD, LPVOID)
+_get_security: Final = api.declare(
+    "GetKernelObjectSecurity", BOOL, HANDLE, DWORD, LPVOID, DWORD, LPVOID, failure=None, library="advapi32"
+)
+_set_security: Final = api.declare("SetKernelObjectSecurity", BOOL, HANDLE, DWORD, LPVOID, library="advapi32")
+
+
+@contextmanager
+def containing_directory(
+    path: str, *, make_mode: int | None = None, private: bool = False
+) -> Iterator[tuple[int | None, str]]:
+    """Yield None, and the path of a file with its links resolved."""
+    del private
+    real = Path(os.path.realpath(path))
+    if make_mode is not None and not real.parent.exists():
+        real.parent.mkdir(make_mode, parents=True, exist_ok=True)
+    with open_directory(None, str(real.parent)):
+        yield None, str(real)
+
+
+def open_at(directory: int | None, name: str, flags: int, mode: int = 0o600) -> int:
+    """Open a file as `os.open` does."""
+    del directory, mode
+    access = {os.O_WRONLY: _GENERIC_WRITE, os.O_RDWR: _GENERIC_READ | _GENERIC_WRITE}.get(flags & 3, _GENERIC_READ)
+    disposition = _DISPOSITIONS[flags & (os.O_CREAT | os.O_EXCL | os.O_TRUNC)]
+    try:
+        handle = _create_file(name, access, _SHARE_ALL, None, disposition, 0, None)
+    except OSError as error:
+        if error.winerror == _SHARING_VIOLATION:
+            raise PermissionError(errno.EACCES, "another program has it open") from None
+        raise _plain(errno.EISDIR if Path(name).is_dir() else error.errno) from None
+    return msvcrt.open_osfhandle(handle, flags & os.O_APPEND | os.O_NOINHERIT)
+
+
+def _plain(number: int | None) -> OSError:
+    """Return an error with the wording of other systems, whatever the language of Windows is."""
+    return OSError(number, os.strerror(number or errno.EINVAL))
+
+
+@contextmanager
+def open_directory(parent: int | None, name: str) -> Iterator[tuple[int | None, str]]:
+    """Yield None, and the path of a directory as the prefix for the names of its files."""
+    del parent
+    try:
+        status = os.lstat(name)
+    except OSError as error:
+        raise _plain(error.errno) from None
+    if not stat.S_ISDIR(status.st_mode):
+        raise _plain(errno.ENOTDIR)
+    yield None, os.path.join(name, "")  # noqa: PTH118  a Path has no separator at its end
+
+
+def rename(directory: int | None, name: str, new_name: str) -> None:
+    """Rename a file, also over another one that no process has open."""
+    del directory
+    limit = time.monotonic() + RENAME_S
+    while True:
+        try:
+            Path(name).replace(new_name)
+        except PermissionError:
+            if time.monotonic() > limit:
+                raise
+            time.sleep(RENAME_S / 25)
+        else:
+            return
+
+
+def runtime_base() -> str:
+    """Return a directory in the profile of this user."""
+    return str(Path(state_base(), "serfmp", "run"))
+
+
+def state_base() -> str:
+    """Return the part of this user's profile that stays on this host."""
+    return os.environ.get("LOCALAPPDATA") or os.path.expanduser(r"~\AppData\Local")  # noqa: PTH111  never raises
+
+
+def own_user() -> int:
+    """Return the uid that all files show."""
+    return 0
+
+
+def is_own(user: int) -> bool:
+    """Return True for all files."""
+    return user == 0
+
+
+def find_user(name: str) -> int:
+    """Raise KeyError, because users and groups have no numbers."""
+    raise KeyError(name)
+
+
+find_group = named_group = find_user
+
+
+def set_rights(descriptor: int, mode: int | None = None, uid: int = -1, gid: int = -1, like: int = -1) -> None:
+    """Give a file the access list of the file `like`."""
+    del mode, uid, gid
+    if like >= 0 and (wanted := _read_access_list(like)) != _read_access_list(descriptor):
+        handle = _reopen_file(msvcrt.get_osfhandle(descriptor), _WRITE_DAC, _SHARE_ALL, 0)
+        try:
+            _set_security(handle, _DACL, wanted)
+        finally:
+            api.close_handle(handle)
+
+
+def _read_access_list(descriptor: int) -> bytes:
+    """Return a security descriptor; only zeros on a file system without access lists."""
+    security = ctypes.create_string_buffer(_SECURITY_SIZE)
+    _get_security(msvcrt.get_osfhandle(descriptor), _DACL, security, _SECURITY_SIZE, ctypes.byref(DWORD()))
+    return security.raw
+
+
+sync = os.fsync
+
+
+def sync_directory(place: int | None) -> None:
+    """Do nothing, because a directory cannot be synced."""
+
+
+def lock(descriptor: int, *, wait: bool = True) -> None:
+    """Lock a file until it is closed. Without `wait`, raise BlockingIOError if another process has the lock."""
+    # OVERLAPPED: two fields of the system, the offset, and an event.
+    overlapped = ctypes.create_string_buffer(64)
+    ctypes.c_uint64.from_buffer(overlapped, 2 * ctypes.sizeof(LPVOID)).value = _LOCKED_BYTE
+    flags = _EXCLUSIVE | (0 if wait else _FAIL_IMMEDIATELY)
+    try:
+        _lock_file(msvcrt.get_osfhandle(descriptor), flags, 0, 1, 0, overlapped)
+    except OSError as error:
+        if error.winerror == _LOCK_VIOLATION:
+            raise _plain(errno.EAGAIN) from None
+        raise
+
+
+def lock_for_process(descriptor: int) -> None:
+    """Lock a file. Raise OSError if another process has the lock."""
+    lock(descriptor, wait=False)
