@@ -154,6 +154,7 @@ def test_a_directory_in_which_a_group_can_write_is_refused_unless_it_is_the_user
 
 
 @pytest.mark.root
+@pytest.mark.linux
 def test_in_a_user_namespace_directories_of_the_hosts_root_are_accepted(place: Path) -> None:
     def look() -> None:
         libc = ctypes.CDLL(None)

@@ -153,6 +153,7 @@ def test_a_mounted_keyring_is_written_after_the_host_has_removed_its_name(place:
         (0o777, (0, 0, 0o644), (OTHER, OTHER, 0o604)),
     ],
 )
+@pytest.mark.linux
 def test_a_user_without_privileges_keeps_as_many_rights_as_possible(
     place: Path, directory_mode: int, before: tuple[int, int, int], after: tuple[int, int, int]
 ) -> None:
@@ -187,6 +188,7 @@ def test_the_default_mode_is_only_for_new_files(place: Path) -> None:
 
 
 @pytest.mark.parametrize(("name", "value"), [(ACCESS_LIST, ONE_MORE_READER), ("user.origin", b"ansible")])
+@pytest.mark.linux
 def test_a_replaced_file_keeps_its_attributes(place: Path, name: str, value: bytes) -> None:
     file = place / "file"
     file.write_text("old")
@@ -198,6 +200,7 @@ def test_a_replaced_file_keeps_its_attributes(place: Path, name: str, value: byt
     assert file.stat().st_ino != before.st_ino
 
 
+@pytest.mark.linux
 def test_a_replaced_file_does_not_gain_the_default_access_list_of_its_directory(place: Path) -> None:
     (place / "file").write_text("old")
     set_attribute(place, "system.posix_acl_default", ONE_MORE_READER)

@@ -209,6 +209,13 @@ def allow_cpu_seconds(seconds: int) -> None:
         resource.setrlimit(resource.RLIMIT_CPU, (soft if hard == resource.RLIM_INFINITY else min(soft, hard), hard))
 
 
+def usable_cpus() -> int:
+    """Return the number of processors on which this process may run."""
+    if sys.platform == "linux" and BACK_END == "linux":
+        return len(os.sched_getaffinity(0))
+    return os.cpu_count() or 1
+
+
 def add_nice(increment: int) -> int:
     """Change the nice value of this process as far as it may. Return the change."""
     if sys.platform == "win32":
