@@ -8,8 +8,6 @@ code: it ends by `os._exit`.
 from __future__ import annotations
 
 import os
-import socket
-import sys
 import time
 import traceback
 from enum import Enum
@@ -20,11 +18,15 @@ from serfmp.bound import Bound
 from serfmp.errors import system_error_text
 from serfmp.process import child, frames
 from serfmp.process.control import ControlSocket
-from serfmp.process.log import MESSAGES_PER_ITERATION, decode_lines, received_messages
+from serfmp.process.log import decode_lines
+from serfmp.process.log_stream import MessageReader
 from serfmp.process.resources import EXIT_SHORTAGE, PROCESS_LIMITS
+from serfmp.system.bus import Endpoints
 from serfmp.system.children import CAN_FORK, KILL, ChildProcess, signal_name, start_fork, start_interpreter
+from serfmp.system.sockets import socket_pair
 
 if TYPE_CHECKING:
+    import socket
     from collections.abc import Callable, Sequence
 
     from serfmp.model.handler_specs import HandlerSpec
@@ -83,7 +85,9 @@ class Process:
         self._loop: Loop
         self._on_line: Callable[[float, str, str, str], None]
         self._on_end: Callable[[Process, int], None]
-        self._log: socket.socket
+        self._log: MessageReader
+        self._log_writer: socket.socket
+        """The child's end. If the child closed the last copy by dying, Windows would discard its unread lines."""
 
     def start(
         self,
@@ -93,7 +97,8 @@ class Process:
         on_line: Callable[[float, str, str, str], None],
         on_end: Callable[[Process, int], None],
         *,
-        directory: str,
+        endpoints: Endpoints | None = None,
+        directory: str = "",
         generations: dict[str, int],
         config: dict[str, Body],
         public: str = "",
@@ -106,9 +111,8 @@ class Process:
 
         `on_end` gets the wait status. The keyword arguments are fields of `frames.Start`.
         """
-        ours, theirs = socket.socketpair()
-        log_ours, log_theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        log_theirs.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, LOG_BUFFER)
+        ours, theirs = socket_pair()
+        log_ours, log_theirs = socket_pair(LOG_BUFFER)
         self.generation += 1
         start = frames.Start(
             format=frames.FORMAT,
@@ -120,7 +124,7 @@ class Process:
             generation=self.generation,
             slot=self.slot,
             descriptors={**self.descriptors, "log": log_theirs.fileno()},
-            directory=directory,
+            endpoints=endpoints or Endpoints(directory),
             generations=generations,
             config=config,
             public=public,
@@ -136,7 +140,6 @@ class Process:
             inherited = {theirs.fileno(), *start.descriptors.values()}
             self._child = start_interpreter(child.__name__, theirs.fileno(), inherited)
         theirs.close()
-        log_theirs.close()
         self.pid = self._child.pid
         self.state = ProcessState.STARTING
         self.started_at = time.monotonic()
@@ -144,9 +147,8 @@ class Process:
         self.kill_reason = ""
         self.was_stuck = False
         self._loop = loop
-        self._log = log_ours
+        self._log, self._log_writer = MessageReader(loop, log_ours, self._on_log_messages), log_theirs
         self._on_line, self._on_end = on_line, on_end
-        loop.add(log_ours, lambda _events: self._read_log())
         self.control = ControlSocket(ours, loop, lambda received: on_frame(self, received), self._expect_exit)
         self.control.send(start)
 
@@ -156,7 +158,6 @@ class Process:
             return
         if self.control is not None:
             self.control.receive()
-        self._read_log(sys.maxsize)
         self._release()
         self._on_end(self, status)
 
@@ -213,16 +214,16 @@ class Process:
 
         self._loop.call_later(delay, check)
 
-    def _read_log(self, limit: int = MESSAGES_PER_ITERATION) -> None:
-        for message in received_messages(self._loop, self._log, limit):
+    def _on_log_messages(self, messages: list[bytes]) -> None:
+        for message in messages:
             for line in decode_lines(message):
                 self._on_line(*line)
 
     def _release(self) -> None:
         """Close the sockets of a generation that has ended."""
-        self.state = ProcessState.ENDED
-        self._loop.remove(self._log)
         self._log.close()
+        self._log_writer.close()
+        self.state = ProcessState.ENDED
         if self.control is not None:
             self.control.close()
             self.control = None

@@ -25,6 +25,7 @@ from serfmp.process import frame_codec, frames, heartbeat, table
 from serfmp.process.child import EXIT_DO_NOT_RESTART
 from serfmp.process.orphans import end_orphans, reap_orphans
 from serfmp.process.resources import DESCRIPTORS, describe_shortage
+from serfmp.system.bus import Endpoints, open_bus
 from serfmp.system.children import CAN_FORK, KILL
 from serfmp.system.descriptors import allow_descriptors
 from serfmp.system.guard import Guard
@@ -83,6 +84,7 @@ class ProcessTable:
         """Own requests without an answer: the name of the process, the frame, and the callback."""
         self._last_request = 0
         self._runtime: RuntimeDirectory
+        self._endpoints: Endpoints
         self._is_runtime_lost = False
         """Whether the runtime directory is missing and could not be created."""
         self._page_descriptor = -1
@@ -116,6 +118,8 @@ class ProcessTable:
             self._log("WARN", warning)
         for role, descriptors in roles.items():
             self._add(role, 0, descriptors)
+        self._endpoints, listeners = open_bus(str(runtime.bus))
+        self["detector"].descriptors.update({name: listener.detach() for name, listener in listeners.items()})
         self._add_workers()
         _prepare_forks([process.role for process in self._processes], self._agent.config)
         for process in self._processes:
@@ -163,7 +167,7 @@ class ProcessTable:
                 self._on_frame,
                 log_hub.add,
                 self._on_end,
-                directory=str(self._runtime.bus),
+                endpoints=self._endpoints,
                 public=str(self._runtime.public),
                 generations={other.name: other.generation for other in self._processes if other is not process},
                 config=config.to_plain(for_clients=process.role.serves_clients, for_scripts=process.role.runs_scripts),
@@ -329,7 +333,7 @@ class ProcessTable:
         Processes whose sockets are missing are killed and start again. The removal may go on meanwhile, so this is
         repeated with each check, and when a process has ended.
         """
-        if not self._agent.started:
+        if not self._agent.started or self._endpoints.ports:
             return
         detector = self["detector"]
         lost = []

@@ -29,7 +29,7 @@ from serfmp.config.settings import AgentConfig
 from serfmp.errors import InternalError, UserError
 from serfmp.process import frames
 from serfmp.process.control import ControlSocket, receive_blocking
-from serfmp.process.endpoints import Endpoints, make_context
+from serfmp.process.endpoints import make_context
 from serfmp.process.heartbeat import HeartbeatPage
 from serfmp.process.log import ChildLog
 from serfmp.process.loop import Loop
@@ -81,7 +81,7 @@ class Child:
         self.generation = start.generation
         self.descriptors = start.descriptors
         self.config = AgentConfig("").changed(start.config)
-        self.endpoints = Endpoints(start.directory)
+        self.endpoints = start.endpoints.inherit(start.descriptors)
         self.generations = start.generations
         """The current generation of each other process."""
         self.loop = Loop()

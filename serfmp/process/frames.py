@@ -19,6 +19,7 @@ from serfmp.model.handler_specs import HandlerSpec
 from serfmp.model.members import Member
 from serfmp.model.questions import Body
 from serfmp.process.metrics import Summary
+from serfmp.system.bus import Endpoints
 from serfmp.wire.msgpack_raw import Buffer
 
 FORMAT: Final = 7
@@ -54,8 +55,8 @@ class Start(Frame, frozen=True):
     generation: int
     slot: int
     """Index on the heartbeat page."""
-    directory: str
-    """Directory of the sockets between processes."""
+    endpoints: Endpoints
+    """Addresses of the sockets between processes."""
     descriptors: dict[str, int]
     """Inherited descriptors by name, such as `log`, `heartbeat`, `udp` and `rpc`."""
     generations: dict[str, int]

@@ -180,6 +180,8 @@ if sys.platform != "win32":
             if fields and int(fields[4]) == own and fields[3] != b"Z":
                 yield int(entry)
 
-    def become_subreaper() -> None:
-        """Become the parent of orphaned descendants, if the system can."""
+
+def become_subreaper() -> None:
+    """Become the parent of orphaned descendants, if the system can."""
+    if BACK_END == "linux":
         libc.call("prctl", 36, 1, 0, 0, 0)

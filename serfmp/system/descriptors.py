@@ -35,13 +35,6 @@ if sys.platform != "win32":
         """Return how many bytes wait in a pipe."""
         return int(struct.unpack("i", fcntl.ioctl(pipe, termios.FIONREAD, bytes(4)))[0])
 
-    def unsent_bytes(sock: FileDescriptorLike) -> int:
-        """Return how many bytes of a socket's send buffer are in use, or 0 if the system does not show it."""
-        try:
-            return int(struct.unpack("i", fcntl.ioctl(sock, termios.TIOCOUTQ, bytes(4)))[0])
-        except OSError:
-            return 0
-
     def lock_for_process(file: FileDescriptorLike) -> None:
         """Lock a file that is open for writing. Raise OSError if another process holds the lock.
 

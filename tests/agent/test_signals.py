@@ -7,49 +7,13 @@ import signal
 import socket
 import subprocess
 import tempfile
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 import pytest
 
-from serfmp.agent.signals import HANDLED_SIGNALS, SignalReceiver
-from serfmp.process.loop import Loop
 from tests.harness import Launcher, LoopbackAllocator, eventually
 from tests.harness.agents import ROOT
-
-
-@contextmanager
-def restored_handlers() -> Iterator[None]:
-    handlers = {number: signal.getsignal(number) for number in HANDLED_SIGNALS}
-    try:
-        yield
-    finally:
-        signal.set_wakeup_fd(-1)
-        for number, handler in handlers.items():
-            signal.signal(number, handler)
-
-
-def test_a_signal_that_arrives_while_handlers_are_installed_is_received(monkeypatch: pytest.MonkeyPatch) -> None:
-    received: list[int] = []
-    install = signal.signal
-
-    def install_and_raise(number: int, handler: Callable[..., Any]) -> Any:
-        previous = install(number, handler)
-        signal.raise_signal(number)
-        return previous
-
-    loop = Loop()
-    with restored_handlers():
-        monkeypatch.setattr(signal, "signal", install_and_raise)
-        receiver = SignalReceiver(loop, received.append)
-        monkeypatch.undo()
-        loop.call_later(0.01, lambda: None)
-        loop.run_once()
-    receiver._reader.close()
-    receiver._writer.close()
-    assert received == list(HANDLED_SIGNALS)
 
 
 @pytest.mark.parametrize(

@@ -71,6 +71,7 @@ def start_program(command: list[str], descriptors: Collection[int]) -> ChildProc
         process = subprocess.Popen(
             command,
             stdin=reader,
+            stdout=subprocess.DEVNULL,  # an interpreter cannot start while a write to its output blocks
             env={**os.environ, **INTERPRETER_VARIABLES},
             creationflags=subprocess.CREATE_NEW_PROCESS_GROUP,
         )
