@@ -8,7 +8,7 @@ import sys
 from ctypes import wintypes
 from typing import Final, TextIO
 
-from serfmp.system.windows.api import declare
+from serfmp.system.windows import api
 
 assert sys.platform == "win32"
 
@@ -18,8 +18,8 @@ _SEQUENCES: Final = 0x0001 | 0x0004
 _ARROWS: Final = {"H": "\x1b[A", "P": "\x1b[B"}
 """The sequences of the keys up and down, by the second character that the console reports for them."""
 
-_get_mode: Final = declare("GetConsoleMode", wintypes.BOOL, wintypes.HANDLE, wintypes.LPDWORD, failure=None)
-_set_mode: Final = declare("SetConsoleMode", wintypes.BOOL, wintypes.HANDLE, wintypes.DWORD, failure=None)
+_get_mode: Final = api.declare("GetConsoleMode", wintypes.BOOL, wintypes.HANDLE, wintypes.LPDWORD, failure=None)
+_set_mode: Final = api.declare("SetConsoleMode", wintypes.BOOL, wintypes.HANDLE, wintypes.DWORD, failure=None)
 
 
 def console_mode(stream: TextIO) -> int | None:
