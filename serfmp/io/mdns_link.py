@@ -4,11 +4,13 @@ The *listener* receives questions on port 5353, which it shares with other progr
 sends questions from a port of its own, where only their answers arrive.
 
 The listener is bound to the multicast group where that is possible. So it takes no unicast packets from the host's own
-responder, and answers no host outside the local network. Both sockets do not block.
+responder, and answers no host outside the local network. Elsewhere it answers only link-local IPv6 addresses, and
+IPv4 addresses that are not public. Both sockets do not block.
 """
 
 from __future__ import annotations
 
+import ipaddress
 import socket
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
@@ -17,7 +19,7 @@ from typing import Final
 from serfmp.config.interfaces import list_addresses
 from serfmp.io.mdns_messages import Service
 from serfmp.process.loop import Loop
-from serfmp.system.interfaces import join_group, set_multicast_interface
+from serfmp.system.interfaces import CAN_BIND_GROUP, interface_index, join_group, set_multicast_interface, share_port
 
 PORT: Final = 5353
 GROUPS: Final = {4: "224.0.0.251", 6: "ff02::fb"}
@@ -43,19 +45,19 @@ class Link:
             own = next((own for own in list_addresses(interface) if own.address.version == version), None)
             if own is None:
                 raise OSError(f"interface '{interface}' has no IPv{version} address")
-            index, source = socket.if_nametoindex(own.interface), own.address.packed
+            index, source = interface_index(own.interface), own.address.packed
         # An IPv6 socket can be bound to the group only together with an interface.
-        self._hears_unicast = version == 6 and not index
+        self._hears_unicast = not CAN_BIND_GROUP or (version == 6 and not index)
         family = socket.AF_INET if version == 4 else socket.AF_INET6
         with ExitStack() as stack:
             self._listener = stack.enter_context(socket.socket(family, socket.SOCK_DGRAM))
-            self._listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            share_port(self._listener)
             if version == 4:
-                self._listener.bind((self._group, PORT))
+                self._listener.bind(("0.0.0.0" if self._hears_unicast else self._group, PORT))
             else:
                 self._listener.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
-                self._listener.bind(("::" if self._hears_unicast else self._group, PORT, 0, index))
-            join_group(self._listener, self._group, index)
+                self._listener.bind(("::", PORT) if self._hears_unicast else (self._group, PORT, 0, index))
+            join_group(self._listener, self._group, index, source)
             self._asker = stack.enter_context(socket.socket(family, socket.SOCK_DGRAM))
             set_multicast_interface(self._asker, index, source)
             for sock, read in ((self._listener, self._read_question), (self._asker, self._read_answer)):
@@ -74,7 +76,7 @@ class Link:
 
     def _read_question(self, _events: int) -> None:
         packet, sender = _receive(self._listener)
-        if not packet or (self._hears_unicast and not sender[3]):  # only link-local addresses have a scope
+        if not packet or (self._hears_unicast and not _may_be_near(sender)):
             return
         if answer := self._service.answer(packet, repeat_question=sender[1] != PORT):
             with suppress(OSError):  # the sender asks again
@@ -85,6 +87,11 @@ class Link:
         if packet and sender[1] == PORT:
             for address in self._service.read_addresses(packet):
                 self._on_found(address)
+
+
+def _may_be_near(sender: tuple[str, int, int, int]) -> bool:
+    # Of IPv6 addresses, only link-local ones have a scope.
+    return bool(sender[3]) if ":" in sender[0] else not ipaddress.ip_address(sender[0]).is_global
 
 
 def _receive(sock: socket.socket) -> tuple[bytes, tuple[str, int, int, int]]:

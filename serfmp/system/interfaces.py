@@ -1,23 +1,51 @@
-"""Routes of the host, and the socket options for multicast and for the size of packets."""
+"""Network interfaces and routes of the host, and the socket options for multicast and for the size of packets.
+
+Interfaces have the names that psutil gives them, which on Windows are those that users see, such as `Ethernet`.
+"""
 
 from __future__ import annotations
 
 import socket
 import struct
+import sys
 from contextlib import suppress
 from itertools import islice
 from pathlib import Path
 from typing import Final
 
+from serfmp.system import BACK_END
+
+if sys.platform == "win32":
+    from serfmp.system.windows.interfaces import interface_index
+else:
+    from socket import if_nametoindex as interface_index
+
+__all__ = ["interface_index"]
+
+_IS_LINUX: Final = BACK_END == "linux"
+
+CAN_BIND_GROUP: Final = _IS_LINUX
+"""Whether a socket that is bound to a multicast group can send. Windows refuses to bind it, and macOS would use the
+group as the source."""
+
 _ROUTE_UP: Final = 0x1
 _ROUTE_REJECTS: Final = 0x200
-_IP_MTU_DISCOVER: Final = 10
-_IP_PMTUDISC_DO: Final = 2
 _IP_MULTICAST_ALL: Final = 49
+
+_DONT_FRAGMENT: Final = {"linux": (10, 2), "darwin": (28, 1), "win32": (14, 1)}
+"""Option and value: `IP_MTU_DISCOVER` with `IP_PMTUDISC_DO`, `IP_DONTFRAG`, and `IP_DONTFRAGMENT`."""
+
+_ELSEWHERE: Final = {4: (socket.AF_INET, "203.0.113.1"), 6: (socket.AF_INET6, "2001:db8::1")}
+"""Addresses for documentation (RFC 5737, RFC 3849), for which a host has only its default route."""
 
 
 def default_route_metrics(version: int, limit: int) -> dict[str, int]:
-    """Return the interfaces of the default routes for IPv4 or IPv6, with their metrics. Read at most `limit` routes."""
+    """Return the interfaces of the default routes for IPv4 or IPv6, with their metrics. Read at most `limit` routes.
+
+    Except on Linux, return only the interface that is in use, with 0.
+    """
+    if not _IS_LINUX:
+        return dict.fromkeys(_find_default_interfaces(version), 0)
     found = {}
     with suppress(OSError), Path("/proc/net/route" if version == 4 else "/proc/net/ipv6_route").open() as routes:
         for route in islice(routes, limit):
@@ -32,30 +60,56 @@ def default_route_metrics(version: int, limit: int) -> dict[str, int]:
     return found
 
 
+def _find_default_interfaces(version: int) -> list[str]:
+    """Return the interfaces that have the source address of the default route. Connecting UDP sends nothing."""
+    import psutil
+
+    family, target = _ELSEWHERE[version]
+    try:
+        with socket.socket(family, socket.SOCK_DGRAM) as sock:
+            sock.connect((target, 9))
+            source = sock.getsockname()[0]
+    except OSError:
+        return []
+    return [name for name, entries in psutil.net_if_addrs().items() if any(own.address == source for own in entries)]
+
+
 def forbid_fragments(sock: socket.socket) -> None:
     """Keep this host and routers from fragmenting the packets of an IPv4 socket, if the system can."""
-    with suppress(OSError):
-        sock.setsockopt(socket.IPPROTO_IP, _IP_MTU_DISCOVER, _IP_PMTUDISC_DO)
+    with suppress(OSError, KeyError):
+        sock.setsockopt(socket.IPPROTO_IP, *_DONT_FRAGMENT[sys.platform])
 
 
-def join_group(sock: socket.socket, group: str, index: int) -> None:
-    """Receive a multicast group on the interface with this index; with 0, routes decide. Raise OSError."""
+def share_port(sock: socket.socket) -> None:
+    """Let a UDP socket bind a port on which other programs receive multicast. Raise OSError."""
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    if sys.platform != "win32" and not _IS_LINUX:
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
+
+
+def join_group(sock: socket.socket, group: str, index: int, ipv4_address: bytes) -> None:
+    """Receive a multicast group on the interface with this index and address. Raise OSError.
+
+    With 0 and an empty address, routes decide. For IPv4, only Linux takes an index.
+    """
     packed = socket.inet_pton(sock.family, group)
     if sock.family == socket.AF_INET6:
         sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_JOIN_GROUP, struct.pack("16sI", packed, index))
-        return
-    sock.setsockopt(socket.IPPROTO_IP, socket.IP_ADD_MEMBERSHIP, struct.pack("4s4xi", packed, index))
-    # By default, Linux also delivers packets from interfaces on which other programs have joined the group.
-    with suppress(OSError):
-        sock.setsockopt(socket.IPPROTO_IP, _IP_MULTICAST_ALL, 0)
-
-
-def set_multicast_interface(sock: socket.socket, index: int, ipv4_source: bytes) -> None:
-    """Send multicast through the interface with this index; with 0, routes decide. Raise OSError.
-
-    `ipv4_source` is an address of the interface, or empty. Linux would not choose that of the loopback interface.
-    """
-    if sock.family == socket.AF_INET6:
-        sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_MULTICAST_IF, index)
+    elif _IS_LINUX:
+        sock.setsockopt(socket.IPPROTO_IP, socket.IP_ADD_MEMBERSHIP, struct.pack("4s4xi", packed, index))
+        # By default, Linux also delivers packets from interfaces on which other programs have joined the group.
+        with suppress(OSError):
+            sock.setsockopt(socket.IPPROTO_IP, _IP_MULTICAST_ALL, 0)
     else:
-        sock.setsockopt(socket.IPPROTO_IP, socket.IP_MULTICAST_IF, struct.pack("4x4si", ipv4_source, index))
+        sock.setsockopt(socket.IPPROTO_IP, socket.IP_ADD_MEMBERSHIP, struct.pack("4s4s", packed, ipv4_address))
+
+
+def set_multicast_interface(sock: socket.socket, index: int, ipv4_address: bytes) -> None:
+    """Send multicast through an interface, given as for `join_group`. Raise OSError."""
+    if sock.family == socket.AF_INET6:
+        if index:  # macOS refuses 0
+            sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_MULTICAST_IF, index)
+    else:
+        # Linux needs the address, too: it would not choose that of the loopback interface as the source.
+        interface = struct.pack("4x4si", ipv4_address, index) if _IS_LINUX else struct.pack("4s", ipv4_address)
+        sock.setsockopt(socket.IPPROTO_IP, socket.IP_MULTICAST_IF, interface)

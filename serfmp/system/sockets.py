@@ -6,13 +6,17 @@ Only Linux has the last two. Elsewhere, `receive_packet` returns no time and `ta
 from __future__ import annotations
 
 import errno
+import os
 import socket
 import sys
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from serfmp.system import BACK_END
+
+if TYPE_CHECKING:
+    from pathlib import Path
 
 if sys.platform == "linux" and BACK_END == "linux":
     from serfmp.system.linux.sockets import (
@@ -66,6 +70,13 @@ def unix_socket(kind: socket.SocketKind = socket.SOCK_STREAM) -> socket.socket:
     if sys.platform == "win32":
         raise OSError(errno.EAFNOSUPPORT, "unix sockets are not available on Windows")
     return socket.socket(socket.AF_UNIX, kind)
+
+
+def share_with_directory(path: Path) -> None:
+    """Give the file of a unix socket to the group of its directory, if this process may."""
+    if sys.platform != "win32":
+        with suppress(OSError):
+            os.chown(path, -1, path.parent.stat().st_gid)
 
 
 def prepare_to_bind(sock: socket.socket) -> None:

@@ -148,11 +148,12 @@ class StatsiteSink:
         if self._connection is None:
             self._connected_to = self._address
             self._connection = socket.create_connection(self._connected_to, CONNECT_TIMEOUT)
-            self._connection.settimeout(None)
         try:
+            self._connection.setblocking(False)
             with suppress(BlockingIOError):
-                if not self._connection.recv(4096, socket.MSG_DONTWAIT):
+                if not self._connection.recv(4096):
                     raise ConnectionError
+            self._connection.setblocking(True)
             self._connection.sendall(data)
         except OSError:
             self._disconnect()

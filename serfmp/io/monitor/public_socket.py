@@ -11,7 +11,6 @@ reconnect by themselves, and see a gap.
 
 from __future__ import annotations
 
-import os
 import struct
 from collections import Counter
 from collections.abc import Callable
@@ -23,6 +22,7 @@ import zmq
 
 from serfmp.bound import Bound
 from serfmp.process.loop import Loop
+from serfmp.system.sockets import share_with_directory
 
 CONNECTION_LIMIT: Final[Annotated[int, Bound("all are disconnected for a second", "serfmp.monitors.overruns")]] = 256
 """Maximum number of monitors connected to each socket of the bus."""
@@ -94,8 +94,7 @@ class PublicSocket:
         self.connected = 0
         self.socket.needs_check = True
         self.socket.socket.bind(f"ipc://{self._path}")
-        with suppress(OSError):
-            os.chown(self._path, -1, self._path.parent.stat().st_gid)
+        share_with_directory(self._path)
         self._path.chmod(_MODE)
         self.is_bound = True
 

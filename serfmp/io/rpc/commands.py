@@ -7,9 +7,8 @@ the replica answers at once.
 
 from __future__ import annotations
 
-import functools
 import os
-import platform
+import sys
 import threading
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Annotated, Final
@@ -24,6 +23,8 @@ from serfmp.model.rpc_commands import COMMANDS, RPC_VERSION
 from serfmp.process.endpoints import PUBLIC_EVENTS, PUBLIC_SNAPSHOT
 from serfmp.process.packing import pack
 from serfmp.system.host import read_age
+from serfmp.system.machine import system_and_architecture, usable_processors
+from serfmp.system.sockets import HAS_UNIX_SOCKETS
 
 if TYPE_CHECKING:
     from serfmp.io.rpc.agent_copy import AgentCopy
@@ -42,7 +43,6 @@ LINES: Final = 20
 
 _ALLOWED_WITHOUT_AUTH: Final = frozenset({"handshake", "auth"})
 
-_ARCHITECTURES: Final = {"x86_64": "amd64", "aarch64": "arm64"}
 
 
 class Commands(CommandGroup):
@@ -133,22 +133,29 @@ class Commands(CommandGroup):
             for spec in config.handlers
             for pattern in spec.patterns
         }
+        system, architecture = system_and_architecture()
         runtime = {
-            **_describe_machine(),
+            "arch": architecture,
+            "cpu_count": str(os.cpu_count() or 1),
             "goroutines": str(threading.active_count()),
-            "max_procs": str(len(os.sched_getaffinity(0))),
+            "max_procs": str(usable_processors()),
+            "os": system,
+            "version": f"python{sys.version.split()[0]}",
         }
         own = self._replica.member(config.node)
         sections = {
             "agent": {"name": config.node},
             "event_handlers": handlers,
-            "runtime": dict(sorted(runtime.items())),
+            "runtime": runtime,
             "serf": dict(sorted(self._replica.serf_stats().items())),
             "tags": dict(sorted((own or config).tags.items())),
         }
         client.answer(request, body=pack(sections))
 
     def _do_bus(self, client: Connection, request: ClientRequest) -> None:
+        if not HAS_UNIX_SOCKETS:
+            client.answer(request, "the monitor bus needs unix sockets, which the agent's system does not have")
+            return
         directory = f"ipc://{self._child.start.public}"
         client.answer_with(request, f"{directory}/{PUBLIC_EVENTS}", f"{directory}/{PUBLIC_SNAPSHOT}")
 
@@ -214,14 +221,3 @@ def _is_equal(key: bytes, token: bytes) -> bool:
     from hmac import compare_digest
 
     return compare_digest(key, token)
-
-
-@functools.cache
-def _describe_machine() -> dict[str, str]:
-    machine = platform.machine()
-    return {
-        "arch": _ARCHITECTURES.get(machine, machine),
-        "cpu_count": str(os.cpu_count() or 1),
-        "os": platform.system().lower(),
-        "version": f"python{platform.python_version()}",
-    }

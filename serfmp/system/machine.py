@@ -1,0 +1,29 @@
+"""The kind of machine, in the terms of Go, as `info` shows it.
+
+Nothing here uses `platform`: on Windows it queries WMI, a service that can take seconds to answer, or never does.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from typing import Final
+
+from serfmp.system import BACK_END
+
+_ARCHITECTURES: Final = {"x86_64": "amd64", "aarch64": "arm64"}
+
+
+def system_and_architecture() -> tuple[str, str]:
+    """Return the names of the system and of its processors, such as `linux` and `amd64`."""
+    if sys.platform == "win32":
+        return "windows", os.environ.get("PROCESSOR_ARCHITECTURE", "").lower()
+    names = os.uname()
+    return names.sysname.lower(), _ARCHITECTURES.get(names.machine, names.machine)
+
+
+def usable_processors() -> int:
+    """Return the number of processors on which this process may run; except on Linux, those of the host."""
+    if sys.platform == "linux" and BACK_END == "linux":
+        return len(os.sched_getaffinity(0))
+    return os.cpu_count() or 1
