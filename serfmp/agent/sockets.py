@@ -23,6 +23,7 @@ from serfmp.bound import Bound
 from serfmp.config.interfaces import ANY_HOSTS, private_addresses
 from serfmp.errors import UserError, system_error_text
 from serfmp.paths import SOCKET_PATH_LIMIT, containing_directory
+from serfmp.system.files import Directory
 from serfmp.system.sockets import prepare_to_bind, unix_socket
 from serfmp.wire.address import join_host_port
 
@@ -264,7 +265,7 @@ class UnixListener(ListeningSocket):
                 os.unlink(name, dir_fd=directory)
 
 
-def _remove_abandoned(path: str, directory: int, name: str) -> None:
+def _remove_abandoned(path: str, directory: Directory, name: str) -> None:
     if not Path(path).is_socket():
         return
     with unix_socket() as probe:

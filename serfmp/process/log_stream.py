@@ -118,7 +118,7 @@ class MessageReader:
 
 def split_messages(data: bytes) -> tuple[list[bytes], bytes]:
     """Return the complete messages in `data`, and the bytes with which the next one may begin."""
-    messages = []
+    messages: list[bytes] = []
     end = 0
     while (start := data.find(_MARK, end)) >= 0:
         body = start + _HEADER.size

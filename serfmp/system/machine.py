@@ -9,8 +9,6 @@ import os
 import sys
 from typing import Final
 
-from serfmp.system import BACK_END
-
 _ARCHITECTURES: Final = {"x86_64": "amd64", "aarch64": "arm64"}
 
 
@@ -20,10 +18,3 @@ def system_and_architecture() -> tuple[str, str]:
         return "windows", os.environ.get("PROCESSOR_ARCHITECTURE", "").lower()
     names = os.uname()
     return names.sysname.lower(), _ARCHITECTURES.get(names.machine, names.machine)
-
-
-def usable_processors() -> int:
-    """Return the number of processors on which this process may run; except on Linux, those of the host."""
-    if sys.platform == "linux" and BACK_END == "linux":
-        return len(os.sched_getaffinity(0))
-    return os.cpu_count() or 1

@@ -1,10 +1,13 @@
-"""Standard output and standard error for a process that must never wait for their reader.
+"""The outputs of the log: standard output and standard error, files, and the log of the system.
 
-`Output(descriptor)` has `offer(data)`, `room_signal()`, `wait(seconds)` and `finish(seconds)`. The descriptor stays
-blocking, because it may be shared with the shell. If its reader has gone, all data are taken and discarded.
+`Output(descriptor)` is for a process that must never wait for the reader. It has `offer(data)`, `room_signal()`,
+`wait(seconds)` and `finish(seconds)`. The descriptor stays blocking, because it may be shared with the shell. If its
+reader has gone, all data are taken and discarded.
 """
 
+import os
 import sys
+from typing import Final
 
 from serfmp.system import BACK_END
 
@@ -14,3 +17,21 @@ else:
     from serfmp.system.threaded_output import Output
 
 __all__ = ["Output"]
+
+NEEDS_SYSLOG_CALL: Final = BACK_END == "posix"
+"""Whether the log of the system is reached by `call_syslog`. The daemon of macOS 12 and later does not read a socket."""
+
+
+def call_syslog(identity: str, priority: int, text: str) -> None:
+    """Write a line with the C library, which reports no errors. `priority` contains facility and severity."""
+    if sys.platform != "win32":
+        import syslog
+
+        syslog.openlog(identity)
+        syslog.syslog(priority, text.encode(errors="backslashreplace").decode())
+
+
+def make_blocking(descriptor: int) -> None:
+    """Undo `files.NONBLOCK`."""
+    if sys.platform != "win32":
+        os.set_blocking(descriptor, True)

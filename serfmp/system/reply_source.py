@@ -38,14 +38,16 @@ def enable(sock: socket.socket) -> bool:
 
 def receive(sock: socket.socket, size: int) -> tuple[bytes, tuple[str, int], Ancillary]:
     """Return a packet, its source and its destination. `enable` must have succeeded. Raise OSError."""
-    assert sys.platform == "linux"
+    if sys.platform == "win32":
+        raise NotImplementedError
     packet, destination, _flags, source = sock.recvmsg(size, _SPACE)
     return packet, source, destination
 
 
 def reply(sock: socket.socket, packet: bytes, target: tuple[str, int], asked: Ancillary) -> None:
     """Send a packet from the destination that `receive` has returned. Raise OSError."""
-    assert sys.platform == "linux"
+    if sys.platform == "win32":
+        raise NotImplementedError
     # The interface is cleared, so that the routing table chooses it.
     source = [
         (level, kind, data[:16] + bytes(4) if level == socket.IPPROTO_IPV6 else bytes(4) + data[4:])

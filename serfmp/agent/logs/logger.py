@@ -28,6 +28,8 @@ from serfmp.process.background import BackgroundThread
 from serfmp.process.frames import LogLine
 from serfmp.process.log import line_format
 from serfmp.process.log_stream import MessageReader
+from serfmp.system.files import NONBLOCK
+from serfmp.system.output import make_blocking
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -51,8 +53,8 @@ FILE_MODE: Final = 0o640
 def open_log_file(path: str) -> int:
     """Return the descriptor of a log file, which is created if it is missing. Raise OSError."""
     # Without O_NONBLOCK a pipe without a reader would block the start; this way it is an error.
-    descriptor = open_file(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_NONBLOCK, FILE_MODE)
-    os.set_blocking(descriptor, True)
+    descriptor = open_file(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | NONBLOCK, FILE_MODE)
+    make_blocking(descriptor)
     return descriptor
 
 

@@ -2,6 +2,7 @@
 
 `SyslogConnection` may block, so only the logger process uses it. Messages are datagrams, or parts of a stream if the
 daemon has a stream socket. In a stream, a line feed ends the message, so those within it are written as `#012`.
+On macOS the C library writes the lines, unless the configuration names a socket.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ from typing import TYPE_CHECKING, Final
 
 from serfmp.config.settings import SYSLOG_FACILITIES
 from serfmp.errors import UserError
+from serfmp.system.output import NEEDS_SYSLOG_CALL, call_syslog
 from serfmp.system.sockets import unix_socket
 
 if TYPE_CHECKING:
@@ -33,8 +35,10 @@ _NOTICE: Final = 5
 def find_daemon(path: str) -> str:
     """Return the socket of a running syslog daemon: `path`, or the first usual one if it is empty.
 
-    Raise `UserError` with Serf's wording if there is none.
+    Raise `UserError` with Serf's wording if there is none. Return an empty text if the system needs no socket.
     """
+    if NEEDS_SYSLOG_CALL and not path:
+        return ""
     for candidate in (path,) if path else SOCKETS:
         with contextlib.suppress(OSError):
             _connect(candidate).close()
@@ -56,6 +60,9 @@ class SyslogConnection:
     def write(self, lines: Iterable[LogLine]) -> None:
         """Send lines. Raise OSError if the daemon does not run."""
         for line in lines:
+            if NEEDS_SYSLOG_CALL and not self._path:
+                call_syslog(IDENTITY, self._priority(line), f"{line.component}: {line.text}")
+                continue
             if self._socket is not None:
                 try:
                     self._send(self._socket, line)
@@ -78,11 +85,13 @@ class SyslogConnection:
         except UserError:
             raise FileNotFoundError(errno.ENOENT, "no syslog daemon runs") from None
 
+    def _priority(self, line: LogLine) -> int:
+        return self._facility * 8 + _SEVERITIES.get(line.level, _NOTICE)
+
     def _send(self, sock: socket.socket, line: LogLine) -> None:
-        priority = self._facility * 8 + _SEVERITIES.get(line.level, _NOTICE)
         moment = time.localtime(line.at)
         stamp = f"{time.strftime('%b', moment)} {moment.tm_mday:2} {time.strftime('%H:%M:%S', moment)}"
-        text = f"<{priority}>{stamp} {IDENTITY}[{self._pid}]: {line.component}: {line.text}"
+        text = f"<{self._priority(line)}>{stamp} {IDENTITY}[{self._pid}]: {line.component}: {line.text}"
         data = text.encode(errors="surrogateescape")
         if sock.type == socket.SOCK_STREAM:
             data = data.replace(b"\n", b"#012")

@@ -22,8 +22,8 @@ from serfmp.io.rpc.subscriptions import EventStream, LogMonitor, parse_filters
 from serfmp.model.rpc_commands import COMMANDS, RPC_VERSION
 from serfmp.process.endpoints import PUBLIC_EVENTS, PUBLIC_SNAPSHOT
 from serfmp.process.packing import pack
-from serfmp.system.host import read_age
-from serfmp.system.machine import system_and_architecture, usable_processors
+from serfmp.system.host import read_age, usable_cpus
+from serfmp.system.machine import system_and_architecture
 from serfmp.system.sockets import HAS_UNIX_SOCKETS
 
 if TYPE_CHECKING:
@@ -42,7 +42,6 @@ LINES: Final = 20
 """Maximum number of log lines of one kind in 10 s that clients can cause without authentication."""
 
 _ALLOWED_WITHOUT_AUTH: Final = frozenset({"handshake", "auth"})
-
 
 
 class Commands(CommandGroup):
@@ -138,7 +137,7 @@ class Commands(CommandGroup):
             "arch": architecture,
             "cpu_count": str(os.cpu_count() or 1),
             "goroutines": str(threading.active_count()),
-            "max_procs": str(usable_processors()),
+            "max_procs": str(usable_cpus()),
             "os": system,
             "version": f"python{sys.version.split()[0]}",
         }

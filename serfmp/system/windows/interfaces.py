@@ -9,11 +9,11 @@ from ctypes import wintypes
 from functools import partial
 from typing import Final
 
-from serfmp.system.windows.api import declare
+from serfmp.system.windows import api
 
 assert sys.platform == "win32"
 
-_declare: Final = partial(declare, failure=None, library="iphlpapi")
+_declare: Final = partial(api.declare, failure=None, library="iphlpapi")
 _alias_to_luid: Final = _declare("ConvertInterfaceAliasToLuid", wintypes.DWORD, wintypes.LPCWSTR, wintypes.LPVOID)
 _luid_to_index: Final = _declare("ConvertInterfaceLuidToIndex", wintypes.DWORD, wintypes.LPVOID, wintypes.LPVOID)
 

@@ -13,7 +13,7 @@ import time
 from itertools import islice
 from typing import Final
 
-from serfmp.system.windows.api import declare
+from serfmp.system.windows import api
 
 assert sys.platform == "win32"
 
@@ -24,7 +24,7 @@ ERROR: Final = 8
 _SETS: Final = ((READ, READ), (WRITE, WRITE), (WRITE, ERROR))
 """The wanted and the reported event of each set of `select`. The third set shows attempts to connect that failed."""
 
-_select: Final = declare("select", ctypes.c_int, ctypes.c_int, *[ctypes.c_void_p] * 4, failure=-1, library="ws2_32")
+_select: Final = api.declare("select", ctypes.c_int, ctypes.c_int, *[ctypes.c_void_p] * 4, failure=-1, library="ws2_32")
 
 
 class Poller:

@@ -8,6 +8,8 @@ import pytest
 
 from serfmp.system.linux.sockets import STAMP_SPACE, queue_icmp_errors, read_stamp, stamp_packets
 
+pytestmark = pytest.mark.linux
+
 
 def test_a_packet_has_the_time_of_its_arrival() -> None:
     with socket.socket(type=socket.SOCK_DGRAM) as sock:

@@ -1,0 +1,57 @@
+"""The contract of `Output`, on each back end."""
+
+import os
+import threading
+
+from serfmp.system.output import Output
+from serfmp.system.polling import Poller
+
+DEADLINE = 30
+TEXT = "".join(f"line {number} é\n" for number in range(100_000)).encode()
+
+
+def write_all(output, left):
+    poller = Poller()
+    poller.register(*output.room_signal())
+    while left:
+        del left[: output.offer(left)]
+        assert not left or poller.poll(DEADLINE, 1)
+    output.finish(DEADLINE)
+
+
+def test_a_pipe_that_is_not_read_blocks_nothing_and_loses_nothing() -> None:
+    reader, writer = os.pipe()
+    output = Output(writer)
+    left = bytearray(TEXT)
+    for _ in range(20):
+        del left[: output.offer(left)]
+        output.wait(0.005)
+    assert 0 < len(left) < len(TEXT)
+    received = []
+    with open(reader, "rb") as file:
+        thread = threading.Thread(target=lambda: received.append(file.read()))
+        thread.start()
+        write_all(output, left)
+        os.close(writer)
+        thread.join(DEADLINE)
+    assert received == [TEXT]
+
+
+def test_a_pipe_without_a_reader_takes_everything() -> None:
+    reader, writer = os.pipe()
+    os.close(reader)
+    left = bytearray(TEXT)
+    write_all(Output(writer), left)
+    os.close(writer)
+    assert not left
+
+
+def test_a_file_has_all_bytes_unchanged_after_finish(tmp_path) -> None:
+    with (tmp_path / "log").open("wb") as file:
+        output = Output(file.fileno())
+        left = bytearray(TEXT)
+        while left:
+            del left[: output.offer(left)]
+            output.wait(DEADLINE)
+        output.finish(DEADLINE)
+        assert (tmp_path / "log").read_bytes() == TEXT
