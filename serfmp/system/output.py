@@ -19,7 +19,7 @@ else:
 __all__ = ["Output"]
 
 NEEDS_SYSLOG_CALL: Final = BACK_END == "posix"
-"""Whether the log of the system is reached by `call_syslog`. The daemon of macOS 12 and later does not read a socket."""
+"""Whether the log of the system is reached by `call_syslog`. The daemon of macOS 12 and later reads no socket."""
 
 
 def call_syslog(identity: str, priority: int, text: str) -> None:

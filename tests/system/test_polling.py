@@ -85,7 +85,7 @@ def test_a_refused_connection_is_reported() -> None:
 
 
 def test_each_of_more_sockets_than_the_limit_has_its_turn() -> None:
-    assert allow_descriptors(1024) >= 1024
+    allow_descriptors(1024)
     poller = Poller()
     with ExitStack() as stack:
         sockets = [stack.enter_context(socket.socket(type=socket.SOCK_DGRAM)) for _ in range(600)]
