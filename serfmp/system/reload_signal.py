@@ -17,6 +17,12 @@ def hold(*, with_others: bool = False) -> None:
         signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGHUP, *others})
 
 
+def release() -> None:
+    """Unblock the signal, and SIGCHLD, which a parent may have blocked."""
+    if sys.platform != "win32":
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGHUP, signal.SIGCHLD})
+
+
 def send(pid: int, user: int) -> bool:
     """Send the signal if the process runs as this user. Return whether it does. Raise OSError."""
     if sys.platform == "win32":
