@@ -81,6 +81,7 @@ signal.pause()
 """A supervisor that never comes to send a child its first frame."""
 
 
+@pytest.mark.linux
 def test_a_child_without_its_first_frame_ends_with_the_supervisor() -> None:
     with subprocess.Popen([sys.executable, "-c", FORKS_ONLY], cwd=ROOT, stdout=subprocess.PIPE, text=True) as parent:
         assert parent.stdout is not None

@@ -21,6 +21,7 @@ from serfmp.agent.watchdog import (
     CLOSE_INTERVAL,
     RAN_LIMIT,
     STACK_TIME,
+    START_LIMIT,
     STARVED_LIMIT,
     Watchdog,
 )
@@ -131,6 +132,15 @@ def test_a_stuck_process_is_found_as_soon_as_it_is_stale(idle_stage: Stage, phas
     assert STALE_AFTER < now - 100.0 < STALE_AFTER + CLOSE_INTERVAL
 
 
+def test_a_new_interpreter_has_the_start_limit_to_become_ready(idle_stage: Stage) -> None:
+    idle_stage.process.is_loading, idle_stage.process.started_at = True, 100.0
+    idle_stage.check(*(100.5 + second for second in range(int(START_LIMIT))))
+    assert idle_stage.process.signals == []
+    assert idle_stage.watchdog.find_unkillable(100.0 + START_LIMIT) == []
+    idle_stage.check(100.0 + START_LIMIT, 100.0 + START_LIMIT + STALE_AFTER)
+    assert idle_stage.process.signals == [signal.SIGABRT]
+
+
 def test_checks_are_rare_while_no_process_is_late(stage: Stage) -> None:
     intervals = set()
     for second in range(20):
@@ -186,6 +196,7 @@ while True: pass
 BUSY = "import os, sys; os.sched_setaffinity(0, {int(sys.argv[1])})\nwhile True: pass"
 
 
+@pytest.mark.linux
 @pytest.mark.parametrize(("turns", "is_stuck"), [(RUNNING_ITERATIONS - 1, False), (RUNNING_ITERATIONS, True)])
 def test_a_starved_process_is_spared_until_it_has_had_a_processor(stage: Stage, turns: int, is_stuck: bool) -> None:
     processors = os.sched_getaffinity(0)
