@@ -17,8 +17,8 @@ from serfmp.model.members import Member, MemberStatus
 from serfmp.model.requests import EventRequest, JoinRequest
 from serfmp.process import frames
 from serfmp.process.detector_channel import EVENT_INTERVAL, DetectorChannel
-from serfmp.process.endpoints import Endpoints
 from serfmp.process.loop import RECEIVE_TIME, Loop
+from serfmp.system.bus import Endpoints
 from tests.harness import eventually
 from tests.harness.core import CoreState, start_hub
 

@@ -27,13 +27,8 @@ class Stage:
 
     def socket(self, kind):
         sock = self._stack.enter_context(self._context.socket(kind))
-        sock.linger, sock.rcvtimeo, sock.sndtimeo, sock.reconnect_ivl, sock.immediate = (
-            0,
-            DEADLINE_MS,
-            DEADLINE_MS,
-            5,
-            1,
-        )
+        sock.linger, sock.reconnect_ivl, sock.immediate = 0, 5, 1
+        sock.rcvtimeo = sock.sndtimeo = DEADLINE_MS
         return sock
 
     def bind(self, generation):

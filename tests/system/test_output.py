@@ -28,7 +28,7 @@ def test_a_pipe_that_is_not_read_blocks_nothing_and_loses_nothing() -> None:
         output.wait(0.005)
     assert 0 < len(left) < len(TEXT)
     received = []
-    with open(reader, "rb") as file:
+    with os.fdopen(reader, "rb") as file:
         thread = threading.Thread(target=lambda: received.append(file.read()))
         thread.start()
         write_all(output, left)

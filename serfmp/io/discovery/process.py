@@ -22,9 +22,7 @@ from serfmp.process import frames
 from serfmp.process.detector_channel import DetectorChannel
 from serfmp.process.log import LimitedLog
 from serfmp.process.replica import Replica
-from serfmp.process.resources import DESCRIPTORS
 from serfmp.process.table_copy import TableCopy
-from serfmp.system.descriptors import allow_descriptors
 
 if TYPE_CHECKING:
     from serfmp.io.discovery.http_api import HttpApi
@@ -141,6 +139,5 @@ class Discovery:
 
 def main(child: Child) -> None:
     """Run the discovery process."""
-    allow_descriptors(DESCRIPTORS)
     Discovery(child)
     child.loop.run()

@@ -29,8 +29,7 @@ from serfmp.process.background import BackgroundThread
 from serfmp.process.child import Child
 from serfmp.process.endpoints import PACKET_HWM, make_socket
 from serfmp.process.loop import ERROR, READ, ZmqSocket
-from serfmp.process.resources import DESCRIPTORS, map_large_blocks
-from serfmp.system.descriptors import allow_descriptors
+from serfmp.process.resources import map_large_blocks
 from serfmp.wire.address import join_host_port
 from serfmp.wire.crypto import Keyring
 from serfmp.wire.errors import WireError
@@ -364,7 +363,6 @@ def _priority(packet: frames.Packet) -> int:
 
 def main(child: Child) -> None:
     """Run the gossip process."""
-    allow_descriptors(DESCRIPTORS)
     map_large_blocks()
     GossipProcess(child)
     child.ready()

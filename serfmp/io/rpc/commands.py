@@ -22,7 +22,7 @@ from serfmp.io.rpc.subscriptions import EventStream, LogMonitor, parse_filters
 from serfmp.model.rpc_commands import COMMANDS, RPC_VERSION
 from serfmp.process.endpoints import PUBLIC_EVENTS, PUBLIC_SNAPSHOT
 from serfmp.process.packing import pack
-from serfmp.system.host import read_age, usable_cpus
+from serfmp.system.host import usable_cpus
 from serfmp.system.machine import system_and_architecture
 from serfmp.system.sockets import HAS_UNIX_SOCKETS
 
@@ -159,7 +159,7 @@ class Commands(CommandGroup):
         client.answer_with(request, f"{directory}/{PUBLIC_EVENTS}", f"{directory}/{PUBLIC_SNAPSHOT}")
 
     def _do_uptime(self, client: Connection, request: ClientRequest) -> None:
-        client.answer_with(request, read_age(os.getppid()) or 0.0)
+        client.answer_with(request, self._child.loop.clock() - self._child.start.agent_started_at)
 
     # --- subscriptions ------------------------------------------------------------------------------------------------
 

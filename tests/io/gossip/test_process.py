@@ -17,8 +17,9 @@ from serfmp.config.settings import AgentConfig
 from serfmp.detector.gossip_channel import receive_frame
 from serfmp.io.gossip.process import COMPRESSED_PER_SECOND, RECENT_BYTES, RecentMessages
 from serfmp.process import frame_codec, frames
-from serfmp.process.endpoints import Endpoints, make_socket
+from serfmp.process.endpoints import make_socket
 from serfmp.process.loop import ZmqSocket
+from serfmp.system.bus import Endpoints
 from serfmp.wire.crypto import Keyring
 from serfmp.wire.messages import Ack, Alive, Ping, PushPullNode, User, encode
 from serfmp.wire.packet import Opened, PacketFormat, compressed_if_shorter, open_packet, seal_packet

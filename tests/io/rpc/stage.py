@@ -16,7 +16,7 @@ from serfmp.model import plain
 from serfmp.model.events import UserEventReceived
 from serfmp.model.members import Member, MemberStatus
 from serfmp.process import frames
-from serfmp.process.endpoints import Endpoints
+from serfmp.system.bus import Endpoints
 from tests.harness.core import CoreState, start_hub
 from tests.harness.role import Role
 
