@@ -49,7 +49,7 @@ class AgentOptions:
     """How to start an agent. `directory` gets its output.
 
     `extra` is appended to the command line, `env` is added to the environment. `prefix` is a command that executes the
-    rest of its command line.
+    rest of its command line. `python` runs serfmp.
     """
 
     node: str
@@ -64,6 +64,7 @@ class AgentOptions:
     extra: Sequence[str] = ()
     env: Mapping[str, str] = field(default_factory=dict)
     prefix: Sequence[str] = ()
+    python: Sequence[str] = (sys.executable,)
 
     def flags(self) -> list[str]:
         """Return the flags that both kinds of agents have."""
@@ -76,12 +77,12 @@ class AgentOptions:
 
 
 def start_serfmp(options: AgentOptions) -> "Agent":
-    """Start an agent of serfmp, with the Python of this process."""
+    """Start an agent of serfmp."""
     # Not in options.directory: the path of a unix socket has at most 107 bytes, and pytest's paths are long.
     runtime = tempfile.TemporaryDirectory(prefix="s")
     command = [
         *options.prefix,
-        sys.executable,
+        *options.python,
         "-m",
         "serfmp",
         "agent",

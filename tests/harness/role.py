@@ -12,7 +12,9 @@ import zmq
 
 from serfmp.agent.child_process import Process
 from serfmp.process import frames, heartbeat
+from serfmp.process.endpoints import Endpoints
 from serfmp.process.loop import Loop
+from serfmp.system.children import CAN_FORK
 from tests.harness.waiting import eventually
 
 if TYPE_CHECKING:
@@ -30,7 +32,7 @@ class Role:
         config: AgentConfig,
         descriptors: dict[str, int],
         generations: dict[str, int],
-        method: str = "fork",
+        method: str = "fork" if CAN_FORK else "exec",
     ) -> None:
         self.loop = Loop()
         self.config = config
@@ -56,7 +58,7 @@ class Role:
             lambda _process, received: self.frames.append(received),
             lambda _when, level, component, text: self.log.append(f"[{level}] {component}: {text}"),
             self._ended,
-            directory=str(self.directory),
+            endpoints=Endpoints(str(self.directory)),
             generations=self.generations,
             config=self.config.to_plain(),
         )

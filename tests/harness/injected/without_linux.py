@@ -74,7 +74,8 @@ def _refuse(event: str, arguments: tuple) -> None:
     elif event == "ctypes.dlsym" and arguments[1] in MISSING_IN_LIBC and _is_serfmp(sys._getframe(1)):
         raise AttributeError(f"{arguments[1]}: symbol not found on macOS")
     elif event in {"socket.bind", "socket.connect"} and isinstance(arguments[1], str | bytes):
-        if len(os.fsencode(arguments[1])) > UNIX_PATH_BYTES and _is_serfmp(sys._getframe(1)):
+        path = os.fsencode(arguments[1])
+        if len(path) > UNIX_PATH_BYTES and _is_serfmp(sys._getframe(1)):
             raise OSError("AF_UNIX path too long")
 
 

@@ -1,0 +1,133 @@
+"""Each command does its work, or says in a sentence why it cannot. `System.run` fails at a traceback."""
+
+import shlex
+import signal
+
+import pytest
+
+from serfmp.cli.catalog import COMMANDS
+from tests.harness.systems import finish
+from tests.platforms.sites import script, until, wait_status
+
+NEW_KEY = "T9jncgl9mbLus+baTTa7q7nPSUrXwbDi2dhbtqir37s="
+
+EXPECTED = {
+    "agent -check -config-file=agent.json -bind=127.0.0.1": "orchestration",
+    "completion bash": "complete ",
+    "config show": "keyring.json",
+    "doctor": "peer",
+    "drain -reason=test": "Drained node",
+    "undrain": "node",
+    "event deploy v1": "dispatched",
+    "force-leave gone": "",
+    "handlers": "echo",
+    "handlers run echo query:echo hello": "hello",
+    "help members": "-status",
+    "info": "name = node",
+    "join {peer}": "Successfully joined",
+    "keygen": "=",
+    f"keys -install={NEW_KEY}": "Successfully",
+    "keys -list": NEW_KEY,
+    "members": "peer",
+    "members -format=table": "peer",
+    "query -node=node -timeout=60s echo é": "Response from 'node': é",
+    "reachability": "Successfully contacted all",
+    "reload": "",
+    "render -once -template=members.j2:members.txt": "members.txt",
+    "rollout echo v1 -node=node": "ok",
+    "rtt node": "rtt",
+    "services": "passing",
+    "tags -set color=green -list": "green",
+    "top -once": "peer",
+    "top -svg=top.svg": "",
+    "uptime": "0:",
+    "value set app/color green": "",
+    "value list": "app/color",
+    "version": "Agent Protocol",
+    "why peer": "peer",
+}
+"""Commands, in the order in which they run, with a part of their output."""
+
+STREAMING = {"monitor": "EventMemberJoin", "members -watch": "peer", "value watch": "app/color"}
+
+
+@pytest.fixture(scope="module")
+def agents(shared_site, system):
+    (shared_site.home("node") / "members.j2").write_text("{{ members | length }}")
+    settings = {
+        "orchestration": True,
+        "state_dir": "state",
+        "services": [{"name": "ssh", "port": 22}],
+        "event_handlers": [{"name": "echo", "on": ["query:echo"], "run": script(system, "echo")}],
+    }
+    peer = shared_site.serf("peer")
+    node = shared_site.serfmp(system, "node", settings, join=[peer])
+    wait_status(peer, node, "alive")
+    return node, peer
+
+
+def test_no_command_is_left_out():
+    assert {line.split()[0] for line in [*EXPECTED, *STREAMING, "bus", "leave"]} == COMMANDS.keys()
+
+
+def test_each_command_does_its_work(agents, system):
+    node, peer = agents
+    failed = {}
+    for line, expected in EXPECTED.items():
+        # Some commands wait for the peer only for seconds, which a busy machine may exceed.
+        for _ in range(3):
+            code, output = system.run(*shlex.split(line.format(peer=peer.bind)), agent=node)
+            if code == 0 and expected in output:
+                break
+        else:
+            failed[line] = code, output
+    assert failed == {}
+
+
+@pytest.mark.parametrize("line", STREAMING)
+def test_ctrl_c_ends_a_command_that_follows_the_agent(agents, system, line):
+    node, _ = agents
+    system.ask(node, "value", "set", "app/color", "green")
+    command = system.start(*line.split(), agent=node)
+    try:
+        assert any(STREAMING[line] in printed for printed in command.stdout)
+    finally:
+        command.send_signal(signal.SIGINT)
+        code, output = finish(command)
+    assert code in {0, 1}, output
+
+
+def test_bus_prints_its_addresses_or_that_the_system_has_none(agents, system):
+    code, output = system.run("bus", agent=agents[0])
+    if system.name == "windows":
+        assert (code, len(output.splitlines())) == (1, 1), output
+    else:
+        assert (code, "ipc://" in output) == (0, True), output
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "members -rpc-addr={unused}",
+        "members -rpc-addr=unix:///missing",
+        "top -once -rpc-addr={unused}",
+        "doctor -rpc-addr={unused}",
+        "reload -pid-file=missing",
+        "event -payload-file=missing -rpc-addr={unused} name",
+        "agent -config-file=missing",
+    ],
+)
+def test_a_command_that_cannot_work_says_so(site, system, line):
+    code, output = system.run(*line.format(unused=site.endpoint()).split(), cwd=site.home("none"))
+    assert code != 0, output
+    assert output.strip()
+    assert "WinError" not in output
+
+
+def test_leave_ends_the_agent(site, system):
+    peer = site.serf("peer")
+    node = site.serfmp(system, "node", join=[peer])
+    wait_status(peer, node, "alive")
+    assert system.ask(node, "leave") == "Graceful leave complete\n"
+    until(lambda: node.has_ended, "the agent has ended")
+    wait_status(peer, node, "left")
