@@ -76,15 +76,22 @@ PURE_EXCEPTIONS = {
     "serfmp.model.run_policy": {"os.path"},
 }
 
-SYSTEM_MODULES = {"ctypes", "fcntl", "grp", "pwd", "resource", "setproctitle", "termios"}
-SYSTEM_NAMES = {"sys.platform", "os.fork", "os.pipe2", "os.memfd_create", "os.eventfd", "select.epoll"}
-MISSING_IN_SOME_BUILDS = {"os.pidfd_open", "signal.pidfd_send_signal", "os.unshare", "os.setns", "os.splice"}
-
-EXCEPTIONS: dict[str, set[str]] = {
-    "cli/reload.py": {"procfs"},
-    "cli/top.py": {"termios"},
+SYSTEM_MODULES = {
+    *("ctypes", "fcntl", "grp", "pty", "pwd", "resource", "setproctitle", "termios", "tty"),
+    *("_winapi", "msvcrt", "platform", "winreg"),
 }
-"""Uses of the system that have not moved to `serfmp.system` yet."""
+SYSTEM_NAMES = {
+    *("os.fork", "os.pipe2", "os.memfd_create", "os.eventfd", "select.epoll", "select.kqueue"),
+    *("os.name", "os.uname", "sys.platform", "sys.getwindowsversion", "psutil.LINUX", "psutil.MACOS", "psutil.WINDOWS"),
+    *(
+        "serfmp.system.BACK_END",
+        "system.BACK_END",
+        "serfmp.system.linux",
+        "serfmp.system.posix",
+        "serfmp.system.windows",
+    ),
+}
+MISSING_IN_SOME_BUILDS = {"os.pidfd_open", "signal.pidfd_send_signal", "os.unshare", "os.setns", "os.splice"}
 
 
 def find_system_uses(path: Path) -> set[str]:
@@ -93,14 +100,15 @@ def find_system_uses(path: Path) -> set[str]:
     for node in ast.walk(ast.parse(path.read_text())):
         match node:
             case ast.Import(names):
-                found |= {alias.name.partition(".")[0] for alias in names} & SYSTEM_MODULES
+                found |= {alias.name for alias in names}
             case ast.ImportFrom(module, names):
                 found |= {str(module), *(f"{module}.{alias.name}" for alias in names)}
-            case ast.Attribute(ast.Name(module), name):
-                found.add(f"{module}.{name}")
+            case ast.Attribute(ast.Name() | ast.Attribute(ast.Name("serfmp"))):
+                found.add(ast.unparse(node))
             case ast.Constant(str(text)) if text == "/proc" or text.startswith(("/proc/", "/sys/")):
                 found.add("procfs")
-    return found & {"procfs", *SYSTEM_MODULES, *SYSTEM_NAMES, *MISSING_IN_SOME_BUILDS}
+    known = {"procfs", *SYSTEM_MODULES, *SYSTEM_NAMES, *MISSING_IN_SOME_BUILDS}
+    return {name for name in known if any(is_within(used, {name}) for used in found)}
 
 
 def find_imports(path: Path) -> set[str]:
@@ -198,7 +206,7 @@ def test_the_harness_does_not_import_scripts() -> None:
 
 def test_only_the_system_package_uses_what_differs_between_systems() -> None:
     paths = {str(path.relative_to(PACKAGE)): path for name, path in MODULES.items() if package_of(name) != "system"}
-    uses = {name: find_system_uses(path) - EXCEPTIONS.get(name, set()) for name, path in paths.items()}
+    uses = {name: find_system_uses(path) for name, path in paths.items()}
     assert {name: used for name, used in uses.items() if used} == {}
 
 
@@ -206,4 +214,4 @@ def test_no_file_needs_a_function_that_some_builds_of_python_lack() -> None:
     paths = [path for folder in ("serfmp", "scripts", "tests") for path in (PACKAGE.parent / folder).rglob("*.py")]
     lacking = {*MISSING_IN_SOME_BUILDS, "os.memfd_create"}
     users = {str(path.relative_to(PACKAGE.parent)) for path in paths if find_system_uses(path) & lacking}
-    assert users == {"serfmp/system/memory.py"}
+    assert users == {"serfmp/system/posix/memory.py"}
