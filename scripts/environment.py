@@ -127,6 +127,8 @@ def install(lock: str) -> None:
             f"pip could not install the packages in {lock}; see its messages above. If one of them has no wheel for "
             "this Python yet, name an older one: PYTHON=/path/to/python3 scripts/setup"
         )
+        if sys.platform == "darwin":
+            message += ". The locked versions need macOS 15 on Apple silicon; for other Macs see docs/platforms.md"
         raise SetupError(message)
 
 
@@ -161,6 +163,7 @@ def set_up(kind: str) -> None:
         locks = LOCKS[kind]
         for lock in LOCKS["dev"]:
             stamp(lock).unlink(missing_ok=True)
+        (ENVIRONMENT / ".checked").unlink(missing_ok=True)  # of scripts/serfmp
         install(locks[-1])
         link_project(version)
         # Otherwise the first start compiles the package, which takes seconds: every start if its user cannot write it.

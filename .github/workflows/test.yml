@@ -1,0 +1,41 @@
+# Tests on real Linux, macOS and Windows. This workflow has never run: it is only checked by actionlint.
+name: test
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+
+permissions:
+  contents: read
+
+jobs:
+  linux:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    container:
+      image: debian:12
+      # The tests create network namespaces and mount file systems.
+      options: --privileged --init
+    steps:
+      - uses: actions/checkout@v4
+      - run: .ci/run
+
+  other-systems:
+    strategy:
+      fail-fast: false
+      matrix:
+        os: [macos-15, windows-2025]
+    runs-on: ${{ matrix.os }}
+    timeout-minutes: 20
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/setup-python@v5
+        with:
+          python-version: "3.13"
+      - run: python -m pip install --require-hashes -r requirements.lock
+      - run: python -m pip install . pytest pytest-timeout
+      - if: runner.os == 'macOS'
+        run: ./scripts/serfmp version && plutil -lint packaging/launchd/serfmp.plist
+      # The harness of the other tests needs Linux.
+      - run: python -m pytest --noconftest -m "not linux and not soak" tests/system
