@@ -1,6 +1,6 @@
 """Kills processes when the process that has started them dies, even if they are stopped or stuck in C code.
 
-    Guard.add(pid)       kill this child when this process dies; on POSIX a negative number means a process group
+    Guard.add(pid)       kill this child and its scripts when this process dies
     Guard.remove(pid)    it has exited
     Guard.check()        repair the guard if it was killed; call this once a second
     Guard.close()        kill the remaining processes

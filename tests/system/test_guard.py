@@ -89,14 +89,14 @@ def test_close_kills_the_children(parent):
     wait_for_death(connection)
 
 
-@pytest.mark.skipif(not hasattr(os, "killpg"), reason="needs process groups")
+@pytest.mark.skipif(not hasattr(os, "killpg"), reason="a job object cannot be killed, and forgets processes by itself")
 @pytest.mark.parametrize("fault", ["pass", "guard._shell.kill(); guard._shell.wait(); guard.check()"])
-def test_a_group_dies_and_a_removed_pid_is_spared_also_after_the_guard_was_killed(parent, fault):
+def test_a_removed_pid_is_spared_also_after_the_guard_was_killed(parent, fault):
     pid, removed = parent.start()
-    _pid, group = parent.start("guard.add(-pid)")
+    _pid, added = parent.start()
     parent.run(fault)
     parent.run(f"guard.remove({pid})")
     parent.process.kill()
-    wait_for_death(group)
+    wait_for_death(added)
     removed.send(b"x")
     assert removed.recv(1) == b"x"

@@ -1,7 +1,8 @@
 """A guard on POSIX systems: a shell that reads pids from a pipe, and kills them when the pipe ends.
 
 It must be a process: no thread runs in a process that is stopped, or whose interpreter is stuck in C code. The shell
-has a session of its own, so signals to the agent's process group do not reach it.
+has a session of its own, so signals to the agent's process group do not reach it. If it had to kill, it becomes an
+interpreter that ends the scripts of those processes, because a shell cannot find the members of a session.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 from serfmp.system import BACK_END
+from serfmp.system.children import interpreter_command
 
 if TYPE_CHECKING:
     from subprocess import Popen
@@ -19,11 +21,12 @@ if TYPE_CHECKING:
 assert sys.platform != "win32"
 
 _PROGRAM: Final = """\
-all=" $* "
+all=" $1 "; shift
 while read -r change pid; do
   if [ "$change" = + ]; then all="$all$pid "; else all="${all%% $pid *} ${all#* $pid }"; fi
 done
-kill -s KILL -- $all"""
+case $all in *[0-9]*) kill -s KILL $all; exec "$@" $all; esac"""
+"""Its arguments are the first pids as one word, and the command that calls `run`."""
 
 
 class Guard:
@@ -34,13 +37,13 @@ class Guard:
         self._shell: Popen[bytes] | None = None
 
     def add(self, pid: int) -> None:
-        """Kill this process, or the group `-pid`, when this process dies."""
+        """Kill this process and its scripts when this process dies."""
         if BACK_END != "linux" and pid not in self._pids:
             self._pids.add(pid)
             self._send(b"+ %d\n" % pid)
 
     def remove(self, pid: int) -> None:
-        """Forget a process or group, before another one gets its number."""
+        """Forget a process, before another one gets its number."""
         if pid in self._pids:
             self._pids.remove(pid)
             self._send(b"- %d\n" % pid)
@@ -52,11 +55,12 @@ class Guard:
         if self._shell is None and self._pids:
             import subprocess
 
-            command = ["/bin/sh", "-c", _PROGRAM, "serfmp: guard", *map(str, self._pids)]
+            pids = " ".join(map(str, self._pids))
+            command = ["/bin/sh", "-c", _PROGRAM, "serfmp-guard", pids, *interpreter_command(__name__, 0)]
             null = subprocess.DEVNULL
             with suppress(OSError):  # the next check tries again
                 self._shell = subprocess.Popen(
-                    command, stdin=subprocess.PIPE, stdout=null, stderr=null, cwd="/", env={}, start_new_session=True
+                    command, stdin=subprocess.PIPE, stdout=null, stderr=null, start_new_session=True
                 )
 
     def close(self) -> None:
@@ -81,3 +85,12 @@ class Guard:
         if self._shell is not None and self._shell.stdin is not None:
             self._shell.stdin.close()
         self._shell = None
+
+
+def run(_argument: int) -> int:
+    """End the scripts of the processes whose pids are the further arguments."""
+    from serfmp.system.orphans import end_orphans
+
+    for pid in sys.argv[4:]:
+        end_orphans((), int(pid))
+    return 0
