@@ -9,13 +9,11 @@ from __future__ import annotations
 
 import os
 import time
-import traceback
 from enum import Enum
 from typing import TYPE_CHECKING, Annotated, Final
 
 from serfmp.agent.roles import ROLES, Descriptors
 from serfmp.bound import Bound
-from serfmp.errors import system_error_text
 from serfmp.process import child, frames
 from serfmp.process.control import ControlSocket
 from serfmp.process.log import decode_lines
@@ -135,7 +133,7 @@ class Process:
         )
         self._is_forked = method == "fork" and CAN_FORK
         if self._is_forked:
-            self._child = start_fork(lambda: _run_forked(theirs.fileno()))
+            self._child = start_fork(lambda: child.run(theirs.fileno()))
         else:
             inherited = {theirs.fileno(), *start.descriptors.values()}
             self._child = start_interpreter(child.__name__, theirs.fileno(), inherited)
@@ -227,16 +225,6 @@ class Process:
         if self.control is not None:
             self.control.close()
             self.control = None
-
-
-def _run_forked(control: int) -> int:
-    """Run the child and return its exit code. No exception may reach the supervisor's stack frames."""
-    try:
-        return child.run(control)
-    except Exception as error:  # noqa: BLE001  see the docstring
-        reason = system_error_text(error) if isinstance(error, OSError) else traceback.format_exc()
-        os.write(2, f"serfmp: a child process could not start: {reason}\n".encode(errors="replace"))
-        return child.EXIT_CRASHED
 
 
 def describe_status(status: int) -> str:

@@ -23,7 +23,8 @@ if TYPE_CHECKING:
 
 _PACKAGE: Final = Path(__file__).absolute().parent.parent
 
-_NOT_IN_AGENTS: Final = frozenset({"cli", "client", "doctor", "handlers", "render", "sim", "__pycache__"})
+_NOT_IN_AGENTS: Final = frozenset({"cli", "client", "doctor", "handlers", "render", "sim", "windows", "__pycache__"})
+"""Directories that forked processes do not import."""
 
 _OF_ORCHESTRATION: Final = frozenset({"rollout", "values"})
 

@@ -11,6 +11,7 @@ stuck unless one of these explains the delay:
 * The process is a new interpreter that is not ready yet. It has `START_LIMIT` for its imports.
 
 A stuck process gets SIGABRT, at which faulthandler writes its stack to standard error, and SIGKILL after `STACK_TIME`.
+macOS and Windows show every process as runnable, so one that hangs without using a processor gets `STARVED_LIMIT`.
 The page is read once a second, and more often while a process is late. All times are in seconds.
 """
 

@@ -20,13 +20,13 @@ import sys
 import time
 import traceback
 from functools import cached_property
-from typing import TYPE_CHECKING, Annotated, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Annotated, Any, Final, NoReturn, TypeVar
 
 import msgspec
 
 from serfmp.bound import Bound
 from serfmp.config.settings import AgentConfig
-from serfmp.errors import InternalError, UserError
+from serfmp.errors import InternalError, UserError, system_error_text
 from serfmp.process import frames
 from serfmp.process.control import ControlSocket, receive_blocking
 from serfmp.process.endpoints import make_context
@@ -228,8 +228,21 @@ class Child:
         self.metrics.counters["serfmp.log.dropped.debug"] = self.log_sink.dropped_for_monitors
 
 
-def run(control_descriptor: int) -> int:
-    """Run the child that the first frame on this descriptor describes. Return the exit code."""
+def run(control_descriptor: int) -> NoReturn:
+    """Run the child that the first frame on this descriptor describes, and exit.
+
+    A fork must not return into the supervisor's code. A new interpreter skips its cleanup, which waits for threads.
+    """
+    try:
+        code = _run(control_descriptor)
+    except Exception as error:  # noqa: BLE001  see the docstring
+        reason = system_error_text(error) if isinstance(error, OSError) else traceback.format_exc()
+        os.write(2, f"serfmp: a child process could not start: {reason}\n".encode(errors="replace"))
+        code = EXIT_CRASHED
+    os._exit(code)
+
+
+def _run(control_descriptor: int) -> int:
     try:
         own = renumbered()
         control = socket.socket(fileno=own.get(control_descriptor, control_descriptor))

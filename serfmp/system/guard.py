@@ -3,7 +3,6 @@
     Guard.add(pid)       kill this child and its scripts when this process dies
     Guard.remove(pid)    it has exited
     Guard.check()        repair the guard if it was killed; call this once a second
-    Guard.close()        kill the remaining processes
 
 No method waits or raises an error: without a guard, processes that are not stuck still end with their sockets. On
 Linux a guard does nothing, because children ask the kernel for the same (`serfmp.system.children.end_with`).

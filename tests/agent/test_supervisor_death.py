@@ -72,10 +72,10 @@ def runtime(agent: Agent) -> str:
 
 FORKS_ONLY = """
 import signal, socket
-from serfmp.agent.child_process import _run_forked
+from serfmp.process.child import run
 from serfmp.system.children import start_fork
 ours, theirs = socket.socketpair()
-print(start_fork(lambda: _run_forked(theirs.fileno())).pid, flush=True)
+print(start_fork(lambda: run(theirs.fileno())).pid, flush=True)
 signal.pause()
 """
 """A supervisor that never comes to send a child its first frame."""

@@ -83,12 +83,6 @@ def test_children_die_with_a_killed_parent_and_others_do_not(parent):
     assert other.recv(1) == b"x"
 
 
-def test_close_kills_the_children(parent):
-    _pid, connection = parent.start()
-    parent.run("guard.close()")
-    wait_for_death(connection)
-
-
 @pytest.mark.skipif(not hasattr(os, "killpg"), reason="a job object cannot be killed, and forgets processes by itself")
 @pytest.mark.parametrize("fault", ["pass", "guard._shell.kill(); guard._shell.wait(); guard.check()"])
 def test_a_removed_pid_is_spared_also_after_the_guard_was_killed(parent, fault):

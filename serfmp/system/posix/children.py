@@ -57,7 +57,7 @@ def start_program(command: list[str], descriptors: Collection[int]) -> ChildProc
 
     blocked = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
     try:
-        process = subprocess.Popen(command, pass_fds=descriptors)
+        process = subprocess.Popen(command, env=os.environ, pass_fds=descriptors)
     finally:
         signal.pthread_sigmask(signal.SIG_SETMASK, blocked)
     process.returncode = 0  # otherwise `subprocess` would collect the exit status

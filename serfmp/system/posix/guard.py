@@ -63,11 +63,6 @@ class Guard:
                     command, stdin=subprocess.PIPE, stdout=null, stderr=null, start_new_session=True
                 )
 
-    def close(self) -> None:
-        """Kill the remaining processes."""
-        self._pids.clear()
-        self._close_pipe()
-
     def _send(self, line: bytes) -> None:
         if self._shell is not None and self._shell.stdin is not None:
             pipe = self._shell.stdin.fileno()

@@ -72,8 +72,3 @@ class Guard:
 
     def check(self) -> None:
         """Do nothing: a job cannot be killed."""
-
-    def close(self) -> None:
-        """Kill the remaining processes."""
-        if self._job is not None:
-            self._job.close()
