@@ -38,6 +38,7 @@ from serfmp.errors import UserError, system_error_text
 from serfmp.paths import PRIVATE_MODE, SOCKET_PATH_LIMIT, containing_directory, open_file
 from serfmp.system import files
 from serfmp.system.host import network_identity
+from serfmp.system.sockets import HAS_UNIX_SOCKETS
 
 if TYPE_CHECKING:
     from serfmp.config.settings import AgentConfig
@@ -175,7 +176,7 @@ class RuntimeDirectory:
 
     def has_sockets_of(self, detector: int) -> bool:
         """Return whether the sockets of this generation of the detector exist."""
-        names = ("packets", "network", "consumers") if files.HAS_SOCKETS else ()
+        names = ("packets", "network", "consumers") if HAS_UNIX_SOCKETS else ()
         return all((self.bus / f"{name}.{detector}").exists() for name in names)
 
     def restore(self) -> None:
@@ -234,7 +235,7 @@ class _LockedError(UserError):
 
 def socket_room(directory: Path) -> float:
     """Return by how many bytes the path of an agent's directory could be longer; negative if it is too long."""
-    return SOCKET_PATH_LIMIT - _LONGEST_SOCKET - len(os.fsencode(directory)) if files.HAS_SOCKETS else math.inf
+    return SOCKET_PATH_LIMIT - _LONGEST_SOCKET - len(os.fsencode(directory)) if HAS_UNIX_SOCKETS else math.inf
 
 
 def _note_network(own: _Place) -> None:

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 from serfmp.bound import Bound
 from serfmp.errors import system_error_text
+from serfmp.system.sockets import HAS_UNIX_SOCKETS, unix_socket
 from serfmp.wire.address import join_host_port
 
 if TYPE_CHECKING:
@@ -26,8 +27,6 @@ if TYPE_CHECKING:
 QUEUE_LIMIT: Final[Annotated[int, Bound("the oldest is dropped")]] = 16
 """Maximum number of messages queued for the service manager."""
 
-_UNIX_FAMILY: Final[int] = getattr(socket, "AF_UNIX", 0)
-
 
 class ServiceManager:
     """Does nothing if there is no service manager. `log(level, text)` gets the first failure."""
@@ -35,7 +34,7 @@ class ServiceManager:
     def __init__(self, loop: Loop, environment: MutableMapping[str, str], log: Callable[[str, str], None]) -> None:
         self._loop = loop
         self._log = log
-        path = environment.pop("NOTIFY_SOCKET", "") if _UNIX_FAMILY else ""
+        path = environment.pop("NOTIFY_SOCKET", "") if HAS_UNIX_SOCKETS else ""
         self._address = f"\0{path[1:]}" if path.startswith("@") else path
         period = environment.pop("WATCHDOG_USEC", "")
         owner = environment.pop("WATCHDOG_PID", "")
@@ -46,7 +45,7 @@ class ServiceManager:
         self._has_failed = False
         self._is_stopping = False
         if self._address:
-            self._socket = socket.socket(_UNIX_FAMILY, socket.SOCK_DGRAM)
+            self._socket = unix_socket(socket.SOCK_DGRAM)
             self._socket.setblocking(False)
             loop.before_wait.append(self._flush)
 

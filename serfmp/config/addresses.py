@@ -72,7 +72,7 @@ def _is_broadcast(host: str) -> bool:
     if host == "255.255.255.255":
         return True
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
-        if sock.connect_ex((host, DEFAULT_PORT)) != errno.EACCES:
+        if sock.connect_ex((host, DEFAULT_PORT)) not in {errno.EACCES, getattr(errno, "WSAEACCES", errno.EACCES)}:
             return False
         # A route that prohibits the address gives the same error, but it does so with this option, too.
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_BROADCAST, 1)

@@ -17,6 +17,7 @@ from msgspec import structs
 
 from serfmp.address_text import TLS_SCHEME
 from serfmp.config import addresses
+from serfmp.config.abilities import check_limits, check_system
 from serfmp.config.features import build_features, check_features
 from serfmp.config.interfaces import ANY_HOSTS, interface_address, require_interface
 from serfmp.config.keyring import decode_key, read_keyring_file
@@ -33,7 +34,8 @@ from serfmp.model.core_config import (
     is_valid_name,
 )
 from serfmp.model.handler_specs import parse_handlers
-from serfmp.system.files import named_group, runtime_base
+from serfmp.system.children import CAN_FORK
+from serfmp.system.files import find_name_fault, named_group, runtime_base
 from serfmp.wire.address import SRV_SCHEME, Networks
 from serfmp.wire.crypto import Keyring
 from serfmp.wire.messages import NAME_MAX
@@ -57,14 +59,19 @@ Warn = Callable[[str], None]
 
 def build_config(given: Mapping[str, Body], warn: Warn) -> AgentConfig:
     """Return the configuration that these values of settings define, by key. Raise `UserError`."""
+    check_system(given)
     values = {SETTINGS[key].field: value for key, value in given.items()}
     config = AgentConfig("").changed(values)
     changes: dict[str, Body] = {"node": _node_name(config.node), "role": ""}
     with setting_errors("event_handlers"):
-        changes["handlers"] = parse_handlers(config.event_handlers)
+        changes["handlers"] = handlers = parse_handlers(config.event_handlers)
+        check_limits(handlers)
+    if not CAN_FORK:
+        changes["start_method"] = "exec"
     for key in sorted(given):
-        is_for_system = SETTINGS[key].value == "path" or key in {"interface", "mdns.interface", "monitor_group"}
-        if is_for_system and (fault := find_path_fault(str(given[key]))):
+        text, is_path = str(given[key]), SETTINGS[key].value == "path"
+        is_for_system = is_path or key in {"interface", "mdns.interface", "monitor_group"}
+        if is_for_system and (fault := find_path_fault(text) or (is_path and find_name_fault(text))):
             raise SettingError(key, f"Invalid {key}: {fault}")
     if config.interface:
         with setting_errors("interface", "Invalid network interface: "):

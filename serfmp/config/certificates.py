@@ -36,7 +36,7 @@ from serfmp.config.settings import SettingError
 from serfmp.config.text_files import TextFileError, decode_text, read_bytes
 from serfmp.errors import system_error_text
 from serfmp.plurals import counted
-from serfmp.system import memory
+from serfmp.system import files, memory
 
 FILE_LIMIT: Final[Annotated[int, Bound("the file is rejected")]] = 1024 * 1024
 """Maximum number of bytes of a certificate or key file."""
@@ -72,7 +72,7 @@ def read_certificates(cert: str, key: str, ca: str, warn: Callable[[str], None])
             f"the key in '{key}' does not belong to the certificate in '{cert}'; use the key of this certificate (the "
             "agent's own certificate must be the first in its file)",
         )
-    if Path(key).stat().st_mode & (stat.S_IROTH | stat.S_IWOTH):
+    if files.HAS_OWNERS and Path(key).stat().st_mode & (stat.S_IROTH | stat.S_IWOTH):
         warn(f"==> Warning: the private key '{key}' can be read or written by all users of this host: chmod o= '{key}'")
     authorities = _pem(_certificates(CA_KEY, ca)) if ca else b""
     found = Certificates(_pem(chain) + _key_pem(private, key_file), authorities)

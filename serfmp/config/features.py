@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from serfmp.config import addresses
-from serfmp.config.settings import AgentConfig, SettingError, parse_entries, setting_errors
+from serfmp.config.settings import AgentConfig, SettingError, setting_errors
 from serfmp.digest import short_digest
 from serfmp.system.files import state_base
 from serfmp.wire.address import join_host_port
@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from serfmp.model.handler_specs import PythonCall
     from serfmp.model.owned_tags import OfferedService
     from serfmp.model.questions import Body
+    from serfmp.model.service_specs import ServiceSpec
 
 DNS_PORT: Final = 8600
 HTTP_PORT: Final = 8500
@@ -36,8 +37,14 @@ _LABEL: Final = "[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?"
 
 def build_features(config: AgentConfig) -> dict[str, Body]:
     """Return the checked and derived fields. Raise `SettingError`."""
-    with setting_errors("services"):
-        services = parse_entries("services", config.service_entries) if config.service_entries else ()
+    services: tuple[ServiceSpec, ...] = ()
+    if config.service_entries:
+        from serfmp.config.abilities import check_limits
+        from serfmp.model.service_specs import parse_services
+
+        with setting_errors("services"):
+            services = parse_services(config.service_entries)
+            check_limits(service.check.handler for service in services if service.check)
     check_value_handlers(config)
     if config.dns_ttl % 1:
         raise SettingError("dns_ttl", f"Invalid dns ttl: {config.dns_ttl:g}s. It must be whole seconds")

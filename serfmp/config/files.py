@@ -33,6 +33,9 @@ _ENDINGS: Final = (".json", ".toml")
 _MAY_HAVE_NUL: Final = frozenset({"label", "rpc_auth", "tags"})
 """Settings that are only sent or compared. The system takes no path, name or command with a NUL byte."""
 
+_BROKEN_PATH: Final = re.compile(r"""(?:^|[ "'=])[A-Za-z]:[\b\t\n\f\r]\w""")
+"""Matches a path of Windows that was written with single backslashes, such as `C:\\temp`, which then contains a tab."""
+
 _GO_TYPES: Final[Mapping[type, str]] = {
     bool: "bool",
     int: "float64",
@@ -140,7 +143,10 @@ def _toml_cause(text: str, error: str) -> str:
     place = re.search(r"line (\d+), column (\d+)", error)
     if place is None:
         return ""
-    rest = text.split("\n")[int(place[1]) - 1][int(place[2]) - 1 :]
+    line = text.split("\n")[int(place[1]) - 1]
+    rest = line[int(place[2]) - 1 :]
+    if "\\" in line and error.startswith(("Unescaped", "Invalid hex")):
+        return ": write a backslash as \\\\, or put the text in single quotes"
     causes = {
         "\r": "lines must end with LF or CR LF, not with CR",
         "//|/\\*|;": "comments begin with #",
@@ -223,10 +229,20 @@ def _has_nul(value: Json) -> bool:
     return any(isinstance(item, str) and "\0" in item for item in (value if isinstance(value, list) else [value]))
 
 
+def _texts(value: Json) -> Iterator[str]:
+    if isinstance(value, list | dict):
+        for item in value.values() if isinstance(value, dict) else value:
+            yield from _texts(item)
+    elif isinstance(value, str):
+        yield value
+
+
 def _find_doubts(key: str, value: Json) -> Iterator[str]:
     """Yield warnings about a valid value that is probably not what its author meant."""
     if isinstance(value, float) and not value.is_integer():
         yield f"'{key}' must be a whole number, so {value} is read as {int(value)}"
+    if any(map(_BROKEN_PATH.search, _texts(value))):
+        yield f"'{key}' has a path in which a backslash began an escape, such as \\t or \\n; write it as \\\\ or /"
     if key == "tags" and isinstance(value, dict):
         for name, item in value.items():
             if _has_nul([name, item]):

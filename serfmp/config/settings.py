@@ -319,7 +319,7 @@ class AgentConfig(Struct, frozen=True):
         "directory.",
         flag="runtime-dir", value="path", in_serf=False)] = ""
     start_method: Annotated[str, Setting(
-        "How to start the agent's processes: fork or exec.",
+        "How to start the agent's processes: fork or exec. macOS and Windows always use exec.",
         flag="start-method", choices=("fork", "exec"), in_serf=False)] = "fork"
 
     # --- later settings: callers may give the fields above by position ------------------------------------------------

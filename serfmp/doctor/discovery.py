@@ -15,6 +15,7 @@ from serfmp.address_text import split_host_port
 from serfmp.doctor.cluster import Subject, local_addresses
 from serfmp.doctor.finding import Finding, Status
 from serfmp.errors import system_error_text
+from serfmp.system.sockets import unix_socket
 
 ANSWER_S: Final = 2.0
 """Seconds to wait for an answer."""
@@ -109,12 +110,11 @@ def _connect(address: str, kind: socket.SocketKind) -> socket.socket:
     """Return a socket that is connected to `IP:PORT` or `unix:PATH`. A wildcard address stands for loopback."""
     target: str | tuple[str, int]
     if address.startswith("unix:"):
-        family, target = socket.AF_UNIX, address.removeprefix("unix:")
+        connection, target = unix_socket(kind), address.removeprefix("unix:")
     else:
         host, port = split_host_port(address)
         host = "127.0.0.1" if ipaddress.ip_address(host).is_unspecified else host
-        family, target = socket.AF_INET6 if ":" in host else socket.AF_INET, (host, int(port))
-    connection = socket.socket(family, kind)
+        connection, target = socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, kind), (host, int(port))
     connection.settimeout(ANSWER_S)
     try:
         connection.connect(target)

@@ -104,13 +104,12 @@ def _receive_acks(
     while waiting and (left := until - time.monotonic()) > 0:
         ready, _, _ = select.select(sockets, [], [], left)
         for sock in ready:
-            data = sock.recv(65536)
             try:
-                opened = open_packet(data, packet_format, BUDGET)
+                opened = open_packet(sock.recv(65536), packet_format, BUDGET)
                 while not isinstance(opened, Opened):
                     opened = opened.step(BUDGET) or opened
                 answers = [decode_packet_message(part) for part in opened.parts]
-            except RemoteError:
+            except (RemoteError, ConnectionResetError):  # Windows reports a closed port at the next read
                 continue
             for answer in answers:
                 if isinstance(answer, Ack | Nack) and answer.sequence in waiting:

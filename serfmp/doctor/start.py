@@ -17,15 +17,16 @@ from serfmp.config.settings import AgentConfig
 from serfmp.config.timing import detection_times, timing_profile
 from serfmp.detector.swim.push_pull import interval_factor
 from serfmp.doctor.finding import Finding, Status
-from serfmp.errors import UserError
+from serfmp.errors import UserError, system_error_text
 from serfmp.model.core_config import Profile
 from serfmp.paths import SOCKET_PATH_LIMIT
+from serfmp.system.sockets import unix_socket
 from serfmp.wire.address import join_host_port
 
 CONNECT_S: Final = 1.0
 """Seconds to find out whether a process listens on a unix socket."""
 
-IN_USE: Final = os.strerror(errno.EADDRINUSE).lower()
+IN_USE: Final = system_error_text(OSError(errno.EADDRINUSE, os.strerror(errno.EADDRINUSE)))
 
 CLUSTER_SIZES: Final = (10, 100, 1000)
 """Numbers of members for which the effects of the timing are shown."""
@@ -113,7 +114,7 @@ def _check_port(check: str, address: str, try_to_bind: Callable[[str], object], 
             try_to_bind(address)
         except UserError as error:
             cause = error.__cause__
-            fault = ((cause.strerror if isinstance(cause, OSError) else None) or str(error)).lower()
+            fault = system_error_text(cause) if isinstance(cause, OSError) else str(error).lower()
     if not fault:
         return found(Status.OK, "it is")
     advice = f"choose another address with {flag}"
@@ -128,7 +129,7 @@ def _unix_fault(path: Path) -> str:
         return f"the path is longer than {SOCKET_PATH_LIMIT} bytes"
     if not os.access(path.parent, os.W_OK | os.X_OK):
         return "its directory is missing or not writable"
-    with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as probe:
+    with unix_socket(socket.SOCK_STREAM) as probe:
         probe.settimeout(CONNECT_S)
         error = probe.connect_ex(str(path))
     # Other errors, such as a full queue, mean that a process listens.

@@ -25,7 +25,7 @@ from serfmp.errors import UserError
 from serfmp.model.template import Template
 from serfmp.paths import containing_directory, open_file, replace_file, write_at
 from serfmp.render.plan import Memory
-from serfmp.system.files import NONBLOCK, find_group, find_user, lock, own_user, set_rights
+from serfmp.system.files import NONBLOCK, find_group, find_name_fault, find_user, lock, own_user, set_rights
 
 SIZE_LIMIT: Final = 256 * 1024 * 1024
 """Maximum size of a destination and of its memory, in bytes."""
@@ -49,6 +49,8 @@ class Destination:
 
     def open(self, *, locks: bool = True) -> None:
         """Find the file and its memory, and take the lock. Raise `LockedError` or `UserError`."""
+        if fault := find_name_fault(self.path):
+            raise UserError(f"cannot write {self.path!r}: {fault}")
         with _explained("write", self.path), containing_directory(self.path) as (directory, name):
             with suppress(FileNotFoundError):
                 if not stat.S_ISREG(os.stat(name, dir_fd=directory).st_mode):

@@ -7,6 +7,7 @@ table. Every error names the file, the line and the key.
 from __future__ import annotations
 
 import json
+import os
 import re
 import tomllib
 from collections.abc import Callable
@@ -34,11 +35,20 @@ def parse_template(text: str) -> Template:
             return build_template(values)
         except UserError as error:
             raise UserError("\n".join(f"-template{line}" for line in str(error).split("\n"))) from None
-    source, _, rest = text.partition(":")
-    destination, _, reload = rest.partition(":")
+    source, rest = _split_path(text)
+    destination, reload = _split_path(rest)
     if not source or not destination:
         raise UserError(f"-template: '{text}' is not SOURCE:DESTINATION or SOURCE:DESTINATION:RELOAD")
     return Template(source, destination, reload=reload)
+
+
+def _split_path(text: str) -> tuple[str, str]:
+    """Return the text before and after the first colon that is not that of a drive, as in `C:/` on Windows."""
+    drive, rest = os.path.splitdrive(text)
+    if not rest.startswith(("/", "\\")):
+        drive, rest = "", text
+    path, _, rest = rest.partition(":")
+    return drive + path, rest
 
 
 def read_templates(path: str, warn: Callable[[str], None]) -> list[Template]:

@@ -10,6 +10,7 @@ which `own_user` returns too, and `set_rights` only copies the access list.
 from __future__ import annotations
 
 import os
+import re
 import sys
 from typing import Final, TypeAlias
 
@@ -27,9 +28,6 @@ HAS_OWNERS: Final = BACK_END != "windows"
 
 CAN_REPLACE_OPEN: Final = BACK_END != "windows"
 """Whether a file can be replaced while a process has it open."""
-
-HAS_SOCKETS: Final = BACK_END != "windows"
-"""Whether unix sockets are files."""
 
 SOCKET_PATH_LIMIT: Final = 107 if BACK_END == "linux" else 103
 """Maximum length of the path of a unix socket in bytes (`sun_path` without its terminator)."""
@@ -53,3 +51,12 @@ set_rights: Final = _back_end.set_rights
 state_base: Final = _back_end.state_base
 sync: Final = _back_end.sync
 sync_directory: Final = _back_end.sync_directory
+
+
+def find_name_fault(path: str) -> str:
+    """Return why no file can have this path, or an empty text. Only Windows forbids characters other than NUL."""
+    found = sys.platform == "win32" and re.search(r'[\x01-\x1f"*:<>?|]', os.path.splitdrive(path)[1])
+    if not found:
+        return ""
+    advice = "; in JSON and TOML, write a backslash as \\\\ or /" if found[0] < " " else ""
+    return f"no path on this system can contain {found[0]!r}{advice}"

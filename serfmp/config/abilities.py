@@ -1,0 +1,67 @@
+"""Refuses the settings that this system cannot serve, each in one sentence. Defaults work on every system."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable, Mapping
+from typing import TYPE_CHECKING, Final
+
+from msgspec import structs
+
+from serfmp.config.settings import SettingError
+from serfmp.errors import UserError
+from serfmp.model.handler_specs import HandlerSpec, Render
+from serfmp.model.run_policy import NO_LIMITS
+from serfmp.system import files, find_choice_fault
+from serfmp.system.children import CAN_FORK, REFUSAL
+from serfmp.system.sockets import HAS_UNIX_SOCKETS
+
+if TYPE_CHECKING:
+    from serfmp.model.questions import Body
+    from serfmp.model.template import Template
+
+_UNIX: Final = ("unix:", "/")
+_ANY: Final = ""
+
+_NEEDS: Final[Mapping[str, tuple[bool, str | tuple[str, ...], str]]] = {
+    "enable_syslog": (HAS_UNIX_SOCKETS, _ANY, "syslog; set log_file instead"),
+    "http_addr": (HAS_UNIX_SOCKETS, _UNIX, "unix sockets; write an address such as 127.0.0.1:8500"),
+    "metrics_addr": (HAS_UNIX_SOCKETS, _UNIX, "unix sockets; write an address such as 127.0.0.1:9464"),
+    "monitor_group": (HAS_UNIX_SOCKETS, _ANY, "monitor bus; remove the setting"),
+    "rpc_addr": (HAS_UNIX_SOCKETS, _UNIX, "unix sockets; write an address such as 127.0.0.1:7373"),
+    "start_method": (CAN_FORK, "fork", "safe fork; remove the setting, or write exec"),
+    "syslog_socket": (HAS_UNIX_SOCKETS, _ANY, "syslog; set log_file instead"),
+}
+"""By key: whether the system has an ability, how the values begin that need it, and its name with the remedy."""
+
+
+def check_system(given: Mapping[str, Body]) -> None:
+    """Raise `UserError` if no agent can run here, or `SettingError` for the first setting that cannot be served."""
+    if fault := find_choice_fault() or REFUSAL:
+        raise UserError(fault)
+    for key, (is_able, beginning, missing) in _NEEDS.items():
+        if not is_able and given.get(key) and str(given[key]).startswith(beginning):
+            raise SettingError(key, f"Invalid {key}: this system has no {missing}")
+
+
+def check_limits(specs: Iterable[HandlerSpec]) -> None:
+    """Raise `UserError` for a handler or check with a resource limit, an owner or a mode that cannot be set here."""
+    for spec in specs:
+        if spec.run.limits != NO_LIMITS:
+            from serfmp.system.scripts import LIMITS
+
+            for key, value in structs.asdict(spec.run.limits).items():
+                if value and key not in LIMITS:
+                    raise UserError(f"Handler '{spec.title}': this system cannot set limits.{key}; remove it")
+        if isinstance(spec.action, Render) and not files.HAS_OWNERS:
+            from serfmp.model.template import build_template
+
+            check_template(build_template(json.loads(spec.action.words[-1].removeprefix("-template="))))
+
+
+def check_template(template: Template) -> None:
+    """Raise `UserError` for a template with an owner or a mode, if files have none."""
+    if not files.HAS_OWNERS and (template.owner or template.mode is not None):
+        key = "owner" if template.owner else "mode"
+        advice = "remove it, and set the access list of the file or its directory"
+        raise UserError(f"Template '{template.source}': this system cannot set the {key} of a file; {advice}")
