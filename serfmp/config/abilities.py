@@ -18,7 +18,6 @@ from serfmp.system.sockets import HAS_UNIX_SOCKETS
 
 if TYPE_CHECKING:
     from serfmp.model.questions import Body
-    from serfmp.model.template import Template
 
 _UNIX: Final = ("unix:", "/")
 _ANY: Final = ""
@@ -53,15 +52,7 @@ def check_limits(specs: Iterable[HandlerSpec]) -> None:
             for key, value in structs.asdict(spec.run.limits).items():
                 if value and key not in LIMITS:
                     raise UserError(f"Handler '{spec.title}': this system cannot set limits.{key}; remove it")
-        if isinstance(spec.action, Render) and not files.HAS_OWNERS:
-            from serfmp.model.template import build_template
-
-            check_template(build_template(json.loads(spec.action.words[-1].removeprefix("-template="))))
-
-
-def check_template(template: Template) -> None:
-    """Raise `UserError` for a template with an owner or a mode, if files have none."""
-    if not files.HAS_OWNERS and (template.owner or template.mode is not None):
-        key = "owner" if template.owner else "mode"
-        advice = "remove it, and set the access list of the file or its directory"
-        raise UserError(f"Template '{template.source}': this system cannot set the {key} of a file; {advice}")
+        if isinstance(spec.action, Render):
+            template = json.loads(spec.action.words[-1].removeprefix("-template="))
+            if fault := files.find_rights_fault(template.get("owner"), template.get("mode")):
+                raise UserError(f"Handler '{spec.title}': {fault}")

@@ -30,6 +30,9 @@ from serfmp.render.commands import RunningCommand
 from serfmp.render.destination import Destination, LockedError
 from serfmp.render.plan import Draft, HeldError, Schedule, ShellCommand, View, change, draft
 from serfmp.render.templates import Source
+from serfmp.system import reload_signal
+from serfmp.system.files import find_rights_fault
+from serfmp.system.sockets import socket_pair
 
 LOCK_WAIT: Final = 60.0
 """Seconds for which a single run waits for another renderer of the same file."""
@@ -39,6 +42,9 @@ HELD_WAIT: Final = 2.5
 
 STOP_WAIT: Final = 1.0
 """Seconds that commands have to end after SIGTERM."""
+
+_SIGNALS: Final = frozenset({"SIGBREAK", "SIGCHLD", "SIGHUP", "SIGINT", "SIGTERM"})
+"""The signals that are handled, as far as the system has them."""
 
 Log = Callable[[str, str], None]
 """Writes a line: level and text."""
@@ -86,13 +92,18 @@ class Renderer:
         """Errors with which the groups of a single run have ended."""
         self._stop_at = math.inf
         self._must_read = self._is_interruptible = False
+        self._wake_reader, self._wake_writer = socket_pair()
+        for end in (self._wake_reader, self._wake_writer):
+            end.setblocking(False)
 
     def _make_groups(self, *, is_strict: bool) -> list[_Group]:
         """Read settings and templates. `is_strict`: raise the mistake of a template, instead of keeping it."""
         groups: dict[object, list[tuple[Template, Source, Destination]]] = {}
         seen: set[str] = set()
         for template in self._read():
-            real = os.path.realpath(template.destination)
+            if fault := find_rights_fault(template.owner, template.mode):
+                raise UserError(f"{template.destination}: {fault}")
+            real = os.path.normcase(os.path.realpath(template.destination))
             if real in seen:
                 raise UserError(f"two templates have the destination {real}")
             seen.add(real)
@@ -139,13 +150,11 @@ class Renderer:
     def run(self, mode: Mode) -> list[UserError]:
         """Run until SIGTERM or SIGINT, or the end of a single run. Return its errors, which were logged."""
         self._mode = mode
-        wake, write = os.pipe()
-        for descriptor in (wake, write):
-            os.set_blocking(descriptor, False)
-        signal.set_wakeup_fd(write, warn_on_full_buffer=False)
-        for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGCHLD):
-            signal.signal(number, self._on_signal)
-        signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGHUP, signal.SIGCHLD})
+        signal.set_wakeup_fd(self._wake_writer.fileno(), warn_on_full_buffer=False)
+        for number in signal.Signals:
+            if number.name in _SIGNALS:
+                signal.signal(number, self._on_signal)
+        reload_signal.release()
         for group in self._groups:
             if mode is Mode.HANDLER:
                 group.schedule.begin()
@@ -154,7 +163,7 @@ class Renderer:
                 self._refuse_second_renderer(group)
         while self._running or (self._groups and self._stop_at == math.inf):
             with suppress(_Stopped):
-                self._iterate(wake)
+                self._iterate(self._wake_reader.fileno())
         return self._errors if mode is Mode.FOLLOW or not self._groups else [UserError("interrupted")]
 
     def _refuse_second_renderer(self, group: _Group) -> None:
@@ -189,13 +198,18 @@ class Renderer:
             for group in self._groups:
                 group.schedule.note_change(time.monotonic())
         with suppress(BlockingIOError):
-            os.read(wake, 4096)
+            self._wake_reader.recv(4096)
         self._collect()
 
+    def _wake(self) -> None:
+        with suppress(OSError):  # the loop has not read earlier calls yet
+            self._wake_writer.send(b"\0")
+
     def _on_signal(self, number: int, _frame: object) -> None:
-        if number == signal.SIGHUP:
+        name = signal.Signals(number).name
+        if name == "SIGHUP":
             self._must_read = self._mode is Mode.FOLLOW
-        elif number != signal.SIGCHLD:
+        elif name != "SIGCHLD":
             self._stop_at = min(self._stop_at, time.monotonic() + STOP_WAIT)
             if self._is_interruptible:
                 self._is_interruptible = False

@@ -60,3 +60,11 @@ def find_name_fault(path: str) -> str:
         return ""
     advice = "; in JSON and TOML, write a backslash as \\\\ or /" if found[0] < " " else ""
     return f"no path on this system can contain {found[0]!r}{advice}"
+
+
+def find_rights_fault(owner: str | None, mode: int | str | None) -> str:
+    """Return why a file cannot be given this owner and mode, or an empty text."""
+    if HAS_OWNERS or (not owner and mode is None):
+        return ""
+    key = "owner" if owner else "mode"
+    return f"this system cannot set the {key} of a file; remove '{key}', and set the access list of the file instead"

@@ -29,6 +29,7 @@ def load(path: Path, content: str | bytes) -> tuple[AgentConfig, list[str]]:
         ("c.json", '{"tags": {"a": "1",\n"a": "2"}}', "tags", {"a": "2"}, "'tags.a' is given twice (lines 1 and 2)"),
         ("c.json", b'{\n"label": "k\xf6ln"}', "label", "köln", "Windows-1252 (line 2)"),
         ("c.toml", b'\nlabel = "k\xf6ln"', "label", "köln", "Windows-1252 (line 2)"),
+        ("c.json", '{\n"label": "C:\\temp"}', "label", "C:\temp", "write it as \\\\ or / (line 2)"),
         ("c.json", '{\n"workers": 3.9}', "workers", 3, "3.9 is read as 3 (line 2)"),
         ("c.toml", "\nworkers = 0.5", "workers", 2, "0.5 is read as 0 (line 2)"),
         ("c.json", '{"tags":\n{"a": "\\u0000"}}', "tags", {"a": "\0"}, "NUL byte"),
@@ -137,3 +138,9 @@ def test_only_rpc_gets_the_handlers_with_the_configuration(tmp_path: Path) -> No
     rpc, gossip = (AgentConfig("").changed(unpack(pack(config.to_plain(for_clients=on)))) for on in (True, False))
     assert [spec.title for spec in rpc.handlers] == ["x", "y"]
     assert (rpc.handlers, gossip.handlers) == (config.handlers, ())
+
+
+@pytest.mark.parametrize("path", ["C:\\Users\\me", "C:\\logs"])
+def test_a_single_backslash_in_toml_is_explained(tmp_path: Path, path: str) -> None:
+    with pytest.raises(UserError, match="or put the text in single quotes"):
+        load(tmp_path / "c.toml", f'log_file = "{path}"\n')
