@@ -69,9 +69,10 @@ def build_config(given: Mapping[str, Body], warn: Warn) -> AgentConfig:
     if not CAN_FORK:
         changes["start_method"] = "exec"
     for key in sorted(given):
-        text, is_path = str(given[key]), SETTINGS[key].value == "path"
-        is_for_system = is_path or key in {"interface", "mdns.interface", "monitor_group"}
-        if is_for_system and (fault := find_path_fault(text) or (is_path and find_name_fault(text))):
+        if SETTINGS[key].value == "path" and (fault := find_name_fault(str(given[key]))):
+            raise SettingError(key, f"Invalid {key}: {fault}")
+        is_for_system = SETTINGS[key].value == "path" or key in {"interface", "mdns.interface", "monitor_group"}
+        if is_for_system and (fault := find_path_fault(str(given[key]))):
             raise SettingError(key, f"Invalid {key}: {fault}")
     if config.interface:
         with setting_errors("interface", "Invalid network interface: "):

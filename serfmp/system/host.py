@@ -209,6 +209,10 @@ def allow_cpu_seconds(seconds: int) -> None:
         resource.setrlimit(resource.RLIMIT_CPU, (soft if hard == resource.RLIM_INFINITY else min(soft, hard), hard))
 
 
+own_cpu_time: Final = time.thread_time if _HAS_PROCFS else time.process_time
+"""Return the CPU time of this process in seconds, as `read_cpu_times` counts it. Call it in the main thread."""
+
+
 def usable_cpus() -> int:
     """Return the number of processors on which this process may run."""
     if sys.platform == "linux" and BACK_END == "linux":
