@@ -14,7 +14,7 @@ from collections.abc import Callable
 from typing import Final, NamedTuple
 
 from serfmp.errors import UserError
-from serfmp.system.interfaces import default_route_metrics
+from serfmp.system.interfaces import default_route_metrics, interface_index
 from serfmp.wire.address import MAPPED_PREFIX, to_text
 
 ANY_HOSTS: Final = ("0.0.0.0", "::")
@@ -59,7 +59,8 @@ def list_addresses(name: str = "") -> list[InterfaceAddress]:
     for label, entries in psutil.net_if_addrs().items():
         # A label begins with the name of its interface by convention, and usually continues with a colon.
         interface = max(filter(label.startswith, devices), key=len, default=label)
-        is_up = interface not in states or "up" in states[interface].flags.split(",")
+        # Windows has no flags. Elsewhere, `isup` is false for an interface that is up but has no carrier yet.
+        is_up = interface not in states or states[interface].isup or "up" in states[interface].flags.split(",")
         found += [
             InterfaceAddress(ipaddress.ip_address(entry.address.partition("%")[0]), interface, label, is_up)
             for entry in entries
@@ -104,7 +105,7 @@ def has_address(address: bytes) -> bool:
 def require_interface(name: str) -> None:
     """Raise `UserError` if the host has no interface of this name."""
     try:
-        socket.if_nametoindex(name)
+        interface_index(name)
     except (OSError, ValueError):
         raise UserError("route ip+net: no such network interface") from None
 
