@@ -17,7 +17,6 @@ import importlib
 import os
 import socket
 import sys
-import time
 import traceback
 from functools import cached_property
 from typing import TYPE_CHECKING, Annotated, Any, Final, NoReturn, TypeVar
@@ -37,7 +36,7 @@ from serfmp.process.orphans import end_orphans
 from serfmp.process.reports import Reporter
 from serfmp.process.resources import EXIT_SHORTAGE, TRIM_PERIOD, HeapTrimmer, can_start_thread, describe_shortage
 from serfmp.system.children import close_all_except, end_with, renumbered
-from serfmp.system.host import add_nice
+from serfmp.system.host import add_nice, own_cpu_time
 from serfmp.system.signals import leave_to_supervisor
 from serfmp.system.title import set_title
 
@@ -220,7 +219,7 @@ class Child:
     def _update_heartbeat(self, now: float) -> None:
         self._iterations += 1
         if now - self._cpu_time_at > CPU_TIME_AGE:
-            self._cpu_time, self._cpu_time_at = time.thread_time(), now
+            self._cpu_time, self._cpu_time_at = own_cpu_time(), now
         self.page.stamp(self.start.slot, now, self._iterations, self._cpu_time)
 
     def _count_dropped_lines(self) -> None:
