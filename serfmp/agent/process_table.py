@@ -30,6 +30,7 @@ from serfmp.system.children import CAN_FORK, KILL
 from serfmp.system.descriptors import allow_descriptors
 from serfmp.system.guard import Guard
 from serfmp.system.host import read_age, trim_heap
+from serfmp.system.sockets import HAS_UNIX_SOCKETS
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
@@ -168,7 +169,7 @@ class ProcessTable:
                 log_hub.add,
                 self._on_end,
                 endpoints=self._endpoints,
-                public=str(self._runtime.public),
+                public=str(self._runtime.public) if HAS_UNIX_SOCKETS else "",
                 generations={other.name: other.generation for other in self._processes if other is not process},
                 config=config.to_plain(for_clients=process.role.serves_clients, for_scripts=process.role.runs_scripts),
                 handlers=self.assignment.handlers.get(process.name, ()),
