@@ -24,7 +24,7 @@ from serfmp.config.interfaces import ANY_HOSTS, private_addresses
 from serfmp.errors import UserError, system_error_text
 from serfmp.paths import SOCKET_PATH_LIMIT, containing_directory
 from serfmp.system.files import Directory
-from serfmp.system.sockets import prepare_to_bind, unix_socket
+from serfmp.system.sockets import lookup_error_text, prepare_to_bind, unix_socket
 from serfmp.wire.address import join_host_port
 
 UDP_RECEIVE_BUFFER: Final[Annotated[int, Bound("the kernel drops packets", memory="it", process="gossip")]] = (
@@ -188,7 +188,8 @@ def listen_for_rpc(address: str) -> ListeningSocket:
     try:
         found = socket.getaddrinfo(host or None, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
     except OSError as error:
-        raise UserError(f"Error starting RPC listener: listen tcp: lookup {host}: {error.strerror}") from error
+        reason = lookup_error_text(error)
+        raise UserError(f"Error starting RPC listener: listen tcp: lookup {host}: {reason}") from error
     except UnicodeError:
         raise UserError(f"Error starting RPC listener: listen tcp: lookup {host}: no such host") from None
     # IPv4 first, as in Serf and for the other listeners: with `localhost`, clients expect 127.0.0.1.

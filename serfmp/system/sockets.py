@@ -42,6 +42,16 @@ __all__ = ["is_half_full", "peer_credentials", "queue_icmp_errors", "receive_pac
 HAS_UNIX_SOCKETS: Final = sys.platform != "win32"
 """Whether there are unix sockets, and with them `ipc://` of ZeroMQ and a syslog daemon."""
 
+HOSTS_FILE: Final = (
+    os.path.expandvars(r"%SystemRoot%\System32\drivers\etc\hosts") if sys.platform == "win32" else "/etc/hosts"
+)
+
+_WINSOCK_LOOKUP_TEXTS: Final[dict[int | None, str]] = {
+    11001: "no such host",
+    11002: "temporary failure in name resolution",
+    11004: "no such host",
+}
+
 BUFFER: Final = 256 * 1024
 """Bytes of socket buffers where the default is too small: macOS has 8 KiB for pairs, and 9 KiB for sending UDP."""
 
@@ -89,6 +99,11 @@ def prepare_to_bind(sock: socket.socket) -> None:
     if sock.type == socket.SOCK_DGRAM and BACK_END != "linux":
         with suppress(OSError):  # macOS refuses packets that are larger than the buffer
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, BUFFER)
+
+
+def lookup_error_text(error: OSError) -> str:
+    """Return why a name was not resolved. On Windows, Python has only `getaddrinfo failed` for all reasons."""
+    return _WINSOCK_LOOKUP_TEXTS.get(error.errno) or error.strerror or str(error)
 
 
 def parts_sender(sock: socket.socket) -> Callable[[Sequence[bytes | memoryview]], int]:

@@ -73,7 +73,7 @@ class Finder(Role):
         self._listener = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
         self._listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         self._listener.bind((GROUPS[4], PORT))
-        join_group(self._listener, GROUPS[4], socket.if_nametoindex(LOOPBACK))
+        join_group(self._listener, GROUPS[4], socket.if_nametoindex(LOOPBACK), socket.inet_aton("127.0.0.1"))
         config = AgentConfig(
             node="finder",
             discover=self.cluster,

@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Final
 
 from serfmp.config.addresses import require_dns, resolve_all
 from serfmp.errors import UserError
+from serfmp.system.sockets import HOSTS_FILE, lookup_error_text
 from serfmp.wire.address import SRV_SCHEME, join_host_port
 
 if TYPE_CHECKING:
@@ -30,8 +31,6 @@ DNS_TIMEOUT: Final = 5.0
 
 DNS_PORT: Final = 53
 
-_HOSTS_FILE: Final = Path("/etc/hosts")
-
 
 def resolve(host: str, port: int) -> list[str]:
     """Return the addresses of a host, or those of service records with their ports."""
@@ -40,7 +39,7 @@ def resolve(host: str, port: int) -> list[str]:
     try:
         return _addresses(host, port)
     except (OSError, UnicodeError) as error:
-        reason = error.strerror if isinstance(error, OSError) and error.strerror else str(error)
+        reason = lookup_error_text(error) if isinstance(error, OSError) else str(error)
         raise UserError(f"lookup {host}: {reason}") from None
 
 
@@ -135,7 +134,7 @@ def _is_ip_address(target: Name) -> bool:
 
 
 def _is_in_hosts_file(host: str) -> bool:
-    with suppress(OSError), _HOSTS_FILE.open(errors="replace") as lines:
+    with suppress(OSError), Path(HOSTS_FILE).open(errors="replace") as lines:
         return any(host.lower() in line.partition("#")[0].lower().split()[1:] for line in lines)
     return False
 
