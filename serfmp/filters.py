@@ -9,9 +9,8 @@ A filter of a query is searched anywhere in the value. A filter of `members` sta
 from __future__ import annotations
 
 import re
+from contextlib import suppress
 from typing import Final
-
-import re2
 
 from serfmp.errors import UserError
 
@@ -33,6 +32,10 @@ class Filter:
 
         `anchored` puts it between `^` and `$` without parentheses, as Serf does: `a|b` then means `^a` or `b$`.
         """
+        try:
+            import re2  # takes 2 ms and 0.7 MB, and many agents never see a filter
+        except (ImportError, OSError) as error:
+            raise FilterError(f"RE2 cannot be loaded: {error}") from None
         options = re2.Options()
         options.log_errors = False
         if memory_limit is not None:
@@ -71,4 +74,7 @@ def member_filter(expression: str) -> Filter:
 
 def free_unused() -> None:
     """Free the compiled expressions that only the cache of RE2 still holds."""
-    re2.purge()
+    with suppress(ImportError, OSError):
+        import re2
+
+        re2.purge()
