@@ -4,17 +4,21 @@ The garbage collector is off until all modules are loaded (`serfmp.cli.main` ena
 garbage. At the end the process exits without the cleanup of the interpreter, which takes longer than a short command.
 """
 
+from __future__ import annotations
+
 import gc
 
 gc.disable()
 
-import contextlib  # noqa: E402  see the docstring
-import os  # noqa: E402
+import os  # noqa: E402  see the docstring
 import sys  # noqa: E402
-from typing import NoReturn  # noqa: E402
 
 from serfmp.cli.main import main  # noqa: E402
 from serfmp.cli.title import hide_secrets, show_command_line  # noqa: E402
+from serfmp.light_typing import TYPE_CHECKING  # noqa: E402
+
+if TYPE_CHECKING:
+    from typing import NoReturn
 
 
 def program() -> NoReturn:
@@ -24,9 +28,10 @@ def program() -> NoReturn:
     if hide_secrets(sys.argv) != sys.argv:
         show_command_line()
     code = main()
-    with contextlib.suppress(OSError):
+    try:
         sys.stderr.flush()
-    os._exit(code)
+    finally:
+        os._exit(code)
 
 
 def _prepare_signals() -> None:

@@ -6,10 +6,13 @@ because scripts look for it.
 
 from __future__ import annotations
 
-import socket
-from typing import Final
+import _socket
 
 from serfmp.errors import UserError
+from serfmp.light_typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from typing import Final
 
 TLS_SCHEME: Final = "tls://"
 """For clients of the RPC server."""
@@ -44,6 +47,11 @@ def split_host_port(text: str) -> tuple[str, str]:
     return host, port
 
 
+def for_lookup(host: str) -> bytes | str:
+    """Return a host for `getaddrinfo`: as bytes if possible, because for a text Python imports tables of alphabets."""
+    return host.encode() if host.isascii() else host
+
+
 def port_number(text: str) -> int:
     """Return a TCP port given as a number or as the name of a service; 0 if empty. Raise `UserError`."""
     digits = text.removeprefix("-").removeprefix("+")
@@ -51,7 +59,7 @@ def port_number(text: str) -> int:
         if not text:
             return 0
         try:
-            return socket.getservbyname(text, "tcp")
+            return _socket.getservbyname(text, "tcp")
         except OSError:
             raise UserError(f"address tcp/{text}: unknown port") from None
     number = int(text)

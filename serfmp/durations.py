@@ -6,10 +6,11 @@ beyond 64 bits of nanoseconds are errors, because Serf could not read them.
 
 from __future__ import annotations
 
-import re
-from typing import Final
-
 from serfmp.errors import UserError
+from serfmp.light_typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from typing import Final
 
 _NANOSECONDS: Final = {
     "ns": 1,
@@ -35,10 +36,11 @@ def parse_duration(text: str) -> float:
         return 0.0
     if not rest or len(rest) > _LENGTH_LIMIT:
         raise UserError(f'time: invalid duration "{text}"')
-    from fractions import Fraction  # takes 2 ms, which most commands save
+    import re
 
     part_of = re.compile(_PART)
-    total = Fraction(0)
+    scale: int = 10 ** len(rest)  # the sum is exact, because no part has more decimal places
+    total = 0
     position = 0
     while position < len(rest):
         part = part_of.match(rest, position)
@@ -50,9 +52,10 @@ def parse_duration(text: str) -> float:
         if unit not in _NANOSECONDS:
             units = "the units are ns, us, ms, s, m and h, and a day is 24h"
             raise UserError(f'time: unknown unit "{unit}" in duration "{text}"; {units}')
-        total += Fraction(part["number"].rstrip(".")) * _NANOSECONDS[unit]
+        whole, _, places = part["number"].partition(".")
+        total += int(whole + places) * _NANOSECONDS[unit] * scale // 10 ** len(places)
         position = part.end()
-    if total >= _LIMIT:
+    if total >= _LIMIT * scale:
         raise UserError(f'time: invalid duration "{text}"')
-    seconds = float(total / 1_000_000_000)
+    seconds = total / (1_000_000_000 * scale)
     return -seconds if text.startswith("-") else seconds

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-import importlib
-from typing import TYPE_CHECKING, Final
+from serfmp.light_typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
+    from typing import Final
+
     from serfmp.cli.flags import Options, Subcommand
 
 COMMANDS: Final = {
@@ -56,5 +57,6 @@ def command_list() -> str:
 
 def load_command(name: str) -> Subcommand[Options]:
     """Import the module of a command, and return the command."""
-    command: Subcommand[Options] = importlib.import_module(f"serfmp.cli.{name.replace('-', '_')}").run
+    # The built-in function, because `importlib` itself takes a millisecond to import.
+    command: Subcommand[Options] = __import__(f"serfmp.cli.{name.replace('-', '_')}", fromlist=["run"]).run
     return command

@@ -6,17 +6,17 @@ environment variables.
 
 from __future__ import annotations
 
-import contextlib
-from collections.abc import Collection, Iterator
-from typing import TYPE_CHECKING, Final
-
 from serfmp.address_text import TLS_SCHEME
 from serfmp.cli.flags import FORMATS, Flag, Options, duration, flag, last_boolean
 from serfmp.client import Client, ClientError, DeadlineError
 from serfmp.client.dial import DEFAULT_ADDRESS
 from serfmp.errors import UserError
+from serfmp.light_typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
+    from collections.abc import Collection, Iterator
+    from typing import Final
+
     from serfmp.client import Query, QueryAnswer, Tls
 
 TIMEOUT_S: Final = 120.0
@@ -58,13 +58,18 @@ class RpcOptions(Options):
         return RpcOptions.flags()
 
 
-@contextlib.contextmanager
-def explained(action: str) -> Iterator[None]:
-    """Turn a `ClientError` into a `UserError` that begins with `action`."""
-    try:
-        yield
-    except ClientError as error:
-        raise UserError(f"{action}: {error}") from error
+class explained:  # noqa: N801  used like a function, as `contextlib.suppress` is
+    """A context that turns a `ClientError` into a `UserError` that begins with `action`."""
+
+    def __init__(self, action: str) -> None:
+        self._action = action
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, _type: object, error: BaseException | None, _traceback: object) -> None:
+        if isinstance(error, ClientError):
+            raise UserError(f"{self._action}: {error}") from error
 
 
 def require_format(form: str, known: Collection[str] = FORMATS) -> None:
@@ -99,13 +104,10 @@ def connect(options: RpcOptions) -> Client:
     return Client(options.rpc_addr, auth=options.rpc_auth, limit_s=limit_of(options), tls=tls_of(options))
 
 
-@contextlib.contextmanager
-def connected(options: RpcOptions) -> Iterator[Client]:
-    """Yield a connection to the agent that the flags name. Raise `UserError` if that fails."""
+def connected(options: RpcOptions) -> Client:
+    """Return a connection to the agent that the flags name, for `with`. Raise `UserError` if that fails."""
     with explained("Error connecting to Serf agent"):
-        client = connect(options)
-    with client:
-        yield client
+        return connect(options)
 
 
 def answers(query: Query, limit_s: float | None) -> Iterator[QueryAnswer]:

@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import os
 import sys
-from typing import Final
 
 from serfmp.cli.connection import RpcOptions, connected, explained
 from serfmp.cli.flags import UsageError, command, flag, switch
 from serfmp.cli.output import say
 from serfmp.errors import UserError
 from serfmp.escaping import visible
+from serfmp.light_typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from typing import Final
 
 PAYLOAD_LIMIT: Final = 64 * 1024
 """Maximum size of a payload file in bytes. No UDP packet holds more; below it, the agent reports its own limit."""

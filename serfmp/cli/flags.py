@@ -19,13 +19,13 @@ from __future__ import annotations
 
 import os
 from collections import deque
-from typing import TYPE_CHECKING, Final, Generic, TypeVar
 
-from serfmp.durations import parse_duration
 from serfmp.errors import UserError, suggestion
+from serfmp.light_typing import TYPE_CHECKING, Generic, TypeVar
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+    from typing import Final
 
 T_co = TypeVar("T_co", covariant=True)
 OptionsT = TypeVar("OptionsT", bound="Options")
@@ -140,7 +140,13 @@ def integer(shown: str, text: str, default: int = 0) -> Flag[int]:
 
 def duration(shown: str, text: str, default: float = 0.0) -> Flag[float]:
     """Return a flag for a duration such as `1m30s`. Its value is in seconds."""
-    return Flag(shown, text, lambda texts: parse_duration(texts[-1]), default)
+    return Flag(shown, text, _last_duration, default)
+
+
+def _last_duration(texts: Sequence[str]) -> float:
+    from serfmp.durations import parse_duration
+
+    return parse_duration(texts[-1])
 
 
 def format_flag(formats: Sequence[str] = FORMATS) -> Flag[str]:

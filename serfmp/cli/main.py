@@ -11,18 +11,20 @@
 
 from __future__ import annotations
 
-import contextlib
 import gc
 import os
 import sys
-from typing import TYPE_CHECKING, Final
 
 from serfmp.cli.catalog import COMMANDS, COMPLETION_VARIABLE, command_list, load_command
 from serfmp.cli.output import OutputError, complain, flush, open_streams, say
 from serfmp.errors import UserError, suggestion
 from serfmp.escaping import visible, visible_lines
+from serfmp.light_typing import TYPE_CHECKING
+from serfmp.system import find_choice_fault
 
 if TYPE_CHECKING:
+    from typing import Final
+
     from serfmp.cli.flags import Options, Subcommand
 
 ACTIONS: Final = frozenset(
@@ -62,8 +64,10 @@ def main(argv: list[str] | None = None) -> int:
 def _is_action(words: list[str]) -> bool:
     name, _flags, rest = _find_command(words)
     if name in _ACTION_WORDS:
-        with contextlib.suppress(UserError):
+        try:
             return not _ACTION_WORDS[name].isdisjoint(load_command(name).parse(rest)[1][:1])
+        except UserError:
+            return False
     return name in ACTIONS
 
 
@@ -73,6 +77,9 @@ def _dispatch(words: list[str]) -> int:
 
         complete(os.environ[COMPLETION_VARIABLE].removesuffix("_complete"))
         return 0
+    if fault := find_choice_fault():
+        complain(visible(fault))
+        return 1
     before = words[: words.index("--")] if "--" in words else words
     wants_help = any(word in _HELP_FLAGS for word in before)
     name, flags, rest = _find_command(words)

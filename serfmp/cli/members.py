@@ -5,23 +5,26 @@ An invalid format is reported after the request, and the warning about `-role` b
 
 from __future__ import annotations
 
-import contextlib
 import time
-from typing import TYPE_CHECKING, Final
 
 from serfmp.cli.connection import RpcOptions, connect, connected, explained
 from serfmp.cli.flags import command, flag, format_flag, parse_tags, repeated, switch
 from serfmp.cli.output import accept_interrupts, complain, flush, iso_time, say, show, table
 from serfmp.client import ClientError
+from serfmp.client.calls import Request
+from serfmp.client.member_rows import MemberRow, make_member_rows
 from serfmp.errors import UserError, suggestion
 from serfmp.escaping import json_text, visible
+from serfmp.light_typing import TYPE_CHECKING
 from serfmp.wire.address import join_host_port
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
+    from typing import Final
 
     from serfmp.cli.output import Plain
     from serfmp.client import Member
+    from serfmp.client.calls import Call
 
 STATUSES: Final = ("alive", "leaving", "left", "failed")
 COLUMNS: Final = ("name", "address", "status", "tags", "protocol", "protocol_min", "protocol_max")
@@ -64,7 +67,8 @@ def run(options: _MembersOptions, _words: list[str]) -> None:
         _watch(options, tags)
         return
     with connected(options) as client, explained("Error retrieving members"):
-        found = client.members_filtered(name=options.name, status=status, tags=tags)
+        request: Call[list[MemberRow]] = Request("members-filtered", tags, status, options.name, make=make_member_rows)
+        found = client.do(request)
     if status and not status.isalpha() and not found:
         from serfmp.filters import member_filter  # only here, because the import takes longer than the request
 
@@ -80,6 +84,8 @@ def run(options: _MembersOptions, _words: list[str]) -> None:
 
 def _watch(options: _MembersOptions, tags: dict[str, str]) -> None:
     """Print all members that match, then each change, until interrupted. Only the first connection must succeed."""
+    import contextlib
+
     from serfmp.client.watch import MemberWatch
 
     if options.format not in {"text", "json", "jsonl"}:
@@ -120,8 +126,8 @@ def _selector(name: str, status: str, tags: Mapping[str, str]) -> Callable[[Memb
     )
 
 
-def _row(member: Member, *, detailed: bool) -> list[str]:
-    tags = ",".join(f"{key}={value}" for key, value in sorted(member.tags.items()))
+def _row(member: Member | MemberRow, *, detailed: bool) -> list[str]:
+    tags = ",".join(map("=".join, sorted(member.tags.items())))
     row = [visible(member.name), join_host_port(member.address, member.port), visible(member.status), visible(tags)]
     if detailed:
         row += [
@@ -131,13 +137,13 @@ def _row(member: Member, *, detailed: bool) -> list[str]:
     return row
 
 
-def _cells(member: Member) -> list[Plain]:
+def _cells(member: MemberRow) -> list[Plain]:
     address = join_host_port(member.address, member.port)
     versions = [member.delegate_cur, member.delegate_min, member.delegate_max]
     return [member.name, address, member.status, member.tags, *versions]
 
 
-def _map(member: Member) -> dict[str, Plain]:
+def _map(member: Member | MemberRow) -> dict[str, Plain]:
     return {
         "name": member.name,
         "addr": join_host_port(member.address, member.port),

@@ -6,19 +6,19 @@ control characters, which the operator's terminal would obey.
 
 from __future__ import annotations
 
-import contextlib
 import os
-import re
 import sys
 import time
-from typing import TYPE_CHECKING, Final
+from itertools import zip_longest
 
 from serfmp.errors import UserError
 from serfmp.escaping import json_text
+from serfmp.light_typing import TYPE_CHECKING
 from serfmp.system.terminal import is_closed_pipe
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
+    from typing import Final
 
     from serfmp.cli.formats import Plain as Plain  # noqa: PLC0414  commands need it without that module
 
@@ -67,23 +67,29 @@ def say(text: str = "") -> None:
     write(text + "\n")
 
 
-def flush() -> None:
-    """Flush stdout. Raise `OutputError` after an error, which ends commands that print until they are interrupted."""
+def try_flush() -> None:
+    """Flush stdout. An error does not end the command, as in `write`."""
     if not _failure:
         try:
             sys.stdout.flush()
         except OSError as error:
             _failure.append(error)
+
+
+def flush() -> None:
+    """Flush stdout. Raise `OutputError` after an error, which ends commands that print until they are interrupted."""
+    try_flush()
     if _failure:
         raise OutputError(_failure[0])
 
 
 def complain(text: str) -> None:
     """Write a line to stderr, if it can be written, after the output so far: both may go to one file."""
-    with contextlib.suppress(OutputError):
-        flush()
-    with contextlib.suppress(OSError):
+    try_flush()
+    try:
         sys.stderr.write(text + "\n")
+    except OSError:
+        return
 
 
 def accept_interrupts() -> None:
@@ -119,19 +125,17 @@ def table(rows: Iterable[Sequence[str]]) -> str:
 
     As in Serf, the last cell of a row is not padded, and a `|` in a cell begins another column.
     """
-    cells = [[cell.strip() for cell in "|".join(row).split("|")] for row in rows]
-    widths: dict[int, int] = {}
-    for row in cells:
-        for column, cell in enumerate(row):
-            widths[column] = max(widths.get(column, 0), len(cell))
-    lines = [
-        "  ".join([*(f"{cell:{widths[column]}}" for column, cell in enumerate(row[:-1])), row[-1]]) for row in cells
-    ]
-    return "\n".join(lines).strip()
+    cells = [list(map(str.strip, "|".join(row).split("|"))) for row in rows]
+    widths = [max(map(len, column)) for column in zip_longest(*cells, fillvalue="")]
+    padded = [f"{{:{width}}}  " for width in widths]
+    layouts = {count: "".join(padded[: count - 1]) + "{}" for count in set(map(len, cells))}
+    return "\n".join([layouts[len(row)].format(*row) for row in cells]).strip()
 
 
 def go_json(value: Plain) -> str:
     """Return JSON as Serf writes it: indented, with `<`, `>` and `&` escaped, and U+FFFD for invalid UTF-8."""
+    import re
+
     text = re.sub(_JSON_ESCAPE, lambda found: _JSON_LONG.get(found[1], found[0]), json_text(value, indent=2))
     return re.sub("[<>&]", lambda found: f"\\u{ord(found[0]):04x}", text)
 

@@ -7,31 +7,44 @@ the timeout, as Serf does.
 
 from __future__ import annotations
 
-import contextlib
-import re
 import sys
-from typing import TYPE_CHECKING, Final
 
 from serfmp.cli.connection import RpcOptions, answers, connected, explained, limit_of, require_format
 from serfmp.cli.event import PAYLOAD_FILE, name_and_payload
 from serfmp.cli.flags import command, duration, flag, format_flag, integer, parse_tags, repeated, switch
-from serfmp.cli.output import OutputError, complain, flush, say, show, with_text
+from serfmp.cli.output import complain, say, show, try_flush, with_text
 from serfmp.cli.query_targets import Targets, find_targets
-from serfmp.client import ClientError
+from serfmp.client import ClientError, calls
+from serfmp.client.member_rows import MemberRow, make_member_rows
 from serfmp.errors import UserError
 from serfmp.escaping import json_text, visible, visible_lines
+from serfmp.light_typing import TYPE_CHECKING, NamedTuple
+from serfmp.model.rpc_commands import QUERY_RECORD
 from serfmp.plurals import counted
 
 if TYPE_CHECKING:
     from collections.abc import Collection
+    from typing import Final
 
     from serfmp.cli.output import Plain
     from serfmp.client import Query, QueryAnswer
+    from serfmp.client.calls import Call
 
 RELAY_FACTOR_MAX: Final = 255
 
-_FORGED: Final = r"\n(?=Ack from '|Response from '|Failure from '|Total (?:Acks|Responses|Failures): )"
-"""A line break in a response before text that looks like a line of this command."""
+_OWN_LINES: Final = (
+    *(f"{kind} from '" for kind in ("Ack", "Response", "Failure")),
+    *(f"Total {kind}: " for kind in ("Acks", "Responses", "Failures")),
+)
+"""Beginnings of the lines of this command. They are marked in a response, which could otherwise forge them."""
+
+
+class _Answer(NamedTuple):
+    """The fields of `QueryAnswer`, which would need the import of `dataclasses`."""
+
+    node: str
+    payload: bytes
+    kind: str
 
 
 class _QueryOptions(RpcOptions):
@@ -69,11 +82,12 @@ def run(options: _QueryOptions, words: list[str]) -> int:
     if expect not in {"", "all"} and not expect.isdecimal():
         raise UserError(f"Invalid -expect: '{expect}' is neither a number nor 'all'")
     tags = parse_tags(options.tag)
+    members: Call[list[MemberRow]] = calls.Request("members", make=make_member_rows)
     with connected(options) as client, explained("Error sending query"):
-        targets = find_targets(client.members(), options.node, tags)
+        targets = find_targets(client.do(members), options.node, tags)
         for text in targets.warnings:
             complain(visible(f"Warning: {text}"))
-        query = client.query(
+        request = calls.query(
             name,
             payload,
             nodes=options.node,
@@ -83,6 +97,8 @@ def run(options: _QueryOptions, words: list[str]) -> int:
             timeout_s=options.timeout,
             failures=True,
         )
+        request.make = lambda record: _Answer(*QUERY_RECORD.read(record))
+        query = client.do(request)
         if form == "text":
             say(f"Query '{visible(name)}' dispatched")
         limit_s = limit_of(options)
@@ -144,12 +160,13 @@ def _print(answer: QueryAnswer, form: str) -> None:
     elif form == "text" and answer.kind == "ack":
         say(f"Ack from '{visible(answer.node)}'")
     elif form == "text":
-        text = re.sub(_FORGED, "\n\t| ", answer.payload.removesuffix(b"\n").decode(errors="replace"))
+        text = answer.payload.removesuffix(b"\n").decode(errors="replace")
+        for beginning in _OWN_LINES:
+            text = text.replace(f"\n{beginning}", f"\n\t| {beginning}")
         if sys.stdout.isatty():  # programs get what was sent, as from Serf
             text = visible_lines(text)
         say(f"{answer.kind.capitalize()} from '{visible(answer.node)}': {text}")
-    with contextlib.suppress(OutputError):  # the exit code depends on all answers
-        flush()
+    try_flush()  # the exit code depends on all answers
 
 
 def _is_expected(expect: str, targets: Targets, responded: Collection[str], failed: Collection[str]) -> bool:

@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-import re
-from typing import TYPE_CHECKING, Final, NamedTuple
-
 from serfmp.errors import UserError, suggestion
+from serfmp.light_typing import TYPE_CHECKING, NamedTuple
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
+    from typing import Final
 
-    from serfmp.client import Member
+    from serfmp.client.member_rows import MemberRow
 
 VALUES_SHOWN: Final = 5
 """Maximum number of tag values in a warning."""
@@ -28,7 +27,7 @@ class Targets(NamedTuple):
     warnings: list[str]
 
 
-def find_targets(members: Sequence[Member], nodes: Sequence[str], tags: Mapping[str, str]) -> Targets:
+def find_targets(members: Sequence[MemberRow], nodes: Sequence[str], tags: Mapping[str, str]) -> Targets:
     """Return the targets of a query with these filters."""
     statuses = {member.name: member.status for member in members}
     selected = [member for member in members if member.status == "alive" and (not nodes or member.name in nodes)]
@@ -54,7 +53,7 @@ def _describe(status: str | None) -> str:
     return "is unknown to the agent" if status is None else _STATES.get(status, f"is {status}")
 
 
-def _partial_matches(selected: Sequence[Member], tags: Mapping[str, str]) -> Iterator[str]:
+def _partial_matches(selected: Sequence[MemberRow], tags: Mapping[str, str]) -> Iterator[str]:
     """Yield a warning for each expression that selects members by only a part of their value."""
     for tag, expression in tags.items():
         if expression.startswith("^") or expression.endswith("$"):
@@ -74,8 +73,11 @@ def _partial_matches(selected: Sequence[Member], tags: Mapping[str, str]) -> Ite
 
 def _compile(expression: str) -> Callable[[str], object] | None:
     """Return a function whose result is true for values that match, or None if the expression is invalid."""
-    if re.fullmatch(r"\^?[A-Za-z0-9_-]*\$?", expression):  # most are plain words, and RE2 takes milliseconds to load
-        return re.compile(expression.replace("$", r"\Z")).search
+    word = expression.removeprefix("^").removesuffix("$")
+    if word.isascii() and word.replace("-", "a").replace("_", "a").isalnum():  # as most are; RE2 is slow to load
+        if expression.startswith("^"):
+            return word.__eq__ if expression.endswith("$") else lambda value: value.startswith(word)
+        return lambda value: value.endswith(word) if expression.endswith("$") else word in value
     from serfmp.filters import Filter
 
     try:

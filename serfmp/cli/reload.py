@@ -40,16 +40,14 @@ def run(options: _ReloadOptions, _words: list[str]) -> int:
 
 def _send_signal(path: str) -> int:
     """Send SIGHUP to the agent that has locked this file, and return its pid. Raise `UserError` if there is none."""
-    from serfmp.system import reload_signal
+    from serfmp.system import files, reload_signal
 
     if not reload_signal.EXISTS:
         raise UserError("Invalid -pid-file: this system has no SIGHUP; without the flag, the command uses RPC")
-    from serfmp.system.descriptors import lock_for_process
-
     try:
         with Path(path).open("r+", encoding="ascii") as file:
             with contextlib.suppress(OSError):
-                lock_for_process(file)
+                files.lock_for_process(file.fileno())
                 raise UserError(f"No running agent uses {path}")
             pid = int(file.read())
             # Other users can lock files of their own that contain any pid.

@@ -6,22 +6,25 @@ their node: they are shown only for the node of the agent that is asked.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
-
 from serfmp.cli.connection import RpcOptions, connected, explained, require_format
 from serfmp.cli.flags import UsageError, command, format_flag, switch
 from serfmp.cli.output import complain, iso_time, say, show, table
-from serfmp.client import AgentError, ServiceReport, UnsupportedError
+from serfmp.client import AgentError, UnsupportedError
+from serfmp.client.calls import Request
 from serfmp.errors import UserError, suggestion
 from serfmp.escaping import visible
+from serfmp.light_typing import TYPE_CHECKING
+from serfmp.model.service_rows import InstanceRow, ReportRow
 from serfmp.model.service_texts import describe_check, describe_drains
-from serfmp.model.services import ServiceState
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
+    from typing import Final
 
     from serfmp.cli.output import Plain
-    from serfmp.client import CheckStatus, Client, Instance
+    from serfmp.client import Client
+    from serfmp.client.calls import Call
+    from serfmp.model.service_rows import CheckRow
 
 COLUMNS: Final = ("service", "node", "address", "port", "state")
 
@@ -54,7 +57,7 @@ def run(options: _ServicesOptions, words: list[str]) -> int:
     if words == [""]:
         raise UserError("The name of the service is empty")
     report = _read_report(options, name)
-    instances = [found for found in report.instances if found.state is ServiceState.PASSING or not options.passing]
+    instances = [found for found in report.instances if found.state == "passing" or not options.passing]
     trips: dict[str, float | None] = {}
     if options.near:
         with connected(options) as client, explained("Error getting coordinates"):
@@ -74,20 +77,28 @@ def run(options: _ServicesOptions, words: list[str]) -> int:
     return 0
 
 
-def _read_report(options: RpcOptions, name: str) -> ServiceReport:
+def _read_report(options: RpcOptions, name: str) -> ReportRow:
     """Return the instances, and what the agent knows about its own, if it has checks at all."""
     with explained("Error retrieving services"):
         with connected(options) as client:
             stats = client.stats()
             node = stats.get("agent", {}).get("name", "")
             if not stats.get("runtime", {}).get("version", "").startswith("python"):
-                return ServiceReport(node, client.services(name), (), ())  # Serf would log an unknown command
+                return _report_from_tags(client, node, name)  # Serf would log an unknown command
             try:
-                return client.service_report(name)
+                request: Call[ReportRow] = Request("services", name, make=ReportRow)
+                return client.do(request)
             except UnsupportedError:
                 pass  # an older serfmp, which has closed the connection
         with connected(options) as client:
-            return ServiceReport(node, client.services(name), (), ())
+            return _report_from_tags(client, node, name)
+
+
+def _report_from_tags(client: Client, node: str, name: str) -> ReportRow:
+    found = client.services(name)
+    return ReportRow(
+        [], "", [], node, [InstanceRow(it.address, it.node, it.port, it.service, it.state) for it in found]
+    )
 
 
 def _round_trips(client: Client, own: str, nodes: Iterable[str]) -> dict[str, float | None]:
@@ -109,7 +120,7 @@ def _round_trips(client: Client, own: str, nodes: Iterable[str]) -> dict[str, fl
 
 
 def _print(
-    instances: list[Instance], report: ServiceReport, trips: Mapping[str, float | None], options: _ServicesOptions
+    instances: list[InstanceRow], report: ReportRow, trips: Mapping[str, float | None], options: _ServicesOptions
 ) -> None:
     checks = {(report.node, check.service): check for check in report.checks}
     drained = describe_drains(report.drains)
@@ -118,7 +129,7 @@ def _print(
     for found in instances:
         check, trip = checks.get((found.node, found.service)), trips.get(found.node)
         drain = drained if found.node == report.node else ""
-        cells: list[str | int] = [found.service, found.node, found.address, found.port, str(found.state)]
+        cells: list[str | int] = [found.service, found.node, found.address, found.port, found.state]
         fields: dict[str, Plain] = {**dict(zip(COLUMNS, cells, strict=True)), **({"rtt": trip} if options.near else {})}
         maps.append(fields | {"check": None if check is None else _check_map(check), "drain": drain or None})
         notes = "; ".join(filter(None, [drain, "" if check is None else f"{check.check}: {describe_check(check)}"]))
@@ -136,6 +147,6 @@ def _print(
                 say(f"    {visible(line.rstrip())}")
 
 
-def _check_map(check: CheckStatus) -> Plain:
+def _check_map(check: CheckRow) -> Plain:
     names = ("check", "is_passing", "successes", "failures", "held_for", "seconds", "error", "output")
     return {**{name: getattr(check, name) for name in names}, "at": iso_time(check.at) if check.at else None}

@@ -4,14 +4,18 @@ from __future__ import annotations
 
 import os
 import sys
-from functools import cache
-from typing import TYPE_CHECKING, Final
+
+from serfmp.light_typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
+    from typing import Final
 
 SECRET_FLAGS: Final = frozenset({"encrypt", "rpc-auth", "install", "use", "remove"})
 """Flags of any command whose value is a key or a token."""
+
+_shown: Final[list[str]] = []
+"""The title, once it is set."""
 
 
 def hide_secrets(words: Sequence[str]) -> list[str]:
@@ -27,16 +31,18 @@ def hide_secrets(words: Sequence[str]) -> list[str]:
     return hidden
 
 
-@cache
 def show_command_line() -> None:
     """Make process lists show the program and its arguments as typed, without secrets. Later calls do nothing.
 
     `pgrep -f`, `pidof` and `start-stop-daemon --name` find the agent by them. `scripts/serfmp` passes its name in the
     environment, because the interpreter replaces it.
     """
+    if _shown:
+        return
     from serfmp.system.title import set_title
 
     program = os.environ.get("SERFMP_PROGRAM", "" if sys.argv[0].endswith("__main__.py") else sys.argv[0]) or "serfmp"
-    set_title(" ".join([program, *hide_secrets(sys.argv[1:])]), program.rpartition("/")[2])
+    _shown.append(" ".join([program, *hide_secrets(sys.argv[1:])]))
+    set_title(_shown[0], program.rpartition("/")[2])
     # Not earlier: the arguments are found by way of the first variable.
     os.environ.pop("SERFMP_PROGRAM", None)

@@ -8,23 +8,24 @@ from __future__ import annotations
 import os
 import sys
 import time
-from typing import TYPE_CHECKING, Final
 
 from serfmp.cli.connection import RpcOptions, connect, connected, explained, require_format
 from serfmp.cli.flags import UsageError, command, duration, format_flag, switch
 from serfmp.cli.output import accept_interrupts, complain, flush, iso_time, say, show, table, write
 from serfmp.client import AgentError, ClientError
-from serfmp.client.watch import RETRY_LIMIT_S, RETRY_S
+from serfmp.client.calls import Request
 from serfmp.errors import UserError, suggestion
 from serfmp.escaping import json_text, visible, visible_lines
-from serfmp.model.values import VALUE_LIMIT, ValueEntry, check_key
+from serfmp.light_typing import TYPE_CHECKING, NamedTuple
 from serfmp.plurals import counted
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
+    from typing import Final
 
     from serfmp.cli.output import Plain
-    from serfmp.client import Client
+    from serfmp.client import Client, ValueEntry
+    from serfmp.client.calls import Call
 
 OPERATIONS: Final = {"set": "KEY VALUE", "get": "KEY", "list": "[PREFIX]", "delete": "KEY", "watch": "[PREFIX]"}
 """The operations with their arguments."""
@@ -36,6 +37,17 @@ PREVIEW: Final = 60
 
 NAMES_SHOWN: Final = 10
 """Maximum number of members that an error names."""
+
+
+class _Row(NamedTuple):
+    """A `serfmp.model.rpc_commands.VALUE`. `ValueEntry` would double the time of `get` with its import of msgspec."""
+
+    deleted: bool
+    digest: bytes
+    key: str
+    value: bytes
+    version: int
+    writer: str
 
 
 class _ValueOptions(RpcOptions):
@@ -83,9 +95,10 @@ def run(options: _ValueOptions, words: list[str]) -> int:
         raise UsageError("-timeout needs -wait, and must be more than 0s.")
     require_format(options.format)
     key = arguments[0] if arguments else ""
-    if expected != "[PREFIX]":
-        check_key(key)
     if operation in {"set", "delete"}:
+        from serfmp.model.values import check_key
+
+        check_key(key)
         return _change(options, key, _read_value(arguments[1]) if operation == "set" else None)
     {"get": _get, "list": _list, "watch": _watch}[operation](options, key)
     return 0
@@ -96,6 +109,7 @@ def _read_value(word: str) -> bytes:
     if not word.startswith("@") or word.startswith("@@"):
         return os.fsencode(word.removeprefix("@"))
     from serfmp.config.text_files import TextFileError, read_bytes, read_stream
+    from serfmp.model.values import VALUE_LIMIT
 
     path = word[1:]
     try:
@@ -130,11 +144,19 @@ def _change(options: _ValueOptions, key: str, value: bytes | None) -> int:
 
 
 def _get(options: _ValueOptions, key: str) -> None:
-    with connected(options) as client, explained(f"Error getting {key}"):
-        entry = client.get_value(key)
-        if entry is None:
-            keys = [other.key for other in client.list_values()]
-            raise UserError(f"The agent has no value {key}{suggestion(key, keys)}")
+    request: Call[list[_Row]] = Request("value-get", key, make=lambda rows: [_Row(*row) for row in rows])
+    try:
+        with connected(options) as client, explained(f"Error getting {key}"):
+            found = client.do(request)
+            if not found:
+                keys = [other.key for other in client.list_values()]
+                raise UserError(f"The agent has no value {key}{suggestion(key, keys)}")
+    except UserError:
+        from serfmp.model.values import check_key  # only here, because the import takes longer than the request
+
+        check_key(key)
+        raise
+    entry = found[0]
     text = _text(entry)
     if options.format != "text":
         show(options.format, _map(entry), COLUMNS, [_cells(entry)], [_map(entry)])
@@ -180,6 +202,8 @@ def _watch(options: _ValueOptions, prefix: str) -> None:
 
 def _changes(client: Client, prefix: str, known: dict[str, ValueEntry]) -> Iterator[ValueEntry]:
     """Yield the entries that differ from `known`, and update it. Raise `ClientError` when the connection ends."""
+    from serfmp.client import ValueEntry
+
     subscription = client.watch_values(prefix)
     for key in sorted(known.keys() - {entry.key for entry in client.list_values(prefix)}):
         del known[key]
@@ -194,6 +218,8 @@ def _changes(client: Client, prefix: str, known: dict[str, ValueEntry]) -> Itera
 
 
 def _connect_again(options: RpcOptions) -> Client:
+    from serfmp.client.watch import RETRY_LIMIT_S, RETRY_S
+
     pause = RETRY_S
     while True:
         time.sleep(pause)
@@ -215,7 +241,7 @@ def _print_change(entry: ValueEntry, form: str) -> None:
     flush()
 
 
-def _text(entry: ValueEntry) -> str:
+def _text(entry: ValueEntry | _Row) -> str:
     return (entry.value or b"").decode(errors="surrogateescape")
 
 
@@ -224,11 +250,11 @@ def _preview(entry: ValueEntry) -> str:
     return visible(text if len(text) <= PREVIEW else text[: PREVIEW - 1] + "…")
 
 
-def _cells(entry: ValueEntry) -> list[Plain]:
+def _cells(entry: ValueEntry | _Row) -> list[Plain]:
     return [entry.key, entry.version, entry.writer, len(entry.value or b""), _text(entry)]
 
 
-def _map(entry: ValueEntry) -> dict[str, Plain]:
+def _map(entry: ValueEntry | _Row) -> dict[str, Plain]:
     fields = dict(zip(COLUMNS, _cells(entry), strict=True))
     try:
         return fields | {"value": None if entry.value is None else entry.value.decode()}

@@ -1,8 +1,5 @@
 """Clients for agents: RPC, blocking and with asyncio, and the monitor bus. See docs/client.md."""
 
-import importlib
-from typing import TYPE_CHECKING
-
 from serfmp.client.errors import (
     AgentError,
     ClientError,
@@ -14,6 +11,7 @@ from serfmp.client.errors import (
     ProtocolError,
     UnsupportedError,
 )
+from serfmp.light_typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from serfmp.client.asyncio_client import AsyncClient, AsyncQuery, AsyncRecords
@@ -107,5 +105,5 @@ def __getattr__(name: str) -> object:
     """Import a name when it is first used, because most programs need only a few modules."""
     if name in __all__:
         module = next((module for module, names in _MODULES.items() if name in names), "records")
-        return getattr(importlib.import_module(f"serfmp.client.{module}"), name)
+        return getattr(__import__(f"serfmp.client.{module}", fromlist=[name]), name)
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

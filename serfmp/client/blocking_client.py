@@ -10,19 +10,20 @@ from __future__ import annotations
 
 import time
 from collections import deque
-from collections.abc import Callable, Collection, Iterator
-from typing import TYPE_CHECKING, Any, ClassVar, Final, NoReturn, Self, TypeVar
 
 from serfmp.client import calls
 from serfmp.client.calls import CALL_LIMIT_S, Request
 from serfmp.client.dial import DEFAULT_ADDRESS, DIAL_TIMEOUT_S, dial
 from serfmp.client.errors import ConnectionLostError, ProtocolError
 from serfmp.client.protocol import READ_SIZE, BaseClient, Records
+from serfmp.light_typing import TYPE_CHECKING, TypeVar
 from serfmp.system.terminal import LONGEST_WAIT_S
 
 if TYPE_CHECKING:
-    import socket
+    import _socket
     import ssl
+    from collections.abc import Callable, Collection, Iterator
+    from typing import Any, ClassVar, Final, NoReturn, Self
 
     from serfmp.client.records import Event, QueryAnswer
     from serfmp.client.tls import Tls
@@ -35,10 +36,13 @@ S = TypeVar("S")
 T = TypeVar("T")
 
 
-class _Records(Records[T], Iterator[T]):
+class _Records(Records[T]):
     """The records of a subscription. Iterating waits for the next one without a time limit."""
 
     _client: Client
+
+    def __iter__(self) -> Self:
+        return self
 
     def __next__(self) -> T:
         record = self._next(None)
@@ -192,7 +196,7 @@ class Client(BaseClient):
         self._socket.close()
         raise self.lost
 
-    def _connect(self) -> socket.socket:
+    def _connect(self) -> _socket.socket:
         if not self._uses_tls:
             return dial(self._address)
         from serfmp.client.tls import Tls, connect

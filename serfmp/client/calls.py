@@ -7,20 +7,20 @@ a short command should not load all of them.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Final, Generic, TypeAlias, TypeVar
-
 from serfmp.client.errors import AgentError, DeadlineError, JoinError, KeysError, UnsupportedError
-from serfmp.client.members import Member, make_members
-from serfmp.model.rpc_commands import COMMANDS, LOG_RECORD, RPC_VERSION, STATS, WAIT_LIMIT_S
+from serfmp.light_typing import TYPE_CHECKING, Generic, TypeVar
+from serfmp.model.rpc_commands import COMMANDS, LOG_RECORD, QUERY_RECORD, RPC_VERSION, STATS, WAIT_LIMIT_S
 
 if TYPE_CHECKING:
     import asyncio
+    from collections.abc import Callable, Mapping, Sequence
+    from typing import Any, Final, TypeAlias
 
     from serfmp.client.asyncio_client import AsyncQuery, AsyncRecords
     from serfmp.client.blocking_client import Monitor, Query, Stream, ValueWatch
+    from serfmp.client.members import Member
     from serfmp.client.protocol import Records
-    from serfmp.client.records import Event, Handler, KeyResult, QueryEvent, ReloadResult, Setting
+    from serfmp.client.records import Event, Handler, KeyResult, QueryAnswer, QueryEvent, ReloadResult, Setting
     from serfmp.client.service_records import ServiceReport
     from serfmp.client.value_records import ValueWrite
     from serfmp.model.history import History
@@ -140,6 +140,8 @@ def auth(token: str) -> Call[None]:
 
 def members() -> Call[tuple[Member, ...]]:
     """Return all members that the agent knows."""
+    from serfmp.client.members import make_members
+
     return Request("members", make=make_members)
 
 
@@ -147,6 +149,8 @@ def members_filtered(
     *, name: str = "", status: str = "", tags: Mapping[str, str] | None = None
 ) -> Call[tuple[Member, ...]]:
     """Return the members that match all expressions. These are in RE2 syntax and must match the whole value."""
+    from serfmp.client.members import make_members
+
     return Request("members-filtered", dict(tags or {}), status, name, make=make_members)
 
 
@@ -317,13 +321,18 @@ def query(
     that it has received the query. `timeout_s` 0 is the agent's default. With `failures`, a serfmp node whose handler
     fails answers with the reason.
     """
-    from serfmp.client.records import read_query_answer
-
     values: list[Body]
     values = [as_list(nodes), dict(tags or {}), ack, relay_factor, int(timeout_s * 1e9), name, _checked(payload)]
     if failures:  # Serf does not have this field
         values.append(True)
-    return Request("query", *values, make=read_query_answer)
+    return Request("query", *values, make=_read_query_answer)
+
+
+def _read_query_answer(record: Decoded) -> QueryAnswer:
+    from serfmp.client.records import QueryAnswer
+
+    node, payload, kind = QUERY_RECORD.read(record)
+    return QueryAnswer(kind, node, payload)
 
 
 def services(name: str = "", *, passing: bool = False) -> Call[tuple[Instance, ...]]:
@@ -331,6 +340,7 @@ def services(name: str = "", *, passing: bool = False) -> Call[tuple[Instance, .
 
     With `passing`, return only the usable ones. They are read from the members' tags, so any agent can be asked.
     """
+    from serfmp.client.members import make_members
     from serfmp.client.service_records import find_instances, tag_filter
 
     return Request(

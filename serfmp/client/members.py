@@ -4,12 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import TypeAlias
 
-from serfmp.wire.address import to_text
-
-MemberValues: TypeAlias = tuple[bytes, int, int, int, str, int, int, int, int, str, Mapping[str, str]]
-"""The values of `serfmp.model.rpc_commands.MEMBER`."""
+from serfmp.client.member_rows import MemberValues, make_member_rows
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,9 +29,4 @@ class Member:
 
 def make_members(rows: Sequence[MemberValues]) -> tuple[Member, ...]:
     """Return the members of an answer or an event, in the same order."""
-    return tuple(
-        [
-            Member(name, to_text(ip) if ip else "", port, tags, status, p_min, p_max, p_cur, d_min, d_max, d_cur)
-            for ip, d_cur, d_max, d_min, name, port, p_cur, p_max, p_min, status, tags in rows
-        ]
-    )
+    return tuple([Member(*row) for row in make_member_rows(rows)])

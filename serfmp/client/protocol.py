@@ -6,10 +6,7 @@ subscriptions arrive between answers, and have the sequence numbers of their req
 
 from __future__ import annotations
 
-import functools
 from collections import deque
-from collections.abc import Callable, Coroutine
-from typing import TYPE_CHECKING, Any, ClassVar, Final, Generic, ParamSpec, TypeVar, overload
 
 import msgpack
 
@@ -18,10 +15,13 @@ from serfmp.client import calls
 from serfmp.client.calls import LIMIT_OF_CLIENT, Expected, Request
 from serfmp.client.errors import ClientError, ConnectionLostError, ProtocolError
 from serfmp.errors import RemoteError
+from serfmp.light_typing import TYPE_CHECKING, Generic, ParamSpec, TypeVar, overload
 from serfmp.model.rpc_commands import COMMANDS, HEADER, REQUEST_HEADER
 
 if TYPE_CHECKING:
     import ssl
+    from collections.abc import Callable, Coroutine
+    from typing import Any, ClassVar, Final
 
     from serfmp.client.asyncio_client import AsyncClient
     from serfmp.client.blocking_client import Client
@@ -105,16 +105,19 @@ class Method(Generic[P, S, A]):
     @overload
     def __get__(self, client: AsyncClient, owner: type[BaseClient]) -> Callable[P, Coroutine[None, None, A]]: ...
     def __get__(self, client: Any, owner: type[BaseClient]) -> Callable[P, object]:
-        @functools.wraps(self._make_request)
         def method(*args: P.args, **kwargs: P.kwargs) -> object:
             return client.do(self._make_request(*args, **kwargs))
 
-        @functools.wraps(self._make_request)
         async def coroutine_function(*args: P.args, **kwargs: P.kwargs) -> object:
             return await client.do(self._make_request(*args, **kwargs))
 
         # `unittest.mock` and decorators for retries treat the two differently.
-        return coroutine_function if owner.is_async else method
+        chosen: Callable[P, object] = coroutine_function if owner.is_async else method
+        # As `functools.wraps` does, which a plain command does not import.
+        for name in ("__module__", "__name__", "__qualname__", "__doc__", "__annotations__"):
+            setattr(chosen, name, getattr(self._make_request, name))
+        vars(chosen)["__wrapped__"] = self._make_request
+        return chosen
 
 
 class BaseClient:

@@ -17,7 +17,6 @@ from serfmp.model.rpc_commands import (
     HANDLER_RUN,
     MEMBER_EVENT,
     QUERY_EVENT,
-    QUERY_RECORD,
     USER_EVENT,
 )
 from serfmp.model.rpc_types import Fields
@@ -201,9 +200,3 @@ def read_event(record: Decoded) -> Event:
         _, query_id, ltime, name, payload = QUERY_EVENT.read(record)
         return QueryEvent(query_id, name, payload, ltime)
     return MemberEvent(kind, make_members(members))
-
-
-def read_query_answer(record: Decoded) -> QueryAnswer:
-    """Return the answer in a record after `query`."""
-    node, payload, kind = QUERY_RECORD.read(record)
-    return QueryAnswer(kind, node, payload)

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Final
 
 from serfmp.address_text import TLS_SCHEME, split_host_port
-from serfmp.client.dial import DIAL_TIMEOUT_S, dial
+from serfmp.client.dial import DIAL_TIMEOUT_S, dial_socket
 from serfmp.client.errors import ClientError, ConnectError, ConnectionLostError
 from serfmp.errors import UserError, system_error_text
 
@@ -123,7 +123,7 @@ def prepare(address: str, tls: Tls | ssl.SSLContext) -> tuple[ssl.SSLContext, st
 def connect(address: str, tls: Tls | ssl.SSLContext) -> ssl.SSLSocket:
     """Connect with TLS. Raise `ConnectError`."""
     context, name = prepare(address, tls)
-    connection = dial(address)
+    connection = dial_socket(address)
     try:
         return context.wrap_socket(connection, server_hostname=name)
     except OSError as error:

@@ -12,24 +12,37 @@ Anything else raises `WireError`. Text that is not UTF-8 has surrogate escapes.
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
+from itertools import chain
 
+from serfmp.light_typing import TYPE_CHECKING, Generic, TypeVar
 from serfmp.wire.msgpack_raw import Decoded, flag, integer, items, mapping, raw, real, text
 
 if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Sequence
+    from typing import Any, Final
+
     from serfmp.model.questions import Body
 
 T_co = TypeVar("T_co", covariant=True)
 
 
 class ValueType(Generic[T_co]):
-    """A type of values. `read` checks and converts a received value."""
+    """A type of values. `read` checks and converts a received value.
 
-    __slots__ = ("read",)
+    `are_exact` returns whether `read` would return all values of a list as they are, without a call for each.
+    """
 
-    def __init__(self, read: Callable[[Decoded], T_co]) -> None:
+    __slots__ = ("are_exact", "read")
+
+    def __init__(
+        self, read: Callable[[Decoded], T_co], are_exact: Callable[[Sequence[Any]], bool] = lambda _values: False
+    ) -> None:
         self.read = read
+        self.are_exact = are_exact
+
+    def read_all(self, values: Sequence[Decoded]) -> Iterable[object]:
+        """Check and convert several values."""
+        return values if self.are_exact(values) else map(self.read, values)
 
 
 class Fields:
@@ -39,7 +52,7 @@ class Fields:
 
     def __init__(self, **types: ValueType[object] | Fields) -> None:
         self.keys = tuple(types)
-        self._types = [(key, kind.read) for key, kind in types.items()]
+        self._types = tuple(types.items())
 
     def write(self, *values: Body) -> dict[str, Body]:
         """Return the map with these values, which are in the order of the keys. Keys without a value are left out."""
@@ -48,17 +61,22 @@ class Fields:
     def read(self, value: Decoded) -> tuple[Any, ...]:
         """Check a received map. Return its values in the order of the keys."""
         get = mapping(dict(zip(self.keys, value, strict=False)) if isinstance(value, list) else value).get
-        return tuple([read(get(key)) for key, read in self._types])
+        return tuple([kind.read(get(key)) for key, kind in self._types])
+
+    def read_all(self, values: Sequence[Any]) -> Iterable[object]:
+        """Check several maps. Going through them key by key is three times as fast as map by map."""
+        if not self.keys or not _are_all(dict, values):
+            return map(self.read, values)
+        return zip(*[kind.read_all([value.get(key) for value in values]) for key, kind in self._types], strict=True)
 
 
 def list_of(item_type: ValueType[object] | Fields) -> ValueType[tuple[object, ...]]:
     """Return the type of lists, which `read` returns as tuples."""
-    read_item = item_type.read
 
     def read(value: Decoded) -> tuple[object, ...]:
         if isinstance(value, dict):
             value = [part for item in value.items() for part in item]
-        return tuple([read_item(item) for item in items(value)])
+        return tuple(item_type.read_all(items(value)))
 
     return ValueType(read)
 
@@ -66,7 +84,19 @@ def list_of(item_type: ValueType[object] | Fields) -> ValueType[tuple[object, ..
 def map_of(value_type: ValueType[T_co]) -> ValueType[dict[str, T_co]]:
     """Return the type of maps with any keys, which are texts."""
     read_value = value_type.read
-    return ValueType(lambda value: {text(key): read_value(item) for key, item in mapping(value).items()})
+
+    def are_exact(maps: Sequence[Any]) -> bool:
+        return (
+            _are_all(dict, maps)
+            and _are_all(str, chain.from_iterable(maps))
+            and value_type.are_exact(list(chain.from_iterable(map(dict.values, maps))))
+        )
+
+    return ValueType(lambda value: {text(key): read_value(item) for key, item in mapping(value).items()}, are_exact)
+
+
+def _are_all(kind: type, values: Iterable[object]) -> bool:
+    return set(map(type, values)) <= {kind}
 
 
 def _read_bytes(value: Decoded) -> bytes:
@@ -77,10 +107,11 @@ def _read_bytes(value: Decoded) -> bytes:
     return raw(value)
 
 
-TEXT: Final = ValueType(text)
+TEXT: Final = ValueType(text, lambda values: _are_all(str, values))
 BYTES: Final = ValueType(_read_bytes)
 BOOLEAN: Final = ValueType(flag)
-INTEGER: Final = ValueType(integer(-(2**63), 2**64 - 1))
+INTEGER: Final = ValueType(integer(-(2**63), 2**64 - 1), lambda values: _are_all(int, values))
+"""Any integer of MessagePack."""
 UNSIGNED: Final = ValueType(integer(0, 2**64 - 1))
 REAL: Final = ValueType(real)
 ANY: Final[ValueType[Decoded]] = ValueType(lambda value: value)

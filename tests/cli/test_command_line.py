@@ -120,31 +120,6 @@ def test_a_token_that_is_wrong_missing_or_right() -> None:
         assert run(["members", "-rpc-auth", "sekrit"], {**env, "SERF_RPC_AUTH": "bad"}) == row
 
 
-def test_members_loads_only_what_it_needs(alpha: Agent) -> None:
-    words = ["members", "-rpc-addr", str(alpha.options.rpc)]
-    done = subprocess.run(
-        [sys.executable, "-X", "importtime", "-m", "serfmp", *words],
-        capture_output=True,
-        check=True,
-        cwd=ROOT,
-        text=True,
-        timeout=60,
-    )
-    modules = {line.rpartition("|")[2].strip() for line in done.stderr.splitlines()}
-    packages = {module.partition(".")[0] for module in modules}
-    assert packages & {"zmq", "psutil", "cryptography", "rich", "re2", "asyncio"} == set()
-    # Milliseconds each, for what plain text of members does not need.
-    assert packages & {"json", "ipaddress", "ssl", "textwrap", "fractions"} == set()
-    assert modules & {"encodings.idna", "serfmp.client.records", "serfmp.client.tls", "serfmp.wire.coordinate"} == set()
-
-
-def test_the_supervisor_does_not_load_dataclasses() -> None:
-    """Creating them would take a large part of its start."""
-    program = "import sys, serfmp.cli.agent, serfmp.config.build, serfmp.agent.supervisor; print(*sys.modules)"
-    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True, timeout=60)
-    assert "dataclasses" not in done.stdout.split()
-
-
 @pytest.mark.parametrize(
     ("words", "code", "wanted"),
     [

@@ -1,0 +1,37 @@
+"""Members as named tuples, for the commands: the import of `dataclasses` would take as long as all the rest."""
+
+from __future__ import annotations
+
+from serfmp.light_typing import TYPE_CHECKING, NamedTuple
+from serfmp.wire.address import to_text
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+    from typing import TypeAlias
+
+MemberValues: TypeAlias = "tuple[bytes, int, int, int, str, int, int, int, int, str, Mapping[str, str]]"
+"""The values of `serfmp.model.rpc_commands.MEMBER`."""
+
+
+class MemberRow(NamedTuple):
+    """The fields of `serfmp.client.Member`, in the same order."""
+
+    name: str
+    address: str
+    port: int
+    tags: Mapping[str, str]
+    status: str
+    protocol_min: int
+    protocol_max: int
+    protocol_cur: int
+    delegate_min: int
+    delegate_max: int
+    delegate_cur: int
+
+
+def make_member_rows(rows: Sequence[MemberValues]) -> list[MemberRow]:
+    """Return the members of an answer or an event, in the same order."""
+    return [
+        MemberRow(name, to_text(ip) if ip else "", port, tags, status, p_min, p_max, p_cur, d_min, d_max, d_cur)
+        for ip, d_cur, d_max, d_min, name, port, p_cur, p_max, p_min, status, tags in rows
+    ]
