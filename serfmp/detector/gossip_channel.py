@@ -84,9 +84,9 @@ class GossipChannel:
         self.fenced_until = 0.0
         """Everything that had reached this host by this time has been passed to the core."""
         packets = make_socket(child.context, zmq.PULL, hwm=PACKET_HWM)
-        packets.bind(child.endpoints.packets(child.generation))
+        child.endpoints.bind(packets, "packets", child.generation)
         network = make_socket(child.context, zmq.PUSH, hwm=PACKET_HWM)
-        network.bind(child.endpoints.network(child.generation))
+        child.endpoints.bind(network, "network", child.generation)
         self._packets = self._loop.add_socket(packets, self._receive, messages_per_iteration=FRAMES_PER_ITERATION)
         self._network = self._loop.add_socket(network)
         child.on_restart("gossip", self._replace_gossip)

@@ -127,7 +127,7 @@ class Hub:
         self._state: frames.DetectorState | None = None
         self._retry_planned = False
         socket = make_socket(child.context, zmq.ROUTER, hwm=CHANNEL_HWM)
-        socket.bind(child.endpoints.consumers(child.generation))
+        child.endpoints.bind(socket, "consumers", child.generation)
         self._socket = child.loop.add_socket(socket, self._receive)
         child.loop.before_wait.append(self.flush)
 

@@ -28,9 +28,9 @@ class GossipProcess:
         self.role = Role("detector", config, {"journal": table.create("test")}, {"gossip": 1, "detector": 1})
         endpoints = Endpoints(str(self.role.directory))
         self._push = make_socket(self.role.context, zmq.PUSH, hwm=1000)
-        self._push.connect(endpoints.packets(1))
+        endpoints.connect(self._push, "packets", 1)
         self._pull = make_socket(self.role.context, zmq.PULL, hwm=1000)
-        self._pull.connect(endpoints.network(1))
+        endpoints.connect(self._pull, "network", 1)
         self.sequence = 0
         self.received: list[Any] = []
         self.role.until(self._is_connected, "the detector answers a ping")

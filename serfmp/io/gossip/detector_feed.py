@@ -83,7 +83,7 @@ class DetectorFeed:
         if self._socket is not None:
             self._socket.close()
         socket = make_socket(self._child.context, zmq.PUSH, hwm=PACKET_HWM)
-        socket.connect(self._child.endpoints.packets(generation))
+        self._child.endpoints.connect(socket, "packets", generation)
         self._socket = self._child.loop.add_socket(socket)
         self._last_sent.append(self._sent[-1].sequence if self._sent else 0)
         before = len(self._sent)

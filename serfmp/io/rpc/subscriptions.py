@@ -17,7 +17,8 @@ from serfmp.model.handler_specs import Pattern, parse_pattern
 from serfmp.model.rpc_commands import LOG_RECORD
 from serfmp.process import frame_codec, frames
 from serfmp.process.frames import LogLine
-from serfmp.process.log import RING_LINES, format_line, level_number, received_messages
+from serfmp.process.log import RING_LINES, format_line, level_number
+from serfmp.process.log_stream import MessageReader
 from serfmp.process.packing import pack
 
 if TYPE_CHECKING:
@@ -192,15 +193,13 @@ class LogReceiver:
 
     def __init__(self, child: Child) -> None:
         self._child = child
-        self._loop = child.loop
-        self._socket = socket.socket(fileno=child.descriptors["feed"])
         self._has_readers = False
         self._last = 0
         self.ring: deque[LogLine] = deque(maxlen=RING_LINES)
         """The last lines, oldest first."""
         self.on_line: list[Callable[[LogLine], None]] = []
         """Called with each new line, in order."""
-        self._loop.add(self._socket, lambda _events: self._receive())
+        MessageReader(child.loop, socket.socket(fileno=child.descriptors["feed"]), self._receive)
 
     def set_readers(self, has_readers: bool) -> None:
         """Let lines arrive soon because they have readers, or up to a second late."""
@@ -208,8 +207,8 @@ class LogReceiver:
             self._has_readers = has_readers
             self._child.send_control(frames.FollowLog(has_readers))
 
-    def _receive(self) -> None:
-        for message in received_messages(self._loop, self._socket):
+    def _receive(self, messages: list[bytes]) -> None:
+        for message in messages:
             for line in frame_codec.decode_log_lines(message):
                 if line.number > self._last:
                     self._add_with_gap(line)
