@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from serfmp.light_typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from serfmp.model.check_status import CheckStatus
     from serfmp.model.owned_tags import Drain
+    from serfmp.model.service_rows import CheckRow, DrainRow
 
 
-def describe_check(check: CheckStatus) -> str:
+def describe_check(check: CheckStatus | CheckRow) -> str:
     """Return the last result of a check, and why its service is still down if that result is good."""
     if not check.at:
         return "no result yet"
@@ -24,7 +25,7 @@ def describe_check(check: CheckStatus) -> str:
     return "ok, but not yet often enough in a row"
 
 
-def describe_drains(drains: Iterable[Drain]) -> str:
+def describe_drains(drains: Iterable[Drain | DrainRow]) -> str:
     """Return who has drained the node and why; an empty text without a drain."""
     return "; ".join(
         f"drained{f' by a {drain.owner}' if drain.owner else ''}{f': {drain.reason}' if drain.reason else ''}"

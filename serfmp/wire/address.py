@@ -8,12 +8,13 @@ and passed on as received. Text is only for connecting and for output; both form
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from functools import lru_cache
-from typing import Final
-
 from serfmp.errors import UserError
+from serfmp.light_typing import TYPE_CHECKING
 from serfmp.wire.errors import WireError
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+    from typing import Final
 
 V4_LENGTH: Final = 4
 V6_LENGTH: Final = 16
@@ -25,21 +26,26 @@ SRV_SCHEME: Final = "srv:"
 """Beginning of an address to join: DNS service records."""
 
 _CACHED: Final = 1024
-"""Number of cached texts. Each takes 250 bytes in each process and saves 0.7 µs."""
+"""Number of cached texts of IPv6 addresses, which take microseconds to make. Each takes 250 bytes in each process."""
+
+_texts: Final[dict[bytes, str]] = {}
+"""No `lru_cache`, because a plain command does not import `functools`."""
 
 
-@lru_cache(maxsize=_CACHED)
 def to_text(addr: bytes) -> str:
     """Return the text of a raw address. Raise `WireError` if it has neither 4 nor 16 bytes."""
-    if len(addr) == V4_LENGTH:
-        return ".".join(map(str, addr))
-    if len(addr) != V6_LENGTH:
+    if len(addr) not in {V4_LENGTH, V6_LENGTH}:
         raise WireError(f"an address has {len(addr)} bytes instead of 4 or 16")
-    if addr.startswith(MAPPED_PREFIX):
-        return ".".join(map(str, addr[12:]))
-    from ipaddress import IPv6Address
+    if len(addr) == V4_LENGTH or addr.startswith(MAPPED_PREFIX):
+        return f"{addr[-4]}.{addr[-3]}.{addr[-2]}.{addr[-1]}"
+    text = _texts.get(addr)
+    if text is None:
+        from ipaddress import IPv6Address
 
-    return str(IPv6Address(addr))
+        if len(_texts) >= _CACHED:
+            _texts.clear()
+        text = _texts[addr] = str(IPv6Address(addr))
+    return text
 
 
 def from_text(host: str) -> bytes:

@@ -9,15 +9,18 @@ A length in the data never reserves memory: arrays are limited before they are c
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from types import EllipsisType
-from typing import Annotated, Final, TypeAlias
-
 from msgpack import BufferFull, ExtraData, Packer, Unpacker, UnpackException, unpackb
 
-from serfmp.bound import Bound
 from serfmp.errors import UserError
+from serfmp.light_typing import TYPE_CHECKING
 from serfmp.wire.errors import WireError
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+    from types import EllipsisType
+    from typing import Annotated, Final, TypeAlias
+
+    from serfmp.bound import Bound
 
 Decoded: TypeAlias = "bool | int | float | bytes | str | Sequence[Decoded] | Record | EllipsisType | None"
 """A value of MessagePack whose type is not checked yet. An ellipsis stands for a value that cannot be parsed."""
