@@ -38,7 +38,7 @@ def pin_code(config: AgentConfig) -> None:
     sources: dict[str, _KeptSource] = {}
     for directory, subdirectories, files in os.walk(_PACKAGE):
         subdirectories[:] = set(subdirectories) - unused
-        package = ".".join(Path(directory).relative_to(_PACKAGE.parent).parts)
+        package = "serfmp" + directory.removeprefix(str(_PACKAGE)).replace(os.sep, ".")
         for file in files:
             name = f"{package}.{file.removesuffix('.py')}".removesuffix(".__init__")
             if file.endswith(".py") and name not in sys.modules:

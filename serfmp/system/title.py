@@ -4,7 +4,12 @@ from __future__ import annotations
 
 import sys
 from contextlib import suppress
+from functools import cache
+from importlib import import_module
+from importlib.machinery import PathFinder
+from importlib.util import find_spec, module_from_spec
 from pathlib import Path
+from types import ModuleType
 
 from serfmp.system import BACK_END
 
@@ -16,8 +21,7 @@ def set_title(title: str, name: str = "") -> None:
     has no titles.
     """
     if sys.platform != "win32":
-        import setproctitle
-
+        setproctitle = _load_library()
         title = _encodable(title)
         before = _shown()
         setproctitle.setproctitle(title)
@@ -26,6 +30,18 @@ def set_title(title: str, name: str = "") -> None:
             # The library does nothing if it cannot find the arguments: with an empty or changed environment, or with
             # several kilobytes of them.
             _overwrite_arguments(title.encode(), before)
+
+
+@cache
+def _load_library() -> ModuleType:
+    """Return setproctitle. On Linux its C module is enough: the package imports `logging`, with 3 ms and 0.5 MB."""
+    package = find_spec("setproctitle") if BACK_END == "linux" else None
+    inner = package and PathFinder.find_spec("setproctitle._setproctitle", package.submodule_search_locations)
+    if inner is None or inner.loader is None:
+        return import_module("setproctitle")
+    module = module_from_spec(inner)
+    inner.loader.exec_module(module)
+    return module
 
 
 def _encodable(text: str) -> str:
