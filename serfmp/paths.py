@@ -150,8 +150,9 @@ def _is_refusal(error: OSError) -> bool:
 
 def _exchange(directory: Directory, name: str, content: bytes, set_rights: Callable[[int], None]) -> int:
     """Write a new file beside the old one, and rename it. Return its descriptor."""
-    parent, own_name = os.path.split(name)
-    stem = os.fsencode(own_name)[:_STEM_LIMIT].decode(errors="ignore")  # macOS refuses a part of a character
+    parent, stem = os.path.split(name)
+    while len(os.fsencode(stem)) > _STEM_LIMIT:  # macOS refuses a part of a character
+        stem = stem[:-1]
     with files.open_directory(directory, parent or ".") as (listed, prefix):
         # Remove new files that a killed process had not yet put in place.
         unfinished = re.compile(rf"\.{re.escape(stem)}\.[0-9a-f]{{16}}\.new")

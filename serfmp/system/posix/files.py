@@ -253,7 +253,7 @@ def set_rights(descriptor: int, mode: int | None = None, uid: int = -1, gid: int
 
 
 def _copy_attributes(old: int, new: int) -> None:
-    """Copy extended attributes. The new file loses an access list that it has inherited from its directory."""
+    """Copy extended attributes. On Linux, the new file loses an access list that it has inherited."""
     if sys.platform == "linux" and hasattr(os, "listxattr"):
         try:
             wanted, present = (

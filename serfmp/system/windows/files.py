@@ -28,6 +28,7 @@ _WRITE_DAC: Final = 0x40000
 _SHARE_ALL: Final = 7
 """Other programs may read, write and rename the file. With `os.open`, a log file could not be rotated."""
 _DISPOSITIONS: Final = {os.O_CREAT | os.O_EXCL: 1, os.O_CREAT | os.O_TRUNC: 2, 0: 3, os.O_CREAT: 4, os.O_TRUNC: 5}
+_REPLACE_AND_WRITE_THROUGH: Final = 1 | 8
 _DACL: Final = 4
 _SECURITY_SIZE: Final = 65 * 1024
 """Bytes that suffice for a security descriptor with the largest access list."""
@@ -41,6 +42,7 @@ _LOCKED_BYTE: Final = 1 << 40
 _create_file: Final = api.declare(
     "CreateFileW", HANDLE, LPCWSTR, DWORD, DWORD, LPVOID, DWORD, DWORD, HANDLE, failure=api.INVALID_HANDLE
 )
+_move_file: Final = api.declare("MoveFileExW", BOOL, LPCWSTR, LPCWSTR, DWORD)
 _reopen_file: Final = api.declare("ReOpenFile", HANDLE, HANDLE, DWORD, DWORD, DWORD, failure=api.INVALID_HANDLE)
 _lock_file: Final = api.declare("LockFileEx", BOOL, HANDLE, DWORD, DWORD, DWORD, DWORD, LPVOID)
 _get_security: Final = api.declare(
@@ -100,10 +102,12 @@ def rename(directory: int | None, name: str, new_name: str) -> None:
     limit = time.monotonic() + RENAME_S
     while True:
         try:
-            Path(name).replace(new_name)
-        except PermissionError:
+            _move_file(name, new_name, _REPLACE_AND_WRITE_THROUGH)
+        except OSError as error:
+            if error.errno != errno.EACCES:
+                raise _plain(error.errno) from None
             if time.monotonic() > limit:
-                raise
+                raise PermissionError(errno.EACCES, "permission denied, or another program has it open") from None
             time.sleep(RENAME_S / 25)
         else:
             return
@@ -159,7 +163,7 @@ sync = os.fsync
 
 
 def sync_directory(place: int | None) -> None:
-    """Do nothing, because a directory cannot be synced."""
+    """Do nothing, because a directory cannot be synced. `rename` waits for the disk instead."""
 
 
 def lock(descriptor: int, *, wait: bool = True) -> None:
