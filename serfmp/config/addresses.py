@@ -10,7 +10,7 @@ import re
 import socket
 from typing import Final
 
-from serfmp.address_text import MissingPortError, port_number, split_host_port
+from serfmp.address_text import MissingPortError, for_lookup, port_number, split_host_port
 from serfmp.config.interfaces import ANY_HOSTS
 from serfmp.config.settings import DEFAULT_PORT, SettingError, setting_errors
 from serfmp.errors import UserError, missing_package
@@ -29,7 +29,7 @@ def require_dns() -> None:
 def resolve_all(host: str) -> list[str]:
     """Return the IP addresses of a host, IPv4 before IPv6. Raise `UserError`. May block for long."""
     try:
-        found = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
+        found = socket.getaddrinfo(for_lookup(host), None, type=socket.SOCK_STREAM)
     except (OSError, UnicodeError):
         raise UserError(f"lookup {host}: no such host") from None
     return [str(entry[4][0]) for entry in sorted(found, key=lambda entry: entry[0] != socket.AF_INET)]

@@ -12,7 +12,6 @@ import json
 import math
 import os
 import re
-import tomllib
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Final
@@ -20,7 +19,6 @@ from typing import Final
 from serfmp.config.json_text import UNEXPECTED_END, Json, entry_lines, parse_json
 from serfmp.config.settings import SETTINGS, Handlers, Tags, Texts, parse_entries
 from serfmp.config.text_files import TextFileError, decode_text, line_at, read_bytes
-from serfmp.config.toml_lines import toml_lines
 from serfmp.durations import parse_duration
 from serfmp.errors import UserError, suggestion, system_error_text
 
@@ -127,6 +125,10 @@ def _anchor_template(handler: Json, directory: Path) -> None:
 
 
 def _parse_toml(text: str) -> tuple[Json, dict[str, int]]:
+    import tomllib  # with the next module, 5 ms of the start
+
+    from serfmp.config.toml_lines import toml_lines
+
     text = text.replace("\r\n", "\n")
     if "\0" in text:
         raise UserError(f"it contains a NUL byte{_in_line(line_at(text, text.index(chr(0))))}")
