@@ -18,7 +18,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Annotated, Final, NamedTuple
 
-from serfmp.address_text import unix_path
+from serfmp.address_text import for_lookup, unix_path
 from serfmp.bound import Bound
 from serfmp.config.interfaces import ANY_HOSTS, private_addresses
 from serfmp.errors import UserError, system_error_text
@@ -186,7 +186,7 @@ def listen_for_rpc(address: str) -> ListeningSocket:
         return _listen_for_rpc_at(path)
     host, port = _split_rpc_address(address)
     try:
-        found = socket.getaddrinfo(host or None, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
+        found = socket.getaddrinfo(for_lookup(host) or None, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
     except OSError as error:
         reason = lookup_error_text(error)
         raise UserError(f"Error starting RPC listener: listen tcp: lookup {host}: {reason}") from error

@@ -25,7 +25,7 @@ from serfmp.bound import Bound
 from serfmp.config.settings import LOG_LEVELS
 from serfmp.escaping import json_text, log_text
 from serfmp.process.frames import LogLine
-from serfmp.process.log_stream import MessageWriter, split_messages
+from serfmp.process.log_stream import MessageWriter
 from serfmp.process.packing import pack, unpack
 from serfmp.system.sockets import is_half_full
 
@@ -205,29 +205,6 @@ class ChildLog:
 def decode_lines(message: bytes) -> Iterator[Line]:
     """Yield the lines of a batch."""
     yield from map(tuple, unpack(message))
-
-
-MESSAGES_PER_ITERATION: Final = 16
-LINE_BYTES: Final = 256 * 1024
-_UNREAD: Final[dict[int, bytes]] = {}
-
-
-def received_messages(loop: Loop, sock: socket.socket, limit: int = MESSAGES_PER_ITERATION) -> Iterator[bytes]:
-    """Yield messages that have arrived, for callers that do not use `MessageReader` yet."""
-    sock.setblocking(False)
-    for _ in range(limit):
-        try:
-            data = sock.recv(LINE_BYTES)
-        except BlockingIOError:
-            return
-        except OSError:
-            data = b""
-        if not data:
-            _UNREAD.pop(sock.fileno(), None)
-            loop.remove(sock)
-            return
-        messages, _UNREAD[sock.fileno()] = split_messages(_UNREAD.get(sock.fileno(), b"") + data)
-        yield from messages
 
 
 class LimitedLog:

@@ -46,18 +46,6 @@ class Endpoints(Struct, frozen=True):
         """Return the endpoints for a child with these descriptors."""
         return structs.replace(self, listeners={name: descriptors[name] for name in CHANNELS if name in descriptors})
 
-    def packets(self, generation: int) -> str:
-        """Return an address, for callers that do not use `bind` yet."""
-        return self._address("packets", generation)
-
-    def network(self, generation: int) -> str:
-        """Return an address, for callers that do not use `bind` yet."""
-        return self._address("network", generation)
-
-    def consumers(self, generation: int) -> str:
-        """Return an address, for callers that do not use `bind` yet."""
-        return self._address("consumers", generation)
-
     def bind(self, sock: zmq.Socket[bytes], channel: Channel, generation: int) -> None:
         """Bind a socket of the detector."""
         if self.ports:

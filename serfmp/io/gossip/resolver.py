@@ -17,6 +17,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
+from serfmp.address_text import for_lookup
 from serfmp.config.addresses import require_dns, resolve_all
 from serfmp.errors import UserError
 from serfmp.system.sockets import HOSTS_FILE, lookup_error_text
@@ -140,5 +141,5 @@ def _is_in_hosts_file(host: str) -> bool:
 
 
 def _addresses(host: str, port: int) -> list[str]:
-    found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+    found = socket.getaddrinfo(for_lookup(host), port, type=socket.SOCK_STREAM)
     return list(dict.fromkeys(str(entry[4][0]) for entry in found))

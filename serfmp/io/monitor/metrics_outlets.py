@@ -1,4 +1,4 @@
-"""Sends metrics to statsd and statsite, and serves Prometheus, health checks and Serf's dump on SIGUSR1.
+"""Sends metrics to statsd and statsite, and serves Prometheus and health checks.
 
 This is part of the rpc process, so that a slow receiver delays nothing else. `/health` fails if the failure detector is
 stuck or the members are not known; `/ready` fails if the node is not in the cluster or a process is not running. Both
@@ -25,7 +25,6 @@ from serfmp.io.monitor.prometheus import Family
 from serfmp.io.monitor.server_name import ServerName
 from serfmp.io.rpc.agent_copy import AgentCopy
 from serfmp.model.members import Member, MemberStatus
-from serfmp.model.questions import DumpMetrics
 from serfmp.model.services import ServiceState, read_instances
 from serfmp.process.child import Child
 from serfmp.process.packing import unpack
@@ -70,7 +69,6 @@ class MetricsOutlets:
             listener = socket.socket(fileno=child.descriptors["metrics"])
             pages = {"/metrics": self._metrics, "/health": self._health, "/ready": self._ready}
             MetricsServer(child.loop, listener, pages, counters)
-        child.respond_to(DumpMetrics, lambda _question: state.metrics.dump())
 
     def _count_instances(self, name: str, member: Member | None) -> None:
         before = self._counted.pop(name, None)

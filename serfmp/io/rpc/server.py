@@ -19,7 +19,6 @@ from serfmp.errors import system_error_text
 from serfmp.io.connection_slots import ConnectionSlots
 from serfmp.io.listener import Listener
 from serfmp.io.monitor import public_socket
-from serfmp.io.monitor.metrics_outlets import MetricsOutlets
 from serfmp.io.monitor.monitor_state import MonitorState
 from serfmp.io.rpc.agent_copy import AgentCopy
 from serfmp.io.rpc.client_connection import PREAUTH_TIMEOUT_S, Connection
@@ -31,6 +30,7 @@ from serfmp.io.rpc.service_commands import ServiceCommands
 from serfmp.io.rpc.subscriptions import LogReceiver, encode_line
 from serfmp.io.rpc.transport import Channel, Peer, PlainChannel
 from serfmp.model.events import QueryReceived
+from serfmp.model.questions import DumpMetrics
 from serfmp.process import frames
 from serfmp.process.detector_channel import DetectorChannel
 from serfmp.process.log import LimitedLog
@@ -131,7 +131,11 @@ class Server:
             groups.append(ValueCommands(*shared))
         self._commands = Commands(*shared, self._logs, groups)
         self._monitor_state = MonitorState(child, self._replica, self._logs)
-        MetricsOutlets(child, self._monitor_state, self._replica)
+        child.respond_to(DumpMetrics, lambda _question: self._monitor_state.metrics.dump())
+        if child.config.statsd_addr or child.config.statsite_addr or "metrics" in child.descriptors:
+            from serfmp.io.monitor.metrics_outlets import MetricsOutlets
+
+            MetricsOutlets(child, self._monitor_state, self._replica)
         listener = socket.socket(fileno=child.descriptors["rpc"])
         self._listener = Listener(
             self._loop, listener, self._accept, self._on_shortage, per_iteration=ACCEPTS_PER_ITERATION, no_delay=True
