@@ -234,6 +234,8 @@ def run(control_descriptor: int) -> NoReturn:
     """
     try:
         code = _run(control_descriptor)
+    except EOFError:  # the supervisor has died
+        code = 0
     except Exception as error:  # noqa: BLE001  see the docstring
         reason = system_error_text(error) if isinstance(error, OSError) else traceback.format_exc()
         os.write(2, f"serfmp: a child process could not start: {reason}\n".encode(errors="replace"))
@@ -242,12 +244,10 @@ def run(control_descriptor: int) -> NoReturn:
 
 
 def _run(control_descriptor: int) -> int:
+    own = renumbered()
+    control = socket.socket(fileno=own.get(control_descriptor, control_descriptor))
     try:
-        own = renumbered()
-        control = socket.socket(fileno=own.get(control_descriptor, control_descriptor))
         start = receive_blocking(control)
-    except (EOFError, ConnectionError):  # the supervisor has died
-        return 0
     except InternalError:
         start = None
     if not isinstance(start, frames.Start) or start.format != frames.FORMAT:

@@ -23,7 +23,7 @@ CLEAN_UP_AFTER: Final = 5
 _PR_SET_PDEATHSIG: Final = 1
 
 
-def start_fork(run: Callable[[], int]) -> ChildProcess:
+def start_fork(run: Callable[[], int], /) -> ChildProcess:
     """Call `run()` in a copy of this process, with all signals blocked, and exit with its result.
 
     `run` must not raise an exception. The child is killed when this process dies.
@@ -45,7 +45,7 @@ def start_fork(run: Callable[[], int]) -> ChildProcess:
     return ChildProcess(pid)
 
 
-def end_with(parent: int, clean_up: Callable[[], object] | None = None) -> None:
+def end_with(parent: int, clean_up: Callable[[], object] | None = None, /) -> None:
     """Make the kernel kill this process when its parent dies. Exit if the parent has died already.
 
     With `clean_up`, the process has `CLEAN_UP_AFTER` seconds to exit by itself. Then it calls `clean_up()` and exits.

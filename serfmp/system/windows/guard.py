@@ -9,7 +9,7 @@ from contextlib import suppress
 from ctypes import wintypes
 from typing import Final
 
-from serfmp.system.windows.api import close_handle, declare
+from serfmp.system.windows import api
 
 assert sys.platform == "win32"
 
@@ -20,12 +20,12 @@ _SET_QUOTA_AND_TERMINATE: Final = 0x0101
 _LIMITS: Final = struct.Struct("qqLNNLNLL6Q4N")
 """`JOBOBJECT_EXTENDED_LIMIT_INFORMATION`. Its third field is `LimitFlags`."""
 
-_create_job: Final = declare("CreateJobObjectW", wintypes.HANDLE, wintypes.LPVOID, wintypes.LPCWSTR)
-_set_information: Final = declare(
+_create_job: Final = api.declare("CreateJobObjectW", wintypes.HANDLE, wintypes.LPVOID, wintypes.LPCWSTR)
+_set_information: Final = api.declare(
     "SetInformationJobObject", wintypes.BOOL, wintypes.HANDLE, ctypes.c_int, wintypes.LPCVOID, wintypes.DWORD
 )
-_open_process: Final = declare("OpenProcess", wintypes.HANDLE, wintypes.DWORD, wintypes.BOOL, wintypes.DWORD)
-_assign: Final = declare("AssignProcessToJobObject", wintypes.BOOL, wintypes.HANDLE, wintypes.HANDLE)
+_open_process: Final = api.declare("OpenProcess", wintypes.HANDLE, wintypes.DWORD, wintypes.BOOL, wintypes.DWORD)
+_assign: Final = api.declare("AssignProcessToJobObject", wintypes.BOOL, wintypes.HANDLE, wintypes.HANDLE)
 
 
 class Job:
@@ -46,13 +46,13 @@ class Job:
         try:
             _assign(self.handle, process)
         finally:
-            close_handle(process)
+            api.close_handle(process)
 
     def close(self) -> None:
         """Kill all processes. Later calls do nothing."""
         handle, self.handle = self.handle, 0
         if handle:
-            close_handle(handle)
+            api.close_handle(handle)
 
 
 class Guard:
