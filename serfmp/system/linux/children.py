@@ -10,7 +10,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 from serfmp.system import libc
-from serfmp.system.posix.children import ChildProcess
+from serfmp.system.posix import children
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -23,7 +23,7 @@ CLEAN_UP_AFTER: Final = 5
 _PR_SET_PDEATHSIG: Final = 1
 
 
-def start_fork(run: Callable[[], int], /) -> ChildProcess:
+def start_fork(run: Callable[[], int], /) -> children.ChildProcess:
     """Call `run()` in a copy of this process, with all signals blocked, and exit with its result.
 
     `run` must not raise an exception. The child is killed when this process dies.
@@ -42,7 +42,7 @@ def start_fork(run: Callable[[], int], /) -> ChildProcess:
             os._exit(run())
     finally:
         signal.pthread_sigmask(signal.SIG_SETMASK, set())
-    return ChildProcess(pid)
+    return children.ChildProcess(pid)
 
 
 def end_with(parent: int, clean_up: Callable[[], object] | None = None, /) -> None:
