@@ -30,6 +30,7 @@ from serfmp.detector.serf.reaping import Reaping, Rejoining
 from serfmp.detector.stored_state import DRAINS_FILE, VALUES_FILE
 from serfmp.detector.swim.context import Context
 from serfmp.detector.swim.gossip import Gossip
+from serfmp.detector.swim.node_table import SAVED_FIELDS
 from serfmp.detector.swim.swim import RESYNC_PARTNERS, Swim
 from serfmp.model.core_config import CoreConfig
 from serfmp.model.events import Event, HandlersChanged
@@ -280,7 +281,7 @@ class Core:
             if record is None:
                 changes["node", name] = None
             else:
-                changes["node", name] = astuple(record.saved())
+                changes["node", name] = astuple(record)[:SAVED_FIELDS]
                 record.entry = b""
         context.changed_nodes.clear()
         for name in serf.members.changed:

@@ -62,7 +62,7 @@ class Prune(IntEnum):
     """Remove it, and broadcast the prune."""
 
 
-class SerfMember(msgspec.Struct, array_like=True):
+class SerfMember(msgspec.Struct, array_like=True, gc=False):
     """A row of Serf's table."""
 
     name: str
@@ -103,7 +103,7 @@ def decode_cached(meta: bytes) -> Mapping[str, str]:
     return decode_tags(meta)
 
 
-class PendingMember(msgspec.Struct, frozen=True, array_like=True):
+class PendingMember(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A member whose events wait to be published (see `serfmp.detector.serf.coalescing`)."""
 
     before: SerfMember | None

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from enum import Enum, IntEnum
+from functools import cached_property
 
 import msgspec
 
@@ -17,7 +18,7 @@ class MemberStatus(IntEnum):
     LEFT = 3
     FAILED = 4
 
-    @property
+    @cached_property
     def label(self) -> str:
         """The name for users, such as `alive`."""
         return self.name.lower()
@@ -32,7 +33,7 @@ class Lifecycle(Enum):
     SHUTDOWN = "shutdown"
 
 
-class Member(msgspec.Struct, frozen=True, array_like=True, tag="member"):
+class Member(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="member"):
     """A row of the member table."""
 
     name: str

@@ -58,6 +58,15 @@ def from_text(host: str) -> bytes:
         raise UserError(f"{host!r} is not an IP address; give one such as 192.0.2.7 or 2001:db8::7") from None
 
 
+def raw_forms(host: str) -> tuple[bytes, ...]:
+    """Return all raw addresses whose text is `host`: two for IPv4, one for IPv6, none for other text."""
+    try:
+        addr = from_text(host)
+    except UserError:
+        return ()
+    return tuple(form for form in (addr, MAPPED_PREFIX + addr[-V4_LENGTH:]) if to_text(form) == host)
+
+
 def join_host_port(host: str, port: int | str) -> str:
     """Return `host:port`, with brackets around an IPv6 address."""
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"

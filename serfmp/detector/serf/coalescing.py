@@ -16,7 +16,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import Annotated, Final
 
-import msgspec
 from msgspec.structs import astuple
 
 from serfmp.bound import Bound
@@ -122,7 +121,12 @@ class Coalescing:
             before = pending.before
         updated = kind is EventKind.MEMBER_UPDATE or (pending is not None and pending.updated)
         pending = self.members[row.name] = PendingMember(before, row, updated, kind is EventKind.MEMBER_REAP)
-        self._context.changes["pending_member", row.name] = msgspec.to_builtins(pending, builtin_types=(bytes,))
+        self._context.changes["pending_member", row.name] = (
+            before and astuple(before),
+            astuple(row),
+            updated,
+            pending.reaped,
+        )
         self._members_window.extend()
         if len(self.members) > MEMBERS_LIMIT:
             self._context.count("serfmp.coalesce.early")
@@ -194,7 +198,7 @@ def pending_kinds(member: PendingMember) -> Iterator[EventKind]:
     """Return the kinds of events to publish about a member, in order."""
     before, row = member.before, member.row
     published = None if before is None else before.status
-    there = published in {MemberStatus.ALIVE, MemberStatus.LEAVING}
+    there = before is not None and before.is_there
     gone = _GONE_KINDS.get(row.status)
     if gone is None and not member.reaped:
         if not there:

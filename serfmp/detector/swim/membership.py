@@ -125,10 +125,13 @@ class Membership:
         bootstrap: bool = False,
         finished: Callable[[], None] | None = None,
         verified: bool = False,
+        *,
+        is_news: bool = True,
     ) -> None:
         """Apply an alive message.
 
         `bootstrap`: the local node announces itself. `verified`: the message was accepted after a verification.
+        Without `is_news`, it is not broadcast, because the other nodes know it.
         """
         own = message.node == self._own
         if (own and self._local.left) or not self._filter.accepts(message):  # A1 to A3
@@ -160,7 +163,8 @@ class Membership:
             self._context.log("WARN", "memberlist", f"Refuting an alive message for '{record.name}' ({place})")
             self._local.refute(message.incarnation)  # A11
         else:  # A12
-            self._gossip.broadcast(encode(message), record.name, finished)
+            if is_news:
+                self._gossip.broadcast(encode(message), record.name, finished)
             if was_gone and record.incarnation:
                 self._context.note(record.name, Sign.ALIVE, record.name, incarnation=message.incarnation)
             record.incarnation = message.incarnation

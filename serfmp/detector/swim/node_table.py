@@ -65,6 +65,9 @@ class NodeState(IntEnum):
     LEFT = 3
 
 
+_STATES: Final = tuple(NodeState)
+
+
 class NodeRecord(msgspec.Struct, eq=False):
     """A node. The first fields, up to `answered`, are saved in the journal.
 
@@ -94,7 +97,7 @@ class NodeRecord(msgspec.Struct, eq=False):
         """Share equal values, and convert the state of a saved record."""
         self.describe(self.meta, self.versions)
         self.port = shared(self.port)
-        self.state = NodeState(self.state)
+        self.state = _STATES[self.state]
         self.place = ring_place(self.name)
 
     def describe(self, meta: bytes, versions: bytes) -> None:

@@ -33,6 +33,7 @@ from serfmp.detector.swim.node_table import NodeRecord, NodeState
 from serfmp.detector.swim.probe_responses import nack_delay
 from serfmp.detector.swim.timers import NO_TIMER, CoreTimer
 from serfmp.model.requests import Plain
+from serfmp.wire.address import raw_forms
 from serfmp.wire.messages import Ack, IndirectPing, Nack, Suspect, encode
 
 PROBE_JITTER: Final = 0.1
@@ -156,8 +157,9 @@ class Prober:
             else:
                 self._probe_indirectly(probe)
         elif not context.is_repeated("port unreachable", HINT_INTERVAL):
+            forms = raw_forms(endpoint[0])
             for record in context.table:
-                if record.port == endpoint[1] and not record.gone and record.endpoint == endpoint:
+                if record.address in forms and record.port == endpoint[1] and not record.gone:
                     self._handle_closed_port(record)
                     return
 

@@ -9,6 +9,8 @@ The responder merges first and answers then, so that its answer contains its ref
 partition. An initiator that had to refute sends its alive message to the partner. That a peer considers a node suspect
 or dead only starts a suspicion here; it confirms none, because the peer may have it from a known accuser.
 
+A lone node does not gossip a long list, because it would only reach the cluster that the list came from.
+
 Before the first entry is merged, all are checked for compatible protocol versions. Nodes that are gone or without
 versions are not checked; in Serf, one such node makes all exchanges fail.
 """
@@ -52,6 +54,8 @@ ENCODED_AT_ONCE: Final = 256
 """Largest table that is encoded without slices: it takes a millisecond or two."""
 STATE_PIECE_COST: Final = 64
 """Cost of one piece of the delegate's state in the budget of `PushPull.work`. One node costs 1."""
+LONG_LIST: Final = 128
+"""Number of entries above which a lone node does not gossip them. Shorter lists may be of a cluster that just forms."""
 SCALE_THRESHOLD: Final = 32
 """Largest cluster that exchanges state at the profile's interval. Larger clusters exchange it less often."""
 
@@ -74,6 +78,8 @@ class PushPull:
         self._own = context.config.node
         self._work: deque[Iterator[int]] = deque()
         self._inbound = 0
+        self._merges = 0
+        """Number of merges that have begun."""
         self._waiting: list[tuple[bool, Callable[[bytes], object]]] = []
         """Exchanges that need the local state: whether it is a join, and the function that sends the message."""
         self._encoding = False
@@ -273,6 +279,8 @@ class PushPull:
     ) -> Generator[int, None, str]:
         """Merge the state of a peer. Return an error text, which is empty after a success."""
         context, alone = self._context, not self._choose_partners(1)
+        number = self._merges = self._merges + 1
+        is_first_list = reader.count > LONG_LIST and len(context.table) == 1 and len(self._work) == 1
         by_versions: dict[bytes, str] = {}
         """One node's name for each combination of protocol versions. So each combination is checked only once."""
         try:
@@ -298,8 +306,10 @@ class PushPull:
             skips = self._known and not self._membership.verifications
             entries = reader.take(SLICE, self._is_known if skips else None)
             context.source = source
+            # A peer that began an exchange meanwhile may belong to another cluster, which must learn of these nodes.
+            is_news = not (is_first_list and number == self._merges)
             for entry in entries:
-                self._merge_entry(entry, source[0], reader.count)
+                self._merge_entry(entry, source[0], reader.count, is_news=is_news)
             yield 1 + len(entries)
         if reader.skipped:
             context.count("serfmp.push_pull.skipped", reader.skipped)
@@ -313,11 +323,11 @@ class PushPull:
         record = self._known.get(entry)
         return record is not None and record.entry == entry and record.name not in self._context.changed_nodes
 
-    def _merge_entry(self, entry: PushPullNode, host: str, count: int) -> None:
+    def _merge_entry(self, entry: PushPullNode, host: str, count: int, *, is_news: bool) -> None:
         """Merge an entry from the list of the peer on `host`. The list has `count` entries."""
         alive = entry.alive
         if entry.state == NodeState.ALIVE:
-            self._membership.handle_alive(alive)
+            self._membership.handle_alive(alive, is_news=is_news)
             self._admission.handle_connection(alive, host, count)
         elif entry.state == NodeState.LEFT:
             self._membership.handle_dead(Dead(alive.incarnation, alive.node, alive.node))

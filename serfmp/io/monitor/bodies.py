@@ -21,7 +21,14 @@ _SERVICE_TAG: Final = TAG_PREFIX.encode()
 
 def describe_member(member: Member) -> dict[str, Body]:
     """Return a member as monitors see it."""
-    return asdict(member) | {"address": to_text(member.address), "status": member.status.label}
+    return {
+        "name": member.name,
+        "address": to_text(member.address),
+        "port": member.port,
+        "tags": member.tags,
+        "status": member.status.label,
+        "versions": member.versions,
+    }
 
 
 def describe_value(entry: ValueEntry) -> dict[str, Body]:
@@ -35,6 +42,8 @@ def changed_instances(before: bytes, after: bytes) -> Iterator[dict[str, Body]]:
 
     An instance that is gone has an empty state.
     """
+    if _SERVICE_TAG not in before and _SERVICE_TAG not in after:
+        return
     old, new = _read_instances(before), _read_instances(after)
     for name in sorted(old.keys() | new.keys()):
         if name not in new:
@@ -44,7 +53,7 @@ def changed_instances(before: bytes, after: bytes) -> Iterator[dict[str, Body]]:
 
 
 def _read_instances(encoded: bytes) -> dict[str, Instance]:
-    if _SERVICE_TAG not in encoded:
+    if not encoded:
         return {}
     row = unpack(encoded)
     return {found.service: found for found in read_instances(row["name"], row["address"], row["status"], row["tags"])}

@@ -59,7 +59,7 @@ _IN_HISTORY: Final = frozenset(
 )
 """Families of topics in the history, except for `_TABLES`."""
 
-_TABLES: Final = frozenset({"member.table", "member.row", "process.table", "check.table"})
+_TABLES: Final = frozenset({"member.table", "process.table", "check.table"})
 
 
 class MessageHistory:
@@ -157,13 +157,12 @@ class MonitorState:
         before = self._rows.get(name, b"")
         if member is None:
             self._forget_member(name)
-        else:
-            self._update_member(member)
-        if not self._replica.is_loading:
-            if member is None:
+            if not self._replica.is_loading:
                 self._publish("member.gone", {"name": name})
-            else:
-                self._publish("member.row", {**describe_member(member), "since": self._since[name][1]})
+        else:
+            row = self._update_member(member)
+            if self._bus is not None and not self._replica.is_loading:
+                self._bus.publish("member.row", row)
         if self._replica.complete:
             for body in changed_instances(before, self._rows.get(name, b"")):
                 self._publish("service.changed", body)
@@ -177,14 +176,16 @@ class MonitorState:
     def _drains(self) -> list[Body]:
         return [asdict(drain) for drain in self._replica.drains.values()]
 
-    def _update_member(self, member: Member) -> None:
-        status = member.status.label
-        if member.name not in self._since or self._since[member.name][0] != status:
-            self._since[member.name] = status, time.time()
-        probe = self._probes.get(member.name)
-        self._rows[member.name] = pack(
-            {**describe_member(member), "since": self._since[member.name][1], "probe": probe}
-        )
+    def _update_member(self, member: Member) -> dict[str, Body]:
+        """Encode a member for snapshots. Return the body of its `member.row`."""
+        name, status = member.name, member.status.label
+        since = self._since.get(name)
+        if since is None or since[0] != status:
+            since = self._since[name] = status, time.time()
+        row = describe_member(member)
+        row["since"] = since[1]
+        self._rows[name] = pack({**row, "probe": self._probes.get(name)})
+        return row
 
     def _forget_member(self, name: str) -> None:
         self._since.pop(name, None)
@@ -193,13 +194,15 @@ class MonitorState:
 
     def _handle_line(self, line: frames.LogLine) -> None:
         """Publish a line of the agent's log."""
+        if self._bus is None:
+            return
         body: dict[str, Body] = {
             "line": line.number,
             "level": line.level,
             "component": line.component,
             "text": line.text,
         }
-        self._publish(f"log.{line.level.lower()}", body, None, line.at)
+        self._bus.publish(f"log.{line.level.lower()}", body, None, line.at)
 
     # --- reports ------------------------------------------------------------------------------------------------------
 
