@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import os
 from typing import TYPE_CHECKING, Final
 
 from serfmp.errors import UserError, system_error_text
 from serfmp.events.environment import withheld_names
 from serfmp.events.environment_file import read_variables
+from serfmp.system.commands import own_environment
 
 if TYPE_CHECKING:
     from serfmp.config.settings import AgentConfig
@@ -34,7 +34,7 @@ def describe_environment_files(config: AgentConfig) -> list[str]:
 def describe_withheld(config: AgentConfig) -> list[str]:
     """Return a warning with the variables of this process that handlers do not get, or none."""
     specs = [spec for spec in config.handlers if spec.withholds_secrets(from_all=config.withhold_secrets)]
-    names = withheld_names(os.environb) if specs else []
+    names = withheld_names(own_environment()) if specs else []
     if not names:
         return []
     titles = ", ".join(f"'{spec.title[:SHOWN_NAME]}'" for spec in specs[:NAMED_HANDLERS])

@@ -23,13 +23,13 @@ from serfmp.errors import UserError
 from serfmp.model.requests import HandlersRequest
 from serfmp.process import frame_codec, frames, heartbeat, table
 from serfmp.process.child import EXIT_DO_NOT_RESTART
-from serfmp.process.orphans import end_orphans, reap_orphans
 from serfmp.process.resources import DESCRIPTORS, describe_shortage
 from serfmp.system.bus import Endpoints, open_bus
 from serfmp.system.children import CAN_FORK, KILL
 from serfmp.system.descriptors import allow_descriptors
 from serfmp.system.guard import Guard
 from serfmp.system.host import read_age, trim_heap
+from serfmp.system.orphans import end_orphans, reap_orphans
 from serfmp.system.sockets import HAS_UNIX_SOCKETS
 
 if TYPE_CHECKING:
@@ -286,7 +286,7 @@ class ProcessTable:
 
     def _end_scripts_of(self, worker: Process) -> None:
         try:
-            ended = end_orphans(self._pids())
+            ended = end_orphans(self._pids(), worker.pid)
         except OSError as error:
             text = f"{worker.name} may have left running scripts behind, which were not killed: "
             self._log("ERR", text + describe_shortage(error))

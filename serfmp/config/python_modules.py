@@ -8,10 +8,9 @@ import json
 import os
 import re
 import selectors
-import signal
 import socket
 import time
-from contextlib import suppress
+from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 from typing import Annotated, Final
 
@@ -24,7 +23,9 @@ from serfmp.config.settings import AgentConfig
 from serfmp.errors import UserError, system_error_text
 from serfmp.model.handler_specs import HANDLERS_LIMIT, HandlerSpec, parse_object
 from serfmp.model.host_protocol import VERSION
-from serfmp.system.children import interpreter_command
+from serfmp.system.children import INTERPRETER_VARIABLES, interpreter_command
+from serfmp.system.commands import own_environment
+from serfmp.system.scripts import Group, Spawner, open_channel
 
 MODULES_LIMIT: Final[Annotated[int, Bound("the start or the reload fails", process="supervisor")]] = 64
 """Maximum number of modules with Python handlers."""
@@ -53,7 +54,7 @@ class _Report(msgspec.Struct):
 
 class _Inspector(msgspec.Struct):
     module: str
-    pid: int
+    group: Group
     received: bytearray
 
 
@@ -111,8 +112,7 @@ class Inspection:
             raise
         config = self.finish()
         for inspector in self.sockets.values():
-            with suppress(ChildProcessError):  # the agent was started with SIGCHLD ignored
-                os.waitpid(inspector.pid, 0)
+            inspector.group.wait()
         return config
 
     def finish(self) -> AgentConfig:
@@ -133,24 +133,25 @@ class Inspection:
         return config
 
     def _start(self, module: str, functions: list[str]) -> None:
-        ours, theirs = socket.socketpair()
         command = interpreter_command("serfmp.handlers.inspector", VERSION)
         command += [str(self._config.import_timeout), module, *functions]
-        with theirs:
-            actions: list[tuple[int | str, ...]] = [(os.POSIX_SPAWN_DUP2, theirs.fileno(), 0)]
-            actions += [(os.POSIX_SPAWN_OPEN, number, os.devnull, os.O_WRONLY, 0) for number in (1, 2)]
+        environment = {os.fsencode(name): os.fsencode(text) for name, text in INTERPRETER_VARIABLES.items()}
+        environment.update(own_environment())
+        with closing(Spawner()) as spawner, Path(os.devnull).open("wb") as null, ExitStack() as on_error:
+            ours, theirs = open_channel()
+            on_error.enter_context(ours)
             try:
-                pid = os.posix_spawn(command[0], command, os.environ, file_actions=actions, setpgroup=0, setsigmask=())
-            except (OSError, ValueError):
-                ours.close()
-                raise
-        self.sockets[ours] = _Inspector(module, pid, bytearray())
+                descriptors = (theirs, null.fileno(), null.fileno())
+                group = spawner.spawn(command, environment, descriptors, raises_oom_score=False)
+            finally:
+                os.close(theirs)
+            on_error.pop_all()
+        self.sockets[ours] = _Inspector(module, group, bytearray())
 
     def _close(self) -> None:
         """Kill the processes. The supervisor collects them as it does any child."""
         for channel, inspector in self.sockets.items():
-            with suppress(ProcessLookupError, PermissionError):
-                os.killpg(inspector.pid, signal.SIGKILL)
+            inspector.group.kill()
             channel.close()
 
     def _decode(self, inspector: _Inspector) -> _Report:

@@ -16,9 +16,10 @@ from serfmp.client import AgentError
 from serfmp.config.text_files import find_path_fault
 from serfmp.doctor.finding import Finding, Status
 from serfmp.errors import UserError
-from serfmp.events.command import OF_SHELLS, find_program
+from serfmp.events.peer_text import REMEDY, find_risk
 from serfmp.model.handler_specs import HandlerSpec, PythonCall, parse_handlers
 from serfmp.plurals import counted
+from serfmp.system.commands import IS_SH, command_words, find_program, own_environment
 
 if TYPE_CHECKING:
     from serfmp.client import Client, Handler
@@ -28,7 +29,7 @@ LONG_RUN_S: Final = 60.0
 
 _NOT_IMPORTED: Final = "doctor runs no Python code; serfmp agent -check imports it"
 
-_SHELL_WORDS: Final = frozenset("|&;<>()$`{}*?[]#~!\n")
+_SHELL_WORDS: Final = frozenset("|&;<>()$`{}*?[]#~!%\n")
 
 INTERPRETERS: Final = frozenset({"bash", "dash", "node", "perl", "php", "python", "python3", "ruby", "sh", "zsh"})
 """Programs whose first argument, unless it is an option, is a script."""
@@ -60,7 +61,13 @@ def check_programs(specs: Sequence[HandlerSpec], directory: str = "") -> list[Fi
     """Return the result of `check_handlers` for parsed handlers."""
     if not specs:
         return [Finding("handlers", "searched for handlers", Status.OK, "there are none")]
-    return [_check_program(spec, directory) for spec in specs]
+    findings = [_check_program(spec, directory) for spec in specs]
+    for spec in specs:
+        if risk := find_risk(spec, directory):
+            name = f"'{spec.title[:SHOWN_NAME]}'"
+            tried = f"searched the handler {name} for %NAME%"
+            findings.append(Finding("handler", tried, Status.WARNING, f"{name} is unsafe: {risk}", REMEDY))
+    return findings
 
 
 def _check_program(spec: HandlerSpec, directory: str) -> Finding:
@@ -75,27 +82,28 @@ def _check_program(spec: HandlerSpec, directory: str) -> Finding:
         return found(Status.SKIPPED, "only the shell knows which program it runs")
     directory = spec.run.directory or directory
     program, *arguments = words
-    script = arguments[0] if arguments and Path(program).name in INTERPRETERS else ""
+    script = arguments[0] if arguments and Path(program).name.removesuffix(".exe") in INTERPRETERS else ""
     if script.startswith("-") or set(script) & _SHELL_WORDS:
         script = ""
     if spec.template:
         script = spec.template
     if path_fault := find_path_fault(directory + program + script):
         return found(Status.SKIPPED, f"its path cannot be checked: {path_fault}")
-    relative = [path for path in (program if "/" in program else "", script) if path and not path.startswith("/")]
+    paths = (program if os.path.dirname(program) else "", script)  # noqa: PTH120  `Path` drops "./"
+    relative = [path for path in paths if path and not Path(path).is_absolute()]
     if relative and not directory:
         seen = f"{relative[0]} is relative to the working directory of the agent"
         return found(Status.SKIPPED, seen, "use an absolute path")
     try:
-        place = Path(directory, find_program(program, os.environb.get(b"PATH", b""), directory))
+        place = Path(directory, find_program(program, own_environment().get(b"PATH", b""), directory))
     except PermissionError:
         return found(Status.ERROR, f"{program} is not executable", f"chmod +x '{program}'")
     except OSError:
         return found(Status.ERROR, f"{program} does not exist", "correct the path, or install it")
     if script and not os.path.exists(Path(directory, script)):  # noqa: PTH110  as below
         return found(Status.ERROR, f"{script} does not exist", "correct the path, or install it")
-    fault = _find_fault(program, _read_start(place), "")
-    if fault is None and script and not spec.template:
+    fault = _find_fault(program, _read_start(place), "") if IS_SH else None
+    if IS_SH and fault is None and script and not spec.template:
         fault = _find_fault(script, _read_start(Path(directory, script)), Path(program).name)
     return found(Status.ERROR, *fault) if fault else found(Status.OK, f"{program} {script}".rstrip())
 
@@ -124,24 +132,6 @@ def _find_fault(name: str, start: bytes, interpreter: str) -> tuple[str, str] | 
         line = start.count(b"\n", 0, start.index(b"\r\n")) + 1
         return f"line {line} of {name} ends with CR LF, as on Windows", use_lf
     return None
-
-
-def command_words(command: str | tuple[str, ...]) -> list[str]:
-    """Return the program and its arguments, or nothing if only a shell can determine them."""
-    if not isinstance(command, str):
-        return list(command)
-    try:
-        words = shlex.split(command, comments=True)
-    except ValueError:
-        return []
-    while words and (words[0] in {"exec", "command", "nice", "nohup"} or _is_assignment(words[0])):
-        words.pop(0)
-    return [] if not words or words[0] in OF_SHELLS or set(words[0]) & _SHELL_WORDS else words
-
-
-def _is_assignment(word: str) -> bool:
-    name, equals, _ = word.partition("=")
-    return bool(equals) and name.isidentifier()
 
 
 def _read_start(script: Path) -> bytes:

@@ -18,6 +18,7 @@ from contextlib import suppress
 from typing import Final
 
 from serfmp.model.run_policy import RunPolicy
+from serfmp.system.commands import IS_SH, NEEDED_VARIABLES, variable_name
 
 SECRET_PARTS: Final = b"CREDENTIAL DATABASE_URL KEY MYSQL_PWD PASSWD PASSWORD SECRET SERF_RPC_AUTH TOKEN".split()
 """Parts of the names of secret variables. `PWD` must not match, because scripts need it."""
@@ -31,7 +32,7 @@ class AgentEnvironment:
 
     def __init__(self, environment: Mapping[bytes, bytes], withholds: bool = True) -> None:
         self._all = dict(environment)
-        self._directory = _directory(self._all.get(b"PWD", b""))
+        self._directory = _directory(self._all.get(b"PWD", b"")) if IS_SH else b""
         if self._directory:
             self._all[b"PWD"] = self._directory
         self._inherited = {name: value for name, value in self._all.items() if not (withholds and _is_secret(name))}
@@ -43,7 +44,8 @@ class AgentEnvironment:
         if policy.environment is None:
             passed = self._inherited.copy()
         else:
-            passed = {name: self._all[name] for name in map(encode_text, policy.environment) if name in self._all}
+            names = map(variable_name, (*policy.environment, *NEEDED_VARIABLES))
+            passed = {name: self._all[name] for name in names if name in self._all}
             if self._directory:
                 passed[b"PWD"] = self._directory
         passed.update(from_file or {})

@@ -7,7 +7,6 @@ read, the node refuses every request, because it does not know what it has run; 
 from __future__ import annotations
 
 import re
-import signal
 import time
 from collections import deque
 from collections.abc import Callable
@@ -50,8 +49,8 @@ RESPONSE_LIMIT: Final = 64 * 1024
 EARLY_LIMIT: Final[Annotated[int, Bound("the oldest is dropped; its driver repeats it")]] = 64
 """Maximum number of requests of rollouts that wait until the records have been read."""
 
-_SHUTDOWN_CODES: Final = frozenset(128 + number for number in (signal.SIGHUP, signal.SIGTERM, signal.SIGKILL))
-"""Exit codes of a shell whose command was ended by a shutdown."""
+_SHUTDOWN_CODES: Final = frozenset({128 + 1, 128 + 9, 128 + 15, 0x40010004, 0xC000013A})
+"""Exit codes of a shell whose command was ended by a shutdown (SIGHUP, SIGKILL, SIGTERM), and those of Windows."""
 
 
 class HealthGate(Protocol):

@@ -22,6 +22,8 @@ TAIL: Final = 512
 TRACEBACK_TAIL: Final = 2048
 """The same for a Python function that has failed."""
 
+_SIGKILL: Final = 9
+
 
 class Result(msgspec.Struct, frozen=True):
     """How a run has ended."""
@@ -64,7 +66,9 @@ class Result(msgspec.Struct, frozen=True):
         if self.failure:
             status = self.failure
         elif self.signal:
-            status = f"signal: {(signal.strsignal(self.signal) or f'signal {self.signal}').lower()}"
+            # Windows has no text for SIGKILL, and macOS appends the number.
+            name = "killed" if self.signal == _SIGKILL else signal.strsignal(self.signal) or f"signal {self.signal}"
+            status = f"signal: {name.partition(':')[0].lower()}"
         else:
             status = f"exit status {self.code}" + (f" ({self.explanation})" if self.explanation else "")
         if self.timed_out:

@@ -6,7 +6,6 @@ of `REMINDERS`, and when the hung runs use all slots that are not reserved.
 
 from __future__ import annotations
 
-import signal
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable
 from typing import Final
@@ -25,7 +24,8 @@ from serfmp.model.handler_specs import Action, HandlerSpec, PythonCall, SocketPr
 from serfmp.plurals import counted
 from serfmp.process.child import Child
 from serfmp.process.loop import Timer
-from serfmp.system.children import become_subreaper
+from serfmp.system.orphans import claim_scripts
+from serfmp.system.scripts import Group
 
 CHECK_PERIOD: Final = 1.0
 """Seconds between checks of background processes and of long runs."""
@@ -71,8 +71,8 @@ class Runner:
     def __init__(self, child: Child) -> None:
         self._child = child
         self._loop = child.loop
-        become_subreaper()
-        self.children = Children(self._loop)
+        claim_scripts()
+        self.children = Children(self._loop, child.start.open_files)
         self._scripts = ScriptExecutor(child, self.children)
         self._executors: dict[type[Action], Executor] = {}
         self._running: dict[int, WatchedRun] = {}
@@ -162,8 +162,8 @@ class Runner:
         self._watch.check(self._handler_runs(), self._loop.clock())
 
     def _stop_runs(self) -> None:
-        self.children.signal_background(signal.SIGTERM)
-        self._loop.call_later(TERM_TIME, lambda: self.children.signal_background(signal.SIGKILL))
+        self.children.stop_background(Group.terminate)
+        self._loop.call_later(TERM_TIME, lambda: self.children.stop_background(Group.kill))
         for watched in list(self._running.values()):
             watched.run.stop(TERM_TIME, "still runs while the agent stops")
 

@@ -10,9 +10,9 @@ import os
 import re
 from typing import Final
 
-from serfmp.events.command import find_program
 from serfmp.events.results import Result
 from serfmp.model.handler_specs import HandlerSpec
+from serfmp.system.commands import find_program, own_environment
 
 _LINE_ENDS: Final = "the script has Windows line ends, CR LF; save it with LF"
 _MARK: Final = "the script begins with a byte order mark; save it as UTF-8 without one"
@@ -44,7 +44,7 @@ def _first_line(spec: HandlerSpec) -> bytes:
     """Return the first line of a handler's program. The kernel has just read it, so this does not wait for a disk."""
     program = re.findall(_PROGRAM, spec.command)[0] if isinstance(spec.command, str) else spec.command[0]
     try:
-        path = find_program(program, os.environb.get(b"PATH", b""), spec.run.directory)
+        path = find_program(program, own_environment().get(b"PATH", b""), spec.run.directory)
         with open(os.path.join(spec.run.directory, path), "rb") as file:  # noqa: PTH118, PTH123  as `find_program`
             return file.readline(_FIRST_LINE_SIZE)
     except (OSError, ValueError):

@@ -70,6 +70,8 @@ def run(version: int) -> int:
         host = _Host(channel, setup)
         while (call := receive()) is not None and host.serve(call):
             pass
+        # On Windows a thread of the worker passes the last reply on, which an exit could overtake.
+        reader.read(1)
     return 0
 
 
@@ -175,7 +177,8 @@ class _Host:
         if self._client is not None:
             self._client.close()
             self._client = None
-        signal.pthread_sigmask(signal.SIG_UNBLOCK, (signal.SIGTERM,))
+        if hasattr(signal, "pthread_sigmask"):  # not on Windows
+            signal.pthread_sigmask(signal.SIG_UNBLOCK, (signal.SIGTERM,))
         try:
             sys.stdout.flush()
             sys.stderr.flush()

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
     from types import CodeType, ModuleType
 
-# ruff: noqa: PTH100, PTH109, PTH112, PTH120, PTH123  pathlib would add 0.7 MB to each host
+# ruff: noqa: PTH100, PTH109, PTH112, PTH118, PTH120, PTH123  pathlib would add 0.7 MB to each host
 
 KEPT_TEXT: Final[Annotated[int, Bound("further files are read when a host starts", process="worker")]] = 1024 * 1024
 """Maximum number of bytes of source text that is kept of a module with Python handlers and its own imports."""
@@ -43,7 +43,7 @@ class Code:
         self._room = 0 if kept else KEPT_TEXT
         if kept:
             self._name, sys.path[:], self.sources = marshal.loads(zlib.decompress(kept))  # noqa: S302  the agent's
-        elif "/" in module or module.endswith(".py"):
+        elif os.path.dirname(module) or module.endswith(".py"):
             self._name = self._add_file(os.path.abspath(module))
         else:
             self._name = module
@@ -75,7 +75,7 @@ class Code:
         top = name.partition(".")[0]
         if top == self._name.partition(".")[0]:
             return True
-        beside = (f"{self._directory}/{top}.py", f"{self._directory}/{top}/")
+        beside = tuple(os.path.join(self._directory, top) + end for end in (".py", os.sep))
         return bool(self._directory) and top != "serfmp" and file.startswith(beside)
 
     def _add_file(self, path: str) -> str:
@@ -84,7 +84,7 @@ class Code:
         if name in sys.modules or name in sys.stdlib_module_names:
             raise ImportError(f"Python has a module '{name}' already; rename the file")
         sys.path.insert(0, self._directory)
-        self._keep(name, f"{path}/__init__.py" if os.path.isdir(path) else path)
+        self._keep(name, os.path.join(path, "__init__.py") if os.path.isdir(path) else path)
         return name
 
     def _keep(self, name: str, path: str) -> None:
@@ -115,6 +115,6 @@ class _TextLoader(SourceFileLoader):
 def describe_exception(error: BaseException) -> traceback.TracebackException:
     """Return the traceback of an exception, without the frames of this package and of the import system."""
     described = traceback.TracebackException.from_exception(error)
-    hidden = (f"{_OWN_DIRECTORY}/", "<frozen importlib", importlib.__file__)
+    hidden = (_OWN_DIRECTORY + os.sep, "<frozen importlib", importlib.__file__)
     described.stack[:] = [frame for frame in described.stack if not frame.filename.startswith(hidden)]
     return described

@@ -32,11 +32,11 @@ from serfmp.process.endpoints import make_context
 from serfmp.process.heartbeat import HeartbeatPage
 from serfmp.process.log import ChildLog
 from serfmp.process.loop import Loop
-from serfmp.process.orphans import end_orphans
 from serfmp.process.reports import Reporter
 from serfmp.process.resources import EXIT_SHORTAGE, TRIM_PERIOD, HeapTrimmer, can_start_thread, describe_shortage
 from serfmp.system.children import close_all_except, end_with, renumbered
 from serfmp.system.host import add_nice, own_cpu_time
+from serfmp.system.orphans import end_orphans
 from serfmp.system.signals import leave_to_supervisor
 from serfmp.system.title import set_title
 
@@ -258,7 +258,7 @@ def _run(control_descriptor: int) -> int:
     faulthandler.enable(2)
     parent = os.getppid()
     leave_to_supervisor()
-    end_with(parent, (lambda: end_orphans(set())) if start.runs_scripts else None)
+    end_with(parent, (lambda: end_orphans((), os.getpid())) if start.runs_scripts else None)
     # Exclude what has been imported from garbage collection.
     gc.freeze()
     gc.set_threshold(*GC_THRESHOLDS)

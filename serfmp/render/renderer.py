@@ -26,7 +26,7 @@ from serfmp.errors import UserError
 from serfmp.model.template import LOAD_ID, Template
 from serfmp.plurals import counted
 from serfmp.render.cluster import FollowedCluster, describe_changes
-from serfmp.render.commands import RunningCommand
+from serfmp.render.commands import RunningCommand, collect_exits
 from serfmp.render.destination import Destination, LockedError
 from serfmp.render.plan import Draft, HeldError, Schedule, ShellCommand, View, change, draft
 from serfmp.render.templates import Source
@@ -238,10 +238,7 @@ class Renderer:
 
     def _collect(self) -> None:
         """Continue the attempts whose commands have ended or are too late, and release files that are not used."""
-        statuses = {}
-        with suppress(ChildProcessError):
-            while (ended := os.waitpid(-1, os.WNOHANG))[0]:
-                statuses[ended[0]] = ended[1]
+        statuses = collect_exits(group.command for group in self._running if group.command)
         for group in list(self._running):
             command, now = group.command, time.monotonic()
             if command is not None and (command.pid in statuses or now >= min(command.deadline, self._stop_at)):

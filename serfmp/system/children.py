@@ -140,47 +140,6 @@ def signal_name(number: int) -> str:
         return f"SIGRTMIN+{number - first}" if first < number < last else str(number)
 
 
-# --- until their users have moved ---
-
-if sys.platform != "win32":
-
-    def start_discarding(pipe: int) -> None:
-        """Start a process that reads a pipe until its last writer has closed it, and discards the data. Raise OSError.
-
-        The process has a session of its own, so it outlives this one. The caller must collect its exit status.
-        """
-        import subprocess  # `posix_spawn` cannot start a session in every build of Python
-
-        os.set_blocking(pipe, True)
-        path = os.pathsep.join([os.defpath, os.environ.get("PATH", os.defpath)])
-        null = subprocess.DEVNULL
-        process = subprocess.Popen(
-            ["cat"],  # noqa: S607  not every system has /bin/cat
-            stdin=pipe,
-            stdout=null,
-            stderr=null,
-            cwd="/",
-            env={"PATH": path},
-            start_new_session=True,
-        )
-        process.returncode = 0  # otherwise `subprocess` would later wait for this pid, which may be a script's by then
-
-    def list_children() -> Iterator[int]:
-        """Yield the pid of each child that has not exited. Raise OSError if the processes cannot be listed."""
-        from serfmp.system.host import read_stat
-
-        own = os.getpid()
-        for entry in os.listdir("/proc"):  # noqa: PTH208  names, not paths
-            if not entry.isdecimal():
-                continue
-            try:
-                fields = read_stat(int(entry))
-            except (FileNotFoundError, ProcessLookupError, PermissionError):  # it has ended, or is hidden
-                continue
-            if fields and int(fields[4]) == own and fields[3] != b"Z":
-                yield int(entry)
-
-
 def become_subreaper() -> None:
     """Become the parent of orphaned descendants, if the system can."""
     if BACK_END == "linux":

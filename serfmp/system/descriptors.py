@@ -28,12 +28,6 @@ def allow_descriptors(wanted: int) -> int:
 
 if sys.platform != "win32":
     import fcntl
-    import struct
-    import termios
-
-    def unread_bytes(pipe: int) -> int:
-        """Return how many bytes wait in a pipe."""
-        return int(struct.unpack("i", fcntl.ioctl(pipe, termios.FIONREAD, bytes(4)))[0])
 
     def lock_for_process(file: FileDescriptorLike) -> None:
         """Lock a file that is open for writing. Raise OSError if another process holds the lock.

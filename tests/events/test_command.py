@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from serfmp.events.command import OF_SHELLS, find_program, find_recently, plain_words
+from serfmp.system.posix.commands import OF_SHELLS, find_program, find_recently, plain_words
 
 
 @pytest.mark.parametrize(

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, cast
 from serfmp.events.executors.children import EXITS_PER_ITERATION, Children
 from serfmp.events.runner import RunWatch, WatchedRun
 from serfmp.process.loop import Loop
+from serfmp.system.scripts import Group
 from tests.events.samples import invocation
 from tests.events.stage import stage_config
 from tests.harness.files import lines
@@ -74,8 +75,8 @@ def test_the_exit_of_each_child_is_reported_once() -> None:
     loop = Loop()
     ended: Counter[tuple[int, int]] = Counter()
 
-    def on_exit(pid: int, status: int) -> None:
-        ended[pid, os.waitstatus_to_exitcode(status)] += 1
+    def on_exit(pid: int, code: int) -> None:
+        ended[pid, code] += 1
 
     children = Children(loop)
     try:
@@ -83,7 +84,7 @@ def test_the_exit_of_each_child_is_reported_once() -> None:
         codes = [number % 7 for number in range(2 * EXITS_PER_ITERATION + 5)]
         pids = [_waiting_for(held, code) for code in codes]
         for pid in pids:
-            children.watch(pid, partial(on_exit, pid))
+            children.watch(Group(pid), partial(on_exit, pid))
         os.close(held)
         loop.call_later(0.01, lambda: None)
         loop.run_once()

@@ -16,11 +16,11 @@ from serfmp.errors import UserError
 from serfmp.events.environment import AgentEnvironment
 from serfmp.events.environment_file import FILE_LIMIT, read_variables
 from serfmp.events.executors import script as scripts
-from serfmp.events.executors.script import Output, Script
+from serfmp.events.executors.script import Script
 from serfmp.events.results import Result
-from serfmp.events.spawn import Spawner
 from serfmp.model.run_policy import DEFAULT, OUTPUT_LIMIT, Limits, RunPolicy
 from serfmp.process.loop import Loop
+from serfmp.system.scripts import Output, Spawner
 from tests.events.samples import invocation
 from tests.harness.waiting import eventually
 
@@ -60,7 +60,7 @@ def run(
     def ended() -> list[Result]:
         pid, status = os.waitpid(script.pid, os.WNOHANG)
         if pid:
-            results.append(script.end(status))
+            results.append(script.end(os.waitstatus_to_exitcode(status)))
         return results
 
     run_until(loop, ended)
@@ -69,7 +69,7 @@ def run(
 
 def start(loop, command, stdin=b"", policy=DEFAULT, log=pytest.fail, **environment):
     one = invocation(command=command if isinstance(command, str) else tuple(command), run=policy)
-    return Script(loop, one, SPAWNER, BASE.script(policy, environment), stdin, OWN_NICE, log)
+    return Script(loop, one, SPAWNER, BASE.script(policy, environment), stdin, 0, log)
 
 
 def run_until(loop: Loop, condition: Callable[[], object]) -> None:

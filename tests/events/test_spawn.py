@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from serfmp.events.spawn import SCRIPT_OOM_SCORE, Spawner
 from serfmp.model.run_policy import Limits
+from serfmp.system.posix.scripts import SCRIPT_OOM_SCORE, Spawner
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -34,7 +34,7 @@ def run(
     ours, theirs = os.pipe()
     empty = os.open(os.devnull, os.O_RDONLY)
     try:
-        pid = SPAWNER.spawn(command, environment, (empty, theirs, theirs), limits=limits, directory=directory)
+        pid = SPAWNER.spawn(command, environment, (empty, theirs, theirs), limits=limits, directory=directory).pid
     except BaseException:
         os.close(ours)
         raise

@@ -7,9 +7,9 @@ import pytest
 
 from serfmp.errors import UserError
 from serfmp.model.template import Template
-from serfmp.render.commands import with_argument
 from serfmp.render.destination import Destination, LockedError
 from serfmp.render.plan import Memory, View, change, draft
+from serfmp.system.posix.commands import with_argument
 
 needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
 

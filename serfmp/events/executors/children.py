@@ -1,84 +1,53 @@
-"""The child processes of a worker, each of which leads a process group.
+"""The child processes of a worker, each of which leads a group.
 
-The worker is a subreaper: background processes of scripts become its children, and are ended with their process groups
-when the agent stops. Daemons that have started a session of their own are left alone.
-
-SIGCHLD wakes the loop, which then collects all children that have exited. A descriptor for each child would show which
-one it was, but costs six system calls per child.
+Background processes of scripts are ended with their groups when the agent stops. Daemons that have started a session of
+their own are left alone.
 """
 
-import os
-import signal
 from collections.abc import Callable
-from contextlib import suppress
 from typing import Final
 
 from serfmp.process.loop import Loop
+from serfmp.system.scripts import Group, Spawner, take_exit, watch_exits
 
 EXITS_PER_ITERATION: Final = 64
 
 
 class Children:
-    """Reports the exit of child processes. A process can have only one instance."""
+    """Starts child processes and reports their exit. A process can have only one instance."""
 
-    def __init__(self, loop: Loop) -> None:
+    def __init__(self, loop: Loop, open_files: int = 0) -> None:
         self._loop = loop
-        self._watched: dict[int, Callable[[int], None]] = {}
-        self._background: set[int] = set()
-        """Process groups whose leader has exited."""
-        self._reader, writer = os.pipe()
-        for end in (self._reader, writer):
-            os.set_blocking(end, False)
-        # Before the handler: otherwise a signal between the two statements would not wake the loop.
-        signal.set_wakeup_fd(writer, warn_on_full_buffer=False)
-        signal.signal(signal.SIGCHLD, lambda _number, _frame: None)
-        signal.siginterrupt(signal.SIGCHLD, False)
-        loop.add(self._reader, self._on_signal)
+        self._running: dict[int, Group] = {}
+        self._on_exit: dict[int, Callable[[int], None]] = {}
+        self._background: dict[int, Group] = {}
+        """Groups whose first process has exited."""
+        self.spawner = Spawner(watch_exits(loop, self.collect), open_files)
 
-    def watch(self, pid: int, on_exit: Callable[[int], None]) -> None:
-        """Call `on_exit(status)` with the status of `waitpid` when this child has exited."""
-        self._watched[pid] = on_exit
+    def watch(self, group: Group, on_exit: Callable[[int], None]) -> None:
+        """Call `on_exit(code)` when the first process of this group has exited."""
+        self._running[group.pid], self._on_exit[group.pid] = group, on_exit
 
     def collect(self) -> None:
         """Collect the children that have exited."""
         for _ in range(EXITS_PER_ITERATION):
-            try:
-                pid, status = os.waitpid(-1, os.WNOHANG)
-            except ChildProcessError:
+            if (ended := take_exit(self._running)) is None:
                 return
-            if not pid:
-                return
-            if (on_exit := self._watched.pop(pid, None)) is not None:
-                if group_exists(pid):
-                    self._background.add(pid)
-                on_exit(status)
+            pid, code = ended
+            if (group := self._running.pop(pid, None)) is not None:
+                if group.exists():
+                    self._background[pid] = group
+                self._on_exit.pop(pid)(code)
         self._loop.call_soon(self.collect)
 
     def count_groups(self) -> int:
-        """Forget the process groups that have ended, whose IDs may be used again. Return the number of the others."""
+        """Forget the groups that have ended, whose IDs may be used again. Return the number of the others."""
         self.collect()
-        self._background = set(filter(group_exists, self._background))
-        return len(self._background) + len(self._watched)
+        self._background = {pid: group for pid, group in self._background.items() if group.exists()}
+        return len(self._background) + len(self._running)
 
-    def signal_background(self, number: signal.Signals) -> None:
-        """Send a signal to the process groups whose leader has exited."""
+    def stop_background(self, stop: Callable[[Group], object]) -> None:
+        """Call `Group.terminate` or `Group.kill` for the groups whose first process has exited."""
         self.count_groups()
-        for group in self._background:
-            with suppress(ProcessLookupError, PermissionError):
-                os.killpg(group, number)
-
-    def _on_signal(self, _events: int) -> None:
-        with suppress(BlockingIOError):
-            os.read(self._reader, 4096)
-        self.collect()
-
-
-def group_exists(group: int) -> bool:
-    """Return whether the process group has any process."""
-    try:
-        os.killpg(group, 0)
-    except ProcessLookupError:
-        return False
-    except PermissionError:
-        return True
-    return True
+        for group in self._background.values():
+            stop(group)

@@ -13,6 +13,7 @@ from typing import Annotated, Final
 import h11
 
 from serfmp.bound import Bound
+from serfmp.errors import system_error_text
 from serfmp.events.executors import StartError
 from serfmp.events.invocation import Invocation, Tick
 from serfmp.events.results import TAIL, Result
@@ -25,6 +26,9 @@ RESPONSE_LIMIT: Final[Annotated[int, Bound("the status decides, and the rest is 
 
 _READ_SIZE: Final = 4096
 """Bytes per loop iteration. They may be 700 chunks, which take h11 some milliseconds."""
+
+_CONNECTING: Final = frozenset({0, errno.EINPROGRESS, 10035})
+"""Results of `connect_ex` that are no failure. The last is WSAEWOULDBLOCK of Windows."""
 
 
 class ProbeExecutor:
@@ -67,7 +71,7 @@ class ProbeRun:
         self._socket = socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET)
         try:
             self._socket.setblocking(False)
-            if (number := self._socket.connect_ex((host, port))) not in {0, errno.EINPROGRESS}:
+            if (number := self._socket.connect_ex((host, port))) not in _CONNECTING:
                 raise OSError(number, os.strerror(number))
             loop.add(self._socket, self._on_ready, WRITE)
         except OSError:
@@ -148,4 +152,4 @@ class ProbeRun:
 
 
 def _describe(step: str, target: str, error: OSError) -> str:
-    return f"{step} {target}: {(error.strerror or str(error)).lower()}"
+    return f"{step} {target}: {system_error_text(error)}"

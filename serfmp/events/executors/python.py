@@ -13,8 +13,6 @@ from __future__ import annotations
 
 import marshal
 import os
-import signal
-import socket
 import time
 from collections.abc import Callable, Collection
 from contextlib import suppress
@@ -24,8 +22,8 @@ from msgspec.structs import replace
 
 from serfmp.bound import Bound
 from serfmp.events.executors import StartError
-from serfmp.events.executors.children import Children, group_exists
-from serfmp.events.executors.script import READ_SIZE, Output, ScriptExecutor, rpc_address, start_error
+from serfmp.events.executors.children import Children
+from serfmp.events.executors.script import ScriptExecutor, rpc_address, start_error
 from serfmp.events.invocation import Invocation, Tick
 from serfmp.events.results import Result
 from serfmp.model.events import MemberEvent, QueryReceived, ValueChanged
@@ -41,9 +39,10 @@ from serfmp.model.host_protocol import (
     MemberRow,
     Setup,
 )
-from serfmp.model.run_policy import NICE_MAX
 from serfmp.process.loop import READ, WRITE, Loop, Timer
-from serfmp.system.children import interpreter_command
+from serfmp.system.children import INTERPRETER_VARIABLES, interpreter_command
+from serfmp.system.script_types import READ_SIZE
+from serfmp.system.scripts import Group, Output, open_channel
 
 if TYPE_CHECKING:
     from serfmp.config.settings import AgentConfig
@@ -118,13 +117,15 @@ class PythonExecutor:
         child, policy, action = self._child, spec.run, spec.action
         if not isinstance(action, PythonCall):
             raise StartError("the handler is no Python function")
-        config, spawner = child.config, self._scripts.spawner
-        environment = self._scripts.environment(spec, {"SERF_SELF_NAME": config.node}, variables)
+        config, spawner = child.config, self._children.spawner
+        environment = self._scripts.environment(
+            spec, {"SERF_SELF_NAME": config.node, **INTERPRETER_VARIABLES}, variables
+        )
         command = [*interpreter_command("serfmp.handlers.host", VERSION), spec.title]  # the title is for `ps`
         # The host applies the limit of CPU time to each call.
         limits = replace(policy.limits, cpu_seconds=0)
 
-        def spawn(channel: int, output: int) -> int:
+        def spawn(channel: int, output: int) -> Group:
             descriptors = (channel, output, output)
             return spawner.spawn(command, environment, descriptors, limits=limits, directory=policy.directory)
 
@@ -133,10 +134,8 @@ class PythonExecutor:
             host = Host(child.loop, spec, config.load_id, variables, spawn)
         except OSError as error:
             raise start_error(error) from None
-        self._children.watch(host.pid, host.on_exit)
-        with suppress(OSError):  # a container may forbid it
-            nice = os.getpriority(os.PRIO_PROCESS, 0) - child.added_nice + policy.nice
-            os.setpriority(os.PRIO_PGRP, host.pid, min(nice, NICE_MAX))
+        self._children.watch(host.group, host.on_exit)
+        host.group.add_nice(policy.nice - child.added_nice)
         setup: Setup = (
             action.module,
             action.function,
@@ -158,7 +157,7 @@ class PythonRun:
     """One call in a host."""
 
     def __init__(self, host: Host, on_end: Callable[[Result, int], None], log: Callable[[str], None]) -> None:
-        self.pid = host.pid
+        self.pid = host.group.pid
         self.on_end = on_end
         self._host = host
         self._log = log
@@ -177,7 +176,7 @@ class PythonRun:
 
 
 class Host:
-    """The worker's side of a host. `spawn(socket, pipe)` starts the process. The constructor raises `OSError`."""
+    """The worker's side of a host. `spawn(channel, pipe)` starts the process. The constructor raises `OSError`."""
 
     def __init__(
         self,
@@ -185,7 +184,7 @@ class Host:
         spec: HandlerSpec,
         load_id: str,
         variables: dict[bytes, bytes] | None,
-        spawn: Callable[[int, int], int],
+        spawn: Callable[[int, int], Group],
     ) -> None:
         self.spec = spec
         self.load_id = load_id
@@ -202,13 +201,14 @@ class Host:
         self._has_exited = False
         self.output = Output(loop, 0)
         try:
-            self._socket, theirs = socket.socketpair()
-            with theirs:
-                try:
-                    self.pid = spawn(theirs.fileno(), self.output.script_end)
-                except OSError:
-                    self._socket.close()
-                    raise
+            self._socket, theirs = open_channel()
+            try:
+                self.group = spawn(theirs, self.output.script_end)
+            except OSError:
+                self._socket.close()
+                raise
+            finally:
+                os.close(theirs)
         except OSError:
             self.output.close()
             raise
@@ -240,28 +240,27 @@ class Host:
     def interrupt(self, grace: float, on_signal: Callable[[str], None]) -> None:
         """Send SIGTERM, and SIGKILL after `grace` seconds. `on_signal` gets the name of each that is sent."""
         self.is_usable = False  # the signal could hit the next call
-        self._signal(signal.SIGTERM, on_signal)
-        self._kill_timers.append(self._loop.call_later(grace, lambda: self._signal(signal.SIGKILL, on_signal)))
+        _report(self.group.terminate(), on_signal)
+        self._kill_timers.append(self._loop.call_later(grace, lambda: _report(self.group.kill(), on_signal)))
 
     def retire(self) -> None:
         """Let the host exit. Processes that the handler has left in the background go on, as those of a script do."""
         self._disconnect()
         self._loop.call_later(EXIT_TIME, self._kill)
 
-    def on_exit(self, status: int) -> None:
-        """End the call that was running, and close everything. `status` comes from `waitpid`."""
+    def on_exit(self, code: int) -> None:
+        """End the call that was running, and close everything. A negative exit code is a signal."""
         self._has_exited = True
         self.is_usable = False
         while self._run is not None and self._read():
             pass
         self._disconnect()
-        # Without processes the group's ID may soon be another group's.
-        if not group_exists(self.pid):
+        if not self.group.exists():
             for timer in self._kill_timers:
                 timer.cancel()
         with suppress(OSError):  # no process for discarding what background processes print
             self.output.finish()
-        if (code := os.waitstatus_to_exitcode(status)) < 0:
+        if code < 0:
             self._end(IS_LAST, signal=-code)
         else:
             self._end(IS_LAST, code=code, failure=f"its process exited with status {code} during the call")
@@ -324,13 +323,12 @@ class Host:
 
     def _kill(self) -> None:
         if not self._has_exited:
-            with suppress(PermissionError):
-                os.kill(self.pid, signal.SIGKILL)
+            self.group.kill_first()
 
-    def _signal(self, number: signal.Signals, on_signal: Callable[[str], None]) -> None:
-        with suppress(ProcessLookupError, PermissionError):
-            os.killpg(self.pid, number)
-            on_signal(number.name)
+
+def _report(signal_name: str, on_signal: Callable[[str], None]) -> None:
+    if signal_name:
+        on_signal(signal_name)
 
 
 def _frame(message: Setup | Call) -> bytes:

@@ -10,8 +10,20 @@ from __future__ import annotations
 import errno
 import os
 import re
+import shlex
+import sys
+from collections.abc import Collection, Mapping, Sequence
 from functools import lru_cache
 from typing import Final
+
+assert sys.platform != "win32"
+
+SHELL: Final = "/bin/sh"
+
+NEEDED_VARIABLES: Final[tuple[str, ...]] = ()
+"""Variables that every program needs."""
+
+_SHELL_WORDS: Final = frozenset("|&;<>()$`{}*?[]#~!\n")
 
 _PLAIN_WORDS: Final = re.compile(
     r"[ \t]*[A-Za-z0-9_@%+:,./-][A-Za-z0-9_@%+:,./=-]*([ \t]+[A-Za-z0-9_@%+:,./=-]+)*[ \t]*"
@@ -72,3 +84,62 @@ def find_program(program: str, path: bytes = b"", directory: str = "") -> str:
             return candidate
     number = errno.EACCES if any(map(os.path.isfile, located)) else errno.ENOENT
     raise OSError(number, os.strerror(number), program)
+
+
+def command_words(command: str | tuple[str, ...]) -> list[str]:
+    """Return the program and its arguments, or nothing if only a shell can determine them."""
+    if not isinstance(command, str):
+        return list(command)
+    try:
+        words = shlex.split(command, comments=True)
+    except ValueError:
+        return []
+    while words and (words[0] in {"exec", "command", "nice", "nohup"} or _is_assignment(words[0])):
+        words.pop(0)
+    return [] if not words or words[0] in OF_SHELLS or set(words[0]) & _SHELL_WORDS else words
+
+
+def _is_assignment(word: str) -> bool:
+    name, equals, _ = word.partition("=")
+    return bool(equals) and name.isidentifier()
+
+
+def with_argument(text: str) -> str:
+    """Return a shell command with "$@" behind its last word, before any comments, semicolons and line ends."""
+    end = position = 0
+    quote = ""
+    while position < len(text):
+        character, is_word_start = text[position], not position or text[position - 1] in " \t\n;&|("
+        position += 1
+        if character == "\\" and quote != "'":
+            position += 1
+            end = end if text[position - 1 : position] in {"\n", ""} else position
+        elif quote or character in "'\"":
+            quote, end = ("" if character == quote else quote or character), position
+        elif character == "#" and is_word_start:
+            position = (text + "\n").index("\n", position)
+        elif character not in " \t\r\n;":
+            end = position
+    return f'{text[:end]} "$@"'
+
+
+def find_expansions(
+    _command: str | Sequence[str], _names: Collection[str], _path: bytes, _directory: str, /
+) -> list[tuple[str, str]]:
+    """Return nothing: the shell parses a line before it expands variables."""
+    return []
+
+
+def own_environment() -> Mapping[bytes, bytes]:
+    """Return the variables of this process."""
+    return os.environb
+
+
+def variable_name(name: str) -> bytes:
+    """Return the key of a variable in `own_environment`."""
+    return encode_text(name)
+
+
+def encode_text(text: str) -> bytes:
+    """Return a text in the form for a command line or an environment."""
+    return text.encode(errors="surrogateescape")

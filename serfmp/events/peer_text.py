@@ -1,0 +1,61 @@
+"""Keeps text from other members from becoming a command on Windows.
+
+`cmd` replaces `%SERF_USER_EVENT%` before it parses a line, and any member chooses that text. So the configuration gets
+a warning, and a run is refused if the text has a character to which `cmd` gives a meaning.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Mapping
+from typing import Final
+
+from serfmp.model.events import EventKind
+from serfmp.model.handler_specs import HandlerSpec
+from serfmp.system.commands import find_expansions, own_environment
+
+_VARIABLES: Final = {
+    "SERF_USER_EVENT": EventKind.USER,
+    "SERF_QUERY_NAME": EventKind.QUERY,
+    "SERF_VALUE_KEY": EventKind.VALUE,
+}
+"""The variables whose text other members choose. They also choose standard input."""
+
+_SPECIAL: Final = rb'[&|<>()^%!"\r\n]'
+
+REMEDY: Final = (
+    "write !NAME! outside of pipes and calls (a batch file needs 'setlocal EnableDelayedExpansion'), "
+    "or let a program read the text"
+)
+
+
+def find_risk(spec: HandlerSpec, directory: str = "") -> str:
+    """Return where a handler lets `cmd` parse text from other members, or an empty text. Reads its batch file."""
+    places = _find_places(spec, _open_variables(spec), own_environment(), directory)
+    return f"cmd takes text from other members for a command at {places[0][1]}" if places else ""
+
+
+def find_refusal(spec: HandlerSpec, environment: Mapping[bytes, bytes], stdin: bytes) -> str:
+    """Return why a script must not run with this input, or an empty text."""
+    texts = {name: environment.get(name.encode(), b"") for name in _open_variables(spec)}
+    texts[""] = re.sub(rb"\r?\n", b"", stdin)  # `set /p` reads one line
+    special = {name for name, text in texts.items() if re.search(_SPECIAL, text)}
+    for source, place in _find_places(spec, special - {""}, environment, "") if special else ():
+        if source in special:
+            return f"not run, because cmd would take {source or 'its input'} for a command at {place}; {REMEDY}"
+    return ""
+
+
+def _open_variables(spec: HandlerSpec) -> list[str]:
+    """Return the variables whose text is not fixed by the filters of a handler."""
+    return [
+        name
+        for name, kind in _VARIABLES.items()
+        if any(one.kind in {None, kind} and (kind is EventKind.VALUE or not one.name) for one in spec.patterns)
+    ]
+
+
+def _find_places(
+    spec: HandlerSpec, names: Collection[str], environment: Mapping[bytes, bytes], directory: str
+) -> list[tuple[str, str]]:
+    return find_expansions(spec.command, names, environment.get(b"PATH", b""), spec.run.directory or directory)

@@ -1,0 +1,47 @@
+"""The syntax of users' commands, and their environment: `/bin/sh`, or `cmd` on Windows.
+
+A command is a line for the `SHELL`, or a list of a program and its arguments, which no shell changes.
+
+    find_program(program, path, directory)      the file that a name stands for
+    command_words(command)                      program and arguments of a line, if they are known without a shell
+    own_environment(), variable_name(name)      the variables of this process, and the name under which it has one
+    find_expansions(command, names, ...)        where the shell would take the text of a variable for a command
+"""
+
+import sys
+from typing import Final
+
+IS_SH: Final = sys.platform != "win32"
+"""Whether the shell is that of POSIX, and scripts name their interpreter with `#!`."""
+
+if sys.platform == "win32":
+    from serfmp.system.windows.commands import (
+        NEEDED_VARIABLES,
+        SHELL,
+        command_words,
+        find_expansions,
+        find_program,
+        own_environment,
+        variable_name,
+    )
+else:
+    from serfmp.system.posix.commands import (
+        NEEDED_VARIABLES,
+        SHELL,
+        command_words,
+        find_expansions,
+        find_program,
+        own_environment,
+        variable_name,
+    )
+
+__all__ = [
+    "IS_SH",
+    "NEEDED_VARIABLES",
+    "SHELL",
+    "command_words",
+    "find_expansions",
+    "find_program",
+    "own_environment",
+    "variable_name",
+]

@@ -1,0 +1,97 @@
+"""Ends the scripts of a worker that has died, before the next worker starts.
+
+- Linux: worker and supervisor are subreapers. So the children of a dead worker become children of the supervisor, and
+  those in the agent's session are scripts.
+- POSIX: the worker leads a session, by which its scripts are found among all processes. The kernel does not use the
+  worker's pid again while that session has a process. A list of the scripts would lack one that was just started.
+- Windows: the job objects of scripts kill their processes when the worker's handles are closed.
+
+A daemon that a handler has started has a session of its own, and keeps running.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import sys
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+from serfmp.system import BACK_END
+from serfmp.system.children import become_subreaper
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Iterator
+
+if sys.platform == "win32":
+
+    def claim_scripts() -> None:
+        """Do nothing."""
+
+    def end_orphans(_known: Collection[int], _worker: int, /) -> int:
+        """Return 0."""
+        return 0
+
+    def reap_orphans(_known: Collection[int], /) -> None:
+        """Do nothing."""
+
+else:
+
+    def claim_scripts() -> None:
+        """Prepare this process, so that `end_orphans` finds the scripts that it starts."""
+        if BACK_END == "linux":
+            become_subreaper()
+        elif os.getsid(0) != os.getpid():
+            os.setsid()
+
+    def end_orphans(known: Collection[int], worker: int, /) -> int:
+        """Kill the process groups of the scripts of `worker`, which has died or is this process. Return their number.
+
+        `known` are the other children of this process. Raise OSError if the processes cannot be listed.
+        """
+        if BACK_END == "linux":
+            session, candidates = os.getsid(0), list(_list_children())
+        else:
+            import psutil
+
+            session, candidates = worker, psutil.pids()
+        groups: set[int] = set()
+        for pid in candidates:
+            with suppress(ProcessLookupError, PermissionError):
+                if pid and pid not in known and os.getsid(pid) == session:
+                    groups.add(os.getpgid(pid))
+        groups.discard(os.getpgid(0))
+        for group in groups:
+            with suppress(ProcessLookupError, PermissionError):
+                os.killpg(group, signal.SIGKILL)
+        return len(groups)
+
+    def reap_orphans(known: Collection[int], /) -> None:
+        """Reap ended children, except those of `known`, which are reaped elsewhere."""
+        if sys.platform == "linux" and BACK_END == "linux":
+            with suppress(ChildProcessError):
+                while (ended := os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)) is not None:
+                    if ended.si_pid in known:
+                        return
+                    os.waitpid(ended.si_pid, os.WNOHANG)
+        else:
+            import psutil  # Python has no `waitid` on macOS before 3.13
+
+            for pid in set(psutil.pids()).difference(known, {0}):
+                with suppress(ChildProcessError):
+                    os.waitpid(pid, os.WNOHANG)
+
+    def _list_children() -> Iterator[int]:
+        """Yield the pid of each child that has not exited. Raise OSError if the processes cannot be listed."""
+        from serfmp.system.host import read_stat
+
+        own = os.getpid()
+        for entry in os.listdir("/proc"):  # noqa: PTH208  names, not paths
+            if not entry.isdecimal():
+                continue
+            try:
+                fields = read_stat(int(entry))
+            except (FileNotFoundError, ProcessLookupError, PermissionError):  # it has ended, or is hidden
+                continue
+            if fields and int(fields[4]) == own and fields[3] != b"Z":
+                yield int(entry)

@@ -1,0 +1,142 @@
+"""The pipes of scripts, on an event loop.
+
+Background processes of a script may keep its output open. A `cat` then takes over the pipe and discards the rest,
+because writing to a pipe without a reader would kill them. It exits with the last of them, costs the worker no
+descriptor and no time, and also serves a daemon that outlives the worker or the agent.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import select
+import socket
+import struct
+import sys
+import termios
+
+from serfmp.system.polling import ERROR, WRITE
+from serfmp.system.script_types import READ_SIZE, EventLoop, Tail
+from serfmp.system.sockets import socket_pair
+
+assert sys.platform != "win32"
+
+
+def open_channel() -> tuple[socket.socket, int]:
+    """Return a socket, and the descriptor through which a script reads from it and writes to it. Raise OSError."""
+    ours, theirs = socket_pair()
+    return ours, theirs.detach()
+
+
+class Input:
+    """A pipe from which a script reads `data`. The constructor raises OSError."""
+
+    def __init__(self, loop: EventLoop, data: bytes) -> None:
+        self._loop = loop
+        self._unsent = memoryview(data)
+        self.script_end, self._descriptor = os.pipe()
+        if len(data) <= select.PIPE_BUF:  # fits into any empty pipe
+            os.write(self._descriptor, data)
+            self.close()
+        else:
+            os.set_blocking(self._descriptor, False)
+            loop.add(self._descriptor, self._write, WRITE)
+            self._write(WRITE)
+
+    def close(self) -> None:
+        """Give up what the script has not read. May be called again."""
+        if self._descriptor >= 0:
+            self._loop.remove(self._descriptor)
+            os.close(self._descriptor)
+            self._descriptor = -1
+
+    def _write(self, events: int) -> None:
+        try:
+            self._unsent = self._unsent[os.write(self._descriptor, self._unsent[:READ_SIZE]) :]
+        except BlockingIOError:
+            pass
+        except OSError:  # EPIPE: the script has closed its input
+            self.close()
+        if events & ERROR or not self._unsent:
+            self.close()
+
+
+class Output(Tail):
+    """A pipe for a script's output, of which the last `limit` bytes are kept. The constructor raises OSError."""
+
+    def __init__(self, loop: EventLoop, limit: int) -> None:
+        super().__init__(limit)
+        self._loop = loop
+        self._descriptor, self.script_end = os.pipe()
+        # The script can read the pipe, too (/dev/stdout), so what `poll` has seen may be gone.
+        os.set_blocking(self._descriptor, False)
+
+    def watch(self) -> None:
+        """Read the output as it comes."""
+        self._loop.add(self._descriptor, lambda _events: self._read(READ_SIZE))
+
+    def read_available(self) -> None:
+        """Read what the pipe contains now."""
+        if self._descriptor >= 0 and (available := _unread_bytes(self._descriptor)):
+            self._read(available)
+
+    def finish(self) -> None:
+        """Read what the pipe contains now, and close it. What other processes write later is discarded.
+
+        Raise OSError if there are such processes and their output cannot be read.
+        """
+        try:
+            self.read_available()
+            if self._descriptor >= 0 and self._has_writers():
+                _start_discarding(self._descriptor)
+        finally:
+            self.close()
+
+    def close(self) -> None:
+        """Close our end. May be called again."""
+        if self._descriptor >= 0:
+            self._loop.remove(self._descriptor)
+            os.close(self._descriptor)
+            self._descriptor = -1
+
+    def _has_writers(self) -> bool:
+        try:
+            return bool(os.read(self._descriptor, 1))
+        except BlockingIOError:
+            return True
+
+    def _read(self, size: int) -> None:
+        try:
+            data = os.read(self._descriptor, size)
+        except BlockingIOError:
+            return
+        if data:
+            self._keep(data)
+        else:
+            self.close()
+
+
+def _unread_bytes(pipe: int) -> int:
+    return int(struct.unpack("i", fcntl.ioctl(pipe, termios.FIONREAD, bytes(4)))[0])
+
+
+def _start_discarding(pipe: int) -> None:
+    """Start a process that reads a pipe until its last writer has closed it, and discards the data. Raise OSError.
+
+    The process has a session of its own, so it outlives this one. The caller must collect its exit status.
+    """
+    import subprocess  # `posix_spawn` cannot start a session in every build of Python
+
+    os.set_blocking(pipe, True)
+    path = os.pathsep.join([os.defpath, os.environ.get("PATH", os.defpath)])
+    null = subprocess.DEVNULL
+    process = subprocess.Popen(
+        ["cat"],  # noqa: S607  not every system has /bin/cat
+        stdin=pipe,
+        stdout=null,
+        stderr=null,
+        cwd="/",
+        env={"PATH": path},
+        start_new_session=True,
+    )
+    process.returncode = 0  # otherwise `subprocess` would later wait for this pid, which may be a script's by then

@@ -1,0 +1,334 @@
+"""Starts the processes of scripts with `posix_spawn`: what they inherit, and their resource limits.
+
+The process leads a group of its own in the agent's session. A session of its own would cancel the nice value where the
+kernel groups processes by session.
+
+No signal is blocked or ignored in it, and only descriptors 0, 1 and 2 are open.
+
+A list, or a line that is only a program and its arguments, runs without a shell, which halves the time of the start
+(`serfmp.system.posix.commands`). If that fails, the shell runs it after all, because users know its error messages.
+
+Resource limits and the working directory are set by shell built-ins before the script's first word, on the same line,
+so that `$0`, `$$` and line numbers stay as they are. A separate launcher would take 570 µs. Commands that need no shell
+are executed by such a shell in its place.
+
+Scripts inherit the OOM score of the worker, so it has that of scripts from the first start of a loop iteration until
+`restore_oom_score`. That takes 2 µs; setting it in the shell would take 80 µs.
+
+SIGCHLD wakes the loop, which then collects all children that have exited. A descriptor for each child would show which
+one it was, but costs six system calls per child.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import resource
+import shlex
+import signal
+import sys
+import time
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+from serfmp.system import BACK_END
+from serfmp.system.host import OOM_SCORE_FILE, Limit, hard_limit
+from serfmp.system.posix.commands import (
+    CACHE_TIME,
+    SHELL,
+    encode_text,
+    find_program,
+    find_recently,
+    plain_words,
+    with_argument,
+)
+from serfmp.system.script_types import SHORTAGES, EventLoop, ResourceLimits
+
+assert sys.platform != "win32"
+
+LIMITS: Final = frozenset({"cpu_seconds", "open_files", *(["address_space"] if BACK_END == "linux" else [])})
+"""macOS rejects or ignores a limit of the address space."""
+
+_SHELL: Final = os.fsencode(SHELL)
+
+SCRIPT_OOM_SCORE: Final = 500
+"""Increment to the agent's OOM score: when memory runs out, scripts are killed first."""
+
+OOM_SCORE_MAX: Final = 1000
+
+NOT_EXECUTED: Final = 126
+"""Exit code if a limit or the working directory cannot be set."""
+
+CPU_MARGIN_S: Final = 1
+"""Seconds of processor time between SIGXCPU, which shows the reason, and SIGKILL, which cannot be ignored."""
+
+_KIB: Final = 1024
+_ALL_SIGNALS: Final = frozenset(signal.valid_signals()) - {signal.SIGKILL, signal.SIGSTOP}
+
+
+class Group:
+    """A process group. It has the `pid` of its first process, and may outlive that."""
+
+    def __init__(self, pid: int) -> None:
+        self.pid = pid
+
+    def terminate(self) -> str:
+        """Ask all processes to end. Return the name of the signal, or an empty text if no process got it."""
+        return self._signal(signal.SIGTERM)
+
+    def kill(self) -> str:
+        """Kill all processes. Return the same as `terminate`."""
+        return self._signal(signal.SIGKILL)
+
+    def kill_first(self) -> None:
+        """Kill only the first process. `take_exit` must not have returned it yet."""
+        with suppress(PermissionError):
+            os.kill(self.pid, signal.SIGKILL)
+
+    def exists(self) -> bool:
+        """Return whether any process is left. If not, the ID may soon be another group's: send no further signal."""
+        try:
+            os.killpg(self.pid, 0)
+        except ProcessLookupError:
+            return False
+        except PermissionError:
+            return True
+        return True
+
+    def add_nice(self, increment: int) -> None:
+        """Give the processes the nice value of this one plus `increment`, if they may have it."""
+        with suppress(OSError):  # they may have ended, or a container may forbid it
+            os.setpriority(os.PRIO_PGRP, self.pid, own_nice() + increment)
+
+    def wait(self) -> None:
+        """Wait for the first process, in place of `take_exit`."""
+        with suppress(ChildProcessError):  # this process was started with SIGCHLD ignored
+            os.waitpid(self.pid, 0)
+
+    def _signal(self, number: signal.Signals) -> str:
+        try:
+            os.killpg(self.pid, number)
+        except (ProcessLookupError, PermissionError):
+            return ""
+        return number.name
+
+
+def own_nice() -> int:
+    """Return the nice value of this process."""
+    return os.getpriority(os.PRIO_PROCESS, 0)
+
+
+def watch_exits(loop: EventLoop, on_exits: Callable[[], None]) -> Callable[[], None]:
+    """Let the loop call `on_exits()` after children have exited. Return the `wake` for a `Spawner`. Call this once."""
+    reader, writer = os.pipe()
+    for end in (reader, writer):
+        os.set_blocking(end, False)
+    # Before the handler: otherwise a signal between the two statements would not wake the loop.
+    signal.set_wakeup_fd(writer, warn_on_full_buffer=False)
+    signal.signal(signal.SIGCHLD, lambda _number, _frame: None)
+    signal.siginterrupt(signal.SIGCHLD, False)
+
+    def on_signal(_events: int) -> None:
+        with suppress(BlockingIOError):
+            os.read(reader, 4096)
+        on_exits()
+
+    loop.add(reader, on_signal)
+    return partial(signal.raise_signal, signal.SIGCHLD)
+
+
+def take_exit(_groups: Mapping[int, Group], /) -> tuple[int, int] | None:
+    """Collect a child that has exited, and return its pid and exit code. It may be none of `groups`, but an orphan."""
+    try:
+        pid, status = os.waitpid(-1, os.WNOHANG)
+    except ChildProcessError:
+        return None
+    return (pid, os.waitstatus_to_exitcode(status)) if pid else None
+
+
+def start_detached(
+    line: str, argument: str, environment: Mapping[str, str], output: int, nice: int | None, _wake: object, /
+) -> Group:
+    """Start a line in a session of its own, so that a daemon that it starts outlives this process. Raise OSError.
+
+    `argument`, unless it is empty, follows its last word. This process must have only one thread.
+    """
+    import subprocess  # `posix_spawn` cannot start a session in every build of Python
+
+    def set_nice() -> None:
+        with suppress(OSError):
+            os.setpriority(os.PRIO_PROCESS, 0, nice or 0)
+
+    process = subprocess.Popen(
+        [SHELL, "-c", with_argument(line), "sh", argument] if argument else [SHELL, "-c", line, "sh"],
+        stdin=subprocess.DEVNULL,
+        stdout=output,
+        stderr=output,
+        env=environment,
+        start_new_session=True,
+        preexec_fn=None if nice is None else set_nice,  # noqa: PLW1509  one thread
+    )
+    process.returncode = 0  # otherwise `subprocess` would collect it
+    return Group(process.pid)
+
+
+class Spawner:
+    """Starts commands. Each process needs its own instance. `wake` is not needed: SIGCHLD signals an exit.
+
+    `open_files` is the soft limit of open files that commands get, if this process has raised its own.
+    """
+
+    def __init__(self, _wake: Callable[[], None] | None = None, /, open_files: int = 0) -> None:
+        self._open_files = open_files
+        self._oom_file = -1
+        if BACK_END == "linux":
+            with suppress(OSError):
+                self._oom_file = os.open(OOM_SCORE_FILE, os.O_RDWR | os.O_CLOEXEC)
+        self._own_score = b""
+        """The OOM score of the worker, while it has that of scripts."""
+        self.null_device = os.open(os.devnull, os.O_RDONLY | os.O_CLOEXEC)
+        """Descriptor for scripts without input."""
+
+    def close(self) -> None:
+        """Close the descriptors. Commands that were started go on."""
+        self.restore_oom_score()
+        for descriptor in {self._oom_file, self.null_device} - {-1}:
+            os.close(descriptor)
+
+    def spawn(
+        self,
+        command: str | Sequence[str],
+        environment: Mapping[bytes, bytes],
+        descriptors: tuple[int, int, int],
+        *,
+        limits: ResourceLimits | None = None,
+        directory: str = "",
+        raises_oom_score: bool = True,
+    ) -> Group:
+        """Start a command with these descriptors as 0, 1 and 2.
+
+        The caller must call `restore_oom_score` after its last start. Raise `OSError`, whose `filename` is the program
+        or directory that caused it, or `ValueError` for text with a NUL byte.
+        """
+        if directory and not Path(directory).is_dir():
+            raise OSError(errno.ENOENT, os.strerror(errno.ENOENT), directory)
+        if raises_oom_score:
+            self._raise_oom_score()
+        else:
+            self.restore_oom_score()
+        # `posix_spawn` rejects descriptors above the limit, and other threads may need further ones.
+        is_crowded = 2 * max(descriptors) > self._open_files
+        prelude = _prelude(limits, directory, self._open_files if is_crowded else 0)
+        start = partial(_start, environment, descriptors, 0 if is_crowded else self._open_files)
+        found = self._without_shell(command, environment, directory)
+        if found is None:
+            return start(SHELL, [_SHELL, b"-c", prelude + encode_text(str(command))])
+        program, arguments = found
+        if not prelude:
+            try:
+                return start(program, arguments)
+            except OSError as error:
+                if error.errno in SHORTAGES:
+                    raise
+        return start(SHELL, [_SHELL, b"-c", prelude + b'exec "$@"', b"sh", *arguments])
+
+    def restore_oom_score(self) -> None:
+        """Give the worker its own OOM score again."""
+        if self._own_score:
+            try:
+                os.pwrite(self._oom_file, self._own_score, 0)
+            except OSError:  # it keeps the score of scripts, which must not be raised again
+                os.close(self._oom_file)
+                self._oom_file = -1
+            self._own_score = b""
+
+    def _without_shell(
+        self, command: str | Sequence[str], environment: Mapping[bytes, bytes], directory: str
+    ) -> tuple[str, list[bytes]] | None:
+        """Return the path of the program and all words of the command, or None if it needs a shell."""
+        words = plain_words(command) if isinstance(command, str) else command
+        if words is None:
+            return None
+        try:
+            path = environment.get(b"PATH", b"")
+            if directory:
+                place = find_program(words[0], path, directory)
+            else:
+                place = find_recently(words[0], path, int(time.monotonic() / CACHE_TIME))
+        except OSError:
+            if isinstance(command, str):
+                return None
+            raise
+        return place, [encode_text(word) for word in words]
+
+    def _raise_oom_score(self) -> None:
+        """Give the worker the OOM score of scripts."""
+        if self._oom_file < 0 or self._own_score:
+            return
+        try:
+            own = os.pread(self._oom_file, 16, 0)
+            os.pwrite(self._oom_file, b"%d" % min(int(own) + SCRIPT_OOM_SCORE, OOM_SCORE_MAX), 0)
+        except (OSError, ValueError):  # a container may forbid it
+            return
+        self._own_score = own
+
+
+def _start(
+    environment: Mapping[bytes, bytes],
+    descriptors: tuple[int, int, int],
+    open_files: int,
+    program: str,
+    arguments: list[bytes],
+) -> Group:
+    stdin, stdout, stderr = descriptors
+    own = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if open_files:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (min(open_files, own[0]), own[1]))
+    try:
+        pid = os.posix_spawn(
+            program,
+            arguments,
+            environment,
+            file_actions=(
+                (os.POSIX_SPAWN_DUP2, stdin, 0),
+                (os.POSIX_SPAWN_DUP2, stdout, 1),
+                (os.POSIX_SPAWN_DUP2, stderr, 2),
+            ),
+            setpgroup=0,
+            setsigmask=(),
+            setsigdef=_ALL_SIGNALS,
+        )
+    finally:
+        if open_files:
+            resource.setrlimit(resource.RLIMIT_NOFILE, own)
+    return Group(pid)
+
+
+def _prelude(limits: ResourceLimits | None, directory: str, soft_open_files: int) -> bytes:
+    steps = []
+    if directory:
+        steps.append(f"cd {_word(directory)}")
+    if limits and limits.open_files:
+        steps.append(f"ulimit -n {_allowed(limits.open_files, 'open_files')}")
+    elif soft_open_files:
+        steps.append(f"ulimit -S -n {_allowed(soft_open_files, 'open_files')}")
+    if limits and limits.cpu_seconds:
+        steps.append(f"ulimit -S -t {_allowed(limits.cpu_seconds, 'cpu_seconds')}")
+        steps.append(f"ulimit -H -t {_allowed(limits.cpu_seconds + CPU_MARGIN_S, 'cpu_seconds')}")
+    if limits and limits.address_space:
+        steps.append(f"ulimit -v {max(1, _allowed(limits.address_space, 'address_space') // _KIB)}")
+    return encode_text(f"{{ {' && '.join(steps)}; }} || exit {NOT_EXECUTED};") if steps else b""
+
+
+def _word(directory: str) -> str:
+    """Return a directory as a word for `cd`, which must not take it for an option."""
+    return shlex.quote(directory if directory.startswith("/") else f"./{directory}")
+
+
+def _allowed(value: int, kind: Limit) -> int:
+    """Return a limit, lowered to the agent's own."""
+    hard = hard_limit(kind)
+    return value if hard is None else min(value, hard)

@@ -1,0 +1,62 @@
+"""What the back ends of `serfmp.system.scripts` have in common."""
+
+from __future__ import annotations
+
+import errno
+from typing import TYPE_CHECKING, Final, Protocol
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+SHORTAGES: Final = frozenset({errno.EAGAIN, errno.EMFILE, errno.ENFILE, errno.ENOMEM})
+"""Errors of a start that are caused by the host, not by the script."""
+
+READ_SIZE: Final = 64 * 1024
+"""Maximum number of bytes read from or written to a script per loop iteration."""
+
+KILLED: Final = -9
+"""Exit code of a process that was killed: SIGKILL, for which Python has no name on Windows."""
+
+
+class EventLoop(Protocol):
+    """The part of an event loop that watches descriptors."""
+
+    def add(self, source: int, callback: Callable[[int], None], events: int = ..., /) -> None:
+        """Call `callback(events)` whenever the descriptor is ready."""
+
+    def remove(self, source: int, /) -> None:
+        """Stop watching a descriptor, if it is watched."""
+
+
+class ResourceLimits(Protocol):
+    """Resource limits of a script's processes. 0: as much as the agent."""
+
+    @property
+    def address_space(self) -> int:
+        """Bytes."""
+
+    @property
+    def cpu_seconds(self) -> int:
+        """Seconds of processor time."""
+
+    @property
+    def open_files(self) -> int:
+        """Number of descriptors."""
+
+
+class Tail:
+    """The last `limit` bytes of an output."""
+
+    def __init__(self, limit: int) -> None:
+        self._limit = limit
+        self.tail = b""
+        self.size = 0
+        """Number of bytes read."""
+
+    def restart(self, limit: int) -> None:
+        """Forget what was read, and keep the last `limit` bytes of what follows."""
+        self._limit, self.tail, self.size = limit, b"", 0
+
+    def _keep(self, data: bytes) -> None:
+        self.size += len(data)
+        self.tail = (self.tail + data)[-self._limit :] if self._limit else b""

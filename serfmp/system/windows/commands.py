@@ -1,0 +1,149 @@
+"""Commands on Windows: lines for `cmd`, lists of arguments, and where `cmd` takes text for a command.
+
+`cmd` replaces `%NAME%` before it parses a line, so a `&` in the value begins another command, also between quotation
+marks if the value has one. It replaces `!NAME!` after parsing, but only with *delayed expansion*. That changes the
+meaning of every `!`, also in batch files, so only a line that contains `!NAME!` gets it.
+
+A list is started without `cmd`, unless its program is a batch file. Its words are then quoted for `cmd`.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import re
+import subprocess
+import sys
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import suppress
+from typing import Annotated, Final
+
+from serfmp.bound import Bound
+
+assert sys.platform == "win32"
+
+# ruff: noqa: PTH100, PTH113, PTH118, PTH120, PTH123  as on other systems, without pathlib
+
+SHELL: Final = os.path.join(os.environ.get("SYSTEMROOT", r"C:\Windows"), "System32", "cmd.exe")
+
+NEEDED_VARIABLES: Final[tuple[str, ...]] = ("SYSTEMROOT",)
+"""Variables that every program needs: without this one, sockets fail."""
+
+BATCH_LIMIT: Final[Annotated[int, Bound("the rest is not searched")]] = 64 * 1024
+"""Maximum number of bytes of a batch file that are searched for `%NAME%`."""
+
+_BATCH: Final = (".bat", ".cmd")
+_ENDINGS: Final = (".com", ".exe", *_BATCH)
+_ARGUMENT: Final = "SERFMP_ARGUMENT"
+
+_BUILT_IN: Final = """
+    assoc break call cd chdir cls color copy date del dir echo endlocal erase exit for ftype goto if md mkdir mklink
+    move path pause popd prompt pushd rd rem ren rename rmdir set setlocal shift start time title type ver verify vol
+"""
+
+_DELAYED: Final = re.compile(r"![A-Za-z_]\w*(?::[^!]*)?!")
+_PARSED_AGAIN: Final = re.compile(r"(?<!\|)\|(?!\|)|\b(?:call|cmd|bat)\b|\bin\s*\(\s*['`]", re.IGNORECASE)
+"""Signs that another `cmd` gets a line after its expansion: a pipe, `call`, a batch file, and a command in `for`."""
+_ASSIGNMENT: Final = re.compile(r'\bset\s+(/p\s+)?"?(\w+)=(?=(.*))', re.IGNORECASE)
+_COMMENT: Final = re.compile(r"[\s@]*(?:rem\b|::)", re.IGNORECASE)
+
+
+def own_environment() -> Mapping[bytes, bytes]:
+    """Return the variables of this process."""
+    return {os.fsencode(name): os.fsencode(value) for name, value in os.environ.items()}
+
+
+def variable_name(name: str) -> bytes:
+    """Return the key of a variable in `own_environment`. The case of names does not matter."""
+    return os.fsencode(name.upper())
+
+
+def find_program(program: str, path: bytes = b"", directory: str = "") -> str:
+    """Return the path of a program, which may lack its ending. A name without a directory is also searched in `path`.
+
+    Relative paths start at `directory`, or at the working directory if that is empty. Raise `OSError` if there is no
+    such program, or only a file that is none.
+    """
+    places = [""] if os.path.dirname(program) else ["", *os.fsdecode(path).replace('"', "").split(";")]
+    endings = ("",) if program.lower().endswith(_ENDINGS) else _ENDINGS
+    for place in places:
+        for ending in endings:
+            if os.path.isfile(file := os.path.join(directory, place, program + ending)):
+                return os.path.abspath(file)
+    number = errno.EACCES if os.path.isfile(os.path.join(directory, program)) else errno.ENOENT
+    raise OSError(number, os.strerror(number), program)
+
+
+def command_words(command: str | Sequence[str]) -> list[str]:
+    """Return the first program and its arguments, or nothing if only `cmd` knows them. A backslash is a letter."""
+    if not isinstance(command, str):
+        return list(command)
+    words = [word.replace('"', "") for word in re.findall(r'(?:"[^"]*"?|[^\s"&|<>])+|[&|<>]', command.lstrip("@ \t"))]
+    if words and words[0].lower() == "call":
+        words.pop(0)
+    if not words or re.split(r"[./:]", words[0].lower())[0] in _BUILT_IN.split() or re.search(r"[%!^(&|<>]", words[0]):
+        return []
+    return words
+
+
+def command_line(
+    command: str | Sequence[str], variables: dict[str, str], directory: str = "", argument: str = ""
+) -> tuple[str, str]:
+    """Return the program and the line for `CreateProcess`, and add to `variables` what these need. Raise `OSError`.
+
+    `argument`, unless it is empty, follows the last word of a line.
+    """
+    if isinstance(command, str):
+        line, is_delayed = command.strip(), bool(_DELAYED.search(command))
+        if "\n" in line:
+            raise OSError(errno.EINVAL, "cmd runs only one line; join commands with &&, or use a batch file", SHELL)
+        words = [argument] if argument else []
+    else:
+        program = find_program(command[0], os.fsencode(variables.get("PATH", "")), directory)
+        if not program.lower().endswith(_BATCH):
+            return program, subprocess.list2cmdline([program, *command[1:]])
+        line, is_delayed, words = "", False, [program, *command[1:]]
+    # `cmd` cannot escape % in its own command line, but does not expand the value of a variable again.
+    for number, word in enumerate(words):
+        if re.search(r'["\r\n]', word):
+            raise OSError(errno.EINVAL, 'an argument of a batch file cannot contain a line break or "', words[0])
+        if "%" in word:
+            variables[name := f"{_ARGUMENT}_{number}"] = word
+            line += f' "%{name}%"'
+        else:
+            line += f" {word}" if re.fullmatch(r"[\w./\\:+-]+", word) else f' "{word}"'
+    return SHELL, f'"{SHELL}" /D /V:{"ON" if is_delayed else "OFF"} /S /C "{line.lstrip()}"'
+
+
+def find_expansions(
+    command: str | Sequence[str], names: Collection[str], path: bytes, directory: str, /
+) -> list[tuple[str, str]]:
+    """Return where `cmd` would parse the text of one of the variables `names`, or standard input, as a command.
+
+    Each result has the variable, which is empty for standard input, and a description of the place. The search covers a
+    line, and a batch file that is the first program. It follows `set`, but no call of another file.
+    """
+    found = list(_search([("its command", command)], names)) if isinstance(command, str) else []
+    with suppress(OSError, ValueError, IndexError):
+        program = find_program(command_words(command)[0], path, directory)
+        if program.lower().endswith(_BATCH):
+            with open(program, "rb") as file:
+                lines = file.read(BATCH_LIMIT).decode("latin-1").split("\n")
+            name = os.path.basename(program)  # noqa: PTH119  as above
+            found += _search([(f"line {number} of {name}", line) for number, line in enumerate(lines, 1)], names)
+    return found
+
+
+def _search(lines: Sequence[tuple[str, str]], names: Collection[str]) -> Iterator[tuple[str, str]]:
+    sources = {name: name for name in names}
+    for place, line in lines:
+        if _COMMENT.match(line):
+            continue
+        for is_input, target, value in _ASSIGNMENT.findall(line):
+            copied = [source for name, source in sources.items() if f"!{name}" in value.upper()]
+            if copied or (is_input and "<" not in value):
+                sources[target.upper()] = copied[0] if copied else ""
+        marks = "%!" if _PARSED_AGAIN.search(line) else "%"
+        for name, source in sources.items():
+            if used := re.search(rf"([{marks}]){name}(?::[^%!]*)?\1", line, re.IGNORECASE):
+                yield source, f"{used[0]} in {place}"

@@ -1,0 +1,239 @@
+"""Starts the processes of scripts on Windows, each in a job object of its own.
+
+A process is created suspended, and runs once it is in its job. So all that it starts is in the job, too. The job kills
+its processes when its handle is closed, which Windows does when the worker dies.
+
+There are no signals: a script that must end is killed at once. It has a console of its own without a window, so that
+Ctrl-C and Ctrl-Break in the agent's console do not reach it. A thread waits for its exit.
+"""
+
+from __future__ import annotations
+
+import _winapi
+import ctypes
+import errno
+import msvcrt
+import os
+import subprocess
+import sys
+import weakref
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from ctypes import wintypes
+from typing import Final
+
+from serfmp.system.polling import Waker
+from serfmp.system.script_types import KILLED, EventLoop, ResourceLimits
+from serfmp.system.windows import api, commands, pipes
+
+assert sys.platform == "win32"
+
+LIMITS: Final = frozenset[str]()
+
+_SUSPENDED: Final = 0x4
+_KILL_ON_CLOSE: Final = 0x2000
+_ACCOUNTING: Final = 1
+_EXTENDED_LIMITS: Final = 9
+
+# Both structures are read and written as arrays of 32-bit words.
+_ACTIVE_PROCESSES: Final = 10
+_ACCOUNTING_WORDS: Final = 12
+_LIMIT_FLAGS: Final = 4
+_LIMIT_WORDS: Final = 36 if ctypes.sizeof(wintypes.HANDLE) == 8 else 28
+
+_KILL_CODE: Final = 137
+"""Exit code that a killed process gets."""
+
+_INFORMATION: Final = (wintypes.HANDLE, ctypes.c_int, wintypes.LPVOID, wintypes.DWORD)
+_create_job: Final = api.declare("CreateJobObjectW", wintypes.HANDLE, wintypes.LPVOID, wintypes.LPCWSTR)
+_set_job: Final = api.declare("SetInformationJobObject", wintypes.BOOL, *_INFORMATION)
+_query_job: Final = api.declare("QueryInformationJobObject", wintypes.BOOL, *_INFORMATION, wintypes.LPVOID)
+_assign_to_job: Final = api.declare("AssignProcessToJobObject", wintypes.BOOL, wintypes.HANDLE, wintypes.HANDLE)
+_kill_job: Final = api.declare("TerminateJobObject", wintypes.BOOL, wintypes.HANDLE, wintypes.UINT, failure=None)
+_resume: Final = api.declare("ResumeThread", wintypes.DWORD, wintypes.HANDLE, failure=0xFFFFFFFF)
+_set_priority: Final = api.declare("SetPriorityClass", wintypes.BOOL, wintypes.HANDLE, wintypes.DWORD, failure=None)
+
+
+class Group:
+    """A job object, with the `pid` of its first process. The constructor starts that, or raises OSError.
+
+    Unless the group `is_detached`, its processes are killed when this object is freed.
+    """
+
+    def __init__(
+        self,
+        program_and_line: tuple[str, str],
+        variables: dict[str, str],
+        descriptors: tuple[int, int, int],
+        directory: str,
+        wake: Callable[[], None] | None,
+        *,
+        is_detached: bool = False,
+    ) -> None:
+        self.code: int | None = None
+        """Exit code of the first process, from its exit until `take_exit` has returned it."""
+        self._was_killed = False
+        self._job = self._own(_create_job(None, None))
+        if not is_detached:
+            limits = (wintypes.DWORD * _LIMIT_WORDS)()
+            limits[_LIMIT_FLAGS] = _KILL_ON_CLOSE
+            _set_job(self._job, _EXTENDED_LIMITS, limits, ctypes.sizeof(limits))
+        process, thread, self.pid = _create_suspended(*program_and_line, variables, descriptors, directory)
+        self._process = self._own(process)
+        try:
+            _assign_to_job(self._job, process)
+            self._waiter = pipes.start_thread(lambda: self._await_exit(wake))
+            _resume(thread)
+        except OSError:
+            self.kill_first()
+            raise
+        finally:
+            _winapi.CloseHandle(thread)
+
+    def kill(self) -> str:
+        """Kill all processes. Return a word for the log, or an empty text if there was none."""
+        if not self.exists():
+            return ""
+        self._was_killed = True
+        _kill_job(self._job, _KILL_CODE)
+        return "killed"
+
+    terminate = kill
+
+    def kill_first(self) -> None:
+        """Kill only the first process."""
+        self._was_killed = True
+        with suppress(OSError):  # it has exited
+            _winapi.TerminateProcess(self._process, _KILL_CODE)
+
+    def exists(self) -> bool:
+        """Return whether any process is left."""
+        counts = (wintypes.DWORD * _ACCOUNTING_WORDS)()
+        _query_job(self._job, _ACCOUNTING, counts, ctypes.sizeof(counts), None)
+        return bool(counts[_ACTIVE_PROCESSES])
+
+    def add_nice(self, increment: int) -> None:
+        """With a positive `increment`, give the first process and those that it starts a priority below normal."""
+        if increment > 0:
+            _set_priority(self._process, _winapi.BELOW_NORMAL_PRIORITY_CLASS)
+
+    def wait(self) -> None:
+        """Wait for the first process, in place of `take_exit`."""
+        self._waiter.join()
+
+    def _own(self, handle: int) -> int:
+        weakref.finalize(self, _winapi.CloseHandle, handle).atexit = False
+        return handle
+
+    def _await_exit(self, wake: Callable[[], None] | None) -> None:
+        _winapi.WaitForSingleObject(self._process, _winapi.INFINITE)
+        code = _winapi.GetExitCodeProcess(self._process)
+        self.code = KILLED if self._was_killed and code == _KILL_CODE else code
+        if wake is not None:
+            wake()
+
+
+def _create_suspended(
+    program: str, line: str, variables: dict[str, str], descriptors: tuple[int, int, int], directory: str
+) -> tuple[int, int, int]:
+    """Create a process that inherits only these descriptors. Return the handles of it and its thread, and its pid."""
+    handles = [msvcrt.get_osfhandle(descriptor) for descriptor in descriptors]
+    start = subprocess.STARTUPINFO(
+        dwFlags=_winapi.STARTF_USESTDHANDLES, lpAttributeList={"handle_list": list(set(handles))}
+    )
+    start.hStdInput, start.hStdOutput, start.hStdError = handles
+    flags = _SUSPENDED | _winapi.CREATE_NO_WINDOW
+    for handle in handles:
+        os.set_handle_inheritable(handle, True)
+    try:
+        return _winapi.CreateProcess(program, line, None, None, True, flags, variables, directory or None, start)[:3]
+    except OSError as error:
+        error.filename = program
+        raise
+    finally:
+        for handle in handles:
+            os.set_handle_inheritable(handle, False)
+
+
+def own_nice() -> int:
+    """Return 0: there are no nice values."""
+    return 0
+
+
+def watch_exits(loop: EventLoop, on_exits: Callable[[], None]) -> Callable[[], None]:
+    """Let the loop call `on_exits()` after children have exited. Return the `wake` for a `Spawner`."""
+    waker = Waker()
+
+    def on_wake(_events: int) -> None:
+        waker.clear()
+        on_exits()
+
+    loop.add(waker.fileno(), on_wake)
+    return waker.wake
+
+
+def take_exit(groups: Mapping[int, Group], /) -> tuple[int, int] | None:
+    """Return pid and exit code of one of these groups whose first process has exited. Each is returned once."""
+    for pid, group in groups.items():
+        if (code := group.code) is not None:
+            group.code = None
+            return pid, code
+    return None
+
+
+def start_detached(
+    line: str,
+    argument: str,
+    environment: Mapping[str, str],
+    output: int,
+    _nice: int | None,
+    wake: Callable[[], None] | None,
+    /,
+) -> Group:
+    """Start a line whose daemons outlive this process. `argument` follows its last word, unless it is empty."""
+    variables = dict(environment)
+    started = commands.command_line(line, variables, argument=argument)
+    null = os.open(os.devnull, os.O_RDONLY)
+    try:
+        return Group(started, variables, (null, output, output), "", wake, is_detached=True)
+    finally:
+        os.close(null)
+
+
+class Spawner:
+    """Starts commands. A thread calls `wake()` when one has exited."""
+
+    def __init__(self, wake: Callable[[], None] | None = None, /, open_files: int = 0) -> None:  # noqa: ARG002
+        self._wake = wake
+        self.null_device = os.open(os.devnull, os.O_RDONLY)
+        """Descriptor for scripts without input."""
+
+    def close(self) -> None:
+        """Close the descriptor. Commands that were started go on."""
+        os.close(self.null_device)
+
+    def spawn(
+        self,
+        command: str | Sequence[str],
+        environment: Mapping[bytes, bytes],
+        descriptors: tuple[int, int, int],
+        *,
+        limits: ResourceLimits | None = None,  # noqa: ARG002  the configuration has refused them
+        directory: str = "",
+        raises_oom_score: bool = True,  # noqa: ARG002  there is none
+    ) -> Group:
+        """Start a command with these descriptors as 0, 1 and 2. Raise `OSError`, or `ValueError` for a NUL byte.
+
+        Bytes of the environment that are not UTF-8 become U+FFFD.
+        """
+        if directory and not os.path.isdir(directory):  # noqa: PTH112  as in `commands`
+            raise OSError(errno.ENOENT, os.strerror(errno.ENOENT), directory)
+        variables = {
+            name.decode(errors="replace").upper(): value.decode(errors="replace") for name, value in environment.items()
+        }
+        return Group(
+            commands.command_line(command, variables, directory), variables, descriptors, directory, self._wake
+        )
+
+    def restore_oom_score(self) -> None:
+        """Do nothing."""
