@@ -1,0 +1,75 @@
+"""The contract of `serfmp.system.terminal` and `reload_signal`, and what commands make of it, on each back end."""
+
+import os
+import subprocess
+import sys
+
+import pytest
+
+from serfmp.system import reload_signal, terminal
+
+
+def python(code, **options):
+    return subprocess.Popen([sys.executable, "-c", code], **options)
+
+
+def test_files_and_the_null_device_are_no_terminals(tmp_path, monkeypatch):
+    monkeypatch.setenv("TERM", "xterm")
+    for path in (tmp_path / "file", os.devnull):
+        with open(path, "w") as stream:  # noqa: PTH123
+            assert (terminal.is_terminal(stream), terminal.enable_escapes(stream)) == (False, False)
+
+
+def test_a_closed_pipe_is_told_from_other_errors():
+    reader, writer = os.pipe()
+    os.close(reader)
+    with pytest.raises(OSError) as closed:  # noqa: PT011  the class differs between systems
+        os.write(writer, b"text")
+    os.close(writer)
+    with pytest.raises(OSError) as other:  # noqa: PT011
+        os.write(writer, b"text")
+    assert (terminal.is_closed_pipe(closed.value), terminal.is_closed_pipe(other.value)) == (True, False)
+
+
+def test_a_command_writes_the_same_bytes_on_each_system():
+    code = "from serfmp.cli import output as o; o.open_streams(); o.say('\\xe9\\u2192\\r\\n\\udcff'); o.flush()"
+    with python(code, stdout=subprocess.PIPE, env={**os.environ, "PYTHONIOENCODING": "cp1252"}) as program:
+        assert program.communicate(timeout=60)[0] == "é→\r\n".encode() + b"\xff\n"
+
+
+def test_a_reader_that_closes_the_pipe_is_no_error():
+    code = "import sys; sys.argv[1:] = sys.stdin.read().split(); from serfmp.__main__ import program; program()"
+    with python(code, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as program:
+        program.stdout.close()
+        program.stdin.write(b"help")
+        program.stdin.close()
+        assert (program.stderr.read(), program.wait(60)) == (b"", 0)
+
+
+@pytest.mark.skipif(not hasattr(os, "openpty"), reason="needs a pseudo-terminal")
+def test_keys_are_read_without_waiting_and_the_terminal_is_restored(monkeypatch):
+    import select
+    import termios
+
+    ours, theirs = os.openpty()
+    with open(ours, "wb", buffering=0) as keys, open(theirs) as stream:  # noqa: PTH123
+        monkeypatch.setattr(sys, "stdin", stream)
+        before = termios.tcgetattr(stream)
+        with terminal.Keyboard() as keyboard:
+            assert keyboard.read() == ""
+            keys.write("é\x1b[A".encode())
+            assert select.select([stream], [], [], 60)[0]
+            assert keyboard.read() == "é\x1b[A"
+        assert termios.tcgetattr(stream)[3] & termios.ECHO == before[3] & termios.ECHO == termios.ECHO
+
+
+@pytest.mark.skipif(not reload_signal.EXISTS, reason="needs SIGHUP")
+def test_the_signal_goes_only_to_a_process_of_the_user_and_waits_while_it_is_held():
+    code = "from serfmp.system import reload_signal as r; r.hold(); print(flush=True); input(); print(1, flush=True)"
+    with python(f"{code}; r.release()", stdin=subprocess.PIPE, stdout=subprocess.PIPE) as program:
+        program.stdout.readline()
+        assert not reload_signal.send(program.pid, os.geteuid() + 1)
+        assert reload_signal.send(program.pid, os.geteuid())
+        assert (program.communicate(b"\n", timeout=60)[0], program.returncode) == (b"1\n", -1)
+    with pytest.raises(ProcessLookupError):
+        reload_signal.send(program.pid, os.geteuid())
