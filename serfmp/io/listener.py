@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import socket
 from collections.abc import Callable
 from contextlib import suppress
@@ -11,6 +12,9 @@ from serfmp.process.loop import Loop
 
 SHORTAGE_PAUSE: Final = 0.1
 """Seconds without accepting after the process had no descriptor or memory left."""
+
+_RESET: Final = frozenset({errno.ECONNABORTED, errno.ECONNRESET, errno.ENOTCONN})
+"""Errors of macOS, Windows and Wine for a connection that its client has reset before it was accepted."""
 
 
 class Listener:
@@ -58,15 +62,15 @@ class Listener:
                 connection, address = self._listener.accept()
             except BlockingIOError:
                 return
-            except ConnectionError:  # on macOS and Windows: the client has reset the connection while it was waiting
-                continue
             except OSError as error:
+                if error.errno in _RESET:
+                    continue
                 self._loop.remove(self._listener)
                 self._loop.call_later(SHORTAGE_PAUSE, self._resume)
                 if self._on_shortage is not None:
                     self._on_shortage(error)
                 return
-            if self._is_tcp and not address:  # another form of that on macOS
+            if self._is_tcp and not address:  # macOS also shows a reset this way
                 connection.close()
                 continue
             if self._no_delay:
