@@ -19,10 +19,10 @@ from tests.harness.agents import ROOT
 @pytest.mark.parametrize(
     ("method", "number"),
     [
-        ("fork", signal.SIGHUP),
+        pytest.param("fork", signal.SIGHUP, marks=pytest.mark.linux),
         ("exec", signal.SIGHUP),
         ("exec", signal.SIGUSR1),
-        ("fork", signal.SIGUSR2),
+        pytest.param("fork", signal.SIGUSR2, marks=pytest.mark.linux),
         ("exec", signal.SIGALRM),
     ],
 )
