@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Final
 from msgspec import Struct
 
 from serfmp.process.heartbeat import RUNNING_ITERATIONS, STALE_AFTER
-from serfmp.system.children import ABORT, KILL
+from serfmp.system.children import ABORT, CAN_FORK, KILL
 from serfmp.system.host import read_cpu_times, read_state
 
 if TYPE_CHECKING:
@@ -31,8 +31,11 @@ if TYPE_CHECKING:
     from serfmp.agent.child_process import Process
     from serfmp.process.heartbeat import HeartbeatPage, Stamp
 
-START_LIMIT: Final = 20.0
-"""Seconds within which a new interpreter must be ready, and at the start of the agent all processes."""
+START_LIMIT: Final = 20.0 if CAN_FORK else 60.0
+"""Seconds within which a new interpreter must be ready, and at the start of the agent all processes.
+
+Without fork they all load their modules at once, perhaps while the host boots and a virus scanner reads each file.
+"""
 
 CHECK_INTERVAL: Final = 1.0
 """Seconds between two checks while no process is late."""

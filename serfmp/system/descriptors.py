@@ -4,10 +4,6 @@ from __future__ import annotations
 
 import sys
 from contextlib import suppress
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from _typeshed import FileDescriptorLike
 
 
 def allow_descriptors(wanted: int) -> int:
@@ -22,16 +18,3 @@ def allow_descriptors(wanted: int) -> int:
                 resource.setrlimit(resource.RLIMIT_NOFILE, (allowed, hard))
                 return soft
     return 0
-
-
-# --- until their users have moved ---
-
-if sys.platform != "win32":
-    import fcntl
-
-    def lock_for_process(file: FileDescriptorLike) -> None:
-        """Lock a file that is open for writing. Raise OSError if another process holds the lock.
-
-        Forked children do not inherit the lock. It ends when this process closes any descriptor of the file.
-        """
-        fcntl.lockf(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
