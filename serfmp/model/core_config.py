@@ -205,11 +205,11 @@ class CoreConfig(Struct, frozen=True):
     ] = 4096
     """Maximum number of messages in each of the three broadcast queues."""
     prompt_delay: float = 0.010
-    """Time between transmissions of new messages and of a deep queue, so that bursts share packets."""
+    """Time between transmissions of new messages, so that bursts share packets."""
     prompt_packets: int = 4
     """Maximum number of packets to a target in such a transmission."""
-    tick_packets: int = 4
-    """Maximum number of packets to a target in a gossip interval."""
+    tick_packets: int = 16
+    """Maximum number of packets to a target in one round of retransmissions."""
     gossip_budget: Annotated[int, Bound("messages stay queued; logged once a minute", "serfmp.gossip.budget")] = (
         1024 * 1024
     )

@@ -346,6 +346,10 @@ _ORDERED: Final = {
 }
 
 
+_INTEGER_SIZES: Final = {0xCC: 1, 0xCD: 2, 0xCE: 4, 0xCF: 8, 0xD0: 1, 0xD1: 2, 0xD2: 4, 0xD3: 8}
+"""Bytes of an integer of MessagePack after its first byte. The parser needs an exception to stop after a value."""
+
+
 def in_lamport_order(messages: list[bytes]) -> list[bytes]:
     """Sort intents, user events and queries by Lamport time, because Serf puts the newest one first into a packet.
 
@@ -365,9 +369,8 @@ def _lamport_order(message: bytes) -> tuple[int, int]:
 
     Other fields are not decoded: in a long message, they could take 20 ms.
     """
-    _, _, following = message.partition(b"\xa5LTime")
-    try:
-        time = read_value(following[:9])
-    except WireError:
-        time = 0
-    return message[1], time if type(time) is int else 0
+    following = message.partition(b"\xa5LTime")[2]
+    first = following[0] if following else 0
+    if first in _INTEGER_SIZES:
+        return message[1], int.from_bytes(following[1 : 1 + _INTEGER_SIZES[first]])
+    return message[1], first if first < 0x80 else 0

@@ -6,7 +6,7 @@ When many members change, only one membership message in each gossip interval is
 *Paced*: user events are sent at once only while they are rare. Frequent ones wait for an interval and share packets,
 because a packet costs its receiver far more than an event in it. Other messages do not wait.
 *Retransmissions*: the periodic tick sends each queued message to a few random nodes, with a separate draw for each.
-What does not fit into a packet follows in further packets, `prompt_delay` apart. While nothing is queued, the tick
+What does not fit into a packet follows in further rounds, `ROUND_INTERVAL` apart. While nothing is queued, the tick
 rests. Pings, acks and nacks also carry queued messages if they have room.
 
 Membership messages are drawn first, then those of the queues that the layer above added. Where several packets follow
@@ -40,6 +40,8 @@ BUDGET_WARNING_INTERVAL: Final = 60.0
 """Minimum seconds between two warnings that the budget is used up."""
 BURST_TIME: Final = 0.1
 """Seconds of unused budget that can be saved for a burst."""
+ROUND_INTERVAL: Final = 0.04
+"""Seconds between rounds of retransmissions if the queues are deep. Each round wakes sender and receivers."""
 OWN_EVENTS_INTERVAL: Final = 0.025
 """Seconds between transmissions of frequent user events of the local node."""
 OTHERS_EVENTS_INTERVAL: Final = 0.05
@@ -325,7 +327,7 @@ class Gossip:
             if not sent:
                 break
         if self._remaining > 0 and not is_complete and self._is_eager:
-            self._retransmit_timer = self._context.after(self._context.config.prompt_delay, self._retransmit)
+            self._retransmit_timer = self._context.after(ROUND_INTERVAL, self._retransmit)
 
     def _retransmit_to(self, target: NodeRecord, copies: int, exempt: int) -> int:
         """Send packets to this target, `exempt` of them whatever the budget is. Return the number of messages."""
