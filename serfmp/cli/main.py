@@ -38,6 +38,9 @@ _ACTION_WORDS: Final = {"handlers": {"run"}, "value": {"set", "delete"}}
 
 EXIT_NO_COMMAND: Final = 127
 
+COLLECTION_THRESHOLD: Final = 200_000
+"""Number of new objects after which the garbage collector runs. An answer with 10,000 members stays below it."""
+
 _VERSION_FLAGS: Final = frozenset({"-v", "--version"})
 _HELP_FLAGS: Final = frozenset({"-h", "-help", "--help"})
 
@@ -98,6 +101,8 @@ def _dispatch(words: list[str]) -> int:
     if not gc.isenabled():
         # `__main__` has disabled the collector. It need not examine what imports created, which is never garbage.
         gc.freeze()
+        if name != "agent":
+            gc.set_threshold(COLLECTION_THRESHOLD)
         gc.enable()
     if wants_help:
         say(command.help_text())

@@ -76,7 +76,8 @@ def run(options: _MembersOptions, _words: list[str]) -> None:
             raise UserError(f"Unknown status: {status}")
     members = sorted(found, key=lambda member: member.name)
     if options.format == "text":
-        say(table(_row(member, detailed=options.detailed) for member in members))
+        detailed = options.detailed
+        say(table([_row(member, detailed=detailed) for member in members]))
         return
     maps = [_map(member) for member in members]
     show(options.format, {"members": maps or None}, COLUMNS, [_cells(member) for member in members], maps)
@@ -127,8 +128,10 @@ def _selector(name: str, status: str, tags: Mapping[str, str]) -> Callable[[Memb
 
 
 def _row(member: Member | MemberRow, *, detailed: bool) -> list[str]:
-    tags = ",".join(map("=".join, sorted(member.tags.items())))
-    row = [visible(member.name), join_host_port(member.address, member.port), visible(member.status), visible(tags)]
+    tags = ",".join([f"{key}={member.tags[key]}" for key in sorted(member.tags)])
+    row = [member.name, join_host_port(member.address, member.port), member.status, tags]
+    if not "".join(row).isprintable():
+        row = list(map(visible, row))
     if detailed:
         row += [
             f"Protocol Version: {member.delegate_cur}",

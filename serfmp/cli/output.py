@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 import sys
 import time
-from itertools import zip_longest
+from itertools import chain, repeat, zip_longest
 
 from serfmp.errors import UserError
 from serfmp.escaping import json_text
@@ -125,11 +125,17 @@ def table(rows: Iterable[Sequence[str]]) -> str:
 
     As in Serf, the last cell of a row is not padded, and a `|` in a cell begins another column.
     """
-    cells = [list(map(str.strip, "|".join(row).split("|"))) for row in rows]
-    widths = [max(map(len, column)) for column in zip_longest(*cells, fillvalue="")]
-    padded = [f"{{:{width}}}  " for width in widths]
-    layouts = {count: "".join(padded[: count - 1]) + "{}" for count in set(map(len, cells))}
-    return "\n".join([layouts[len(row)].format(*row) for row in cells]).strip()
+    cells = list(rows)
+    if "|" in "".join(chain.from_iterable(cells)):
+        cells = ["|".join(row).split("|") for row in cells]
+    # Column by column, which is twice as fast as row by row.
+    columns = [list(map(str.strip, column)) for column in zip_longest(*cells, fillvalue="")]
+    padded = [map(str.ljust, column, repeat(max(map(len, column)))) for column in columns[:-1]]
+    lines = [
+        "  ".join(row if len(given) == len(row) else [*row[: len(given) - 1], given[-1].strip()])
+        for row, given in zip(zip(*padded, *columns[-1:], strict=True), cells, strict=True)
+    ]
+    return "\n".join(lines).strip()
 
 
 def go_json(value: Plain) -> str:

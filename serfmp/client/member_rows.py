@@ -31,7 +31,8 @@ class MemberRow(NamedTuple):
 
 def make_member_rows(rows: Sequence[MemberValues]) -> list[MemberRow]:
     """Return the members of an answer or an event, in the same order."""
+    make = MemberRow._make
     return [
-        MemberRow(name, to_text(ip) if ip else "", port, tags, status, p_min, p_max, p_cur, d_min, d_max, d_cur)
+        make((name, to_text(ip) if ip else "", port, tags, status, p_min, p_max, p_cur, d_min, d_max, d_cur))
         for ip, d_cur, d_max, d_min, name, port, p_cur, p_max, p_min, status, tags in rows
     ]

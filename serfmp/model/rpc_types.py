@@ -13,6 +13,7 @@ Anything else raises `WireError`. Text that is not UTF-8 has surrogate escapes.
 from __future__ import annotations
 
 from itertools import chain
+from operator import itemgetter
 
 from serfmp.light_typing import TYPE_CHECKING, Generic, TypeVar
 from serfmp.wire.msgpack_raw import Decoded, flag, integer, items, mapping, raw, real, text
@@ -24,6 +25,9 @@ if TYPE_CHECKING:
     from serfmp.model.questions import Body
 
 T_co = TypeVar("T_co", covariant=True)
+
+_SLICE: Final = 128
+"""Number of items of a list that are checked together. They stay in the cache of the processor."""
 
 
 class ValueType(Generic[T_co]):
@@ -64,10 +68,15 @@ class Fields:
         return tuple([kind.read(get(key)) for key, kind in self._types])
 
     def read_all(self, values: Sequence[Any]) -> Iterable[object]:
-        """Check several maps. Going through them key by key is three times as fast as map by map."""
-        if not self.keys or not _are_all(dict, values):
-            return map(self.read, values)
-        return zip(*[kind.read_all([value.get(key) for value in values]) for key, kind in self._types], strict=True)
+        """Check several maps. Those that need no conversion are checked key by key, which is three times as fast."""
+        try:
+            rows = list(map(itemgetter(*self.keys), values)) if len(self.keys) > 1 else []
+        except (KeyError, TypeError):
+            rows = []
+        columns = zip(self._types, zip(*rows, strict=True), strict=True)
+        if rows and all(isinstance(kind, ValueType) and kind.are_exact(found) for (_, kind), found in columns):
+            return rows
+        return map(self.read, values)
 
 
 def list_of(item_type: ValueType[object] | Fields) -> ValueType[tuple[object, ...]]:
@@ -76,7 +85,9 @@ def list_of(item_type: ValueType[object] | Fields) -> ValueType[tuple[object, ..
     def read(value: Decoded) -> tuple[object, ...]:
         if isinstance(value, dict):
             value = [part for item in value.items() for part in item]
-        return tuple(item_type.read_all(items(value)))
+        found = items(value)
+        slices = (found[start : start + _SLICE] for start in range(0, len(found), _SLICE))
+        return tuple(chain.from_iterable(map(item_type.read_all, slices)))
 
     return ValueType(read)
 
@@ -108,7 +119,7 @@ def _read_bytes(value: Decoded) -> bytes:
 
 
 TEXT: Final = ValueType(text, lambda values: _are_all(str, values))
-BYTES: Final = ValueType(_read_bytes)
+BYTES: Final = ValueType(_read_bytes, lambda values: _are_all(bytes, values))
 BOOLEAN: Final = ValueType(flag)
 INTEGER: Final = ValueType(integer(-(2**63), 2**64 - 1), lambda values: _are_all(int, values))
 """Any integer of MessagePack."""
