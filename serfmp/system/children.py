@@ -15,66 +15,58 @@ On Linux a child ties its life to its parent with `end_with`. Elsewhere the pare
 
 from __future__ import annotations
 
+import errno
 import os
 import signal
 import sys
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, TypeAlias
 
 from serfmp.system import BACK_END, libc
 
 if sys.platform == "win32":
-    from serfmp.system.windows.children import (
-        INTERPRETER,
-        INTERPRETER_VARIABLES,
-        KILL,
-        KILLED_CODES,
-        REFUSAL,
-        ChildProcess,
-        close_all_except,
-        end_with,
-        renumbered,
-        start_fork,
-        start_program,
-    )
+    from serfmp.system.windows import children as _back_end
 else:
-    from serfmp.system.posix.children import (
-        INTERPRETER,
-        INTERPRETER_VARIABLES,
-        KILL,
-        KILLED_CODES,
-        REFUSAL,
-        ChildProcess,
-        renumbered,
-        start_program,
-    )
-
-    if sys.platform == "linux" and BACK_END == "linux":
-        from serfmp.system.linux.children import close_all_except, end_with, start_fork
-    else:
-        from serfmp.system.posix.children import close_all_except, end_with, start_fork
+    from serfmp.system.posix import children as _back_end
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator
+    from collections.abc import Callable, Collection, Iterator
 
-__all__ = [
-    "ABORT",
-    "CAN_FORK",
-    "INTERPRETER_VARIABLES",
-    "KILL",
-    "KILLED_CODES",
-    "REFUSAL",
-    "ChildProcess",
-    "close_all_except",
-    "end_with",
-    "exit_on_abort",
-    "interpreter_command",
-    "renumbered",
-    "signal_name",
-    "start_fork",
-    "start_interpreter",
-]
+if sys.platform == "linux" and BACK_END == "linux":
+    from serfmp.system.linux import children as _linux
+
+    start_fork, close_all_except = _linux.start_fork, _linux.close_all_except
+    end_with, become_subreaper = _linux.end_with, _linux.become_subreaper
+else:
+
+    def start_fork(_run: Callable[[], int], /) -> ChildProcess:
+        """Raise OSError; see `CAN_FORK`."""
+        raise OSError(errno.ENOSYS, os.strerror(errno.ENOSYS))
+
+    def close_all_except(kept: set[int], /) -> None:
+        """Keep these descriptors from programs. No others were inherited."""
+        if sys.platform != "win32":
+            for number in kept - {0, 1, 2}:
+                os.set_inheritable(number, False)
+
+    def end_with(_parent: int, _clean_up: Callable[[], object] | None = None, /) -> None:
+        """Do nothing: the parent's guard ends this process."""
+
+    def become_subreaper() -> None:
+        """Do nothing: the first process of the host adopts orphans."""
+
+
+ChildProcess: TypeAlias = _back_end.ChildProcess
+renumbered: Final = _back_end.renumbered
+INTERPRETER_VARIABLES: Final = _back_end.INTERPRETER_VARIABLES
+KILL: Final = _back_end.KILL
+
+KILLED_CODES: Final = _back_end.KILLED_CODES
+"""Exit codes of a process that another one has killed."""
+
+REFUSAL: Final = _back_end.REFUSAL
+"""Why no agent can run with this interpreter; empty if one can."""
 
 CAN_FORK: Final = BACK_END == "linux"
 """The libraries of macOS may crash in a forked process."""
@@ -105,12 +97,12 @@ def interpreter_command(module: str, argument: int) -> list[str]:
     """
     flags = {"-P": True, "-E": sys.flags.ignore_environment, "-s": sys.flags.no_user_site}
     options = [flag for flag, is_set in flags.items() if is_set]
-    return [INTERPRETER, *options, "-c", _RUN_MODULE, _PACKAGE_PARENT, module, str(argument)]
+    return [_back_end.INTERPRETER, *options, "-c", _RUN_MODULE, _PACKAGE_PARENT, module, str(argument)]
 
 
 def start_interpreter(module: str, argument: int, descriptors: Collection[int]) -> ChildProcess:
     """Start `interpreter_command` with these descriptors, and with all signals blocked. Raise OSError."""
-    return start_program(interpreter_command(module, argument), descriptors)
+    return _back_end.start_program(interpreter_command(module, argument), descriptors)
 
 
 @contextmanager
@@ -138,9 +130,3 @@ def signal_name(number: int) -> str:
     except ValueError:
         first, last = getattr(signal, "SIGRTMIN", 0), getattr(signal, "SIGRTMAX", 0)
         return f"SIGRTMIN+{number - first}" if first < number < last else str(number)
-
-
-def become_subreaper() -> None:
-    """Become the parent of orphaned descendants, if the system can."""
-    if BACK_END == "linux":
-        libc.call("prctl", 36, 1, 0, 0, 0)

@@ -21,6 +21,7 @@ CLEAN_UP_AFTER: Final = 5
 """Seconds after its parent's death after which a process that has not exited is cleaned up."""
 
 _PR_SET_PDEATHSIG: Final = 1
+_PR_SET_CHILD_SUBREAPER: Final = 36
 
 
 def start_fork(run: Callable[[], int], /) -> children.ChildProcess:
@@ -69,7 +70,12 @@ def end_with(parent: int, clean_up: Callable[[], object] | None = None, /) -> No
         os._exit(1)
 
 
-def close_all_except(kept: set[int]) -> None:
+def become_subreaper() -> None:
+    """Become the parent of orphaned descendants."""
+    libc.call("prctl", _PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
+
+
+def close_all_except(kept: set[int], /) -> None:
     """Close all other descriptors. Of those kept, only the standard ones are inherited by programs."""
     for entry in os.listdir("/proc/self/fd"):  # noqa: PTH208  names of descriptors, not paths
         if int(entry) not in kept:

@@ -6,7 +6,6 @@ before the parent has collected the exit status.
 
 from __future__ import annotations
 
-import errno
 import os
 import signal
 import sys
@@ -14,20 +13,15 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Mapping
+    from collections.abc import Collection, Mapping
 
 assert sys.platform != "win32"
 
 INTERPRETER: Final = sys.executable
 INTERPRETER_VARIABLES: Final[Mapping[str, str]] = {}
-
 REFUSAL: Final[str] = ""
-"""Why no agent can run with this interpreter; empty if one can."""
-
 KILL: Final = signal.SIGKILL
-
 KILLED_CODES: Final = frozenset({-KILL})
-"""Exit codes of a process that another one has killed."""
 
 
 class ChildProcess:
@@ -64,21 +58,6 @@ def start_program(command: list[str], descriptors: Collection[int]) -> ChildProc
     return ChildProcess(process.pid)
 
 
-def start_fork(_run: Callable[[], int], /) -> ChildProcess:
-    """Raise OSError; see `CAN_FORK`."""
-    raise OSError(errno.ENOSYS, os.strerror(errno.ENOSYS))
-
-
 def renumbered() -> dict[int, int]:
     """Return no descriptor: all keep their numbers."""
     return {}
-
-
-def close_all_except(kept: set[int]) -> None:
-    """Keep these descriptors from programs. Others belong to libraries, and macOS kills a process that closes some."""
-    for number in kept - {0, 1, 2}:
-        os.set_inheritable(number, False)
-
-
-def end_with(_parent: int, _clean_up: Callable[[], object] | None = None, /) -> None:
-    """Do nothing: the parent's `Guard` ends this process."""

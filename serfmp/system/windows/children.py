@@ -7,7 +7,6 @@ writes the descriptions of the copies to its standard input.
 from __future__ import annotations
 
 import _winapi
-import errno
 import marshal
 import msvcrt
 import os
@@ -18,7 +17,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Mapping
+    from collections.abc import Collection, Mapping
 
 assert sys.platform == "win32"
 
@@ -99,16 +98,3 @@ def renumbered() -> dict[int, int]:
     """Return the own number of each socket by its number in the parent. Raise EOFError if the parent has died."""
     shared: dict[int, bytes] = marshal.load(sys.stdin.buffer)  # noqa: S302  from the parent
     return {number: socket.fromshare(description).detach() for number, description in shared.items()}
-
-
-def start_fork(_run: Callable[[], int], /) -> ChildProcess:
-    """Raise OSError; see `CAN_FORK`."""
-    raise OSError(errno.ENOSYS, os.strerror(errno.ENOSYS))
-
-
-def close_all_except(_kept: set[int], /) -> None:
-    """Do nothing: the process has inherited only its standard handles."""
-
-
-def end_with(_parent: int, _clean_up: Callable[[], object] | None = None, /) -> None:
-    """Do nothing: the parent's `Guard` ends this process."""
