@@ -6,9 +6,12 @@ import json
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Final
 
+from msgspec import structs
+
 from serfmp.config.settings import SettingError
 from serfmp.errors import UserError
 from serfmp.model.handler_specs import HandlerSpec, Render
+from serfmp.model.run_policy import NO_LIMITS
 from serfmp.system import files, find_choice_fault
 from serfmp.system.children import CAN_FORK, REFUSAL
 from serfmp.system.sockets import HAS_UNIX_SOCKETS
@@ -43,6 +46,12 @@ def check_system(given: Mapping[str, Body]) -> None:
 def check_limits(specs: Iterable[HandlerSpec]) -> None:
     """Raise `UserError` for a handler or check with a resource limit, an owner or a mode that cannot be set here."""
     for spec in specs:
+        if spec.run.limits != NO_LIMITS:
+            from serfmp.system.scripts import LIMITS
+
+            for key, value in structs.asdict(spec.run.limits).items():
+                if value and key not in LIMITS:
+                    raise UserError(f"Handler '{spec.title}': this system cannot set limits.{key}; remove it")
         if isinstance(spec.action, Render):
             template = json.loads(spec.action.words[-1].removeprefix("-template="))
             if fault := files.find_rights_fault(template.get("owner"), template.get("mode")):

@@ -44,6 +44,8 @@ def test_defaults_work() -> None:
         ("metrics_addr", "127.0.0.1:9464", "linux posix windows", ""),
         ("enable_syslog", True, "linux posix", "no syslog"),
         ("monitor_group", "daemon", "linux posix", "no monitor bus"),
+        ("event_handlers", [{"run": "x", "limits": {"address_space": "1GiB"}}], "linux", "limits.address_space"),
+        ("event_handlers", [{"run": "x", "limits": {"open_files": 64}}], "linux posix", "limits.open_files"),
         ("event_handlers", [{"render": RENDER}], "linux posix windows", ""),
         ("event_handlers", [{"render": {**RENDER, "mode": "0600"}}], "linux posix", "remove 'mode'"),
         ("log_file", "logs\new.log", "linux posix", "write a backslash as"),
