@@ -275,7 +275,7 @@ class Renderer:
             while group.steps is not None:
                 command = next(group.steps) if failure is None else group.steps.send(failure)
                 try:
-                    group.command = RunningCommand(command)
+                    group.command = RunningCommand(command, self._wake)
                 except (OSError, ValueError) as fault:
                     failure = f"could not be started: {fault}"
                 else:
