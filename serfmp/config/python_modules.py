@@ -18,6 +18,7 @@ import msgspec
 from msgspec import structs
 
 from serfmp.bound import Bound
+from serfmp.config.abilities import check_limits
 from serfmp.config.features import check_value_handlers, python_calls
 from serfmp.config.settings import AgentConfig
 from serfmp.errors import UserError, system_error_text
@@ -184,6 +185,7 @@ class Inspection:
                 seen.add(key)
                 try:
                     spec = parse_object(entry)
+                    check_limits([spec])
                 except UserError as error:
                     faults += [f"{found.place}: {line.lstrip('.')}" for line in str(error).split("\n")]
                     continue

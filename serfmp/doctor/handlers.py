@@ -19,7 +19,7 @@ from serfmp.errors import UserError
 from serfmp.events.peer_text import REMEDY, find_risk
 from serfmp.model.handler_specs import HandlerSpec, PythonCall, parse_handlers
 from serfmp.plurals import counted
-from serfmp.system.commands import IS_SH, command_words, find_program, own_environment
+from serfmp.system.commands import IS_SH, command_words, find_program, find_syntax_fault, own_environment
 
 if TYPE_CHECKING:
     from serfmp.client import Client, Handler
@@ -78,9 +78,11 @@ def _check_program(spec: HandlerSpec, directory: str) -> Finding:
     words = command_words(spec.command)
     if isinstance(spec.command, str) and not spec.command.strip():
         return found(Status.ERROR, "it has no command", "write it after the filter: user:deploy=./deploy.sh")
+    directory, search_path = spec.run.directory or directory, own_environment().get(b"PATH", b"")
+    if syntax_fault := find_syntax_fault(spec.command, search_path, directory):
+        return found(Status.ERROR, f"'{spec.title[:SHOWN_NAME]}' cannot be started", syntax_fault)
     if not words:
         return found(Status.SKIPPED, "only the shell knows which program it runs")
-    directory = spec.run.directory or directory
     program, *arguments = words
     script = arguments[0] if arguments and Path(program).name.removesuffix(".exe") in INTERPRETERS else ""
     if script.startswith("-") or set(script) & _SHELL_WORDS:
@@ -95,9 +97,10 @@ def _check_program(spec: HandlerSpec, directory: str) -> Finding:
         seen = f"{relative[0]} is relative to the working directory of the agent"
         return found(Status.SKIPPED, seen, "use an absolute path")
     try:
-        place = Path(directory, find_program(program, own_environment().get(b"PATH", b""), directory))
+        place = Path(directory, find_program(program, search_path, directory))
     except PermissionError:
-        return found(Status.ERROR, f"{program} is not executable", f"chmod +x '{program}'")
+        remedy = f"chmod +x '{program}'" if IS_SH else "name its interpreter first"
+        return found(Status.ERROR, f"{program} is not executable", remedy)
     except OSError:
         return found(Status.ERROR, f"{program} does not exist", "correct the path, or install it")
     if script and not os.path.exists(Path(directory, script)):  # noqa: PTH110  as below
@@ -162,7 +165,8 @@ def check_runs(handler: Handler) -> Iterator[Finding]:
     """Yield the problems of a handler."""
     tried = f"checked the runs of the handler '{handler.name[:SHOWN_NAME]}'"
     # Long names are commands, which are not unique.
-    name = shlex.quote(handler.name) if len(handler.name) <= SHOWN_NAME else "NAME"
+    quote = shlex.quote if IS_SH else '"{}"'.format
+    name = quote(handler.name) if len(handler.name) <= SHOWN_NAME else "NAME"
     warning = partial(Finding, "handler runs", tried, Status.WARNING)
     long = [run for run in handler.runs if run.seconds >= LONG_RUN_S]
     if long:
@@ -172,7 +176,8 @@ def check_runs(handler: Handler) -> Iterator[Finding]:
         )
         if handler.queued:
             seen += f"; {counted(handler.queued, 'more is', 'more are')} queued"
-        remedy = f"if it hangs, end it with 'kill -- -{oldest.pid}', and set 'timeout' for the handler"
+        kill = f"kill -- -{oldest.pid}" if IS_SH else f"taskkill /F /T /PID {oldest.pid}"
+        remedy = f"if it hangs, end it with '{kill}', and set 'timeout' for the handler"
         yield warning(seen, f"{remedy}; its output: serfmp handlers {name}")
     if handler.last and handler.last[-1].error:
         last = handler.last[-1]

@@ -31,6 +31,7 @@ from serfmp.handlers.arguments import (
 )
 from serfmp.handlers.loading import Code, describe_exception
 from serfmp.model.host_protocol import IMPORT_FAILED, IS_LAST, LENGTH, MAGIC, REPLY, VERSION, Call, Setup
+from serfmp.system.signal_mask import unblock_signal
 from serfmp.wire.address import to_text
 
 if TYPE_CHECKING:
@@ -177,8 +178,7 @@ class _Host:
         if self._client is not None:
             self._client.close()
             self._client = None
-        if hasattr(signal, "pthread_sigmask"):  # not on Windows
-            signal.pthread_sigmask(signal.SIG_UNBLOCK, (signal.SIGTERM,))
+        unblock_signal(signal.SIGTERM)
         try:
             sys.stdout.flush()
             sys.stderr.flush()

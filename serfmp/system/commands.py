@@ -5,6 +5,7 @@ A command is a line for the `SHELL`, or a list of a program and its arguments, w
     find_program(program, path, directory)      the file that a name stands for
     command_words(command)                      program and arguments of a line, if they are known without a shell
     own_environment(), variable_name(name)      the variables of this process, and the name under which it has one
+    find_syntax_fault(command, ...)             why the shell cannot get a command
     find_expansions(command, names, ...)        where the shell would take the text of a variable for a command
 """
 
@@ -21,6 +22,7 @@ if sys.platform == "win32":
         command_words,
         find_expansions,
         find_program,
+        find_syntax_fault,
         own_environment,
         variable_name,
     )
@@ -31,6 +33,7 @@ else:
         command_words,
         find_expansions,
         find_program,
+        find_syntax_fault,
         own_environment,
         variable_name,
     )
@@ -42,6 +45,7 @@ __all__ = [
     "command_words",
     "find_expansions",
     "find_program",
+    "find_syntax_fault",
     "own_environment",
     "variable_name",
 ]

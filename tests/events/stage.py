@@ -94,7 +94,7 @@ class Stage:
             self._on_frame,
             self._on_line,
             self._on_end,
-            directory=str(self.directory),
+            endpoints=Endpoints(str(self.directory)),
             generations={"detector": self._detector.generation},
             config=self.config.to_plain(),
             handlers=tuple(self._assignment.handlers[name]),

@@ -27,7 +27,7 @@ def inspect(tmp_path, monkeypatch):
         finally:
             for inspector in inspection.sockets.values():
                 with contextlib.suppress(ChildProcessError):
-                    os.waitpid(inspector.pid, 0)
+                    os.waitpid(inspector.group.pid, 0)
 
     return run
 

@@ -123,6 +123,11 @@ def with_argument(text: str) -> str:
     return f'{text[:end]} "$@"'
 
 
+def find_syntax_fault(_command: str | Sequence[str], _path: bytes, _directory: str, /) -> str:
+    """Return an empty text: the shell gets any line, and a program any word."""
+    return ""
+
+
 def find_expansions(
     _command: str | Sequence[str], _names: Collection[str], _path: bytes, _directory: str, /
 ) -> list[tuple[str, str]]:

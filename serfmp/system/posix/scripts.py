@@ -36,15 +36,7 @@ from typing import Final
 
 from serfmp.system import BACK_END
 from serfmp.system.host import OOM_SCORE_FILE, Limit, hard_limit
-from serfmp.system.posix.commands import (
-    CACHE_TIME,
-    SHELL,
-    encode_text,
-    find_program,
-    find_recently,
-    plain_words,
-    with_argument,
-)
+from serfmp.system.posix import commands
 from serfmp.system.script_types import SHORTAGES, EventLoop, ResourceLimits
 
 assert sys.platform != "win32"
@@ -52,7 +44,7 @@ assert sys.platform != "win32"
 LIMITS: Final = frozenset({"cpu_seconds", "open_files", *(["address_space"] if BACK_END == "linux" else [])})
 """macOS rejects or ignores a limit of the address space."""
 
-_SHELL: Final = os.fsencode(SHELL)
+_SHELL: Final = os.fsencode(commands.SHELL)
 
 SCRIPT_OOM_SCORE: Final = 500
 """Increment to the agent's OOM score: when memory runs out, scripts are killed first."""
@@ -163,7 +155,9 @@ def start_detached(
             os.setpriority(os.PRIO_PROCESS, 0, nice or 0)
 
     process = subprocess.Popen(
-        [SHELL, "-c", with_argument(line), "sh", argument] if argument else [SHELL, "-c", line, "sh"],
+        [commands.SHELL, "-c", commands.with_argument(line), "sh", argument]
+        if argument
+        else [commands.SHELL, "-c", line, "sh"],
         stdin=subprocess.DEVNULL,
         stdout=output,
         stderr=output,
@@ -225,7 +219,7 @@ class Spawner:
         start = partial(_start, environment, descriptors, 0 if is_crowded else self._open_files)
         found = self._without_shell(command, environment, directory)
         if found is None:
-            return start(SHELL, [_SHELL, b"-c", prelude + encode_text(str(command))])
+            return start(commands.SHELL, [_SHELL, b"-c", prelude + commands.encode_text(str(command))])
         program, arguments = found
         if not prelude:
             try:
@@ -233,7 +227,7 @@ class Spawner:
             except OSError as error:
                 if error.errno in SHORTAGES:
                     raise
-        return start(SHELL, [_SHELL, b"-c", prelude + b'exec "$@"', b"sh", *arguments])
+        return start(commands.SHELL, [_SHELL, b"-c", prelude + b'exec "$@"', b"sh", *arguments])
 
     def restore_oom_score(self) -> None:
         """Give the worker its own OOM score again."""
@@ -249,20 +243,20 @@ class Spawner:
         self, command: str | Sequence[str], environment: Mapping[bytes, bytes], directory: str
     ) -> tuple[str, list[bytes]] | None:
         """Return the path of the program and all words of the command, or None if it needs a shell."""
-        words = plain_words(command) if isinstance(command, str) else command
+        words = commands.plain_words(command) if isinstance(command, str) else command
         if words is None:
             return None
         try:
             path = environment.get(b"PATH", b"")
             if directory:
-                place = find_program(words[0], path, directory)
+                place = commands.find_program(words[0], path, directory)
             else:
-                place = find_recently(words[0], path, int(time.monotonic() / CACHE_TIME))
+                place = commands.find_recently(words[0], path, int(time.monotonic() / commands.CACHE_TIME))
         except OSError:
             if isinstance(command, str):
                 return None
             raise
-        return place, [encode_text(word) for word in words]
+        return place, [commands.encode_text(word) for word in words]
 
     def _raise_oom_score(self) -> None:
         """Give the worker the OOM score of scripts."""
@@ -320,7 +314,7 @@ def _prelude(limits: ResourceLimits | None, directory: str, soft_open_files: int
         steps.append(f"ulimit -H -t {_allowed(limits.cpu_seconds + CPU_MARGIN_S, 'cpu_seconds')}")
     if limits and limits.address_space:
         steps.append(f"ulimit -v {max(1, _allowed(limits.address_space, 'address_space') // _KIB)}")
-    return encode_text(f"{{ {' && '.join(steps)}; }} || exit {NOT_EXECUTED};") if steps else b""
+    return commands.encode_text(f"{{ {' && '.join(steps)}; }} || exit {NOT_EXECUTED};") if steps else b""
 
 
 def _word(directory: str) -> str:

@@ -4,7 +4,8 @@
 marks if the value has one. It replaces `!NAME!` after parsing, but only with *delayed expansion*. That changes the
 meaning of every `!`, also in batch files, so only a line that contains `!NAME!` gets it.
 
-A list is started without `cmd`, unless its program is a batch file. Its words are then quoted for `cmd`.
+A list is started without `cmd`, unless its program is a batch file. Its words are then quoted for `cmd`; those for
+which `cmd` has no quoting are refused.
 """
 
 from __future__ import annotations
@@ -34,7 +35,6 @@ BATCH_LIMIT: Final[Annotated[int, Bound("the rest is not searched")]] = 64 * 102
 
 _BATCH: Final = (".bat", ".cmd")
 _ENDINGS: Final = (".com", ".exe", *_BATCH)
-_ARGUMENT: Final = "SERFMP_ARGUMENT"
 
 _BUILT_IN: Final = """
     assoc break call cd chdir cls color copy date del dir echo endlocal erase exit for ftype goto if md mkdir mklink
@@ -78,18 +78,16 @@ def command_words(command: str | Sequence[str]) -> list[str]:
     """Return the first program and its arguments, or nothing if only `cmd` knows them. A backslash is a letter."""
     if not isinstance(command, str):
         return list(command)
-    words = [word.replace('"', "") for word in re.findall(r'(?:"[^"]*"?|[^\s"&|<>])+|[&|<>]', command.lstrip("@ \t"))]
+    words = _split(command)
     if words and words[0].lower() == "call":
         words.pop(0)
-    if not words or re.split(r"[./:]", words[0].lower())[0] in _BUILT_IN.split() or re.search(r"[%!^(&|<>]", words[0]):
+    if not words or re.sub(r"\.$|/.*", "", words[0].lower()) in _BUILT_IN.split() or re.search(r"[%!^(&|<>]", words[0]):
         return []
     return words
 
 
-def command_line(
-    command: str | Sequence[str], variables: dict[str, str], directory: str = "", argument: str = ""
-) -> tuple[str, str]:
-    """Return the program and the line for `CreateProcess`, and add to `variables` what these need. Raise `OSError`.
+def command_line(command: str | Sequence[str], path: bytes, directory: str = "", argument: str = "") -> tuple[str, str]:
+    """Return the program and the line for `CreateProcess`. Raise `OSError`.
 
     `argument`, unless it is empty, follows the last word of a line.
     """
@@ -99,20 +97,24 @@ def command_line(
             raise OSError(errno.EINVAL, "cmd runs only one line; join commands with &&, or use a batch file", SHELL)
         words = [argument] if argument else []
     else:
-        program = find_program(command[0], os.fsencode(variables.get("PATH", "")), directory)
+        program = find_program(command[0], path, directory)
         if not program.lower().endswith(_BATCH):
             return program, subprocess.list2cmdline([program, *command[1:]])
         line, is_delayed, words = "", False, [program, *command[1:]]
-    # `cmd` cannot escape % in its own command line, but does not expand the value of a variable again.
-    for number, word in enumerate(words):
-        if re.search(r'["\r\n]', word):
-            raise OSError(errno.EINVAL, 'an argument of a batch file cannot contain a line break or "', words[0])
-        if "%" in word:
-            variables[name := f"{_ARGUMENT}_{number}"] = word
-            line += f' "%{name}%"'
-        else:
-            line += f" {word}" if re.fullmatch(r"[\w./\\:+-]+", word) else f' "{word}"'
+    for word in words:
+        if re.search(r'["%\r\n]', word):
+            raise OSError(errno.EINVAL, 'cmd cannot pass on an argument with %, " or a line break', words[0])
+        line += f" {word}" if re.fullmatch(r"[\w./\\:+-]+", word) else f' "{word}"'
     return SHELL, f'"{SHELL}" /D /V:{"ON" if is_delayed else "OFF"} /S /C "{line.lstrip()}"'
+
+
+def find_syntax_fault(command: str | Sequence[str], path: bytes, directory: str, /) -> str:
+    """Return why `cmd` cannot run a command as it is written, or an empty text."""
+    try:
+        command_line(command, path, directory)
+    except OSError as error:
+        return str(error.strerror) if error.errno == errno.EINVAL else ""
+    return ""
 
 
 def find_expansions(
@@ -120,18 +122,29 @@ def find_expansions(
 ) -> list[tuple[str, str]]:
     """Return where `cmd` would parse the text of one of the variables `names`, or standard input, as a command.
 
-    Each result has the variable, which is empty for standard input, and a description of the place. The search covers a
-    line, and a batch file that is the first program. It follows `set`, but no call of another file.
+    Each result has the variable, which is empty for standard input, and a description of the place. The search covers
+    the command and the batch files that it names. It follows `set`, but no call from one file to another.
     """
-    found = list(_search([("its command", command)], names)) if isinstance(command, str) else []
-    with suppress(OSError, ValueError, IndexError):
-        program = find_program(command_words(command)[0], path, directory)
-        if program.lower().endswith(_BATCH):
-            with open(program, "rb") as file:
-                lines = file.read(BATCH_LIMIT).decode("latin-1").split("\n")
-            name = os.path.basename(program)  # noqa: PTH119  as above
-            found += _search([(f"line {number} of {name}", line) for number, line in enumerate(lines, 1)], names)
-    return found
+    if isinstance(command, str):
+        line = command
+    elif command and re.search(r"(?:^|[/\\])cmd(?:\.exe)?$", command[0], re.IGNORECASE):
+        line = subprocess.list2cmdline(command[1:])
+    else:
+        line = ""
+    lines: list[tuple[str, str]] = []
+    for word in dict.fromkeys(_split(line) if line else command[:1]):
+        with suppress(OSError, ValueError):
+            if (program := find_program(word, path, directory)).lower().endswith(_BATCH):
+                with open(program, "rb") as file:
+                    texts = file.read(BATCH_LIMIT).decode("latin-1").split("\n")
+                name = os.path.basename(program)  # noqa: PTH119  as above
+                lines += [(f"line {number} of {name}", text) for number, text in enumerate(texts, 1)]
+    # A batch file puts its arguments into its lines before it parses them.
+    return list(_search([("its command", f"call {line}" if lines else line), *lines], names))
+
+
+def _split(line: str) -> list[str]:
+    return [word.replace('"', "") for word in re.findall(r'(?:"[^"]*"?|[^\s"&|<>])+|[&|<>]', line.lstrip("@ \t"))]
 
 
 def _search(lines: Sequence[tuple[str, str]], names: Collection[str]) -> Iterator[tuple[str, str]]:

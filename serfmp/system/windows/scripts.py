@@ -10,7 +10,6 @@ Ctrl-C and Ctrl-Break in the agent's console do not reach it. A thread waits for
 from __future__ import annotations
 
 import _winapi
-import ctypes
 import errno
 import msvcrt
 import os
@@ -24,32 +23,17 @@ from typing import Final
 
 from serfmp.system.polling import Waker
 from serfmp.system.script_types import KILLED, EventLoop, ResourceLimits
-from serfmp.system.windows import api, commands, pipes
+from serfmp.system.windows import api, commands, jobs, pipes
 
 assert sys.platform == "win32"
 
 LIMITS: Final = frozenset[str]()
 
 _SUSPENDED: Final = 0x4
-_KILL_ON_CLOSE: Final = 0x2000
-_ACCOUNTING: Final = 1
-_EXTENDED_LIMITS: Final = 9
-
-# Both structures are read and written as arrays of 32-bit words.
-_ACTIVE_PROCESSES: Final = 10
-_ACCOUNTING_WORDS: Final = 12
-_LIMIT_FLAGS: Final = 4
-_LIMIT_WORDS: Final = 36 if ctypes.sizeof(wintypes.HANDLE) == 8 else 28
 
 _KILL_CODE: Final = 137
 """Exit code that a killed process gets."""
 
-_INFORMATION: Final = (wintypes.HANDLE, ctypes.c_int, wintypes.LPVOID, wintypes.DWORD)
-_create_job: Final = api.declare("CreateJobObjectW", wintypes.HANDLE, wintypes.LPVOID, wintypes.LPCWSTR)
-_set_job: Final = api.declare("SetInformationJobObject", wintypes.BOOL, *_INFORMATION)
-_query_job: Final = api.declare("QueryInformationJobObject", wintypes.BOOL, *_INFORMATION, wintypes.LPVOID)
-_assign_to_job: Final = api.declare("AssignProcessToJobObject", wintypes.BOOL, wintypes.HANDLE, wintypes.HANDLE)
-_kill_job: Final = api.declare("TerminateJobObject", wintypes.BOOL, wintypes.HANDLE, wintypes.UINT, failure=None)
 _resume: Final = api.declare("ResumeThread", wintypes.DWORD, wintypes.HANDLE, failure=0xFFFFFFFF)
 _set_priority: Final = api.declare("SetPriorityClass", wintypes.BOOL, wintypes.HANDLE, wintypes.DWORD, failure=None)
 
@@ -73,15 +57,12 @@ class Group:
         self.code: int | None = None
         """Exit code of the first process, from its exit until `take_exit` has returned it."""
         self._was_killed = False
-        self._job = self._own(_create_job(None, None))
-        if not is_detached:
-            limits = (wintypes.DWORD * _LIMIT_WORDS)()
-            limits[_LIMIT_FLAGS] = _KILL_ON_CLOSE
-            _set_job(self._job, _EXTENDED_LIMITS, limits, ctypes.sizeof(limits))
+        self._job = jobs.Job(is_detached=is_detached)
         process, thread, self.pid = _create_suspended(*program_and_line, variables, descriptors, directory)
-        self._process = self._own(process)
+        self._process = process
+        weakref.finalize(self, _winapi.CloseHandle, process).atexit = False
         try:
-            _assign_to_job(self._job, process)
+            self._job.assign(self.pid)
             self._waiter = pipes.start_thread(lambda: self._await_exit(wake))
             _resume(thread)
         except OSError:
@@ -95,7 +76,7 @@ class Group:
         if not self.exists():
             return ""
         self._was_killed = True
-        _kill_job(self._job, _KILL_CODE)
+        self._job.kill(_KILL_CODE)
         return "killed"
 
     terminate = kill
@@ -108,9 +89,7 @@ class Group:
 
     def exists(self) -> bool:
         """Return whether any process is left."""
-        counts = (wintypes.DWORD * _ACCOUNTING_WORDS)()
-        _query_job(self._job, _ACCOUNTING, counts, ctypes.sizeof(counts), None)
-        return bool(counts[_ACTIVE_PROCESSES])
+        return self._job.has_processes()
 
     def add_nice(self, increment: int) -> None:
         """With a positive `increment`, give the first process and those that it starts a priority below normal."""
@@ -120,10 +99,6 @@ class Group:
     def wait(self) -> None:
         """Wait for the first process, in place of `take_exit`."""
         self._waiter.join()
-
-    def _own(self, handle: int) -> int:
-        weakref.finalize(self, _winapi.CloseHandle, handle).atexit = False
-        return handle
 
     def _await_exit(self, wake: Callable[[], None] | None) -> None:
         _winapi.WaitForSingleObject(self._process, _winapi.INFINITE)
@@ -192,7 +167,7 @@ def start_detached(
 ) -> Group:
     """Start a line whose daemons outlive this process. `argument` follows its last word, unless it is empty."""
     variables = dict(environment)
-    started = commands.command_line(line, variables, argument=argument)
+    started = commands.command_line(line, b"", argument=argument)
     null = os.open(os.devnull, os.O_RDONLY)
     try:
         return Group(started, variables, (null, output, output), "", wake, is_detached=True)
@@ -231,9 +206,8 @@ class Spawner:
         variables = {
             name.decode(errors="replace").upper(): value.decode(errors="replace") for name, value in environment.items()
         }
-        return Group(
-            commands.command_line(command, variables, directory), variables, descriptors, directory, self._wake
-        )
+        started = commands.command_line(command, os.fsencode(variables.get("PATH", "")), directory)
+        return Group(started, variables, descriptors, directory, self._wake)
 
     def restore_oom_score(self) -> None:
         """Do nothing."""
