@@ -6,6 +6,7 @@ An invalid format is reported after the request, and the warning about `-role` b
 from __future__ import annotations
 
 import time
+from operator import attrgetter
 
 from serfmp.cli.connection import RpcOptions, connect, connected, explained
 from serfmp.cli.flags import command, flag, format_flag, parse_tags, repeated, switch
@@ -19,7 +20,7 @@ from serfmp.light_typing import TYPE_CHECKING
 from serfmp.wire.address import join_host_port
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Callable, Iterator, Mapping, Sequence
     from typing import Final
 
     from serfmp.cli.output import Plain
@@ -74,10 +75,9 @@ def run(options: _MembersOptions, _words: list[str]) -> None:
 
         if not any(map(member_filter(status).matches, (*STATUSES, "none"))):
             raise UserError(f"Unknown status: {status}")
-    members = sorted(found, key=lambda member: member.name)
+    members = sorted(found, key=attrgetter("name"))
     if options.format == "text":
-        detailed = options.detailed
-        say(table([_row(member, detailed=detailed) for member in members]))
+        say(table(_rows(members, detailed=options.detailed)))
         return
     maps = [_map(member) for member in members]
     show(options.format, {"members": maps or None}, COLUMNS, [_cells(member) for member in members], maps)
@@ -104,7 +104,7 @@ def _watch(options: _MembersOptions, tags: dict[str, str]) -> None:
                     if member is None or not matches(member):
                         continue
                     if options.format == "text":
-                        row = [f"{change.kind:13}", *_row(member, detailed=options.detailed)]
+                        row = [f"{change.kind:13}", *next(_rows([member], detailed=options.detailed))]
                         say("  ".join([time.strftime("%Y/%m/%d %H:%M:%S"), *row]))
                     else:
                         say(json_text({"time": iso_time(time.time()), "event": change.kind, "member": _map(member)}))
@@ -127,17 +127,20 @@ def _selector(name: str, status: str, tags: Mapping[str, str]) -> Callable[[Memb
     )
 
 
-def _row(member: Member | MemberRow, *, detailed: bool) -> list[str]:
-    tags = ",".join([f"{key}={member.tags[key]}" for key in sorted(member.tags)])
-    row = [member.name, join_host_port(member.address, member.port), member.status, tags]
-    if not "".join(row).isprintable():
-        row = list(map(visible, row))
+def _rows(members: Sequence[Member | MemberRow], *, detailed: bool) -> Iterator[tuple[str, ...]]:
+    """Return the cells of the text format. They are made by columns, which is faster for a large cluster."""
+    columns = [
+        [member.name for member in members],
+        [join_host_port(member.address, member.port) for member in members],
+        [member.status for member in members],
+        [",".join([f"{key}={member.tags[key]}" for key in sorted(member.tags)]) for member in members],
+    ]
     if detailed:
-        row += [
-            f"Protocol Version: {member.delegate_cur}",
-            f"Available Protocol Range: [{member.delegate_min}, {member.delegate_max}]",
+        columns += [
+            [f"Protocol Version: {member.delegate_cur}" for member in members],
+            [f"Available Protocol Range: [{member.delegate_min}, {member.delegate_max}]" for member in members],
         ]
-    return row
+    return zip(*[column if "".join(column).isprintable() else map(visible, column) for column in columns], strict=True)
 
 
 def _cells(member: MemberRow) -> list[Plain]:

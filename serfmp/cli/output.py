@@ -131,11 +131,10 @@ def table(rows: Iterable[Sequence[str]]) -> str:
     # Column by column, which is twice as fast as row by row.
     columns = [list(map(str.strip, column)) for column in zip_longest(*cells, fillvalue="")]
     padded = [map(str.ljust, column, repeat(max(map(len, column)))) for column in columns[:-1]]
-    lines = [
-        "  ".join(row if len(given) == len(row) else [*row[: len(given) - 1], given[-1].strip()])
-        for row, given in zip(zip(*padded, *columns[-1:], strict=True), cells, strict=True)
-    ]
-    return "\n".join(lines).strip()
+    lines: Iterable[Sequence[str]] = zip(*padded, *columns[-1:], strict=True)
+    if min(map(len, cells), default=0) < len(columns):
+        lines = [(*line[: len(row) - 1], row[-1].strip()) for line, row in zip(lines, cells, strict=True)]
+    return "\n".join(map("  ".join, lines)).strip()
 
 
 def go_json(value: Plain) -> str:

@@ -17,10 +17,12 @@ from typing import TYPE_CHECKING, Any, cast
 import pytest
 from rich.console import Console
 
+from serfmp.cli.output import with_text
 from serfmp.cli.top_events import summary
+from serfmp.cli.top_polling import PolledState
 from serfmp.cli.top_state import TopState
-from serfmp.cli.top_view import make_view
-from serfmp.client import BusMessage, Gap
+from serfmp.cli.top_view import NO_BUS, make_view
+from serfmp.client import BusMessage, Client, Gap
 from tests.harness import Agent, Launcher, eventually
 
 if TYPE_CHECKING:
@@ -274,3 +276,23 @@ def test_every_view_fills_the_screen_and_ends_with_a_hint(width: int, height: in
     assert len(lines) == height
     assert max(map(len, lines)) <= width
     assert "q quit" in lines[-1]
+
+
+def test_without_a_bus_the_view_has_what_rpc_knows(launch: Launcher) -> None:
+    agent = launch.serfmp("one", handlers=["user:bad=exit 3"], extra=["-service=web:1"])
+    with Client(str(agent.options.rpc)) as client:
+        state = TopState(PolledState(client))
+        client.drain("repair")
+        agent.event("bad")
+
+        def has_changes() -> bool:
+            state.take(state.monitor.next(0.05))
+            return bool(state.handlers()[0].failed and state.drains())
+
+        eventually(has_changes, DEADLINE_S, "the view has the drain and the failed run")
+    console = Console(width=120, file=io.StringIO())
+    console.print(make_view(state))
+    for text in ("serfmp one", "1 alive", "drained: repair", "svc.web=1:down", "exit status 3", NO_BUS):
+        assert text in console.file.getvalue()
+    assert state.members()[0].versions == [1, 5, 2, 2, 5, 5]
+    assert json.loads(json.dumps(with_text(state.to_map())))["services"][0]["name"] == "web"

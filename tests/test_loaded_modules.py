@@ -1,0 +1,123 @@
+"""What a plain command and each process of an agent import. Imports are most of their start and of their memory.
+
+If a test fails, import the new module in the function that needs it. `python -X importtime` shows the importer.
+"""
+
+import subprocess
+import sys
+
+import pytest
+
+from tests.harness import Launcher, LoopbackAllocator, eventually
+from tests.harness.commands import run_command
+
+PROGRAM = """
+import os, sys
+
+def note_and_exit(code, exit=os._exit, directory=sys.argv[1]):
+    with open(os.path.join(directory, str(os.getpid())), "w") as file:
+        file.write(" ".join(sys.modules))
+    exit(code)
+
+os._exit = note_and_exit
+del sys.argv[1 : sys.argv.index("serfmp") + 1]
+from serfmp.__main__ import program
+program()
+"""
+"""Runs the words after `serfmp`. Each process writes the names of its modules into a directory when it exits."""
+
+EVERY_COMMAND = {
+    *("", "__main__", "address_text", "errors", "escaping", "light_typing", "system", "system.terminal"),
+    *("cli", "cli.catalog", "cli.connection", "cli.flags", "cli.main", "cli.output", "cli.title"),
+    *("client", "client.blocking_client", "client.calls", "client.dial", "client.errors", "client.protocol"),
+    *("model", "model.rpc_commands", "model.rpc_types", "wire", "wire.address", "wire.errors", "wire.msgpack_raw"),
+}
+QUERY = {"cli.event", "cli.query", "cli.query_targets", "client.member_rows", "plurals"}
+COMMANDS = {
+    "members": {"cli.members", "client.member_rows"},
+    "members -status=alive -tag role=web -detailed": {"cli.members", "client.member_rows"},
+    "event deploy v1": {"cli.event"},
+    "query load": QUERY,
+    "query -tag role=^web$ load": QUERY,
+    "tags -set version=2": {"cli.tags"},
+    "services web": {"cli.services", "model.service_rows", "model.service_texts"},
+    "value get color": {"cli.value", "plurals"},
+}
+"""Command lines with the modules of serfmp that they need besides `EVERY_COMMAND`."""
+
+CHEAP = {"__future__", "_socket", "collections", "errno", "gc", "itertools"}
+"""What a plain command may import besides msgpack. Each of `re`, `typing` and `socket` would add a tenth or more."""
+
+PROCESSES = dict.fromkeys(("supervisor", "gossip", "detector", "rpc", "worker"), 252)
+"""Maximum number of modules of serfmp in each process. Forked processes begin with those of the supervisor."""
+
+LIBRARIES = ("msgpack", "msgspec", "zmq")
+"""The packages that an agent without optional features may import, besides what they import themselves."""
+
+UNUSED = {"asyncio", "dataclasses", "encodings.idna", "hashlib", "http", "logging", "ssl", "subprocess", "tomllib"}
+"""Parts of the standard library that take milliseconds, and that such an agent does not need."""
+
+FEATURES = (
+    *("client", "doctor", "handlers", "render", "rollout", "sim", "system.windows"),
+    *("detector.values", "events.checks", "events.jobs", "io.discovery", "io.mdns", "io.monitor.prometheus"),
+)
+"""The same for our own modules."""
+
+
+def loaded_by(*names):
+    """Return the modules of an interpreter that has imported these."""
+    program = f"import sys, {', '.join(names)}; print(*sys.modules)"
+    return set(subprocess.check_output([sys.executable, "-c", program], text=True, timeout=60).split())
+
+
+def split(modules):
+    """Return the modules of serfmp without their prefix, and the others."""
+    ours = {name for name in modules if name.partition(".")[0] == "serfmp"}
+    return {name.partition(".")[2] for name in ours}, set(modules) - ours
+
+
+@pytest.fixture(scope="module")
+def agent(tmp_path_factory):
+    directory = tmp_path_factory.mktemp("agent")
+    with LoopbackAllocator() as loopback, Launcher(directory, loopback) as launch:
+        extra = ["-orchestration", f"-state-dir={directory / 'state'}"]
+        tags = {"role": "web", "svc.web": "80"}
+        started = launch.serfmp("one", tags=tags, handlers=["query:load=echo 1"], extra=extra)
+        assert run_command(started, "value", "set", "color", "green").returncode == 0
+        yield started
+
+
+@pytest.mark.parametrize("line", COMMANDS)
+def test_a_plain_command_imports_only_what_it_needs(agent, tmp_path, line):
+    done = run_command(agent, *line.split(), program=[sys.executable, "-c", PROGRAM, str(tmp_path), "serfmp"])
+    assert (done.returncode, done.stderr) == (0, "")
+    (noted,) = tmp_path.iterdir()
+    ours, others = split(noted.read_text().split())
+    assert ours == EVERY_COMMAND | COMMANDS[line]
+    assert others - loaded_by("os", "msgpack", *CHEAP) == set()
+
+
+@pytest.mark.linux
+def test_the_processes_of_an_agent_without_optional_features_import_few_modules(launch, tmp_path):
+    noted = tmp_path / "modules"
+    noted.mkdir()
+    agent = launch.serfmp(
+        "one", handlers=[f"user=touch {tmp_path}/ran"], prefix=[sys.executable, "-c", PROGRAM, str(noted)]
+    )
+    for line in ("event -coalesce=false deploy", "members", "info"):
+        assert run_command(agent, *line.split()).returncode == 0
+    eventually((tmp_path / "ran").exists, 60, "the handler has run")
+    pids = {role: found[0] for role, found in agent.pids_by_role().items()}
+    assert run_command(agent, "leave").returncode == 0
+    agent.wait_exit(60)
+    libraries = loaded_by(*LIBRARIES)
+    known = {name.partition(".")[0] for name in libraries} | sys.stdlib_module_names | {"setproctitle"}
+    counts = {}
+    for role, pid in pids.items():
+        ours, others = split((noted / str(pid)).read_text().split())
+        counts[role] = len(ours)
+        assert {name for name in ours if name.startswith(FEATURES)} == set(), role
+        assert {name.partition(".")[0] for name in others} - known == set(), role
+        assert (others - libraries) & UNUSED == set(), role
+    assert {role: count for role, count in counts.items() if count > PROCESSES[role]} == {}
+    assert counts.keys() == PROCESSES.keys()
