@@ -68,9 +68,9 @@ def _add_packets(bench: Bench, table: Table, kind: str) -> None:
     agents = bench.cluster(kind, size)
     time.sleep(bench.choose(2, short=0))
     with Sniffer({agent.bind.port for agent in agents}) as sniffer:
-        send_events(agents[0], 50, seconds)
+        began = send_events(agents[0], 50, seconds)[0].at
     sources = {agent.bind for agent in agents}
-    packets = sum(packet.source in sources for packet in sniffer.packets)
+    packets = sum(packet.source in sources and packet.at < began + seconds for packet in sniffer.packets)
     label = f"50 events a second, {size} agents"
     table.add(f"{label}: packets a second of each", kind, packets / size / seconds, **bench.target(0.7))
     bench.close(agents)

@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from serfmp.errors import UserError
-from serfmp.wire.address import MAPPED_PREFIX, Networks, from_text, is_public, to_text
+from serfmp.wire.address import MAPPED_PREFIX, Networks, from_text, is_public, raw_forms, to_text
 from serfmp.wire.errors import WireError
 
 
@@ -75,3 +75,8 @@ def test_an_invalid_network_is_named(text: str) -> None:
     with pytest.raises(UserError) as error:
         Networks(["10.0.0.0/8", text])
     assert repr(text) in str(error.value)
+
+
+@pytest.mark.parametrize(("host", "count"), [("127.0.0.9", 2), ("::1", 1), ("fe80::1%eth0", 0), ("a name", 0)])
+def test_the_raw_forms_of_a_host_all_have_its_text(host: str, count: int) -> None:
+    assert [to_text(form) for form in set(raw_forms(host))] == [host] * count

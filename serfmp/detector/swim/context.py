@@ -7,7 +7,6 @@ batch out.
 
 from __future__ import annotations
 
-import math
 from collections import defaultdict
 from collections.abc import Callable, Generator
 from random import Random
@@ -295,11 +294,6 @@ class Ticker:
         """Time of the next tick, without jitter."""
         self._timer: CoreTimer | None = None
         self._set_timer()
-
-    @property
-    def deadline(self) -> float:
-        """Time of the next tick; infinity during a rest."""
-        return math.inf if self._timer is None else self._timer.deadline
 
     def rest(self) -> None:
         """Stop until `wake`."""

@@ -42,14 +42,20 @@ BURST_TIME: Final = 0.1
 """Seconds of unused budget that can be saved for a burst."""
 ROUND_INTERVAL: Final = 0.04
 """Seconds between rounds of retransmissions if the queues are deep. Each round wakes sender and receivers."""
-OWN_EVENTS_INTERVAL: Final = 0.025
-"""Seconds between transmissions of frequent user events of the local node."""
-OTHERS_EVENTS_INTERVAL: Final = 0.05
-"""The same for events of other nodes. It is longer, because all nodes pass these on, and the earliest copy counts."""
-TICK_MARGIN: Final = 0.005
-"""Seconds by which such an interval may grow, so that it ends with a tick."""
+RARE_INTERVAL: Final = 0.05
+"""Mean seconds between transmissions of user events from which on they are rare, and do not wait."""
 EVENTS_BURST: Final = 8
-"""Number of transmissions of user events that need no interval after a quiet time."""
+"""Number of transmissions of user events that do not wait after a quiet time."""
+OWN_EVENTS_INTERVAL: Final = 0.026
+"""Seconds between transmissions of frequent user events of the local node.
+
+Eight are a little longer than the gossip interval of `lan`, so that its tick takes the place of the eighth.
+"""
+OTHERS_EVENTS_INTERVAL: Final = 0.068
+"""The same for events of other nodes. It is longer, because all nodes pass these on, and the earliest copy counts."""
+WAITED_FACTOR: Final = 2
+"""Factor for the number of targets of own events that have waited, while the budget has room. It makes up for a part of
+the wait, because they pass fewer other nodes."""
 
 
 class ByteBudget:
@@ -64,24 +70,26 @@ class ByteBudget:
         """Subtract sent bytes. The debt is limited, too."""
         self._left = max(self._left - size, -self._rate * BURST_TIME)
 
-    def has_left(self, now: float) -> bool:
-        """Return whether bytes are left."""
+    def has_left(self, now: float, share: float = 0.0) -> bool:
+        """Return whether more than this share of a burst is left."""
         self._left = min(self._left + (now - self._time) * self._rate, self._rate * BURST_TIME)
         self._time = now
-        return self._left > 0
+        return self._left > share * self._rate * BURST_TIME
 
 
 class Pace:
-    """Allows `EVENTS_BURST` transmissions at once, and then one in each interval."""
+    """Lets rare transmissions and short bursts pass, and puts `interval` seconds between all others."""
 
     def __init__(self, interval: float) -> None:
         self._interval = interval
+        self._cost = min(interval, RARE_INTERVAL)
         self.earliest = -math.inf
-        """Earliest time of the next transmission."""
+        """Earliest time of the next transmission. The further it is in the past, the more may follow at once."""
 
     def spend(self, now: float) -> None:
-        """Record a transmission. After an early one, the next waits for one interval only."""
-        self.earliest = min(max(self.earliest, now - (EVENTS_BURST - 1) * self._interval), now) + self._interval
+        """Record a transmission."""
+        earliest = max(self.earliest, now - (EVENTS_BURST - 1) * self._cost) + self._cost
+        self.earliest = earliest if earliest <= now else now + self._interval
 
 
 class Gossip:
@@ -102,6 +110,8 @@ class Gossip:
         self._own_pace, self._others_pace = Pace(OWN_EVENTS_INTERVAL), Pace(OTHERS_EVENTS_INTERVAL)
         self._has_own_events = False
         """Whether a paced message of the local node was queued since the last transmission."""
+        self._own_events_wait = False
+        """Whether such a message has to wait for its interval."""
         self._retransmit_timer = NO_TIMER
         self._remaining = 0
         """Number of messages that the present tick still has to send. A message counts once for each target."""
@@ -165,10 +175,8 @@ class Gossip:
         elif queue is self._paced_queue:
             self._has_own_events |= sender is None
             earliest = (self._own_pace if sender is None else self._others_pace).earliest
-            tick = self._ticker.deadline
-            # If the interval ends just before a tick, the tick's packets serve for both.
-            joins_tick = self._context.now < earliest < tick < earliest + TICK_MARGIN
-            self._plan_flush(tick if joins_tick else earliest)
+            self._own_events_wait |= sender is None and self._context.now < earliest
+            self._plan_flush(earliest)
         else:
             self._plan_flush(is_membership=queue is self.membership)
 
@@ -210,7 +218,7 @@ class Gossip:
             self._others_pace.spend(self._context.now)
             if self._has_own_events:
                 self._own_pace.spend(self._context.now)
-        self._has_own_events = False
+        self._has_own_events = self._own_events_wait = False
 
     # --- with other packets -------------------------------------------------------------------------------------------
 
@@ -272,7 +280,9 @@ class Gossip:
         limits = [queue.transmit_limit for queue in self.queues if queue.has_fresh]
         if not limits:
             return
-        targets = self._choose_targets(min(context.profile.gossip_nodes, max(1, min(limits))), self._sender)
+        is_wider = self._own_events_wait and self._budget.has_left(context.now, share=0.5)
+        wanted = context.profile.gossip_nodes * (WAITED_FACTOR if is_wider else 1)
+        targets = self._choose_targets(min(wanted, max(1, min(limits))), self._sender)
         if not targets:
             return
         # Two flushes may follow each other at once. Otherwise, an event that is a moment early would need a timer.

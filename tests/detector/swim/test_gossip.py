@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import itertools
+from collections import Counter
 from typing import Any
 
 import pytest
 
 from serfmp.detector.effects import Count, SendPacket
-from serfmp.detector.swim.gossip import EVENTS_BURST, TICK_MARGIN
+from serfmp.detector.swim.gossip import EVENTS_BURST
 from serfmp.model.core_config import LOCAL
 from serfmp.model.requests import EventRequest
 from serfmp.wire.messages import Ack, Ping, User
@@ -226,19 +227,19 @@ def stream_events(rig: Rig, rate: int, *, own: bool) -> tuple[list[float], int]:
         sent = [b"".join(packet.parts) for packet in event_packets(rig)]
         packets += sum(any(payload in packet for payload in waiting) for packet in sent)
         waits += [rig.now - waiting.pop(payload) for payload in list(waiting) if payload in b"".join(sent)]
-    assert len(waiting) <= rate // 20
+    assert len(waiting) <= rate // 14
     return waits, packets
 
 
 @pytest.mark.parametrize(
     ("rate", "own", "longest_wait", "transmissions"),
-    [(10, True, 0, 10), (20, True, 0, 20), (20, False, 0, 20), (100, True, 0.025, 40), (100, False, 0.05, 20)],
+    [(10, True, 0, 10), (20, True, 0, 20), (20, False, 0, 20), (100, True, 0.026, 40), (100, False, 0.068, 15)],
 )
 def test_only_frequent_events_wait_to_share_packets(rate, own, longest_wait, transmissions) -> None:
-    rig = rig_with(5)
+    rig = rig_with(3)
     rig.pass_time(0.011)
     waits, packets = stream_events(rig, rate, own=own)
-    assert max(waits) <= longest_wait + (TICK_MARGIN if longest_wait else 0) + 0.0011
+    assert max(waits) <= longest_wait + 0.0011
     assert packets <= 3 * (3 * transmissions + 2 * EVENTS_BURST)
 
 
@@ -259,6 +260,14 @@ def test_other_messages_do_not_wait_for_frequent_events(send, text) -> None:
     send(rig)
     rig.pass_time(0)
     assert sum(text in b"".join(packet.parts) for packet in event_packets(rig)) == 3
+
+
+@pytest.mark.parametrize(("rate", "own", "targets"), [(10, True, 3), (100, True, 6), (100, False, 3)])
+def test_own_events_that_have_waited_go_to_more_nodes(rate, own, targets) -> None:
+    rig = rig_with(9)
+    stream_events(rig, rate, own=own)
+    copies = Counter(effect.parts for effect in rig.effects if isinstance(effect, SendPacket))
+    assert max(copies.values()) == targets
 
 
 def test_a_ping_does_not_take_an_event_that_waits_for_several_nodes() -> None:

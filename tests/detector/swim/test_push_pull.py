@@ -9,7 +9,7 @@ import pytest
 from serfmp.detector.effects import AnswerStream, CloseStream, Log, OpenStream, SendPacket
 from serfmp.detector.swim import push_pull
 from serfmp.detector.swim.node_table import NodeState
-from serfmp.detector.swim.push_pull import ENCODED_AT_ONCE, INBOUND_LIMIT, interval_factor
+from serfmp.detector.swim.push_pull import ENCODED_AT_ONCE, INBOUND_LIMIT, LONG_LIST, interval_factor
 from serfmp.wire.messages import Ack, Alive, ErrorReply, MessageType, Ping, PushPullNode, decode_packet_message, encode
 from serfmp.wire.packet import PacketFormat
 from serfmp.wire.push_pull import PushPullReader, encode_push_pull
@@ -90,6 +90,33 @@ def test_merged_nodes_become_alive_left_or_suspect() -> None:
         "dead": NodeState.SUSPECT,
         "left": NodeState.LEFT,
     }
+
+
+@pytest.mark.parametrize(
+    ("count", "others", "is_gossiped"),
+    [(LONG_LIST + 1, [], False), (LONG_LIST, [], True), (LONG_LIST + 1, ["x"], True)],
+)
+def test_only_a_lone_node_does_not_gossip_a_long_list(count, others, is_gossiped) -> None:
+    rig = Rig()
+    for name in others:
+        rig.alive(name)
+    names = {f"n{number}" for number in range(count)}
+    send(rig, *map(node, sorted(names)))
+    assert all(map(rig.known, names))
+    assert {message.node for message in rig.queued()} == {OWN, *others, *(names if is_gossiped else ())}
+
+
+@pytest.mark.parametrize("slices", [0, 1, 25])
+def test_a_peer_that_joins_during_a_long_merge_learns_all_its_nodes(slices) -> None:
+    rig = Rig()
+    names = {f"n{number}" for number in range(2 * LONG_LIST)}
+    rig.core.receive_stream(1, encode_push_pull(True, map(node, sorted(names)), STATE), SOURCE, rig.now)
+    for _ in range(slices):
+        rig.core.work(rig.now, 1)
+    send(rig, node("peer"), stream=2)
+    (reply,) = [effect.reply for effect in rig.take() if isinstance(effect, AnswerStream) and effect.stream == 2]
+    answered = {entry.alive.node for entry in decode_stream_message(reply).take(1000)}
+    assert answered | {message.node for message in rig.queued()} == {OWN, "peer", *names} != answered
 
 
 def test_a_push_pull_confirms_no_suspicion() -> None:
