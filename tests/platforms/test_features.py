@@ -16,6 +16,9 @@ from tests.platforms.sites import ask, configure, script, until, wait_status
 
 TIMED_OUT = "'{}': time limit exceeded"
 
+HANGING = {"hang-2": 2, "hang-10": 10, "hang-60": 60}
+"""Handlers with their timeouts. On a busy machine, a short one ends the script before it has started its child."""
+
 PYTHON_HANDLERS = """
 import os, threading
 from serfmp.handlers import query, user_event
@@ -61,7 +64,10 @@ def cluster(shared_site, system):
             {"on": ["user"], "run": script(system, "record", "events")},
             {"on": ["member-join"], "run": script(system, "record", "joins")},
             {"on": ["value:app/"], "run": script(system, "record", "values")},
-            {"name": "hang", "on": ["user:hang"], "run": script(system, "hang", "hangs"), "timeout": "2s"},
+            *(
+                {"name": name, "on": [f"user:{name}"], "run": script(system, "hang", "hangs"), "timeout": seconds}
+                for name, seconds in HANGING.items()
+            ),
             {"render": {"source": "members.j2", "destination": "by-handler.txt"}},
         ],
         "services": [
@@ -121,16 +127,15 @@ def test_handlers_respond_to_queries_of_serf(cluster):
 
 
 def test_a_timeout_ends_a_script_with_its_children(cluster, system):
-    def has_timed_out_with_a_child():
-        # On a busy machine, the timeout may come before the child has started.
-        count = cluster.node.log().count(TIMED_OUT.format("hang"))
-        cluster.node.event("hang")
-        until(lambda: cluster.node.log().count(TIMED_OUT.format("hang")) > count, "the timeout")
-        return (cluster.home / "hangs").exists()
-
-    until(has_timed_out_with_a_child, "the script has started its child")
+    for name in HANGING:
+        cluster.node.event(name)
+        cluster.node.wait_log(TIMED_OUT.format(name), LIMIT_S)
+        if (cluster.home / "hangs").exists():
+            break
+    else:
+        pytest.fail("the script has never started its child")
     until(lambda: not find_processes(cluster.node, "hangs"), "script and child have ended")
-    assert "time limit" in system.ask(cluster.node, "handlers", "hang")
+    assert "time limit" in system.ask(cluster.node, "handlers", name)
 
 
 def test_a_python_handler_keeps_its_state_and_has_a_client(cluster):
