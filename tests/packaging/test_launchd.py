@@ -1,0 +1,24 @@
+"""The command of the launchd example runs an agent, with the settings that docs/platforms.md gives it."""
+
+import plistlib
+import re
+import signal
+
+from tests.harness.systems import LIMIT_S, POSIX
+from tests.pages import ROOT
+
+JOB = plistlib.loads((ROOT / "packaging/launchd/serfmp.plist").read_bytes())
+
+
+def test_the_job_leaves_when_launchd_stops_it_and_is_not_started_again(launch, tmp_path):
+    program, command, *flags = JOB["ProgramArguments"]
+    assert (program, command) == ("/opt/serfmp/bin/serfmp", "agent")
+    page = (ROOT / "docs/platforms.md").read_text()
+    settings, path = re.search(r"echo '(.*)' > /opt/serfmp/(\S+)", page).groups()
+    for directory in re.search(r"mkdir (.*)", page)[1].split():
+        (tmp_path / directory.removeprefix("/opt/serfmp/")).mkdir()
+    (tmp_path / path).write_text(settings)
+    flags = [flag.replace("/opt/serfmp", ".") for flag in flags if not flag.startswith("-runtime-dir=")]
+    agent = launch.serfmp("mac", python=POSIX.python, directory=tmp_path, extra=flags)
+    agent.signal(signal.SIGTERM)
+    assert (agent.wait_exit(LIMIT_S), JOB["KeepAlive"]) == (0, {"SuccessfulExit": False})
