@@ -35,7 +35,7 @@ from serfmp.process.loop import Loop
 from serfmp.process.reports import Reporter
 from serfmp.process.resources import EXIT_SHORTAGE, TRIM_PERIOD, HeapTrimmer, can_start_thread, describe_shortage
 from serfmp.system.children import close_all_except, end_with, renumbered
-from serfmp.system.host import add_nice, own_cpu_time
+from serfmp.system.host import CAN_TRIM_HEAP, add_nice, own_cpu_time
 from serfmp.system.orphans import end_orphans
 from serfmp.system.signals import leave_to_supervisor
 from serfmp.system.title import set_title
@@ -103,7 +103,8 @@ class Child:
         self._cpu_time = self._cpu_time_at = 0.0
         self.loop.on_poll = self._update_heartbeat
         self._update_heartbeat(self.loop.clock())
-        self.loop.call_every(TRIM_PERIOD, HeapTrimmer().trim_if_grown)
+        if CAN_TRIM_HEAP:
+            self.loop.call_every(TRIM_PERIOD, HeapTrimmer().trim_if_grown)
 
     @cached_property
     def context(self) -> zmq.Context[zmq.Socket[bytes]]:
