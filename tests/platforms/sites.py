@@ -30,7 +30,8 @@ def ask(asker, node, name, payload=b""):
         records = [record for stream in streams for record in stream.records if isinstance(record, AnswerRecord)]
         if sum(record.kind == "done" for record in records) == len(streams):
             streams.append(asker.connect().query(name, payload, nodes=[node.node], timeout_s=5 * (len(streams) + 1)))
-        return next((record.payload for record in records if record.kind == "response"), None)
+        # At the end of a query, Serf may send empty responses without a sender.
+        return next((r.payload for r in records if (r.kind, r.sender) == ("response", node.node)), None)
 
     return until(find_response, f"{node.node} responds to {name}")
 
