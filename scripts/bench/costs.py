@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import socket
 import time
+from collections.abc import Iterator
 from typing import Final
 
-from scripts.bench.bench import Bench
+from scripts.bench.bench import SERF, Bench
 from scripts.bench.events import SETTLE_S, send_events, time_events, time_single_events
 from scripts.bench.table import Table
 from serfmp.wire.messages import Alive, PushPullNode
@@ -26,28 +27,36 @@ def measure(bench: Bench) -> None:
     pairs = {kind: bench.cluster(kind, 2) for kind in table.columns}
     time.sleep(bench.choose(SETTLE_S, short=0))
     # Before any stream, because a stream makes rpc take part in each event.
-    for rate, target in bench.choose(((100, 0.6), (1000, 0.75)), short=((100, 0.6),)):
-        for kind in bench.turns(bench.choose(2, short=1), table.columns):
-            _add_event_cost(bench, table, kind, pairs[kind], rate, target)
-            if rate > 100:
-                # Serf still sends these events for minutes.
-                bench.close(pairs[kind])
-                pairs[kind] = bench.cluster(kind, 2)
-    for kind in bench.turns(1, table.columns):
-        delays = time_single_events(*pairs[kind], bench.choose(2, short=0.2))
-        label = "a single event: median delay, ms"
-        table.add(label, kind, 1000 * quantile(delays, 0.5), **bench.target(1.1))
-        _, delays = time_events(*pairs[kind], 100, bench.choose(2, short=0.2))
-        table.add("100 events a second: median delay, ms", kind, 1000 * quantile(delays, 0.5), at_most=25)
+    for kind in _turns(bench, table, 3):
+        _add_event_cost(bench, table, kind, pairs[kind], 100, 0.6)
+    for kind in _turns(bench, table, 2):
+        with_streams = bench.cluster(kind, 2)
+        _add_delays(bench, table, kind, with_streams)
+        bench.close(with_streams)
+    # Last, because Serf still sends these events for minutes.
+    for kind in _turns(bench, table, 2):
+        _add_event_cost(bench, table, kind, pairs[kind], bench.choose(1000, short=200), 0.75)
     for pair in pairs.values():
         bench.close(pair)
-    if can_sniff():
-        for kind in bench.turns(1, table.columns):
-            _add_packets(bench, table, kind)
-    count = bench.choose(10_000, short=300)
-    for kind in bench.turns(bench.choose(3, short=1), table.columns):
+    for kind in _turns(bench, table, 1) if can_sniff() else ():
+        _add_packets(bench, table, kind)
+    for kind in _turns(bench, table, 3):
         with bench.start(kind, "node") as agent:
-            _add_merge(bench, table, kind, agent, count)
+            _add_merge(bench, table, kind, agent, bench.choose(10_000, short=300))
+
+
+def _turns(bench: Bench, table: Table, rounds: int) -> Iterator[str]:
+    """Yield the kinds in turns. One round is enough for Serf, on which no limit depends."""
+    yield from bench.turns(1, table.columns)
+    yield from bench.turns(bench.choose(rounds - 1, short=0), [kind for kind in table.columns if kind != SERF])
+
+
+def _add_delays(bench: Bench, table: Table, kind: str, pair: list[Agent]) -> None:
+    (sender, receiver), seconds = pair, bench.choose(1.5, short=0.2)
+    delays = time_single_events(sender, receiver, seconds)
+    table.add("a single event: median delay, ms", kind, 1000 * quantile(delays, 0.5), **bench.target(1.1))
+    _, delays = time_events(sender, receiver, 100, seconds)
+    table.add("100 events a second: median delay, ms", kind, 1000 * quantile(delays, 0.5), at_most=25)
 
 
 def _add_event_cost(bench: Bench, table: Table, kind: str, pair: list[Agent], rate: int, target: float) -> None:

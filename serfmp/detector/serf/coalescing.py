@@ -121,12 +121,8 @@ class Coalescing:
             before = pending.before
         updated = kind is EventKind.MEMBER_UPDATE or (pending is not None and pending.updated)
         pending = self.members[row.name] = PendingMember(before, row, updated, kind is EventKind.MEMBER_REAP)
-        self._context.changes["pending_member", row.name] = (
-            before and astuple(before),
-            astuple(row),
-            updated,
-            pending.reaped,
-        )
+        saved_before = None if before is None else astuple(before)
+        self._context.changes["pending_member", row.name] = saved_before, astuple(row), updated, pending.reaped
         self._members_window.extend()
         if len(self.members) > MEMBERS_LIMIT:
             self._context.count("serfmp.coalesce.early")
