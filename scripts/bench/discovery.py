@@ -97,11 +97,11 @@ def answer_pings() -> Iterator[None]:
     def serve() -> None:
         while not stop.is_set():
             with contextlib.suppress(TimeoutError):
-                packet, ancillary, _, sender = udp.recvmsg(65536, reply_source.SPACE)
+                packet, sender, asked = reply_source.receive(udp, 65536)
                 opened = open_packet(packet, PLAIN, WHOLE)
                 for part in opened.parts if isinstance(opened, Opened) else ():
                     if part[0] == MessageType.PING and isinstance(ping := decode_packet_message(part), Ping):
-                        udp.sendmsg([encode(Ack(ping.sequence))], reply_source.for_reply(ancillary), 0, sender)
+                        reply_source.reply(udp, encode(Ack(ping.sequence)), sender, asked)
 
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as udp:
         udp.bind(("0.0.0.0", PORT))
