@@ -70,7 +70,7 @@ PURE_EXCEPTIONS = {
     # Only for the error about a package that is not installed.
     "serfmp.errors": {"sys.executable", "importlib.util"},
     # Constants, for the text of a command and of a result.
-    "serfmp.events.results": {"signal.strsignal"},
+    "serfmp.events.results": {"os.linesep", "signal.strsignal"},
     "serfmp.model.handler_specs": {"sys.executable"},
     # Checks the `cwd` of a handler while the configuration is read.
     "serfmp.model.run_policy": {"os.path"},

@@ -95,7 +95,7 @@ class Inspection:
             return True
         received += data
         self._size += len(data)
-        return not data or self._size > 2 * CODE_LIMIT or (received.startswith(b"{") and received.endswith(b"\n"))
+        return not data or self._size > 2 * CODE_LIMIT or bool(_find_report(received))
 
     def wait(self) -> AgentConfig:
         """Wait for all imports, and `finish`. This is for the start, when no supervisor collects processes yet."""
@@ -157,13 +157,13 @@ class Inspection:
 
     def _decode(self, inspector: _Inspector) -> _Report:
         with suppress(ValueError, msgspec.ValidationError):
-            return msgspec.convert(json.loads(inspector.received), _Report)
+            return msgspec.convert(json.loads(_find_report(inspector.received)), _Report)
         text = inspector.received.decode(errors="replace")
         frame = re.search(r'File "([^<].*)", line (\d+) in <module>', text)
         if text.startswith("Timeout"):
             seconds = self._config.import_timeout
             reason = f"takes more than {seconds:g} s; move slow work into the handler, or raise import_timeout"
-        elif crash := re.match("Fatal Python error: (.*)", text):
+        elif crash := re.match(r"(?:Fatal Python error|Windows fatal exception): ([^\r\n]*)", text):
             reason = f"crashed: {crash[1].lower()}"
         else:
             reason = "ended its process, or was stopped"
@@ -195,6 +195,12 @@ class Inspection:
                 places[spec.name] = found.place
                 specs.append(spec)
         return specs
+
+
+def _find_report(received: bytearray) -> bytearray:
+    """Return the last line if it is a report. On Windows, `faulthandler` also writes of faults that are handled."""
+    line = received[received.rfind(b"\n", 0, -1) + 1 :] if received.endswith(b"\n") else bytearray()
+    return line if line.startswith(b"{") else bytearray()
 
 
 def _expand(entry: str) -> list[str]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import signal
 from collections.abc import Iterator
 from typing import Final
@@ -51,7 +52,7 @@ class Result(msgspec.Struct, frozen=True):
     @property
     def tail(self) -> bytes:
         """The last bytes of output and standard error."""
-        return (self.output + self.errors)[-(TRACEBACK_TAIL if self.failure else TAIL) :]
+        return _with_lf((self.output + self.errors)[-(TRACEBACK_TAIL if self.failure else TAIL) :])
 
     @property
     def total_size(self) -> int:
@@ -112,4 +113,9 @@ def _end(text: bytes, size: int) -> bytes:
     """Return the last `ERRORS_SHOWN` bytes of a text of `size` bytes, with a mark if that is not all of it."""
     end = text[-ERRORS_SHOWN:]
     mark = "…".encode() if size > len(end) > 0 else b""
-    return mark + end.strip(b"\n")
+    return mark + _with_lf(end).strip(b"\n")
+
+
+def _with_lf(text: bytes) -> bytes:
+    """Return output for people. On Windows, each of its lines would end in an escaped CR."""
+    return text.replace(os.linesep.encode(), b"\n")
