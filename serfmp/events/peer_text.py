@@ -1,7 +1,7 @@
 """Keeps text from other members from becoming a command on Windows.
 
 `cmd` replaces `%SERF_USER_EVENT%` before it parses a line, and any member chooses that text. So the configuration gets
-a warning, and a run is refused if the text has a character to which `cmd` gives a meaning.
+a warning, and a run is refused if the text is more than a plain word.
 """
 
 from __future__ import annotations
@@ -21,7 +21,8 @@ _VARIABLES: Final = {
 }
 """The variables whose text other members choose. They also choose standard input."""
 
-_SPECIAL: Final = rb'[&|<>()^%!"\r\n]'
+_SPECIAL: Final = rb"[^A-Za-z0-9_.:/+@-]"
+"""Separators count, too: with the name `1==1 shutdown`, `if %SERF_USER_EVENT%==x` would run a command."""
 
 REMEDY: Final = (
     "write !NAME! outside of pipes and calls (a batch file needs 'setlocal EnableDelayedExpansion'), "

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import resource
 import signal
@@ -94,6 +95,15 @@ def test_limits_apply_from_the_beginning(wrap: bool) -> None:
     command: str | list[str] = ["sh", "-c", ask] if wrap else ask
     code, text = run(command, Limits(address_space=512 * 2**20 + 5, cpu_seconds=7, open_files=33))
     assert (code, text.split()) == (0, ["33", "33", "7", "8", "524288", "524288"])
+
+
+@pytest.mark.parametrize("soft", [200, 20], ids=["directly", "descriptors near the limit"])
+def test_a_script_gets_the_limit_of_open_files_with_which_the_agent_was_started(soft, monkeypatch):
+    own = resource.getrlimit(resource.RLIMIT_NOFILE)
+    with contextlib.closing(Spawner(open_files=soft)) as spawner:
+        monkeypatch.setitem(globals(), "SPAWNER", spawner)
+        assert run(["sh", "-c", "ulimit -S -n"]) == (0, f"{soft}\n")
+    assert resource.getrlimit(resource.RLIMIT_NOFILE) == own
 
 
 def test_a_limit_above_that_of_the_agent_is_reduced() -> None:

@@ -51,6 +51,10 @@ def test_name_and_payload_stay_text_in_the_safe_forms_and_the_others_are_not_run
     cluster.node.wait_log("'line': not run, because cmd would take SERF_USER_EVENT for a command", LIMIT_S)
     cluster.node.wait_log("'batch': not run, because cmd would take its input for a command", LIMIT_S)
 
+    cluster.peer.event("1==1 echo")
+    refusal = "'line': not run"
+    until(lambda: cluster.node.log().count(refusal) == 2, "a name with separators is refused")
+
     cluster.peer.event("plain", b"v1.2")
     wait_line(cluster.home / "by-unsafe-line", "plain")
     wait_line(cluster.home / "by-unsafe-batch", "v1.2")
