@@ -22,6 +22,7 @@ from serfmp.model.core_config import Profile
 from serfmp.paths import SOCKET_PATH_LIMIT
 from serfmp.system.sockets import unix_socket
 from serfmp.wire.address import join_host_port
+from serfmp.wire.stream import COMPRESS_UP_TO
 
 CONNECT_S: Final = 1.0
 """Seconds to find out whether a process listens on a unix socket."""
@@ -37,6 +38,8 @@ EXCHANGE_SIZE: Final = 1000
 """Bytes that each side of an exchange of state sends, apart from the members."""
 MEMBER_SIZE: Final = 15
 """Bytes per member in an exchange of state, which is compressed."""
+PLAIN_MEMBER_SIZE: Final = 120
+"""The same in an exchange that is too long to be compressed."""
 
 
 def check_start(config: AgentConfig) -> list[Finding]:
@@ -84,7 +87,8 @@ def idle_traffic(members: int, profile: Profile) -> float:
     """Return the bytes that an agent sends per second while nothing changes: pings, acks and exchanges of state."""
     # An agent starts one exchange in each interval, and answers another one.
     exchanges = 2 / (profile.push_pull_interval * interval_factor(members))
-    return 2 * PACKET_SIZE / profile.probe_interval + exchanges * (EXCHANGE_SIZE + MEMBER_SIZE * members)
+    per_member = MEMBER_SIZE if PLAIN_MEMBER_SIZE * members <= COMPRESS_UP_TO else PLAIN_MEMBER_SIZE
+    return 2 * PACKET_SIZE / profile.probe_interval + exchanges * (EXCHANGE_SIZE + per_member * members)
 
 
 def check_snapshot(path: str) -> Finding:
