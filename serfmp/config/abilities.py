@@ -12,7 +12,7 @@ from serfmp.config.settings import SettingError
 from serfmp.errors import UserError
 from serfmp.model.handler_specs import HandlerSpec, Render
 from serfmp.model.run_policy import NO_LIMITS
-from serfmp.system import files, find_choice_fault
+from serfmp.system import files
 from serfmp.system.children import CAN_FORK, REFUSAL
 from serfmp.system.sockets import HAS_UNIX_SOCKETS
 
@@ -36,8 +36,8 @@ _NEEDS: Final[Mapping[str, tuple[bool, str | tuple[str, ...], str]]] = {
 
 def check_system(given: Mapping[str, Body]) -> None:
     """Raise `UserError` if no agent can run here, or `SettingError` for the first setting that cannot be served."""
-    if fault := find_choice_fault() or REFUSAL:
-        raise UserError(fault)
+    if REFUSAL:
+        raise UserError(REFUSAL)
     for key, (is_able, beginning, missing) in _NEEDS.items():
         if not is_able and given.get(key) and str(given[key]).startswith(beginning):
             raise SettingError(key, f"Invalid {key}: this system has no {missing}")

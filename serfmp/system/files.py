@@ -55,7 +55,7 @@ sync_directory: Final = _back_end.sync_directory
 
 def find_name_fault(path: str) -> str:
     """Return why no file can have this path, or an empty text. Only Windows forbids characters other than NUL."""
-    found = sys.platform == "win32" and re.search(r'[\x01-\x1f"*:<>?|]', os.path.splitdrive(path)[1])
+    found = re.search(r'[\x01-\x1f"*:<>?|]', os.path.splitdrive(path)[1]) if BACK_END == "windows" else None
     if not found:
         return ""
     advice = "; in JSON and TOML, write a backslash as \\\\ or /" if found[0] < " " else ""

@@ -256,14 +256,12 @@ def _copy_attributes(old: int, new: int) -> None:
     """Copy extended attributes. On Linux, the new file loses an access list that it has inherited."""
     if sys.platform == "linux" and hasattr(os, "listxattr"):
         try:
-            wanted, present = (
-                {name: os.getxattr(file, name) for name in os.listxattr(file) if name not in _OF_CONTENT}
-                for file in (old, new)
-            )
+            names = {file: set(os.listxattr(file)) - _OF_CONTENT for file in (old, new)}
         except OSError as error:
-            if error.errno in _UNSUPPORTED:
+            if error.errno in {errno.ENOTSUP, errno.ENOSYS}:
                 return
             raise
+        wanted, present = ({name: os.getxattr(file, name) for name in names[file]} for file in (old, new))
         if _ACCESS_LIST in present and _ACCESS_LIST not in wanted:
             os.removexattr(new, _ACCESS_LIST)
         # The access list comes last: it may take away the right to write, which the other attributes need.
