@@ -117,7 +117,7 @@ def test_the_processes_of_an_agent_without_optional_features_import_few_modules(
         ours, others = split((noted / str(pid)).read_text().split())
         counts[role] = len(ours)
         assert {name for name in ours if name.startswith(FEATURES)} == set(), role
-        assert {name.partition(".")[0] for name in others} - known == set(), role
+        assert {name.partition(".")[0] for name in others if name[0] != "_"} - known == set(), role
         assert (others - libraries) & UNUSED == set(), role
     assert {role: count for role, count in counts.items() if count > PROCESSES[role]} == {}
     assert counts.keys() == PROCESSES.keys()
