@@ -22,6 +22,9 @@ else:
         def __init__(self, name: str, **_constraints: object) -> None:
             self.__name__ = name
 
+        def __typing_subst__(self, argument: object) -> object:
+            return argument
+
     ParamSpec = TypeVar
 
     class Generic:

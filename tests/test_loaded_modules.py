@@ -45,7 +45,7 @@ COMMANDS = {
 }
 """Command lines with the modules of serfmp that they need besides `EVERY_COMMAND`."""
 
-CHEAP = {"__future__", "_socket", "collections", "errno", "gc", "itertools"}
+CHEAP = {"__future__", "_socket", "collections.abc", "errno", "gc", "itertools"}
 """What a plain command may import besides msgpack. Each of `re`, `typing` and `socket` would add a tenth or more."""
 
 PROCESSES = dict.fromkeys(("supervisor", "gossip", "detector", "rpc", "worker"), 252)

@@ -7,18 +7,19 @@ a short command should not load all of them.
 
 from __future__ import annotations
 
+from collections.abc import Callable, Mapping, Sequence
+
+import serfmp.client
 from serfmp.client.errors import AgentError, DeadlineError, JoinError, KeysError, UnsupportedError
 from serfmp.light_typing import TYPE_CHECKING, Generic, TypeVar
 from serfmp.model.rpc_commands import COMMANDS, LOG_RECORD, QUERY_RECORD, RPC_VERSION, STATS, WAIT_LIMIT_S
 
 if TYPE_CHECKING:
     import asyncio
-    from collections.abc import Callable, Mapping, Sequence
     from typing import Any, Final, TypeAlias
 
     from serfmp.client.asyncio_client import AsyncQuery, AsyncRecords
     from serfmp.client.blocking_client import Monitor, Query, Stream, ValueWatch
-    from serfmp.client.members import Member
     from serfmp.client.protocol import Records
     from serfmp.client.records import Event, Handler, KeyResult, QueryAnswer, QueryEvent, ReloadResult, Setting
     from serfmp.client.service_records import ServiceReport
@@ -138,7 +139,7 @@ def auth(token: str) -> Call[None]:
     return Request("auth", token)
 
 
-def members() -> Call[tuple[Member, ...]]:
+def members() -> Call[tuple[serfmp.client.Member, ...]]:
     """Return all members that the agent knows."""
     from serfmp.client.members import make_members
 
@@ -147,7 +148,7 @@ def members() -> Call[tuple[Member, ...]]:
 
 def members_filtered(
     *, name: str = "", status: str = "", tags: Mapping[str, str] | None = None
-) -> Call[tuple[Member, ...]]:
+) -> Call[tuple[serfmp.client.Member, ...]]:
     """Return the members that match all expressions. These are in RE2 syntax and must match the whole value."""
     from serfmp.client.members import make_members
 

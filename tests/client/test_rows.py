@@ -1,13 +1,15 @@
 """The light rows of the commands agree with the records of the client, and fast paths with the plain ones."""
 
 import dataclasses
+import typing
+from collections.abc import Sequence
 
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from serfmp.cli.output import table
-from serfmp.client import CheckStatus, Drain, Instance, Member
+from serfmp.client import CheckStatus, Client, Drain, Instance, Member
 from serfmp.client.member_rows import MemberRow
 from serfmp.model.rpc_commands import CHECK, DRAIN, INSTANCE, MEMBER
 from serfmp.model.rpc_types import list_of
@@ -64,3 +66,9 @@ def test_a_table_pads_each_cell_but_the_last_of_its_row(rows):
 
     lines = ["  ".join([*map(pad, range(len(row) - 1), row), row[-1]]) for row in cells]
     assert table(rows) == "\n".join(lines).strip()
+
+
+def test_the_hints_of_the_methods_can_be_evaluated():
+    """Libraries that validate arguments do this."""
+    assert typing.get_type_hints(Client.join)["addresses"] == Sequence[str]
+    assert typing.get_type_hints(Client.members)["return"].__args__[0] == tuple[Member, ...]
