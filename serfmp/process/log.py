@@ -50,7 +50,7 @@ RING_LINES: Final[Annotated[int, Bound("the oldest is forgotten", memory="it * L
 RING_LEVEL: Final = "DEBUG"
 """Lowest level that is sent to the supervisor, whatever the agent's level is."""
 
-BATCH_DELAY: Final = 0.02
+BATCH_DELAY: Final = 0.1
 """Minimum seconds between batches of lines below WARN."""
 
 MONITOR_BATCH_DELAY: Final = 0.1

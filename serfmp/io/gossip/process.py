@@ -219,23 +219,28 @@ class GossipProcess:
         if ack is not None:
             self._new_acks.append(ack)
             messages = messages[1:]
-        new = [message for message in messages if not self._is_copy(message)]
+        new = self._drop_copies(messages)
         if new:
             self._new_packets.append((host, port, arrival, is_exact, new))
 
-    def _is_copy(self, message: bytes) -> bool:
-        """Return whether a message is an exact copy of a recent user event. Remember it if it is a new one.
+    def _drop_copies(self, messages: Sequence[bytes]) -> list[bytes]:
+        """Return the messages without exact copies of recent user events. Remember the new events.
 
         In a small cluster, most user events are copies. The detector would ignore them, but they would wake it up.
         """
-        if not message.startswith(_USER_EVENT):
-            return False
-        if message in self._user_events:
-            self._counters["serfmp.event.copies"] += 1
-            self._child.metrics.sample("serf.msgs.received", len(message) - 1)
-            return True
-        self._user_events.add(message)
-        return False
+        new, sizes = [], []
+        for message in messages:
+            if not message.startswith(_USER_EVENT):
+                new.append(message)
+            elif message in self._user_events:
+                sizes.append(len(message) - 1)
+            else:
+                self._user_events.add(message)
+                new.append(message)
+        if sizes:
+            self._counters["serfmp.event.copies"] += len(sizes)
+            self._child.metrics.samples("serf.msgs.received", sizes)
+        return new
 
     def _send_new(self) -> None:
         """Send new packets to the detector, and the acks for them to the network."""

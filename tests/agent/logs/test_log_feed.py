@@ -52,7 +52,7 @@ def test_the_feed_queues_a_limited_number_of_lines_for_a_reader_that_does_not_re
     hub = LogHub()
     hub.outputs.append(feed.add)
     for number in range(20_000):
-        hub.write("INFO", "agent", f"line {number}")
+        hub.write("INFO", "agent", f"line {number:200}")
     assert len(hub.recent) == RING_LINES
     in_the_kernel = 10_000
     assert feed.dropped > 20_000 - QUEUE_LIMIT - in_the_kernel
