@@ -1,8 +1,8 @@
 """One child process as the supervisor sees it: starts it by fork or exec, receives its frames and log lines.
 
 Each generation gets a control socketpair for frames, a log socketpair, and its slot of the heartbeat page. It starts
-with all signals blocked, until it has installed its handlers. A forked child must never return into the supervisor's
-code: it ends by `os._exit`.
+with all signals blocked, until it has installed its handlers. The supervisor does not wait for a child to read its
+first frame, because a new interpreter may take seconds until then.
 """
 
 from __future__ import annotations
@@ -19,7 +19,6 @@ from serfmp.process.control import ControlSocket
 from serfmp.process.log import decode_lines
 from serfmp.process.log_stream import MessageReader
 from serfmp.process.resources import EXIT_SHORTAGE, PROCESS_LIMITS
-from serfmp.system.bus import Endpoints
 from serfmp.system.children import CAN_FORK, KILL, ChildProcess, signal_name, start_fork, start_interpreter
 from serfmp.system.sockets import socket_pair
 
@@ -30,6 +29,7 @@ if TYPE_CHECKING:
     from serfmp.model.handler_specs import HandlerSpec
     from serfmp.model.questions import Body, Callback
     from serfmp.process.loop import Loop
+    from serfmp.system.bus import Endpoints
 
 LOG_BUFFER: Final[
     Annotated[int, Bound("lines are dropped", "serfmp.log.dropped.process", "it", process="every process")]
@@ -95,8 +95,7 @@ class Process:
         on_line: Callable[[float, str, str, str], None],
         on_end: Callable[[Process, int], None],
         *,
-        endpoints: Endpoints | None = None,
-        directory: str = "",
+        endpoints: Endpoints,
         generations: dict[str, int],
         config: dict[str, Body],
         public: str = "",
@@ -122,7 +121,7 @@ class Process:
             generation=self.generation,
             slot=self.slot,
             descriptors={**self.descriptors, "log": log_theirs.fileno()},
-            endpoints=endpoints or Endpoints(directory),
+            endpoints=endpoints,
             generations=generations,
             config=config,
             public=public,
@@ -202,7 +201,7 @@ class Process:
         return self.state is ProcessState.STARTING and not self._is_forked
 
     def _expect_exit(self, delay: float = EXIT_POLL) -> None:
-        """Check for the exit of a process that has closed its sockets, in case no SIGCHLD reaches the loop."""
+        """Check for the exit of a process that has closed its sockets, for loops without SIGCHLD, as on Windows."""
         control = self.control
 
         def check() -> None:

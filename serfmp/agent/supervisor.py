@@ -1,7 +1,7 @@
 """The supervisor: the process that the operator starts. It starts and stops all others, and does none of their work.
 
 It binds the sockets, owns the shared memory, writes the log, handles signals, and restarts processes that end. It reads
-no network and runs no script. It has one thread and never uses ZeroMQ, so it can fork at any time.
+no network and runs no script. On Linux it has one thread and never uses ZeroMQ, so it can fork at any time.
 
 Start: sockets, then all processes; when all are ready, the banner, the joins of the command line, and the log.
 
