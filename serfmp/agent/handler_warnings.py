@@ -5,9 +5,6 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from serfmp.errors import UserError, system_error_text
-from serfmp.events.environment import withheld_names
-from serfmp.events.environment_file import read_variables
-from serfmp.system.commands import own_environment
 
 if TYPE_CHECKING:
     from serfmp.config.settings import AgentConfig
@@ -23,6 +20,8 @@ def describe_environment_files(config: AgentConfig) -> list[str]:
     """Return warnings about the environment files. Blocks while a disk does, so agents leave it to their workers."""
     warnings: list[str] = []
     for path in dict.fromkeys(spec.run.environment_file for spec in config.handlers if spec.run.environment_file):
+        from serfmp.events.environment_file import read_variables
+
         try:
             read_variables(path, warnings.append)
         except (OSError, UserError) as error:
@@ -34,7 +33,12 @@ def describe_environment_files(config: AgentConfig) -> list[str]:
 def describe_withheld(config: AgentConfig) -> list[str]:
     """Return a warning with the variables of this process that handlers do not get, or none."""
     specs = [spec for spec in config.handlers if spec.withholds_secrets(from_all=config.withhold_secrets)]
-    names = withheld_names(own_environment()) if specs else []
+    if not specs:
+        return []
+    from serfmp.events.environment import withheld_names
+    from serfmp.system.commands import own_environment
+
+    names = withheld_names(own_environment())
     if not names:
         return []
     titles = ", ".join(f"'{spec.title[:SHOWN_NAME]}'" for spec in specs[:NAMED_HANDLERS])

@@ -14,7 +14,6 @@ handler runs once per event, even if several filters match. `serfmp.model.run_po
 message lists all mistakes, each with its place.
 """
 
-import json
 import sys
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping
@@ -141,7 +140,7 @@ class HandlerSpec(msgspec.Struct, frozen=True, omit_defaults=True, dict=True):
         """The name, or a digest of all fields. A reload that does not change the handler does not change it either."""
         if self.name:
             return self.name
-        digest = short_digest(json.dumps(self.to_plain(), sort_keys=True).encode())
+        digest = short_digest(_to_json(self.to_plain()).encode())
         return f"{digest}.{self.occurrence}" if self.occurrence else digest
 
     @cached_property
@@ -205,7 +204,7 @@ def parse_handlers(entries: Iterable[object], where: str = "event_handlers") -> 
             faults += [f"{place}{line}" for line in str(error).split("\n")]
     names = Counter(spec.name for spec in specs if spec.name)
     faults += [f"{where}: {count} handlers have the name '{name}'" for name, count in names.items() if count > 1]
-    size = sum(len(json.dumps(spec.to_plain())) for spec in specs)
+    size = sum(len(_to_json(spec.to_plain())) for spec in specs)
     if size > HANDLERS_SIZE_LIMIT:
         advice = "move long commands into script files"
         faults.append(f"{where}: the handlers have {size} bytes, the maximum is {HANDLERS_SIZE_LIMIT}; {advice}")
@@ -321,9 +320,15 @@ def read_python(value: object) -> PythonCall:
     return PythonCall(module, function)
 
 
+def _to_json(value: object) -> str:
+    import json  # an agent without handlers and files does not need it
+
+    return json.dumps(value, sort_keys=True)
+
+
 def _render(value: object) -> Render:
     template = build_template(value)
-    text = json.dumps(value, sort_keys=True)
+    text = _to_json(value)
     words = (sys.executable, "-P", "-m", "serfmp", "render", "-handler", f"-template={text}")
     return Render(words, template.source, template.destination)
 
