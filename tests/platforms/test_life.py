@@ -110,8 +110,9 @@ def test_all_processes_use_the_virtual_environment_of_the_agent(site, system):
     if system.name != "windows":
         pytest.skip("all tests run in a virtual environment here")
     home = site.home("node")
-    create = [*system.python, "-m", "venv", "--without-pip", "--system-site-packages", system.path(home / "venv")]
-    subprocess.run(create, check=True, capture_output=True, stdin=subprocess.DEVNULL, timeout=LIMIT_S)
+    # Wine 8 lacks CopyFile2, which shutil would prefer.
+    code = "import _winapi, venv; del _winapi.CopyFile2; venv.create('venv', system_site_packages=True)"
+    subprocess.run([*system.python, "-c", code], cwd=home, check=True, stdin=subprocess.DEVNULL, timeout=LIMIT_S)
     (home / "ops.py").write_text("import sys\ndef prefix(query): return sys.prefix\n")
     python = ("env", f"SERFMP_WINDOWS_PYTHON={home}/venv/Scripts/python.exe", "winpython")
     settings = {"event_handlers": [{"on": ["query:prefix"], "python": "ops:prefix"}], "import_timeout": "120s"}
