@@ -10,6 +10,7 @@ import gc
 import importlib
 import os
 import time
+from contextlib import suppress
 from typing import TYPE_CHECKING, Final, Protocol
 
 from serfmp.agent import restart_policy
@@ -252,7 +253,11 @@ class ProcessTable:
         """Collect the processes and the orphans that have ended."""
         for process in tuple(self._processes):
             process.collect()
-        reap_orphans(self._pids())
+        self._reap_orphans()
+
+    def _reap_orphans(self) -> None:
+        with suppress(OSError):  # no descriptor is left to list the processes; the next exit collects them
+            reap_orphans(self._pids())
 
     def _pids(self) -> set[int]:
         return {process.pid for process in self._processes if process.running}
@@ -260,7 +265,7 @@ class ProcessTable:
     def _on_end(self, process: Process, status: int) -> None:
         self._guard.remove(process.pid)
         # The orphans that waitid() lists behind this process could not be collected before.
-        reap_orphans(self._pids())
+        self._reap_orphans()
         process.last_end = process.kill_reason or describe_status(status)
         self._relay.publish_end(process)
         if process.role.runs_scripts:

@@ -37,7 +37,7 @@ from serfmp.model.requests import AddressRequest, JoinRequest, LeaveRequest
 from serfmp.process import frames
 from serfmp.process.loop import Loop
 from serfmp.process.resources import describe_shortage, descriptor_warning
-from serfmp.system.children import KILL, REFUSAL, become_subreaper
+from serfmp.system.children import KILL, become_subreaper
 from serfmp.system.signals import Receiver, Request
 from serfmp.wire.address import Networks, to_text
 
@@ -63,9 +63,12 @@ def run_agent(config: AgentConfig, source: ConfigSource, rpc: ListeningSocket | 
     """Run an agent until it leaves, is stopped, or cannot go on. Return the exit code.
 
     `source` reads the flags and files of `config` again. `rpc` is the RPC socket if it is bound already; the agent
-    closes it.
+    closes it. Raise `UserError` if the process cannot even open the descriptors for its own output.
     """
-    supervisor = Supervisor(config, source, rpc)
+    try:
+        supervisor = Supervisor(config, source, rpc)
+    except OSError as error:
+        raise UserError(f"Failed to start the Serf agent: {describe_shortage(error)}") from None
     try:
         supervisor.start()
     except UserError as error:
@@ -144,8 +147,6 @@ class Supervisor:
 
     def start(self) -> None:
         """Bind the sockets and start all processes; `loop` must run afterwards. Raise `UserError` or OSError."""
-        if REFUSAL:
-            raise UserError(REFUSAL)
         self.terminal.output("Starting Serf agent...")
         self._runtime = RuntimeDirectory(self.config)
         if self.config.snapshot_path:
