@@ -19,6 +19,7 @@ from serfmp.io.mdns_link import GROUPS, PORT
 from serfmp.io.mdns_messages import Service
 from serfmp.model import plain
 from serfmp.process import frames
+from serfmp.system.children import CAN_FORK
 from serfmp.system.interfaces import join_group
 from tests.harness import Agent, Endpoint, Launcher, LoopbackAllocator, eventually, needs_serf
 from tests.harness.mdns_neighbor import find_agents, loopback_name, new_cluster
@@ -114,6 +115,8 @@ class Finder(Role):
 
 @pytest.fixture
 def finder(monkeypatch: pytest.MonkeyPatch):
+    if not CAN_FORK:
+        pytest.skip("only a forked process has the shorter periods")
     monkeypatch.setattr(mdns, "POLL_PERIOD", 0.2)
     monkeypatch.setattr(mdns, "ADDRESS_LIMIT", 2)
     made = Finder([7946])

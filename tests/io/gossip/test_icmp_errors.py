@@ -31,6 +31,7 @@ print(json.dumps([errors[port] for port in (1, 2, 3)]))
 """
 
 
+@pytest.mark.linux
 @pytest.mark.skipif(os.geteuid() != 0 or not shutil.which("iptables"), reason="needs root and iptables")
 @pytest.mark.skipif(KERNEL < (6, 1), reason="older kernels may not queue the ICMP errors of TCP sockets")
 @pytest.mark.parametrize(("host", "iptables"), [("127.0.0.1", "iptables"), ("::1", "ip6tables")])

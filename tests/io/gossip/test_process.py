@@ -551,6 +551,7 @@ def test_copies_of_a_user_event_do_not_reach_the_detector(forked: Gossip, peer: 
     assert sorted(forked.parts()) == sorted([received, last])
 
 
+@pytest.mark.linux
 @pytest.mark.parametrize(("host", "member"), [("127.0.0.1", "127.0.0.1"), ("::", "127.0.0.1"), ("::", "::1")])
 def test_closed_ports_are_reported_and_do_not_hinder_other_packets(host: str, member: str) -> None:
     gossip = Gossip(host=host)
