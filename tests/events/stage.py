@@ -22,6 +22,8 @@ from serfmp.model.handler_specs import parse_handlers
 from serfmp.process import frames, heartbeat, table
 from serfmp.process.endpoints import Endpoints
 from serfmp.process.loop import Loop
+from serfmp.process.resources import DESCRIPTORS
+from serfmp.system.descriptors import allow_descriptors
 from tests.harness.core import CoreState, start_hub
 from tests.harness.waiting import NeverHeld, eventually
 
@@ -51,6 +53,7 @@ class Stage:
     def __init__(self, config: AgentConfig, method: str = "fork") -> None:
         self.config = config
         self.method = method
+        self._open_files = allow_descriptors(DESCRIPTORS)
         self.loop = Loop()
         self.log: list[str] = []
         self.statuses: dict[str, int] = {}
@@ -95,6 +98,7 @@ class Stage:
             self._on_line,
             self._on_end,
             endpoints=Endpoints(str(self.directory)),
+            open_files=self._open_files,
             generations={"detector": self._detector.generation},
             config=self.config.to_plain(),
             handlers=tuple(self._assignment.handlers[name]),

@@ -113,6 +113,7 @@ def test_nothing_runs_on_a_full_disk_and_the_end_of_a_run_is_recorded_when_there
         agent.close()
 
 
+@pytest.mark.linux
 @pytest.mark.root
 def test_a_reboot_succeeds_only_with_a_new_boot_id(fleet, tmp_path):
     def booted(name):

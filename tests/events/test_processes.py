@@ -15,6 +15,7 @@ from serfmp.events.ledger import Ledger
 from serfmp.model.events import EventKind, MemberEvent, UserEventReceived
 from serfmp.model.members import Member, MemberStatus
 from serfmp.model.run_policy import QUEUE_LIMIT
+from serfmp.system import BACK_END
 from tests.events.stage import process_is_there, stage_config
 from tests.harness.files import lines
 
@@ -180,7 +181,7 @@ def test_scripts_have_their_own_process_group_and_a_higher_nice_value(stage: Any
     fields = rest.rpartition(")")[2].split()
     own = Path("/proc/self/stat").read_text().rpartition(")")[2].split()
     assert fields[2] == pid  # group
-    assert fields[3] == own[3]  # session
+    assert fields[3] == (own[3] if BACK_END == "linux" else fields[1])  # session: of the agent, or of the worker
     assert int(fields[16]) == min(int(own[16]) + 10, 19)  # nice
 
 
@@ -215,7 +216,13 @@ def test_scripts_end_when_the_supervisor_dies(stage: Any, tmp_path: Path) -> Non
     on.until(lambda: lines(tmp_path / "pid"), "it runs")
     for process in on.processes.values():
         process.control.close()  # all that a child sees of its supervisor's death
-    on.until(lambda: len(on.statuses) == len(on.processes), "all have ended")
+
+    def have_ended():
+        for process in on.processes.values():
+            process.collect()  # without its socket, nothing signals the exit
+        return len(on.statuses) == len(on.processes)
+
+    on.until(have_ended, "all have ended")
     assert not process_is_there(int(lines(tmp_path / "pid")[0]))
 
 
@@ -248,6 +255,7 @@ def test_interrupted_runs_of_a_killed_worker_are_logged_and_all_others_run(stage
     on.until(lambda: lines(tmp_path / "hung") not in ([], [str(hung)]), "its handler runs again for the next event")
 
 
+@pytest.mark.linux  # only a forked worker has the patch
 def test_an_interrupted_run_is_logged_though_the_next_worker_is_killed_as_well(
     stage: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -81,6 +81,7 @@ def inheritable(descriptor: int) -> bool:
         return False
 
 
+@pytest.mark.linux
 def test_the_oom_score_is_set_before_the_script_begins() -> None:
     own = int(Path("/proc/self/oom_score_adj").read_text(encoding="ascii"))
     assert run("cat /proc/self/oom_score_adj")[1].split() == [str(min(own + SCRIPT_OOM_SCORE, 1000))]

@@ -12,6 +12,7 @@ import psutil
 import pytest
 
 from serfmp.client import Client
+from serfmp.system.scripts import LIMITS
 from tests.harness import eventually
 from tests.harness.certificates import Authority
 from tests.harness.commands import run_command
@@ -211,13 +212,16 @@ FAULTS = {
 
 
 def test_a_fault_hurts_only_its_own_call(start):
-    node = start("""
-        @user_event("do", limits={"address_space": "512MiB", "cpu_seconds": 2})
+    limits = {key: value for key, value in {"address_space": "512MiB", "cpu_seconds": 2}.items() if key in LIMITS}
+    node = start(f"""
+        @user_event("do", limits={limits})
         def do(event):
             exec(event.text)
     """)
     neighbor, processes = node.ask("pid"), node.agent.pids_by_role()
     for code, error in FAULTS.items():
+        if "MemoryError" in error and "address_space" not in LIMITS:
+            continue
         result = node.run("do", "user:do", code.encode())
         assert result.error == error, code
         assert result.output_size == 1 << 30 or "1 << 20" not in code
