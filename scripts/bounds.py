@@ -54,7 +54,6 @@ HARMLESS: Final = {
         model.core_config:CoreConfig.user_event_size_limit model.core_config:CoreConfig.queue_depth_warning
         detector.serf.sent_queries:RELAY_FACTOR_MAX detector.serf.cluster_keys:ROOM_PER_KEY
         detector.swim.join:PORT_LIMIT detector.swim.membership:INCARNATION_LIMIT detector.swim.broadcast_queue:NO_LIMIT
-        system.posix.scripts:OOM_SCORE_MAX
         model.run_policy:NICE_MAX model.run_policy:RETRIES_MAX model.labels:LABEL_LIMIT
         detector.values.value_map:FUTURE_LIMIT
         wire.coordinate:_MAX_DIMENSIONS wire.lzw:MAX_WIDTH wire.messages:META_MAX wire.messages:NAME_MAX
@@ -68,7 +67,7 @@ HARMLESS: Final = {
         detector.values.value_map:WRITER_LIMIT events.jobs:RESPONSE_LIMIT rollout.messages:DETAIL_LIMIT
         rollout.messages:NAME_LIMIT rollout.messages:PLAN_LIMIT rollout.steps:QUERY_ROOM""",
     "Buffers and caches below 1 MiB": """
-        process.log:LINE_BYTES agent.sockets:BACKLOG detector.host_monitor:WINDOW
+        agent.sockets:BACKLOG detector.host_monitor:WINDOW
         detector.records:_TAGS_CACHED io.monitor.public_socket:REQUEST_LIMIT
         wire.address:_CACHED
         wire.lzw:_ENTRY_BYTES io.rpc.penalties:SOURCE_LIMIT
