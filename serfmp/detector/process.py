@@ -31,7 +31,6 @@ from serfmp.detector.guarded_request import pass_request
 from serfmp.detector.host_monitor import HostMonitor
 from serfmp.detector.hub import Hub
 from serfmp.detector.records import Recovered
-from serfmp.detector.snapshot import SnapshotWriter
 from serfmp.detector.stored_state import DRAINS_FILE, VALUES_FILE
 from serfmp.errors import UserError
 from serfmp.model.core_config import CoreConfig
@@ -79,7 +78,11 @@ class Detector:
         self._state: frames.DetectorState | None = None
         self._table = Table(child.descriptors["journal"])
         saved = dict(self._table.items())
-        self._snapshot = SnapshotWriter(child, saved) if child.config.snapshot_path else None
+        self._snapshot = None
+        if child.config.snapshot_path:
+            from serfmp.detector.snapshot import SnapshotWriter
+
+            self._snapshot = SnapshotWriter(child, saved)
         self._core = Core(
             core_config(child),
             random.Random(os.urandom(16)),
