@@ -1,13 +1,13 @@
 """Encodes and decodes values with MessagePack. Text may contain bytes that are not UTF-8, as names of nodes do.
 
-msgspec is several times as fast as msgpack, but rejects such text. So msgpack takes what msgspec rejects; both write
-the same bytes.
+msgspec encodes structs several times as fast as msgpack, but rejects such text. So msgpack encodes what msgspec
+rejects; both write the same bytes.
 """
 
 from __future__ import annotations
 
 from functools import partial
-from typing import Any, Final
+from typing import Final
 
 import msgpack
 import msgspec
@@ -15,7 +15,6 @@ import msgspec
 # The tags of a member can be a read-only mapping, which msgspec does not know.
 _to_builtins: Final = partial(msgspec.to_builtins, builtin_types=(bytes,), enc_hook=dict)
 _encode: Final = msgspec.msgpack.Encoder(enc_hook=dict).encode
-_decode: Final = msgspec.msgpack.Decoder().decode
 
 
 def pack(value: object) -> bytes:
@@ -27,9 +26,5 @@ def pack(value: object) -> bytes:
         return data
 
 
-def unpack(data: bytes | bytearray | memoryview) -> Any:
-    """Return the value that `pack` has encoded, with lists instead of tuples."""
-    try:
-        return _decode(data)
-    except (msgspec.DecodeError, UnicodeDecodeError):
-        return msgpack.unpackb(data, unicode_errors="surrogateescape")
+unpack: Final = partial(msgpack.unpackb, unicode_errors="surrogateescape")
+"""Returns the value that `pack` has encoded, with lists instead of tuples. Unlike msgspec, it refuses integer keys."""
