@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from collections import Counter
 from typing import TYPE_CHECKING, Final
 
@@ -74,6 +73,8 @@ def _format(setting: Setting, value: Body) -> str:
         return f"{value:.9f}".rstrip("0").removesuffix(".") + "s"
     if value in ("", ()):
         return "-"
+    import json
+
     return value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)
 
 

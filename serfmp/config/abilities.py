@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Final
 
@@ -53,6 +52,8 @@ def check_limits(specs: Iterable[HandlerSpec]) -> None:
                 if value and key not in LIMITS:
                     raise UserError(f"Handler '{spec.title}': this system cannot set limits.{key}; remove it")
         if isinstance(spec.action, Render):
+            import json
+
             template = json.loads(spec.action.words[-1].removeprefix("-template="))
             if fault := files.find_rights_fault(template.get("owner"), template.get("mode")):
                 raise UserError(f"Handler '{spec.title}': {fault}")

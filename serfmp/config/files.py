@@ -8,19 +8,20 @@ Mistakes with which Serf starts, such as a key given twice or a fraction for a w
 
 from __future__ import annotations
 
-import json
 import math
 import os
 import re
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
-from serfmp.config.json_text import UNEXPECTED_END, Json, entry_lines, parse_json
 from serfmp.config.settings import SETTINGS, Handlers, Tags, Texts, parse_entries
 from serfmp.config.text_files import TextFileError, decode_text, line_at, read_bytes
 from serfmp.durations import parse_duration
 from serfmp.errors import UserError, suggestion, system_error_text
+
+if TYPE_CHECKING:
+    from serfmp.config.json_text import Json
 
 SECTION: Final = "mdns"
 """The only key with a map of settings. Their keys are `mdns.NAME` in `SETTINGS`."""
@@ -161,6 +162,8 @@ def _toml_cause(text: str, error: str) -> str:
 
 def _parse_json(text: str, path: str, warn: Callable[[str], None]) -> tuple[Json, dict[str, int]]:
     """Return the value, and the lines of its keys and of their entries, such as `tags.role` and `start_join.0`."""
+    from serfmp.config.json_text import UNEXPECTED_END, entry_lines, parse_json
+
     if not text.strip():
         raise UserError("EOF")
     try:
@@ -321,6 +324,8 @@ def _expect(place: str, wanted: type[str | int], value: Json, errors: list[str])
         return wanted()
     if isinstance(value, wanted) and (wanted is not int or not isinstance(value, bool)):
         return value
+    import json
+
     name = "string" if wanted is str else wanted.__name__
     shown = json.dumps(value, ensure_ascii=False, default=str) if isinstance(value, bool | list | dict) else value
     errors.append(f"'{place}' expected type '{name}', got unconvertible type '{_go_type(value)}', value: '{shown}'")

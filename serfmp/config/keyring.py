@@ -7,7 +7,6 @@ Errors have Serf's wording where Serf has one, and never contain a key.
 from __future__ import annotations
 
 import base64
-import json
 import os
 import re
 from collections.abc import Callable, Collection, Iterator
@@ -21,7 +20,7 @@ from serfmp.paths import open_file, replace_file
 from serfmp.system.files import CAN_REPLACE_OPEN, lock
 from serfmp.wire.crypto import Keyring
 
-_BASE64: Final = re.compile(rb"((?:D{4})*)(D{2}==|D{3}=)?(D*)(.*)".replace(b"D", rb"[A-Za-z0-9+/]"), re.DOTALL)
+_BASE64: Final = rb"(?s)((?:D{4})*)(D{2}==|D{3}=)?(D*)(.*)".replace(b"D", rb"[A-Za-z0-9+/]")
 """Complete groups of four digits, the padded last one, and what is left of an invalid text: digits and the rest."""
 
 _CUT_OFF: Final = "unexpected end of JSON input"
@@ -84,6 +83,8 @@ def update_keyring_file(path: str, old: Collection[bytes], new: Collection[bytes
         with suppress(FileNotFoundError, UserError):
             found = _decode_keys(_read_texts(path, lambda _text: None))
             keys |= dict.fromkeys(key for key in found if key not in old)
+        import json
+
         texts = [base64.b64encode(key).decode("ascii") for key in keys]
         os.close(replace_file(path, json.dumps(texts, indent=2).encode("ascii")))
 
@@ -137,7 +138,7 @@ def _first_fault(text: str) -> int | None:
     """Return the position in bytes at which Serf reports an error, or None for valid base64."""
     data = text.encode("utf-8", "surrogateescape")
     places = [place for place, byte in enumerate(data) if byte not in b"\r\n"]
-    complete, padded, digits, rest = _BASE64.findall(bytes(data[place] for place in places))[0]
+    complete, padded, digits, rest = re.findall(_BASE64, bytes(data[place] for place in places))[0]
     if not digits + rest:
         return None
     if rest == b"=" and len(digits) == 2 and not padded:
