@@ -117,6 +117,7 @@ def test_terminate_stops_without_leaving(launch: Launcher) -> None:
     assert not one.left_over()
 
 
+@pytest.mark.linux
 def test_processes_can_start_by_exec(launch: Launcher) -> None:
     one = launch.serfmp("one", extra=["-start-method=fork"])
     two = launch.serfmp("two", extra=["-start-method=exec"], join=[one])
