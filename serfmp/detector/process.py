@@ -248,8 +248,8 @@ class Detector:
         self._store(effect, lambda: update_keyring_file(path, effect.old, effect.keys))
 
     def _store_tags(self, effect: fx.StoreTags) -> None:
-        path, content = self._child.config.tags_file, tags_file_content(effect.tags)
-        self._store(effect, lambda: os.close(replace_file(path, content)))
+        path, tags = self._child.config.tags_file, dict(effect.tags)
+        self._store(effect, lambda: os.close(replace_file(path, tags_file_content(tags))))
 
     def _store(self, effect: fx.StoreKeys | fx.StoreTags, write: Callable[[], None]) -> None:
         self._disk.submit(write, lambda _result, error: self._core.file_stored(effect, error, self._loop.clock()))
