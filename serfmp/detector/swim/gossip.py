@@ -46,10 +46,10 @@ RARE_INTERVAL: Final = 0.05
 """Mean seconds between transmissions of user events from which on they are rare, and do not wait."""
 EVENTS_BURST: Final = 8
 """Number of transmissions of user events that do not wait after a quiet time."""
-OWN_EVENTS_INTERVAL: Final = 0.026
+OWN_EVENTS_INTERVAL: Final = 0.029
 """Seconds between transmissions of frequent user events of the local node.
 
-Eight are a little longer than the gossip interval of `lan`, so that its tick takes the place of the eighth.
+Seven are a little longer than the gossip interval of `lan`, so that its tick takes the place of the seventh.
 """
 OTHERS_EVENTS_INTERVAL: Final = 0.068
 """The same for events of other nodes. It is longer, because all nodes pass these on, and the earliest copy counts."""

@@ -233,7 +233,7 @@ def stream_events(rig: Rig, rate: int, *, own: bool) -> tuple[list[float], int]:
 
 @pytest.mark.parametrize(
     ("rate", "own", "longest_wait", "transmissions"),
-    [(10, True, 0, 10), (20, True, 0, 20), (20, False, 0, 20), (100, True, 0.026, 40), (100, False, 0.068, 15)],
+    [(10, True, 0, 10), (20, True, 0, 20), (20, False, 0, 20), (100, True, 0.029, 35), (100, False, 0.068, 15)],
 )
 def test_only_frequent_events_wait_to_share_packets(rate, own, longest_wait, transmissions) -> None:
     rig = rig_with(3)
