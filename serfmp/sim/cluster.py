@@ -11,7 +11,8 @@ from __future__ import annotations
 
 import hashlib
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
+from functools import lru_cache
 from random import Random
 from struct import pack
 from typing import TYPE_CHECKING, Final, NamedTuple, TypedDict, Unpack
@@ -25,6 +26,7 @@ from serfmp.model.acks import ack_for
 from serfmp.model.core_config import LAN, CoreConfig, Departures, Profile
 from serfmp.model.events import Event
 from serfmp.model.members import MemberStatus
+from serfmp.model.owned_tags import OfferedService
 from serfmp.model.requests import AddressRequest, EventRequest, JoinRequest, LeaveRequest, Request
 from serfmp.sim.host import Host, Input
 from serfmp.sim.network import Conditions, Network, Rule, Scheduler
@@ -41,6 +43,9 @@ PORT: Final = 7946
 STREAM_PORT: Final = 40000
 """Source port of streams."""
 
+_decode: Final = lru_cache(maxsize=8192)(decode_packet_message)
+"""Messages are immutable, and each host gets many copies of each one."""
+
 
 class Overrides(TypedDict, total=False):
     """The fields of `CoreConfig` that simulations set."""
@@ -52,6 +57,8 @@ class Overrides(TypedDict, total=False):
     coalesce_period: float
     quiescent_period: float
     orchestration: bool
+    tags: Mapping[str, str]
+    services: tuple[OfferedService, ...]
 
 
 class _Stream(NamedTuple):
@@ -146,14 +153,17 @@ class Cluster:
     def add_rival(self, name: str, **config: Unpack[Overrides]) -> Host:
         """Start a host that is not listed in `hosts`: its agent has the name of another one."""
         default = CoreConfig(name, self._next_address(), PORT, profile=self.profile)
-        host = Host(name, structs.replace(default, **self._config | config), self)
+        host = self._create_host(structs.replace(default, **self._config | config))
         self._by_endpoint[host.endpoint] = host
         host.start()
         return host
 
+    def _create_host(self, config: CoreConfig) -> Host:
+        return Host(config.node, config, self)
+
     def _next_address(self) -> bytes:
         self._addresses += 1
-        return from_text(f"127.0.{(self._addresses - 1) // 250}.{(self._addresses - 1) % 250 + 1}")
+        return nth_address(self._addresses - 1)
 
     def move(self, host: Host, address: bytes = b"") -> None:
         """Give a host another address, by default a new one. Its agent, if it runs, announces that.
@@ -336,7 +346,7 @@ class Cluster:
                 host, port, message = ack
                 self._send(target, SendPacket((host, port), (message,), checksum=False))
             for part in in_lamport_order(list(parts if ack is None else parts[1:])):
-                core.receive(decode_packet_message(part), source, arrival - target.slept, timed=True)
+                core.receive(_decode(part), source, arrival - target.slept, timed=True)
 
         self.scheduler.at(arrival, lambda: target.receive(hand_in))
 
@@ -395,6 +405,11 @@ class Cluster:
                 del self._streams[number]
             else:
                 self._answer_stream(number, None)
+
+
+def nth_address(number: int) -> bytes:
+    """Return the address that a cluster assigns after `number` others."""
+    return from_text(f"127.0.{number // 250}.{number % 250 + 1}")
 
 
 def _has_crashed(host: Host) -> bool:

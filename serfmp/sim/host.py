@@ -131,19 +131,7 @@ class Host:
         """Start a detector, from the saved state if there is one."""
         self.generation += 1
         self.silent = False
-        recovered = Recovered.read(self.saved.items()) if self.saved else None
-        snapshot = None if self.saved else self.snapshot
-        rng = Random(f"{self.cluster.seed} {self.endpoint} {self.life} {self.generation}")
-        self.core = ObservableCore(
-            self.config,
-            rng,
-            self.now,
-            self.generation,
-            recovered,
-            snapshot,
-            wall_clock=lambda: self.now + self.clock_offset,
-            files=None if self.saved else self.files,
-        )
+        self.core = self._create_core(Random(f"{self.cluster.seed} {self.endpoint} {self.life} {self.generation}"))
         self.core.gossip_lost(self.now)
         self._connect_after(START)
         for consumer in CONSUMERS:
@@ -151,6 +139,18 @@ class Host:
                 if not isinstance(event, HandlersChanged):
                     self._deliver(consumer, event)
         self.end_iteration()
+
+    def _create_core(self, rng: Random) -> ObservableCore:
+        return ObservableCore(
+            self.config,
+            rng,
+            self.now,
+            self.generation,
+            Recovered.read(self.saved.items()) if self.saved else None,
+            None if self.saved else self.snapshot,
+            wall_clock=lambda: self.now + self.clock_offset,
+            files=None if self.saved else self.files,
+        )
 
     def stop(self) -> None:
         """Stop the agent. Input that it has not handled is lost."""

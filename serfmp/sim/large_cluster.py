@@ -1,0 +1,260 @@
+"""A simulated cluster of up to some thousand members, which counts its traffic and notes when members learn facts.
+
+The cores are those of agents. Three things make the cluster cheap:
+
+* It starts formed. Each core begins with a journal that lists all members, as the successor of a killed detector does.
+  To form a cluster by joins, each member would have to gossip about each other one.
+* Hosts keep no journal, log or events, and no invariant is checked. So their detectors cannot be killed.
+* Copies of user events are dropped before the core, as the gossip process drops them.
+
+Bytes are those that agents without a key send, with the headers of IPv4 and UDP, but without those of TCP. Packets
+count uncompressed, because an agent compresses only the first few of each second.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Hashable
+from random import Random
+from typing import Final
+
+from msgspec import structs
+
+from serfmp.detector.effects import (
+    Answer,
+    AnswerStream,
+    CloseStream,
+    Effect,
+    Endpoint,
+    MemberChanged,
+    OpenStream,
+    Publish,
+    QueryProgress,
+    RowChanged,
+    SendPacket,
+    StoreState,
+)
+from serfmp.detector.records import Recovered, SavedNode, SerfMember
+from serfmp.detector.swim.node_table import NodeState
+from serfmp.detector.swim.push_pull import interval_factor
+from serfmp.errors import InternalError
+from serfmp.model.core_config import CONSUMERS, CoreConfig
+from serfmp.model.events import UserEventReceived
+from serfmp.model.members import MemberStatus
+from serfmp.model.owned_tags import OfferedService, derive_tags
+from serfmp.model.services import DRAIN_TAG
+from serfmp.sim.cluster import PORT, Cluster, nth_address
+from serfmp.sim.host import MERGE_BUDGET, SLICE_PAUSE, Host
+from serfmp.sim.network import Conditions, Rule
+from serfmp.sim.observable import ObservableCore
+from serfmp.wire.messages import MessageType
+from serfmp.wire.packet import PacketFormat, seal_packet
+from serfmp.wire.serf_messages import SerfType
+from serfmp.wire.stream import seal_stream
+from serfmp.wire.tags import encode_tags
+
+TAGS: Final = {"role": "web", "zone": "eu-west-1a"}
+SERVICES: Final = (OfferedService("web", 8080, is_checked=False),)
+"""What each member announces, beside its tag for orchestration."""
+HEADERS: Final = 28
+"""Bytes of the headers of IPv4 and UDP."""
+LONGEST: Final = 400.0
+"""Seconds after which a cluster counts as one that never agrees."""
+ACKED: Final = "acked"
+"""A fact that a member learns when its ack to a query has arrived."""
+
+_USER_EVENT: Final = bytes((MessageType.USER, SerfType.USER_EVENT))
+_PACKETS: Final = PacketFormat(compress=False)
+_STREAMS: Final = PacketFormat()
+_CARRIED_OUT: Final = (SendPacket, OpenStream, AnswerStream, CloseStream, StoreState, Answer)
+
+
+def member_name(number: int) -> str:
+    """Return the name of a member. All have the same length."""
+    return f"node-{number:05}"
+
+
+def formed_journal(nodes: Collection[SavedNode], own: str) -> Recovered:
+    """Return the journal of a member of a formed cluster.
+
+    Its own incarnation is one lower than in `nodes`. So the announcement at its start is no news to the others.
+    """
+    rows = {
+        node.name: SerfMember(node.name, node.address, node.port, node.meta, node.versions, status_ltime=number)
+        for number, node in enumerate(nodes)
+    }
+    known = {node.name: node for node in nodes}
+    known[own] = structs.replace(known[own], incarnation=known[own].incarnation - 1)
+    return Recovered(known[own].incarnation, (len(rows), 1, 1), node=known, member=rows, has_joined=True)
+
+
+def formed_nodes(size: int) -> list[SavedNode]:
+    """Return the members of a formed cluster."""
+    config = CoreConfig("", b"", PORT)
+    meta = encode_tags(derive_tags(TAGS, SERVICES, orchestration=True, is_drained=False), config.serf_protocol)
+    return [
+        SavedNode(member_name(number), nth_address(number), PORT, meta, config.versions, 2, NodeState.ALIVE, 0.0, True)
+        for number in range(size)
+    ]
+
+
+class LeanHost(Host):
+    """A host that keeps nothing but its core. With `nodes`, it has been their peer for `age` seconds."""
+
+    cluster: LargeCluster
+
+    def __init__(self, config: CoreConfig, cluster: LargeCluster, nodes: Collection[SavedNode], age: float) -> None:
+        super().__init__(config.node, config, cluster)
+        self._nodes = nodes
+        self._age = age
+
+    def _create_core(self, rng: Random) -> ObservableCore:
+        if not self._nodes:
+            return super()._create_core(rng)
+        # A core plans its first exchange of state within one interval of the profile. If all did that at the same time,
+        # the cluster would make all its exchanges at once.
+        planned = self.now - self._age
+        begun = planned - self.config.profile.push_pull_interval
+        journal = formed_journal(self._nodes, self.name)
+        core = ObservableCore(self.config, rng, begun, recovered=journal, wall_clock=lambda: self.now)
+        core.gossip_lost(begun)
+        core.advance(planned, blame_until=0.0)
+        return core
+
+    def end_iteration(self) -> None:
+        """Merge a slice, then carry out the effects that concern others."""
+        core = self.core
+        if core is None:
+            return
+        if core.work(self.now, MERGE_BUDGET) and not self._merging:
+            self._merging = True
+            self._clock.after(SLICE_PAUSE, self._continue_merge)
+        while True:
+            for effect in core.take_output()[1]:
+                if isinstance(effect, _CARRIED_OUT):
+                    self._carry_out(effect)
+                elif isinstance(effect, (MemberChanged, Publish, RowChanged, QueryProgress)):
+                    self.cluster.observe(self, effect)
+            if not core.has_output:
+                break
+        if core.serf.outbox.size:
+            for consumer in CONSUMERS:
+                core.acknowledge(consumer, core.serf.outbox.sequence)
+        self._plan_wake(core)
+
+
+class LargeCluster(Cluster):
+    """A cluster whose members know each other. `counters` also has `packet bytes`, `stream bytes` and `false failures`.
+
+    A *fact* is the name of a user event, the key of a value, or the name of a member with its status or `DRAIN_TAG`.
+    """
+
+    def __init__(self, seed: int, size: int, conditions: Conditions | None = None, *, by_joins: bool = False) -> None:
+        """`by_joins`: form the cluster as agents do, for a comparison."""
+        super().__init__(
+            seed,
+            conditions=conditions,
+            tags=TAGS,
+            services=SERVICES,
+            orchestration=True,
+            coalesce_period=3.0,
+            quiescent_period=1.0,
+        )
+        self.exchange_interval = self.profile.push_pull_interval * interval_factor(size)
+        self.known_at: dict[Hashable, float] = {}
+        """Time at which the last member learned each expected fact."""
+        self._unaware: dict[Hashable, set[str]] = {}
+        self._user_events: dict[Host, set[bytes]] = {}
+        self._nodes = [] if by_joins else formed_nodes(size)
+        first, *others = (self.add(member_name(number)) for number in range(size))
+        self._nodes = []
+        if by_joins:
+            for host in others:
+                self.join(host, first)
+            self.run(self.profile.push_pull_interval + self.exchange_interval)
+        else:
+            # A core that starts from a journal exchanges state at once, which would take longer than all the rest.
+            self.network.filter(self.hosts, self.hosts, udp=Rule.ACCEPT, tcp=Rule.RESET)
+            self.run(self.profile.gossip_interval)
+            self.network.heal()
+        self.settle()
+        if not self.is_whole():
+            raise InternalError(f"a cluster of {size} members did not form with seed {seed}")
+
+    def _create_host(self, config: CoreConfig) -> Host:
+        return LeanHost(config, self, self._nodes, self.exchange_interval * len(self.hosts) / (len(self._nodes) or 1))
+
+    def settle(self) -> None:
+        """Let time pass until all queues of gossip are empty, and for one more second."""
+        end = self.now + LONGEST
+        queues = [queue for host in self.running for queue in host.running_core.swim.gossip.queues]
+        while self.now < end and any(queue.size for queue in queues):
+            self.run(self.profile.gossip_interval)
+        self.run(1.0)
+
+    # --- facts --------------------------------------------------------------------------------------------------------
+
+    def expect(self, *facts: Hashable) -> None:
+        """Expect that all agents that run now learn these facts."""
+        names = {host.name for host in self.running}
+        self._unaware |= {fact: set(names) for fact in facts}
+
+    def wait(self, seconds: float = LONGEST) -> float:
+        """Let time pass until all expected facts are known. Return the duration; infinity after `seconds`."""
+        begun = self.now
+        while self._unaware and self.scheduler.step(begun + seconds):
+            pass
+        unaware, self._unaware = self._unaware, {}
+        return math.inf if unaware else self.now - begun
+
+    def observe(self, host: Host, effect: Effect) -> None:
+        """Note what a host has learned."""
+        match effect:
+            case MemberChanged(member):
+                self._learn(host, (member.name, DRAIN_TAG if DRAIN_TAG in member.tags else member.status))
+                if member.status is MemberStatus.FAILED and self.hosts[member.name].core is not None:
+                    self.counters["false failures"] += 1
+            case Publish(UserEventReceived(name=fact)) | RowChanged(key=fact):
+                self._learn(host, fact)
+            case QueryProgress(kind="ack", node=node):
+                self._learn(self.hosts[node], ACKED)
+
+    def _learn(self, host: Host, fact: Hashable) -> None:
+        unaware = self._unaware.get(fact)
+        if unaware is not None:
+            unaware.discard(host.name)
+            if not unaware:
+                del self._unaware[fact]
+                self.known_at[fact] = self.now
+
+    # --- traffic ------------------------------------------------------------------------------------------------------
+
+    def _send(self, host: Host, packet: SendPacket) -> None:
+        for datagram in seal_packet(packet.parts, packet.checksum, _PACKETS):
+            self.counters["packet bytes"] += HEADERS + len(datagram)
+        super()._send(host, packet)
+
+    def _arrive(self, target: Host, delay: float, parts: tuple[bytes, ...], source: Endpoint) -> None:
+        known, arrive = self._user_events.setdefault(target, set()), super()._arrive
+
+        def drop_copies() -> None:
+            new = tuple(part for part in parts if part not in known)
+            if new:
+                known.update(part for part in new if part.startswith(_USER_EVENT))
+                arrive(target, 0.0, new, source)
+
+        if any(part.startswith(_USER_EVENT) for part in parts):
+            self.scheduler.after(delay, drop_copies)
+        else:
+            arrive(target, delay, parts, source)
+
+    def _open(self, host: Host, effect: OpenStream) -> None:
+        connections = self.counters["connections"]
+        super()._open(host, effect)
+        if self.counters["connections"] > connections:
+            self.counters["stream bytes"] += len(seal_stream(effect.request, _STREAMS, outbound=True))
+
+    def _answer_stream(self, number: int, reply: bytes | None) -> None:
+        if reply is not None:
+            self.counters["stream bytes"] += len(seal_stream(reply, _STREAMS, outbound=False))
+        super()._answer_stream(number, reply)

@@ -1,0 +1,195 @@
+"""Measures how long news take to reach all members of a large cluster, and what each member sends.
+
+One cluster goes through all steps, and its queues are empty before each. Times are seconds of virtual time, in which
+processors are infinitely fast. Traffic is the mean of all running members.
+"""
+
+from __future__ import annotations
+
+import math
+import statistics
+from collections import defaultdict
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from random import Random
+from typing import Final
+
+from serfmp.errors import InternalError
+from serfmp.model.members import MemberStatus
+from serfmp.model.requests import AwaitValueRequest, DrainRequest, QueryRequest, SetValueRequest
+from serfmp.model.services import DRAIN_TAG
+from serfmp.model.values import VALUE_LIMIT
+from serfmp.sim.host import Host
+from serfmp.sim.large_cluster import ACKED, LONGEST, LargeCluster, member_name
+
+PAYLOAD: Final = 100
+"""Bytes of an event, and of a small value."""
+EVENT_RATE: Final = 50
+"""Events per second under load, each from a random member."""
+LOAD_START: Final = 2
+"""Seconds of load until the queues have their lasting depth."""
+LOAD_TIME: Final = 2
+"""Seconds of load after that, in which the traffic is measured."""
+BURST: Final = 30
+"""Values in a burst. Each comes from a random member, all within one second."""
+ZONES: Final = 3
+IDLE_WORK: Final = 20_000
+"""Maximum of members × seconds for which idle traffic is measured."""
+
+Figures = dict[str, list[float]]
+"""The values of each figure."""
+
+
+class Sizing:
+    """The steps, and their `figures`."""
+
+    def __init__(self, cluster: LargeCluster) -> None:
+        self.cluster = cluster
+        self.figures: Figures = defaultdict(list)
+        self._rng = Random(f"sizing {cluster.seed}")
+        self._keys = 0
+
+    def list_steps(self, rounds: int) -> list[Callable[[], None]]:
+        """Return all steps in their order, the cheap ones `rounds` times."""
+        cheap = [self.join, self.crash, self.send_event, self.send_query, self.change_service, self.write_value]
+        costly = [self.lose_host, self.write_large_value, self.write_burst, self.load, self.lose_zone]
+        return [self.idle, *cheap * rounds, *costly]
+
+    def run(self, step: Callable[[], None]) -> None:
+        """Carry out a step."""
+        self.cluster.settle()
+        self.cluster.run(self._rng.random())
+        step()
+        self.figures["false failures"] = [self.cluster.counters["false failures"]]
+
+    def _choose(self) -> Host:
+        return self._rng.choice(self.cluster.running)
+
+    def _expect_key(self) -> str:
+        self._keys += 1
+        key = f"key-{self._keys}"
+        self.cluster.expect(key)
+        return key
+
+    @contextmanager
+    def _count_traffic(self, name: str) -> Iterator[None]:
+        cluster = self.cluster
+        before, begun = cluster.counters.copy(), cluster.now
+        yield
+        for counter in ("packets", "packet bytes", "stream bytes"):
+            sent = cluster.counters[counter] - before[counter]
+            self.figures[f"{name} {counter}"].append(sent / len(cluster.running) / (cluster.now - begun))
+
+    # --- steps --------------------------------------------------------------------------------------------------------
+
+    def idle(self) -> None:
+        """Measure the traffic while nothing changes."""
+        with self._count_traffic("idle"):
+            self.cluster.run(min(self.cluster.exchange_interval, IDLE_WORK / len(self.cluster.hosts)))
+
+    def join(self) -> None:
+        """Start an agent that joins a member."""
+        cluster, seed = self.cluster, self._choose()
+        name = member_name(len(cluster.hosts))
+        cluster.expect((name, MemberStatus.ALIVE))
+        cluster.join(cluster.add(name), seed)
+        self.figures["join"].append(cluster.wait())
+
+    def crash(self) -> None:
+        """End an agent whose host goes on."""
+        self._fail("crash", [self._choose()], silent=False)
+
+    def lose_host(self) -> None:
+        """Silence a host."""
+        self._fail("lost host", [self._choose()], silent=True)
+
+    def lose_zone(self) -> None:
+        """Silence the hosts of a zone at the same moment."""
+        with self._count_traffic("lost zone"):
+            self._fail("lost zone", self.cluster.running[::ZONES], silent=True)
+
+    def _fail(self, figure: str, hosts: list[Host], *, silent: bool) -> None:
+        for host in hosts:
+            self.cluster.crash(host, silent)
+        self.cluster.expect(*((host.name, MemberStatus.FAILED) for host in hosts))
+        self.figures[figure].append(self.cluster.wait())
+
+    def send_event(self) -> None:
+        """Send one user event."""
+        self.cluster.send_event(self._choose(), self._expect_key(), self._rng.randbytes(PAYLOAD))
+        self.figures["event"].append(self.cluster.wait())
+
+    def send_query(self) -> None:
+        """Send a query that all members acknowledge."""
+        self.cluster.expect(ACKED)
+        self.cluster.request(self._choose(), QueryRequest("load", b"", (), {}, ack=True, relay_factor=0, timeout=0.0))
+        self.figures["query"].append(self.cluster.wait())
+
+    def change_service(self) -> None:
+        """Set the service of a member down, and up again."""
+        cluster, host = self.cluster, self._choose()
+        cluster.expect((host.name, DRAIN_TAG))
+        cluster.request(host, DrainRequest(drain=True))
+        self.figures["service"].append(cluster.wait())
+        cluster.settle()
+        cluster.expect((host.name, MemberStatus.ALIVE))
+        cluster.request(host, DrainRequest(drain=False))
+        self.figures["service"].append(cluster.wait())
+
+    def write_value(self) -> None:
+        """Write a value that fits into a packet."""
+        self._write(self._choose(), PAYLOAD)
+        self.figures["value"].append(self.cluster.wait())
+
+    def write_large_value(self) -> None:
+        """Write the largest value, and wait for its confirmations as `serfmp value set -wait` does."""
+        cluster, host, begun = self.cluster, self._choose(), self.cluster.now
+        key, written = self._write(host, VALUE_LIMIT)
+        version = self._wait_for_answer(host, written)
+        if not isinstance(version, int):
+            raise InternalError(f"{host.name} refused a value: {host.answers[written].error}")
+        missing = self._wait_for_answer(host, cluster.request(host, AwaitValueRequest(key, version, LONGEST)))
+        self.figures["confirmed value"].append(math.inf if missing else cluster.now - begun)
+        cluster.wait()
+        self.figures["large value"].append(cluster.known_at.get(key, math.inf) - begun)
+
+    def write_burst(self) -> None:
+        """Write many values, and measure from the first write."""
+        for _ in range(BURST):
+            self._write(self._choose(), PAYLOAD)
+            self.cluster.run(1 / BURST)
+        self.figures["burst"].append(1 + self.cluster.wait())
+
+    def _write(self, host: Host, size: int) -> tuple[str, int]:
+        """Return the key of a new value, and the number of its request."""
+        key = self._expect_key()
+        return key, self.cluster.request(host, SetValueRequest(key, self._rng.randbytes(size)))
+
+    def _wait_for_answer(self, host: Host, request: int) -> object:
+        end = self.cluster.now + 2 * LONGEST
+        while request not in host.answers and self.cluster.scheduler.step(end):
+            pass
+        return host.answers[request].value
+
+    def load(self, rate: int = EVENT_RATE) -> None:
+        """Send events without a pause. Measure the traffic, and the slowest event."""
+        cluster = self.cluster
+        sent: dict[str, float] = {}
+
+        def send(seconds: int) -> None:
+            for _ in range(rate * seconds):
+                key = self._expect_key()
+                sent[key] = cluster.now
+                cluster.send_event(self._choose(), key, self._rng.randbytes(PAYLOAD))
+                cluster.run(1 / rate)
+
+        send(LOAD_START)
+        with self._count_traffic("load"):
+            send(LOAD_TIME)
+        # An exchange of state would bring a lost event later.
+        cluster.settle()
+        cluster.wait(0.0)
+        delays = [cluster.known_at[key] - time for key, time in sent.items() if key in cluster.known_at]
+        self.figures["event under load"].append(statistics.median(delays or [math.inf]))
+        self.figures["events"].append(len(sent))
+        self.figures["missed events"].append(len(sent) - len(delays))
