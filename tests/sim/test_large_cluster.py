@@ -1,0 +1,99 @@
+"""The cheap large cluster, and the command that makes the sizing table from it."""
+
+import json
+import math
+import subprocess
+import sys
+from xml.etree import ElementTree as ET
+
+import pytest
+
+from scripts.sizing import CALCULATED, PAGE, TIMES, TRAFFIC, calculate
+from serfmp.model.members import MemberStatus
+from serfmp.sim.large_cluster import LargeCluster
+from serfmp.sim.sizing import Sizing
+
+
+def run_sizing(*words):
+    command = [sys.executable, "-m", "scripts.sizing", *map(str, words)]
+    return subprocess.run(command, cwd=PAGE.parents[1], capture_output=True, text=True, check=False)
+
+
+def list_members(host):
+    return sorted((row.name, row.data, row.versions, row.status) for row in host.running_core.serf.members)
+
+
+def test_a_cluster_that_starts_formed_behaves_like_one_that_formed_by_joins():
+    formed, joined = (Sizing(LargeCluster(0, 20, by_joins=by_joins)) for by_joins in (False, True))
+    assert [*map(list_members, formed.cluster.running)] == [*map(list_members, joined.cluster.running)]
+    for sizing in (formed, joined):
+        for step in (sizing.idle, sizing.load, sizing.lose_zone):
+            sizing.run(step)
+    for name, tolerance in [
+        ("idle packets", 0.03),
+        ("idle packet bytes", 0.03),
+        ("idle stream bytes", 0.1),
+        ("load packets", 0.05),
+        ("load packet bytes", 0.05),
+        ("lost zone", 0.3),
+    ]:
+        assert formed.figures[name] == pytest.approx(joined.figures[name], rel=tolerance), name
+
+
+def test_the_members_of_a_formed_cluster_exchange_state_at_different_times():
+    cluster, counts = LargeCluster(0, 60), []
+    for _ in range(4):
+        before = cluster.counters["connections"]
+        cluster.run(cluster.exchange_interval / 4)
+        counts.append(cluster.counters["connections"] - before)
+    # Each exchange begins with a ping on a connection of its own.
+    assert counts == pytest.approx([2 * 60 / 4] * 4, abs=4)
+
+
+def test_a_fact_is_known_only_when_the_last_member_has_it():
+    cluster = LargeCluster(0, 10)
+    last, *others = cluster.hosts
+    cluster.network.partition([last], others)
+    cluster.expect("deploy")
+    cluster.send_event(cluster.hosts[others[0]], "deploy")
+    assert cluster.wait(2.0) == math.inf
+
+
+def test_a_running_member_that_is_shown_as_failed_is_counted():
+    cluster = LargeCluster(0, 10)
+    last, *others = cluster.hosts
+    cluster.network.partition([last], others)
+    cluster.run(12.0)
+    assert all(cluster.hosts[name].statuses()[last] is MemberStatus.FAILED for name in others)
+    assert cluster.counters["false failures"] >= len(others)
+
+
+def test_the_calculation_follows_the_formulas_of_the_page():
+    simulated = {
+        size: {name: [seconds] for name in TIMES} | {name: [1024.0] for name in TRAFFIC}
+        for size, seconds in ((100, 1.0), (1000, 2.0))
+    }
+    figures = calculate(simulated, 10_000)
+    assert figures["event"] == pytest.approx(3.0)
+    assert figures["confirmed value"] == pytest.approx(79 * 0.2)
+    assert figures["idle stream bytes"] == pytest.approx(1024 * 10 * 180 / 300)
+    assert figures["load packet bytes"] == pytest.approx(1024 * 21 / 17)
+    assert figures["lost zone"] == pytest.approx(3.0 + 1024 * 2.0 * 10 * 21 / 17 / 2**20)
+
+
+def test_the_short_form_gives_table_json_and_plot(tmp_path):
+    done = run_sizing("--short", "--json", tmp_path / "figures.json", "--plot", tmp_path / "plot.svg")
+    assert done.returncode == 0, done.stdout + done.stderr
+    result = json.loads((tmp_path / "figures.json").read_text())
+    for name, label in (TIMES | TRAFFIC).items():
+        assert label in done.stdout
+        assert min(result["simulated"]["16"][name]) > 0, name
+        assert result["calculated"][str(CALCULATED)][name] > 0, name
+    plot = ET.parse(tmp_path / "plot.svg")
+    assert {"16", "10,000", "lost zone"} <= {text.text for text in plot.findall(".//{*}text")}
+
+
+@pytest.mark.parametrize("words", [["--write", "--short"], ["--json", "none/file"], ["--plot", "docs"]])
+def test_a_mistake_is_rejected_before_anything_is_simulated(words):
+    done = run_sizing(*words)
+    assert (done.returncode, words[0] in done.stderr.partition("error:")[2]) == (2, True), done.stderr
