@@ -53,6 +53,11 @@ class Client:
         return self._connection.stream("user")
 
 
+def send_through_detector(agent):
+    agent.event("settled", str(time.monotonic()).encode())
+    return True
+
+
 def list_payloads(stream):
     return [payload for payload, _ in stream.user_events]
 
@@ -73,7 +78,9 @@ def check_events(agent, victim, load, peer_stream, client, margin):
 
     with contextlib.suppress(NeverHeld):
         eventually(lambda: not any(find_lost().values()), DEADLINE_S, "all events have arrived", interval_s=0.25)
-    assert find_lost() == {"peer": [], "stream": [], "handler": []}
+    lost = find_lost()
+    times = [round(sent.at, 1) for sent in lost["stream"]]
+    assert lost == {"peer": [], "stream": [], "handler": []}, f"at {times[:1]}..{times[-1:]}; {client.gaps=} {margin=}"
     assert list_handled()
     for payloads in (list_handled(), *map(list_payloads, (peer_stream, *client.streams))):
         assert find_repeated(payloads) == []
@@ -105,6 +112,8 @@ def test_no_peer_notices_a_fault_of_a_process_and_no_event_is_lost(
             for role, fault in [(role, fault) for fault in faults for role in roles]:
                 holds_throughout(lambda: not agent.has_ended, calm_s, "the agent runs")
                 results.append((role, fault, *victim.harm(agent, role, fault)))
+                # Gossip acks for a detector that still loads. Events that wait for it must not meet the next fault.
+                eventually(lambda: send_through_detector(agent), DEADLINE_S, "the detector serves", ignoring=FAILURES)
             holds_throughout(lambda: not agent.has_ended, calm_s, "the agent runs")
         # A stuck rpc has not sent what came since its fault, nor what another stuck process had delayed until then.
         margin = GAP_MARGIN_S + sum(
