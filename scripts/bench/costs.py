@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from scripts.bench.bench import SERF, Bench
-from scripts.bench.events import SETTLE_S, send_events, time_events, time_single_events
+from scripts.bench.events import SETTLE_S, SINGLE_RATE, send_events, time_events
 from scripts.bench.table import Table
 from serfmp.wire.messages import Alive, PushPullNode
 from serfmp.wire.push_pull import encode_push_pull
@@ -27,12 +27,9 @@ def measure(bench: Bench) -> None:
     pairs = {kind: bench.cluster(kind, 2) for kind in table.columns}
     time.sleep(bench.choose(SETTLE_S, short=0))
     # Before any stream, because a stream makes rpc take part in each event.
-    for kind in _turns(bench, table, 3):
-        _add_event_cost(bench, table, kind, pairs[kind], 100, 0.6)
     for kind in _turns(bench, table, 2):
-        with_streams = bench.cluster(kind, 2)
-        _add_delays(bench, table, kind, with_streams)
-        bench.close(with_streams)
+        _add_event_cost(bench, table, kind, pairs[kind], 100, 0.6)
+    _add_delays(bench, table)
     # Last, because Serf still sends these events for minutes.
     for kind in _turns(bench, table, 2):
         _add_event_cost(bench, table, kind, pairs[kind], bench.choose(1000, short=200), 0.75)
@@ -51,12 +48,22 @@ def _turns(bench: Bench, table: Table, rounds: int) -> Iterator[str]:
     yield from bench.turns(bench.choose(rounds - 1, short=0), [kind for kind in table.columns if kind != SERF])
 
 
-def _add_delays(bench: Bench, table: Table, kind: str, pair: list[Agent]) -> None:
-    (sender, receiver), seconds = pair, bench.choose(1.5, short=0.2)
-    delays = time_single_events(sender, receiver, seconds)
-    table.add("a single event: median delay, ms", kind, 1000 * quantile(delays, 0.5), **bench.target(1.1))
-    _, delays = time_events(sender, receiver, 100, seconds)
-    table.add("100 events a second: median delay, ms", kind, 1000 * quantile(delays, 0.5), at_most=25)
+def _add_delays(bench: Bench, table: Table) -> None:
+    """Add the delays of events. Single ones go to the kinds in turns, because the speed of a host varies by seconds."""
+    pairs = {kind: bench.cluster(kind, 2) for kind in table.columns}
+    streams = {kind: receiver.stream("user") for kind, (_, receiver) in pairs.items()}
+    sent: dict[bytes, float] = {}
+    for number, kind in enumerate(bench.turns(bench.choose(100, short=2), table.columns)):
+        time.sleep(1 / SINGLE_RATE / len(pairs))
+        payload = b"%d" % number
+        sent[payload] = time.monotonic()
+        pairs[kind][0].event("single", payload)
+    for kind, (sender, receiver) in pairs.items():
+        _, delays = time_events(sender, receiver, 100, bench.choose(2, short=0.2))
+        single = [at - sent[payload] for payload, at in list(streams[kind].user_events) if payload in sent]
+        table.add("a single event: median delay, ms", kind, 1000 * quantile(single, 0.5), **bench.target(1.1))
+        table.add("100 events a second: median delay, ms", kind, 1000 * quantile(delays, 0.5), at_most=25)
+        bench.close((sender, receiver))
 
 
 def _add_event_cost(bench: Bench, table: Table, kind: str, pair: list[Agent], rate: int, target: float) -> None:

@@ -37,7 +37,7 @@ def measure(bench: Bench) -> None:
         time.sleep(SETTLE_S)
         used = sum(cpu_time(agent.pid) for agent in agents) - before
         table.add("100 a second: CPU time of both agents for one, ms", kind, 1000 * used / len(sent))
-        delays = time_single_events(sender, receiver, seconds)
+        _, delays = time_events(sender, receiver, SINGLE_RATE, seconds)
         table.add("a single event: median delay, ms", kind, 1000 * quantile(delays, 0.5), at_most=10)
         for rate in bench.choose((100, 500, 2000), short=(100,)):
             lost, delays = time_events(sender, receiver, rate, seconds)
@@ -66,8 +66,3 @@ def time_events(sender: Agent, receiver: Agent, rate: float, seconds: float) -> 
     arrivals = dict(stream.user_events)
     delays = [arrivals[sent.payload] - sent.at for sent in events if sent.payload in arrivals]
     return 1 - len(delays) / len(events), delays or [math.inf]
-
-
-def time_single_events(sender: Agent, receiver: Agent, seconds: float) -> list[float]:
-    """Return the delays of events that do not follow each other closely."""
-    return time_events(sender, receiver, SINGLE_RATE, seconds)[1]
