@@ -33,7 +33,7 @@ from serfmp.sim.sizing import BURST, EVENT_RATE, Figures, Sizing
 PAGE: Final = Path(__file__).parents[1] / "docs/performance.md"
 PLOT: Final = PAGE.with_name("sizing.svg")
 BEGIN, END = "<!-- sizing -->", "<!-- end -->"
-SEEDS: Final = {100: 3, 300: 2, 1000: 1}
+SEEDS: Final = {100: 1, 300: 1, 1000: 1}
 """Number of clusters of each size."""
 SHORT_SEEDS: Final = {8: 1, 16: 1}
 ROUNDS: Final = 2

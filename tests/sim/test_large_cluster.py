@@ -8,7 +8,7 @@ from xml.etree import ElementTree as ET
 
 import pytest
 
-from scripts.sizing import CALCULATED, PAGE, TIMES, TRAFFIC, calculate
+from scripts.sizing import CALCULATED, PAGE, TIMES, TRAFFIC, calculate, update_page
 from serfmp.model.members import MemberStatus
 from serfmp.sim.large_cluster import LargeCluster
 from serfmp.sim.sizing import Sizing
@@ -97,3 +97,10 @@ def test_the_short_form_gives_table_json_and_plot(tmp_path):
 def test_a_mistake_is_rejected_before_anything_is_simulated(words):
     done = run_sizing(*words)
     assert (done.returncode, words[0] in done.stderr.partition("error:")[2]) == (2, True), done.stderr
+
+
+def test_a_new_table_replaces_only_the_old_one():
+    page = PAGE.read_text(encoding="utf-8")
+    once = update_page(page, "first table")
+    assert update_page(once, "second table") == once.replace("first table", "second table")
+    assert [once.count(text) for text in ("\n## ", "<!--")] == [page.count(text) for text in ("\n## ", "<!--")]
