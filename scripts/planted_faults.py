@@ -124,7 +124,7 @@ FAULTS: Final = (
     Fault(
         "received state is not merged",
         "push_pull",
-        "self._merge_entry(entry, source[0], reader.count)",
+        "self._merge_entry(entry, source[0], reader.count, is_news=is_news)",
         "pass",
     ),
     Fault("state is exchanged only at joins", "push_pull", "self._context.after(interval, self._tick)", "pass"),

@@ -12,7 +12,6 @@ from typing import Final
 import zmq
 
 from serfmp.process.resources import EXIT_SHORTAGE
-from serfmp.system.bus import Endpoints as Endpoints  # noqa: PLC0414
 from serfmp.system.children import exit_on_abort
 
 MESSAGE_LIMIT: Final = 48 * 1024 * 1024

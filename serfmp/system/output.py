@@ -1,15 +1,26 @@
 """The outputs of the log: standard output and standard error, files, and the log of the system.
 
-`Output(descriptor)` is for a process that must never wait for the reader. It has `offer(data)`, `room_signal()`,
-`wait(seconds)` and `finish(seconds)`. The descriptor stays blocking, because it may be shared with the shell. If its
-reader has gone, all data are taken and discarded.
+`Output(descriptor)` is for a process that must never wait for the reader. The descriptor stays blocking, because it
+may be shared with the shell. If its reader has gone, all data are taken and discarded.
 """
 
 import os
 import sys
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from serfmp.system import BACK_END
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+    from typing import Protocol
+
+    class _Output(Protocol):
+        def offer(self, data: bytearray, /) -> int: ...
+        def room_signal(self) -> tuple[int, int]: ...
+        def wait(self, seconds: float, /) -> None: ...
+        def finish(self, seconds: float, /) -> None: ...
+
+    Output: Callable[[int], _Output]
 
 if sys.platform == "linux" and BACK_END == "linux":
     from serfmp.system.linux.output import Output

@@ -1,9 +1,7 @@
 """Waiting for descriptors, and waking a loop that waits.
 
-A `Poller` has `register(fd, events)`, `modify(fd, events)`, `unregister(fd)` and `poll(seconds, limit)`. `poll` returns
-up to `limit` pairs of a descriptor and its events; other descriptors that are ready have their turn in the next calls.
-
-Callers can rely on this, on all systems:
+`Poller.poll` returns up to `limit` pairs of a descriptor and its events; other descriptors that are ready have their
+turn in the next calls. Callers can rely on this, on all systems:
 
 * A descriptor is reported for as long as it is ready. On Windows it must be a socket.
 * The end of the peer's data is READ. A connection that has failed has one of the wanted events or ERROR, and the next
@@ -16,9 +14,22 @@ from __future__ import annotations
 import sys
 import weakref
 from contextlib import suppress
+from typing import TYPE_CHECKING
 
 from serfmp.system import BACK_END
 from serfmp.system.sockets import socket_pair
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+    from typing import Protocol
+
+    class _Poller(Protocol):
+        def register(self, descriptor: int, events: int, /) -> None: ...
+        def modify(self, descriptor: int, events: int, /) -> None: ...
+        def unregister(self, descriptor: int, /) -> None: ...
+        def poll(self, seconds: float, limit: int, /) -> list[tuple[int, int]]: ...
+
+    Poller: Callable[[], _Poller]
 
 if sys.platform == "win32":
     from serfmp.system.windows.polling import ERROR, READ, WRITE, Poller

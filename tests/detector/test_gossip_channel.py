@@ -9,7 +9,8 @@ import zmq
 
 from serfmp.config.settings import AgentConfig
 from serfmp.process import frame_codec, frames, loop, table
-from serfmp.process.endpoints import Endpoints, make_socket
+from serfmp.process.endpoints import make_socket
+from serfmp.system.bus import Endpoints
 from serfmp.wire.messages import Ack, Alive, Message, Ping, decode_packet_message, encode
 from tests.harness.role import Role
 

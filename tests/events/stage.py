@@ -20,9 +20,9 @@ from serfmp.model import plain
 from serfmp.model.events import Event, HandlersChanged, UserEventReceived
 from serfmp.model.handler_specs import parse_handlers
 from serfmp.process import frames, heartbeat, table
-from serfmp.process.endpoints import Endpoints
 from serfmp.process.loop import Loop
 from serfmp.process.resources import DESCRIPTORS
+from serfmp.system.bus import Endpoints
 from serfmp.system.descriptors import allow_descriptors
 from tests.harness.core import CoreState, start_hub
 from tests.harness.waiting import NeverHeld, eventually

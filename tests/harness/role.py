@@ -12,8 +12,8 @@ import zmq
 
 from serfmp.agent.child_process import Process
 from serfmp.process import frames, heartbeat
-from serfmp.process.endpoints import Endpoints
 from serfmp.process.loop import Loop
+from serfmp.system.bus import Endpoints
 from serfmp.system.children import CAN_FORK
 from tests.harness.waiting import eventually
 

@@ -3,6 +3,7 @@
 import os
 import socket
 import sys
+import threading
 import time
 from contextlib import suppress
 
@@ -29,10 +30,11 @@ def run(number):
 
 
 def wait_for_exit(child):
-    deadline = time.monotonic() + DEADLINE_S
+    """Like `eventually` of the harness, which Windows cannot import."""
+    deadline, polling_interval = time.monotonic() + DEADLINE_S, threading.Event()
     while (status := child.poll()) is None:
         assert time.monotonic() < deadline, "the child has not exited"
-        time.sleep(0.01)
+        polling_interval.wait(0.01)
     return os.waitstatus_to_exitcode(status)
 
 

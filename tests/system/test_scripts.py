@@ -157,12 +157,12 @@ def test_a_detached_command_gets_its_argument_as_text(commands, tmp_path):
 
 
 WORKER = f"""
-import os, sys, time
+import os, sys, threading
 from serfmp.system import commands, orphans, scripts
 orphans.claim_scripts()
 spawner = scripts.Spawner()
 group = spawner.spawn({[*PYTHON, SLEEPER]}, commands.own_environment(), (spawner.null_device, 1, 1))
-time.sleep(300)
+threading.Event().wait(300)
 """
 
 SUPERVISOR = f"""
