@@ -7,8 +7,8 @@ Lines from DEBUG on are sent even if the agent's level is higher, because monito
 the socket's buffer where the system shows its use, and are dropped without a note.
 
 A message costs more than a line, so lines below WARN wait for others, always in order: those that the agent logs until
-`BATCH_DELAY` after the last batch, and those for monitors for `MONITOR_BATCH_DELAY`. What is waiting is lost if the
-process is killed.
+`BATCH_DELAY` after the last batch, and those for monitors for `MONITOR_BATCH_DELAY`. A steady stream of lines gets only
+one batch in `STREAM_DELAY`. What is waiting is lost if the process is killed.
 """
 
 from __future__ import annotations
@@ -50,8 +50,14 @@ RING_LINES: Final[Annotated[int, Bound("the oldest is forgotten", memory="it * L
 RING_LEVEL: Final = "DEBUG"
 """Lowest level that is sent to the supervisor, whatever the agent's level is."""
 
-BATCH_DELAY: Final = 0.1
+BATCH_DELAY: Final = 0.02
 """Minimum seconds between batches of lines below WARN."""
+
+STREAM_DELAY: Final = 0.1
+"""The same after a burst. Each batch wakes the supervisor."""
+
+BURST_TIME: Final = 1.0
+"""Seconds of `STREAM_DELAY` that a quiet process can save for a burst."""
 
 MONITOR_BATCH_DELAY: Final = 0.1
 """Maximum seconds for which lines below the agent's level wait: usually, they have no reader."""
@@ -139,6 +145,8 @@ class ChildLog:
         self._flushes_soon = False
         """Whether the lines are sent at the end of this iteration of the loop."""
         self._sent_at = -math.inf
+        self._stream_due = -math.inf
+        """Earliest time of the next batch, at one batch in `STREAM_DELAY`."""
 
     def set_level(self, level: str) -> None:
         """Set the level of the agent."""
@@ -162,7 +170,8 @@ class ChildLog:
             self.flush()
             return
         now = self._loop.clock()
-        due = self._sent_at + BATCH_DELAY if rank >= self._threshold else now + MONITOR_BATCH_DELAY
+        is_logged = rank >= self._threshold
+        due = max(self._sent_at + BATCH_DELAY, self._stream_due) if is_logged else now + MONITOR_BATCH_DELAY
         if due <= now:
             # Not with a timer, because most lines are written after the timers of an iteration have run.
             if not self._flushes_soon:
@@ -179,7 +188,8 @@ class ChildLog:
         if not self._batch:
             return
         lines, self._batch, self._characters = self._batch, [], 0
-        self._sent_at = self._loop.clock()
+        self._sent_at = now = self._loop.clock()
+        self._stream_due = min(max(self._stream_due, now - BURST_TIME), now) + STREAM_DELAY
         logged = [line for line in lines if level_number(line[1]) >= self._threshold]
         if len(logged) < len(lines) and is_half_full(self._sock):
             self.dropped_for_monitors += len(lines) - len(logged)

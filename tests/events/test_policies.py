@@ -75,7 +75,7 @@ def test_a_failed_run_is_retried_before_later_ones(tmp_path: Path) -> None:
         stage.user_events("flaky", "ok")
         stage.until(lambda: lines(seen)[-1:] == ["ok"], "all have run")
         assert lines(seen) == ["flaky", "flaky", "flaky", "ok"]
-        assert len(stage.logged("is tried again")) == 2
+        stage.until(lambda: len(stage.logged("is tried again")) == 2, "both retries are logged")
     finally:
         stage.close()
 

@@ -11,7 +11,7 @@ import pytest
 from serfmp.agent.logs.log_feed import INTERVAL, QUEUE_LIMIT, LogFeed
 from serfmp.agent.logs.log_hub import LogHub
 from serfmp.process import frame_codec, frames
-from serfmp.process.log import RING_LINES, ChildLog, decode_lines
+from serfmp.process.log import BATCH_DELAY, BURST_TIME, RING_LINES, STREAM_DELAY, ChildLog, decode_lines
 from serfmp.process.log_stream import MessageReader, split_messages
 from serfmp.process.loop import Loop
 from serfmp.system.sockets import socket_pair
@@ -190,3 +190,19 @@ def test_a_line_written_at_the_end_of_an_iteration_needs_no_other_one(loop: Loop
     loop.skip_wait()
     loop.run_once()
     assert [len(message) for message in child.read()] == [1]
+
+
+def test_a_burst_of_lines_leaves_at_once_and_a_steady_stream_in_few_batches() -> None:
+    now, lines, burst = 0.0, 400, round(BURST_TIME / STREAM_DELAY)
+    loop = Loop(lambda: now)
+    batches: list[int] = []
+    with contextlib.closing(LogSocket(loop)) as child:
+        for number in range(lines):
+            now = number * BATCH_DELAY * 1.25
+            child.log.write("INFO", "agent", "x")
+            loop.skip_wait()
+            loop.run_once()
+            batches += map(len, child.read())
+    assert batches[:burst] == [1] * burst
+    assert len(batches) <= burst + 1 + now / STREAM_DELAY
+    assert lines - sum(batches) <= STREAM_DELAY / BATCH_DELAY
