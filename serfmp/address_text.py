@@ -17,6 +17,8 @@ if TYPE_CHECKING:
 TLS_SCHEME: Final = "tls://"
 """For clients of the RPC server."""
 
+_LONGEST_LABEL: Final = 63
+
 
 class MissingPortError(UserError):
     """The address has no port. Callers with a default port can add it."""
@@ -48,8 +50,12 @@ def split_host_port(text: str) -> tuple[str, str]:
 
 
 def for_lookup(host: str) -> bytes | str:
-    """Return a host for `getaddrinfo`: as bytes if possible, because for a text Python imports tables of alphabets."""
-    return host.encode() if host.isascii() else host
+    """Return a host for `getaddrinfo`: as bytes if possible, because for a text Python imports tables of alphabets.
+
+    A name with an empty or too long label stays text, for which `getaddrinfo` raises UnicodeError and asks no server.
+    """
+    labels = host.removesuffix(".").split(".") if host else ()
+    return host.encode() if host.isascii() and all(0 < len(label) <= _LONGEST_LABEL for label in labels) else host
 
 
 def port_number(text: str) -> int:
