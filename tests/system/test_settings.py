@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import tempfile
 from pathlib import Path
 
 import pytest
@@ -67,12 +68,13 @@ def test_the_flag_of_a_template_takes_absolute_paths(tmp_path: Path) -> None:
     assert parse_template("a:b:c") == Template("a", "b", reload="c")
 
 
-def test_a_start_removes_the_runtime_directories_of_ended_agents(tmp_path: Path) -> None:
-    RuntimeDirectory(AgentConfig("ended", runtime_dir=str(tmp_path))).release()
-    runtime = RuntimeDirectory(AgentConfig("next", runtime_dir=str(tmp_path)))
-    assert list(tmp_path.iterdir()) == [runtime.path]
-    assert runtime.is_whole
-    runtime.release()
+def test_a_start_removes_the_runtime_directories_of_ended_agents() -> None:
+    with tempfile.TemporaryDirectory() as short:  # unix sockets have short paths
+        RuntimeDirectory(AgentConfig("ended", runtime_dir=short)).release()
+        runtime = RuntimeDirectory(AgentConfig("next", runtime_dir=short))
+        assert list(Path(short).iterdir()) == [runtime.path]
+        assert runtime.is_whole
+        runtime.release()
 
 
 def test_a_snapshot_is_compacted_into_a_new_file_with_the_line_ends_of_serf(tmp_path: Path) -> None:
