@@ -146,6 +146,7 @@ def _measure_faults(bench: Bench, table: Table) -> None:
         def count_good_runs() -> int:
             return sum(handler.ended - handler.failed for handler in client.handlers() if handler.name == "works")
 
+        eventually(lambda: any(handler.name == "works" for handler in client.handlers()), 60, "its worker runs")
         client.run_handler("works")
         eventually(count_good_runs, 60, "the host has started")
         (host,) = [child for child in psutil.Process(agent.pid).children(recursive=True) if "works" in child.cmdline()]
