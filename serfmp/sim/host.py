@@ -345,6 +345,11 @@ class Host:
         if not self.paused and not self.suspended:
             self.end_iteration()
 
+    def _merge_slice(self, core: ObservableCore) -> None:
+        if core.work(self.now, MERGE_BUDGET) and not self._merging:
+            self._merging = True
+            self._clock.after(SLICE_PAUSE, self._continue_merge)
+
     # --- output -------------------------------------------------------------------------------------------------------
 
     def end_iteration(self) -> None:
@@ -352,9 +357,7 @@ class Host:
         core = self.core
         if core is None:
             return
-        if core.work(self.now, MERGE_BUDGET) and not self._merging:
-            self._merging = True
-            self._clock.after(SLICE_PAUSE, self._continue_merge)
+        self._merge_slice(core)
         while True:
             changes, effects = core.take_output()
             if not changes and not effects:

@@ -44,7 +44,7 @@ from serfmp.model.members import MemberStatus
 from serfmp.model.owned_tags import OfferedService, derive_tags
 from serfmp.model.services import DRAIN_TAG
 from serfmp.sim.cluster import PORT, Cluster, nth_address
-from serfmp.sim.host import MERGE_BUDGET, SLICE_PAUSE, Host
+from serfmp.sim.host import Host
 from serfmp.sim.network import Conditions, Rule
 from serfmp.sim.observable import ObservableCore
 from serfmp.wire.messages import MessageType
@@ -126,9 +126,7 @@ class LeanHost(Host):
         core = self.core
         if core is None:
             return
-        if core.work(self.now, MERGE_BUDGET) and not self._merging:
-            self._merging = True
-            self._clock.after(SLICE_PAUSE, self._continue_merge)
+        self._merge_slice(core)
         while True:
             for effect in core.take_output()[1]:
                 if isinstance(effect, _CARRIED_OUT):
