@@ -34,7 +34,7 @@ PROCESSES: Final = {
     "detector": ("detector", "model.core_config"),
     "rpc": ("io",),
     "discovery": ("io.discovery",),
-    "worker": ("events", "handlers", "model", "rollout"),
+    "worker": ("events", "handlers", "model", "rollout", "services"),
     "logger": ("agent.logs.logger",),
     "mdns": ("io.mdns",),
 }

@@ -28,9 +28,10 @@ BELOW = {
     "events": {"process", "rollout"},
     "detector": {"process"},
     "process": {"config"},
-    "config": {"model", "system"},
+    "config": {"services", "system"},
     "client": {"rollout", "system"},
-    "rollout": {"model"},
+    "rollout": {"services"},
+    "services": {"model"},
     "model": {"wire"},
     "wire": {"errors"},
     "system": {"errors"},
@@ -51,7 +52,7 @@ PURE = {
     "serfmp.detector.serf",
     "serfmp.detector.values",
     "serfmp.rollout",
-    "serfmp.events.health",
+    "serfmp.services",
     "serfmp.events.lanes",
 }
 """Code without sockets, files, clocks, threads and global random numbers. The same holds for all that it imports."""

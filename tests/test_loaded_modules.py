@@ -40,7 +40,7 @@ COMMANDS = {
     "query load": QUERY,
     "query -tag role=^web$ load": QUERY,
     "tags -set version=2": {"cli.tags"},
-    "services web": {"cli.services", "model.service_rows", "model.service_texts"},
+    "services web": {"cli.services", "model.service_rows", "services", "services.texts"},
     "value get color": {"cli.value", "plurals"},
 }
 """Command lines with the modules of serfmp that they need besides `EVERY_COMMAND`."""
@@ -48,7 +48,7 @@ COMMANDS = {
 CHEAP = {"__future__", "_socket", "collections.abc", "errno", "gc", "itertools"}
 """What a plain command may import besides msgpack. Each of `re`, `typing` and `socket` would add a tenth or more."""
 
-PROCESSES = dict.fromkeys(("supervisor", "gossip", "detector", "rpc", "worker"), 252)
+PROCESSES = dict.fromkeys(("supervisor", "gossip", "detector", "rpc", "worker"), 262)
 """Maximum number of modules of serfmp in each process. Forked processes begin with those of the supervisor."""
 
 LIBRARIES = ("msgpack", "msgspec", "zmq")

@@ -15,7 +15,7 @@ from serfmp.errors import UserError, suggestion
 from serfmp.escaping import visible
 from serfmp.light_typing import TYPE_CHECKING
 from serfmp.model.service_rows import InstanceRow, ReportRow
-from serfmp.model.service_texts import describe_check, describe_drains
+from serfmp.services.texts import describe_check, describe_drains
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping

@@ -13,8 +13,8 @@ from serfmp.cli.top_rows import ShownEvent, ShownHandler, ShownMember, ShownProc
 from serfmp.client.bus_monitor import BusMessage
 from serfmp.model.check_status import CheckStatus
 from serfmp.model.owned_tags import Drain
-from serfmp.model.service_texts import describe_check, describe_drains
-from serfmp.model.services import ServiceState, read_instances
+from serfmp.services.instances import ServiceState, read_instances
+from serfmp.services.texts import describe_check, describe_drains
 from serfmp.wire.address import join_host_port
 
 if TYPE_CHECKING:

@@ -26,8 +26,8 @@ if TYPE_CHECKING:
     from serfmp.client.value_records import ValueWrite
     from serfmp.model.history import History
     from serfmp.model.questions import Body
-    from serfmp.model.services import Instance
     from serfmp.model.values import ValueEntry
+    from serfmp.services.instances import Instance
     from serfmp.wire.coordinate import Coordinate
     from serfmp.wire.msgpack_raw import Decoded
 

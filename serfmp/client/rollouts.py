@@ -16,12 +16,12 @@ from typing import TYPE_CHECKING, TypeVar
 from serfmp.client.calls import as_list
 from serfmp.client.errors import ClientError
 from serfmp.errors import UserError
-from serfmp.model.services import ServiceState, read_instances
 from serfmp.rollout import planning, procedures
 from serfmp.rollout.messages import ID_PATTERN, QUERY, QUERY_TIME, TAG, RolloutPlan, unpack_plan
 from serfmp.rollout.planning import RolloutOptions
 from serfmp.rollout.progress import RolloutOutcome, RolloutProgress, RolloutReport, RolloutSummary
 from serfmp.rollout.steps import TICK, Procedure, RolloutDriver, RolloutQuery
+from serfmp.services.instances import ServiceState, read_instances
 
 if TYPE_CHECKING:
     from serfmp.client.blocking_client import Client, Query

@@ -11,7 +11,7 @@ from serfmp.client.records import Rows, make_all
 from serfmp.model.check_status import CheckStatus
 from serfmp.model.owned_tags import Drain
 from serfmp.model.rpc_commands import CHECK, DRAIN
-from serfmp.model.services import NAME_RULE, TAG_PREFIX, Instance, ServiceState, is_service_name, read_instances
+from serfmp.services.instances import NAME_RULE, TAG_PREFIX, Instance, ServiceState, is_service_name, read_instances
 
 __all__ = ["CheckStatus", "Drain", "Instance", "ServiceReport", "ServiceState"]
 

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from serfmp.model.handler_specs import PythonCall
     from serfmp.model.owned_tags import OfferedService
     from serfmp.model.questions import Body
-    from serfmp.model.service_specs import ServiceSpec
+    from serfmp.services.specs import ServiceSpec
 
 DNS_PORT: Final = 8600
 HTTP_PORT: Final = 8500
@@ -40,7 +40,7 @@ def build_features(config: AgentConfig) -> dict[str, Body]:
     services: tuple[ServiceSpec, ...] = ()
     if config.service_entries:
         from serfmp.config.abilities import check_limits
-        from serfmp.model.service_specs import parse_services
+        from serfmp.services.specs import parse_services
 
         with setting_errors("services"):
             services = parse_services(config.service_entries)
@@ -140,7 +140,7 @@ def check_features(config: AgentConfig) -> None:
 def check_tag_room(config: AgentConfig, tags: Mapping[str, str]) -> None:
     """Raise `UserError` unless these tags fit beside all that the agent may derive from its configuration."""
     if config.services or config.orchestration:
-        from serfmp.model.owned_tags import check_room
+        from serfmp.services.announcing import check_room
 
         check_room(tags, offered_services(config), config.orchestration, config.protocol)
 

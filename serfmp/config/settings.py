@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
     from serfmp.model.handler_specs import HandlerSpec
     from serfmp.model.questions import Body
-    from serfmp.model.service_specs import ServiceSpec
+    from serfmp.services.specs import ServiceSpec
 
 DEFAULT_PORT: Final = 7946
 """Port for gossip (docs/protocol/agent.md, Flags, keys, defaults)."""
@@ -376,6 +376,16 @@ class AgentConfig(Struct, frozen=True):
         minimum=0.1, maximum=3600.0, reload=True, in_serf=False)] = 10.0
     python_code: dict[str, bytes] = {}
     """By module, the code that the last start or reload has accepted (`serfmp.handlers.loading`)."""
+
+    # --- answers about services ---------------------------------------------------------------------------------------
+
+    dns_truncate: Annotated[bool, Setting(
+        "Set the flag TC in SRV answers over UDP that lack instances, so that clients ask again over TCP.",
+        replaces_by_zero=True, in_serf=False)] = True
+    last_list_timeout: Annotated[float, Setting(
+        "Time for which an agent that reaches no other member answers with the last list of a service instead of an "
+        "empty one. 0: it keeps no list.",
+        minimum=0.0, maximum=7 * 86400.0, replaces_by_zero=True, in_serf=False)] = 600.0
     # fmt: on
 
     def __repr__(self) -> str:
@@ -396,7 +406,7 @@ class AgentConfig(Struct, frozen=True):
 
             values["handlers"] = tuple(map(HandlerSpec.from_plain, values["handlers"]))
         if values.get("services"):
-            from serfmp.model.service_specs import ServiceSpec
+            from serfmp.services.specs import ServiceSpec
 
             values["services"] = convert(values["services"], tuple[ServiceSpec, ...])
         return structs.replace(self, **values)
@@ -421,7 +431,7 @@ SETTINGS: Final[Mapping[str, Setting]] = _declared()
 def parse_entries(key: str, entries: Iterable[object]) -> "tuple[HandlerSpec, ...] | tuple[ServiceSpec, ...]":
     """Return the parsed value of a setting of the type `Handlers`. Raise `UserError` with all mistakes."""
     if key == "services":
-        from serfmp.model.service_specs import parse_services
+        from serfmp.services.specs import parse_services
 
         return parse_services(entries)
     from serfmp.model.handler_specs import parse_handlers

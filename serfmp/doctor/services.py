@@ -12,9 +12,9 @@ from functools import partial
 from serfmp.client import Member, ServiceReport
 from serfmp.client.service_records import find_instances
 from serfmp.doctor.finding import Finding, Status, list_some
-from serfmp.model.service_texts import describe_check, describe_drains
-from serfmp.model.services import ServiceState, invalid_tags
 from serfmp.plurals import counted
+from serfmp.services.instances import ServiceState, invalid_tags
+from serfmp.services.texts import describe_check, describe_drains
 
 
 def check_services(members: Sequence[Member]) -> Iterator[Finding]:

@@ -20,16 +20,16 @@ import msgspec
 from msgspec import structs
 
 from serfmp.events.executors import Run, ShortageError, StartError
-from serfmp.events.health import Health
 from serfmp.events.invocation import Cause, Invocation, Tick
 from serfmp.events.results import Result
 from serfmp.events.runner import Runner
 from serfmp.model.check_status import CheckStatus
 from serfmp.model.requests import HealthRequest
-from serfmp.model.service_specs import CHECK_GRACE, CheckSpec, ServiceSpec
 from serfmp.process.child import Child
 from serfmp.process.detector_channel import DetectorChannel
 from serfmp.process.loop import Timer
+from serfmp.services.health import Health
+from serfmp.services.specs import CHECK_GRACE, CheckSpec, ServiceSpec
 from serfmp.wire.address import to_text
 
 LEASE: Final = 10.0

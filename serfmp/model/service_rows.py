@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 
 
 class InstanceRow(NamedTuple):
-    """The fields of `serfmp.model.services.Instance`."""
+    """The fields of `serfmp.services.instances.Instance`."""
 
     address: str
     node: str

@@ -41,8 +41,9 @@ from serfmp.errors import InternalError
 from serfmp.model.core_config import CONSUMERS, CoreConfig
 from serfmp.model.events import UserEventReceived
 from serfmp.model.members import MemberStatus
-from serfmp.model.owned_tags import OfferedService, derive_tags
-from serfmp.model.services import DRAIN_TAG
+from serfmp.model.owned_tags import OfferedService
+from serfmp.services.announcing import derive_tags
+from serfmp.services.instances import DRAIN_TAG
 from serfmp.sim.cluster import PORT, Cluster, nth_address
 from serfmp.sim.host import Host
 from serfmp.sim.network import Conditions, Rule

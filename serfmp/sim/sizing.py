@@ -17,8 +17,8 @@ from typing import Final
 from serfmp.errors import InternalError
 from serfmp.model.members import MemberStatus
 from serfmp.model.requests import AwaitValueRequest, DrainRequest, QueryRequest, SetValueRequest
-from serfmp.model.services import DRAIN_TAG
 from serfmp.model.values import VALUE_LIMIT
+from serfmp.services.instances import DRAIN_TAG
 from serfmp.sim.host import Host
 from serfmp.sim.large_cluster import ACKED, LONGEST, LargeCluster, member_name
 

@@ -16,7 +16,7 @@ BASIC = {"supervisor", "gossip", "detector", "rpc"}
 FEATURES = {
     "serfmp.io.discovery.process": "discovery",
     "h11": "discovery",
-    "serfmp.model.service_specs": "services",
+    "serfmp.services.specs": "services",
     "serfmp.events.checks": "services",
     "serfmp.events.jobs": "orchestration",
     "serfmp.events.value_runs": "orchestration",

@@ -13,7 +13,7 @@ from serfmp.handlers import member_failed, member_leave, on, query, testing, use
 from serfmp.handlers.arguments import CheckFailedError
 from serfmp.handlers.decorators import find_mark
 from serfmp.model.handler_specs import parse_handlers, parse_object
-from serfmp.model.service_specs import parse_services
+from serfmp.services.specs import parse_services
 
 
 def test_stacked_decorators_make_one_handler_like_the_object():

@@ -1,6 +1,6 @@
 """Derives the tags of the local node from the operator's tags, its services, their health and its drains.
 
-The owned tags (`serfmp.model.owned_tags`) are part of the first announcement. Later changes of them are announced at
+The owned tags (`serfmp.services.announcing`) are part of the first announcement. Later changes of them are announced at
 most once in `UPDATE_INTERVAL`, together. A change by the operator is announced at once, and carries them along.
 
 A checked service is up only while it has a lease, which the worker renews with its results. So it goes down if that
@@ -26,9 +26,10 @@ from serfmp.detector.swim.context import Context
 from serfmp.detector.swim.swim import Swim
 from serfmp.detector.swim.timers import NO_TIMER
 from serfmp.errors import UserError
-from serfmp.model.owned_tags import DRAINS_TABLE, Drain, OfferedService, check_room, derive_tags, owned_keys
+from serfmp.model.owned_tags import DRAINS_TABLE, Drain, OfferedService
 from serfmp.model.requests import DrainRequest, HealthRequest, RequestId
-from serfmp.model.services import DRAIN_TAG, ordinary_tags
+from serfmp.services.announcing import check_room, derive_tags, owned_keys
+from serfmp.services.instances import DRAIN_TAG, ordinary_tags
 from serfmp.wire.msgpack_raw import items, pack, read_value, real, text
 from serfmp.wire.tags import encode_tags
 

@@ -21,7 +21,7 @@ from msgspec import Struct, field, structs
 
 from serfmp.model.labels import second_label, zone_label
 from serfmp.model.members import Member, MemberStatus
-from serfmp.model.services import Instance, ServiceState, ordinary_tags, read_instances
+from serfmp.services.instances import Instance, ServiceState, ordinary_tags, read_instances
 from serfmp.wire.address import MAPPED_PREFIX, V4_LENGTH, V6_LENGTH, to_text
 
 _SHARED_TAGS: Final = 512

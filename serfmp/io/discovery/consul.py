@@ -31,7 +31,7 @@ from serfmp.io.discovery.answers import (
 from serfmp.io.discovery.catalog import Catalog, Host, Listing, list_views, scatter
 from serfmp.io.http_messages import HttpRequest, HttpResponse, Wait
 from serfmp.model.members import MemberStatus
-from serfmp.model.services import ServiceState, ordinary_tags
+from serfmp.services.instances import ServiceState, ordinary_tags
 
 WAIT_LIMIT: Final[Annotated[float, Bound("the client gets the unchanged answer")]] = 600.0
 """Maximum seconds of a blocking query."""

@@ -16,13 +16,13 @@ from typing import TYPE_CHECKING, Annotated, Final
 from serfmp.bound import Bound
 from serfmp.io.discovery.catalog import Catalog, Readiness
 from serfmp.io.discovery.round_trips import RoundTrips
-from serfmp.model.services import invalid_tags
 from serfmp.model.values import VALUES_TABLE, ValueEntry
 from serfmp.process import frames
 from serfmp.process.detector_channel import DetectorChannel
 from serfmp.process.log import LimitedLog
 from serfmp.process.replica import Replica
 from serfmp.process.table_copy import TableCopy
+from serfmp.services.instances import invalid_tags
 
 if TYPE_CHECKING:
     from serfmp.io.discovery.http_api import HttpApi

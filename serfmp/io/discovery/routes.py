@@ -31,7 +31,7 @@ from serfmp.io.discovery.answers import (
 from serfmp.io.discovery.catalog import Catalog, Host, Listing, list_views
 from serfmp.io.discovery.timeline import Timeline, TimelineEntry
 from serfmp.io.http_messages import HttpRequest, HttpResponse, HttpStream
-from serfmp.model.services import NAME_RULE, is_service_name, ordinary_tags
+from serfmp.services.instances import NAME_RULE, is_service_name, ordinary_tags
 from serfmp.wire.address import join_host_port
 
 FILTER_LIMIT: Final[Annotated[int, Bound("the answer is 400")]] = 8

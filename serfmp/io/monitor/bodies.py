@@ -9,8 +9,8 @@ from msgspec.structs import asdict
 
 from serfmp.model.members import Member
 from serfmp.model.questions import Body
-from serfmp.model.services import TAG_PREFIX, Instance, read_instances
 from serfmp.process.packing import unpack
+from serfmp.services.instances import TAG_PREFIX, Instance, read_instances
 from serfmp.wire.address import to_text
 
 if TYPE_CHECKING:

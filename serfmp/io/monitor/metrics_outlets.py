@@ -25,10 +25,10 @@ from serfmp.io.monitor.prometheus import Family
 from serfmp.io.monitor.server_name import ServerName
 from serfmp.io.rpc.agent_copy import AgentCopy
 from serfmp.model.members import Member, MemberStatus
-from serfmp.model.services import ServiceState, read_instances
 from serfmp.process.child import Child
 from serfmp.process.packing import unpack
 from serfmp.process.replica import Row
+from serfmp.services.instances import ServiceState, read_instances
 
 STALE: Final = 5.0
 """Seconds without a heartbeat of the detector after which the agent is not healthy."""

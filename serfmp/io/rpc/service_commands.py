@@ -9,8 +9,8 @@ from serfmp.io.rpc.command_group import CommandGroup
 from serfmp.io.rpc.encoding import encode_with_rows
 from serfmp.model.requests import DrainRequest
 from serfmp.model.rpc_commands import DRAIN, INSTANCE, SERVICES
-from serfmp.model.services import NAME_RULE, TAG_PREFIX, is_service_name, read_instances
 from serfmp.process.packing import pack
+from serfmp.services.instances import NAME_RULE, TAG_PREFIX, is_service_name, read_instances
 from serfmp.wire.address import to_text
 
 if TYPE_CHECKING:

@@ -5,8 +5,9 @@ import pytest
 from serfmp.detector.effects import MemberChanged, StoreState, StoreTags, TagsChanged
 from serfmp.detector.records import Recovered
 from serfmp.errors import UserError
-from serfmp.model.owned_tags import OfferedService, check_room
+from serfmp.model.owned_tags import OfferedService
 from serfmp.model.requests import DrainRequest, HealthRequest, TagsRequest
+from serfmp.services.announcing import check_room
 from serfmp.sim.cluster import Cluster
 from tests.detector.rig import Rig
 

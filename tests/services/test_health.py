@@ -5,8 +5,8 @@ from itertools import pairwise
 
 import pytest
 
-from serfmp.events.health import FLAP_WINDOW, Health
-from serfmp.model.service_specs import CheckTiming
+from serfmp.services.health import FLAP_WINDOW, Health
+from serfmp.services.specs import CheckTiming
 
 
 def states(results, **timing):

@@ -16,7 +16,7 @@ from serfmp.errors import UserError
 from serfmp.model.handler_specs import Command, HandlerSpec, PythonCall, SocketProbe, read_command, read_python
 from serfmp.model.objects import Option, build, describe, read_object, read_seconds, read_text, readers, whole
 from serfmp.model.run_policy import HOST_KEYS, RunPolicy
-from serfmp.model.services import NAME_RULE, is_service_name
+from serfmp.services.instances import NAME_RULE, is_service_name
 
 SHORTEST_PERIOD: Final = 0.1
 """Minimum seconds of `every` and `timeout`."""

@@ -9,7 +9,7 @@
 from collections import deque
 from typing import Final
 
-from serfmp.model.service_specs import CheckTiming
+from serfmp.services.specs import CheckTiming
 
 FLAP_WINDOW: Final = 600.0
 """Seconds for which a fall counts towards the hold time."""

@@ -4,7 +4,7 @@ import msgspec
 import pytest
 
 from serfmp.errors import UserError
-from serfmp.model.service_specs import CheckTiming, ServiceSpec, parse_services
+from serfmp.services.specs import CheckTiming, ServiceSpec, parse_services
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,7 @@ import tomllib
 import pytest
 
 from serfmp.errors import UserError
-from serfmp.model.service_specs import parse_services
+from serfmp.services.specs import parse_services
 from tests.harness.commands import ROOT, run_command
 from tests.harness.launcher import needs_serf
 from tests.harness.waiting import eventually

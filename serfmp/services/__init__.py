@@ -1,0 +1,11 @@
+"""Services as pure rules: no sockets, files, clock or random numbers.
+
+The state of a service travels in this order:
+
+1. `specs` parses the services of the local node and their checks.
+2. `health` turns the results of a check into a state. `serfmp.events.checks` runs the checks in the first worker.
+3. `announcing` derives the node's tags from the states. `serfmp.detector.serf.announced_tags` gossips them.
+4. `instances` reads the tags of any member.
+
+`texts` puts the results of checks and drains into words.
+"""
