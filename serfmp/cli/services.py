@@ -97,7 +97,7 @@ def _read_report(options: RpcOptions, name: str) -> ReportRow:
 def _report_from_tags(client: Client, node: str, name: str) -> ReportRow:
     found = client.services(name)
     return ReportRow(
-        [], "", [], node, [InstanceRow(it.address, it.node, it.port, it.service, it.state) for it in found]
+        [], "", [], node, "", [], [InstanceRow(it.address, it.node, it.port, it.service, it.state) for it in found]
     )
 
 

@@ -347,6 +347,9 @@ def services(name: str = "", *, passing: bool = False) -> Call[tuple[Instance, .
     return Request(
         "members-filtered",
         tag_filter(name),
+        "",
+        "",
+        True,  # with kept lists; other agents ignore the field
         make=lambda rows: find_instances(make_members(rows), name, passing=passing),
     )
 

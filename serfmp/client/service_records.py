@@ -29,6 +29,10 @@ class ServiceReport:
     """The drains of the node: an operator's, a rollout's, or both."""
     checks_error: str = ""
     """Why `checks` is empty although the node has checks."""
+    doubt: str = ""
+    """Why the agent may not know all instances; empty if it is sure. Then no instance does not mean that none runs."""
+    kept: tuple[str, ...] = ()
+    """The services whose instances are, in part or all, those of their last list."""
 
 
 def tag_filter(name: str) -> dict[str, str]:
@@ -39,23 +43,32 @@ def tag_filter(name: str) -> dict[str, str]:
 
 
 def find_instances(members: Iterable[Member], name: str = "", *, passing: bool = False) -> tuple[Instance, ...]:
-    """Return the instances that the tags of these members announce, sorted by service and node."""
-    found = [
-        instance
+    """Return the instances that the tags of these members announce, sorted by service and node.
+
+    A later row of a member, such as one with the status `kept`, replaces its instances of the same services.
+    """
+    found = {
+        (instance.service, instance.node): instance
         for member in members
         for instance in read_instances(member.name, member.address, member.status, member.tags)
-        if name in {"", instance.service} and (instance.state is ServiceState.PASSING or not passing)
-    ]
-    return tuple(sorted(found, key=lambda instance: (instance.service, instance.node)))
+        if name in {"", instance.service}
+    }
+    return tuple(found[key] for key in sorted(found) if found[key].state is ServiceState.PASSING or not passing)
 
 
 def make_service_report(
-    checks: Rows, checks_error: str, drains: Rows, node: str, rows: Sequence[tuple[str, str, int, str, str]]
+    checks: Rows,
+    checks_error: str,
+    drains: Rows,
+    node: str,
+    doubt: str,
+    kept: tuple[str, ...],
+    rows: Sequence[tuple[str, str, int, str, str]],
 ) -> ServiceReport:
     """Return the answer to `services`."""
     instances = tuple(
         [Instance(service, name, address, port, ServiceState(state)) for address, name, port, service, state in rows]
     )
     return ServiceReport(
-        node, instances, make_all(CheckStatus, CHECK, checks), make_all(Drain, DRAIN, drains), checks_error
+        node, instances, make_all(CheckStatus, CHECK, checks), make_all(Drain, DRAIN, drains), checks_error, doubt, kept
     )

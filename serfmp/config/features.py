@@ -112,7 +112,7 @@ def _http_address(config: AgentConfig) -> str:
 def _state_dir(config: AgentConfig) -> str:
     """Return the absolute path of the state directory, or an empty text if the agent needs none."""
     path, node = config.state_dir, config.node
-    if not path and (config.orchestration or config.service_entries):
+    if not path and (config.orchestration or config.service_entries or config.dns_addr or config.http_addr):
         path = os.environ.get("STATE_DIRECTORY", "").partition(os.pathsep)[0]
     if not path and config.orchestration:
         name = re.sub("[^A-Za-z0-9._-]|^[.]", "_", node)[:64]

@@ -23,11 +23,12 @@ from serfmp.detector.client_requests import ClientRequests
 from serfmp.detector.effects import Effect, Endpoint, LifecycleChanged, Samples, StoreKeys, StoreState, StoreTags
 from serfmp.detector.records import Changes, Recovered
 from serfmp.detector.serf.announced_tags import AnnouncedTags
+from serfmp.detector.serf.contact import Contact
 from serfmp.detector.serf.failed_members import FailedMembers
 from serfmp.detector.serf.layer import Serf
 from serfmp.detector.serf.leaving import Leaving
 from serfmp.detector.serf.reaping import Reaping, Rejoining
-from serfmp.detector.stored_state import DRAINS_FILE, VALUES_FILE
+from serfmp.detector.stored_state import DRAINS_FILE, LISTS_FILE, VALUES_FILE
 from serfmp.detector.swim.context import Context
 from serfmp.detector.swim.gossip import Gossip
 from serfmp.detector.swim.node_table import SAVED_FIELDS
@@ -35,6 +36,7 @@ from serfmp.detector.swim.swim import RESYNC_PARTNERS, Swim
 from serfmp.model.core_config import CoreConfig
 from serfmp.model.events import Event, HandlersChanged
 from serfmp.model.members import Lifecycle, Member, MemberStatus
+from serfmp.model.outlook import OUTLOOK_TABLE, REMEMBERED_TABLE
 from serfmp.model.owned_tags import DRAINS_TABLE
 from serfmp.model.requests import Request, RequestId
 from serfmp.model.values import VALUES_TABLE
@@ -85,6 +87,7 @@ class Core:
         files = files or {}
         self._tags = AnnouncedTags(self._context, self._swim, saved, files.get(DRAINS_FILE))
         self._swim.local.meta = self._tags.encode()
+        self._contact = Contact(self._context, self._swim, self._serf, saved, known, files.get(LISTS_FILE))
         self._values: RetainedValues | None = None
         if config.orchestration:
             from serfmp.detector.values import retained  # other agents do not load it
@@ -140,6 +143,7 @@ class Core:
         """Handle a message of a UDP packet. `timed`: the arrival is exact enough to measure a round trip."""
         self._context.now = max(self._context.now, arrival)
         self._context.source = source
+        self._contact.note_packet()
         handler = self._handlers.get(message.__class__)
         if handler is None:
             self._context.count("serfmp.refused.type")
@@ -274,6 +278,7 @@ class Core:
         """Return the changes of the saved state and the effects since the last call."""
         context, serf, swim = self._context, self._serf, self._swim
         swim.end_batch()
+        self._contact.end_batch()
         effects, context.effects = context.effects, []
         changes, context.changes = context.changes, {}
         for name in context.changed_nodes:
@@ -313,7 +318,12 @@ class Core:
     def table(self, name: str) -> Mapping[str, Struct]:
         """Return the rows of a named table by key. `RowChanged` effects follow its changes."""
         values = {} if self._values is None else self._values.map.entries
-        tables: dict[str, Mapping[str, Struct]] = {DRAINS_TABLE: self._tags.drains, VALUES_TABLE: values}
+        tables: dict[str, Mapping[str, Struct]] = {
+            DRAINS_TABLE: self._tags.drains,
+            VALUES_TABLE: values,
+            OUTLOOK_TABLE: {"": self._contact.outlook},
+            REMEMBERED_TABLE: self._contact.lists.rows,
+        }
         return tables[name]
 
     @property

@@ -31,7 +31,7 @@ from serfmp.detector.guarded_request import pass_request
 from serfmp.detector.host_monitor import HostMonitor
 from serfmp.detector.hub import Hub
 from serfmp.detector.records import Recovered
-from serfmp.detector.stored_state import DRAINS_FILE, VALUES_FILE
+from serfmp.detector.stored_state import DRAINS_FILE, LISTS_FILE, VALUES_FILE
 from serfmp.errors import UserError
 from serfmp.model.core_config import CoreConfig
 from serfmp.model.events import MemberEvent, QueryReceived, UserEventReceived
@@ -277,6 +277,11 @@ def _read_state_files(child: Child) -> dict[str, bytes]:
         return {}
     from serfmp.process.state_files import DamagedFileError, read_state
 
+    if _stores_lists(child):
+        try:
+            files[LISTS_FILE] = read_state(f"{config.state_dir}/{LISTS_FILE}", STATE_FORMAT) or b""
+        except UserError as error:  # the other members have all that is in it
+            child.log("WARN", "agent", f"{error}; the agent has no last lists of services until it has joined")
     for name in (DRAINS_FILE, VALUES_FILE) if config.orchestration else (DRAINS_FILE,):
         try:
             files[name] = read_state(f"{config.state_dir}/{name}", STATE_FORMAT) or b""
@@ -285,6 +290,11 @@ def _read_state_files(child: Child) -> dict[str, bytes]:
             result = "the values come back from other members" if name == VALUES_FILE else "this node is not drained"
             child.log("ERR", "agent", f"{error}; {result}")
     return files
+
+
+def _stores_lists(child: Child) -> bool:
+    config = child.config
+    return bool(config.state_dir and config.last_list_timeout and (config.dns_addr or config.http_addr))
 
 
 def core_config(child: Child) -> CoreConfig:
@@ -323,6 +333,8 @@ def core_config(child: Child) -> CoreConfig:
         services=offered_services(config),
         orchestration=config.orchestration,
         has_state_dir=bool(config.state_dir),
+        last_list_timeout=config.last_list_timeout,
+        stores_lists=_stores_lists(child),
     )
 
 

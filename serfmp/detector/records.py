@@ -19,6 +19,7 @@ import msgspec
 
 from serfmp.model.events import Event, HandlersChanged
 from serfmp.model.members import Lifecycle, Member, MemberStatus
+from serfmp.model.outlook import Remembered
 from serfmp.model.owned_tags import Drain, OfferedService
 from serfmp.model.requests import Plain, RequestId
 from serfmp.model.values import ValueEntry
@@ -235,6 +236,9 @@ class Recovered(msgspec.Struct):
     value_answer: dict[RequestId, int] = msgspec.field(default_factory=dict)
     """The version that each of the latest writes of values got."""
     values_refused: int = 0
+    remembered: dict[str, Remembered] = msgspec.field(default_factory=dict)
+    contact: tuple[float, float, tuple[str, ...]] | None = None
+    """Of `LastLists`: `started`, `stored_until`, and the members that were missing at the start."""
 
     @property
     def sequence(self) -> int:

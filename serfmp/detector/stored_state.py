@@ -16,6 +16,7 @@ from serfmp.detector.swim.timers import NO_TIMER
 
 VALUES_FILE: Final = "values"
 DRAINS_FILE: Final = "drain"
+LISTS_FILE: Final = "last-lists"
 
 STORE_INTERVAL: Final = 0.1
 """Minimum seconds between two writes for which no request waits."""

@@ -244,6 +244,9 @@ class CoreConfig(Struct, frozen=True):
     services: tuple[OfferedService, ...] = ()
     orchestration: bool = False
     has_state_dir: bool = False
+    last_list_timeout: float = 600.0
+    stores_lists: bool = False
+    """Whether the members with services are stored in `state_dir`, for the answers after a restart."""
 
     def __repr__(self) -> str:
         """Return a text without keys."""

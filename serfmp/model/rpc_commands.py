@@ -147,7 +147,13 @@ VALUE: Final = Fields(Deleted=BOOLEAN, Digest=BYTES, Key=TEXT, Value=BYTES, Vers
 _SECOND_RELEASE: Final = "from version 0.2.0 on"
 _ORCHESTRATION: Final = f"{_SECOND_RELEASE}, with the setting orchestration = true"
 SERVICES: Final = Fields(
-    Checks=list_of(CHECK), ChecksError=TEXT, Drains=list_of(DRAIN), Node=TEXT, Services=list_of(INSTANCE)
+    Checks=list_of(CHECK),
+    ChecksError=TEXT,
+    Drains=list_of(DRAIN),
+    Node=TEXT,
+    Doubt=TEXT,
+    Kept=list_of(TEXT),
+    Services=list_of(INSTANCE),
 )
 _VALUES: Final = Fields(Values=list_of(VALUE))
 _WRITE: Final = Fields(Missing=list_of(TEXT), Version=UNSIGNED)
@@ -164,7 +170,7 @@ COMMANDS: Final = {
     "force-leave": RpcCommand(Fields(Node=TEXT, Prune=BOOLEAN)),
     "join": RpcCommand(Fields(Existing=list_of(TEXT), Replay=BOOLEAN), Fields(Num=INTEGER), answer_with_error=True),
     "members": RpcCommand(answer=_MEMBERS),
-    "members-filtered": RpcCommand(Fields(Tags=map_of(TEXT), Status=TEXT, Name=TEXT), _MEMBERS),
+    "members-filtered": RpcCommand(Fields(Tags=map_of(TEXT), Status=TEXT, Name=TEXT, Kept=BOOLEAN), _MEMBERS),
     "tags": RpcCommand(Fields(Tags=map_of(TEXT), DeleteTags=list_of(TEXT))),
     "stream": RpcCommand(Fields(Type=TEXT)),
     "monitor": RpcCommand(Fields(LogLevel=TEXT)),
@@ -212,8 +218,8 @@ COMMANDS: Final = {
 """Commands by name."""
 
 
-def member_map(member: Member) -> Body:
-    """Return a member as a `MEMBER`."""
+def member_map(member: Member, status: str = "") -> Body:
+    """Return a member as a `MEMBER`, with its own status or this one."""
     low, high, current, serf_low, serf_high, serf_current = member.versions
     return MEMBER.write(
         member.address,
@@ -225,6 +231,6 @@ def member_map(member: Member) -> Body:
         current,
         high,
         low,
-        member.status.label,
+        status or member.status.label,
         dict(sorted(member.tags.items())),
     )

@@ -54,10 +54,14 @@ class ReportRow:
         checks_error: str,
         drains: Sequence[DrainRow],
         node: str,
+        doubt: str,
+        kept: Sequence[str],
         instances: Sequence[InstanceRow],
     ) -> None:
         self.checks = list(map(CheckRow._make, checks))
         self.checks_error = checks_error
         self.drains = list(map(DrainRow._make, drains))
         self.node = node
+        self.doubt = doubt
+        self.kept = kept
         self.instances = list(map(InstanceRow._make, instances))

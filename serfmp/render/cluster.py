@@ -9,12 +9,18 @@ from contextlib import suppress
 from typing import Final
 
 from serfmp.client import AgentError, ClientError
+from serfmp.client.calls import Call, Request
+from serfmp.client.members import Member, make_members
 from serfmp.client.watch import MemberWatch
 from serfmp.errors import UserError
 from serfmp.model.owned_tags import ORCHESTRATION_TAG
 from serfmp.model.values import NEEDS_ORCHESTRATION
 from serfmp.render.filters import Node, StatusText, TextMap
 from serfmp.render.plan import View
+from serfmp.services.instances import KEPT_STATUS
+
+KEPT_POLL: Final = 1.0
+"""Seconds between two looks at the kept lists of services, while there are any."""
 
 NAMES_SHOWN: Final = 10
 """Maximum number of members of each kind in a log line."""
@@ -27,6 +33,10 @@ class FollowedCluster:
         self._watch = watch
         self._log = log
         self._nodes: dict[str, Node] = {}
+        self.kept: list[Node] = []
+        """The remembered members that stand in for instances, as of the last `look`."""
+        self._next_poll = math.inf
+        """When to ask whether `kept` has changed. No event announces that."""
         self._own = ""
         self._has_changed = self._was_lost = False
         self._connected_at = (0, 0.0)
@@ -39,9 +49,13 @@ class FollowedCluster:
 
     def wait(self, until: float, wake: int) -> None:
         """Wait for changes until this monotonic time, or until `wake` is readable. Connect again if necessary."""
+        until = min(until, self._next_poll)
         with suppress(ClientError):
             if self._watch.wait(None if until == math.inf else until, wake):
                 self._refresh()
+            if time.monotonic() >= self._next_poll:
+                self._next_poll = time.monotonic() + KEPT_POLL
+                self._has_changed |= self._read_kept() != self.kept
         self._has_changed |= bool(self._watch.take_value_changes())
         error = self._watch.error
         if (error is not None) != self._was_lost:
@@ -66,7 +80,13 @@ class FollowedCluster:
             uptime = watch.ask(lambda client: client.uptime()) if is_ours else 0.0
             self._connected_at = watch.connections, time.time() - uptime
         # Events come up to 3 s after a join. The list must not be older than the statistics, which show that join.
-        self._refresh(everything=serf.get("members") != str(len(self._nodes)))
+        failed = sum(str.__eq__(node.status, "failed") for node in self._nodes.values())
+        is_old = (serf.get("members"), serf.get("failed")) != (str(len(self._nodes)), str(failed))
+        # Before and after the members: meanwhile the agent may lose contact, or find the members again.
+        before = self._read_kept() if is_ours else []
+        self._refresh(everything=is_old or bool(self.kept))
+        self.kept = (self._read_kept() or before) if is_ours else []
+        self._next_poll = time.monotonic() + KEPT_POLL if self.kept else math.inf
         is_joining = "joining" in serf or "member_time" not in serf if is_ours else None
         statuses = {name: str.__str__(node.status) for name, node in self._nodes.items()}
         view = View(time.time(), self._own, statuses, self._connected_at[1], is_joining)
@@ -86,6 +106,11 @@ class FollowedCluster:
     def round_trip_s(self, name: str) -> float | None:
         """Estimate the round trip from the agent to a member; None if it is unknown. Raise `ClientError`."""
         return self._watch.round_trip_s(name, self._own)
+
+    def _read_kept(self) -> list[Node]:
+        request: Call[tuple[Member, ...]] = Request("members-filtered", {}, KEPT_STATUS, "", True, make=make_members)
+        found = self._watch.ask(lambda client: client.do(request))
+        return [Node(one.name, one.address, one.port, StatusText("alive"), TextMap(one.tags)) for one in found]
 
     def _refresh(self, *, everything: bool = False) -> None:
         changes = self._watch.refresh(everything=everything)

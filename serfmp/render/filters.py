@@ -88,15 +88,18 @@ class ServiceMap(dict[str, list[ServiceNode]]):
 
 
 def find_services(nodes: Iterable[Node]) -> ServiceMap:
-    """Return the instances that these members offer, with the services in the order of their names."""
-    found: dict[str, list[ServiceNode]] = {}
+    """Return the instances that these members offer, with the services in the order of their names.
+
+    A later row of a member replaces its instances of the same services.
+    """
+    found: dict[str, dict[str, ServiceNode]] = {}
     for node in nodes:
         instances = read_instances(node.name, node.address, str.__str__(node.status), node.tags)
         for it in instances if instances and is_ip(node.address) else ():
             state = StateText(it.state.value)
             instance = ServiceNode(node.name, node.address, it.port, node.status, node.tags, it.service, state, it.node)
-            found.setdefault(it.service, []).append(instance)
-    return ServiceMap(sorted(found.items()))
+            found.setdefault(it.service, {})[it.node] = instance
+    return ServiceMap({name: [found[name][node] for node in sorted(found[name])] for name in sorted(found)})
 
 
 def passing(instances: Iterable[object]) -> list[ServiceNode]:

@@ -125,7 +125,12 @@ class Renderer:
             view, nodes = self._cluster.look()
             values = cache(self._cluster.values)
             drafts = [
-                draft(template, file, partial(source.render, nodes, view.own, read_values=values), view.now)
+                draft(
+                    template,
+                    file,
+                    partial(source.render, nodes, view.own, read_values=values, kept=self._cluster.kept),
+                    view.now,
+                )
                 for template, source, file in group.parts
             ]
         return drafts, view

@@ -133,17 +133,26 @@ class Source:
         return self.texts[name], str(path), None
 
     def render(
-        self, members: Sequence[Node], own: str, serial: int, read_values: Callable[[], TextMap] = TextMap
+        self,
+        members: Sequence[Node],
+        own: str,
+        serial: int,
+        read_values: Callable[[], TextMap] = TextMap,
+        kept: Sequence[Node] = (),
     ) -> bytes:
         """Return the content of the file. Raise a `UserError` that names file and line, or `ClientError`.
 
-        `read_values` returns the retained values, and raises `UserError` if the agent keeps none.
+        `read_values` returns the retained values, and raises `UserError` if the agent keeps none. `kept`: the
+        remembered members that stand in for instances.
         """
         if self.error is not None:
             raise UserError(str(self.error))
         me = next((member for member in members if member.name == own), None)
         values = {"members": members, _SELF: me, "env": TextMap(os.environ), "serial": serial}
-        self._environment.lazy = {"services": cache(lambda: filters.find_services(members)), "values": read_values}
+        self._environment.lazy = {
+            "services": cache(lambda: filters.find_services([*members, *kept])),
+            "values": read_values,
+        }
         try:
             return self._environment.get_template(self._path.name).render(values).encode(errors="surrogateescape")
         except ClientError:

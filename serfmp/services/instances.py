@@ -16,9 +16,14 @@ from typing import Final
 
 import msgspec
 
+from serfmp.model.members import Member
+from serfmp.wire.address import to_text
+
 TAG_PREFIX: Final = "svc."
 DOWN_SUFFIX: Final = ":down"
 DRAIN_TAG: Final = "drain"
+KEPT_STATUS: Final = "kept"
+"""Status under which RPC lists a remembered member whose instances are in an answer (`serfmp.services.answers`)."""
 NAME_RULE: Final = "1 to 63 lower-case letters, digits and hyphens, with no hyphen at either end"
 """The rule of `is_service_name`, for error messages."""
 
@@ -62,7 +67,7 @@ def read_instances(node: str, address: str, status: str, tags: Mapping[str, str]
 
     `status` is the label, such as `alive`. A member that is leaving or has left offers no service.
     """
-    if status not in {"alive", "failed"}:
+    if status not in {"alive", "failed", KEPT_STATUS}:
         return []
     instances = []
     for key in sorted(key for key in tags if key.startswith(TAG_PREFIX)):
@@ -78,6 +83,11 @@ def read_instances(node: str, address: str, status: str, tags: Mapping[str, str]
             state = ServiceState.DRAINING if DRAIN_TAG in tags else ServiceState.FAILING
         instances.append(Instance(name, node, address, port, state))
     return instances
+
+
+def instances_of(member: Member) -> list[Instance]:
+    """Return the instances of a row of the member table."""
+    return read_instances(member.name, to_text(member.address), member.status.label, member.tags)
 
 
 def invalid_tags(tags: Mapping[str, str]) -> dict[str, str]:

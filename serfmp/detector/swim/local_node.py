@@ -63,6 +63,8 @@ class Isolation:
         self._silent: set[str] = set()
         """Up to `ISOLATED_AFTER` members whose probes failed since the last answer of any member."""
         self._called_at = -math.inf
+        self.answered_at = -math.inf
+        """When a member last answered a probe."""
 
     def add_failure(self, name: str) -> None:
         """Record a probe without any answer. In a cluster of two or three, the others may well have failed."""
@@ -77,6 +79,7 @@ class Isolation:
     def add_answer(self) -> bool:
         """Record that a member answered. Return whether that ends an isolation."""
         ended = self.active
+        self.answered_at = self._context.now
         self._silent.clear()
         self._called_at = -math.inf
         return ended

@@ -116,6 +116,8 @@ class Suspicions:
         self._own = context.config.node
         self.declare_dead: Callable[[Dead], None] = lambda _message: None
         """Called with the death of a suspect (see `Membership.handle_dead`)."""
+        self.on_verdict: Callable[[str, float], None] = lambda _name, _suspected_at: None
+        """Called before the local node declares a suspect dead."""
         self.exchange_state: Callable[[NodeRecord], None] = lambda _record: None
         """Called for a suspect that can be reached again (see `PushPull.exchange_with`)."""
 
@@ -207,6 +209,7 @@ class Suspicions:
         self._context.log("INFO", "memberlist", text)
         lasted = self._context.now - suspicion.started
         self._context.note(record.name, Sign.EXPIRED, confirmations=confirmed, wanted=wanted, lasted=lasted)
+        self.on_verdict(record.name, suspicion.started)
         self.declare_dead(Dead(record.incarnation, record.name, self._own))
 
     def extend(self, seconds: float = 0.0) -> None:

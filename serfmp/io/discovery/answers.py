@@ -12,8 +12,9 @@ import msgspec
 from serfmp.bound import Bound
 from serfmp.errors import RemoteError, suggestion
 from serfmp.escaping import json_text, visible
-from serfmp.io.discovery.catalog import Catalog, Readiness
+from serfmp.io.discovery.catalog import Catalog
 from serfmp.io.http_messages import HttpResponse
+from serfmp.model.outlook import Doubt
 
 CACHE_LIMIT: Final[Annotated[int, Bound("the cache is emptied", memory="it")]] = 16 * 1024 * 1024
 """Maximum bytes of HTTP bodies that are kept for further clients."""
@@ -25,6 +26,7 @@ JSON: Final = "application/json"
 NO_SNIFFING: Final = ("X-Content-Type-Options", "nosniff")
 """A header for all responses: they contain text of other nodes, which a browser must not run as a page."""
 
+_EMPTY: Final = (b"[]", b"{}", b'{"services":[]}')
 _FLAGS: Final = {"": True, "1": True, "true": True, "0": False, "false": False}
 
 
@@ -84,6 +86,8 @@ class BodyCache:
         self._bodies: dict[str, bytes] = {}
         self._size = 0
         catalog.on_host.append(lambda _name, _host: self.clear())
+        catalog.on_listing.append(lambda _service, _node, _listing: self.clear())
+        catalog.on_outlook.append(self.clear)
         catalog.on_round_trips.append(self.clear)
 
     def get(self, key: str, build: Callable[[], bytes]) -> bytes:
@@ -110,14 +114,41 @@ class BodyCache:
 
 
 def require_known(catalog: Catalog, *, is_known: bool = True) -> None:
-    """Raise `RequestError` if the answer could be wrong because the agent has not joined its cluster yet."""
-    if catalog.readiness is Readiness.JOINING or (catalog.readiness is Readiness.ALONE and not is_known):
-        raise RequestError(503, "The agent has just started and has not joined a cluster yet; try again.")
+    """Raise `RequestError` if something is not known, and the agent may lack it because it has no member list."""
+    if not is_known and (not catalog.outlook.knows_members or catalog.outlook.doubt is Doubt.NEW):
+        raise _unsure(catalog)
 
 
-def require_service(catalog: Catalog, service: str | None) -> None:
-    """Call `require_known` for a request about one service, or about all."""
-    require_known(catalog, is_known=bool(catalog.services) if service is None else service in catalog.services)
+def require_members(catalog: Catalog) -> None:
+    """Raise `RequestError` if the member list is not that of the cluster."""
+    if not catalog.outlook.knows_members:
+        raise _unsure(catalog)
+
+
+def require_names(catalog: Catalog) -> None:
+    """Raise `RequestError` if a list of all services might lack some, which clients would then drop."""
+    if not catalog.outlook.knows_names:
+        raise _unsure(catalog)
+
+
+def require_evidence(catalog: Catalog, service: str | None, body: bytes) -> bytes:
+    """Return a JSON body about one service, or all. Raise `RequestError` if it is empty without evidence."""
+    if body in _EMPTY and not catalog.may_deny(service):
+        raise _unsure(catalog)
+    return body
+
+
+def _unsure(catalog: Catalog) -> RequestError:
+    reason = catalog.outlook.reason or "the agent has just started, and no member has joined it"
+    return RequestError(503, f"The answer is not known: {visible(reason)}; try again.")
+
+
+def doubt_headers(catalog: Catalog, service: str | None = None) -> tuple[tuple[str, str], ...]:
+    """Return the headers that mark an answer about one service, or all, as unsure."""
+    if not catalog.outlook.reason:
+        return ()
+    is_kept = service in catalog.kept if service else bool(catalog.kept)
+    return ("X-Serfmp-Doubt", catalog.outlook.doubt.value), *([("X-Serfmp-Kept", "true")] if is_kept else [])
 
 
 def to_json(value: object) -> bytes:

@@ -4,14 +4,17 @@ A change of a member costs time for that member only. It replaces the member's `
 has changed, and the listeners drop their answers for that service. The next request joins them again from the *views*,
 the encoded parts that the unchanged listings have kept.
 
+The listings of a service are its answer (`serfmp.services.answers`): those of the members, and those of remembered
+members that stand in. So every route and record has the same instances.
+
 An *index* is Consul's number for the last change of something. It starts at the clock in milliseconds, so that it does
 not go back when the process restarts.
 """
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
-from enum import Enum
 from functools import lru_cache
 from itertools import chain
 from math import inf
@@ -21,6 +24,8 @@ from msgspec import Struct, field, structs
 
 from serfmp.model.labels import second_label, zone_label
 from serfmp.model.members import Member, MemberStatus
+from serfmp.model.outlook import Doubt, Outlook, Remembered
+from serfmp.services.answers import may_deny, stands_in
 from serfmp.services.instances import Instance, ServiceState, ordinary_tags, read_instances
 from serfmp.wire.address import MAPPED_PREFIX, V4_LENGTH, V6_LENGTH, to_text
 
@@ -29,16 +34,6 @@ _SHARED_TAGS: Final = 512
 
 _PRIME: Final = 2**128 - 159
 _FACTOR: Final = 0x9E3779B97F4A7C15F39CC0605CEDC835
-
-
-class Readiness(Enum):
-    """How far the member list can be trusted. Clients keep their servers after an error, not after an empty list."""
-
-    JOINING = "joining"
-    """The agent is about to join a cluster. Every request fails."""
-    ALONE = "alone"
-    """The agent has just started and has nothing to join. Requests for unknown names fail, since it may be joined."""
-    READY = "ready"
 
 
 class Host(Struct, eq=False):
@@ -68,7 +63,14 @@ class Listing(Struct, eq=False):
     host: Host
     order: int
     """Its place in the fixed order of this agent. Agents have different orders, so their truncated answers differ."""
+    remembered: Remembered | None = None
+    """Set if the instance is that of a remembered member."""
     views: dict[str, bytes] = field(default_factory=dict)
+
+    @property
+    def is_passing(self) -> bool:
+        """Whether the instance can be used."""
+        return self.instance.state is ServiceState.PASSING
 
 
 class ListedService(Struct, eq=False):
@@ -76,7 +78,11 @@ class ListedService(Struct, eq=False):
 
     index: int
     listings: dict[str, Listing] = field(default_factory=dict)
-    """By the name of the node."""
+    """The answer, by the name of the node. It is chosen from the next two."""
+    known: dict[str, Listing] = field(default_factory=dict)
+    remembered: dict[str, Listing] = field(default_factory=dict)
+    passing: int = 0
+    """Number of the known listings that pass."""
     selected: dict[bool, list[Listing]] = field(default_factory=dict)
     """The results of `select` since the last change."""
 
@@ -84,9 +90,15 @@ class ListedService(Struct, eq=False):
         """Return all listings or the passing ones, sorted by node."""
         if not self.selected:
             found = [self.listings[node] for node in sorted(self.listings)]
-            usable = ServiceState.PASSING
-            self.selected = {False: found, True: [one for one in found if one.instance.state is usable]}
+            self.selected = {False: found, True: [one for one in found if one.is_passing]}
         return self.selected[passing]
+
+    def choose(self, node: str) -> Listing | None:
+        """Return the listing of a node that belongs into the answer."""
+        known, old = self.known.get(node), self.remembered.get(node)
+        if old is None or old.remembered is None or (known is not None and known.host.label):
+            return known
+        return old if stands_in(old.remembered, old.instance, has_passing=bool(self.passing)) else known
 
 
 class Catalog:
@@ -95,7 +107,11 @@ class Catalog:
     def __init__(self, local: str, clock: Callable[[], float]) -> None:
         self.local = local
         """Name of the local node."""
-        self.readiness = Readiness.JOINING
+        self.outlook = Outlook(Doubt.JOINING, "the agent is starting", knows_members=False, knows_names=False)
+        self.kept: Counter[str] = Counter()
+        """The services whose answer has remembered instances, with their number."""
+        self.remembered_by_label: dict[str, Host] = {}
+        self._remembered: dict[str, Host] = {}
         self.hosts: dict[str, Host] = {}
         self.services: dict[str, ListedService] = {}
         self.by_label: dict[str, Host] = {}
@@ -108,6 +124,7 @@ class Catalog:
         self.on_listing: list[Callable[[str, str, Listing | None], None]] = []
         """Called with service and node of each listing that has changed, and None if it was removed."""
         self.on_round_trips: list[Callable[[], None]] = []
+        self.on_outlook: list[Callable[[], None]] = []
         self._clock = clock
         self._last_index = 0
         self.hosts_index = self.services_index = self._absent_index = self.next_index()
@@ -127,6 +144,34 @@ class Catalog:
         """Return the listings of one service or of all, sorted by service and node."""
         names = sorted(self.services) if service is None else [service] if service in self.services else []
         return list(chain.from_iterable(self.services[name].select(passing=passing) for name in names))
+
+    def may_deny(self, service: str | None) -> bool:
+        """Return whether an answer without instances of this service, or of any, can be trusted."""
+        return may_deny(self.outlook, is_known=service in self.services if service else bool(self.services))
+
+    def set_outlook(self, outlook: Outlook) -> None:
+        """Store how sure the agent is."""
+        self.outlook = outlook
+        for callback in self.on_outlook:
+            callback()
+
+    def remember(self, name: str, row: Remembered | None) -> None:
+        """Add or replace a remembered member, or remove it if `row` is None."""
+        old, listings = self._remembered.pop(name, None), {}
+        if old is not None:
+            del self.remembered_by_label[old.label]
+        if row is not None and (host := _make_host(row.member)).address:
+            host.label = zone_label(name)
+            while (holder := self.by_label.get(host.label) or self.remembered_by_label.get(host.label)) is not None:
+                if holder.member.name == name:
+                    break
+                host.label = second_label(name, host.label)
+            self._remembered[name] = self.remembered_by_label[host.label] = host
+            listings = {one.service: Listing(one, host, self._order(name), row) for one in _instances(host)}
+            host.services = tuple(listings)
+        for service_name in sorted({*listings, *(old.services if old else ())}):
+            _put(self._service(service_name).remembered, name, listings.get(service_name))
+            self._publish(service_name, [name])
 
     def round_trip(self, node: str) -> float | None:
         """Return the estimated seconds to a node with services, if they are known."""
@@ -170,33 +215,56 @@ class Catalog:
 
     def _update_listings(self, name: str, old: Host | None, new: Host | None) -> None:
         if new is not None and new.address:
-            instances = read_instances(name, new.address_text, new.member.status.label, new.member.tags)
+            instances = _instances(new)
             new.services = tuple(instance.service for instance in instances)
             is_same = old is not None and _describe(old) == _describe(new)
             for instance in instances:
-                known = (
-                    self.services[instance.service].listings.get(name) if instance.service in self.services else None
-                )
+                known = self.services[instance.service].known.get(name) if instance.service in self.services else None
                 if is_same and known is not None and known.instance == instance:
                     known.host = new
                 else:
-                    self._list(instance.service, name, Listing(instance, new, scatter(f"{self.local}\0{name}")))
+                    self._list(instance.service, name, Listing(instance, new, self._order(name)))
         for service in old.services if old is not None else ():
             if new is None or service not in new.services:
                 self._list(service, name, None)
 
+    def _order(self, node: str) -> int:
+        return scatter(f"{self.local}\0{node}")
+
+    def _service(self, name: str) -> ListedService:
+        return self.services.get(name) or self.services.setdefault(name, ListedService(self._absent_index))
+
     def _list(self, name: str, node: str, listing: Listing | None) -> None:
-        service = self.services.get(name) or self.services.setdefault(name, ListedService(0))
-        service.index = self.services_index = self.next_index()
-        service.selected.clear()
-        if listing is not None:
-            service.listings[node] = listing
-        else:
-            del service.listings[node]
-            if not service.listings:
-                self._absent_index = self.services.pop(name).index
-        for callback in self.on_listing:
-            callback(name, node, listing)
+        """Replace the known listing of a node."""
+        service = self._service(name)
+        had_passing = bool(service.passing)
+        if (old := _put(service.known, node, listing)) is not None and old.is_passing:
+            service.passing -= 1
+        if listing is not None and listing.is_passing:
+            service.passing += 1
+        self._publish(name, [node] if bool(service.passing) == had_passing else [*service.remembered, node])
+
+    def _publish(self, name: str, nodes: Iterable[str]) -> None:
+        """Choose the listings of these nodes again, and report those that differ."""
+        service, changed = self.services[name], []
+        for node in nodes:
+            new = service.choose(node)
+            if (old := _put(service.listings, node, new)) is not new:
+                changed.append((node, new))
+                if old is not None and old.remembered is not None:
+                    self.kept[name] -= 1
+                if new is not None and new.remembered is not None:
+                    self.kept[name] += 1
+        if not self.kept[name]:
+            self.kept.pop(name, None)
+        if changed:
+            service.index = self.services_index = self.next_index()
+            service.selected.clear()
+        if not service.known and not service.remembered:
+            self._absent_index = self.services.pop(name).index
+        for node, listing in changed:
+            for callback in self.on_listing:
+                callback(name, node, listing)
 
     # --- labels -------------------------------------------------------------------------------------------------------
 
@@ -220,7 +288,7 @@ class Catalog:
         for changed in relabeled:
             name = changed.member.name
             for service in changed.services:  # none yet for the member that is being added
-                known = self.services[service].listings[name]
+                known = self.services[service].known[name]
                 self._list(service, name, Listing(known.instance, changed, known.order))
 
     def _pass_on_label(self, label: str) -> None:
@@ -246,6 +314,18 @@ def scatter(text: str) -> int:
     `hashlib` would load OpenSSL, which takes 4 MB. The bits protect nothing.
     """
     return pow(int.from_bytes(text.encode(errors="surrogateescape") + b"\1") * _FACTOR, 5, _PRIME)
+
+
+def _put(listings: dict[str, Listing], node: str, listing: Listing | None) -> Listing | None:
+    """Replace the listing of a node, or remove it with None. Return the former one."""
+    old = listings.pop(node, None)
+    if listing is not None:
+        listings[node] = listing
+    return old
+
+
+def _instances(host: Host) -> list[Instance]:
+    return read_instances(host.member.name, host.address_text, host.member.status.label, host.member.tags)
 
 
 def _make_host(member: Member) -> Host:

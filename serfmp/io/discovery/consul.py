@@ -22,16 +22,18 @@ from serfmp.io.discovery.answers import (
     BodyCache,
     QueryOptions,
     RequestError,
+    doubt_headers,
     json_array,
     json_response,
-    require_known,
-    require_service,
+    require_evidence,
+    require_members,
+    require_names,
     to_json,
 )
 from serfmp.io.discovery.catalog import Catalog, Host, Listing, list_views, scatter
 from serfmp.io.http_messages import HttpRequest, HttpResponse, Wait
 from serfmp.model.members import MemberStatus
-from serfmp.services.instances import ServiceState, ordinary_tags
+from serfmp.services.instances import ordinary_tags
 
 WAIT_LIMIT: Final[Annotated[float, Bound("the client gets the unchanged answer")]] = 600.0
 """Maximum seconds of a blocking query."""
@@ -71,7 +73,12 @@ class ConsulQuery:
         response = build()
         # The Go client fails without the last two.
         added = ("X-Consul-Index", str(index)), ("X-Consul-KnownLeader", "true"), ("X-Consul-LastContact", "0")
-        return HttpResponse(response.status, response.body, response.kind, (NO_SNIFFING, *added))
+        return HttpResponse(
+            response.status,
+            response.body,
+            response.kind,
+            tuple(dict.fromkeys([NO_SNIFFING, *response.headers, *added])),
+        )
 
 
 class ConsulRoutes:
@@ -109,7 +116,7 @@ class ConsulRoutes:
     def nodes(self, request: HttpRequest, _rest: str) -> HttpResponse | Wait:
         """Return the members that are alive or have failed."""
         query = ConsulQuery(request)
-        require_known(self._catalog)
+        require_members(self._catalog)
 
         def build() -> bytes:
             listed = {MemberStatus.ALIVE, MemberStatus.FAILED}
@@ -121,7 +128,7 @@ class ConsulRoutes:
     def services(self, request: HttpRequest, _rest: str) -> HttpResponse | Wait:
         """Return the names of the services, each with the tags of all its instances."""
         query = ConsulQuery(request)
-        require_service(self._catalog, None)
+        require_names(self._catalog)
 
         def build() -> bytes:
             found = {}
@@ -138,7 +145,7 @@ class ConsulRoutes:
         query = ConsulQuery(request)
         if state not in _CHECK_STATES:
             raise RequestError(400, f"The state must be one of {', '.join(_CHECK_STATES)}, not '{visible(state)}'.")
-        require_service(self._catalog, None)
+        require_names(self._catalog)
 
         def build() -> bytes:
             listings = [one for one in self._catalog.select(None) if state in {"any", _status(one)}]
@@ -163,7 +170,6 @@ class ConsulRoutes:
             raise RequestError(400, "The path must end with the name of a service.")
         if near not in {"", "_agent", catalog.local}:
             raise RequestError(400, f"The option 'near' must be _agent, not '{visible(near)}'.")
-        require_service(catalog, name)
 
         def build() -> bytes:
             listings = catalog.select(name, passing=passing)
@@ -172,12 +178,22 @@ class ConsulRoutes:
             return json_array(list_views(catalog.nearest_first(listings) if near else listings, view, encode))
 
         variant = view + options.key("passing", "near", "tag")
-        return self._answer(query, f"service/{name}", catalog.index_of(name), variant, build)
+        return self._answer(query, f"service/{name}", catalog.index_of(name), variant, build, name)
 
     def _answer(
-        self, query: ConsulQuery, topic: str, index: int, variant: str, build: Callable[[], bytes]
+        self,
+        query: ConsulQuery,
+        topic: str,
+        index: int,
+        variant: str,
+        build: Callable[[], bytes],
+        service: str | None = None,
     ) -> HttpResponse | Wait:
-        return query.answer(topic, index, lambda: json_response(self._bodies.get(repr((topic, variant)), build)))
+        def respond() -> HttpResponse:
+            body = require_evidence(self._catalog, service, self._bodies.get(repr((topic, variant)), build))
+            return json_response(body, *doubt_headers(self._catalog, service))
+
+        return query.answer(topic, index, respond)
 
     def _on_listing(self, service: str, _node: str, _listing: Listing | None) -> None:
         self._wake(f"service/{service}")
@@ -195,7 +211,7 @@ def _tag_texts(tags: Mapping[str, str]) -> list[str]:
 
 
 def _status(listing: Listing) -> str:
-    return "passing" if listing.instance.state is ServiceState.PASSING else "critical"
+    return "passing" if listing.is_passing else "critical"
 
 
 def _node_fields(host: Host, tags_key: str) -> dict[str, str | dict[str, str]]:

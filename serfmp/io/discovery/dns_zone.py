@@ -22,8 +22,9 @@ from typing import Annotated, Final
 
 from serfmp.bound import Bound
 from serfmp.io.discovery import dns_messages as dns
-from serfmp.io.discovery.catalog import Catalog, Host, Listing, Readiness, list_views
+from serfmp.io.discovery.catalog import Catalog, Host, Listing, list_views
 from serfmp.io.discovery.dns_messages import ASKED_NAME, AUTHORITATIVE, ECHOED, HEADER, RESPONSE, DnsQuestion
+from serfmp.services.answers import may_deny
 
 NETWORK_SIZE: Final[Annotated[int, Bound("the answer is truncated", "serfmp.dns.truncated")]] = 1232
 """Maximum bytes of a DNS answer over UDP to another host. Networks lose the fragments of longer ones."""
@@ -148,36 +149,38 @@ class Zone:
 
     def _look_up(self, question: DnsQuestion) -> tuple[int, RecordSet]:
         """Return the response code and the records."""
-        name, kind, readiness = question.name, question.type, self._catalog.readiness
+        name, kind = question.name, question.type
         if question.edns >> 16 & 0xFF:
             return dns.BADVERS, _NO_RECORDS
         if question.dns_class not in {dns.INTERNET, dns.ANY_CLASS} or kind in {dns.AXFR, dns.IXFR}:
             return dns.REFUSED, _NO_RECORDS
         if self._is_in_domain(name):
-            records = None if readiness is Readiness.JOINING else self._find(name, kind)
+            records = self._find(name, kind)
             missing = dns.NXDOMAIN
         elif address := _read_reverse_name(name):
-            records = None if readiness is Readiness.JOINING else self._find_address(address, kind)
+            records = self._find_address(address, kind)
             missing = dns.REFUSED
         else:
             return dns.REFUSED, _NO_RECORDS
         if records is None:
-            return missing if readiness is Readiness.READY else dns.SERVFAIL, _NO_RECORDS
+            return missing if may_deny(self._catalog.outlook, is_known=False) else dns.SERVFAIL, _NO_RECORDS
         return dns.NOERROR, records
 
     def _find(self, name: bytes, kind: int) -> RecordSet | None:
-        """Return the records of a name in the domain, or None if it does not exist."""
+        """Return the records of a name in the domain, or None if it does not exist or they are not known."""
         if name == self._domain:
             return RecordSet([self._soa(name)]) if kind == dns.SOA else _NO_RECORDS
         if name in {self._nodes, self._services, self._near, *self._tcp}:
             return _NO_RECORDS
         label, parent = dns.split_label(name)
         if parent == self._nodes:
-            host = self._catalog.by_label.get(label)
+            host = self._catalog.by_label.get(label) or self._catalog.remembered_by_label.get(label)
             return None if host is None else self._node_records(host, kind)
         if parent in self._tcp and label.startswith("_"):
             label, parent = label[1:], self._tcp[parent]
         if parent not in {self._services, self._near} or label not in self._catalog.services:
+            return None
+        if not self._catalog.services[label].select(passing=True) and not self._catalog.may_deny(label):
             return None
         if kind not in _SERVICE_TYPES:
             return _NO_RECORDS

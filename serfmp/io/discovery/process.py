@@ -3,25 +3,25 @@
 Its only own state is the timeline. The supervisor holds its sockets, and a new generation reads them only when its
 replica is complete. So during a restart, requests wait in the kernel and then get the right answer.
 
-A new agent knows only itself, and clients would drop all their servers for such a list. So requests fail until the
-first join, for `JOIN_TIME` at most (`catalog.Readiness`).
+A new agent knows only itself, and clients would drop all their servers for such a list. So the detector also sends how
+sure it is, and the members that it remembers (`serfmp.services.answers`).
 """
 
 from __future__ import annotations
 
 import socket
 import time
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import TYPE_CHECKING, Final
 
-from serfmp.bound import Bound
-from serfmp.io.discovery.catalog import Catalog, Readiness
+from serfmp.io.discovery.catalog import Catalog
 from serfmp.io.discovery.round_trips import RoundTrips
+from serfmp.model.outlook import OUTLOOK_TABLE, REMEMBERED_TABLE, Outlook, Remembered
 from serfmp.model.values import VALUES_TABLE, ValueEntry
 from serfmp.process import frames
 from serfmp.process.detector_channel import DetectorChannel
 from serfmp.process.log import LimitedLog
 from serfmp.process.replica import Replica
-from serfmp.process.table_copy import TableCopy
+from serfmp.process.table_copy import TableCopy, TableReceiver
 from serfmp.services.instances import invalid_tags
 
 if TYPE_CHECKING:
@@ -29,13 +29,6 @@ if TYPE_CHECKING:
     from serfmp.model.events import UserEventReceived
     from serfmp.model.members import Member
     from serfmp.process.child import Child
-    from serfmp.process.loop import Timer
-
-JOIN_TIME: Final[Annotated[float, Bound("the agent answers from the members that it knows")]] = 30.0
-"""Maximum seconds after the agent's start in which DNS and HTTP requests fail because it has not joined."""
-
-MERGE_PAUSE: Final = 0.05
-"""Seconds without a further new member after which the first join is complete. A long list is merged in steps."""
 
 INVALID_TAG_LINES: Final = 5
 """Maximum number of log lines about invalid tags in 10 s."""
@@ -52,10 +45,13 @@ class Discovery:
         self._replica.on_change.append(self._on_member)
         self._replica.on_table.append(self._start)
         self._values = TableCopy(VALUES_TABLE, ValueEntry, self._on_value)
-        tables = [self._values] if child.config.orchestration and "http" in child.descriptors else []
+        tables: list[TableReceiver] = [
+            TableCopy(OUTLOOK_TABLE, Outlook, self._on_outlook),
+            TableCopy(REMEMBERED_TABLE, Remembered, self._catalog.remember),
+            *([self._values] if child.config.orchestration and "http" in child.descriptors else []),
+        ]
         self._api: HttpApi | None = None
         self._is_serving = False
-        self._merge_timer: Timer | None = None
         self._detector = DetectorChannel(
             child,
             members=True,
@@ -86,33 +82,23 @@ class Discovery:
                     self._log.write("tag", "WARN", f"Ignoring the tag {key!r} of {name}: {reason}", INVALID_TAG_LINES)
         self._catalog.update(name, member)
         # The members that an agent learns of in its own join are not new to the cluster.
-        if self._api is not None and member is not None and self._catalog.readiness is not Readiness.JOINING:
+        if self._api is not None and member is not None and self._catalog.outlook.knows_members:
             self._api.timeline.add_change(None if known is None else known.member, member)
-        if known is None and self._is_serving and self._catalog.readiness is not Readiness.READY:
-            if self._merge_timer is not None:
-                self._merge_timer.cancel()
-            self._merge_timer = self._child.loop.call_later(MERGE_PAUSE, self._become_ready)
+
+    def _on_outlook(self, _key: str, outlook: Outlook | None) -> None:
+        if outlook is not None:
+            self._catalog.set_outlook(outlook)
 
     def _on_value(self, key: str, entry: ValueEntry | None) -> None:
         if self._api is not None:
             self._api.values.update(key, None if entry is None else entry.value)
 
-    def _become_ready(self) -> None:
-        self._catalog.readiness = Readiness.READY
-
     def _start(self) -> None:
-        """Begin to serve. The members have arrived, and the values before them."""
+        """Begin to serve. The members have arrived, and the tables before them."""
         if self._is_serving:
             return
         self._is_serving = True
-        child, config = self._child, self._child.config
-        deadline = child.page.phase + JOIN_TIME  # the phase is the time at which the agent started
-        if len(self._catalog.hosts) > 1 or child.loop.clock() >= deadline:
-            self._become_ready()
-        else:
-            will_join = config.start_join or config.retry_join or config.discover or config.snapshot_path
-            self._catalog.readiness = Readiness.JOINING if will_join else Readiness.ALONE
-            child.loop.call_at(deadline, self._become_ready)
+        child = self._child
         if "dns_udp" in child.descriptors:
             self._serve_dns()
         if "http" in child.descriptors:

@@ -22,10 +22,12 @@ from serfmp.io.discovery.answers import (
     BodyCache,
     QueryOptions,
     RequestError,
+    doubt_headers,
     json_array,
     json_response,
-    require_known,
-    require_service,
+    require_evidence,
+    require_members,
+    require_names,
     to_json,
 )
 from serfmp.io.discovery.catalog import Catalog, Host, Listing, list_views
@@ -57,7 +59,7 @@ class OwnRoutes:
     def members(self, request: HttpRequest, _rest: str) -> HttpResponse:
         """Return the members, sorted by name."""
         options = QueryOptions(request.query, {"name", "status", "tag"})
-        require_known(self._catalog)
+        require_members(self._catalog)
 
         def build() -> bytes:
             has_name, has_status = _matcher(options.text("name")), _matcher(options.text("status"))
@@ -68,7 +70,9 @@ class OwnRoutes:
                 if has_status(host.member.status.label) and has_tags(host) and has_name(name)
             )
 
-        return json_response(self._bodies.get("members" + options.key("name", "status", "tag"), build))
+        return json_response(
+            self._bodies.get("members" + options.key("name", "status", "tag"), build), *doubt_headers(self._catalog)
+        )
 
     def services(self, request: HttpRequest, name: str) -> HttpResponse:
         """Return the instances of one service, or of all."""
@@ -80,8 +84,7 @@ class OwnRoutes:
                 return b'{"services":%s}' % json_array(map(self._with_distance, self._catalog.nearest_first(listings)))
             return b'{"services":%s}' % _instances_json(listings)
 
-        require_service(self._catalog, _check_name(name))
-        return json_response(self._bodies.get(f"services/{name}{options.key('passing', 'near', 'tag')}", build))
+        return self._answer(name, f"services/{name}{options.key('passing', 'near', 'tag')}", build)
 
     def prometheus(self, request: HttpRequest, _rest: str) -> HttpResponse:
         """Return the targets for `http_sd_configs`. Failing instances are among them, so that alerts fire."""
@@ -91,13 +94,19 @@ class OwnRoutes:
         def build() -> bytes:
             return json_array(list_views(self._select(name, options), "prometheus", _target_json))
 
-        require_service(self._catalog, _check_name(name))
-        return json_response(self._bodies.get(f"prometheus/{name}{options.key('passing', 'tag')}", build))
+        return self._answer(name, f"prometheus/{name}{options.key('passing', 'tag')}", build)
+
+    def _answer(self, name: str, key: str, build: Callable[[], bytes]) -> HttpResponse:
+        catalog, service = self._catalog, _check_name(name)
+        if service is None:
+            require_names(catalog)
+        body = require_evidence(catalog, service, self._bodies.get(key, build))
+        return json_response(body, *doubt_headers(catalog, service))
 
     def events(self, request: HttpRequest, _rest: str) -> HttpStream:
         """Begin a stream of server-sent events with a snapshot. `ChangeFeed` continues it."""
-        QueryOptions(request.query, ())
-        require_known(self._catalog)
+        if not QueryOptions(request.query, {"partial"}).flag("partial"):
+            require_names(self._catalog)
 
         def build() -> bytes:
             # One buffer, and no encoded row is kept: with 10,000 members, each copy takes 2 MB.
@@ -109,7 +118,7 @@ class OwnRoutes:
             _write_array(body, map(_instance_json, self._catalog.select(None)))
             body.write(b',"orchestration":%s,"timeline":' % to_json(self._is_orchestrated))
             _write_array(body, (to_json(structs.asdict(entry)) for entry in self._timeline.entries()))
-            body.write(b"}\n\n")
+            body.write(b",%s\n\n" % _doubt_json(self._catalog).removeprefix(b"{"))
             return body.getvalue()
 
         return HttpStream(HttpResponse(200, self._bodies.get("events", build), "text/event-stream", (NO_SNIFFING,)))
@@ -129,6 +138,8 @@ class ChangeFeed:
 
     def __init__(self, catalog: Catalog, timeline: Timeline, has_readers: Callable[[], bool]) -> None:
         self._has_readers = has_readers
+        self._catalog = catalog
+        self._doubt: tuple[str, set[str]] = "", set()
         self._events: list[bytes] = []
         catalog.on_host.append(self._on_host)
         catalog.on_listing.append(self._on_listing)
@@ -137,6 +148,10 @@ class ChangeFeed:
     def take(self) -> bytes:
         """Return the events since the last call."""
         events, self._events = self._events, []
+        catalog = self._catalog
+        if (doubt := (catalog.outlook.reason, set(catalog.kept))) != self._doubt:
+            self._doubt = doubt
+            events.append(_event(b"doubt", _doubt_json(catalog)))
         return b"".join(events)
 
     def _on_entry(self, entry: TimelineEntry | None) -> None:
@@ -158,6 +173,10 @@ class ChangeFeed:
             self._events.append(_event(b"service-removed", to_json({"service": service, "node": node})))
         else:
             self._events.append(_event(b"service", _instance_json(listing)))
+
+
+def _doubt_json(catalog: Catalog) -> bytes:
+    return to_json({"doubt": catalog.outlook.reason, "kept": sorted(catalog.kept)})
 
 
 def _member_json(host: Host) -> bytes:

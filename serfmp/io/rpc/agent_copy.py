@@ -1,16 +1,19 @@
-"""The rpc process's copy of the detector's state: the members, the drains and the retained values."""
+"""The rpc process's copy of the detector's state: the members, its doubts, the drains and the retained values."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from serfmp.model.outlook import OUTLOOK_TABLE, REMEMBERED_TABLE, Outlook, Remembered
 from serfmp.model.owned_tags import DRAINS_TABLE, Drain
 from serfmp.process.replica import Replica
 from serfmp.process.table_copy import TableCopy, TableReceiver
+from serfmp.services.answers import find_kept
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from serfmp.model.members import Member
     from serfmp.model.values import ValueEntry
 
 
@@ -30,13 +33,28 @@ class AgentCopy(Replica):
         self.drains = drains.rows
         self.values: dict[str, ValueEntry] = {}
         """Retained values by key, with their tombstones."""
-        self.tables: list[TableReceiver] = [drains]
+        self._outlook = TableCopy(OUTLOOK_TABLE, Outlook)
+        self._remembered = TableCopy(REMEMBERED_TABLE, Remembered)
+        self.tables: list[TableReceiver] = [drains, self._outlook, self._remembered]
         if has_values:
             from serfmp.model.values import VALUES_TABLE, ValueEntry
 
             values = TableCopy(VALUES_TABLE, ValueEntry, self._report_value)
             self.values = values.rows
             self.tables.append(values)
+
+    @property
+    def doubt(self) -> str:
+        """Why the agent may not know all instances; empty if it is sure."""
+        return self._outlook.rows.get("", Outlook()).reason
+
+    def kept(self) -> list[Member]:
+        """Return the remembered members that stand in for instances (`serfmp.services.answers`)."""
+        return find_kept(self.members(), self._remembered.rows.values())
+
+    def serf_stats(self) -> dict[str, str]:
+        """Return the section `serf` of `stats`, with the doubt."""
+        return super().serf_stats() | ({"doubt": self.doubt} if self.doubt else {})
 
     def _report_drain(self, _owner: str, _drain: Drain | None) -> None:
         for callback in self.on_drain:

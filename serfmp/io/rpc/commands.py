@@ -121,9 +121,15 @@ class Commands(CommandGroup):
         client.answer(request, body=self._members.encode({}, "", ""))
 
     def _do_members_filtered(
-        self, client: Connection, request: ClientRequest, tags: Mapping[str, str], status: str, name: str
+        self,
+        client: Connection,
+        request: ClientRequest,
+        tags: Mapping[str, str],
+        status: str,
+        name: str,
+        with_kept: bool,
     ) -> None:
-        client.answer(request, body=self._members.encode(tags, status, name))
+        client.answer(request, body=self._members.encode(tags, status, name, with_kept=with_kept))
 
     def _do_stats(self, client: Connection, request: ClientRequest) -> None:
         config = self._child.config

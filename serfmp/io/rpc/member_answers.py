@@ -8,25 +8,32 @@ from typing import TYPE_CHECKING
 from serfmp.filters import member_filter
 from serfmp.io.rpc.encoding import encode_with_rows
 from serfmp.model.members import Member, MemberStatus
-from serfmp.process.packing import unpack
+from serfmp.model.rpc_commands import member_map
+from serfmp.process.packing import pack, unpack
+from serfmp.services.instances import KEPT_STATUS
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from serfmp.process.replica import Replica
+    from serfmp.io.rpc.agent_copy import AgentCopy
 
 
 class MemberAnswers:
     """Encodes the answers. That with all members is kept until a member changes."""
 
-    def __init__(self, replica: Replica) -> None:
+    def __init__(self, replica: AgentCopy) -> None:
+        self._replica = replica
         self._rows = replica.rows
         self._all = b""
         replica.on_change.append(self._forget)
 
-    def encode(self, tags: Mapping[str, str], status: str, name: str) -> bytes:
-        """Return the members that match all expressions. Raise `UserError` for an invalid one."""
-        if not (tags or status or name):
+    def encode(self, tags: Mapping[str, str], status: str, name: str, *, with_kept: bool = False) -> bytes:
+        """Return the members that match all expressions. Raise `UserError` for an invalid one.
+
+        `with_kept`: all remembered members that stand in for instances follow, with the status `kept`.
+        """
+        kept = [_encode_kept(member) for member in self._replica.kept()] if with_kept else []
+        if not (tags or status or name or kept):
             self._all = self._all or encode_with_rows({}, "Members", [encoded for encoded, _, _ in self._rows.values()])
             return self._all
         name_pattern = member_filter(name) if name else None
@@ -48,8 +55,13 @@ class MemberAnswers:
                 if node_status in statuses
                 and (not tag_patterns or has_tags(node_tags))
                 and (name_pattern is None or name_pattern.matches(node))
-            ],
+            ]
+            + kept,
         )
 
     def _forget(self, _name: str, _member: Member | None) -> None:
         self._all = b""
+
+
+def _encode_kept(member: Member) -> bytes:
+    return pack(member_map(member, KEPT_STATUS))

@@ -10,8 +10,7 @@ from serfmp.io.rpc.encoding import encode_with_rows
 from serfmp.model.requests import DrainRequest
 from serfmp.model.rpc_commands import DRAIN, INSTANCE, SERVICES
 from serfmp.process.packing import pack
-from serfmp.services.instances import NAME_RULE, TAG_PREFIX, is_service_name, read_instances
-from serfmp.wire.address import to_text
+from serfmp.services.instances import NAME_RULE, TAG_PREFIX, Instance, instances_of, is_service_name
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
@@ -42,8 +41,10 @@ class ServiceCommands(CommandGroup):
             checks = [row for rows in values for row in rows if name in {"", row.service}]
             error = f"{CHECKS_PROCESS} does not respond; see the agent's log" if has_checks and not values else ""
             drains = [DRAIN.write(row.owner, row.reason, row.since) for row in self._replica.drains.values()]
-            body = SERVICES.write(checks, error, drains, self._child.config.node)
-            self._answer_in_steps(client, request, self._encode_instances(name, body))
+            kept = [one for member in self._replica.kept() for one in instances_of(member) if name in {"", one.service}]
+            names = sorted({one.service for one in kept})
+            body = SERVICES.write(checks, error, drains, self._child.config.node, self._replica.doubt, names)
+            self._answer_in_steps(client, request, self._encode_instances(name, kept, body))
 
         if has_checks:
             from serfmp.model.check_status import ShowChecks
@@ -69,17 +70,23 @@ class ServiceCommands(CommandGroup):
                 lambda: self._guard(client, request, self._answer_in_steps, client, request, steps)
             )
 
-    def _encode_instances(self, name: str, body: Mapping[str, Body]) -> Iterator[bytes]:
+    def _encode_instances(self, name: str, kept: list[Instance], body: Mapping[str, Body]) -> Iterator[bytes]:
         """Yield empty steps, and then `body` with the instances of one or all services, sorted by service and node."""
         prefix = (TAG_PREFIX + name).encode()
         nodes = sorted(node for node, (_, _, tags) in self._replica.rows.items() if prefix in tags)
-        by_service: dict[str, list[bytes]] = {}
+        by_service: dict[str, dict[str, bytes]] = {}
         for start in range(0, len(nodes), MEMBERS_PER_STEP):
             if start:
                 yield b""
             for member in filter(None, map(self._replica.member, nodes[start : start + MEMBERS_PER_STEP])):
-                for row in read_instances(member.name, to_text(member.address), member.status.label, member.tags):
+                for row in instances_of(member):
                     if name in {"", row.service}:
-                        values = INSTANCE.write(row.address, row.node, row.port, row.service, row.state.value)
-                        by_service.setdefault(row.service, []).append(pack(values))
-        yield encode_with_rows(body, "Services", [row for service in sorted(by_service) for row in by_service[service]])
+                        by_service.setdefault(row.service, {})[row.node] = _encode(row)
+        for row in kept:
+            by_service.setdefault(row.service, {})[row.node] = _encode(row)
+        rows = [row for service in sorted(by_service) for _, row in sorted(by_service[service].items())]
+        yield encode_with_rows(body, "Services", rows)
+
+
+def _encode(row: Instance) -> bytes:
+    return pack(INSTANCE.write(row.address, row.node, row.port, row.service, row.state.value))

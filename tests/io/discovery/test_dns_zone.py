@@ -13,15 +13,16 @@ import dns.rcode
 import dns.reversename
 import pytest
 
-from serfmp.io.discovery.catalog import Catalog, Readiness
+from serfmp.io.discovery.catalog import Catalog
 from serfmp.io.discovery.dns_zone import LOOPBACK_SIZE, NETWORK_SIZE, STREAM_SIZE, Zone
 from serfmp.model.members import Member, MemberStatus
+from serfmp.model.outlook import Doubt, Outlook
 
 
 class Server:
     def __init__(self, local="local", domain="serf", ttl=0, shows_tags=False):
         self.catalog = Catalog(local, lambda: 1.0)
-        self.catalog.readiness = Readiness.READY
+        self.catalog.set_outlook(Outlook())
         self.counters = Counter()
         self.zone = Zone(self.catalog, self.counters, domain, ttl, shows_tags=shows_tags)
 
@@ -171,12 +172,12 @@ def test_members_that_want_one_label_get_different_ones_until_the_owner_fails():
 
 
 @pytest.mark.parametrize(
-    ("readiness", "codes"),
-    [(Readiness.JOINING, ["SERVFAIL"] * 3 + ["REFUSED"]), (Readiness.ALONE, ["NOERROR", *["SERVFAIL"] * 2, "REFUSED"])],
+    ("doubt", "without_passing"), [(Doubt.JOINING, "SERVFAIL"), (Doubt.CUT_OFF, "SERVFAIL"), (Doubt.NEW, "NOERROR")]
 )
-def test_before_the_first_join_no_name_is_denied(server, readiness, codes):
-    server.catalog.readiness = readiness
-    names = ["web.service.serf", "other.service.serf", "9.0.0.127.in-addr.arpa", "example"]
+def test_an_agent_in_doubt_denies_no_name(server, doubt, without_passing):
+    server.catalog.set_outlook(Outlook(doubt))
+    names = ["web.service.serf", "db.service.serf", "other.service.serf", "9.0.0.127.in-addr.arpa", "example"]
+    codes = ["NOERROR", without_passing, "SERVFAIL", "SERVFAIL", "REFUSED"]
     assert [dns.rcode.to_text(server.ask(name).rcode()) for name in names] == codes
 
 

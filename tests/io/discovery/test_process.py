@@ -273,19 +273,18 @@ def test_requests_during_a_restart_get_the_whole_answer_and_changes_go_on(direct
     eventually(lambda: directory.resolve("web.service.serf") == [directory.agent.bind.host], DEADLINE_S, "one is left")
 
 
-def test_requests_fail_until_the_first_join(launch, loopback):
+def test_until_the_first_join_only_own_services_are_answered(launch, loopback):
     seed = loopback.endpoint()
     directory = Directory(launch.serfmp, loopback, "a", tags={"svc.web": "80"}, extra=[f"-retry-join={seed}"])
-    assert ask_dns(directory.dns, "web.service.serf").rcode() == dns.rcode.SERVFAIL
-    assert {directory.get(path).status for path in ("/members", "/prometheus", "/v1/health/service/web")} == {503}
+    assert len(directory.resolve("web.service.serf")) == 1
+    assert directory.get("/v1/health/service/web").headers["X-Serfmp-Doubt"] == "joining"
+    assert ask_dns(directory.dns, "db.service.serf").rcode() == dns.rcode.SERVFAIL
+    paths = ("/members", "/prometheus", "/events", "/v1/catalog/services", "/v1/health/service/db", "/services/db")
+    assert {directory.get(path).status for path in paths} == {503}
     launch.serfmp("b", bind=seed, join=[directory.agent], tags={"svc.web": "80"})
-    assert len(eventually(lambda: directory.resolve("web.service.serf"), DEADLINE_S, "an answer")) == 2
-
-
-@pytest.mark.soak
-def test_an_agent_that_is_not_joined_answers_after_half_a_minute(launch, loopback):
-    directory = Directory(launch.serfmp, loopback, "a", extra=[f"-retry-join={loopback.endpoint()}"])
-    eventually(lambda: directory.get("/services").status == 200, DEADLINE_S, "an answer", interval_s=0.5)
+    eventually(lambda: directory.get("/services/db").status == 200, DEADLINE_S, "an answer")
+    assert len(directory.resolve("web.service.serf")) == 2
+    assert "X-Serfmp-Doubt" not in directory.get("/v1/health/service/web").headers
 
 
 @pytest.mark.root
