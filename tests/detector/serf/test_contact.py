@@ -1,0 +1,161 @@
+"""What the core of a balancer's agent answers for `web` and `db` while it loses and finds the other members."""
+
+import pytest
+from msgspec import structs
+
+from serfmp.model.members import MemberStatus
+from serfmp.model.outlook import OUTLOOK_TABLE, REMEMBERED_TABLE, Doubt
+from serfmp.model.requests import ForceLeaveRequest
+from serfmp.services.answers import find_kept
+from serfmp.services.instances import ServiceState, instances_of
+from serfmp.services.last_lists import FRESH_TIME, NEW_TIME, SETTLE_TIME
+from serfmp.sim.cluster import Cluster
+from serfmp.sim.network import Rule
+from serfmp.wire.snapshot import SnapshotState
+
+WEB, DB = {"svc.web": "80"}, {"svc.db": "5432"}
+TIMEOUT = 120.0
+CUTS = {"dropped": (Rule.DROP, Rule.DROP), "like a crash": (Rule.REJECT, Rule.RESET)}
+
+
+class Site:
+    def __init__(self, seed, tags=(WEB, WEB, DB), own=None, timeout=TIMEOUT):
+        self.cluster = cluster = Cluster(seed)
+        self.others = [cluster.add(f"n{number}", tags=each) for number, each in enumerate(tags)]
+        self.balancer = cluster.add("balancer", tags=own or {})
+        self.restart(stores_lists=True, last_list_timeout=timeout)
+        for host in (*self.others[1:], self.balancer):
+            cluster.join(host, self.others[0])
+        cluster.run(10)
+
+    def restart(self, snapshot=(), **config):
+        self.cluster.crash(self.balancer)
+        self.balancer.configure(structs.replace(self.balancer.config, **config))
+        self.balancer.snapshot = SnapshotState()
+        self.balancer.snapshot.alive.update({host.name: "{}:{}".format(*host.endpoint) for host in snapshot})
+        self.cluster.replace_agent(self.balancer)
+
+    def cut(self, udp=Rule.DROP, tcp=Rule.DROP):
+        own, others = ["balancer"], [host.name for host in self.others]
+        self.cluster.network.filter(own, others, udp, tcp)
+        self.cluster.network.filter(others, own, udp, tcp)
+
+    @property
+    def outlook(self):
+        return self.balancer.core.table(OUTLOOK_TABLE)[""]
+
+    def answer(self, service):
+        members = list(self.balancer.core.members())
+        kept = find_kept(members, self.balancer.core.table(REMEMBERED_TABLE).values())
+        found = [one for member in (*members, *kept) for one in instances_of(member)]
+        return {one.node for one in found if one.service == service and one.state is ServiceState.PASSING}
+
+    def is_ever_empty(self, seconds):
+        return self.cluster.run_until(lambda: not self.answer("web") or not self.answer("db"), seconds)
+
+
+@pytest.mark.parametrize("seed", range(5))
+@pytest.mark.parametrize("cut", CUTS)
+@pytest.mark.parametrize("tags", [(WEB | DB,), (WEB, DB), (WEB, WEB, WEB, DB, {})], ids=len)
+def test_no_service_is_empty_at_any_time_of_a_cut_and_of_its_end(tags, cut, seed):
+    site = Site(seed, tags)
+    before = site.answer("web")
+    site.cut(*CUTS[cut])
+    assert not site.is_ever_empty(100)
+    assert (site.outlook.doubt, site.answer("web")) == (Doubt.CUT_OFF, before)
+    site.cluster.network.heal()
+    assert not site.is_ever_empty(15)
+    assert (site.outlook.doubt, site.balancer.core.table(REMEMBERED_TABLE)) == (Doubt.NONE, {})
+    assert sum("last lists" in line for line in site.balancer.logs) == 2
+
+
+@pytest.mark.parametrize("seed", range(10))
+@pytest.mark.parametrize("silent", [False, True], ids=["crash", "lost host"])
+@pytest.mark.parametrize("tags", [(WEB, DB), (WEB, WEB, DB)], ids=len)
+def test_a_failure_that_another_member_could_see_empties_the_service_at_once(tags, silent, seed):
+    site = Site(seed, tags)
+    site.cluster.crash(site.others[-1], silent)
+    assert site.cluster.run_until(lambda: site.balancer.statuses()[site.others[-1].name] is MemberStatus.FAILED, 60)
+    assert (site.answer("db"), site.outlook.doubt) == (set(), Doubt.NONE)
+
+
+def test_an_own_passing_instance_replaces_the_lost_ones():
+    site = Site(1, (WEB, WEB | DB), own=WEB)
+    site.cut()
+    site.cluster.run(60)
+    assert (site.answer("web"), site.answer("db")) == ({"balancer"}, {"n1"})
+
+
+@pytest.mark.parametrize("interruption", [None, "detector", "agent"])
+def test_a_last_list_ends_at_its_timeout_whatever_restarts(interruption):
+    site = Site(2, (WEB, DB))
+    site.cut()
+    site.cluster.run(60)
+    if interruption == "detector":
+        site.cluster.kill(site.balancer)
+    elif interruption == "agent":
+        site.restart()
+    assert not site.is_ever_empty(TIMEOUT - 65)
+    site.cluster.run(7)
+    assert site.answer("web") == site.answer("db") == set()
+
+
+def test_without_a_timeout_no_list_is_kept():
+    site = Site(3, (WEB, DB), timeout=0.0)
+    site.cut()
+    site.cluster.run(60)
+    assert (site.answer("web"), site.outlook.doubt) == (set(), Doubt.NONE)
+
+
+def test_a_member_that_died_during_the_cut_is_dropped_soon_after_its_end():
+    site = Site(4, (WEB, DB))
+    site.cut()
+    site.cluster.run(60)
+    site.cluster.crash(site.others[1], silent=True)
+    site.cluster.network.heal()
+    site.cluster.run(SETTLE_TIME + 10)
+    assert (site.answer("web"), site.answer("db"), site.outlook.doubt) == ({"n0"}, set(), Doubt.NONE)
+
+
+def test_a_restart_changes_no_answer_and_then_only_empty_services_keep_their_lists():
+    site = Site(5, own=WEB)
+    site.cut()
+    site.restart(site.others)
+    assert (site.answer("web"), site.answer("db")) == ({"balancer", "n0", "n1"}, {"n2"})
+    site.cluster.run(FRESH_TIME + 1)
+    assert (site.answer("web"), site.answer("db"), site.outlook.knows_names) == ({"balancer"}, {"n2"}, True)
+    site.cluster.run(10 * TIMEOUT)
+    assert (site.answer("db"), site.outlook.doubt, site.outlook.knows_names) == (set(), Doubt.MISSING, False)
+
+
+def test_a_remembered_member_that_no_other_one_knows_is_missing_until_it_is_removed():
+    site = Site(6, (WEB, DB))
+    for host in site.others:
+        site.cluster.crash(host, silent=True)
+    site.cluster.replace_agent(site.others[0])
+    site.restart(site.others)
+    site.cluster.run(30)
+    assert (site.answer("db"), site.outlook.doubt) == ({"n1"}, Doubt.MISSING)
+    assert site.outlook.reason == "the agent has not reached 1 member since its start (n1)"
+    site.cluster.request(site.balancer, ForceLeaveRequest("n1", prune=False))
+    site.cluster.run(2)
+    assert (site.answer("db"), site.outlook.doubt) == (set(), Doubt.NONE)
+
+
+def test_a_node_that_has_left_and_has_nothing_to_join_remembers_nothing():
+    site = Site(7)
+    site.cluster.leave(site.balancer)
+    site.cluster.run(10)
+    site.restart()
+    assert (site.answer("web"), site.outlook.doubt) == (set(), Doubt.NEW)
+    site.cluster.run(NEW_TIME + 1)
+    assert site.outlook.doubt is Doubt.NONE
+
+
+def test_an_agent_whose_seeds_never_answer_stays_in_doubt():
+    site = Site(8, (WEB,))
+    site.cut()
+    site.balancer.files.clear()
+    site.restart(seeds=(site.others[0].endpoint[0],))
+    site.cluster.run(3600)
+    assert (site.outlook.doubt, site.outlook.knows_names) == (Doubt.JOINING, False)
