@@ -81,6 +81,14 @@ groups:
         annotations:
           summary: The service {{ $labels.service }} has no passing instance, as {{ $labels.instance }} sees it.
           description: "`serfmp services` shows the instances."
+      - alert: SerfmpAnswersInDoubt
+        expr: serfmp_services_doubt == 1
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $labels.instance }} does not reach its cluster, and may answer with old lists of services."
+          description: "`serfmp doctor` on that node shows why."
       - alert: SerfmpCheckFailing
         expr: serfmp_check_passing == 0 unless on (instance) serfmp_drained == 1
         for: 5m
