@@ -32,11 +32,11 @@ EVERY_COMMAND = {
     *("client", "client.blocking_client", "client.calls", "client.dial", "client.errors", "client.protocol"),
     *("model", "model.rpc_commands", "model.rpc_types", "wire", "wire.address", "wire.errors", "wire.msgpack_raw"),
 }
-QUERY = {"cli.event", "cli.query", "cli.query_targets", "client.member_rows", "plurals"}
+QUERY = {"system.user", "cli.event", "cli.query", "cli.query_targets", "client.member_rows", "plurals"}
 COMMANDS = {
     "members": {"cli.members", "client.member_rows"},
     "members -status=alive -tag role=web -detailed": {"cli.members", "client.member_rows"},
-    "event deploy v1": {"cli.event"},
+    "event deploy v1": {"cli.event", "system.user"},
     "query load": QUERY,
     "query -tag role=^web$ load": QUERY,
     "tags -set version=2": {"cli.tags"},
@@ -45,7 +45,7 @@ COMMANDS = {
 }
 """Command lines with the modules of serfmp that they need besides `EVERY_COMMAND`."""
 
-CHEAP = {"__future__", "_socket", "collections.abc", "errno", "gc", "itertools"}
+CHEAP = {"__future__", "_socket", "collections.abc", "errno", "gc", "itertools", "pwd"}
 """What a plain command may import besides msgpack. Each of `re`, `typing` and `socket` would add a tenth or more."""
 
 PROCESSES = dict.fromkeys(("supervisor", "gossip", "detector", "rpc", "worker"), 262)

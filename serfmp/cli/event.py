@@ -8,9 +8,11 @@ import sys
 from serfmp.cli.connection import RpcOptions, connected, explained
 from serfmp.cli.flags import UsageError, command, flag, switch
 from serfmp.cli.output import say
+from serfmp.client import calls
 from serfmp.errors import UserError
 from serfmp.escaping import visible
 from serfmp.light_typing import TYPE_CHECKING
+from serfmp.system.user import user_at_host
 
 if TYPE_CHECKING:
     from typing import Final
@@ -41,7 +43,9 @@ def run(options: _EventOptions, words: list[str]) -> None:
     """Send a user event to all nodes of the cluster. Their handlers for user events run."""
     name, payload = name_and_payload(words, "An event name must be specified.", options.payload_file)
     with connected(options) as client, explained("Error sending event"):
-        client.event(name, payload, coalesce=options.coalesce)
+        request = calls.event(name, payload, coalesce=options.coalesce)
+        request.values += (user_at_host(),)
+        client.do(request)
     say(f"Event '{visible(name)}' dispatched! Coalescing enabled: {'true' if options.coalesce else 'false'}")
 
 

@@ -1,6 +1,7 @@
 """The entry point of the command line: finds the command, runs it and prints its errors, as Serf does.
 
-- `-v` or `--version` anywhere prints the version; commands that Serf does not have can get it as a word after `--`.
+- `-v` or `--version` anywhere prints the version, except with a command that Serf does not have. There it is an
+  unknown flag: users take it for "verbose", and the exit code 0 would mean that the command has acted.
 - `-h`, `-help` or `--help` anywhere before `--` prints help to stdout, with exit code 0. Without a known command, the
   list of commands is printed to stderr, with exit code 127.
 - An error follows the help, or precedes only a short form of it, so that it stays on the screen.
@@ -40,6 +41,12 @@ EXIT_NO_COMMAND: Final = 127
 
 COLLECTION_THRESHOLD: Final = 200_000
 """Number of new objects after which the garbage collector runs. An answer with 10,000 members stays below it."""
+
+_OF_SERF: Final = frozenset(
+    {"agent", "event", "force-leave", "info", "join", "keygen", "keys", "leave", "members", "monitor", "query"}
+    | {"reachability", "rtt", "tags", "version"}
+)
+"""The commands that Serf has."""
 
 _VERSION_FLAGS: Final = frozenset({"-v", "--version"})
 _HELP_FLAGS: Final = frozenset({"-h", "-help", "--help"})
@@ -86,8 +93,7 @@ def _dispatch(words: list[str]) -> int:
     before = words[: words.index("--")] if "--" in words else words
     wants_help = any(word in _HELP_FLAGS for word in before)
     name, flags, rest = _find_command(words)
-    is_like_serf = name not in COMMANDS or (before != words and load_command(name).flags_first)
-    if any(word in _VERSION_FLAGS for word in (words if is_like_serf else before)):
+    if not _VERSION_FLAGS.isdisjoint(words) and (name in _OF_SERF or name not in COMMANDS):
         name, flags = "version", []
     if wants_help and not name:
         say(command_list())

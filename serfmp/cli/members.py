@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from typing import Final
 
     from serfmp.cli.output import Plain
-    from serfmp.client import Member
+    from serfmp.client import Client, Member
     from serfmp.client.calls import Call
 
 STATUSES: Final = ("alive", "leaving", "left", "failed")
@@ -32,7 +32,7 @@ COLUMNS: Final = ("name", "address", "status", "tags", "protocol", "protocol_min
 
 
 class _MembersOptions(RpcOptions):
-    detailed = switch("detailed", "Also show protocol versions. For -format=text.")
+    detailed = switch("detailed", "Also show protocol versions, and the version of each serfmp agent.")
     format = format_flag()
     name = flag("name=<regexp>", "Only members whose name matches.")
     role = flag("role=<regexp>", "Deprecated: use -tag role=<regexp>.")
@@ -70,6 +70,7 @@ def run(options: _MembersOptions, _words: list[str]) -> None:
     with connected(options) as client, explained("Error retrieving members"):
         request: Call[list[MemberRow]] = Request("members-filtered", tags, status, options.name, make=make_member_rows)
         found = client.do(request)
+        versions = _read_versions(client) if options.detailed else {}
     if status and not status.isalpha() and not found:
         from serfmp.filters import member_filter  # only here, because the import takes longer than the request
 
@@ -77,10 +78,20 @@ def run(options: _MembersOptions, _words: list[str]) -> None:
             raise UserError(f"Unknown status: {status}")
     members = sorted(found, key=attrgetter("name"))
     if options.format == "text":
-        say(table(_rows(members, detailed=options.detailed)))
+        rows = _rows(members, detailed=options.detailed)
+        if versions:
+            texts = [f"Version: {visible(versions.get(member.name, 'unknown'))}" for member in members]
+            rows = ((*row, text) for row, text in zip(rows, texts, strict=True))
+        say(table(rows))
         return
-    maps = [_map(member) for member in members]
+    maps = [_map(member) | ({"version": versions.get(member.name)} if versions else {}) for member in members]
     show(options.format, {"members": maps or None}, COLUMNS, [_cells(member) for member in members], maps)
+
+
+def _read_versions(client: Client) -> dict[str, str]:
+    """Return the version of each member that announces one. Serf and older agents would close the connection."""
+    request: Call[dict[str, str]] = Request("versions", make=dict)
+    return client.do(request) if "version" in client.stats().get("agent", {}) else {}
 
 
 def _watch(options: _MembersOptions, tags: dict[str, str]) -> None:

@@ -21,6 +21,7 @@ from serfmp.escaping import json_text, visible, visible_lines
 from serfmp.light_typing import TYPE_CHECKING, NamedTuple
 from serfmp.model.rpc_commands import QUERY_RECORD
 from serfmp.plurals import counted
+from serfmp.system.user import user_at_host
 
 if TYPE_CHECKING:
     from collections.abc import Collection
@@ -97,6 +98,7 @@ def run(options: _QueryOptions, words: list[str]) -> int:
             timeout_s=options.timeout,
             failures=True,
         )
+        request.values += (user_at_host(),)
         request.make = lambda record: _Answer(*QUERY_RECORD.read(record))
         query = client.do(request)
         if form == "text":

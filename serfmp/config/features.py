@@ -58,11 +58,12 @@ def build_features(config: AgentConfig) -> dict[str, Body]:
 
 
 def check_value_handlers(config: AgentConfig) -> None:
-    """Raise `SettingError` for a handler of retained values in an agent that has none."""
+    """Raise `SettingError` for a handler of retained values or rollouts in an agent that has none."""
     for spec in () if config.orchestration else config.handlers:
-        if any(str(pattern).startswith("value") for pattern in spec.patterns):
-            text = f"Handler '{spec.title}' is for retained values, which need orchestration; set -orchestration"
-            raise SettingError("event_handlers", text)
+        for prefix, feature in (("value", "retained values"), ("rollout", "rollouts")):
+            if any(str(pattern).startswith(prefix) for pattern in spec.patterns):
+                text = f"Handler '{spec.title}' is for {feature}, which need orchestration; set -orchestration"
+                raise SettingError("event_handlers", text)
 
 
 def python_calls(config: AgentConfig) -> list[PythonCall]:

@@ -20,6 +20,7 @@ import random
 import time
 from typing import TYPE_CHECKING, Any, Final
 
+import serfmp
 from serfmp.config.features import offered_services
 from serfmp.config.keyring import update_keyring_file
 from serfmp.config.tags_file import tags_file_content
@@ -335,6 +336,7 @@ def core_config(child: Child) -> CoreConfig:
         has_state_dir=bool(config.state_dir),
         last_list_timeout=config.last_list_timeout,
         stores_lists=_stores_lists(child),
+        version=serfmp.__version__,
     )
 
 

@@ -24,7 +24,7 @@ from serfmp.model.owned_tags import Drain, OfferedService
 from serfmp.model.requests import Plain, RequestId
 from serfmp.model.values import ValueEntry
 from serfmp.wire.coordinate import Coordinate
-from serfmp.wire.tags import decode_tags
+from serfmp.wire.tags import decode_tags, decode_version
 
 RecordKey = str | tuple[str | int, ...]
 
@@ -95,13 +95,17 @@ class SerfMember(msgspec.Struct, array_like=True, gc=False):
         """Return the member as users see it."""
         low, high, spoken, serf_low, serf_high, serf_spoken = self.versions
         versions = (low, high, spoken, serf_low, serf_high, serf_spoken)
-        return Member(self.name, self.address, self.port, decode_cached(self.meta), self.status, versions)
+        tags, version = decode_cached(self.meta), _version_cached(self.meta)
+        return Member(self.name, self.address, self.port, tags, self.status, versions, version)
 
 
 @lru_cache(maxsize=_TAGS_CACHED)
 def decode_cached(meta: bytes) -> Mapping[str, str]:
     """Return the tags in a member's metadata."""
     return decode_tags(meta)
+
+
+_version_cached: Final = lru_cache(maxsize=_TAGS_CACHED)(decode_version)
 
 
 class PendingMember(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -14,6 +14,7 @@ from serfmp.handlers.decorators import (
     member_update,
     on,
     query,
+    rollout,
     user_event,
     value,
 )
@@ -35,6 +36,7 @@ __all__ = [
     "member_update",
     "on",
     "query",
+    "rollout",
     "user_event",
     "value",
 ]

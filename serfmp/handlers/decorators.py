@@ -119,6 +119,8 @@ user_event: Final = _Decorator[UserEvent]("user")
 """Declares a handler for user events with these names; without names, for all."""
 query: Final = _Decorator[Query]("query")
 """Declares a handler for queries and rollouts with these names. What it returns is the response."""
+rollout: Final = _Decorator[Query]("rollout")
+"""Declares a handler for rollouts with these names, which no plain query runs."""
 value: Final = _Decorator[ValueChange]("value")
 """Declares a handler for retained values whose keys begin with one of these texts."""
 member_join: Final = _Decorator[MemberEvent]("member-join")

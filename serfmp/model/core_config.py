@@ -247,6 +247,8 @@ class CoreConfig(Struct, frozen=True):
     last_list_timeout: float = 600.0
     stores_lists: bool = False
     """Whether the members with services are stored in `state_dir`, for the answers after a restart."""
+    version: str = ""
+    """Version of serfmp, which the node announces with its tags."""
 
     def __repr__(self) -> str:
         """Return a text without keys."""

@@ -119,7 +119,7 @@ def build_event(
         if member is None:
             raise UserError(f"The agent does not know a node '{name}'")
         event = MemberEvent(0, pattern.kind, (member,))
-    if not spec.runs(event):
+    if not spec.runs(event) and pattern not in spec.patterns:  # by hand, a handler for rollouts runs, too
         raise UserError(
             f"Handler '{spec.title}' does not run for '{text}', only for {', '.join(map(str, spec.patterns))}"
         )

@@ -5,9 +5,10 @@ The string form is Serf's:
     handler = script | filters "=" script          split at the first "="
     filters = filter *( "," filter )               nothing before "=" means "*"
     filter  = "*" | KIND | "user" | "query" | "user:" name | "query:" name | "value" | "value:" prefix
+            | "rollout:" name
 
 Nothing is trimmed, and names match exactly. The script runs once for each matching filter: `user,*=x` runs `x` twice.
-Retained values are an addition to Serf's grammar, and `*` does not match them.
+Retained values and rollouts are additions to Serf's grammar, and `*` does not match them.
 
 The object form has a list of filters, `on`, and a command, `run`, a template, `render`, or a function, `python`; the
 handler runs once per event, even if several filters match. `serfmp.model.run_policy` declares the other keys. An error
@@ -53,6 +54,8 @@ class Pattern(msgspec.Struct, frozen=True, omit_defaults=True):
     """None: every kind except values."""
     name: str = ""
     """Name of the user event or query, or the beginning of the keys of values; empty: any."""
+    is_for_rollouts: bool = False
+    """Whether only a rollout runs the handler, and no plain query of that name."""
 
     def matches(self, event: HandlerEvent) -> bool:
         """Return whether the handler wants the event."""
@@ -60,11 +63,13 @@ class Pattern(msgspec.Struct, frozen=True, omit_defaults=True):
             return self.kind is EventKind.VALUE and event.name.startswith(self.name)
         if self.kind is None:
             return True
-        if self.kind is not event.kind:
+        if self.kind is not event.kind or self.is_for_rollouts:
             return False
         return isinstance(event, MemberEvent) or self.name in {"", event.name}
 
     def __str__(self) -> str:
+        if self.is_for_rollouts:
+            return f"rollout:{self.name}"
         label = "*" if self.kind is None else self.kind.label
         return f"{label}:{self.name}" if self.name else label
 
@@ -237,10 +242,12 @@ def parse_text(text: str) -> HandlerSpec:
 
 
 def parse_pattern(text: str, *, allows_values: bool = False) -> Pattern | None:
-    """Return the filter that a string describes, or None if it is no filter. Only handlers can have values."""
+    """Return the filter that a string describes, or None if it is no filter. Only handlers have values and rollouts."""
     if text == "*":
         return Pattern()
     label, colon, name = text.partition(":")
+    if label == "rollout" and name and allows_values:
+        return Pattern(EventKind.QUERY, name, is_for_rollouts=True)
     kind = _KINDS.get(label)
     if kind is None or (colon and kind not in _NAMED) or (kind is EventKind.VALUE and not allows_values):
         return None

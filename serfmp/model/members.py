@@ -44,3 +44,5 @@ class Member(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="member
     status: MemberStatus
     versions: tuple[int, int, int, int, int, int]
     """Minimum, maximum and current version of the gossip protocol, then those of Serf's protocol."""
+    version: str = ""
+    """Version of serfmp that the member runs. Empty for Serf, and for serfmp before 0.3.0."""

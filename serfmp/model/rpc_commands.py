@@ -166,7 +166,7 @@ _KEY_RESULT: Final = Fields(
 COMMANDS: Final = {
     "handshake": RpcCommand(Fields(Version=ValueType(integer(-(2**31), 2**31 - 1)))),
     "auth": RpcCommand(Fields(AuthKey=TEXT)),
-    "event": RpcCommand(Fields(Name=TEXT, Payload=BYTES, Coalesce=BOOLEAN)),
+    "event": RpcCommand(Fields(Name=TEXT, Payload=BYTES, Coalesce=BOOLEAN, By=TEXT)),
     "force-leave": RpcCommand(Fields(Node=TEXT, Prune=BOOLEAN)),
     "join": RpcCommand(Fields(Existing=list_of(TEXT), Replay=BOOLEAN), Fields(Num=INTEGER), answer_with_error=True),
     "members": RpcCommand(answer=_MEMBERS),
@@ -186,6 +186,7 @@ COMMANDS: Final = {
             Name=TEXT,
             Payload=BYTES,
             Failures=BOOLEAN,
+            By=TEXT,
         ),
     ),
     "respond": RpcCommand(Fields(ID=UNSIGNED, Payload=BYTES, Limit=UNSIGNED)),
@@ -207,6 +208,7 @@ COMMANDS: Final = {
         Fields(Node=TEXT), Fields(Entries=list_of(EVIDENCE), Node=TEXT, Now=REAL, Status=TEXT), is_extension=True
     ),
     "services": RpcCommand(Fields(Name=TEXT), SERVICES, needs=_SECOND_RELEASE),
+    "versions": RpcCommand(answer=Fields(Versions=map_of(TEXT)), needs="from version 0.3.0 on"),
     "drain": RpcCommand(Fields(Reason=TEXT), needs=_SECOND_RELEASE),
     "undrain": RpcCommand(needs=_SECOND_RELEASE),
     "value-set": RpcCommand(Fields(Key=TEXT, Value=BYTES, Wait=REAL), _WRITE, needs=_ORCHESTRATION),

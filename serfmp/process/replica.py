@@ -37,6 +37,8 @@ class Replica:
         self.lifecycle = ""
         self.rows: dict[str, Row] = {}
         """Members by name, in the order in which they became known."""
+        self.versions: dict[str, str] = {}
+        """Version of serfmp by name, for the members that announce one."""
         self.on_change: list[Callable[[str, Member | None], None]] = []
         """Called with the name and the new state of each member that has changed; None if it was removed."""
         self.on_table: list[Callable[[], None]] = []
@@ -102,11 +104,15 @@ class Replica:
 
     def _set(self, member: Member) -> None:
         row = pack(member_map(member)), member.status, _share(pack(dict(sorted(member.tags.items()))))
-        if self.rows.get(member.name) != row:
+        if self.rows.get(member.name) != row or self.versions.get(member.name, "") != member.version:
             self.rows[member.name] = row
+            self.versions.pop(member.name, None)
+            if member.version:
+                self.versions[member.name] = member.version
             self._report(member.name, member)
 
     def _remove(self, name: str) -> None:
+        self.versions.pop(name, None)
         if self.rows.pop(name, None) is not None:
             self._report(name, None)
 

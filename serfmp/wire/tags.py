@@ -2,6 +2,8 @@
 
 Any node can send any metadata, so decoding never fails. Tags are encoded in sorted order: peers compare bytes, and
 equal tags must give equal bytes.
+
+The version of a serfmp agent follows the map of its tags, as a text. Serf reads only the map, and gossips all bytes.
 """
 
 from __future__ import annotations
@@ -12,7 +14,7 @@ from typing import Final
 from serfmp.errors import UserError
 from serfmp.wire.errors import WireError
 from serfmp.wire.messages import META_MAX
-from serfmp.wire.msgpack_raw import pack, read_record, text
+from serfmp.wire.msgpack_raw import pack, read_record, read_value, record_length, text
 
 _MARKER: Final = b"\xff"
 """First byte of metadata that contains a map of tags."""
@@ -37,3 +39,18 @@ def decode_tags(meta: bytes) -> dict[str, str]:
         return {text(key): text(value) for key, value in read_record(meta[1:]).items()}
     except WireError:
         return {}
+
+
+def add_version(meta: bytes, version: str) -> bytes:
+    """Return encoded tags with the version of the agent, if the tags leave room for it."""
+    extended = meta + pack(version)
+    return extended if version and meta.startswith(_MARKER) and len(extended) <= META_MAX else meta
+
+
+def decode_version(meta: bytes) -> str:
+    """Return the version of the agent that has sent this metadata; empty if it has none."""
+    try:
+        end = 1 + record_length(meta[1:]) if meta.startswith(_MARKER) else len(meta)
+        return text(read_value(meta[end:])) if end < len(meta) else ""
+    except WireError:
+        return ""

@@ -42,6 +42,8 @@ TOO_LATE: Final = frozenset({"late"})
 """Queries whose answers must come too late."""
 _ADDED: Final = re.compile(r" \(did you mean [^()]+\?\)|^Warning: .*\n", re.MULTILINE)
 """Suggestions and warnings that only serfmp prints."""
+AGENT_VERSION: Final = re.compile(r'  Version: \S+|,\n +"version": "[\d.]+"|\tversion = [\d.]+\n')
+"""The versions of agents in `members -detailed` and `info`, which only serfmp prints."""
 _HEALTH: Final = re.compile(r'(health_score"?(?: = |: "))\d+')
 _STREAMING: Final = "==> Log data will now stream in as it occurs:\n"
 _ANY_ORDER: Final = frozenset({"members", "query", "reachability", "keys", "info"})
@@ -226,6 +228,8 @@ def _normal(case: Case, outcome: Outcome) -> Outcome:
         stdout = _LOG_LINE.sub("", _without_help(head)) + mark + "\n".join(notes)
         return Outcome(outcome.code, stdout.rstrip(), _LOG_LINE.sub("", _without_help(outcome.stderr)))
     stdout = _without_help(outcome.stdout).replace("role=web,dc=east", "dc=east,role=web")
+    if case.command in {"members", "info"}:
+        stdout = AGENT_VERSION.sub("", stdout)
     if case.command == "info":
         stdout = _HEALTH.sub(r"\1N", stdout)
     if case.command in _ANY_ORDER:

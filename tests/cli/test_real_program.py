@@ -8,6 +8,7 @@ from collections.abc import Sequence
 import pytest
 
 from serfmp.client import Client, UserEvent
+from tests.cli.recorded import AGENT_VERSION
 from tests.harness import Agent, Launcher, needs_serf
 from tests.harness.commands import SERF, SERFMP, run_command
 
@@ -46,7 +47,8 @@ def test_each_command_line_works_with_the_other_agent(launch: Launcher, program:
 )
 def test_both_command_lines_print_the_same_about_one_agent(launch: Launcher, words: list[str]) -> None:
     agent = launch.serfmp("a é", tags={"k": "a|b"})
-    assert run(SERF, agent, *words) == run(SERFMP, agent, *words)
+    code, text = run(SERFMP, agent, *words)
+    assert run(SERF, agent, *words) == (code, AGENT_VERSION.sub("", text))
 
 
 def test_both_command_lines_show_the_same_of_either_agent(launch: Launcher) -> None:

@@ -17,6 +17,7 @@ import pytest
 
 from serfmp.cli.main import COMMANDS
 from tests.cli.recorded import Stage
+from tests.cli.recorded import AGENT_VERSION
 from tests.harness import Agent, Launcher, eventually
 from tests.harness.commands import SERF, SERFMP, run_command
 
@@ -94,6 +95,7 @@ def run(program: tuple[str, ...], agent: Agent, words: list[str]) -> tuple[int, 
 def normal(text: str) -> str:
     text = re.sub(r"Usage: .*\Z", "--help--", text, flags=re.DOTALL)
     text = re.sub(r"(?m)^Warning: .*\n", "", text)  # of serfmp only
+    text = AGENT_VERSION.sub("", text)
     text = re.sub(r"\d+\.\d+ (ms|sec)", r"N \1", text)
     text = text.replace("role=web,dc=east", "dc=east,role=web")
     # Between two calls the first one's event is in the queue and the clock goes on.

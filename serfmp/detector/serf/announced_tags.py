@@ -31,7 +31,7 @@ from serfmp.model.requests import DrainRequest, HealthRequest, RequestId
 from serfmp.services.announcing import check_room, derive_tags, owned_keys
 from serfmp.services.instances import DRAIN_TAG, ordinary_tags
 from serfmp.wire.msgpack_raw import items, pack, read_value, real, text
-from serfmp.wire.tags import encode_tags
+from serfmp.wire.tags import add_version, encode_tags
 
 UPDATE_INTERVAL: Final = 1.0
 """Minimum seconds between two announcements of owned tags. Each costs every member kilobytes of gossip."""
@@ -70,7 +70,10 @@ class AnnouncedTags:
         self._expire_leases()
 
     def encode(self) -> bytes:
-        """Return the tags to announce."""
+        """Return the metadata to announce."""
+        return add_version(self._encode_tags(), self._context.config.version)
+
+    def _encode_tags(self) -> bytes:
         config = self._context.config
         tags = derive_tags(
             self.tags, self.services, config.orchestration, passing=self._leases, is_drained=bool(self.drains)

@@ -196,6 +196,7 @@ def _encode_member(host: Host) -> bytes:
             "tags": member.tags,
             "status": member.status.label,
             "protocol": {"max": high, "min": low, "version": current},
+            **({"version": member.version} if member.version else {}),
         }
     )
 

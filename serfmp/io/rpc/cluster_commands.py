@@ -27,6 +27,7 @@ from serfmp.model.requests import (
     WhyRequest,
 )
 from serfmp.model.rpc_commands import COORDINATE
+from serfmp.plurals import counted
 from serfmp.wire.serf_messages import INTERNAL, PING
 
 if TYPE_CHECKING:
@@ -36,6 +37,9 @@ if TYPE_CHECKING:
 
 JOIN_TIMEOUT: Final = 60.0
 """Seconds for a join, which waits for other nodes."""
+
+SENDER_LENGTH: Final = 300
+"""Characters of a client's user and host that are logged."""
 
 KEYS_TIMEOUT: Final = 120.0
 """Seconds for a change of keys, which takes two queries and waits for earlier changes."""
@@ -49,7 +53,9 @@ class ClusterCommands(CommandGroup):
         """The running queries of all clients."""
         return ClientQueries(self._child.loop)
 
-    def _do_event(self, client: Connection, request: ClientRequest, name: str, payload: bytes, coalesce: bool) -> None:
+    def _do_event(
+        self, client: Connection, request: ClientRequest, name: str, payload: bytes, coalesce: bool, by: str
+    ) -> None:
         if self._child.log_sink.enabled("DEBUG"):
             text = f"Requesting user event send: {name}. Coalesced: {str(coalesce).lower()}. Payload: {_quote(payload)}"
             self._log("DEBUG", text)
@@ -57,9 +63,17 @@ class ClusterCommands(CommandGroup):
         def respond(_value: None, error: str) -> None:
             if error:
                 self._log("WARN", f"failed to send user event: {error}")
+            else:
+                self._log_sender("Event", name, payload, by, client)
             client.answer(request, error)
 
         self._ask(client, request, EventRequest(name, payload, coalesce), DETECTOR_TIMEOUT, respond)
+
+    def _log_sender(self, kind: str, name: str, payload: bytes, by: str, client: Connection) -> None:
+        """Log who has sent an event or a query, if the client says so. The commands do."""
+        if by:
+            size = counted(len(payload), "byte")
+            self._log("INFO", f"{kind} '{name}' with {size} sent by {by[:SENDER_LENGTH]} (client {client.name})")
 
     def _do_join(self, client: Connection, request: ClientRequest, addresses: tuple[str, ...], replay: bool) -> None:
         self._log("INFO", f"joining: [{' '.join(addresses)}] replay: {str(replay).lower()}")
@@ -141,6 +155,7 @@ class ClusterCommands(CommandGroup):
         name: str,
         payload: bytes,
         failures: bool,
+        by: str,
     ) -> None:
         if self._child.log_sink.enabled("DEBUG"):
             self._log("DEBUG", f"Requesting query send: {name}. Payload: {_quote(payload)}")
@@ -154,6 +169,8 @@ class ClusterCommands(CommandGroup):
         def respond(value: QueryStart | None, error: str) -> None:
             if error:
                 self._log("WARN", f"failed to start user query: {error}")
+            else:
+                self._log_sender("Query", name, payload, by, client)
             # The answer comes before the first record.
             client.answer(request, error)
             if value is not None and client.open:

@@ -13,6 +13,7 @@ import threading
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Annotated, Final
 
+import serfmp
 from serfmp.bound import Bound
 from serfmp.config.settings import LOG_LEVELS
 from serfmp.io.rpc.command_group import CommandGroup
@@ -131,6 +132,9 @@ class Commands(CommandGroup):
     ) -> None:
         client.answer(request, body=self._members.encode(tags, status, name, with_kept=with_kept))
 
+    def _do_versions(self, client: Connection, request: ClientRequest) -> None:
+        client.answer_with(request, self._replica.versions)
+
     def _do_stats(self, client: Connection, request: ClientRequest) -> None:
         config = self._child.config
         handlers = {
@@ -149,7 +153,7 @@ class Commands(CommandGroup):
         }
         own = self._replica.member(config.node)
         sections = {
-            "agent": {"name": config.node},
+            "agent": {"name": config.node, "version": serfmp.__version__},
             "event_handlers": handlers,
             "runtime": runtime,
             "serf": dict(sorted(self._replica.serf_stats().items())),

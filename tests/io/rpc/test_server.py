@@ -12,6 +12,7 @@ import msgpack
 import pytest
 from msgspec.structs import replace
 
+import serfmp
 from serfmp.io.rpc import cluster_commands, server
 from serfmp.io.rpc.client_connection import OUT_LIMIT, READ_SIZE
 from serfmp.io.rpc.command_group import CommandGroup
@@ -102,7 +103,7 @@ def test_stats_have_the_sections_of_serf(stage: RpcStage) -> None:
     stage.set_member(replace(member("b"), status=MemberStatus.FAILED))
     body = stage.client().ask("stats", values=2)[1]
     assert list(body) == ["agent", "event_handlers", "runtime", "serf", "tags"]
-    assert body["agent"] == {"name": "rpc1"}
+    assert body["agent"] == {"name": "rpc1", "version": serfmp.__version__}
     assert body["tags"] == {"role": "web"}
     assert body["serf"]["members"] == "3"
 

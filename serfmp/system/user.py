@@ -1,0 +1,24 @@
+"""Who runs this program. Commands send it to the agent, so this module imports nothing that takes time."""
+
+from __future__ import annotations
+
+import _socket
+import os
+import sys
+
+
+def user_at_host() -> str:
+    """Return `user@host`, such as `deploy@web1`. After sudo, the user is the one who called it."""
+    return f"{os.environ.get('SUDO_USER') or _user()}@{_socket.gethostname()}"
+
+
+def _user() -> str:
+    if sys.platform == "win32":
+        return os.environ.get("USERNAME", "?")
+    else:  # noqa: RET505  mypy skips only a branch for another system
+        import pwd
+
+        try:
+            return pwd.getpwuid(os.getuid()).pw_name
+        except KeyError:  # usual in containers
+            return str(os.getuid())
