@@ -52,6 +52,9 @@ class DnsDatagrams:
         # On all addresses, the kernel may choose another source than the asked address, which clients reject.
         is_wildcard = sock.getsockname()[0] in {"0.0.0.0", "::"}
         self._answer_one = self._answer_from_asked if is_wildcard and reply_source.enable(sock) else self._answer
+        # macOS rejects a datagram that is longer than the buffer, which has 9216 bytes by default.
+        if sock.getsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF) < 2 * LOOPBACK_SIZE:
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 2 * LOOPBACK_SIZE)
         sock.setblocking(False)
         loop.add(sock, self._drain)
 

@@ -7,17 +7,19 @@
 The records of a service are kept encoded, by name and type, until the service changes. They refer to the asked name by
 a pointer, so an answer is the header, the question as it was sent, and as many of these records as fit.
 
-A truncated answer always has the same instances. With a random subset, haproxy would replace servers at each query.
+An answer that is *cut*, because not all instances fit, always has the same ones. With a random subset, haproxy would
+replace servers at each query. dnsmasq and haproxy discard addresses that come with the flag TC, so cut addresses
+lack it. RFC 2181, section 9, would require the flag, but some instances serve a client better than none.
 """
 
 from __future__ import annotations
 
 import struct
 from bisect import bisect_right
-from collections import Counter
-from collections.abc import Sequence
+from collections import Counter, defaultdict
+from collections.abc import Callable, Sequence
 from itertools import accumulate
-from operator import add, attrgetter
+from operator import attrgetter
 from typing import Annotated, Final
 
 from serfmp.bound import Bound
@@ -26,18 +28,18 @@ from serfmp.io.discovery.catalog import Catalog, Host, Listing, list_views
 from serfmp.io.discovery.dns_messages import ASKED_NAME, AUTHORITATIVE, ECHOED, HEADER, RESPONSE, DnsQuestion
 from serfmp.services.answers import may_deny
 
-NETWORK_SIZE: Final[Annotated[int, Bound("the answer is truncated", "serfmp.dns.truncated")]] = 1232
+NETWORK_SIZE: Final[Annotated[int, Bound("the answer is cut", "serfmp.dns.truncated")]] = 1232
 """Maximum bytes of a DNS answer over UDP to another host. Networks lose the fragments of longer ones."""
 
-LOOPBACK_SIZE: Final[Annotated[int, Bound("the answer is truncated", "serfmp.dns.truncated")]] = 8192
-"""Maximum bytes of a DNS answer over UDP to a client on loopback."""
+LOOPBACK_SIZE: Final[Annotated[int, Bound("the answer is cut", "serfmp.dns.truncated")]] = 32768
+"""Maximum bytes of a DNS answer over UDP to a client on loopback. They hold 200 instances with the longest labels."""
 
-STREAM_SIZE: Final[Annotated[int, Bound("the answer is truncated", "serfmp.dns.truncated")]] = 65535
+STREAM_SIZE: Final[Annotated[int, Bound("the answer is cut", "serfmp.dns.truncated")]] = 65535
 """Maximum bytes of a DNS answer over TCP."""
 
 _ADDRESS_TYPES: Final = {4: dns.A, 16: dns.AAAA}
 """Types of records by the length of their address."""
-_SERVICE_TYPES: Final = frozenset({dns.A, dns.AAAA, dns.SRV})
+_SERVICE_TYPES: Final = {dns.A: "A", dns.AAAA: "AAAA", dns.SRV: "SRV"}
 _SRV: Final = struct.Struct(">HHH")
 """Priority, weight and port."""
 _TARGET_OFFSET: Final = len(dns.encode_record(ASKED_NAME, dns.SRV, 0, b"")) + _SRV.size
@@ -50,44 +52,65 @@ _IPV6_REVERSE: Final = ["ip6", "arpa"]
 
 
 class RecordSet:
-    """The encoded answers to one question, each with an optional additional record."""
+    """The encoded answers to one question, and their additional records. `service` is empty for other names."""
 
-    __slots__ = ("_answer_ends", "_answers", "_ends", "_extras", "_rotates", "_turn", "count", "has_extras")
+    __slots__ = ("_data", "_ends", "_rotates", "_turn", "count", "service", "size")
 
-    def __init__(self, answers: Sequence[bytes], extras: Sequence[bytes] = (), *, rotates: bool = False) -> None:
-        self.count = len(answers)
-        self.has_extras = bool(extras)
-        self._answers = b"".join(answers)
-        self._extras = b"".join(extras)
-        self._answer_ends = list(accumulate(map(len, answers), initial=0))
-        self._ends = list(map(add, self._answer_ends, accumulate(map(len, extras), initial=0)))
-        if not extras:
-            self._ends = self._answer_ends
+    def __init__(
+        self, answers: Sequence[bytes], extras: Sequence[bytes] = (), *, rotates: bool = False, service: str = ""
+    ) -> None:
+        # Answers go first: a client can ask for a missing address, but not for a missing instance.
+        records = [*answers, *extras]
+        self._data = b"".join(records)
+        self._ends = list(accumulate(map(len, records), initial=0))
         self._rotates = rotates
         self._turn = -1
+        self.count = len(answers)
+        self.service = service
+        self.size = self._ends[self.count]
+        """Bytes of all answers, without additional records."""
 
-    def fit(self, room: int) -> tuple[int, bytes]:
-        """Return the number of answers that fit into `room` bytes with their additional records, and these bytes."""
-        count = bisect_right(self._ends, room) - 1
-        end = self._answer_ends[count]
-        if self._rotates and count:
+    def fit(self, room: int) -> tuple[int, int, bytes]:
+        """Return the numbers of answers and of additional records that fit into `room` bytes, and these bytes."""
+        fitting = bisect_right(self._ends, room) - 1
+        end = self._ends[fitting]
+        if self._rotates and fitting:
             self._turn += 1
-            start = self._answer_ends[self._turn % count]
-            return count, self._answers[start:end] + self._answers[:start]
-        return count, self._answers[:end] + self._extras[: self._ends[count] - end]
+            start = self._ends[self._turn % fitting]
+            return fitting, 0, self._data[start:end] + self._data[:start]
+        if fitting < self.count:
+            return fitting, 0, self._data[:end]
+        return self.count, fitting - self.count, self._data[:end]
 
 
 _NO_RECORDS: Final = RecordSet(())
 
 
 class Zone:
-    """The names of one domain. `shows_tags` turns on TXT records."""
+    """The names of one domain.
 
-    def __init__(self, catalog: Catalog, counters: Counter[str], domain: str, ttl: int, *, shows_tags: bool) -> None:
+    `shows_tags` turns on TXT records, and `truncates` the flag TC in cut SRV answers. `warn(text)` logs a line.
+    """
+
+    def __init__(
+        self,
+        catalog: Catalog,
+        counters: Counter[str],
+        domain: str,
+        ttl: int,
+        *,
+        shows_tags: bool,
+        truncates: bool = True,
+        warn: Callable[[str], None] = lambda _text: None,
+    ) -> None:
         self._catalog = catalog
         self._counters = counters
         self._ttl = ttl
         self._shows_tags = shows_tags
+        self._truncates = truncates
+        self._warn = warn
+        self._logged_cuts: defaultdict[str, set[int]] = defaultdict(set)
+        """For services of the catalog: the types for which a cut answer has been logged."""
         self._domain = dns.encode_name(domain)
         self._nodes, self._services, self._near = (
             dns.encode_label(label) + self._domain for label in ("node", "service", "near")
@@ -113,15 +136,41 @@ class Zone:
             if not records.count:
                 return self._empty_answer(question, code)
         opt = _OPT[question.edns & dns.DNSSEC_OK] if question.size else b""
-        if limit != STREAM_SIZE:
-            limit = min(limit, question.size or dns.PLAIN_SIZE)
-        count, body = records.fit(limit - dns.HEADER_SIZE - len(question.section) - len(opt))
+        if question.size < limit != STREAM_SIZE:
+            limit = question.size or dns.PLAIN_SIZE
+        count, extras, body = records.fit(limit - dns.HEADER_SIZE - len(question.section) - len(opt))
         flags = question.flags & ECHOED | RESPONSE | AUTHORITATIVE
         if count < records.count:
-            flags |= dns.TRUNCATED
             self._counters["serfmp.dns.truncated"] += 1
-        extras = (count if records.has_extras else 0) + (1 if opt else 0)
+            wants_flag = question.type == dns.SRV and self._truncates and limit != STREAM_SIZE
+            if wants_flag or not count or not records.service:
+                flags |= dns.TRUNCATED
+            if records.service and question.type not in self._logged_cuts[records.service]:
+                self._log_cut(question, records, count, limit, has_flag=wants_flag)
+        if opt:
+            extras += 1
         return HEADER.pack(question.id, flags, 1, count, 0, extras) + question.section + body + opt
+
+    def _log_cut(self, question: DnsQuestion, records: RecordSet, count: int, limit: int, *, has_flag: bool) -> None:
+        self._logged_cuts[records.service].add(question.type)
+        needed = dns.HEADER_SIZE + len(question.section) + records.size + len(_OPT[0])
+        if needed > STREAM_SIZE:
+            remedy = "use the HTTP API or serfmp render"
+        elif needed > LOOPBACK_SIZE:
+            remedy = "ask over TCP"
+        else:
+            remedy = (
+                f"ask over TCP, or on loopback with an EDNS size of {LOOPBACK_SIZE} "
+                "(haproxy: accepted_payload_size; dnsmasq: edns-packet-max)"
+            )
+        text = (
+            f"A DNS answer for the service {records.service} was cut to {count} of {records.count} "
+            f"{_SERVICE_TYPES[question.type]} records: it needs {needed} bytes, and the limit for this client is "
+            f"{limit}. To get all instances, {remedy}"
+        )
+        if has_flag:
+            text += ". If a client gets none, as haproxy does behind dnsmasq, set dns_truncate = false"
+        self._warn(text)
 
     def _empty_answer(self, question: DnsQuestion, code: int) -> bytes:
         flags, soa = question.flags & ECHOED | RESPONSE | code & 0xF, b""
@@ -223,11 +272,11 @@ class Zone:
                 answers = [self._srv_record(one, min(rank, 0xFFFF)) for rank, one in enumerate(listings, 1)]
             else:
                 answers = list_views(listings, "srv", self._srv_record)
-            return RecordSet(answers, self._target_records(name, answers, listings))
+            return RecordSet(answers, self._target_records(name, answers, listings), service=service)
         # Several agents can have one address, and a record must not be repeated.
         chosen = [one for one in listings if _ADDRESS_TYPES[len(one.host.address)] == kind][: 1 if is_near else None]
         tails = dict.fromkeys(list_views(chosen, "address", self._address_tail))
-        return RecordSet([ASKED_NAME + tail for tail in tails], rotates=True)
+        return RecordSet([ASKED_NAME + tail for tail in tails], rotates=True, service=service)
 
     def _address_tail(self, listing: Listing) -> bytes:
         """Return the record with the address of an instance, without the name at its beginning."""
@@ -248,6 +297,8 @@ class Zone:
         return dns.encode_record(ASKED_NAME, dns.SRV, self._ttl, data)
 
     def _on_listing(self, service: str, _node: str, _listing: Listing | None) -> None:
+        if service not in self._catalog.services:
+            self._logged_cuts.pop(service, None)
         self._drop(service, is_near=False)
         self._drop(service, is_near=True)
 

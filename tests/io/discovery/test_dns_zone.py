@@ -20,11 +20,13 @@ from serfmp.model.outlook import Doubt, Outlook
 
 
 class Server:
-    def __init__(self, local="local", domain="serf", ttl=0, shows_tags=False):
+    def __init__(self, local="local", domain="serf", ttl=0, shows_tags=False, truncates=True):
         self.catalog = Catalog(local, lambda: 1.0)
         self.catalog.set_outlook(Outlook())
         self.counters = Counter()
-        self.zone = Zone(self.catalog, self.counters, domain, ttl, shows_tags=shows_tags)
+        self.log = []
+        options = {"shows_tags": shows_tags, "truncates": truncates, "warn": self.log.append}
+        self.zone = Zone(self.catalog, self.counters, domain, ttl, **options)
 
     def add(self, name, address, tags=None, status=MemberStatus.ALIVE):
         packed = ipaddress.ip_address(address).packed
@@ -134,21 +136,62 @@ def test_near_gives_the_local_instance_and_then_the_nearest_one(server):
         (LOOPBACK_SIZE, 100, 512),
         (NETWORK_SIZE, 900, 900),
         (NETWORK_SIZE, 8192, 1232),
-        (LOOPBACK_SIZE, 65535, 8192),
+        (LOOPBACK_SIZE, 8192, 8192),
+        (LOOPBACK_SIZE, 65535, 32768),
         (STREAM_SIZE, 512, 65535),
     ],
 )
-def test_a_truncated_answer_is_full_and_has_the_address_of_each_target(limit, payload, size):
+def test_a_cut_answer_is_full(limit, payload, size):
     server = Server()
-    server.add_web(1200)
+    server.add_web(1900)
     answer = server.ask("web.service.serf", "SRV", limit, payload=payload)
-    assert size - 70 < len(server.wire) <= size
-    assert answer.flags & dns.flags.TC
-    assert [one[0].target for one in answer.answer] == [one.name for one in answer.additional]
+    assert size - 36 < len(server.wire) <= size
+    assert bool(answer.flags & dns.flags.TC) == (limit != STREAM_SIZE)
+
+
+@pytest.mark.parametrize("truncates", [True, False])
+@pytest.mark.parametrize(("kind", "prefix"), [("A", "127.0.0."), ("AAAA", "fd00::"), ("SRV", "127.0.0.")])
+def test_one_more_instance_never_shortens_an_answer_and_only_cut_srv_records_have_tc(kind, prefix, truncates):
+    server, before = Server(truncates=truncates), 0
+    for count in range(1, 40):
+        server.add(f"web{count:03}", f"{prefix}{count}", {"svc.web": "80"})
+        server.counters.clear()
+        answer = server.ask("web.service.serf", kind)
+        is_cut = len(answer.answer) < count
+        assert len(answer.answer) >= max(before, 1)
+        assert bool(answer.flags & dns.flags.TC) == (is_cut and kind == "SRV" and truncates)
+        assert server.counters["serfmp.dns.truncated"] == len(server.log) * is_cut == is_cut
+        targets = [one[0].target for one in answer.answer[: len(answer.additional)]]
+        assert [one.name for one in answer.additional] == targets
+        before = len(answer.answer)
+    assert is_cut
+
+
+def test_a_cut_answer_is_logged_once_for_each_service_and_type_until_the_service_is_gone():
+    server = Server()
+    for lines in (2, 4):
+        server.add_web(40)
+        for name in ("web.service.serf", "_web._tcp.service.serf", "web.near.serf"):
+            server.ask(name, "A")
+            server.ask(name, "SRV")
+        assert len(server.log) == lines
+        for name in list(server.catalog.hosts):
+            server.catalog.update(name, None)
+    assert "service web was cut to 29 of 40 A records" in server.log[0]
+    assert ["accepted_payload_size" in line for line in server.log] == [True] * 4
+    assert ["dns_truncate = false" in line for line in server.log] == [False, True] * 2
+
+
+def test_cut_tags_and_an_answer_without_room_for_any_instance_always_have_tc():
+    domain = ".".join(["d" * 55] * 3)
+    server = Server(domain=domain, shows_tags=True, truncates=False)
+    server.add("n" * 63, "127.0.0.1", {f"svc.{'s' * 60}": "80", "a": "x" * 200, "b": "x" * 200})
+    assert server.ask(f"{'n' * 63}.node.{domain}", "TXT").flags & dns.flags.TC
+    assert server.ask(f"_{'s' * 60}._tcp.service.{domain}", "SRV", payload=512).flags & dns.flags.TC
 
 
 @pytest.mark.parametrize("kind", ["A", "SRV"])
-def test_a_truncated_answer_is_a_stable_subset_that_differs_between_agents(kind):
+def test_a_cut_answer_is_a_stable_subset_that_differs_between_agents(kind):
     first, second = Server("agent1"), Server("agent2")
     first.add_web(200)
     second.add_web(200)
@@ -271,8 +314,10 @@ def test_answers_agree_with_the_members_after_random_changes(seed):
         assert limit == STREAM_SIZE or len(server.wire) <= min(limit, max(512, query.payload))
         if kind == "SRV":
             targets = {one.name: one[0].address for one in answer.additional}
+            assert len(targets) == len(answer.answer) or limit != STREAM_SIZE
+            for name in {one[0].target for one in answer.answer} - set(targets):
+                (targets[name],) = server.texts(name, "A") + server.texts(name, "AAAA")
             found = Counter((targets[one[0].target], one[0].port) for one in answer.answer)
-            assert len(targets) == len(answer.answer)
             assert all(
                 server.texts(name, "AAAA" if ":" in host else "A") == [host] for name, host in list(targets.items())[:2]
             )
