@@ -380,8 +380,9 @@ class AgentConfig(Struct, frozen=True):
     # --- answers about services ---------------------------------------------------------------------------------------
 
     dns_truncate: Annotated[bool, Setting(
-        "Set the flag TC in SRV answers over UDP that lack instances, so that clients ask again over TCP.",
-        replaces_by_zero=True, in_serf=False)] = True
+        "Do not set the flag TC in SRV answers over UDP that lack instances. With the flag, most clients ask again "
+        "over TCP, but haproxy behind dnsmasq gets no instance.",
+        flag="disable-dns-truncate", replaces_by_zero=True, in_serf=False)] = True
     last_list_timeout: Annotated[float, Setting(
         "Time for which an agent that reaches no other member answers with the last list of a service instead of an "
         "empty one. 0: it keeps no list.",

@@ -33,6 +33,9 @@ if TYPE_CHECKING:
 INVALID_TAG_LINES: Final = 5
 """Maximum number of log lines about invalid tags in 10 s."""
 
+CUT_ANSWER_LINES: Final = 20
+"""Maximum number of log lines about cut DNS answers in 10 s."""
+
 
 class Discovery:
     """Fills the catalog, and starts the servers when it is complete."""
@@ -110,7 +113,15 @@ class Discovery:
         from serfmp.io.discovery.dns_zone import Zone
 
         child, config, counters = self._child, self._child.config, self._child.metrics.counters
-        zone = Zone(self._catalog, counters, config.dns_domain, int(config.dns_ttl), shows_tags=config.dns_tags)
+        zone = Zone(
+            self._catalog,
+            counters,
+            config.dns_domain,
+            int(config.dns_ttl),
+            shows_tags=config.dns_tags,
+            truncates=config.dns_truncate,
+            warn=lambda text: self._log.write("cut", "WARN", text, CUT_ANSWER_LINES),
+        )
         DnsDatagrams(child.loop, socket.socket(fileno=child.descriptors["dns_udp"]), zone, counters)
         DnsStreams(child.loop, socket.socket(fileno=child.descriptors["dns_tcp"]), zone, counters)
 
