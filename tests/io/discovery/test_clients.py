@@ -97,10 +97,9 @@ def test_coredns_as_a_forwarder(follows):
 
 def test_haproxy_with_a_server_template(follows):
     # Without retries and checks, only DNS keeps requests from the killed server.
-    front = (
-        f"defaults\n mode http\n retries 0\n timeout connect 5s\nfrontend all\n bind {FRONT}\n default_backend web\n"
-    )
-    follows(ask_proxy, installed("haproxy"), "-db", "-f", "haproxy.cfg", haproxy_cfg=front + PAGE["haproxy"])
+    front = f"frontend all\n mode http\n bind {FRONT}\n default_backend web\n"
+    recipe = re.sub(r" +default-server check .*\n", "", PAGE["haproxy"]) + "    retries 0\n"
+    follows(ask_proxy, installed("haproxy"), "-db", "-f", "haproxy.cfg", haproxy_cfg=front + recipe)
 
 
 def test_prometheus_with_http_sd_keeps_a_failing_target_unless_it_asks_for_passing_ones(follows):
