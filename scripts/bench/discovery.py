@@ -13,7 +13,6 @@ import re
 import selectors
 import socket
 import subprocess
-import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
@@ -24,17 +23,17 @@ import dns.message
 import dns.query
 
 from scripts.bench.bench import OURS, Bench
-from serfmp.system import reply_source
-from serfmp.wire.messages import Ack, Alive, MessageType, Ping, PushPullNode, decode_packet_message, encode
-from serfmp.wire.packet import Opened, open_packet, seal_packet
+from serfmp.wire.messages import Alive, PushPullNode, encode
+from serfmp.wire.packet import seal_packet
 from serfmp.wire.push_pull import encode_push_pull
 from serfmp.wire.stream import seal_stream
 from serfmp.wire.tags import encode_tags
 from tests.harness import Agent, Endpoint, eventually
 from tests.harness.discovery import DEADLINE_S, ask_dns, conda_program, http_get, own_network, running
-from tests.harness.gossip_capture import WHOLE, time_ping
+from tests.harness.gossip_capture import time_ping
 from tests.harness.invented_members import PLAIN, PORT, VERSIONS, address, name
 from tests.harness.resources import cpu_time, pss_mb, quantile
+from tests.harness.web_farm import answer_pings
 
 CONSUL, COREDNS = "Consul", "CoreDNS"
 SIZES: Final = {"few": 3, "many": 100}
@@ -60,7 +59,7 @@ def measure(bench: Bench) -> None:
     bench.require("dnsperf", "curl", "ip")
     bench.require_root()
     programs = {CONSUL: conda_program("consul"), COREDNS: conda_program("coredns")}
-    with own_network(), answer_pings(), contextlib.ExitStack() as stack:
+    with own_network(), answer_pings(PORT), contextlib.ExitStack() as stack:
         plain = bench.start(OURS, "plain")
         alone, _ = start_agent(bench, 0, {})
         memory = pss_mb(alone.pid) - pss_mb(plain.pid)
@@ -88,32 +87,6 @@ def measure(bench: Bench) -> None:
 
 
 # --- the servers ------------------------------------------------------------------------------------------------------
-
-
-@contextlib.contextmanager
-def answer_pings() -> Iterator[None]:
-    """Answer pings for all invented members, so that they stay alive."""
-
-    def serve() -> None:
-        while not stop.is_set():
-            with contextlib.suppress(TimeoutError):
-                packet, sender, asked = reply_source.receive(udp, 65536)
-                opened = open_packet(packet, PLAIN, WHOLE)
-                for part in opened.parts if isinstance(opened, Opened) else ():
-                    if part[0] == MessageType.PING and isinstance(ping := decode_packet_message(part), Ping):
-                        reply_source.reply(udp, encode(Ack(ping.sequence)), sender, asked)
-
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as udp:
-        udp.bind(("0.0.0.0", PORT))
-        udp.settimeout(0.1)
-        reply_source.enable(udp)
-        stop, thread = threading.Event(), threading.Thread(target=serve)
-        thread.start()
-        try:
-            yield
-        finally:
-            stop.set()
-            thread.join()
 
 
 def start_agent(bench: Bench, members: int, sizes: dict[str, int], flags: Sequence[str] = ()) -> tuple[Agent, Server]:

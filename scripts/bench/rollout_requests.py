@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import http.client
 import json
+import re
 import subprocess
 from collections import Counter
 from contextlib import ExitStack, closing
@@ -88,7 +89,8 @@ class _Site:
             self._add_server(f"web{number}", bind, loopback.endpoint(bind.host), [] if number else [f"-dns-addr={dns}"])
         self.fleet.wait_alive()
         stack.enter_context(Repeater(50, self._start_servers))
-        config = (EXAMPLE / "haproxy.cfg").read_text() + "    retries 0\n    http-response set-header Backend %si\n"
+        config = re.sub(r" +(default-server check|retry-on) .*\n", "", (EXAMPLE / "haproxy.cfg").read_text())
+        config += "    retries 0\n    http-response set-header Backend %si\n"
         config = config.replace("127.0.0.1:8600", str(dns)).replace("127.0.0.1:8080", str(self._front))
         (directory / "haproxy.cfg").write_text(config)
         self._spawn(directory, "haproxy", "-f", "haproxy.cfg")
