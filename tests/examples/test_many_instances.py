@@ -20,7 +20,16 @@ from tests.harness import Endpoint, eventually
 from tests.harness.agents import ROOT
 from tests.harness.discovery import DEADLINE_S, conda_program, http_get, own_network, running
 from tests.harness.waiting import holds_throughout
-from tests.harness.web_farm import STATS_SECTION, announce, answer_pings, host, hosts, servers_up, web_servers
+from tests.harness.web_farm import (
+    GOSSIP_PORT,
+    STATS_SECTION,
+    announce,
+    answer_pings,
+    host,
+    hosts,
+    servers_up,
+    web_servers,
+)
 
 pytestmark = pytest.mark.root
 
@@ -73,7 +82,7 @@ class Site:
 
 @pytest.fixture
 def site(launch, tmp_path_factory):
-    with own_network(), answer_pings(), contextlib.ExitStack() as stack:
+    with own_network(), answer_pings(GOSSIP_PORT), contextlib.ExitStack() as stack:
         yield Site(launch, tmp_path_factory.mktemp("s"), stack)  # a short path, for haproxy's unix socket
 
 

@@ -23,9 +23,10 @@ from serfmp.wire.tags import encode_tags
 from tests.harness.addresses import Endpoint
 from tests.harness.discovery import DEADLINE_S, http_get, running
 from tests.harness.gossip_capture import WHOLE
-from tests.harness.invented_members import PLAIN, VERSIONS
+from tests.harness.invented_members import PLAIN, PORT, VERSIONS
 
 GOSSIP_PORT: Final = 7900
+"""Port of the members that `announce` sends. It leaves the default port to the agent."""
 WEB_PORT: Final = 8000
 STATS: Final = Endpoint("127.0.0.1", 9001)
 STATS_SECTION: Final = f"frontend stats\n mode http\n bind {STATS}\n stats uri /\n stats show-legends\n"
@@ -79,7 +80,7 @@ def web_servers(directory: Path, numbers: Iterable[int]) -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def answer_pings(port: int = GOSSIP_PORT) -> Iterator[None]:
+def answer_pings(port: int = PORT) -> Iterator[None]:
     """Answer pings for all invented members, so that they stay alive."""
 
     def serve() -> None:
