@@ -59,7 +59,7 @@ def measure(bench: Bench) -> None:
     bench.require("dnsperf", "curl", "ip")
     bench.require_root()
     programs = {CONSUL: conda_program("consul"), COREDNS: conda_program("coredns")}
-    with own_network(), answer_pings(PORT), contextlib.ExitStack() as stack:
+    with own_network(), answer_pings(), contextlib.ExitStack() as stack:
         plain = bench.start(OURS, "plain")
         alone, _ = start_agent(bench, 0, {})
         memory = pss_mb(alone.pid) - pss_mb(plain.pid)

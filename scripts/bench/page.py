@@ -11,12 +11,13 @@ from typing import Final
 from playwright.sync_api import Browser, Page
 
 from scripts.bench.bench import OURS, SERF, Bench
-from scripts.bench.discovery import answer_pings, start_agent
+from scripts.bench.discovery import start_agent
 from scripts.bench.table import Table
 from tests.harness import eventually
 from tests.harness.browser import PROGRAM, Tab, start_browser
 from tests.harness.cluster import wait_alive
 from tests.harness.discovery import DEADLINE_S, own_network
+from tests.harness.web_farm import answer_pings
 
 SHOWN_AT: Final = """([selector, text]) => new Promise((resolve) => {
   const look = () => document.querySelector(selector)?.textContent.includes(text)

@@ -14,11 +14,12 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Final
 
 from scripts.bench.bench import Bench
-from scripts.bench.discovery import LATE_S, answer_pings, start_agent
+from scripts.bench.discovery import LATE_S, start_agent
 from tests.harness import Endpoint
 from tests.harness.discovery import DEADLINE_S, own_network
 from tests.harness.gossip_capture import time_ping
 from tests.harness.resources import cpu_time, pss_mb, quantile
+from tests.harness.web_farm import answer_pings
 
 PAGES: Final = 10
 POLLED: Final = ("/round-trips", "/coordinates", "/why", "/checks", "/values", "/rollouts")
