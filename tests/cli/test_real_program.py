@@ -57,7 +57,7 @@ def test_both_command_lines_show_the_same_of_either_agent(launch: Launcher) -> N
 
     def masked(program: Sequence[str], agent: Agent, *words: str) -> tuple[int, str]:
         code, text = run(program, agent, "info", *words)
-        return code, re.sub(r"(goroutines\W+)\d+", r"\1N", text)
+        return code, re.sub(r"(goroutines\W+)\d+", r"\1N", AGENT_VERSION.sub("", text))
 
     for agent in (ours, real):
         code, text = masked(SERFMP, agent)
@@ -69,6 +69,6 @@ def test_both_command_lines_show_the_same_of_either_agent(launch: Launcher) -> N
         assert run(SERFMP, agent, "info", "-format=xml") == run(SERF, agent, "info", "-format=xml")
 
     def shape(text: str) -> list[str]:
-        return [line.partition(" = ")[0] for line in text.splitlines()]
+        return [line.partition(" = ")[0] for line in AGENT_VERSION.sub("", text).splitlines()]
 
     assert shape(run(SERF, ours, "info")[1]) == shape(run(SERF, real, "info")[1])
