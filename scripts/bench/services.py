@@ -16,6 +16,7 @@ import psutil
 from scripts.bench.bench import OURS, SERF, Bench
 from scripts.bench.table import Table
 from serfmp.model.core_config import LAN
+from serfmp.services.specs import CheckTiming
 from serfmp.wire.messages import Ping, encode
 from tests.harness import Agent, eventually
 from tests.harness.addresses import Endpoint
@@ -23,7 +24,6 @@ from tests.harness.cluster import wait_alive
 from tests.harness.resources import cpu_time
 
 SERVICES: Final = 20
-FALL: Final = 3
 PORT: Final = 18080
 """Port of the services. Each agent has a loopback address of its own."""
 
@@ -44,7 +44,7 @@ def _start(bench: Bench, node: str, bind: Endpoint, checks: dict[str, dict[str, 
 
 
 def _measure_failures(bench: Bench, table: Table) -> None:
-    ours, serfs, every, rounds = bench.choose((7, 3, 1.0, 3), short=(2, 1, 0.1, 1))
+    ours, serfs, every, rounds = bench.choose((7, 3, CheckTiming().every, 3), short=(2, 1, 0.1, 1))
     with ExitStack() as stack:
         agents = [bench.start(SERF, f"serf-{number}", tags={"svc.web": str(PORT)}) for number in range(serfs)]
         listeners, servers = {}, {}
@@ -52,7 +52,7 @@ def _measure_failures(bench: Bench, table: Table) -> None:
             options = bench.launch.options(f"node-{number}")
             listeners[options.node] = stack.enter_context(socket.create_server((options.bind.host, PORT), backlog=1024))
             servers[options.node] = options.rpc
-            check: dict[str, object] = {"tcp": True, "every": every, "fall": FALL}
+            check: dict[str, object] = {"tcp": True, "every": every}
             agents.append(_start(bench, options.node, options.bind, {"web": check}, f"-dns-addr={options.rpc}"))
         for agent in agents[1:]:
             agent.join(agents[0])
@@ -70,8 +70,13 @@ def _measure_failures(bench: Bench, table: Table) -> None:
             _close_after_next_check(listeners[agent.node])
             passing.remove(agent.bind.host)
             seconds = seconds_until_dns_agrees(time.monotonic())
-            name = f"a killed service is out of all DNS answers ({FALL} checks, every {every:g} s), s"
-            table.add(name, OURS, seconds, at_most=FALL * every + 0.5)
+            name = f"a killed service is out of all DNS answers (check every {every:g} s), s"
+            table.add(name, OURS, seconds, at_most=every + 0.5)
+            # It went down just after a check, so this is nearly the worst moment to return.
+            stack.enter_context(socket.create_server((agent.bind.host, PORT), backlog=1024))
+            passing.add(agent.bind.host)
+            seconds = seconds_until_dns_agrees(time.monotonic())
+            table.add("it is back in all answers after its start, s", OURS, seconds, at_most=every + 0.5)
         for agent in bench.choose([*agents[-rounds:], agents[0]], short=agents[-1:]):
             bench.log(f"{agent.node} is killed")
             servers.pop(agent.node, None)

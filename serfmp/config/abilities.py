@@ -9,7 +9,7 @@ from msgspec import structs
 
 from serfmp.config.settings import SettingError
 from serfmp.errors import UserError
-from serfmp.model.handler_specs import HandlerSpec, Render
+from serfmp.model.handler_specs import HandlerSpec, Render, SocketProbe
 from serfmp.model.run_policy import NO_LIMITS
 from serfmp.system import files
 from serfmp.system.children import CAN_FORK, REFUSAL
@@ -43,7 +43,7 @@ def check_system(given: Mapping[str, Body]) -> None:
 
 
 def check_limits(specs: Iterable[HandlerSpec]) -> None:
-    """Raise `UserError` for a handler or check with a resource limit, an owner or a mode that cannot be set here."""
+    """Raise `UserError` for a handler or check with a limit, an owner, a mode or a `tls_ca` that is unusable here."""
     for spec in specs:
         if spec.run.limits != NO_LIMITS:
             from serfmp.system.scripts import LIMITS
@@ -51,6 +51,13 @@ def check_limits(specs: Iterable[HandlerSpec]) -> None:
             for key, value in structs.asdict(spec.run.limits).items():
                 if value and key not in LIMITS:
                     raise UserError(f"Handler '{spec.title}': this system cannot set limits.{key}; remove it")
+        if isinstance(spec.action, SocketProbe) and spec.action.tls and spec.action.tls.authorities:
+            from serfmp.config.check_authorities import client_context
+
+            try:
+                client_context(spec.action.tls.authorities, verifies=True)
+            except UserError as error:
+                raise UserError(f"Invalid {spec.title}: {error}") from None
         if isinstance(spec.action, Render):
             import json
 

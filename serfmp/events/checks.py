@@ -3,8 +3,9 @@
 Checks go to the runner directly. They are in no lane and not in the ledger, so they never wait behind a handler, and
 the successor of a killed worker begins again. Checks with the same period run together, which saves wake-ups.
 
-A service has at most one run. At its timeout the run counts as a failure, even if its process cannot be killed; each
-period in which that process still exists is another failure.
+A check has at most one run. At its timeout the run counts as a failure, even if its process cannot be killed; each
+period in which that process still exists is another failure. A result that points to a change of state is followed by
+the next run after `FOLLOW_UP`.
 
 The detector keeps a service passing only for `LEASE`. So the services of a worker that is stuck or cannot be restarted
 go down, and a quick restart of the worker changes no tag.
@@ -12,7 +13,8 @@ go down, and a quick restart of the worker changes no tag.
 
 import itertools
 import time
-from collections.abc import Callable
+from collections import Counter
+from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Final
 
@@ -24,11 +26,11 @@ from serfmp.events.invocation import Cause, Invocation, Tick
 from serfmp.events.results import Result
 from serfmp.events.runner import Runner
 from serfmp.model.check_status import CheckStatus
-from serfmp.model.requests import HealthRequest
+from serfmp.model.requests import HealthRequest, HoldRequest
 from serfmp.process.child import Child
 from serfmp.process.detector_channel import DetectorChannel
 from serfmp.process.loop import Timer
-from serfmp.services.health import Health
+from serfmp.services.health import CheckHealth, ServiceHealth
 from serfmp.services.specs import CHECK_GRACE, CheckSpec, ServiceSpec
 from serfmp.wire.address import to_text
 
@@ -38,14 +40,28 @@ LEASE: Final = 10.0
 RENEWAL_PERIOD: Final = 2.0
 """Seconds between reports without a change."""
 
+FOLLOW_UP: Final = 0.1
+"""Seconds between a result and the run that confirms it."""
+
+HOLD_POLL: Final = 0.1
+"""Seconds between two questions to the detector while a service is held, or has just fallen."""
+
+RELEASE_DELAY: Final = 0.2
+"""Seconds between the end of the last other instance and the return of a held one. Other held instances must see that
+none passes, or the first to return would take all the load."""
+
 
 class _Check(msgspec.Struct, eq=False):
     spec: CheckSpec
-    health: Health
+    health: CheckHealth
+    service: ServiceHealth
     status: CheckStatus
     """As of the last result."""
+    published: bool | None = None
+    """The last state in the log and on the monitor bus."""
     timer: Timer | None = None
-    """Starts the next run."""
+    """Starts the next regular run."""
+    follow_up: Timer | None = None
     run: Run | None = None
     """The run that has not ended."""
     began: float = 0.0
@@ -53,6 +69,12 @@ class _Check(msgspec.Struct, eq=False):
     """Fails the run at its timeout. None once the run has its result, or if the result is not wanted."""
     is_due: bool = False
     """Whether the next run starts as soon as this one has ended."""
+
+
+class _Service(msgspec.Struct, eq=False):
+    port: int
+    health: ServiceHealth
+    checks: list[_Check] = []
 
 
 class Checks:
@@ -63,66 +85,98 @@ class Checks:
         self._loop = child.loop
         self._detector = detector
         self._runner = runner
-        self._checks: dict[str, _Check] = {}
-        """By service."""
+        self._services: dict[str, _Service] = {}
+        """The services that have checks, by name."""
         self._numbers = itertools.count(-1, -1)
         """Numbers of invocations, apart from those of the ledger."""
         self._is_asking = False
         self._needs_report = False
+        self._is_asking_holds = False
+        self._hold_timer: Timer | None = None
         self.on_result: list[Callable[[], None]] = []
         """Called after each result."""
         self._loop.call_every(RENEWAL_PERIOD, self._report_soon)
+        self._loop.call_every(RENEWAL_PERIOD, self._ask_holds)
         child.reporter.before_metrics.append(self._before_metrics)
 
     def configure(self, services: tuple[ServiceSpec, ...]) -> None:
         """Check these services from now on. A service keeps its state unless its port has changed."""
-        old, self._checks = self._checks, {}
-        for service in services:
-            if (spec := service.check) is None:
-                continue
-            status = CheckStatus(service.name, service.port, spec.text, is_passing=False)
-            check = old.pop(service.name) if service.name in old else _Check(spec, Health(spec.timing), status)
-            self._checks[service.name] = check
-            if check.timer is None or (check.spec, check.status.port) != (spec, service.port):
-                if check.status.port != service.port:
-                    check.health, check.status = Health(spec.timing), status
-                check.spec, check.health.timing = spec, spec.timing
-                check.status = structs.replace(check.status, check=spec.text)
-                self._restart(check)
-        for check in old.values():
-            self._cancel(check)
+        old, self._services = self._services, {}
+        for spec in services:
+            if spec.checks:
+                is_kept = spec.name in old and old[spec.name].port == spec.port
+                service = old.pop(spec.name) if is_kept else _Service(spec.port, ServiceHealth())
+                self._services[spec.name] = service
+                self._configure_service(service, spec)
+        for service in old.values():
+            for check in service.checks:
+                self._cancel(check)
+        self._update_all()
 
     def stop(self) -> None:
         """End all runs at once, so that they do not delay the exit. The states stay as they are."""
-        for check in self._checks.values():
+        for check in self._checks():
             self._cancel(check)
 
     def rows(self) -> list[CheckStatus]:
         """Return the status of each check."""
-        now = self._loop.clock()
-        return [structs.replace(check.status, held_for=check.health.held_for(now)) for check in self._checks.values()]
+        return list(map(self._row, self._checks()))
 
     def run_now(self) -> None:
         """Run all checks at once and end their holds, because a rollout has restarted the services."""
-        for check in self._checks.values():
-            check.health.forget_falls()
+        for check in self._checks():
+            check.service.forget_falls()
             self._restart(check)
 
     def verified_since(self, since: float) -> list[str]:
-        """Return a text for each service that has not passed `rise` runs in a row that began at this time or later."""
+        """Return a text for each check that has not passed `rise` runs in a row that began at this time or later."""
         return [
-            f"{name}: {check.status.error or f'the check has not passed {check.spec.timing.rise} times in a row yet'}"
-            for name, check in self._checks.items()
+            f"{check.status.service}: {_prefix(check)}"
+            + (check.status.error or f"the check has not passed {check.spec.timing.rise} times in a row yet")
+            for check in self._checks()
             if not check.health.is_verified(since)
         ]
+
+    def _checks(self) -> Iterator[_Check]:
+        for service in self._services.values():
+            yield from service.checks
+
+    def _row(self, check: _Check) -> CheckStatus:
+        is_passing = check.health.is_passing
+        held_for = 0.0 if is_passing else check.service.held_for(self._loop.clock())
+        return structs.replace(check.status, is_passing=is_passing, held_for=held_for)
+
+    def _configure_service(self, service: _Service, spec: ServiceSpec) -> None:
+        """Give each check the state of the earlier one with its text, or else of one whose text is gone."""
+        texts = _unique_texts(spec.checks)
+        earlier = {check.status.check: check for check in service.checks}
+        gone = [check for text, check in earlier.items() if text not in texts]
+        service.checks = []
+        for text, wanted in zip(texts, spec.checks, strict=True):
+            if text in earlier:
+                check = earlier[text]
+            elif gone:
+                check = gone.pop(0)
+            else:
+                status = CheckStatus(spec.name, spec.port, text, is_passing=False)
+                check = _Check(wanted, CheckHealth(wanted.timing), service.health, status)
+            service.checks.append(check)
+            check.status = structs.replace(check.status, check=text)
+            if check.timer is None or check.spec != wanted:
+                check.spec, check.health.timing = wanted, wanted.timing
+                self._restart(check)
+        service.health.checks = [check.health for check in service.checks]
+        for check in gone:
+            self._cancel(check)
 
     # --- runs ---------------------------------------------------------------------------------------------------------
 
     def _cancel(self, check: _Check) -> None:
         """Start no further run, and end the current one without a result."""
         check.is_due = False
-        if check.timer is not None:
-            check.timer.cancel()
+        for timer in check.timer, check.follow_up:
+            if timer is not None:
+                timer.cancel()
         if self._takes_result(check) and check.run is not None:
             check.run.stop(CHECK_GRACE, "is cancelled")
 
@@ -133,11 +187,9 @@ class Checks:
 
     def _on_tick(self, check: _Check) -> None:
         timing, now = check.spec.timing, self._loop.clock()
-        at = self._loop.next_multiple(timing.every)
         # After the first run, which is at any time, the next multiple may be too near to show anything new.
-        check.timer = self._loop.call_at(
-            at + timing.every * (at < now + timing.every / 2), partial(self._on_tick, check)
-        )
+        at = max(self._loop.next_multiple(timing.every), now + timing.every / 2)
+        check.timer = self._loop.call_at(at, partial(self._on_tick, check))
         if check.run is None:
             self._start(check)
             return
@@ -150,6 +202,8 @@ class Checks:
         tick = Tick(status.service, to_text(self._child.config.advertise_address), status.port)
         invocation = Invocation(next(self._numbers), handler, "", "", [Cause(f"check:{status.service}", tick=tick)], 0)
         check.began, check.is_due = self._loop.clock(), False
+        if check.follow_up is not None:
+            check.follow_up.cancel()
         try:
             check.run = self._runner.start(invocation, partial(self._on_end, check))
         except (ShortageError, StartError) as error:
@@ -175,21 +229,21 @@ class Checks:
         if self._takes_result(check):
             timeout = f"timed out after {check.spec.timing.timeout:g} s{result.error and f': {result.error}'}"
             self._record(check, timeout if result.timed_out else result.reason, result)
+            if check.health.wants_follow_up(was_refused=result.was_refused):
+                check.follow_up = self._loop.call_later(FOLLOW_UP, partial(self._start, check))
         if check.is_due:
             self._start(check)
 
     # --- results ------------------------------------------------------------------------------------------------------
 
     def _record(self, check: _Check, error: str, result: Result) -> None:
-        health, now, metrics = check.health, self._loop.clock(), self._child.metrics
-        before = health.is_passing if health.has_result else None
-        health.record(check.began, now, is_success=not error)
-        status = check.status = structs.replace(
+        health, metrics = check.health, self._child.metrics
+        self._publish_change(check)  # a fall may still wait for the answer about its hold
+        health.count(check.began, is_success=not error)
+        check.status = structs.replace(
             check.status,
-            is_passing=health.is_passing,
             successes=health.successes,
             failures=health.failures,
-            held_for=health.held_for(now),
             at=time.time(),
             seconds=result.seconds,
             error=error,
@@ -197,29 +251,83 @@ class Checks:
         )
         metrics.counters["serfmp.checks.failed" if error else "serfmp.checks.passed"] += 1
         metrics.sample("serfmp.checks.duration_ms", result.seconds * 1000)
-        if health.is_passing != before:
-            metrics.counters["serfmp.checks.changes"] += 1
-            metrics.counters["serfmp.checks.held"] += bool(status.held_for)
-            self._log_change(status)
-            self._child.reporter.publish("check.changed", structs.asdict(status))
-            self._report_soon()
+        self._update(self._services[check.status.service])
         for callback in self.on_result:
             callback()
 
-    def _log_change(self, status: CheckStatus) -> None:
-        if status.is_passing:
-            self._child.log("INFO", "agent", f"Service '{status.service}' is passing")
+    def _update_all(self) -> None:
+        for service in self._services.values():
+            self._update(service)
+
+    def _update(self, service: _Service) -> None:
+        """Derive the state of a service, and publish what has changed."""
+        health, now = service.health, self._loop.clock()
+        before = health.is_passing
+        health.update(now)
+        if health.is_passing != before:
+            self._report_soon()
+            if health.is_passing:
+                self._child.log("INFO", "agent", f"Service '{service.checks[0].status.service}' is passing")
+            else:
+                self._ask_holds()
+            if health.held_for(now):  # the log must not name a hold that the detector is about to end
+                return
+        for check in service.checks:
+            self._publish_change(check)
+
+    def _publish_change(self, check: _Check) -> None:
+        if not check.health.has_result or check.health.is_passing == check.published:
             return
-        text = f"Service '{status.service}' is failing: {status.error}"
+        status, counters = self._row(check), self._child.metrics.counters
+        check.published = status.is_passing
+        counters["serfmp.checks.changes"] += 1
+        counters["serfmp.checks.held"] += bool(status.held_for)
+        self._child.reporter.publish("check.changed", structs.asdict(status))
+        if status.is_passing:
+            return
+        text = f"Service '{status.service}' is failing: {_prefix(check)}{status.error}"
         if last_line := status.output.strip().rpartition("\n")[2]:
             text += f" (output: {last_line})"
         if status.held_for:
             text += f"; it is held down for {status.held_for:.0f} s, because it fails repeatedly"
         self._child.log("WARN", "agent", text)
 
+    # --- holds --------------------------------------------------------------------------------------------------------
+
+    def _ask_holds(self) -> None:
+        """Ask the detector whether the falls of the services that are down count."""
+        now = self._loop.clock()
+        falls = {name: service.health.fell_at for name, service in self._services.items()}
+        ages = {name: now - fell_at for name, fell_at in falls.items() if fell_at is not None}
+        if ages and not self._is_asking_holds:
+            self._is_asking_holds = True
+            self._detector.ask(HoldRequest(ages), partial(self._on_holds_answer, set(ages)))
+
+    def _on_holds_answer(self, asked: set[str], excused: list[str] | None, _error: str) -> None:
+        self._is_asking_holds = False
+        if self._hold_timer is not None:
+            self._hold_timer.cancel()
+        now = self._loop.clock()
+        for name in asked & self._services.keys():
+            service = self._services[name]
+            if name not in (excused or ()):
+                self._update(service)
+            elif all(check.is_passing or check.has_recovered for check in service.health.checks):
+                self._loop.call_later(RELEASE_DELAY, partial(self._release, service.health))
+            else:
+                self._release(service.health)
+        if any(service.health.watches_others(now) for service in self._services.values()):
+            self._hold_timer = self._loop.call_later(HOLD_POLL, self._ask_holds)
+
+    def _release(self, health: ServiceHealth) -> None:
+        health.forget_falls()
+        self._update_all()
+
+    # --- reports ------------------------------------------------------------------------------------------------------
+
     def _report_soon(self) -> None:
         """Report all states in one request at the end of the iteration."""
-        if self._checks and not self._needs_report:
+        if self._services and not self._needs_report:
             self._needs_report = True
             self._loop.call_before_wait(self._report)
 
@@ -228,7 +336,7 @@ class Checks:
         if self._is_asking or not self._needs_report:
             return
         self._is_asking, self._needs_report = True, False
-        known = {name: check.health.is_passing for name, check in self._checks.items() if check.health.has_result}
+        known = {name: service.health.is_passing for name, service in self._services.items()}
         passing, failing = (tuple(name for name in known if known[name] is state) for state in (True, False))
         self._detector.ask(HealthRequest(passing, failing, LEASE), self._on_answer)
 
@@ -238,7 +346,23 @@ class Checks:
         self._report()
 
     def _before_metrics(self) -> None:
-        passing = sum(check.health.is_passing for check in self._checks.values())
+        rows = self.rows()
+        passing = sum(row.is_passing for row in rows)
         self._child.metrics.gauge("serfmp.checks.passing", passing)
-        self._child.metrics.gauge("serfmp.checks.failing", len(self._checks) - passing)
-        self._child.reporter.publish("check.table", {"checks": [structs.asdict(row) for row in self.rows()]})
+        self._child.metrics.gauge("serfmp.checks.failing", len(rows) - passing)
+        self._child.reporter.publish("check.table", {"checks": [structs.asdict(row) for row in rows]})
+
+
+def _unique_texts(checks: tuple[CheckSpec, ...]) -> list[str]:
+    """Return the text of each check. Equal ones, which may differ in their headers, get a number."""
+    seen: Counter[str] = Counter()
+    texts = []
+    for check in checks:
+        seen[check.text] += 1
+        texts.append(check.text if seen[check.text] == 1 else f"{check.text} ({seen[check.text]})")
+    return texts
+
+
+def _prefix(check: _Check) -> str:
+    """Return the name of a check for the beginning of its error, if its service has several."""
+    return f"{check.status.check}: " if len(check.service.checks) > 1 else ""

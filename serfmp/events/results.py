@@ -48,6 +48,8 @@ class Result(msgspec.Struct, frozen=True):
     """The likely cause of the exit code."""
     failure: str = ""
     """How a Python function has failed, such as `raised KeyError`. It has none of the function's texts."""
+    was_refused: bool = False
+    """Whether a TCP or HTTP check has found that nothing listens."""
 
     @property
     def tail(self) -> bytes:

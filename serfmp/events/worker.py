@@ -130,7 +130,7 @@ class Worker:
         self._retain()
 
     def _retain(self) -> None:
-        checks = [service.check.handler for service in self._child.config.services if service.check]
+        checks = [check.handler for service in self._child.config.services for check in service.checks]
         self._runner.retain([*self._ledger.handlers, *checks])
 
     # --- events -------------------------------------------------------------------------------------------------------

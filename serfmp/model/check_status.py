@@ -6,12 +6,12 @@ from serfmp.model.questions import Question
 
 
 class CheckStatus(msgspec.Struct, frozen=True):
-    """The check of a local service, with its last result."""
+    """A check of a local service, with its last result. A service passes while all its checks do."""
 
     service: str
     port: int
     check: str
-    """What the check does: `tcp`, `http /health` or `run ./ping`."""
+    """What the check does: `tcp`, `http /health` or `run ./ping`. It is unique within a service."""
     is_passing: bool
     """The state after `rise`, `fall` and `hold`. A drain does not change it."""
     successes: int = 0

@@ -98,16 +98,44 @@ class Render(Command, frozen=True, tag="render"):
     destination: str
 
 
+DEFAULT_STATUSES: Final = ((200, 399),)
+
+
+class Tls(msgspec.Struct, frozen=True):
+    """How an HTTPS check verifies its server."""
+
+    authorities: str = ""
+    """Path of a file with the trusted certificates; empty: those of the system."""
+    server_name: str = ""
+    """Empty: the host of the check."""
+    verifies: bool = True
+
+
 class SocketProbe(msgspec.Struct, frozen=True, tag="probe"):
     """The action of a health check that connects to its service."""
 
     path: str = ""
     """Path of the HTTP request; empty for a TCP check."""
+    host: str = ""
+    """Empty: the advertised address of the agent."""
+    port: int = 0
+    """0: the port of the service."""
+    statuses: tuple[tuple[int, int], ...] = DEFAULT_STATUSES
+    """The ranges of HTTP statuses that pass, each with its lowest and highest."""
+    headers: tuple[tuple[str, str], ...] = ()
+    """Names and values. The values may be secrets."""
+    tls: Tls | None = None
 
     @property
     def text(self) -> str:
         """The action as one string."""
-        return f"http {self.path}" if self.path else "tcp"
+        address = f"[{self.host}]" if ":" in self.host else self.host
+        address += f":{self.port}" if self.port else ""
+        if not self.path:
+            return f"tcp {address}".rstrip()
+        if address or self.tls:
+            return f"http {'https' if self.tls else 'http'}://{address}{self.path}"
+        return f"http {self.path}"
 
 
 class PythonCall(msgspec.Struct, frozen=True, tag="python"):

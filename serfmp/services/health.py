@@ -1,9 +1,12 @@
-"""Decides from the results of its check whether a service passes. No I/O and no clock.
+"""Decides from the results of its checks whether a service passes. No I/O and no clock.
 
-* The service is down until the first result, which counts alone.
-* After that it goes down with `fall` failures in a row, and comes up with `rise` successes in a row.
-* From the second fall within `FLAP_WINDOW`, it is *held* down: for `FIRST_HOLD` seconds, and twice as long for each
-  further fall in the window, up to `hold`. Each change costs every member gossip, and every balancer a reload.
+* A check fails until its first result, which counts alone.
+* After that it fails with `fall` failures in a row, and passes with `rise` successes in a row.
+* A service passes while all its checks do.
+* From the second fall of a service within `FLAP_WINDOW`, it is *held* down: for `FIRST_HOLD` seconds, and twice as long
+  for each further fall in the window, up to `hold`. Each change costs every member gossip, and every balancer a reload.
+
+A hold is meant for one bad instance among good ones. `serfmp.detector.serf.holds` says when the falls are forgotten.
 """
 
 from collections import deque
@@ -20,16 +23,14 @@ _FALLS_KEPT: Final = 32
 """More falls in the window would give a hold time of centuries."""
 
 
-class Health:
-    """The state of one service. Times are seconds of the monotonic clock."""
+class CheckHealth:
+    """The state of one check. Times are seconds of the monotonic clock."""
 
     def __init__(self, timing: CheckTiming) -> None:
         self.timing = timing
         self.is_passing = False
         self.successes = 0
         self.failures = 0
-        self._falls: deque[float] = deque(maxlen=_FALLS_KEPT)
-        """Times of the falls in the window before the last one, and of that one."""
         self._success_starts: deque[float] = deque()
         """When the last `rise` of the successful runs in a row began."""
 
@@ -38,35 +39,82 @@ class Health:
         """Whether any run has ended."""
         return bool(self.successes or self.failures)
 
-    def held_for(self, now: float) -> float:
-        """Return the seconds for which the service stays down whatever its results are."""
-        if self.is_passing or len(self._falls) <= 1:
-            return 0.0
-        return max(0.0, self._falls[-1] + min(FIRST_HOLD * (1 << len(self._falls) - 2), self.timing.hold) - now)
+    @property
+    def has_recovered(self) -> bool:
+        """Whether the last `rise` runs have succeeded."""
+        return self.successes >= self.timing.rise
 
-    def record(self, began: float, now: float, *, is_success: bool) -> None:
-        """Apply the result of a run."""
+    def count(self, began: float, *, is_success: bool) -> None:
+        """Count the result of a run. A check that has failed passes again only through `ServiceHealth.update`."""
         if is_success:
-            is_first = not self.has_result
+            if not self.has_result:
+                self.is_passing = True
             self.successes, self.failures = self.successes + 1, 0
             self._success_starts.append(began)
             while len(self._success_starts) > self.timing.rise:
                 self._success_starts.popleft()
-            if is_first or (self.successes >= self.timing.rise and not self.held_for(now)):
-                self.is_passing = True
             return
         self.successes, self.failures = 0, self.failures + 1
         self._success_starts.clear()
-        if self.is_passing and self.failures >= self.timing.fall:
+        if self.failures >= self.timing.fall:
             self.is_passing = False
-            while self._falls and self._falls[0] <= now - FLAP_WINDOW:
-                self._falls.popleft()
-            self._falls.append(now)
 
-    def forget_falls(self) -> None:
-        """End the hold, because the service was restarted on purpose."""
-        self._falls.clear()
+    def wants_follow_up(self, *, was_refused: bool) -> bool:
+        """Return whether the last result points to a change of state, which the next run should confirm soon."""
+        if self.is_passing:
+            return was_refused and self.timing.falls_quickly
+        return self.successes > 0 and not self.has_recovered and self.timing.rises_quickly
 
     def is_verified(self, since: float) -> bool:
-        """Return whether the service passes, and its last `rise` runs began at this time or later and succeeded."""
+        """Return whether the check passes, and its last `rise` runs began at this time or later and succeeded."""
         return self.is_passing and sum(began >= since for began in self._success_starts) >= self.timing.rise
+
+
+class ServiceHealth:
+    """The state of one service. Call `update` after a change of `checks`, and when a hold has ended."""
+
+    def __init__(self) -> None:
+        self.checks: list[CheckHealth] = []
+        self.is_passing: bool | None = None
+        """None until the results decide. A check without a result changes nothing, so a reload can add one."""
+        self._falls: deque[float] = deque(maxlen=_FALLS_KEPT)
+        """Times of the falls in the window before the last one, and of that one."""
+
+    @property
+    def fell_at(self) -> float | None:
+        """The time of the fall since which the service is down; None if it passes, or if that fall is forgotten."""
+        return self._falls[-1] if self._falls and not self.is_passing else None
+
+    def held_for(self, now: float) -> float:
+        """Return the seconds for which the service stays down whatever its results are."""
+        if self.is_passing or len(self._falls) <= 1:
+            return 0.0
+        longest = max((check.timing.hold for check in self.checks if not check.is_passing), default=0.0)
+        seconds = min(FIRST_HOLD * 2.0 ** (len(self._falls) - 2), longest)
+        return max(0.0, self._falls[-1] + seconds - now)
+
+    def watches_others(self, now: float) -> bool:
+        """Return whether even a moment without another passing instance matters.
+
+        It does during a hold, and just after a fall: with a cause that all share, the others fall a little later.
+        """
+        return self.fell_at is not None and (now < self.fell_at + FIRST_HOLD or self.held_for(now) > 0)
+
+    def update(self, now: float) -> None:
+        """Derive the state from the results that the checks have counted."""
+        if not self.held_for(now):
+            for check in self.checks:
+                if check.has_recovered:
+                    check.is_passing = True
+        if all(check.is_passing for check in self.checks):
+            self.is_passing = True
+        elif any(check.has_result and not check.is_passing for check in self.checks):
+            if self.is_passing:
+                while self._falls and self._falls[0] <= now - FLAP_WINDOW:
+                    self._falls.popleft()
+                self._falls.append(now)
+            self.is_passing = False
+
+    def forget_falls(self) -> None:
+        """End the hold, and let no earlier fall count towards the next one."""
+        self._falls.clear()

@@ -1,7 +1,8 @@
 """The services of the local node and their health checks. Parses both forms of the configuration.
 
-The string form is that of `-service`: `web:8080` has a TCP check, `web:8080/health` an HTTP check. The object form has
-`name`, `port` and an optional `check`. A check is run like a handler, so it contains a `HandlerSpec`.
+The string form is that of `-service`: `web:8080` has a TCP check, and `web:8080/health` or `web:8080=URL` an HTTP
+check. The object form has `name`, `port`, and optionally `check` or `checks`. A check is run like a handler, so it
+contains a `HandlerSpec`.
 """
 
 import re
@@ -12,11 +13,16 @@ from typing import Annotated, Final
 import msgspec
 from msgspec.structs import replace
 
+from serfmp.bound import Bound
 from serfmp.errors import UserError
-from serfmp.model.handler_specs import Command, HandlerSpec, PythonCall, SocketProbe, read_command, read_python
+from serfmp.model.handler_specs import Command, HandlerSpec, PythonCall, read_command, read_python
 from serfmp.model.objects import Option, build, describe, read_object, read_seconds, read_text, readers, whole
 from serfmp.model.run_policy import HOST_KEYS, RunPolicy
 from serfmp.services.instances import NAME_RULE, is_service_name
+from serfmp.services.probe_specs import HttpKeys, ProbeKeys, build_probe, find_http_faults
+
+CHECKS_LIMIT: Final[Annotated[int, Bound("the start or the reload fails", process="supervisor")]] = 16
+"""Maximum number of checks of a service."""
 
 SHORTEST_PERIOD: Final = 0.1
 """Minimum seconds of `every` and `timeout`."""
@@ -28,7 +34,10 @@ _ACTIONS: Final = ("http", "tcp", "run", "python")
 _COMMAND_KEYS: Final = ("env", "cwd")
 """Options of handlers that a check with `run` or `python` also has."""
 
-_FORMS: Final = "write NAME:PORT for a TCP check, such as web:8080, or web:8080/health for an HTTP check"
+_FORMS: Final = (
+    "write NAME:PORT for a TCP check, such as web:8080, or for an HTTP check web:8080/health or "
+    "web:8080=https://localhost:8443/health"
+)
 
 
 def _period(value: object) -> float:
@@ -42,13 +51,17 @@ class CheckTiming(msgspec.Struct, frozen=True):
     """When a check runs, and how its results change the state of the service. Times in seconds."""
 
     every: Annotated[float, Option(_period)] = 2.0
-    timeout: Annotated[float, Option(_period, defaults={"run": 5.0, "python": 5.0})] = 1.0
+    timeout: Annotated[float, Option(_period, defaults={"run": 5.0, "python": 5.0})] = 2.0
     rise: Annotated[int, Option(whole(1, 100))] = 2
     """Number of successes in a row after which a failing service passes."""
     fall: Annotated[int, Option(whole(1, 100))] = 3
     """Number of failures in a row after which a passing service fails."""
     hold: Annotated[float, Option(read_seconds)] = 120.0
     """Maximum time for which a service that fails repeatedly is held down; 0: it is not held."""
+    falls_quickly: bool = True
+    """Whether the runs after a refused connection follow quickly. Users who set `fall` expect `fall` periods."""
+    rises_quickly: bool = True
+    """The same for the runs after the first success of a failing check, and `rise`."""
 
 
 class CheckSpec(msgspec.Struct, frozen=True):
@@ -71,7 +84,8 @@ class ServiceSpec(msgspec.Struct, frozen=True):
 
     name: str
     port: int
-    check: CheckSpec | None = None
+    checks: tuple[CheckSpec, ...] = ()
+    """All must pass."""
 
 
 def parse_services(entries: Iterable[object], where: str = "services") -> tuple[ServiceSpec, ...]:
@@ -84,7 +98,8 @@ def parse_services(entries: Iterable[object], where: str = "services") -> tuple[
         except UserError as error:
             lines = str(error).split("\n")
             if isinstance(entry, str):
-                faults += [f"Invalid service {entry!r}: {line.lstrip('.').removeprefix('check.')}" for line in lines]
+                shown = re.sub(r"://.*@", "://<hidden>@", entry)
+                faults += [f"Invalid service {shown!r}: {line.lstrip('.').removeprefix('check.')}" for line in lines]
             else:
                 faults += [f"{where}[{number}]{line}" for line in lines]
     names = Counter(spec.name for spec in specs)
@@ -99,18 +114,25 @@ def parse_services(entries: Iterable[object], where: str = "services") -> tuple[
 
 def _expand(text: str) -> dict[str, object]:
     """Return the object for a service in string form."""
-    parts = re.fullmatch(r"([^:]*):([0-9]{1,9})(/.*)?", text, re.DOTALL)
+    parts = re.fullmatch(r"([^:]*):([0-9]{1,9})(?:(/.*)|=(.+))?", text, re.DOTALL)
     if parts is None:
         raise UserError(_FORMS)
-    return {"name": parts[1], "port": int(parts[2]), "check": {"http": parts[3]} if parts[3] else {"tcp": True}}
+    http = parts[3] or parts[4]
+    return {"name": parts[1], "port": int(parts[2]), "check": {"http": http} if http else {"tcp": True}}
 
 
 def _parse_object(value: object) -> ServiceSpec:
-    service = build(_Service, read_object(value, readers(_Service), required=("name", "port")))
-    check = service.check and replace(
-        service.check, handler=replace(service.check.handler, name=f"check {service.name}")
-    )
-    return ServiceSpec(service.name, service.port, check)
+    service = build(_Service, read_object(value, readers(_Service), ("name", "port"), _find_service_faults))
+    checks = []
+    for number, check in enumerate([service.check] if service.check else service.checks, 1):
+        name = f"check {service.name}" if number == 1 else f"check {service.name} {number}"
+        checks.append(replace(check, handler=replace(check.handler, name=name)))
+    return ServiceSpec(service.name, service.port, tuple(checks))
+
+
+def _find_service_faults(_found: Mapping[str, object], given: Collection[str]) -> Iterator[str]:
+    if "check" in given and "checks" in given:
+        yield ".checks: a service has either 'check' or 'checks'; move all checks into the list"
 
 
 def _name(value: object) -> str:
@@ -122,41 +144,43 @@ def _name(value: object) -> str:
     return name
 
 
-def _http(value: object) -> SocketProbe:
-    if not isinstance(value, str) or not value.startswith("/"):
-        advice = "the check asks the agent's advertised address at the service's port; for other URLs, 'run' curl"
-        raise UserError(f"a path such as '/health' is expected, not {describe(value)}: {advice}")
-    if found := re.search(r"[^!-~]|#", value):
-        raise UserError(f"the path contains {found[0]!r}; write it with a percent sign, as %20 for a space")
-    return SocketProbe(value)
-
-
-def _tcp(value: object) -> SocketProbe:
-    if not isinstance(value, bool):
-        raise UserError(f"true is expected, not {describe(value)}: the check connects to the service's own port")
-    if not value:
-        raise UserError("true is expected; for a service without a check, leave out 'check'")
-    return SocketProbe()
-
-
 class _Actions(msgspec.Struct):
-    http: Annotated[SocketProbe | None, Option(_http)] = None
-    tcp: Annotated[SocketProbe | None, Option(_tcp)] = None
     run: Annotated[Command, Option(read_command)] = Command("")
     python: Annotated[PythonCall | None, Option(read_python)] = None
 
 
 def _check(value: object) -> CheckSpec:
-    checks = readers(_Actions, CheckTiming) | {key: readers(RunPolicy)[key] for key in (*_COMMAND_KEYS, *HOST_KEYS)}
-    found = read_object(value, checks, find_faults=_find_faults)
+    if isinstance(value, list):
+        raise UserError("an object is expected, not a list; several checks go into the list 'checks'")
+    keys = readers(ProbeKeys, _Actions, CheckTiming, HttpKeys)
+    keys |= {key: readers(RunPolicy)[key] for key in (*_COMMAND_KEYS, *HOST_KEYS)}
+    found = read_object(value, keys, find_faults=_find_faults)
     actions, timing = build(_Actions, found), build(CheckTiming, found, *found)
+    timing = replace(timing, falls_quickly="fall" not in found, rises_quickly="rise" not in found)
     # The nice value of handlers would let a busy host fail the checks of working services.
     policy = replace(build(RunPolicy, found), timeout=timing.timeout, grace=CHECK_GRACE, nice=0)
-    action = actions.http or actions.tcp or actions.python or actions.run
+    action = build_probe(found) or actions.python or actions.run
     return CheckSpec(HandlerSpec((), action, is_object=True, run=policy), timing)
 
 
-def _find_faults(_found: Mapping[str, object], given: Collection[str]) -> Iterator[str]:
+def _checks(value: object) -> tuple[CheckSpec, ...]:
+    if not isinstance(value, list):
+        raise UserError(f"a list of checks is expected, not {describe(value)}; a single one can go into 'check'")
+    if len(value) > CHECKS_LIMIT:
+        raise UserError(f"{len(value)} checks are more than the maximum of {CHECKS_LIMIT}")
+    checks, faults = [], []
+    for number, entry in enumerate(value):
+        try:
+            checks.append(_check(entry))
+        except UserError as error:
+            faults += [f"[{number}]{line if line[0] in '.:' else f': {line}'}" for line in str(error).split("\n")]
+    if faults:
+        raise UserError("\n".join(faults))
+    return tuple(checks)
+
+
+def _find_faults(found: Mapping[str, object], given: Collection[str]) -> Iterator[str]:
+    yield from find_http_faults(found, given)
     kinds = [key for key in _ACTIONS if key in given]
     if len(kinds) != 1:
         yield f": a check needs exactly one of the keys {', '.join(_ACTIONS)}, and has {' and '.join(kinds) or 'none'}"
@@ -171,3 +195,4 @@ class _Service(msgspec.Struct):
     name: Annotated[str, Option(_name)]
     port: Annotated[int, Option(whole(1, 65535))]
     check: Annotated[CheckSpec | None, Option(_check)] = None
+    checks: Annotated[tuple[CheckSpec, ...], Option(_checks)] = ()

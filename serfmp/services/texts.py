@@ -5,7 +5,7 @@ from __future__ import annotations
 from serfmp.light_typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Iterable, Sequence
 
     from serfmp.model.check_status import CheckStatus
     from serfmp.model.owned_tags import Drain
@@ -23,6 +23,14 @@ def describe_check(check: CheckStatus | CheckRow) -> str:
     if check.held_for > 0:
         return f"ok, but held down for {max(1, round(check.held_for))} s, because it fails often"
     return "ok, but not yet often enough in a row"
+
+
+def describe_checks(checks: Sequence[CheckStatus | CheckRow]) -> str:
+    """Return the results of the checks of one service in a line: `ok`, or those that are not, each with its name."""
+    if len(checks) == 1:
+        return describe_check(checks[0])
+    wrong = [f"{check.check}: {describe_check(check)}" for check in checks if check.error or not check.is_passing]
+    return "; ".join(wrong) or ("ok" if checks else "")
 
 
 def describe_drains(drains: Iterable[Drain | DrainRow]) -> str:

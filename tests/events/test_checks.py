@@ -6,6 +6,8 @@ import signal
 import socket
 from contextlib import suppress
 
+import pytest
+
 from serfmp.events.checks import LEASE
 from tests.events.stage import process_is_there
 from tests.harness.commands import run_command
@@ -148,3 +150,76 @@ def test_a_running_check_does_not_delay_the_end_of_the_agent(launch, tmp_path):
     agent.leave()
     assert agent.wait_exit(60) == 0
     assert agent.left_over() == []
+
+
+def results(agent):
+    report = json.loads(run_command(agent, "top", "-once", "-format=json").stdout)
+    return {row["check"]: row for row in report["checks"]}
+
+
+def test_each_check_of_a_service_has_its_result_and_no_output_has_its_headers(launch, tmp_path):
+    address = launch.options("unused").bind
+    with socket.create_server((address.host, 0)) as listener:
+        port = listener.getsockname()[1]
+        first, secret = {"tcp": port}, {"http": "/", "headers": {"Authorization": "Bearer s3cr3t"}}
+        flags = write(tmp_path, {"name": "web", "port": 1, "checks": [first, secret, secret]})
+        agent = launch.serfmp("a", bind=address, extra=flags)
+        agent.wait_log("Service 'web' is failing: http / (2): connect to", 60)
+        expected = {f"tcp :{port}": True, "http /": False, "http / (2)": False}
+        eventually(lambda: {text: row["is_passing"] for text, row in results(agent).items()} == expected, 60, "all ran")
+        wait_services(agent, web="1:down")
+        outputs = [
+            run_command(agent, *words)
+            for words in (["config", "show"], ["config", "show", "-format=json"], ["services"])
+        ]
+        assert "Authorization" in outputs[1].stdout
+        write(tmp_path, {"name": "web", "port": 1, "checks": [first]})
+        outputs.append(run_command(agent, "reload"))
+        wait_services(agent, web="1")
+    assert "s3cr3t" not in agent.log() + "".join(output.stdout + output.stderr for output in outputs)
+
+
+def test_follow_ups_do_not_wait_for_the_period_unless_the_check_sets_fall(launch, tmp_path):
+    address = launch.options("unused").bind
+
+    def configure(port, every):
+        checks = {"quick": {"tcp": True, "every": every}, "slow": {"tcp": True, "every": every, "fall": 3}}
+        return write(tmp_path, *({"name": name, "port": port, "check": check} for name, check in checks.items()))
+
+    with socket.create_server((address.host, 0)) as listener:
+        port = listener.getsockname()[1]
+        agent = launch.serfmp("a", bind=address, extra=configure(port, "1h"))
+        wait_services(agent, quick=str(port), slow=str(port))
+    configure(port, "2h")  # a changed check runs at once
+    run_command(agent, "reload")
+    wait_services(agent, quick=f"{port}:down", slow=str(port))
+    with socket.create_server((address.host, port)):
+        configure(port, "3h")
+        run_command(agent, "reload")
+        wait_services(agent, quick=str(port), slow=str(port))
+
+
+@pytest.mark.parametrize("cause", ["the other fails", "undrain"])
+def test_a_hold_needs_another_passing_instance_and_ends_with_undrain(launch, tmp_path, cause):
+    def start(node, **options):
+        (tmp_path / node).touch()
+        check = service("web", run=f"test -e {tmp_path}/{node}", hold="1h", rise=1, fall=1)
+        return launch.serfmp(node, extra=write(tmp_path, check), **options)
+
+    other = start("b")
+    agent = start("a", join=[other])
+    wait_services(agent, "b", web="80")
+    for falls in 1, 2:
+        eventually(lambda falls=falls: agent.log().count("is passing") == falls, 60, "the service passes")
+        (tmp_path / "a").unlink()
+        eventually(lambda falls=falls: agent.log().count("is failing") == falls, 60, "the service fails")
+        (tmp_path / "a").touch()
+    assert "it is held down for 10 s" in agent.log()
+    if cause == "undrain":
+        run_command(agent, "undrain")
+    else:
+        (tmp_path / "b").unlink()
+    eventually(lambda: agent.log().count("is passing") == 3, 60, "the service passes again")
+    (tmp_path / "a").unlink()
+    eventually(lambda: agent.log().count("is failing") == 3, 60, "the service fails a third time")
+    assert agent.log().count("it is held down") == 1

@@ -5,15 +5,26 @@ from itertools import pairwise
 
 import pytest
 
-from serfmp.services.health import FLAP_WINDOW, Health
+from serfmp.services.health import FLAP_WINDOW, CheckHealth, ServiceHealth
 from serfmp.services.specs import CheckTiming
+
+
+def service_with(*timings):
+    service = ServiceHealth()
+    service.checks = list(map(CheckHealth, timings))
+    return service
+
+
+def record(service, began, now, result, number=0):
+    service.checks[number].count(began, is_success=result == "+")
+    service.update(now)
 
 
 def states(results, **timing):
     """Return the state after each result, for one result a second. `+` is a success and passing."""
-    health, found = Health(CheckTiming(**timing)), ""
+    health, found = service_with(CheckTiming(**timing)), ""
     for second, result in enumerate(results):
-        health.record(second, second, is_success=result == "+")
+        record(health, second, second, result)
         found += "+" if health.is_passing else "-"
     return found
 
@@ -57,22 +68,69 @@ def test_the_hold_removes_most_changes_of_a_flapping_service():
 
 
 def test_only_runs_that_began_after_a_deploy_verify_it():
-    health = Health(CheckTiming(rise=2))
+    health = service_with(CheckTiming(rise=2))
     for began, is_verified in ((1, False), (9, False), (10, False), (12, True)):
-        health.record(began, began + 2, is_success=True)
-        assert (health.is_passing, health.is_verified(10)) == (True, is_verified)
-    health.record(14, 15, is_success=False)
-    assert (health.is_passing, health.is_verified(10)) == (True, False)
+        record(health, began, began + 2, "+")
+        assert (health.is_passing, health.checks[0].is_verified(10)) == (True, is_verified)
+    record(health, 14, 15, "-")
+    assert (health.is_passing, health.checks[0].is_verified(10)) == (True, False)
 
 
 def test_a_held_service_is_not_verified_until_its_falls_are_forgotten():
-    health = Health(CheckTiming(rise=1, fall=1))
+    health = service_with(CheckTiming(rise=1, fall=1))
     for second, result in enumerate("+-+-+"):
-        health.record(second, second, is_success=result == "+")
-    assert (health.held_for(4), health.is_verified(4)) == (9, False)
+        record(health, second, second, result)
+    assert (health.held_for(4), health.checks[0].is_verified(4)) == (9, False)
     health.forget_falls()
-    health.record(5, 5, is_success=True)
-    assert health.is_verified(4)
+    record(health, 5, 5, "+")
+    assert health.checks[0].is_verified(4)
+
+
+def test_a_service_passes_while_all_its_checks_do_and_falls_once_for_both():
+    health, found = service_with(*[CheckTiming(rise=1, fall=1)] * 2), []
+    for second, (number, result) in enumerate([(0, "+"), (1, "+"), (0, "-"), (1, "-"), (0, "+"), (1, "+"), (1, "-")]):
+        record(health, second, second, result, number)
+        found.append(health.is_passing)
+    assert found == [None, True, False, False, False, True, False]
+    assert (health.held_for(6), health.checks[0].is_passing) == (10, True)
+
+
+def test_the_other_instances_are_watched_after_a_fall_and_during_a_hold():
+    health = service_with(CheckTiming(rise=1, fall=1))
+    for second, result in enumerate("+-"):
+        record(health, second, second, result)
+    assert (health.watches_others(2), health.watches_others(15)) == (True, False)
+    for second, result in (20, "+"), (21, "-"), (40, "+"), (41, "-"):
+        record(health, second, second, result)
+    assert (health.watches_others(60), health.watches_others(62)) == (True, False)
+
+
+def test_an_added_check_changes_nothing_until_its_first_result():
+    health = service_with(CheckTiming())
+    record(health, 0, 0, "+")
+    health.checks.append(CheckHealth(CheckTiming()))
+    record(health, 1, 1, "+")
+    assert health.is_passing
+    record(health, 2, 2, "-", 1)
+    assert health.is_passing is False
+
+
+@pytest.mark.parametrize(
+    ("timing", "results", "expected"),
+    [
+        ({}, "+RRRR++", ".xx..x."),
+        ({}, "+---+-+", "....x.x"),
+        ({}, "R+", ".x"),
+        ({"falls_quickly": False}, "+RRR++", "....x."),
+        ({"rises_quickly": False}, "+RRR++", ".xx..."),
+    ],
+)
+def test_only_a_refusal_and_a_first_success_are_followed_up(timing, results, expected):
+    health, found = service_with(CheckTiming(**timing)), ""
+    for second, result in enumerate(results):
+        record(health, second, second, result)
+        found += "x" if health.checks[0].wants_follow_up(was_refused=result == "R") else "."
+    assert found == expected
 
 
 @pytest.mark.parametrize("seed", range(30))

@@ -8,6 +8,7 @@ import shlex
 import tomllib
 
 import pytest
+from msgspec.structs import replace
 
 from serfmp.errors import UserError
 from serfmp.services.specs import parse_services
@@ -26,9 +27,10 @@ def parse_check(**check):
 
 def test_the_examples_are_accepted():
     (block,) = re.findall(r"```toml\n(.*?)```", TEXT, re.DOTALL)
-    assert [spec.name for spec in parse_services(tomllib.loads(block)["services"])] == ["web", "db", "ssh"]
+    assert [spec.name for spec in parse_services(tomllib.loads(block)["services"])] == ["web", "shop", "db", "ssh"]
     flags = re.findall(r"`-service=(\S+)`", TEXT)
-    assert [spec.check.text for spec in parse_services(flags)] == ["tcp", "http /health"]
+    texts = [parse_services([flag])[0].checks[0].text for flag in flags]
+    assert texts == ["tcp", "http /health", "http https://localhost:8443/health"]
 
 
 def test_the_table_has_every_key():
@@ -42,7 +44,8 @@ def test_the_defaults_are_the_documented_ones(action, which):
     texts = {key: found[which] for key, cell in DEFAULTS.items() if (found := re.findall(r"`(\d\w*)`", cell))}
     assert list(texts) == ["every", "timeout", "rise", "fall", "hold"]
     values = {key: int(text) if text.isdigit() else text for key, text in texts.items()}
-    assert parse_check(**action, **values) == parse_check(**action)
+    given, default = (parse_check(**action, **options)[0].checks[0].timing for options in (values, {}))
+    assert replace(given, falls_quickly=True, rises_quickly=True) == default
 
 
 @needs_serf

@@ -9,7 +9,12 @@ from serfmp.services.specs import CheckTiming, ServiceSpec, parse_services
 
 @pytest.mark.parametrize(
     ("text", "check"),
-    [("web:8080", {"tcp": True}), ("web:8080/", {"http": "/"}), ("web:8080/a:b?c=d", {"http": "/a:b?c=d"})],
+    [
+        ("web:8080=https://a:1/b", {"http": "https://a:1/b"}),
+        ("web:8080", {"tcp": True}),
+        ("web:8080/", {"http": "/"}),
+        ("web:8080/a:b?c=d", {"http": "/a:b?c=d"}),
+    ],
 )
 def test_a_string_is_short_for_an_object(text, check):
     assert parse_services([text]) == parse_services([{"name": "web", "port": 8080, "check": check}])
@@ -19,9 +24,10 @@ def test_an_object_can_set_every_option_and_survives_a_frame():
     timing = {"every": "10s", "timeout": 3, "rise": 1, "fall": 5, "hold": 0}
     check = {"run": ["./ping", "-q"], "env": ["PATH"], "cwd": "/", **timing}
     plain, checked = specs = parse_services([{"name": "a", "port": 1}, {"name": "b", "port": 65535, "check": check}])
-    assert plain == ServiceSpec("a", 1, None)
-    assert (checked.check.text, checked.check.timing) == ("run ./ping -q", CheckTiming(10.0, 3.0, 1, 5, 0.0))
-    policy = checked.check.handler.run
+    assert plain == ServiceSpec("a", 1)
+    (only,) = checked.checks
+    assert (only.text, only.timing) == ("run ./ping -q", CheckTiming(10.0, 3.0, 1, 5, 0.0, False, False))
+    policy = only.handler.run
     assert (policy.timeout, policy.environment, policy.directory) == (3.0, ("PATH",), "/")
     assert msgspec.convert(msgspec.to_builtins(specs), tuple[ServiceSpec, ...]) == specs
 
@@ -38,7 +44,11 @@ def test_an_object_can_set_every_option_and_survives_a_frame():
         ("web:80/a b", "http: the path contains ' '"),
         ({"name": "web"}, "services[0]: the key 'port' is missing"),
         ({"name": "web", "port": "80"}, "services[0].port: a whole number is expected, not '80'"),
-        ({"name": "web", "port": 80, "checks": {}}, "services[0].checks: unknown key (did you mean check?)"),
+        ({"name": "web", "port": 80, "checks": {}}, "services[0].checks: a list of checks is expected"),
+        ({"name": "web", "port": 80, "check": []}, "services[0].check: an object is expected, not a list; several"),
+        ({"name": "web", "port": 80, "checks": [{"tcp": 1}, {"tcp": 0}]}, "services[0].checks[1].tcp: 0 is not"),
+        ({"name": "web", "port": 80, "checks": [], "check": {"tcp": 1}}, "either 'check' or 'checks'"),
+        ("web:80=http://me:secret@a/", "'web:80=http://<hidden>@a/': http: the URL has a user or a password"),
         (8080, "services[0]: an object is expected, not a number"),
     ],
 )
@@ -57,9 +67,21 @@ def test_a_mistake_in_a_service_is_reported_with_its_place(entry, fault):
             {"http": "/", "tcp": True},
             ": a check needs exactly one of the keys http, tcp, run, python, and has http and tcp",
         ),
-        ({"http": "http://localhost/health"}, ".http: a path such as '/health' is expected"),
+        ({"http": "localhost/health"}, ".http: a path such as '/health' or a URL"),
+        ({"http": "http://a b/"}, ".http: 'a b' is no IP address"),
+        ({"http": "http://::1/"}, ".http: the address is not HOST:PORT"),
+        ({"http": "http://a:70000/"}, ".http: 70000 is not between"),
+        ({"http": "/", "status": "300-200"}, ".status: '300-200' is no status"),
+        ({"http": "/", "status": []}, ".status: the list is empty"),
+        ({"http": "/", "headers": {"A": "secret\r\nB: c"}}, ".headers: the value of A contains a line break"),
+        ({"http": "/", "headers": {"A: secret": ""}}, ".headers: the name of header 1"),
+        ({"http": "/", "headers": {"A": ["secret"]}}, ".headers: the value of A must be one text"),
+        ({"http": "/", "headers": "A: secret"}, ".headers: an object"),
+        ({"http": "/", "headers": {"Host": "a", "host": "b"}}, ".headers: host is given twice"),
+        ({"http": "/", "tls_skip_verify": True}, ".tls_skip_verify: only a check with a URL that begins with https"),
+        ({"tcp": True, "status": 200}, ".status: only a check with 'http'"),
         ({"http": "/a\r\nHost: other"}, ".http: the path contains '\\r'"),
-        ({"tcp": "localhost:80"}, ".tcp: true is expected, not 'localhost:80'"),
+        ({"tcp": "localhost"}, ".tcp: true, a port, or a host and a port"),
         ({"tcp": False}, ".tcp: true is expected; for a service without a check"),
         ({"tcp": True, "cwd": "/"}, ".cwd: only a check with 'run' or 'python' has this key"),
         ({"tcp": True, "interval": "1s"}, ".interval: unknown key; known are http, tcp, run, python, every"),
@@ -72,6 +94,24 @@ def test_a_mistake_in_a_check_is_reported_with_its_place(check, fault):
     with pytest.raises(UserError) as caught:
         parse_services([{"name": "web", "port": 80, "check": check}])
     assert str(caught.value).startswith(f"services[0].check{fault}")
+    assert "secret" not in str(caught.value)
+
+
+@pytest.mark.parametrize(
+    ("check", "text"),
+    [
+        ({"http": "HTTP://a.example"}, "http http://a.example:80/"),
+        ({"http": "https://[::1]?a", "tls_server_name": "b"}, "http https://[::1]:443/?a"),
+        ({"http": "https:///a", "headers": {"A": "secret"}, "status": ["2xx", 401]}, "http https:///a"),
+        ({"http": "http://:81/a"}, "http http://:81/a"),
+        ({"tcp": 81}, "tcp :81"),
+        ({"tcp": "db:81"}, "tcp db:81"),
+    ],
+)
+def test_a_check_can_name_a_host_and_a_port_and_survives_a_frame(check, text):
+    specs = parse_services([{"name": "web", "port": 80, "checks": [check]}])
+    assert specs[0].checks[0].text == text
+    assert msgspec.convert(msgspec.to_builtins(specs), tuple[ServiceSpec, ...]) == specs
 
 
 def test_all_mistakes_are_reported_together():

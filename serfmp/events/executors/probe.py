@@ -1,34 +1,50 @@
 """Runs TCP and HTTP checks as sockets in the worker's event loop.
 
-A TCP check succeeds when the connection is accepted. An HTTP check sends `GET`, and succeeds with a status from 200 to
-299; it follows no redirect. It reads the whole response, because servers log an error if a client leaves before that.
+A TCP check succeeds when one address of its host accepts the connection. An HTTP check sends `GET`, and the status
+decides; it follows no redirect. The result waits at most `BODY_TIME` for the body. The connection stays open for the
+rest of the response, because servers log an error if a client leaves before that.
 """
+
+from __future__ import annotations
 
 import errno
 import os
 import socket
-from collections.abc import Callable, Collection
-from typing import Annotated, Final
-
-import h11
+from contextlib import suppress
+from typing import TYPE_CHECKING, Annotated, Final
 
 from serfmp.bound import Bound
 from serfmp.errors import system_error_text
 from serfmp.events.executors import StartError
+from serfmp.events.executors.probe_targets import Target, Targets
 from serfmp.events.invocation import Invocation, Tick
 from serfmp.events.results import TAIL, Result
 from serfmp.model.handler_specs import HandlerSpec, SocketProbe
-from serfmp.process.loop import READ, WRITE, Loop
+from serfmp.process.loop import READ, WRITE, Loop, Timer
+from serfmp.services.responses import Response
 from serfmp.wire.address import join_host_port
 
-RESPONSE_LIMIT: Final[Annotated[int, Bound("the status decides, and the rest is not read")]] = 64 * 1024
+if TYPE_CHECKING:
+    import ssl
+    from collections.abc import Callable, Collection
+
+RESPONSE_LIMIT: Final[Annotated[int, Bound("the status decides, and the rest is not read")]] = 1024 * 1024
 """Maximum number of bytes that an HTTP check reads."""
 
-_READ_SIZE: Final = 4096
-"""Bytes per loop iteration. They may be 700 chunks, which take h11 some milliseconds."""
+BODY_TIME: Final = 0.1
+"""Seconds for which the result waits for the body after the status."""
+
+_READ_SIZE: Final = 64 * 1024
+"""Bytes per loop iteration. This exceeds a TLS record, so none remain in OpenSSL, where the loop would not see them."""
 
 _CONNECTING: Final = frozenset({0, errno.EINPROGRESS, 10035})
 """Results of `connect_ex` that are no failure. The last is WSAEWOULDBLOCK of Windows."""
+
+_CONNECTED: Final = frozenset({0, errno.ECONNRESET, errno.EPIPE})
+"""Values of `SO_ERROR` after a handshake. A quick server may already have responded and closed."""
+
+_SHORTEST_SECRET: Final = 4
+"""Shorter values of headers, such as `1`, occur in a response by chance."""
 
 
 class ProbeExecutor:
@@ -36,47 +52,68 @@ class ProbeExecutor:
 
     def __init__(self, loop: Loop) -> None:
         self._loop = loop
+        self._targets = Targets(loop)
+        self._last_runs: dict[str, ProbeRun] = {}
+        """By check. The next run closes the connection of the last, which may still read a body."""
 
-    def start(self, invocation: Invocation, on_end: Callable[[Result], None]) -> "ProbeRun":
-        """Begin to connect to the service of a tick."""
-        tick, action = invocation.event, invocation.spec.action
+    def start(self, invocation: Invocation, on_end: Callable[[Result], None]) -> ProbeRun:
+        """Begin to connect to the service of a tick, or to the host and port that the check names."""
+        tick, spec = invocation.event, invocation.spec
+        action = spec.action
         if not isinstance(tick, Tick) or not isinstance(action, SocketProbe):
             raise StartError("a probe can only be the check of a service")
-        try:
-            return ProbeRun(self._loop, tick.address, tick.port, action.path, on_end)
-        except OSError as error:
-            raise StartError(_describe("connect to", join_host_port(tick.address, tick.port), error)) from None
+        if last := self._last_runs.get(spec.identity):
+            last.close()
+        host = action.host or tick.address
+        run = ProbeRun(self._loop, host, action.port or tick.port, action, spec.run.timeout, on_end)
+        self._last_runs[spec.identity] = run
+        self._loop.call_before_wait(lambda: self._targets.find(spec.identity, host, action.tls, run.connect))
+        return run
 
     def retain(self, specs: Collection[HandlerSpec]) -> None:
-        """Do nothing: each run has a connection of its own."""
+        """Forget the runs of other checks. Their connections end at their timeout."""
+        names = {spec.name for spec in specs}
+        self._last_runs = {name: run for name, run in self._last_runs.items() if name in names}
 
 
 class ProbeRun:
-    """One connection to a service. The constructor raises `OSError` if it fails at once."""
+    """One run of a check, which begins with `connect`. The caller stops it if it has no result after `timeout`."""
 
     pid = 0
 
-    def __init__(self, loop: Loop, host: str, port: int, path: str, on_end: Callable[[Result], None]) -> None:
+    def __init__(
+        self, loop: Loop, host: str, port: int, probe: SocketProbe, timeout: float, on_end: Callable[[Result], None]
+    ) -> None:
         self._loop = loop
-        self._on_end = on_end
+        self._host = host
+        self._port = port
+        self._probe = probe
+        self._on_end: Callable[[Result], None] | None = on_end
+        """None once the result is delivered."""
         self._target = join_host_port(host, port)
-        self._path = path
         self._started_at = loop.clock()
-        self._http: h11.Connection | None = None
-        """None until the connection has been accepted."""
-        self._unsent = b""
-        self._received = 0
-        self._response: h11.Response | None = None
-        self._body = b""
-        self._socket = socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET)
-        try:
-            self._socket.setblocking(False)
-            if (number := self._socket.connect_ex((host, port))) not in _CONNECTING:
-                raise OSError(number, os.strerror(number))
-            loop.add(self._socket, self._on_ready, WRITE)
-        except OSError:
-            self._socket.close()
-            raise
+        self._deadline = self._started_at + timeout
+        self._missing = "address or trusted certificates for" if probe.tls else "address of"
+        """What the run waits for, in the words of its error."""
+        self._addresses: list[str] = []
+        """Those that have not been tried."""
+        self._connect_error: OSError | None = None
+        self._context: ssl.SSLContext | None = None
+        self._socket: socket.socket | None = None
+        self._step: Callable[[socket.socket], None] = self._finish_connect
+        """Continues when the socket is ready."""
+        self._timer: Timer | None = None
+        self._unsent = _request(probe, host, port) if probe.path else b""
+        self._response = Response()
+
+    def connect(self, target: Target | None, error: str) -> None:
+        """Try the addresses in turn, or fail with the error of their lookup."""
+        if target is None:
+            self._end(error)
+        elif self._on_end is not None:
+            self._addresses, self._context = list(target.addresses), target.context
+            self._missing = "connection to"
+            self._connect_next()
 
     def progress(self) -> Result:
         """Return the beginning of the body, and the duration until now."""
@@ -84,72 +121,170 @@ class ProbeRun:
 
     def stop(self, _grace: float, _reason: str, /) -> None:
         """Close the connection, and fail with the step that was not completed."""
-        missing = "connection to" if self._http is None else "complete response from"
-        self._end(f"no {missing} {self._target}")
+        self._end(f"no {self._missing} {self._target}")
+
+    def close(self) -> None:
+        """Close the connection, if there is one."""
+        self._set_timer(None)
+        connection, self._socket = self._socket, None
+        if connection is None:
+            return
+        self._loop.remove(connection)
+        if self._response.status and hasattr(connection, "unwrap"):
+            with suppress(OSError):  # sends TLS's notice of the end, and does not wait for that of the server
+                connection.unwrap()
+        connection.close()
+
+    # --- connecting ---------------------------------------------------------------------------------------------------
+
+    def _connect_next(self) -> None:
+        self.close()
+        address = self._addresses.pop(0)
+        try:
+            connection = self._socket = socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET)
+            connection.setblocking(False)
+            if (number := connection.connect_ex((address, self._port))) not in _CONNECTING:
+                raise OSError(number, os.strerror(number))
+            self._loop.add(connection, self._on_ready, WRITE)
+        except OSError as error:
+            self._on_connect_error(error)
+            return
+        if self._addresses:  # an address that drops packets must leave time for the others
+            share = (self._deadline - self._loop.clock()) / (len(self._addresses) + 1)
+            self._set_timer(self._loop.call_later(share, self._connect_next))
+
+    def _on_connect_error(self, error: OSError) -> None:
+        # The first says most: the IPv6 address of a name often fails only because the host has no IPv6.
+        error = self._connect_error = self._connect_error or error
+        if self._addresses:
+            self._connect_next()
+        else:
+            text = f"connect to {self._target}: {system_error_text(error)}"
+            self._end(text, was_refused=isinstance(error, ConnectionRefusedError))
+
+    def _finish_connect(self, connection: socket.socket) -> None:
+        number = connection.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
+        # If nothing listens on a port of the ephemeral range, the kernel may connect the socket to itself.
+        with suppress(OSError):
+            if not number and connection.getsockname() == connection.getpeername():
+                number = errno.ECONNREFUSED
+        if number not in _CONNECTED:
+            self._on_connect_error(OSError(number, os.strerror(number)))
+            return
+        self._set_timer(None)
+        if not self._probe.path:
+            self._end("")
+        elif self._context is None or self._probe.tls is None:
+            self._send(connection)
+        else:
+            self._missing, self._step = "TLS handshake with", self._shake_hands
+            name = (self._probe.tls.server_name or self._host).removesuffix(".")
+            # `wrap_socket` takes the descriptor, and closes it if it fails.
+            self._loop.remove(connection)
+            self._socket = None
+            self._socket = self._context.wrap_socket(connection, server_hostname=name, do_handshake_on_connect=False)
+            self._loop.add(self._socket, self._on_ready, WRITE)
+
+    def _shake_hands(self, connection: socket.socket) -> None:
+        connection.do_handshake()  # type: ignore[attr-defined]
+        self._send(connection)
+
+    # --- request and response -----------------------------------------------------------------------------------------
 
     def _on_ready(self, _events: int) -> None:
+        if self._socket is None:
+            return
         try:
-            error = self._connect() if self._http is None else self._exchange(self._http)
+            self._step(self._socket)
         except BlockingIOError:
             return
-        except OSError as fault:
-            error = _describe("connect to" if self._http is None else "request to", self._target, fault)
-        except h11.RemoteProtocolError as fault:
-            if self._received:
-                error = f"invalid HTTP response from {self._target}: {str(fault)[:100]}"
-            else:
-                error = f"{self._target} closed the connection without a response; does it expect TLS?"
-        if error is not None:
-            self._end(error)
+        except OSError as error:
+            self._on_error(error)
 
-    def _connect(self) -> str | None:
-        """Continue after the handshake. Like `_exchange`, return None until the run has ended, then its error or ''."""
-        if number := self._socket.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR):
-            raise OSError(number, os.strerror(number))
-        # If nothing listens on a port of the ephemeral range, the kernel may connect the socket to itself.
-        if self._socket.getsockname() == self._socket.getpeername():
-            raise OSError(errno.ECONNREFUSED, os.strerror(errno.ECONNREFUSED))
-        if not self._path:
-            return ""
-        http = self._http = h11.Connection(h11.CLIENT, RESPONSE_LIMIT)
-        headers = [("Host", self._target), ("User-Agent", "serfmp-check"), ("Accept", "*/*"), ("Connection", "close")]
-        self._unsent = http.send(h11.Request(method="GET", target=self._path, headers=headers))
-        self._unsent += http.send(h11.EndOfMessage())
-        return self._exchange(http)
+    def _on_error(self, error: OSError) -> None:
+        reason = system_error_text(error)
+        if self._context is not None:
+            from serfmp.events.executors import probe_tls
 
-    def _exchange(self, http: h11.Connection) -> str | None:
-        if self._unsent:
-            self._unsent = self._unsent[self._socket.send(self._unsent) :]
-            if not self._unsent:
-                self._loop.change(self._socket, READ)
-            return None
-        data = self._socket.recv(_READ_SIZE)
-        self._received += len(data)
-        http.receive_data(data)
-        while (event := http.next_event()) is not h11.NEED_DATA:
-            if isinstance(event, h11.Response):
-                self._response = event
-            elif isinstance(event, h11.Data):
-                self._body += event.data[: TAIL - len(self._body)]
-            elif not isinstance(event, h11.InformationalResponse):
-                return self._judge()
-        return self._judge() if self._received >= RESPONSE_LIMIT else None
+            if self._socket is not None and (events := probe_tls.awaited_events(error)):
+                self._loop.change(self._socket, events)
+                return
+            reason = probe_tls.describe(error)
+        self._end(self._judge() if self._response.status else f"request to {self._target}: {reason}")
+
+    def _send(self, connection: socket.socket) -> None:
+        self._missing, self._step = "complete response from", self._send
+        try:
+            self._unsent = self._unsent[connection.send(self._unsent) :]
+        except ConnectionError:  # a server that reads no request may have responded
+            self._unsent = b""
+        if not self._unsent:
+            self._step = self._receive
+        self._loop.change(connection, WRITE if self._unsent else READ)
+
+    def _receive(self, connection: socket.socket) -> None:
+        response, data = self._response, connection.recv(_READ_SIZE)
+        response.add(data)
+        if not data or response.is_invalid or response.is_complete or response.size >= RESPONSE_LIMIT:
+            self._end(self._judge())
+        elif response.status and self._timer is None:
+            at = min(self._loop.clock() + BODY_TIME, self._deadline)
+            self._set_timer(self._loop.call_at(at, self._end_before_body))
 
     def _judge(self) -> str:
-        if self._response is None:
-            return f"invalid HTTP response from {self._target}: no status in {self._received} bytes"
-        status, reason = self._response.status_code, self._response.reason[:100].decode("ascii", "replace")
-        return "" if status // 100 == 2 else f"HTTP status {status} {reason}".rstrip()
+        """Return why the response fails the check; an empty text if it passes."""
+        response = self._response
+        if any(lowest <= response.status <= highest for lowest, highest in self._probe.statuses):
+            return ""
+        if response.status:
+            reason = self._hide_secrets(response.reason)[:100].decode("ascii", "replace")
+            return f"HTTP status {response.status} {reason}".rstrip()
+        question = "; does it expect TLS?" if self._context is None else ""
+        if response.is_invalid:
+            return f"invalid HTTP response from {self._target}: it has no status line{question}"
+        if response.size:
+            return f"invalid HTTP response from {self._target}: it ends before the empty line after its headers"
+        return f"{self._target} closed the connection without a response{question}"
 
-    def _result(self, code: int | None, error: str) -> Result:
-        seconds = self._loop.clock() - self._started_at
-        return Result(code, error=error, output=self._body, output_size=len(self._body), seconds=seconds)
+    # --- ending -------------------------------------------------------------------------------------------------------
 
-    def _end(self, error: str) -> None:
-        self._loop.remove(self._socket)
-        self._socket.close()
-        self._on_end(self._result(None if error else 0, error))
+    def _end_before_body(self) -> None:
+        self._set_timer(self._loop.call_at(self._deadline, self.close))
+        self._deliver(self._judge())
+
+    def _end(self, error: str, *, was_refused: bool = False) -> None:
+        self.close()
+        self._deliver(error, was_refused=was_refused)
+
+    def _deliver(self, error: str, *, was_refused: bool = False) -> None:
+        on_end, self._on_end = self._on_end, None
+        if on_end is not None:
+            on_end(self._result(None if error else 0, error, was_refused=was_refused))
+
+    def _result(self, code: int | None, error: str, *, was_refused: bool = False) -> Result:
+        body, seconds = self._hide_secrets(self._response.body())[:TAIL], self._loop.clock() - self._started_at
+        return Result(code, error=error, output=body, output_size=len(body), seconds=seconds, was_refused=was_refused)
+
+    def _hide_secrets(self, text: bytes) -> bytes:
+        """Remove the values of our headers, which error pages may repeat, also without a scheme such as `Bearer`."""
+        values = [value for _, value in self._probe.headers]
+        for secret in sorted({*values, *(value.rpartition(" ")[2] for value in values)}, key=len, reverse=True):
+            if len(secret) >= _SHORTEST_SECRET:
+                text = text.replace(secret.encode(), b"<hidden>")
+        return text
+
+    def _set_timer(self, timer: Timer | None) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer = timer
 
 
-def _describe(step: str, target: str, error: OSError) -> str:
-    return f"{step} {target}: {system_error_text(error)}"
+def _request(probe: SocketProbe, host: str, port: int) -> bytes:
+    """Return the request of an HTTP check. Its own headers replace the defaults."""
+    name = probe.tls.server_name if probe.tls else ""
+    authority = join_host_port(name or host, port)
+    if probe.host:
+        authority = authority.removesuffix(":443" if probe.tls else ":80")
+    defaults = [("Host", authority), ("User-Agent", "serfmp-check"), ("Accept", "*/*"), ("Connection", "close")]
+    headers = {name.lower(): f"{name}: {value}\r\n" for name, value in (*defaults, *probe.headers)}
+    return f"GET {probe.path} HTTP/1.1\r\n{''.join(headers.values())}\r\n".encode()

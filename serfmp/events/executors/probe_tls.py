@@ -1,0 +1,47 @@
+"""The TLS side of HTTPS checks. Only a worker with such a check imports it, because `ssl` takes megabytes."""
+
+import ssl
+from functools import lru_cache
+from pathlib import Path
+from typing import Annotated, Final
+
+from serfmp.bound import Bound
+from serfmp.config.check_authorities import client_context
+from serfmp.errors import UserError, system_error_text
+from serfmp.model.handler_specs import Tls
+from serfmp.process.loop import READ, WRITE
+
+CONTEXTS_LIMIT: Final[Annotated[int, Bound("the oldest is loaded again when needed", memory="it * 1024 * 1024")]] = 16
+"""Maximum number of sets of authorities that HTTPS checks keep loaded."""
+
+
+def load_context(tls: Tls) -> ssl.SSLContext:
+    """Return the context for a check, with the present content of its `tls_ca`. Raise `UserError`. May block."""
+    try:
+        changed_at = Path(tls.authorities).stat().st_ctime_ns if tls.authorities else 0
+    except OSError as error:
+        raise UserError(f"tls_ca: cannot read '{tls.authorities}': {system_error_text(error)}") from None
+    return _cached_context(tls.authorities, changed_at, verifies=tls.verifies)
+
+
+@lru_cache(CONTEXTS_LIMIT)
+def _cached_context(authorities: str, _changed_at: int, *, verifies: bool) -> ssl.SSLContext:
+    return client_context(authorities, verifies=verifies)
+
+
+def awaited_events(error: OSError) -> int:
+    """Return the events after which the call that raised this error can be repeated; 0 if it has failed."""
+    if isinstance(error, ssl.SSLWantReadError):
+        return READ
+    return WRITE if isinstance(error, ssl.SSLWantWriteError) else 0
+
+
+def describe(error: OSError) -> str:
+    """Return the reason of an error of a TLS connection, with the remedy."""
+    if isinstance(error, ssl.SSLCertVerificationError):
+        advice = "set tls_server_name" if "mismatch" in error.verify_message else "renew it, or set tls_ca"
+        return f"the certificate is not accepted: {error.verify_message.rstrip('.')}; {advice}"
+    if isinstance(error, ssl.SSLError) and getattr(error, "reason", None):
+        reason = error.reason.lower().replace("_", " ")
+        return f"{reason}; does it expect plain HTTP?" if "version number" in reason or "record" in reason else reason
+    return system_error_text(error)

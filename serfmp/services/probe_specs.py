@@ -1,0 +1,166 @@
+"""Parses the keys of TCP and HTTP checks.
+
+No error message contains the value of a header or a URL, because both may have secrets.
+"""
+
+import ipaddress
+import re
+from collections.abc import Collection, Iterator, Mapping
+from typing import Annotated, Final
+
+import msgspec
+from msgspec.structs import replace
+
+from serfmp.bound import Bound
+from serfmp.errors import UserError
+from serfmp.model.handler_specs import DEFAULT_STATUSES, SocketProbe, Tls
+from serfmp.model.objects import Option, build, describe, read_flag, read_text, read_whole
+
+HEADERS_LIMIT: Final[Annotated[int, Bound("the start or the reload fails", process="supervisor")]] = 16 * 1024
+"""Maximum number of characters of the headers of a check."""
+
+_URL_FORMS: Final = "a path such as '/health' or a URL such as 'https://localhost:8443/health' is expected"
+_HOST_NAME: Final = r"(?:[A-Za-z0-9_-]{1,63}\.)*[A-Za-z0-9_-]{1,63}\.?"
+_HEADER_NAME: Final = r"[A-Za-z0-9!#$%&'*+.^_`|~-]+"
+_TLS_KEYS: Final = ("tls_ca", "tls_server_name", "tls_skip_verify")
+
+
+def _http(value: object) -> SocketProbe:
+    if not isinstance(value, str):
+        raise UserError(f"{_URL_FORMS}, not {describe(value)}")
+    if value.startswith("/"):
+        return SocketProbe(_path(value))
+    url = re.fullmatch(r"(https?)://([^/?#]*)(.*)", value, re.DOTALL | re.IGNORECASE | re.ASCII)
+    if url is None:
+        raise UserError(_URL_FORMS)
+    if "@" in url[2]:
+        raise UserError("the URL has a user or a password, which outputs would show; set the header Authorization")
+    tls = Tls() if url[1].lower() == "https" else None
+    host, port = _host_and_port(url[2])
+    if host and not port:
+        port = 443 if tls else 80
+    return SocketProbe(_path(url[3] if url[3].startswith("/") else f"/{url[3]}"), host, port, tls=tls)
+
+
+def _path(text: str) -> str:
+    if found := re.search(r"[^!-~]|#", text):
+        raise UserError(f"the path contains {found[0]!r}; write it with a percent sign, as %20 for a space")
+    return text
+
+
+def _tcp(value: object) -> SocketProbe:
+    if value is True:
+        return SocketProbe()
+    if value is False:
+        raise UserError("true is expected; for a service without a check, leave out 'check'")
+    if isinstance(value, int | float):
+        return SocketProbe(port=read_whole(value, 1, 65535))
+    if isinstance(value, str) and "/" not in value:
+        host, port = _host_and_port(f":{value}" if value.isdecimal() else value)
+        if port:
+            return SocketProbe(host=host, port=port)
+    raise UserError("true, a port, or a host and a port such as 'localhost:5432' are expected")
+
+
+def _host_and_port(text: str) -> tuple[str, int]:
+    """Return the parts of `HOST:PORT`. A missing host is empty, and a missing port 0."""
+    parts = re.fullmatch(r"(?:\[([^\]]+)\]|([^:\[\]]*))(?::([0-9]{1,9}))?", text)
+    if parts is None:
+        raise UserError("the address is not HOST:PORT with a number as port; write an IPv6 address as [::1]:8080")
+    host = parts[1] or parts[2]
+    return host and _host(host), read_whole(int(parts[3]), 1, 65535) if parts[3] else 0
+
+
+def _host(value: object) -> str:
+    host = read_text(value)
+    if not is_ip_address(host) and (not re.fullmatch(_HOST_NAME, host) or re.fullmatch(r"[0-9.]+", host)):
+        raise UserError(f"{host!r} is no IP address, and no host name of ASCII letters, digits, hyphens and dots")
+    return host
+
+
+def is_ip_address(host: str) -> bool:
+    """Return whether a host needs no lookup."""
+    try:
+        ipaddress.ip_address(host)
+    except ValueError:
+        return False
+    return "%" not in host
+
+
+def _statuses(value: object) -> tuple[tuple[int, int], ...]:
+    items = value if isinstance(value, list) else [value]
+    if not items:
+        raise UserError("the list is empty: the check would never pass")
+    return tuple(map(_status_range, items))
+
+
+def _status_range(value: object) -> tuple[int, int]:
+    if not isinstance(value, str):
+        status = read_whole(value, 101, 599)
+        return status, status
+    if re.fullmatch(r"[2-5](xx|XX)", value):
+        return int(value[0]) * 100, int(value[0]) * 100 + 99
+    if parts := re.fullmatch(r"([1-5][0-9][0-9])(?: *- *([1-5][0-9][0-9]))?", value):
+        lowest, highest = int(parts[1]), int(parts[2] or parts[1])
+        if lowest <= highest:
+            return lowest, highest
+    raise UserError(f"{value!r} is no status; write 200, '2xx', '200-299', or a list of these")
+
+
+def _headers(value: object) -> tuple[tuple[str, str], ...]:
+    if not isinstance(value, Mapping):
+        raise UserError("an object with a text for each name is expected, as in { Host = 'example.com' }")
+    headers: dict[str, tuple[str, str]] = {}
+    for number, (name, text) in enumerate(value.items(), 1):
+        if not re.fullmatch(_HEADER_NAME, name):
+            raise UserError(f"the name of header {number} is not one word of letters, digits and hyphens")
+        if name.lower() in headers:
+            raise UserError(f"{name} is given twice")
+        if name.lower() in {"content-length", "transfer-encoding"}:
+            raise UserError(f"{name} announces a body, but a check sends none; remove it")
+        if not isinstance(text, str):
+            raise UserError(f"the value of {name} must be one text, in quotes")
+        if not text.replace("\t", " ").isprintable():
+            raise UserError(f"the value of {name} contains a line break or another invisible character; remove it")
+        headers[name.lower()] = name, text.strip()
+    if sum(len(name) + len(text) for name, text in headers.values()) > HEADERS_LIMIT:
+        raise UserError(f"they have more than the maximum of {HEADERS_LIMIT} characters")
+    return tuple(headers.values())
+
+
+class ProbeKeys(msgspec.Struct):
+    """The keys that say where a check connects."""
+
+    http: Annotated[SocketProbe | None, Option(_http)] = None
+    tcp: Annotated[SocketProbe | None, Option(_tcp)] = None
+
+
+class HttpKeys(msgspec.Struct):
+    """The keys that only a check with `http` has."""
+
+    status: Annotated[tuple[tuple[int, int], ...], Option(_statuses)] = DEFAULT_STATUSES
+    headers: Annotated[tuple[tuple[str, str], ...], Option(_headers)] = ()
+    tls_ca: Annotated[str, Option(read_text)] = ""
+    tls_server_name: Annotated[str, Option(_host)] = ""
+    tls_skip_verify: Annotated[bool, Option(read_flag)] = False
+
+
+def build_probe(found: Mapping[str, object]) -> SocketProbe | None:
+    """Return the action of a check with `http` or `tcp`, from the result of `read_object`."""
+    probes, keys = build(ProbeKeys, found), build(HttpKeys, found)
+    if probes.http is None:
+        return probes.tcp
+    tls = probes.http.tls and Tls(keys.tls_ca, keys.tls_server_name, verifies=not keys.tls_skip_verify)
+    return replace(probes.http, statuses=keys.status, headers=keys.headers, tls=tls)
+
+
+def find_http_faults(found: Mapping[str, object], given: Collection[str]) -> Iterator[str]:
+    """Yield a line for each key of HTTP checks that would have no effect."""
+    http = build(ProbeKeys, found).http
+    for key in HttpKeys.__struct_fields__:
+        if key in given and "http" not in given:
+            yield f".{key}: only a check with 'http' has this key"
+        elif key in given and key in _TLS_KEYS and http is not None and http.tls is None:
+            yield f".{key}: only a check with a URL that begins with https:// has this key"
+    if found.get("tls_skip_verify") and found.get("tls_ca"):
+        yield ".tls_ca: it is not used with tls_skip_verify; remove one of the two"

@@ -1,0 +1,102 @@
+"""Reads the response to an HTTP check: its status, the beginning of its body, and whether more will come.
+
+Only the status line must be valid. A strict parser would fail working services for a wrong length or an odd header,
+which haproxy or Consul pass. As in both of them, the status has arrived when the headers have ended.
+"""
+
+import re
+from typing import Annotated, Final
+
+from serfmp.bound import Bound
+
+KEPT_LIMIT: Final[Annotated[int, Bound("the rest is not shown; without a status the check fails")]] = 32 * 1024
+"""Maximum number of bytes that an HTTP check keeps of a response."""
+
+_STATUS_LINE: Final = re.compile(rb"HTTP/1\.\d +([1-9]\d\d)(?:[ \t]+(.*))?", re.DOTALL)
+_END_OF_HEAD: Final = re.compile(rb"\n\r?\n")
+_LENGTH: Final = re.compile(rb"\ncontent-length:[ \t]*(\d{1,18})\s", re.IGNORECASE)
+_CHUNKED: Final = re.compile(rb"\ntransfer-encoding:[ \t]*chunked", re.IGNORECASE)
+_CHUNK_SIZE: Final = re.compile(rb"(?:\r?\n)?([0-9a-fA-F]{1,8})(?:;[^\n]*)?\r?\n")
+_LAST_CHUNK: Final = b"\n0\r\n\r\n"
+_SWITCHING_PROTOCOLS: Final = 101
+_WITHOUT_BODY: Final = (_SWITCHING_PROTOCOLS, 204, 304)
+
+
+class Response:
+    """The bytes that a server has sent until now."""
+
+    def __init__(self) -> None:
+        self.status = 0
+        """The final status; 0 until it has arrived."""
+        self.reason = b""
+        self.is_invalid = False
+        """Whether something else than a status has arrived."""
+        self.size = 0
+        """Number of bytes received."""
+        self._kept = b""
+        """The first bytes, from the current status line on."""
+        self._skipped = 0
+        """Number of bytes before `_kept`: empty lines and interim responses."""
+        self._last = b""
+
+    def add(self, data: bytes) -> None:
+        """Take the next bytes."""
+        self._kept += data[: max(0, KEPT_LIMIT - self.size)]
+        self._last = (self._last + data)[-len(_LAST_CHUNK) :]
+        self.size += len(data)
+        if not self.status:
+            self._find_status()
+        if not self.status and self.size >= KEPT_LIMIT:
+            self.is_invalid = True
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether the headers show that the response has ended. Otherwise the end of the connection does."""
+        head = self._head()
+        if not self.status or not head:
+            return False
+        if self.status in _WITHOUT_BODY:
+            return True
+        if _CHUNKED.search(head):
+            return self._last == _LAST_CHUNK
+        length = _LENGTH.search(head)
+        return length is not None and self.size >= self._skipped + len(head) + int(length[1])
+
+    def body(self) -> bytes:
+        """Return the beginning of the body; of an invalid response, its own beginning."""
+        if self.is_invalid:
+            return self._kept
+        head = self._head()
+        body = self._kept[len(head) :] if head else b""
+        if not _CHUNKED.search(head):
+            return body
+        chunks, position = [], 0
+        while size := _CHUNK_SIZE.match(body, position):
+            position = size.end() + int(size[1], 16)
+            chunks.append(body[size.end() : position])
+        return b"".join(chunks) if chunks else body
+
+    def _head(self) -> bytes:
+        end = _END_OF_HEAD.search(self._kept)
+        return self._kept[: end.end()] if end else b""
+
+    def _find_status(self) -> None:
+        while True:
+            self._skip(len(self._kept) - len(self._kept.lstrip(b"\r\n")))
+            line, newline, _ = self._kept.partition(b"\n")
+            found = _STATUS_LINE.fullmatch(line.rstrip())
+            if not newline or not found:
+                self.is_invalid = bool(newline) or not b"HTTP/".startswith(line[:5])
+                return
+            status = int(found[1])
+            if status >= 200 or status == _SWITCHING_PROTOCOLS:
+                if self._head() or self.size >= KEPT_LIMIT:
+                    self.status, self.reason = status, found[2] or b""
+                return
+            if not (interim := self._head()):
+                return
+            self._skip(len(interim))
+
+    def _skip(self, size: int) -> None:
+        self._kept = self._kept[size:]
+        self._skipped += size

@@ -1,0 +1,39 @@
+"""Which falls of a local service count towards a hold."""
+
+import pytest
+
+from serfmp.model.requests import DrainRequest, HoldRequest
+from serfmp.wire.tags import encode_tags
+from tests.detector.rig import Rig
+
+
+def ask(rig, request):
+    rig.core.request(("test", 1, len(rig.effects)), request, rig.now)
+    rig.pass_time(0.01)
+    return rig.answers()[-1].value
+
+
+def is_excused(rig, age=0.0):
+    return ask(rig, HoldRequest({"web": age})) == ("web",)
+
+
+@pytest.mark.parametrize(
+    ("tags", "expected"),
+    [({"svc.web": "80"}, False), ({"svc.web": "80:down"}, True), ({"svc.web2": "80"}, True), ({"a": "svc.web"}, True)],
+)
+def test_a_fall_counts_only_while_another_instance_passes(tags, expected):
+    rig = Rig(tags={"svc.web": "80"})
+    rig.alive(meta=encode_tags(tags, 5))
+    assert is_excused(rig) is expected
+    rig.dead(sender="x")
+    assert is_excused(rig)
+
+
+def test_falls_before_the_end_of_a_drain_do_not_count():
+    rig = Rig()
+    rig.alive(meta=encode_tags({"svc.web": "80"}, 5))
+    ask(rig, DrainRequest(drain=True))
+    assert is_excused(rig)
+    rig.core.request(("test", 2, 0), DrainRequest(drain=False), rig.now)
+    rig.pass_time(0.1)
+    assert (is_excused(rig, 0.2), is_excused(rig, 0.05)) == (True, False)
