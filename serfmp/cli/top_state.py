@@ -14,7 +14,7 @@ from serfmp.client.bus_monitor import BusMessage
 from serfmp.model.check_status import CheckStatus
 from serfmp.model.owned_tags import Drain
 from serfmp.services.instances import ServiceState, read_instances
-from serfmp.services.texts import describe_check, describe_drains
+from serfmp.services.texts import describe_checks, describe_drains
 from serfmp.wire.address import join_host_port
 
 if TYPE_CHECKING:
@@ -97,7 +97,8 @@ class TopState:
         for row in self.members():
             for instance in read_instances(row.name, row.address, row.status, row.tags):
                 counts[instance.service][instance.state] += 1
-        checks = {row["service"]: describe_check(_read(CheckStatus, row)) for row in self.monitor.checks}
+        rows = [_read(CheckStatus, row) for row in self.monitor.checks]
+        checks = {row.service: describe_checks([one for one in rows if one.service == row.service]) for row in rows}
         return [
             ShownService(name, check=checks.get(name, ""), **{state.value: found[state] for state in ServiceState})
             for name, found in sorted(counts.items())

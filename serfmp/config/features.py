@@ -44,7 +44,7 @@ def build_features(config: AgentConfig) -> dict[str, Body]:
 
         with setting_errors("services"):
             services = parse_services(config.service_entries)
-            check_limits(service.check.handler for service in services if service.check)
+            check_limits(check.handler for service in services for check in service.checks)
     check_value_handlers(config)
     if config.dns_ttl % 1:
         raise SettingError("dns_ttl", f"Invalid dns ttl: {config.dns_ttl:g}s. It must be whole seconds")
@@ -70,7 +70,7 @@ def python_calls(config: AgentConfig) -> list[PythonCall]:
     """Return the actions of the handlers and checks that are Python functions."""
     from serfmp.model.handler_specs import PythonCall  # the detector imports this module, and needs no handlers
 
-    specs = [*config.handlers, *(service.check.handler for service in config.services if service.check)]
+    specs = [*config.handlers, *(check.handler for service in config.services for check in service.checks)]
     return [spec.action for spec in specs if isinstance(spec.action, PythonCall)]
 
 
@@ -150,4 +150,4 @@ def offered_services(config: AgentConfig) -> tuple[OfferedService, ...]:
     """Return the services as the detector announces them."""
     from serfmp.model.owned_tags import OfferedService
 
-    return tuple(OfferedService(spec.name, spec.port, spec.check is not None) for spec in config.services)
+    return tuple(OfferedService(spec.name, spec.port, bool(spec.checks)) for spec in config.services)

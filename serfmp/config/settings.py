@@ -337,7 +337,8 @@ class AgentConfig(Struct, frozen=True):
     # --- services and orchestration -----------------------------------------------------------------------------------
 
     service_entries: Annotated[Handlers, Setting(
-        "Service of this node, with a TCP check (web:8080) or an HTTP check (web:8080/health). Can be repeated.",
+        "Service of this node, with a TCP check (web:8080) or an HTTP check (web:8080/health, web:8080=URL). "
+        "Can be repeated.",
         flag="service", value="name:port[/path]", key="services", reload=True, in_serf=False)] = ()
     services: "tuple[ServiceSpec, ...]" = ()
     """The parsed `service_entries`."""

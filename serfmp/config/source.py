@@ -21,6 +21,8 @@ if TYPE_CHECKING:
     from serfmp.config.build import Warn
     from serfmp.model.questions import Body
 
+_SECRET: Final = "(secret)"  # noqa: S105  shown in place of one
+
 FLAG: Final = "flag"
 """Source of values that flags give."""
 
@@ -218,7 +220,9 @@ class ConfigSource:
         for key, setting in SETTINGS.items():
             value = present.get(key, given.values.get(key, getattr(config, setting.field)))
             if setting.secret and value:
-                value = "(secret)"
+                value = _SECRET
+            elif key == "services":
+                value = _hide_headers(value)
             source = self._source_of_tags(config) if key == "tags" else given.sources.get(key, "default")
             rows.append((key, None if value == "" else value, source))
         return rows
@@ -232,3 +236,15 @@ class ConfigSource:
             tags["role"] = given.values["role"]
         source = given.sources.get("tags", "default")
         return source if tags == config.tags else f"{source}, changed at run time"
+
+
+def _hide_headers(value: Body) -> Body:
+    """Return entries of `services` without the values of their checks' headers."""
+    if isinstance(value, list | tuple):
+        return list(map(_hide_headers, value))
+    if not isinstance(value, dict):
+        return value
+    return {
+        key: dict.fromkeys(item, _SECRET) if key == "headers" and isinstance(item, dict) else _hide_headers(item)
+        for key, item in value.items()
+    }

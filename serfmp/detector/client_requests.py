@@ -13,6 +13,7 @@ from msgspec import structs
 
 from serfmp.detector.effects import Answer
 from serfmp.detector.serf.announced_tags import AnnouncedTags
+from serfmp.detector.serf.holds import Holds
 from serfmp.detector.serf.layer import Serf
 from serfmp.detector.serf.leaving import Leaving
 from serfmp.detector.serf.local_tags import LocalTags
@@ -30,6 +31,7 @@ from serfmp.model.requests import (
     ForceLeaveRequest,
     HandlersRequest,
     HealthRequest,
+    HoldRequest,
     JoinRequest,
     KeysRequest,
     LeaveRequest,
@@ -52,7 +54,7 @@ if TYPE_CHECKING:
 class ClientRequests:
     """The requests to one core. Each gets an `Answer`, now or later."""
 
-    __slots__ = ("_carried_out", "_context", "_leaving", "_local_tags", "_serf", "_swim", "_tags", "_values")
+    __slots__ = ("_carried_out", "_context", "_holds", "_leaving", "_local_tags", "_serf", "_swim", "_tags", "_values")
 
     def __init__(
         self,
@@ -70,6 +72,7 @@ class ClientRequests:
         self._leaving = leaving
         self._local_tags = LocalTags(context, tags, serf)
         self._tags = tags
+        self._holds = Holds(context, serf.members)
         self._values = values
         # Finding the oldest key of a plain dictionary takes longer the more keys were removed before it.
         self._carried_out = OrderedDict(carried_out)
@@ -105,6 +108,7 @@ class ClientRequests:
                 self._answer(id)
             case DrainRequest():
                 self._tags.request_drain(id, request)
+                self._holds.note_drain_request()
             case SetValueRequest() | AwaitValueRequest():
                 self._require_values().request(id, request)
             case AddressRequest(address):
@@ -119,7 +123,7 @@ class ClientRequests:
             case _:
                 self._answer(id, self._look_up(request))
 
-    def _look_up(self, request: CoordinateRequest | RoundTripsRequest | WhyRequest) -> Plain:
+    def _look_up(self, request: CoordinateRequest | RoundTripsRequest | HoldRequest | WhyRequest) -> Plain:
         coordinates = self._serf.coordinates
         match request:
             case CoordinateRequest(node):
@@ -127,6 +131,8 @@ class ClientRequests:
                 return None if found is None else [*structs.astuple(found)]
             case RoundTripsRequest(nodes):
                 return [coordinates.round_trip(node) for node in nodes]
+            case HoldRequest(fall_ages):
+                return self._holds.find_excused(fall_ages, is_drained=bool(self._tags.drains))
             case WhyRequest(node):
                 return [entry.plain() for entry in self._context.histories.of(node or self._context.config.node)]
 

@@ -130,6 +130,13 @@ class HealthRequest(Question[None], frozen=True, tag="health"):
     """Seconds after which the services in `passing` go down, unless another request names them."""
 
 
+class HoldRequest(Question[list[str]], frozen=True, tag="hold"):
+    """Return those of these services whose falls do not count towards a hold."""
+
+    fall_ages: Mapping[str, float]
+    """Seconds since the last fall, by service."""
+
+
 class DrainRequest(Question[None], frozen=True, tag="drain"):
     """Begin or end the drain of an owner. The operator, whose `owner` is empty, ends all drains.
 
@@ -199,6 +206,7 @@ Request = (
     | CoordinateRequest
     | RoundTripsRequest
     | HealthRequest
+    | HoldRequest
     | DrainRequest
     | SetValueRequest
     | AwaitValueRequest

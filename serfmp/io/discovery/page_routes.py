@@ -201,7 +201,7 @@ class PageRoutes:
                 is_over = True
                 deliver({"error": error, "checks": [structs.asdict(check) for check in checks or ()]}, LOCAL_PERIOD)
 
-        if any(service.check for service in self._child.config.services):
+        if any(service.checks for service in self._child.config.services):
             self._child.request(CHECKS_PROCESS, ShowChecks(), receive)
             silence = f"{CHECKS_PROCESS} does not respond; see the agent's log"
             self._child.loop.call_later(CHECKS_TIMEOUT, lambda: receive(None, silence))

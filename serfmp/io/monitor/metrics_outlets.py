@@ -120,14 +120,13 @@ class MetricsOutlets:
         member = self._replica.member(self._child.config.node)
         announced = read_instances("", "", member.status.label, member.tags) if member else []
         failing = {instance.service for instance in announced if instance.state is ServiceState.FAILING}
-        checks = [
-            (bool(row["is_passing"]) and row["service"] not in failing, {"service": str(row["service"])})
-            for row in self._state.checks
-            if isinstance(row, dict)
-        ]
+        rows = [row for row in self._state.checks if isinstance(row, dict)]
+        failing |= {str(row["service"]) for row in rows if not row["is_passing"]}
+        checked = dict.fromkeys(str(row["service"]) for row in rows)
+        checks = [(name not in failing, {"service": name}) for name in checked]
         yield Family("serfmp_service_instances", "gauge", "Instances in the cluster by service and state.", instances)
         yield Family("serfmp_services_omitted", "gauge", "Services that have no time series.", [(omitted, {})])
-        yield Family("serfmp_check_passing", "gauge", "Whether the check of a local service passes.", checks)
+        yield Family("serfmp_check_passing", "gauge", "Whether all checks of a local service pass.", checks)
         yield Family("serfmp_drained", "gauge", "Whether the node is drained.", [(bool(self._replica.drains), {})])
 
     def _values(self) -> Iterator[Family]:

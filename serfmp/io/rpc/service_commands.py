@@ -35,7 +35,7 @@ class ServiceCommands(CommandGroup):
     def _do_services(self, client: Connection, request: ClientRequest, name: str) -> None:
         if name and not is_service_name(name):
             raise UserError(f"invalid service name {name!r}: a name has {NAME_RULE}")
-        has_checks = any(spec.check and name in {"", spec.name} for spec in self._child.config.services)
+        has_checks = any(spec.checks and name in {"", spec.name} for spec in self._child.config.services)
 
         def respond(values: list[list[CheckStatus]]) -> None:
             checks = [row for rows in values for row in rows if name in {"", row.service}]
