@@ -40,8 +40,8 @@ LEASE: Final = 10.0
 RENEWAL_PERIOD: Final = 2.0
 """Seconds between reports without a change."""
 
-FOLLOW_UP: Final = 0.1
-"""Seconds between a result and the run that confirms it."""
+FOLLOW_UP: Final = 0.05
+"""Seconds between a result and the run that confirms it. Two of them and the gossip must fit into 0.4 s."""
 
 HOLD_POLL: Final = 0.1
 """Seconds between two questions to the detector while a service is held, or has just fallen."""
