@@ -16,8 +16,7 @@ from typing import Any, Final
 import pytest
 
 from serfmp.cli.main import COMMANDS
-from tests.cli.recorded import Stage
-from tests.cli.recorded import AGENT_VERSION
+from tests.cli.recorded import AGENT_VERSION, Stage
 from tests.harness import Agent, Launcher, eventually
 from tests.harness.commands import SERF, SERFMP, run_command
 
