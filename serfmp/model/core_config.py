@@ -124,6 +124,10 @@ class Departures(Struct, frozen=True):
     """Whether the search for the members of the snapshot goes on until all are found."""
     distrust: bool = True
     """Whether a node without a gossip key defends itself against invented members and forged messages."""
+    repeats: bool = True
+    """Whether pings repeat the recent changes of members."""
+    catch_up: bool = True
+    """Whether a node exchanges state after a sign that it has missed gossip."""
 
 
 class CoreConfig(Struct, frozen=True):

@@ -28,6 +28,7 @@ from serfmp.detector.effects import Endpoint, SendPacket
 from serfmp.detector.swim.broadcast_queue import NO_LIMIT, TransmitQueue
 from serfmp.detector.swim.context import Context, Ticker
 from serfmp.detector.swim.node_table import NodeRecord, NodeState
+from serfmp.detector.swim.recent_changes import RecentChanges
 from serfmp.detector.swim.timers import NO_TIMER
 
 COMPOUND_HEADER: Final = 2
@@ -120,6 +121,7 @@ class Gossip:
         self._reverse = False
         self._paused = False
         self._is_eager = context.departures.eager_gossip
+        self._recent = RecentChanges(context)
         self.queues: list[TransmitQueue] = []
         self.membership = self.add_queue("Membership", context.table.__len__, NO_LIMIT)
         self._ticker = Ticker(context, context.profile.gossip_interval, self._tick)
@@ -188,6 +190,7 @@ class Gossip:
         self, message: bytes, name: str, finished: Callable[[], None] | None = None, urgent: bool = False
     ) -> None:
         """Queue a membership message. It replaces an older one about the node `name`."""
+        self._recent.add(name, message)
         self.enqueue(self.membership, message, name, finished, urgent)
 
     def pause(self) -> None:
@@ -241,6 +244,15 @@ class Gossip:
             del parts[parts.index(first, 2)]
         self._return_drawn()
         return tuple(parts)
+
+    def fill_probe(self, ping: bytes, target: str) -> tuple[bytes, ...]:
+        """Return the parts of a packet with the ping of a probe, then queued messages and recent changes that fit."""
+        parts = self.piggyback(ping)
+        for message in self._recent.messages_for(target):
+            size = sum(map(len, parts)) + len(message) + PART_OVERHEAD * (len(parts) + 1)
+            if size <= self._room and message not in parts:
+                parts += (message,)
+        return parts
 
     def _fill(
         self,

@@ -105,6 +105,10 @@ class Prober:
         """Names of the members to probe in addition to the regular rounds."""
         self.isolation_ended: Callable[[], None] = lambda: None
         """Called when a member answers after all probes had failed."""
+        self.packets_lost: Callable[[], None] = lambda: None
+        """Called when a member answers in or after a round in which no packet arrived by UDP."""
+        self._was_silent = False
+        """Whether there was such a round since the last answer by UDP."""
         membership.probe_now = self.probe_now
         Ticker(context, context.profile.probe_interval, self._tick, PROBE_JITTER)
 
@@ -188,7 +192,7 @@ class Prober:
             parts: tuple[bytes, ...] = (ping.message, encode(Suspect(target.incarnation, target.name, self._own)))
             checksum = target.checksum
         else:
-            parts, checksum = self._gossip.piggyback(ping.message), False
+            parts, checksum = self._gossip.fill_probe(ping.message, target.name), False
         context.effects.append(SendPacket(probe.endpoint, parts, checksum, probe.packet))
         probe.timer = context.after(profile.probe_timeout, lambda: self._time_out(probe), blames=True)
 
@@ -339,10 +343,22 @@ class Prober:
         }
         context.effects.append(ToMonitors(f"probe.{outcome}", body))
         self._drop(probe)
+        self._report_loss(outcome, probe.nacks)
         self._awareness.apply(probe.score_change)
         if self._pending:
             self._start_next()
         self._start_urgent()
+
+    def _report_loss(self, outcome: str, nacks: int) -> None:
+        """Report that gossip may have been lost. After a nack, only the target is silent."""
+        if outcome in {"acked", "indirect"}:
+            if self._was_silent:
+                self._was_silent = False
+                self.packets_lost()
+        elif not nacks:
+            self._was_silent = True
+            if outcome == "stream":
+                self.packets_lost()
 
     def _drop(self, probe: ProbeRound) -> None:
         self._context.forget_ping(probe.ping)

@@ -30,6 +30,7 @@ from serfmp.detector.swim.local_node import LocalNode
 from serfmp.detector.swim.membership import Membership
 from serfmp.detector.swim.node_table import NodeRecord, NodeState
 from serfmp.detector.swim.probe import STREAM_PROTOCOL
+from serfmp.detector.swim.timers import NO_TIMER
 from serfmp.detector.swim.verification import find_incompatible
 from serfmp.errors import RemoteError
 from serfmp.wire.crypto import OVERHEAD
@@ -58,6 +59,8 @@ LONG_LIST: Final = 128
 """Number of entries above which a lone node does not gossip them. Shorter lists may be of a cluster that just forms."""
 SCALE_THRESHOLD: Final = 32
 """Largest cluster that exchanges state at the profile's interval. Larger clusters exchange it less often."""
+CATCH_UP_PERIODS: Final = 4
+"""Minimum probe periods between two exchanges because gossip may have been missed. Large clusters stretch them, too."""
 
 
 def interval_factor(size: int) -> int:
@@ -83,6 +86,8 @@ class PushPull:
         self._waiting: list[tuple[bool, Callable[[bytes], object]]] = []
         """Exchanges that need the local state: whether it is a join, and the function that sends the message."""
         self._encoding = False
+        self._catch_up_timer = NO_TIMER
+        self._next_catch_up = -math.inf
         self._known: dict[bytes, NodeRecord] = {}
         """Alive nodes, by their encoded entry in the last local state. An equal entry of a peer need not be decoded."""
         membership.suspicions.exchange_state = self.exchange_with
@@ -111,6 +116,19 @@ class PushPull:
             chosen = (self._choose_partners(1, host) + chosen)[:partners]
         for partner in chosen:
             self.exchange_with(partner)
+
+    def catch_up(self) -> None:
+        """Exchange state with a live node as soon as `CATCH_UP_PERIODS` allows, because gossip may have been missed."""
+        context = self._context
+
+        def exchange() -> None:
+            self._catch_up_timer = NO_TIMER
+            pause = CATCH_UP_PERIODS * context.profile.probe_interval * interval_factor(len(context.table))
+            self._next_catch_up = context.now + pause
+            self.refresh(1)
+
+        if context.departures.catch_up and self._catch_up_timer is NO_TIMER:
+            self._catch_up_timer = context.timers.at(max(context.now, self._next_catch_up), exchange)
 
     def _choose_partners(self, wanted: int, host: str = "") -> list[NodeRecord]:
         """Choose live nodes, only at the address `host` if it is given."""

@@ -58,6 +58,7 @@ class Swim:
         self.joiner = Joiner(context, self.push_pull)
         # The other members may have declared the local node dead.
         self.prober.isolation_ended = lambda: self.push_pull.refresh(RESYNC_PARTNERS)
+        self.prober.packets_lost = self.push_pull.catch_up
         self.handlers: dict[type, PacketHandler] = {
             Ping: self.responder.handle_ping,
             Ack: self._handle_ack,

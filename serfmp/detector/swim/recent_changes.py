@@ -1,0 +1,73 @@
+"""Repeats recent changes of members with the pings of probes, for members that lost packets for a moment.
+
+Gossip about a change ends within a second or two. Each member is probed once in every period, each time by another
+member. So a member that missed the gossip gets the change with its next ping, and no further packet is needed.
+
+A member that gets a death believes it without a check. Many deaths, or the return of a dead member, are signs of a
+partition, whose verdicts are wrong on the other side: deaths are not repeated then.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated, Final, NamedTuple
+
+from serfmp.bound import Bound
+from serfmp.detector.swim.context import Context
+from serfmp.detector.swim.node_table import NodeState
+from serfmp.wire.messages import MessageType
+
+REPEATED_PERIODS: Final = 8
+"""Probe periods for which a change is repeated. After a longer loss, probes have failed and state is exchanged."""
+CHANGES_LIMIT: Final[Annotated[int, Bound("the oldest is not repeated")]] = 64
+"""Maximum number of changes of members that pings repeat."""
+FEW_DEATHS: Final = 3
+"""Maximum number of recent deaths that are repeated."""
+
+
+class _Change(NamedTuple):
+    message: bytes
+    until: float
+
+
+class RecentChanges:
+    """The latest alive or dead message about each member that has changed."""
+
+    def __init__(self, context: Context) -> None:
+        self._context = context
+        self._changes: dict[str, _Change] = {}
+        """By the member's name, the oldest first."""
+
+    def add(self, name: str, message: bytes) -> None:
+        """Store a membership message that is broadcast. The member's record must not show a return yet."""
+        context, kind = self._context, message[0]
+        if not context.departures.repeats:
+            return
+        self._changes.pop(name, None)
+        if kind == MessageType.SUSPECT:
+            return
+        record = context.table.get(name)
+        if kind == MessageType.ALIVE and record is not None and record.incarnation and self._is_dead(name):
+            for other in self._find_dead():
+                del self._changes[other]
+        if len(self._changes) >= CHANGES_LIMIT:
+            del self._changes[next(iter(self._changes))]
+        self._changes[name] = _Change(message, context.now + REPEATED_PERIODS * context.profile.probe_interval)
+
+    def messages_for(self, target: str) -> list[bytes]:
+        """Return the messages for a ping to this member, in random order, because not all may fit."""
+        if not self._changes:
+            return []
+        now = self._context.now
+        self._changes = {name: change for name, change in self._changes.items() if change.until > now}
+        dead = self._find_dead()
+        skipped = {target, *dead} if len(dead) > FEW_DEATHS else {target}
+        messages = [change.message for name, change in self._changes.items() if name not in skipped]
+        self._context.rng.shuffle(messages)
+        return messages
+
+    def _find_dead(self) -> list[str]:
+        return [name for name in self._changes if self._is_dead(name)]
+
+    def _is_dead(self, name: str) -> bool:
+        record = self._context.table.get(name)
+        return record is not None and record.state is NodeState.DEAD
