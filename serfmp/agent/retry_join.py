@@ -5,6 +5,8 @@ end of the previous one. With `retry_max_attempts`, the agent exits when the fir
 failed.
 
 All hosts may have the same list. The first one to start then reaches only itself: it keeps trying and does not exit.
+
+Between the attempts, the detector looks for the seeds after shorter pauses (`serfmp.detector.serf.search`).
 """
 
 from __future__ import annotations

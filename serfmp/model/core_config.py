@@ -128,6 +128,12 @@ class Departures(Struct, frozen=True):
     """Whether pings repeat the recent changes of members."""
     catch_up: bool = True
     """Whether a node exchanges state after a sign that it has missed gossip."""
+    search: bool = True
+    """Whether a node that is alone or misses seeds looks for the others at once, and again after short pauses."""
+    overlapping_joins: bool = True
+    """Whether a join goes on with the next address while one does not answer."""
+    shared_failures: bool = True
+    """Whether an exchange of state contains the failed members."""
 
 
 class CoreConfig(Struct, frozen=True):
@@ -253,6 +259,8 @@ class CoreConfig(Struct, frozen=True):
     """Whether the members with services are stored in `state_dir`, for the answers after a restart."""
     version: str = ""
     """Version of serfmp, which the node announces with its tags."""
+    replay_on_join: bool = False
+    """Whether the first exchange of state delivers earlier user events, also if no join has asked for it."""
 
     def __repr__(self) -> str:
         """Return a text without keys."""

@@ -340,7 +340,7 @@ class Cluster:
 
         def hand_in(core: ObservableCore) -> None:
             target.packets.append(hand_in)
-            is_direct = target.config.departures.eager_gossip  # Serf's acks carry gossip
+            is_direct = target.config.departures.eager_gossip and not core.is_alone  # Serf's acks carry gossip
             ack = ack_for(parts, *source, target.name, core.ack_payload) if is_direct else None
             if ack is not None:
                 host, port, message = ack

@@ -65,6 +65,22 @@ def leave_and_return_in_turn(trial: Trial) -> None:
         trial.start(batch)
 
 
+def restart_all_but_one(trial: Trial) -> None:
+    """Let all agents but the last leave and start again together. None of them has the last one as its seed."""
+    restarted = trial.members[:-1]
+    trial.drain(restarted)
+    trial.wait(2)
+    trial.start(restarted)
+
+
+def restart_unnoticed(trial: Trial) -> None:
+    """Restart an agent without seeds or snapshot, so fast that no member notices it."""
+    [host] = trial.pick()
+    trial.stop([host])
+    host.snapshot = None
+    trial.start([host], snapshot=True)
+
+
 def leave(trial: Trial, *, share: float) -> None:
     """Let members leave together."""
     trial.drain(trial.pick(share))
@@ -214,6 +230,25 @@ def miss_routes(trial: Trial) -> None:
     _heal_after(trial, LONG)
 
 
+def change_during_loss(trial: Trial, *, periods: float, at_sender: bool, at_receiver: bool) -> None:
+    """Change the tags of a member while it cannot send by UDP, or another one cannot receive."""
+    sender, receiver = trial.rng.sample(trial.members, 2)
+    if at_sender:
+        trial.network.cut([sender.name], _names(trial.members), streams=False)
+    if at_receiver:
+        trial.network.cut(_names(trial.members), [receiver.name], streams=False)
+    trial.change_tags(sender)
+    _heal_after(trial, periods)
+
+
+def crash_during_loss(trial: Trial) -> None:
+    """Let an agent crash while another one cannot receive by UDP."""
+    victim, receiver = trial.rng.sample(trial.members, 2)
+    trial.network.cut(_names(trial.members), [receiver.name], streams=False)
+    trial.stop([victim])
+    _heal_after(trial, 5)
+
+
 def lose_packets(trial: Trial, *, loss: float) -> None:
     """Lose a share of all packets for a while."""
     trial.network.conditions = Conditions(loss=loss)
@@ -258,6 +293,8 @@ OPERATIONS: Final[dict[str, Operation]] = {
     "rolling reboot, snapshots": partial(restart_in_turn, snapshot=True, down=12),
     "rolling reboot, seeds": partial(restart_in_turn, snapshot=False, down=12),
     "rolling restart with leaves": leave_and_return_in_turn,
+    "all but one restart with leaves": restart_all_but_one,
+    "one restarts unnoticed, without seeds": restart_unnoticed,
     "one leaves": partial(leave, share=0),
     "half leave": partial(leave, share=0.5),
     "seeds are down": join_while_seeds_are_down,
@@ -291,6 +328,13 @@ OPERATIONS: Final[dict[str, Operation]] = {
     "partition in halves, with resets": partial(divide, share=0.5, periods=LONG, udp=Rule.REJECT, tcp=Rule.RESET),
     "partition of one, 90 periods": partial(divide, share=0, periods=2 * LONG),
     "30 % of the packets are lost": partial(lose_packets, loss=0.3),
+    **{
+        f"tags change, UDP is lost at {place}, {periods:g} periods": partial(
+            change_during_loss, periods=periods, at_sender=place != "a receiver", at_receiver=place != "the sender"
+        )
+        for place, periods in product(("the sender", "a receiver", "both"), (1.5, 5))
+    },
+    "an agent crashes, UDP is lost at a receiver": crash_during_loss,
     **_firewalls(),
 }
 """All operations by name."""

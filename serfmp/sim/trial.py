@@ -5,8 +5,8 @@ An operation (see `operations`) acts on the trial. When it returns, the trial me
 * *False failures*: members that were reported as failed although their agent was never stopped, and the operation did
   not excuse it.
 * *Seconds* from the end of the operation until the views are right and stay so: all agents run that should, each shows
-  the others as alive at their addresses, and none shows a wrong status of a stopped member, or a member of another
-  cluster.
+  the others as alive at their addresses and with their tags, and none shows a wrong status of a stopped member,
+  or a member of another cluster.
 * *Packets* per member and probe period, from the start of the operation until `WATCHED` periods after its end.
 
 All durations of operations are probe periods, so that they mean the same with each profile.
@@ -19,13 +19,15 @@ from collections.abc import Callable, Iterable
 from random import Random
 from typing import Final, NamedTuple, Unpack
 
+from msgspec import structs
+
 from serfmp.detector.effects import Effect
 from serfmp.detector.snapshot import snapshot_lines
 from serfmp.errors import InternalError
 from serfmp.model.core_config import Profile
 from serfmp.model.events import Event, EventKind, MemberEvent
 from serfmp.model.members import MemberStatus
-from serfmp.model.requests import JoinRequest
+from serfmp.model.requests import JoinRequest, TagsRequest
 from serfmp.sim.cluster import PORT, Cluster, Overrides
 from serfmp.sim.host import Host
 from serfmp.wire.snapshot import SnapshotState
@@ -74,6 +76,7 @@ class Trial(Cluster):
         self._stopped: dict[str, MemberStatus] = {}
         """The right status of each member that does not run."""
         self._excused: set[str] = set()
+        self._changed_tags: set[str] = set()
         self._falsely_failed: set[str] = set()
         for host in self.members[1:]:
             self.join(host, self.members[0])
@@ -134,13 +137,23 @@ class Trial(Cluster):
             del self._stopped[host.name]
             if not snapshot:
                 host.snapshot = None
+            host.configure(structs.replace(host.config, seeds=() if snapshot else self.seeds))
             self.replace_agent(host)
             if not snapshot:
                 self._retry_join(host, host.life)
 
+    @property
+    def seeds(self) -> tuple[str, ...]:
+        """The present addresses of the seeds."""
+        return tuple(f"{seed.endpoint[0]}:{PORT}" for seed in self.members[:SEEDS])
+
+    def change_tags(self, host: Host) -> None:
+        """Change a tag of a member, as a drain does."""
+        self._changed_tags.add(host.name)
+        self.request(host, TagsRequest({"changed": str(self.now)}, ()))
+
     def _retry_join(self, host: Host, life: int) -> None:
-        seeds = tuple(f"{seed.endpoint[0]}:{PORT}" for seed in self.members[:SEEDS])
-        number = self.request(host, JoinRequest(seeds, replay=False, needs_others=True))
+        number = self.request(host, JoinRequest(self.seeds, replay=False, needs_others=True))
 
         def check() -> None:
             if host.life != life or host.core is None:
@@ -203,6 +216,8 @@ class Trial(Cluster):
                     if row.status is not self._stopped.get(row.name):
                         return False
                 elif row.status is MemberStatus.ALIVE and row.address == host.config.address:
+                    if row.name in self._changed_tags and row.meta != host.running_core.swim.local.meta:
+                        return False
                     alive += 1
             if alive < len(running):
                 return False

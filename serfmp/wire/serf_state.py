@@ -4,17 +4,21 @@ The state can contain tens of thousands of members, so it is read in slices of `
 content: no memory is reserved for the claimed length of a list, and lists in unexpected places are not created, because
 they take seventy times the memory of their encoded form. Empty slots of the event buffer are neither written nor
 returned.
+
+Serf lacks the fields `FailedMembers` and `Seeds`, and ignores them. They are written only if they are not empty.
 """
 
 from __future__ import annotations
 
 from collections.abc import Generator, Iterator, Mapping
-from typing import Any, Final
+from contextlib import suppress
+from typing import Annotated, Any, Final, NamedTuple
 
 import msgspec
 
+from serfmp.bound import Bound
 from serfmp.wire.errors import WireError
-from serfmp.wire.messages import NAME_MAX
+from serfmp.wire.messages import NAME_MAX, Alive, PushPullNode, decode_push_pull_node, encode_push_pull_node
 from serfmp.wire.msgpack_raw import (
     PARSER_ERRORS,
     new_packer,
@@ -44,6 +48,21 @@ MAX_EVENT: Final = 64 << 10
 SLICE: Final = 512
 """Elements read at a time."""
 
+FAILED_LIMIT: Final[Annotated[int, Bound("those that failed earlier are left out")]] = 1024
+"""Maximum number of failed members in an exchange of state."""
+
+SEEDS_LIMIT: Final[Annotated[int, Bound("further ones are left out")]] = 64
+"""Maximum number of seeds in an exchange of state."""
+
+_DEAD: Final = 2
+
+
+class FailedMember(NamedTuple):
+    """A failed member, whose incarnation has no meaning, and the seconds since its failure."""
+
+    node: Alive
+    age: int
+
 
 class EventSlot(msgspec.Struct, frozen=True):
     """The events of one Lamport time, as pairs of name and payload."""
@@ -61,11 +80,13 @@ class PushPullState(msgspec.Struct, frozen=True):
     event_ltime: int = 0
     events: tuple[EventSlot, ...] = ()
     query_ltime: int = 0
+    failed: tuple[FailedMember, ...] = ()
+    seeds: tuple[str, ...] = ()
 
 
 def encode_push_pull_state(state: PushPullState) -> bytes:
     """Encode the state with its type byte."""
-    body = {
+    body: dict[bytes, object] = {
         b"EventLTime": state.event_ltime,
         b"Events": [
             {
@@ -79,6 +100,12 @@ def encode_push_pull_state(state: PushPullState) -> bytes:
         b"QueryLTime": state.query_ltime,
         b"StatusLTimes": state.status_ltimes,
     }
+    if state.failed:
+        body[b"FailedMembers"] = [
+            {b"Age": age, b"Node": encode_push_pull_node(PushPullNode(node, _DEAD))} for node, age in state.failed
+        ]
+    if state.seeds:
+        body[b"Seeds"] = state.seeds[:SEEDS_LIMIT]
     data: bytes = new_packer().pack(body)  # a new one, because a packer keeps a buffer for its largest value
     return b"\x02" + data
 
@@ -109,8 +136,16 @@ def read_push_pull_state(data: bytes | memoryview) -> Generator[int, None, PushP
         if slot:
             slots.append(EventSlot(_read_time(slot.get(b"LTime")), events))
         yield 1 + len(events)
+    failed: list[FailedMember] = []
+    for entry in _elements(fields.get(b"FailedMembers"), FAILED_LIMIT):
+        with suppress(WireError):  # the other members can still be used
+            failed.append(_read_failed(entry))
+        yield 1
+    seeds = tuple(text(seed) for part in _slices(fields.get(b"Seeds"), SEEDS_LIMIT) for seed in part)
     ltime, event_ltime, query_ltime = map(_read_time, map(fields.get, (b"LTime", b"EventLTime", b"QueryLTime")))
-    return PushPullState(ltime, status_ltimes, tuple(left_members), event_ltime, tuple(slots), query_ltime)
+    return PushPullState(
+        ltime, status_ltimes, tuple(left_members), event_ltime, tuple(slots), query_ltime, tuple(failed), seeds
+    )
 
 
 def _fields(data: memoryview) -> dict[bytes, memoryview]:
@@ -120,6 +155,13 @@ def _fields(data: memoryview) -> dict[bytes, memoryview]:
 
 def _read_time(data: memoryview | None) -> int:
     return 0 if data is None else u64(read_value(data[:9]))  # the longest integer
+
+
+def _read_failed(data: memoryview) -> FailedMember:
+    if len(data) > MAX_EVENT:
+        raise WireError(f"a failed member has {len(data)} bytes, the limit is {MAX_EVENT}")
+    get = read_record(data).get
+    return FailedMember(decode_push_pull_node(raw(get(b"Node"))).alive, u64(get(b"Age")))
 
 
 def _read_event(data: memoryview) -> tuple[str, bytes]:

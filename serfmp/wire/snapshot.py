@@ -4,11 +4,12 @@
     not-alive: NAME               it left or failed
     clock: N                      the highest member time; also `event-clock` and `query-clock`
     leave                         the local node left
+    #former: NAME ADDRESS:PORT    a member from before the last leave; a comment for Serf
     coordinate: …, # …            ignored
 
 `SnapshotState` is the result of all lines. Unlike in Serf, clocks never decrease. An incomplete last line and unknown
-lines have no effect. A `leave` forgets the members and the event and query times, unless the node rejoins after a
-leave. Names must not contain line breaks.
+lines have no effect. A `leave` turns the members into former ones and forgets the event and query times, unless the
+node rejoins after a leave. Names must not contain line breaks.
 """
 
 from __future__ import annotations
@@ -34,6 +35,8 @@ class SnapshotState(msgspec.Struct):
     clock: int = 0
     event_clock: int = 0
     query_clock: int = 0
+    former: dict[str, str] = msgspec.field(default_factory=dict)
+    """The members at the last leave at which the node was not alone."""
 
     def apply(self, line: str, rejoin: bool = False) -> bool:
         """Apply a line. With `rejoin`, a `leave` forgets nothing.
@@ -48,6 +51,10 @@ class SnapshotState(msgspec.Struct):
                 raise UserError(f"Failed to parse address: {line}")
             before, self.alive[name] = self.alive.get(name), address
             return before != address
+        if kind == "#former":
+            name, _, address = value.rpartition(" ")
+            self.former[name] = address
+            return True
         if kind == "not-alive":
             return self.alive.pop(value, None) is not None
         if kind in _CLOCKS:
@@ -59,6 +66,8 @@ class SnapshotState(msgspec.Struct):
             return int(value) > latest
         if line == LEAVE:
             if not rejoin:
+                if len(self.alive) > 1:
+                    self.former = dict(self.alive)
                 self.alive.clear()
                 self.event_clock = self.query_clock = 0
             return True
@@ -70,6 +79,8 @@ class SnapshotState(msgspec.Struct):
         """Yield the lines of the shortest file with this result."""
         for name, address in self.alive.items():
             yield f"alive: {name} {address}"
+        for name, address in self.former.items():
+            yield f"#former: {name} {address}"
         for kind, name in _CLOCKS.items():
             yield f"{kind}: {getattr(self, name)}"
 

@@ -25,9 +25,11 @@ from serfmp.detector.serf.member_table import Members
 from serfmp.detector.serf.outbox import Outbox
 from serfmp.detector.serf.received_queries import ReceivedQueries, is_passed_on
 from serfmp.detector.serf.sent_queries import SentQueries
+from serfmp.detector.serf.shared_failures import SharedFailures
 from serfmp.detector.serf.user_events import UserEvents
 from serfmp.detector.swim.context import Context, Ticker
 from serfmp.detector.swim.gossip import Gossip
+from serfmp.detector.swim.join import normalize_address
 from serfmp.detector.swim.node_table import NodeRecord
 from serfmp.errors import RemoteError, UserError
 from serfmp.model.members import Lifecycle, MemberStatus
@@ -76,12 +78,20 @@ class Serf:
         self.lifecycle = saved.lifecycle
         self.leave_ltime = saved.leave_ltime
         self.has_joined = saved.has_joined
-        """Whether state was exchanged with another node since the start of the agent."""
+        """Whether state was exchanged with another node since the start of the agent, or it is its own only seed."""
+        self.is_join_running: Callable[[], bool] = lambda: False
+        has_history = found is not None and bool(found.event_clock or found.alive.keys() - {config.node})
+        self._is_new = not (has_history or config.replay_on_join or len(saved.member) > 1)
+        """Whether the node has never met another one, and wants no user events from before that."""
+        self._first_shared_event = 0
+        """Lamport time from which user events are passed on in a push/pull."""
+        self._seeds = tuple(normalize_address(seed, config.port) for seed in config.seeds if config.departures.search)
         self.ignore_old = False
         """Whether a join without `-replay` is running: the events of the peer are not delivered."""
         self.outbox = Outbox(context, saved)
         self.coalescing = Coalescing(context, self.outbox, saved)
         self.members = Members(context, self.clock, self.coalescing, self._refute_leave, self._broadcast_prune, saved)
+        self._failures = SharedFailures(context, self.members)
         self._far_clocks = FarClocks(context, gossip, self._clocks, self.members.size)
         self.intents, query_queue, event_queue = (
             gossip.add_queue(name, self.members.size, config.queue_depth_limit) for name in ("Intent", "Query", "Event")
@@ -126,6 +136,15 @@ class Serf:
         self._context.changes["lifecycle"] = state.value
         self._context.changes["leave_ltime"] = self.leave_ltime
         self._context.effects.append(LifecycleChanged(state))
+
+    def mark_joined(self) -> None:
+        """Set `has_joined`."""
+        if not self.has_joined:
+            self.has_joined = self._context.changes["has_joined"] = True
+
+    def withhold_events(self) -> None:
+        """Pass no user event up to now on in a push/pull: members that left and return would handle it again."""
+        self._first_shared_event = self.events.clock.time
 
     # --- notices of SWIM ----------------------------------------------------------------------------------------------
 
@@ -306,8 +325,10 @@ class Serf:
                 status_ltimes={row.name: row.status_ltime for row in self.members},
                 left_members=tuple(row.name for row in self.members if row.status is MemberStatus.LEFT),
                 event_ltime=self.events.clock.time,
-                events=self.events.slots(),
+                events=tuple(slot for slot in self.events.slots() if slot.ltime >= self._first_shared_event),
                 query_ltime=self.received_queries.clock.time,
+                failed=self._failures.to_send(),
+                seeds=self._seeds,
             )
         )
 
@@ -326,6 +347,7 @@ class Serf:
         partners = self._far_clocks.merge(remote, source, started, alone, self._spread_clocks)
         # Later times are forged, or arrive again with the exchange that verifies the clocks.
         latest, latest_event = self.clock.time + NEAR, self.events.clock.time + NEAR
+        yield from self._failures.merge(remote)
         left = {name: remote.status_ltimes.get(name, 0) for name in remote.left_members}
         for name, ltime in left.items():
             if ltime <= latest:
@@ -335,15 +357,22 @@ class Serf:
             if ltime <= latest and name not in left:
                 self._merge_status(ltime, name)
             yield 1
-        if join and self.ignore_old:
+        if (join and self.ignore_old) or self._is_found_again(remote, started):
             self.events.ring.raise_minimum(min(remote.event_ltime, self.events.clock.time))
         for slot in sorted(remote.events, key=lambda slot: slot.ltime):
             if slot.ltime <= latest_event:
                 self.events.replay(slot)
             yield len(slot.events)
-        if not self.has_joined and remote.status_ltimes.keys() - {self._context.config.node}:
-            self.has_joined = self._context.changes["has_joined"] = True
+        if remote.status_ltimes.keys() - {self._context.config.node}:
+            self._is_new = False
+            self.mark_joined()
         return partners
+
+    def _is_found_again(self, remote: PushPullState, started: bool) -> bool:
+        """Return whether a new agent meets its cluster through a search, its own or a peer's, instead of a join."""
+        if not (self._is_new and self._context.departures.search):
+            return False
+        return not self.is_join_running() if started else self._context.config.node in remote.status_ltimes
 
     def _spread_clocks(self) -> None:
         """Gossip the clocks, because nodes drop all events and queries of nodes that are far behind as old.

@@ -115,6 +115,8 @@ class Members:
             row.meta, row.versions = shared(row.meta), shared(row.versions)
         self.on_failure: Callable[[], None] = lambda: None
         """Called when a member has failed."""
+        self.on_gone: Callable[[SerfMember], None] = lambda _row: None
+        """Called with each member that has failed or left."""
         self.on_remove: Callable[[SerfMember], None] = lambda _row: None
         """Called with each row that is removed."""
         self.on_change: Callable[[str], None] = lambda _name: None
@@ -203,6 +205,7 @@ class Members:
         row.answered = record.answered
         self._context.count(counter)
         self._publish(row, before, kind, f"{title}: {row.name} {to_text(row.address)}")
+        self.on_gone(row)
         if row.prune is not Prune.NO and kind is EventKind.MEMBER_LEAVE:
             if row.prune is Prune.BROADCAST:
                 row.status_ltime = self._broadcast_prune(row.name)
@@ -216,6 +219,25 @@ class Members:
             _copy_node(record, row)
             self._context.count("serf.member.update")
             self._publish(row, before, EventKind.MEMBER_UPDATE, f"EventMemberUpdate: {row.name}")
+
+    # --- failures that peers report ---------------------------------------------------------------------------------
+
+    def is_unheard_of(self, name: str) -> bool:
+        """Return whether a node is no member, and is not known to have left or to have been removed."""
+        intent = self.intents.get(name)
+        has_left = intent is not None and intent.leaving
+        return not (has_left or name in self._rows or name in self._pruned or self._context.table.get(name))
+
+    def add_failed(self, row: SerfMember) -> None:
+        """Add a member that had failed before the local node heard of it, if there is room. Publish no event."""
+        if len(self._rows) >= self._context.config.node_limit:
+            return
+        self._rows[row.name] = row
+        self.counts[row.status] += 1
+        self._context.effects.append(MemberChanged(row.view()))
+        self.changed[row.name] = None
+        self.on_failure()
+        self.on_change(row.name)
 
     # --- intents ------------------------------------------------------------------------------------------------------
 

@@ -11,6 +11,7 @@ addresses of members that were reaped as failed. An address is no identity, beca
 
 * Where a member is known to have been, state is exchanged only with a node that answers to that member's name.
 * A seed where no member was ever seen, and a host name, which the operator keeps up to date, is joined in any case.
+* Where a member has left, `Search` decides, because that member may have been removed on purpose.
 * An address is given up `SEARCH_PERIOD` after the member was last there, or the seed last answered.
 
 After a restart of the agent, `Rejoining` finds the cluster (docs/protocol/serf.md, Auto-rejoin after restart). The
@@ -31,8 +32,9 @@ import msgspec
 from serfmp.bound import Bound
 from serfmp.detector.records import SerfMember
 from serfmp.detector.serf.layer import Serf
+from serfmp.detector.serf.search import SEARCH_PERIOD, Search
 from serfmp.detector.swim.context import Context, Ticker
-from serfmp.detector.swim.join import parse_join_address
+from serfmp.detector.swim.join import normalize_address, parse_join_address
 from serfmp.detector.swim.swim import Swim
 from serfmp.errors import UserError
 from serfmp.model.members import Lifecycle, MemberStatus
@@ -40,9 +42,6 @@ from serfmp.wire.address import join_host_port, to_text
 
 SEEDS: Final[Annotated[int, Bound("the oldest is forgotten", "serfmp.seeds.forgotten")]] = 64
 """Maximum number of addresses of lost members that are tried again."""
-
-SEARCH_PERIOD: Final = 7 * 86400.0
-"""Seconds for which lost members and silent seeds are tried. To merge the parts of a cluster later, join them."""
 
 REAPED_AT_ONCE: Final = 256
 """Maximum number of members that are removed in one loop iteration."""
@@ -83,6 +82,7 @@ class Reaping:
         context: Context,
         swim: Swim,
         serf: Serf,
+        search: Search,
         lost: Mapping[str, tuple[str, float]],
         snapshot: Mapping[str, str],
     ) -> None:
@@ -90,8 +90,9 @@ class Reaping:
         self._context = context
         self._swim = swim
         self._serf = serf
+        self._search = search
         config = context.config
-        self._places = {_normalized(seed, config.port): _Place("", context.now, True) for seed in config.seeds}
+        self._places = {normalize_address(seed, config.port): _Place("", context.now, True) for seed in config.seeds}
         for member, address in snapshot.items():
             if address in self._places:
                 self._places[address].member = member
@@ -122,6 +123,7 @@ class Reaping:
 
     def _note_removal(self, row: SerfMember) -> None:
         """Store the address of a failed member that is removed from the table."""
+        self._search.note_removal(row)
         address = _address(row)
         place = self._places.get(address)
         if place is not None and place.is_seed:
@@ -198,6 +200,9 @@ class Reaping:
 
     def _try(self, address: str, place: _Place) -> None:
         context, member = self._context, place.member
+        if self._search.has_left(address):
+            self._search.visit_seed(address)
+            return
         if member:
             context.log("DEBUG", "serf", f"looking for the lost member {member} at {address}")
             parsed = parse_join_address(address, context.config.port)
@@ -289,12 +294,3 @@ class Rejoining:
 
 def _address(row: SerfMember) -> str:
     return join_host_port(to_text(row.address), row.port)
-
-
-def _normalized(seed: str, default_port: int) -> str:
-    """Return an IP address in the form of `_address`, and a host name as it is."""
-    try:
-        parsed = parse_join_address(seed, default_port)
-    except UserError:
-        return seed
-    return join_host_port(parsed.host, parsed.port) if parsed.literal else seed

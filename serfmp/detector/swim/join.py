@@ -4,24 +4,36 @@ An address is `[name/]host[:port]`, with brackets around an IPv6 address that ha
 is used. `srv:NAME[@SERVER[:PORT]]` names DNS service records, which Serf does not know; they are looked up for each
 join.
 
-Joins are carried out one after another, and so are the addresses of a join, with every address that a name resolves to.
+Joins are carried out one after another. A join contacts its addresses in order, with every address that a name resolves
+to, so that each answer reaches the later ones. It waits for one only for `HEAD_START`, because it may drop packets.
 A join succeeds if one address answered. Otherwise its error lists all reasons, in Serf's form.
 """
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Generator
-from typing import Final, NamedTuple
+from collections.abc import Callable
+from functools import partial
+from typing import Annotated, Final, NamedTuple
 
+import msgspec
+
+from serfmp.bound import Bound
 from serfmp.detector.effects import Endpoint, Resolve
 from serfmp.detector.swim.context import Context
 from serfmp.detector.swim.push_pull import PushPull
+from serfmp.detector.swim.timers import NO_TIMER
 from serfmp.errors import UserError
 from serfmp.escaping import visible
-from serfmp.wire.address import SRV_SCHEME, from_text, to_text
+from serfmp.wire.address import SRV_SCHEME, from_text, join_host_port, to_text
 
 PORT_LIMIT: Final = 1 << 16
+HEAD_START: Final = 0.25
+"""Probe periods after which a join contacts the next address, though the last one has not answered."""
+PATIENCE: Final = 2.0
+"""Probe periods for which a join that has succeeded waits for further answers. Later ones are not counted."""
+ATTEMPTS_LIMIT: Final[Annotated[int, Bound("the next address waits")]] = 16
+"""Maximum number of addresses for which a join waits at once."""
 
 Joined = Callable[[int, str], None]
 """Called when a join ends: number of addresses that answered, and an error text if there was none."""
@@ -66,6 +78,15 @@ def parse_join_address(text: str, default_port: int) -> JoinAddress:
     return JoinAddress(host, port, literal)
 
 
+def normalize_address(text: str, default_port: int) -> str:
+    """Return `host:port` for an address, so that equal ones have equal texts. Any other text stays as it is."""
+    try:
+        host, port, _ = parse_join_address(text, default_port)
+    except UserError:
+        return text
+    return text if host.startswith(SRV_SCHEME) else join_host_port(host, port)
+
+
 def _parse_port(number: str) -> int:
     if not (number.isascii() and number.isdigit()):
         raise UserError(f'strconv.ParseUint: parsing "{number}": invalid syntax')
@@ -82,11 +103,22 @@ def combine_errors(errors: list[str]) -> str:
     return f"{count} occurred:\n" + "".join(f"\t* {visible(error)}\n" for error in errors) + "\n"
 
 
-class _Outcome(NamedTuple):
-    """The result of an exchange of state, or of the resolution of a name."""
+class Attempt(msgspec.Struct, eq=False):
+    """A step of a join: the exchange of state with one endpoint of an address or, without one, its lookup."""
 
-    error: str
-    addresses: tuple[str, ...] = ()
+    address: str
+    endpoint: Endpoint | None = None
+    error: str = ""
+    is_running: bool = False
+
+
+class _Join(msgspec.Struct, eq=False):
+    started: Callable[[], None]
+    joined: Joined
+    waiting: deque[Attempt]
+    begun: list[Attempt] = []
+    """Without the lookups that have succeeded."""
+    has_started: bool = False
 
 
 class Joiner:
@@ -95,76 +127,137 @@ class Joiner:
     def __init__(self, context: Context, push_pull: PushPull) -> None:
         self._context = context
         self._push_pull = push_pull
-        self._joins: deque[Generator[None, _Outcome, None]] = deque()
+        self._joins: deque[_Join] = deque()
         """The running join, and those that wait for its end."""
-        self._resolving: Resolve | None = None
+        self._lookups: dict[int, tuple[JoinAddress, Callable[[tuple[str, ...], str], None]]] = {}
+        self._timer = NO_TIMER
+        self._is_advancing = False
+        self.on_end: Callable[[list[Attempt]], None] = lambda _attempts: None
+        """Called with the steps of each join that ends."""
+
+    @property
+    def is_running(self) -> bool:
+        """Whether a join is in progress."""
+        return bool(self._joins)
+
+    def is_contacting(self, endpoint: Endpoint) -> bool:
+        """Return whether the running join waits for this endpoint."""
+        return self.is_running and any(step.is_running and step.endpoint == endpoint for step in self._joins[0].begun)
 
     def join(self, addresses: tuple[str, ...], started: Callable[[], None], joined: Joined) -> None:
         """Join these addresses. `started` is called when earlier joins have ended, `joined` with the result."""
-        self._joins.append(self._run(addresses, started, joined))
+        self._joins.append(_Join(started, joined, deque(map(Attempt, addresses))))
         if len(self._joins) == 1:
-            self._continue(None)
+            self._advance()
 
-    def _continue(self, result: _Outcome | None) -> None:
-        """Continue the running join with the result for which it waits. After its end, start the next one."""
+    def _advance(self, is_overdue: bool = False) -> None:
+        """Begin the steps and end the joins that need not wait. `is_overdue`: the timer has fired."""
+        if self._is_advancing:  # a step has ended at once; the loop below continues
+            return
+        self._is_advancing = True
+        self._timer.cancel()
         while self._joins:
-            try:
-                if result is None:
-                    next(self._joins[0])
+            join = self._joins[0]
+            if not join.has_started:
+                join.has_started = True
+                join.started()
+            running = [step for step in join.begun if step.is_running]
+            if join.waiting and (is_overdue or not running or not join.begun[-1].is_running):
+                self._begin(join, join.waiting.popleft())
+            elif not join.waiting and (is_overdue or not running):
+                self._end(join)
+            else:
+                self._set_timer(join, len(running))
+                break
+            is_overdue = False
+        self._is_advancing = False
+
+    def _set_timer(self, join: _Join, running: int) -> None:
+        context = self._context
+        is_useful = running < ATTEMPTS_LIMIT if join.waiting else _count_contacted(join) > 0
+        if is_useful and context.departures.overlapping_joins:
+            periods = HEAD_START if join.waiting else PATIENCE
+            self._timer = context.after(periods * context.profile.probe_interval, lambda: self._advance(True))
+
+    def _begin(self, join: _Join, step: Attempt) -> None:
+        step.is_running = True
+        join.begun.append(step)
+
+        def end(error: str) -> None:
+            step.is_running, step.error = False, error
+            if self._joins and self._joins[0] is join:
+                self._advance()
+
+        def found(endpoints: list[Endpoint], error: str) -> None:
+            if error:
+                self._context.log("WARN", "memberlist", error)
+            else:
+                join.begun.remove(step)
+                join.waiting.extendleft(Attempt(step.address, endpoint) for endpoint in reversed(endpoints))
+            end(error)
+
+        def exchanged(host: str, port: int, error: str) -> None:
+            if error:
+                self._context.log("DEBUG", "memberlist", f"Failed to join {host}:{port}: {error}")
+            end(f"Failed to join {host}: {error}" if error else "")
+
+        if step.endpoint is None:
+            self.find_endpoints(step.address, found)
+        else:
+            self._push_pull.exchange(step.endpoint, partial(exchanged, *step.endpoint), join=True)
+
+    def _end(self, join: _Join) -> None:
+        for step in join.begun:
+            if step.is_running:
+                step.error = f"Failed to join {step.address}: no answer yet"
+        contacted = _count_contacted(join)
+        self._joins.popleft()
+        self.on_end(join.begun)
+        join.joined(contacted, "" if contacted else combine_errors([step.error for step in join.begun]))
+
+    def find_endpoints(self, text: str, found: Callable[[list[Endpoint], str], None]) -> None:
+        """Call `found`, now or later, with the endpoints of an address, or with none and an error text."""
+
+        def resolved(addresses: tuple[str, ...], error: str) -> None:
+            if not addresses:
+                found([], f"Failed to resolve {text}: {error or 'no address'}")
+            elif address.host.startswith(SRV_SCHEME):
+                try:
+                    endpoints = [parse_join_address(each, address.port)[:2] for each in addresses]
+                except UserError as fault:
+                    resolved((), str(fault))
                 else:
-                    self._joins[0].send(result)
-                return
-            except StopIteration:
-                self._joins.popleft()
-                result = None
+                    found(endpoints, "")
+            else:
+                found([(each, address.port) for each in addresses], "")
 
-    def _run(
-        self, addresses: tuple[str, ...], started: Callable[[], None], joined: Joined
-    ) -> Generator[None, _Outcome, None]:
-        """Carry out a join. Each `yield` waits for the result of a request."""
-        started()
-        contacted, errors = 0, []
-        for text in addresses:
-            try:
-                endpoints = yield from self._find_endpoints(text)
-            except UserError as fault:
-                errors.append(f"Failed to resolve {text}: {fault}")
-                self._context.log("WARN", "memberlist", errors[-1])
-                continue
-            for host, port in endpoints:
-                self._push_pull.exchange((host, port), lambda error: self._continue(_Outcome(error)), join=True)
-                error, _ = yield
-                if error:
-                    self._context.log("DEBUG", "memberlist", f"Failed to join {host}:{port}: {error}")
-                    errors.append(f"Failed to join {host}: {error}")
-                else:
-                    contacted += 1
-        joined(contacted, "" if contacted else combine_errors(errors))
+        try:
+            address = parse_join_address(text, self._context.config.port)
+        except UserError as fault:
+            resolved((), str(fault))
+            return
+        if address.literal:
+            resolved((address.host,), "")
+        else:
+            self._resolve(address, resolved)
 
-    def _find_endpoints(self, text: str) -> Generator[None, _Outcome, list[Endpoint]]:
-        """Return the endpoints of an address. Raise `UserError` if there are none."""
-        host, port, literal = parse_join_address(text, self._context.config.port)
-        if literal:
-            return [(host, port)]
-        self._resolve(host, port)
-        error, found = yield
-        if not found:
-            raise UserError(error or "no address")
-        if host.startswith(SRV_SCHEME):
-            return [parse_join_address(each, port)[:2] for each in found]
-        return [(each, port) for each in found]
-
-    def _resolve(self, host: str, port: int) -> None:
-        self._resolving = Resolve(self._context.next_token(), host, port)
-        self._context.effects.append(self._resolving)
+    def _resolve(self, address: JoinAddress, resolved: Callable[[tuple[str, ...], str], None]) -> None:
+        token = self._context.next_token()
+        self._lookups[token] = address, resolved
+        self._context.effects.append(Resolve(token, address.host, address.port))
 
     def resolved(self, token: int, addresses: tuple[str, ...], error: str) -> None:
         """Handle the addresses of a name, or the error."""
-        if self._resolving is not None and self._resolving.token == token:
-            self._resolving = None
-            self._continue(_Outcome(error, addresses))
+        if token in self._lookups:
+            _, resolved = self._lookups.pop(token)
+            resolved(addresses, error)
 
     def resolve_again(self) -> None:
-        """Resolve the present name again, because the process that resolved it has ended."""
-        if self._resolving is not None:
-            self._resolve(self._resolving.host, self._resolving.port)
+        """Resolve the present names again, because the process that resolved them has ended."""
+        lookups, self._lookups = self._lookups, {}
+        for address, resolved in lookups.values():
+            self._resolve(address, resolved)
+
+
+def _count_contacted(join: _Join) -> int:
+    return sum(not step.is_running and not step.error for step in join.begun)

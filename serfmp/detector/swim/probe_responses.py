@@ -51,6 +51,8 @@ class ProbeResponder:
         """The acks to send in this batch: sequence number, destination, and the member there (None for the sender)."""
         self._relays: dict[int, Callable[[], None]] = {}
         """Functions that end the probes for other members, by the sequence number of the ping."""
+        self.pinged_by: Callable[[str, Endpoint], None] = lambda _name, _endpoint: None
+        """Called with the member that a ping for the local node's name gives as its source."""
 
     def handle_ping(self, ping: Ping, source: Endpoint, *_: object) -> None:
         """Plan the ack for a ping by UDP: to the source that it names, or else to its sender."""
@@ -61,6 +63,8 @@ class ProbeResponder:
         if ping.source_port and ping.source_address:
             name = ping.source_node
             source = (to_text(ping.source_address), ping.source_port)
+            if ping.node and name:
+                self.pinged_by(name, source)
         self._pings.append((ping.sequence, source, name))
 
     def _send(self, endpoint: Endpoint, name: str | None, message: bytes, first: bytes = b"") -> None:

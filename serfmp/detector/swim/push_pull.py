@@ -200,6 +200,24 @@ class PushPull:
         else:
             self._with_local_state(join, lambda message: context.open_stream(endpoint, message, timeout, answered))
 
+    def inspect(
+        self, endpoint: Endpoint, read: Callable[[PushPullReader], Iterator[int]], failed: Callable[[str], None]
+    ) -> None:
+        """Fetch the state of the node at this address for `read`, which runs in slices. The node learns nothing."""
+
+        def answered(message: Buffer | None, error: str) -> None:
+            try:
+                answer = None if message is None else decode_stream_message(message)
+            except RemoteError as fault:
+                answer, error = None, str(fault)
+            if isinstance(answer, PushPullReader):
+                self._work.append(read(answer))
+            else:
+                failed(error or "the answer is no push/pull")
+
+        empty = push_pull_header(False, 0, 0)
+        self._context.open_stream(endpoint, empty, self._context.profile.stream_timeout, answered)
+
     def _merge_answer(
         self, reader: PushPullReader, join: bool, endpoint: Endpoint, end: Callable[[str], None]
     ) -> Iterator[int]:

@@ -8,6 +8,7 @@ The detector still answers a ping
 * if its main loop has not run for `STALE_AFTER` seconds, so that an ack is evidence of a live detector;
 * if a suspect, alive or dead message of the packet names this node: the detector refutes first, and its ack carries the
   refutation;
+* if the node is alone: it exchanges state with a member that pings it;
 * if the ping is for another node, cannot be decoded, or shares its packet with another ping.
 
 These acks carry no gossip.
@@ -44,6 +45,8 @@ class AckResponder:
     def answer(self, parts: Sequence[bytes], host: str, port: int) -> tuple[str, int, bytes] | None:
         """Return host, port and ack for the ping that `parts` begins with, or None if the detector must answer."""
         if self.detector is None or parts[0][0] != _PING:  # most packets are no pings
+            return None
+        if self.detector.is_alone:
             return None
         if not self._detector_runs(self.detector.slot):
             self._counters["serfmp.ping.detector_late"] += 1

@@ -1,0 +1,79 @@
+"""The configured seeds: their addresses, and whether and why joining them has failed.
+
+A node has joined when it has exchanged state with another one, or when every seed has answered. If it is still alone
+then, it is its own only seed.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated, Final
+
+from serfmp.bound import Bound
+from serfmp.detector.effects import Endpoint
+from serfmp.detector.serf.layer import Serf
+from serfmp.detector.swim.context import Context
+from serfmp.detector.swim.join import Attempt, normalize_address
+from serfmp.escaping import visible
+
+ERROR_LIMIT: Final[Annotated[int, Bound("the rest is cut off")]] = 512
+"""Maximum number of characters of the reason why the seeds could not be joined."""
+
+
+class Seeds:
+    """What the last attempts have shown about each seed."""
+
+    def __init__(self, context: Context, serf: Serf) -> None:
+        self._serf = serf
+        self._port = context.config.port
+        self.endpoints: dict[str, list[Endpoint]] = {self._normalize(seed): [] for seed in context.config.seeds}
+        """The last known endpoints of each seed; empty if there are none yet."""
+        self.reached: set[Endpoint] = set()
+        """Those of the endpoints with which state was exchanged."""
+        self._answered: set[str] = set()
+        self._errors: dict[str, str] = {}
+
+    def _normalize(self, address: str) -> str:
+        return normalize_address(address, self._port)
+
+    @property
+    def error(self) -> str:
+        """The last error of each seed, in one line. Empty once the node has joined."""
+        return "" if self._serf.has_joined else visible("; ".join(self._errors.values()))[:ERROR_LIMIT]
+
+    def all_endpoints(self) -> set[Endpoint]:
+        """Return the known endpoints of all seeds."""
+        return {endpoint for endpoints in self.endpoints.values() for endpoint in endpoints}
+
+    def set_endpoints(self, seed: str, endpoints: list[Endpoint]) -> None:
+        """Store the result of a lookup."""
+        self.endpoints[seed] = endpoints
+        self.reached &= self.all_endpoints()
+
+    def set_error(self, seed: str, error: str) -> None:
+        """Store why an attempt has failed."""
+        self._errors[seed] = error
+
+    def note_join(self, attempts: list[Attempt]) -> None:
+        """Store the results of a join, as far as its addresses are seeds."""
+        by_seed: dict[str, list[Attempt]] = {}
+        for attempt in attempts:
+            if (seed := self._normalize(attempt.address)) in self.endpoints:
+                by_seed.setdefault(seed, []).append(attempt)
+        for seed, tried in by_seed.items():
+            if endpoints := [attempt.endpoint for attempt in tried if attempt.endpoint is not None]:
+                self.set_endpoints(seed, endpoints)
+            reached = {attempt.endpoint for attempt in tried if attempt.endpoint is not None and not attempt.error}
+            self.reached |= reached
+            if errors := [attempt.error for attempt in tried if attempt.error and not _is_twin(attempt, reached)]:
+                self.set_error(seed, errors[0])
+            else:
+                self._errors.pop(seed, None)
+                self._answered.add(seed)
+        if by_seed and self._answered == self.endpoints.keys():
+            self._serf.mark_joined()
+
+
+def _is_twin(attempt: Attempt, reached: set[Endpoint]) -> bool:
+    """Return whether an attempt went to the IPv6 address of `localhost`, whose agent has answered by IPv4."""
+    endpoint = attempt.endpoint
+    return endpoint is not None and endpoint[0] == "::1" and ("127.0.0.1", endpoint[1]) in reached

@@ -1,0 +1,56 @@
+"""Passes failed members on in exchanges of state, so that an agent that starts after a failure knows of it.
+
+SWIM lists a failed member for 30 s only, and a node ignores the death of a member that it never knew. Each member is
+sent with the age of its failure, so all nodes reap it at about the same time. A member that a node has pruned or
+reaped is not accepted again. No event is published, because the failure is no news.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Iterator
+from heapq import nlargest
+
+from serfmp.detector.records import SerfMember
+from serfmp.detector.serf.member_table import Members
+from serfmp.detector.swim.context import Context
+from serfmp.detector.swim.node_table import shared
+from serfmp.detector.swim.verification import AliveFilter
+from serfmp.model.members import MemberStatus
+from serfmp.wire.messages import Alive
+from serfmp.wire.serf_state import FAILED_LIMIT, FailedMember, PushPullState
+
+
+class SharedFailures:
+    """Converts between the member table and the list of a push/pull."""
+
+    def __init__(self, context: Context, members: Members) -> None:
+        self._context = context
+        self._members = members
+        self._filter = AliveFilter(context)
+
+    def to_send(self) -> tuple[FailedMember, ...]:
+        """Return the members that failed last."""
+        if not (self._members.counts[MemberStatus.FAILED] and self._context.departures.shared_failures):
+            return ()
+        failed: Iterable[SerfMember] = (row for row in self._members if row.status is MemberStatus.FAILED)
+        return tuple(
+            FailedMember(
+                Alive(0, row.name, row.address, row.port, row.meta, row.versions),
+                max(0, math.ceil(self._context.now - row.left_at)),
+            )
+            for row in nlargest(FAILED_LIMIT, failed, key=lambda row: row.left_at)
+        )
+
+    def merge(self, remote: PushPullState) -> Iterator[int]:
+        """Add the failed members of a peer that are unknown here, in slices."""
+        context = self._context
+        if not context.departures.shared_failures:
+            return
+        for node, age in remote.failed:
+            is_wanted = age < context.config.reconnect_timeout and self._members.is_unheard_of(node.node)
+            if is_wanted and node.port and self._filter.accepts(node):
+                row = SerfMember(node.node, node.address, node.port, shared(node.meta), shared(node.versions))
+                row.status, row.left_at = MemberStatus.FAILED, context.now - age
+                self._members.add_failed(row)
+            yield 1
