@@ -28,6 +28,7 @@ from serfmp.detector.serf.failed_members import FailedMembers
 from serfmp.detector.serf.layer import Serf
 from serfmp.detector.serf.leaving import Leaving
 from serfmp.detector.serf.reaping import Reaping, Rejoining
+from serfmp.detector.serf.search import Search
 from serfmp.detector.stored_state import DRAINS_FILE, LISTS_FILE, VALUES_FILE
 from serfmp.detector.swim.context import Context
 from serfmp.detector.swim.gossip import Gossip
@@ -81,7 +82,8 @@ class Core:
         self._leaving = Leaving(self._context, self._swim, self._serf)
         known = {} if found is None else found.alive
         self._expects_peers = bool(config.seeds or config.discovers or known.keys() - {config.node})
-        Reaping(self._context, self._swim, self._serf, saved.lost, known)
+        self._search = Search(self._context, self._swim, self._serf, found or SnapshotState())
+        Reaping(self._context, self._swim, self._serf, self._search, saved.lost, known)
         FailedMembers(self._context, self._swim, self._serf)
         Rejoining(self._context, self._swim, self._serf, known)
         files = files or {}
@@ -311,6 +313,11 @@ class Core:
         """Payload of the acks of this node."""
         return self._serf.ack_payload()
 
+    @property
+    def is_alone(self) -> bool:
+        """Whether no other member is alive. The core must get all pings then."""
+        return not self._serf.members.others_alive()
+
     def members(self) -> Iterator[Member]:
         """Iterate over the member table, with the local node. It may change meanwhile: each member is as it is then."""
         return self._serf.members.views()
@@ -350,6 +357,7 @@ class Core:
             **({"coordinate_resets": str(serf.coordinates.resets)} if serf.coordinates.enabled else {}),
             "encrypted": "true" if self._context.config.keys else "false",
             **({"joining": "true"} if self._is_joining else {}),
+            **({"join_error": error} if (error := self._search.seeds.error) else {}),
             **({"drain": "; ".join(filter(None, reasons))} if reasons else {}),
             **({} if self._values is None else self._values.stats()),
         }

@@ -70,7 +70,7 @@ class GossipChannel:
         """Whether a frame of the current gossip process has arrived."""
         self._restarted = False
         """Whether the current gossip process is not the first one."""
-        self._sent_ack_payload: bytes | None = None
+        self._sent_ack_payload: frames.AckPayload | None = None
         self._packets_to_send: list[frames.Transmission] = []
         self._waiting: deque[frames.Frame] = deque()
         self._last_handled = 0
@@ -105,8 +105,8 @@ class GossipChannel:
         """
         if not self._packets_to_send and not self._must_acknowledge:
             return
-        payload = self._core.ack_payload
-        if payload != self._sent_ack_payload and self._try_to_send(frames.AckPayload(payload, self._child.start.slot)):
+        payload = frames.AckPayload(self._core.ack_payload, self._child.start.slot, self._core.is_alone)
+        if payload != self._sent_ack_payload and self._try_to_send(payload):
             self._sent_ack_payload = payload
         packets, self._packets_to_send = self._packets_to_send, []
         if self._try_to_send(frames.Transmit(self._last_handled, packets)):

@@ -322,6 +322,7 @@ def core_config(child: Child) -> CoreConfig:
         keys=config.keys,
         keyring_file=bool(config.keyring_file),
         seeds=(*config.start_join, *config.retry_join),
+        replay_on_join=config.replay_on_join,
         query_response_size_limit=config.query_response_size_limit,
         resolve_name_conflicts=not config.disable_name_resolution,
         broadcast_timeout=config.broadcast_timeout,

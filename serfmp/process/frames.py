@@ -380,6 +380,8 @@ class AckPayload(GossipFrame, frozen=True):
 
     payload: bytes
     slot: int
+    is_alone: bool = False
+    """Whether the detector wants to get all pings, because no other member is alive."""
 
 
 class StreamOpen(GossipFrame, frozen=True):
