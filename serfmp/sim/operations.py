@@ -165,6 +165,18 @@ def lose(trial: Trial, *, share: float, silent: bool) -> None:
     trial.stop(trial.members[: max(1, int(share * len(trial.members)))], silent)
 
 
+def lose_twice(trial: Trial, *, silent: bool) -> None:
+    """Lose a member again soon after its return. A join before the return makes all members order their probes."""
+    [host] = trial.pick()
+    trial.stop([host])
+    trial.wait(12)
+    trial.add_member("new")
+    trial.wait(2)
+    trial.start([host])
+    trial.wait(3)
+    trial.stop([host], silent)
+
+
 def pause(trial: Trial, *, periods: float, tcp: Rule = Rule.ACCEPT) -> None:
     """Stop the process of a member for a while. Its firewall has this rule for connections, and keeps it."""
     [host] = trial.pick()
@@ -312,6 +324,8 @@ OPERATIONS: Final[dict[str, Operation]] = {
     "one agent crashes": partial(lose, share=0, silent=False),
     "half of the agents crash": partial(lose, share=0.5, silent=False),
     "one host is lost": partial(lose, share=0, silent=True),
+    "one agent crashes twice": partial(lose_twice, silent=False),
+    "one host is lost twice": partial(lose_twice, silent=True),
     "a rack is lost": partial(lose, share=0.25, silent=True),
     "a zone is lost": partial(lose, share=0.5, silent=True),
     "three quarters are lost": partial(lose, share=0.75, silent=True),

@@ -147,6 +147,11 @@ class Trial(Cluster):
         """The present addresses of the seeds."""
         return tuple(f"{seed.endpoint[0]}:{PORT}" for seed in self.members[:SEEDS])
 
+    def add_member(self, name: str) -> None:
+        """Start a new host, which joins the first one."""
+        self.members.append(self.add(name))
+        self.join(self.members[-1], self.members[0])
+
     def change_tags(self, host: Host) -> None:
         """Change a tag of a member, as a drain does."""
         self._changed_tags.add(host.name)

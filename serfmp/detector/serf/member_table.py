@@ -181,6 +181,8 @@ class Members:
             self._set_status(row, MemberStatus.ALIVE)
             row.left_at = 0.0
             row.prune = Prune.NO
+            if self._context.departures.turns:  # it is at the end of every member's order
+                self._context.table.end_pass()
         _copy_node(record, row)
         self._context.count("serf.member.join")
         self._publish(row, before, EventKind.MEMBER_JOIN, f"EventMemberJoin: {row.name} {to_text(row.address)}")

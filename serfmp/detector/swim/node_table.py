@@ -1,7 +1,7 @@
 """The table of nodes as SWIM knows them: one record for each name, in the order in which they are probed.
 
 The local node is always in the table. `start_pass` drops records that have been gone for long, and orders the others.
-Each node is probed once in each pass, unless a new one ends the pass.
+Each node is probed once in each pass, unless a new or returning one ends the pass.
 
 Addresses are kept and compared as the raw bytes that were gossiped, as Serf does. Versions, ports and metadata are the
 same for most nodes, so equal values are stored once.
@@ -169,9 +169,13 @@ class NodeTable:
         return self._by_name.get(name)
 
     def insert(self, record: NodeRecord) -> None:
-        """Add a record, and end the present pass: all members continue in the order that includes it."""
+        """Add a record, and end the present pass."""
         self._list.append(record)
         self._by_name[record.name] = record
+        self.end_pass()
+
+    def end_pass(self) -> None:
+        """End the present pass, so that all members continue in the order that includes a new or returning one."""
         self._cursor = len(self._list)
 
     def remove(self, record: NodeRecord) -> None:
@@ -207,18 +211,20 @@ class NodeTable:
 
         All members go through the same ring of names. In period p, each probes the member p places behind itself. So
         while their clocks agree, each member is probed once in every period, always by another one. Without a period,
-        the order is random.
+        the order is random, also that of the gone records, as in Serf.
         """
         ring = sorted(self._list, key=_place)
         gone = [record for record in ring if record.state >= NodeState.DEAD]
         reaped = [record for record in gone if record.changed < gone_before]
         for record in reaped:
             del self._by_name[record.name]
+        if period is None:
+            self._list = [record for record in ring if not (record.gone and record.changed < gone_before)]
+            self._rng.shuffle(self._list)
+            return reaped
         if gone:
             ring = [record for record in ring if record.state < NodeState.DEAD]
-        if period is None:
-            self._rng.shuffle(ring)
-        elif len(ring) > 1:
+        if len(ring) > 1:
             place = (bisect_left(ring, ring_place(own), key=_place) + 1 + period % (len(ring) - 1)) % len(ring)
             ring = ring[place:] + ring[:place]
         self._list = ring + [record for record in gone if record.changed >= gone_before]
