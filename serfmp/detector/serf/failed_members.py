@@ -3,6 +3,9 @@
 For `REMINDED_TIME`, the living members take turns to send each failed member an accusation in every probe period. A
 member that runs refutes it. If that member has declared the accuser failed, too, it exchanges state with it.
 
+The turns assume that all members see the same failures. If one failed member returns and others do not, this node may
+be the only one that shows them as failed. So it exchanges state with a living member.
+
 The accusation is no ping. So a new agent at this address, which does not know the accuser, stays alone until it joins:
 otherwise it would get the old events that its join is meant to skip.
 
@@ -40,7 +43,10 @@ class FailedMembers:
         self._timer = NO_TIMER
         self._ping: SentPing | None = None
         self._is_exchanging = False
+        self._has_return = False
+        """Whether a failed member has returned since the last tick."""
         serf.members.on_failure = self._plan
+        serf.members.on_return = self._note_return
         if context.departures.reminders:
             swim.membership.accused_by = self._handle_accusation
         if serf.members.counts[MemberStatus.FAILED]:
@@ -53,13 +59,19 @@ class FailedMembers:
             period = int(now / interval + 1.1)  # a tick that came a moment early is not repeated
             self._timer = self._context.after(period * interval - now, lambda: self._tick(period))
 
+    def _note_return(self) -> None:
+        self._has_return = True
+
     def _tick(self, period: int) -> None:
         context, members, own = self._context, self._serf.members, self._context.config.node
         oldest = context.now - REMINDED_TIME
         failed = {row.name: row for row in members if row.status is MemberStatus.FAILED and row.left_at > oldest}
+        has_return, self._has_return = self._has_return, False
         if not failed or self._serf.lifecycle is not Lifecycle.ALIVE:
             return
         self._plan()
+        if has_return:
+            self._swim.push_pull.catch_up()
         oldest = context.now - 2 * SuspicionWindow.for_cluster(members.size(), context.profile).shortest
         for row in failed.values():
             if row.just_failed and row.left_at < oldest:

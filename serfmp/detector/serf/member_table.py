@@ -115,6 +115,8 @@ class Members:
             row.meta, row.versions = shared(row.meta), shared(row.versions)
         self.on_failure: Callable[[], None] = lambda: None
         """Called when a member has failed."""
+        self.on_return: Callable[[], None] = lambda: None
+        """Called when a failed member has returned."""
         self.on_gone: Callable[[SerfMember], None] = lambda _row: None
         """Called with each member that has failed or left."""
         self.on_remove: Callable[[SerfMember], None] = lambda _row: None
@@ -186,6 +188,8 @@ class Members:
         _copy_node(record, row)
         self._context.count("serf.member.join")
         self._publish(row, before, EventKind.MEMBER_JOIN, f"EventMemberJoin: {row.name} {to_text(row.address)}")
+        if before is not None and before.status is MemberStatus.FAILED:
+            self.on_return()
 
     def node_gone(self, record: NodeRecord) -> None:
         """Handle a node that left or failed."""
