@@ -134,6 +134,8 @@ class Departures(Struct, frozen=True):
     """Whether a join goes on with the next address while one does not answer."""
     shared_failures: bool = True
     """Whether an exchange of state contains the failed members."""
+    discretion: bool = True
+    """Whether gossip to a failed member contains only accusations of that member."""
 
 
 class CoreConfig(Struct, frozen=True):

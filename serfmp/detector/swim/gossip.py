@@ -13,7 +13,8 @@ Membership messages are drawn first, then those of the queues that the layer abo
 each other, every second one is drawn in reverse order, so that no queue starves another.
 
 Retransmissions and large bursts share a budget of bytes. Own refutations and the own leave wait for neither delay nor
-budget. Copies to nodes that are gone do not count as transmissions, unless all targets are gone.
+budget. Copies to nodes that are gone do not count as transmissions, unless all targets are gone. Such a
+node gets only the accusations of itself, because its address may belong to another cluster by now.
 
 A packet never exceeds the profile's packet size. A message that does not fit into a packet is counted, not queued.
 """
@@ -30,6 +31,8 @@ from serfmp.detector.swim.context import Context, Ticker
 from serfmp.detector.swim.node_table import NodeRecord, NodeState
 from serfmp.detector.swim.recent_changes import RecentChanges
 from serfmp.detector.swim.timers import NO_TIMER
+from serfmp.wire.messages import MessageType
+from serfmp.wire.msgpack_raw import pack
 
 COMPOUND_HEADER: Final = 2
 """Bytes before the messages of a packet: type and count."""
@@ -386,8 +389,11 @@ class Gossip:
         size = sum(map(len, parts)) + PART_OVERHEAD * len(parts) + CHECKSUM_OVERHEAD
         content, effects = tuple(parts), self._context.effects
         for target in targets:
-            self._budget.spend(size)
-            effects.append(SendPacket(target.endpoint, content, target.checksum))
+            if not (target.gone and self._context.departures.discretion):
+                self._budget.spend(size)
+                effects.append(SendPacket(target.endpoint, content, target.checksum))
+            elif accusations := _find_accusations(parts, target.name):
+                effects.append(SendPacket(target.endpoint, accusations, target.checksum))
 
     def _choose_targets(self, wanted: int, sender: Endpoint | None = None) -> list[NodeRecord]:
         recently = self._context.now - self._context.profile.gossip_to_the_dead_time
@@ -402,6 +408,12 @@ class Gossip:
             )
 
         return self._context.table.choose(wanted, accept)
+
+
+def _find_accusations(parts: list[bytes], name: str) -> tuple[bytes, ...]:
+    """Return the suspect and dead messages about a node."""
+    field = pack("Node") + pack(name)
+    return tuple(part for part in parts if part[0] in {MessageType.SUSPECT, MessageType.DEAD} and field in part)
 
 
 def _count_copies(targets: list[NodeRecord]) -> int:
