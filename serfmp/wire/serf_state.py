@@ -5,7 +5,7 @@ content: no memory is reserved for the claimed length of a list, and lists in un
 they take seventy times the memory of their encoded form. Empty slots of the event buffer are neither written nor
 returned.
 
-Serf lacks the fields `FailedMembers` and `Seeds`, and ignores them. They are written only if they are not empty.
+Serf lacks the fields `FailedMembers`, `Seeds` and `Age`, and ignores them. They are written only if they are not empty.
 """
 
 from __future__ import annotations
@@ -69,6 +69,8 @@ class EventSlot(msgspec.Struct, frozen=True):
 
     ltime: int
     events: tuple[tuple[str, bytes], ...]
+    age: int = 0
+    """Whole seconds since the sender got the last of them; 0 if that is unknown."""
 
 
 class PushPullState(msgspec.Struct, frozen=True):
@@ -90,6 +92,7 @@ def encode_push_pull_state(state: PushPullState) -> bytes:
         b"EventLTime": state.event_ltime,
         b"Events": [
             {
+                **({b"Age": slot.age} if slot.age else {}),
                 b"Events": [{b"Name": name, b"Payload": payload or None} for name, payload in slot.events],
                 b"LTime": slot.ltime,
             }
@@ -134,7 +137,7 @@ def read_push_pull_state(data: bytes | memoryview) -> Generator[int, None, PushP
         if count > MAX_EVENTS:
             raise WireError(f"a push/pull contains more than {MAX_EVENTS} events")
         if slot:
-            slots.append(EventSlot(_read_time(slot.get(b"LTime")), events))
+            slots.append(EventSlot(_read_time(slot.get(b"LTime")), events, _read_time(slot.get(b"Age"))))
         yield 1 + len(events)
     failed: list[FailedMember] = []
     for entry in _elements(fields.get(b"FailedMembers"), FAILED_LIMIT):

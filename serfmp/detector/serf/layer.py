@@ -9,6 +9,7 @@ intent about the local node, and clocks that are far ahead of those of other nod
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Generator
 from contextlib import suppress
 from typing import Final
@@ -83,6 +84,8 @@ class Serf:
         has_history = found is not None and bool(found.event_clock or found.alive.keys() - {config.node})
         self._is_new = not (has_history or config.replay_on_join or len(saved.member) > 1)
         """Whether the node has never met another one, and wants no user events from before that."""
+        self._started_at = context.now if self._is_new and config.seeds and config.departures.search else -math.inf
+        """User events from before this time are not wanted, even if a later exchange of state brings them."""
         self._first_shared_event = 0
         """Lamport time from which user events are passed on in a push/pull."""
         self._seeds = tuple(normalize_address(seed, config.port) for seed in config.seeds if config.departures.search)
@@ -357,8 +360,8 @@ class Serf:
             if ltime <= latest and name not in left:
                 self._merge_status(ltime, name)
             yield 1
-        if (join and self.ignore_old) or self._is_found_again(remote, started):
-            self.events.ring.raise_minimum(min(remote.event_ltime, self.events.clock.time))
+        first_wanted = self._find_first_wanted_event(remote, join, started)
+        self.events.ring.raise_minimum(min(first_wanted, self.events.clock.time))
         for slot in sorted(remote.events, key=lambda slot: slot.ltime):
             if slot.ltime <= latest_event:
                 self.events.replay(slot)
@@ -368,11 +371,22 @@ class Serf:
             self.mark_joined()
         return partners
 
-    def _is_found_again(self, remote: PushPullState, started: bool) -> bool:
-        """Return whether a new agent meets its cluster through a search, its own or a peer's, instead of a join."""
-        if not (self._is_new and self._context.departures.search):
-            return False
-        return not self.is_join_running() if started else self._context.config.node in remote.status_ltimes
+    def _find_first_wanted_event(self, remote: PushPullState, join: bool, started: bool) -> int:
+        """Return the Lamport time from which the user events of a peer are delivered.
+
+        A new agent may meet its cluster through a search, its own or a peer's, and a part of it only after its join.
+        Its handlers must not run for earlier events then, either.
+        """
+        context = self._context
+        if join and self.ignore_old:
+            return remote.event_ltime
+        if join and started and self.is_join_running():  # with `-replay`
+            self._started_at = -math.inf
+            return 0
+        if self._is_new and context.departures.search and (started or context.config.node in remote.status_ltimes):
+            return remote.event_ltime
+        uptime = context.now - self._started_at
+        return max((slot.ltime + 1 for slot in remote.events if slot.age > uptime), default=0)
 
     def _spread_clocks(self) -> None:
         """Gossip the clocks, because nodes drop all events and queries of nodes that are far behind as old.

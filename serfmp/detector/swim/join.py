@@ -118,6 +118,7 @@ class _Join(msgspec.Struct, eq=False):
     waiting: deque[Attempt]
     begun: list[Attempt] = []
     """Without the lookups that have succeeded."""
+    latest: Attempt | None = None
     has_started: bool = False
 
 
@@ -162,7 +163,7 @@ class Joiner:
                 join.has_started = True
                 join.started()
             running = [step for step in join.begun if step.is_running]
-            if join.waiting and (is_overdue or not running or not join.begun[-1].is_running):
+            if join.waiting and (is_overdue or join.latest not in running):
                 self._begin(join, join.waiting.popleft())
             elif not join.waiting and (is_overdue or not running):
                 self._end(join)
@@ -180,7 +181,7 @@ class Joiner:
             self._timer = context.after(periods * context.profile.probe_interval, lambda: self._advance(True))
 
     def _begin(self, join: _Join, step: Attempt) -> None:
-        step.is_running = True
+        step.is_running, join.latest = True, step
         join.begun.append(step)
 
         def end(error: str) -> None:

@@ -14,6 +14,7 @@ from serfmp.detector.serf.reaping import (
     REJOIN_PAUSE,
     SEARCH_PERIOD,
 )
+from serfmp.model.core_config import Departures
 from serfmp.model.events import EventKind
 from serfmp.model.members import MemberStatus
 from serfmp.model.requests import ForceLeaveRequest, LeaveRequest
@@ -69,7 +70,7 @@ def test_living_members_are_never_reaped() -> None:
 
 
 def test_a_failed_member_is_tried_with_a_push_pull() -> None:
-    rig = Rig()
+    rig = Rig(departures=Departures(search=False))
     gone(rig)
     rig.pass_time(31)
     streams = [effect for effect in rig.take() if isinstance(effect, OpenStream)]
@@ -97,7 +98,9 @@ def test_few_failed_members_of_many_are_rarely_tried() -> None:
 
 
 def test_an_unanswered_seed_is_tried_for_a_week_and_its_host_name_resolved_each_time() -> None:
-    rig = Rig(seeds=("seed.example:7000",), reconnect_timeout=10.0, heal_interval=60.0)
+    rig = Rig(
+        seeds=("seed.example:7000",), reconnect_timeout=10.0, heal_interval=60.0, departures=Departures(search=False)
+    )
     rig.pass_time(300)
     resolves = [effect for effect in rig.take() if isinstance(effect, Resolve)]
     assert len(resolves) == 1, "the next one waits for the answer"
@@ -193,7 +196,8 @@ def test_a_node_at_the_address_of_a_former_member_is_not_joined(ending: str) -> 
     assert set(host.statuses()) <= {"host", "former"}
     assert set(stranger.statuses()) == {"stranger"}
     cluster.crash(stranger)
-    back = cluster.add("former", address=former.config.address)
+    was_removed = ending in {"leaves", "is pruned"}
+    back = cluster.add("former", address=former.config.address, seeds=(address,) if was_removed else ())
     assert cluster.run_until(lambda: agreed([host, back]), 400)
 
 

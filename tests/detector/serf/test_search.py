@@ -1,0 +1,167 @@
+"""An agent that is alone finds the others; a node that was removed on purpose, or a stranger, stays out."""
+
+import pytest
+from msgspec import structs
+
+from serfmp.model.members import MemberStatus
+from serfmp.model.requests import ForceLeaveRequest, JoinRequest
+from serfmp.sim.cluster import Cluster, nth_address
+from serfmp.sim.host import Host
+from serfmp.wire.address import to_text
+from serfmp.wire.snapshot import LEAVE, SnapshotState, replay
+
+
+def address(number: int) -> str:
+    return to_text(nth_address(number))
+
+
+def form(*seeds: tuple[str, ...], seed: int = 1) -> tuple[Cluster, list[Host]]:
+    cluster = Cluster(seed)
+    hosts = [cluster.add(f"n{number}", seeds=each) for number, each in enumerate(seeds)]
+    for host in hosts[1:]:
+        cluster.join(host, hosts[0])
+    assert cluster.run_until(cluster.is_whole, 5)
+    cluster.run(10)
+    return cluster, hosts
+
+
+def leave(cluster: Cluster, *hosts: Host) -> None:
+    for host in hosts:
+        cluster.leave(host)
+    cluster.run(4)
+    for host in hosts:
+        cluster.crash(host)
+
+
+def start(cluster: Cluster, host: Host, *seeds: str) -> None:
+    """Start an agent as `-retry-join` does, without its later attempts."""
+    host.configure(structs.replace(host.config, seeds=seeds))
+    cluster.replace_agent(host)
+    if seeds:
+        cluster.request(host, JoinRequest(seeds, replay=False, needs_others=True))
+
+
+def after_leave(hosts: list[Host]) -> SnapshotState:
+    lines = [*(f"alive: {host.name} {host.endpoint[0]}:7946" for host in hosts), LEAVE]
+    return replay(replay(lines)[0].lines())[0]
+
+
+@pytest.mark.parametrize("seeds", [(address(2), address(3)), ("n2", "n3")], ids=["addresses", "names"])
+@pytest.mark.parametrize("staying", [1, 2])
+@pytest.mark.parametrize("down", [1, 60])
+def test_seeds_that_left_and_formed_a_cluster_are_found_and_handle_no_event_again(seeds, staying, down):
+    cluster, hosts = form(seeds, seeds, (), ())
+    cluster.send_event(hosts[0], "deploy")
+    leave(cluster, *hosts[staying:])
+    cluster.run(down)
+    start(cluster, hosts[2], address(3))
+    start(cluster, hosts[3], address(2))
+    assert cluster.run_until(cluster.is_whole, 3)
+    cluster.run(40)
+    assert hosts[2].user_events() == hosts[3].user_events() == []
+
+
+def test_members_that_all_left_are_found_without_seeds():
+    cluster, hosts = form((), (), ())
+    leave(cluster, *hosts[1:])
+    start(cluster, hosts[1], address(2))
+    start(cluster, hosts[2], address(1))
+    assert cluster.run_until(cluster.is_whole, 2)
+
+
+@pytest.mark.parametrize("outage", [5, 47, 60])
+def test_a_seed_that_dropped_packets_is_joined_soon_and_its_old_events_are_skipped(outage):
+    cluster, (seed, host) = form((), ())
+    cluster.send_event(seed, "deploy")
+    leave(cluster, host)
+    cluster.network.partition([seed.name], [host.name])
+    start(cluster, host, address(0))
+    cluster.run(outage)
+    assert "i/o timeout" in host.running_core.stats().get("join_error", "") or outage < 10
+    cluster.network.heal()
+    assert cluster.run_until(cluster.is_whole, 7)
+    assert host.user_events() == []
+    assert "join_error" not in host.running_core.stats()
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_two_groups_that_form_at_a_start_find_each_other(seed):
+    cluster, hosts = form((), (), (), (), seed=seed)
+    leave(cluster, *hosts)
+    start(cluster, hosts[0], address(1), address(2))
+    start(cluster, hosts[1], address(0))
+    cluster.run(3)
+    start(cluster, hosts[2], address(3))
+    start(cluster, hosts[3], address(2))
+    assert cluster.run_until(cluster.is_whole, 2)
+
+
+@pytest.mark.parametrize(("seeds", "returns"), [((address(0),), True), ((), False), ((address(9),), False)])
+def test_after_its_leave_an_agent_looks_for_former_members_only_if_it_still_has_their_seed(seeds, returns):
+    cluster, hosts = form((), (), ())
+    leave(cluster, hosts[2])
+    cluster.crash(hosts[0], silent=True)
+    hosts[2].snapshot = after_leave(hosts)
+    start(cluster, hosts[2], *seeds)
+    cluster.run(3)
+    assert (hosts[2].statuses().get("n1") is MemberStatus.ALIVE) == returns
+
+
+@pytest.mark.parametrize("seeds", [(), (address(1),), ("n1",)], ids=["no seed", "address", "name"])
+@pytest.mark.parametrize("removal", ["leave", "force-leave", "prune"])
+@pytest.mark.parametrize("joins_others", [False, True])
+def test_a_member_that_was_removed_on_purpose_stays_out(seeds, removal, joins_others):
+    cluster, (host, removed) = form(seeds, ())
+    if removal == "leave":
+        leave(cluster, removed)
+    else:
+        cluster.crash(removed)
+        cluster.run(10)
+        cluster.request(host, ForceLeaveRequest(removed.name, prune=removal == "prune"))
+        cluster.run(1)
+    cluster.add("other")
+    start(cluster, removed, *["other"] * joins_others)
+    cluster.run(310)
+    assert host.name not in removed.statuses()
+
+
+def test_a_lone_agent_exchanges_state_with_a_member_that_pings_it():
+    cluster, hosts = form((), (), ())
+    cluster.send_event(hosts[0], "deploy")
+    cluster.run(10)
+    cluster.crash(hosts[2])
+    start(cluster, hosts[2])
+    assert cluster.run_until(cluster.is_whole, 2)
+    assert hosts[2].user_events() == []
+
+
+def test_a_cluster_with_a_dead_seed_ends_its_search():
+    cluster, _ = form(*[(address(0), address(9))] * 3)
+    cluster.run(300)
+    before = cluster.counters["streams"]
+    cluster.run(300)
+    assert cluster.counters["streams"] - before <= 3 * (2 * 10 + 4), "regular exchanges with their pings, and attempts to heal"
+
+
+@pytest.mark.parametrize(
+    ("seeds", "has_joined"),
+    [((address(0),), True), (("n0", address(0)), True), ((address(0), address(9)), False), (("n0", "no"), False)],
+)
+def test_a_node_has_joined_if_it_is_its_only_seed(seeds, has_joined):
+    cluster = Cluster(1)
+    host = cluster.add("n0")
+    start(cluster, host, *seeds)
+    cluster.run(5)
+    assert host.running_core.serf.has_joined == has_joined
+    assert ("join_error" in host.running_core.stats()) != has_joined
+
+
+def test_a_join_does_not_wait_for_each_seed_that_drops_packets():
+    cluster = Cluster(1)
+    host, *seeds = (cluster.add(f"n{number}") for number in range(5))
+    for seed in seeds[:-1]:
+        cluster.crash(seed, silent=True)
+    number = cluster.join(host, *seeds)
+    assert cluster.run_until(cluster.is_whole, 1)
+    assert cluster.run_until(lambda: number in host.answers, 3)
+    assert host.answers[number].value == 1

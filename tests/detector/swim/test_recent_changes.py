@@ -1,0 +1,21 @@
+"""Changes of members reach every agent soon after a short loss of UDP."""
+
+from functools import partial
+
+import pytest
+
+from serfmp.model.core_config import LAN
+from serfmp.sim.operations import change_during_loss, crash_during_loss
+from serfmp.sim.trial import Trial
+
+
+@pytest.mark.parametrize(("at_sender", "at_receiver"), [(True, False), (False, True), (True, True)])
+@pytest.mark.parametrize(("size", "periods"), [(3, 0.5), (3, 1.5), (8, 1.5), (8, 5), (4, 12)])
+def test_a_change_of_tags_arrives(at_sender, at_receiver, periods, size):
+    operation = partial(change_during_loss, periods=periods, at_sender=at_sender, at_receiver=at_receiver)
+    assert Trial(size, size, LAN).measure(operation).seconds <= 3
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_a_failure_arrives(seed):
+    assert Trial(seed, 8, LAN).measure(crash_during_loss).seconds <= 3
