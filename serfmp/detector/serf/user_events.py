@@ -102,7 +102,11 @@ class UserEvents:
         """Return the latest events for a push/pull."""
         oldest = self.clock.time - self._context.config.event_replay
         return tuple(
-            EventSlot(slot.ltime, tuple(event.key for event in slot.messages.values()))
+            EventSlot(
+                slot.ltime,
+                tuple(event.key for event in slot.messages.values()),
+                int(min((self._context.now - event.time for event in slot.messages.values()), default=0)),
+            )
             for slot in self.ring
             if slot.ltime >= oldest
         )
