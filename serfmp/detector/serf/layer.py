@@ -383,7 +383,9 @@ class Serf:
         if join and started and self.is_join_running():  # with `-replay`
             self._started_at = -math.inf
             return 0
-        if self._is_new and context.departures.search and (started or context.config.node in remote.status_ltimes):
+        is_remembered = context.config.node in remote.status_ltimes and len(remote.status_ltimes) > 1
+        is_search = is_remembered or (started and context.config.seeds)
+        if self._is_new and is_search and context.departures.search:
             return remote.event_ltime
         uptime = context.now - self._started_at
         return max((slot.ltime + 1 for slot in remote.events if slot.age > uptime), default=0)

@@ -82,6 +82,8 @@ class Search:
         self._own: set[Endpoint] = {(to_text(context.config.address), context.config.port)}
         self._aliases: set[Endpoint] = set()
         """Endpoints of seeds that lead to a member which advertises another one."""
+        self._silent: set[Endpoint] = set()
+        """Endpoints of seeds that did not answer the last knock."""
         self._busy: set[Endpoint | str] = set()
         """Endpoints that are being visited, and seeds that are being looked up."""
         self._began = context.now
@@ -198,7 +200,7 @@ class Search:
     def _visit_some(self, endpoints: list[Endpoint], seed: str) -> None:
         context = self._context
         for endpoint in context.rng.sample(endpoints, min(len(endpoints), VISITED_PER_ROUND)):
-            if endpoint not in self._busy and not self._swim.joiner.is_contacting(endpoint):
+            if endpoint not in self._busy:
                 self._knock(endpoint, seed)
 
     def _knock(self, endpoint: Endpoint, seed: str) -> None:
@@ -212,7 +214,13 @@ class Search:
                 self.seeds.set_error(seed, f"Failed to join {endpoint[0]}: {error}")
 
         def knocked(error: str) -> None:
-            if error or endpoint in self._find_present():
+            # A join that waits for a busy seed is not repeated. One whose first packets were dropped may wait for long.
+            is_joining = self._swim.joiner.is_contacting(endpoint) and endpoint not in self._silent
+            if error and seed:
+                self._silent = (self._silent | {endpoint}) & self.seeds.all_endpoints()
+            else:
+                self._silent.discard(endpoint)
+            if error or is_joining or endpoint in self._find_present():
                 end(error)
             elif seed and endpoint not in self._find_known() and endpoint not in self.seeds.reached:
                 self._exchange(endpoint, seed)

@@ -251,7 +251,7 @@ class Gossip:
     def fill_probe(self, ping: bytes, target: str) -> tuple[bytes, ...]:
         """Return the parts of a packet with the ping of a probe, then queued messages and recent changes that fit."""
         parts = self.piggyback(ping)
-        for message in self._recent.messages_for(target):
+        for message in () if self._paused else self._recent.messages_for(target):
             size = sum(map(len, parts)) + len(message) + PART_OVERHEAD * (len(parts) + 1)
             if size <= self._room and message not in parts:
                 parts += (message,)

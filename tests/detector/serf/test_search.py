@@ -140,7 +140,7 @@ def test_a_cluster_with_a_dead_seed_ends_its_search():
     cluster.run(300)
     before = cluster.counters["streams"]
     cluster.run(300)
-    assert cluster.counters["streams"] - before <= 3 * (2 * 10 + 4), "regular exchanges with their pings, and attempts to heal"
+    assert cluster.counters["streams"] - before <= 3 * (2 * 10 + 4), "regular exchanges, and attempts to heal"
 
 
 @pytest.mark.parametrize(

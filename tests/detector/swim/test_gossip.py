@@ -306,15 +306,15 @@ def test_beyond_the_budget_only_ticks_send_and_a_warning_is_logged() -> None:
     assert sum("reached its budget" in repr(effect) for effect in effects) == 1
 
 
-def test_recently_dead_nodes_get_gossip_and_nodes_that_left_do_not() -> None:
+def test_a_dead_node_gets_only_accusations_of_itself_and_one_that_left_gets_no_gossip() -> None:
     rig = rig_with(2)
     rig.dead("n0")
     rig.dead("n1", sender="n1")
-    rig.forget_queue()
     rig.take()
     send_event(rig, "deploy")
     rig.pass_time(1)
-    assert {packet.destination for packet in event_packets(rig)} == {rig.node("n0").endpoint}
+    sent = {(place, getattr(message, "node", None)) for place, messages in rig.sent() for message in messages}
+    assert sent == {(rig.node("n0").endpoint, "n0")}
 
 
 def test_the_tick_rests_while_the_queues_are_empty() -> None:
