@@ -40,6 +40,7 @@ from serfmp.model.requests import (
     Request,
     RequestId,
     RespondRequest,
+    RestartRequest,
     RoundTripsRequest,
     SetValueRequest,
     TagsRequest,
@@ -93,6 +94,8 @@ class ClientRequests:
                 self._send(id, request)
             case LeaveRequest():
                 self._leaving.request(id)
+            case RestartRequest():
+                self._swim.membership.announce_restart(lambda: self._tags.store_passing(lambda: self._answer(id)))
             case ForceLeaveRequest(node, prune):
                 self._leaving.force(id, node, prune)
             case RespondRequest(ltime, query_id, payload, limit):

@@ -29,7 +29,7 @@ from serfmp.detector.serf.layer import Serf
 from serfmp.detector.serf.leaving import Leaving
 from serfmp.detector.serf.reaping import Reaping, Rejoining
 from serfmp.detector.serf.search import Search
-from serfmp.detector.stored_state import DRAINS_FILE, LISTS_FILE, VALUES_FILE
+from serfmp.detector.stored_state import LISTS_FILE, VALUES_FILE
 from serfmp.detector.swim.context import Context
 from serfmp.detector.swim.gossip import Gossip
 from serfmp.detector.swim.node_table import SAVED_FIELDS
@@ -87,7 +87,7 @@ class Core:
         FailedMembers(self._context, self._swim, self._serf)
         Rejoining(self._context, self._swim, self._serf, known)
         files = files or {}
-        self._tags = AnnouncedTags(self._context, self._swim, saved, files.get(DRAINS_FILE))
+        self._tags = AnnouncedTags(self._context, self._swim, saved, files)
         self._swim.local.meta = self._tags.encode()
         self._contact = Contact(self._context, self._swim, self._serf, saved, known, files.get(LISTS_FILE))
         self._values: RetainedValues | None = None

@@ -32,7 +32,7 @@ from serfmp.detector.guarded_request import pass_request
 from serfmp.detector.host_monitor import HostMonitor
 from serfmp.detector.hub import Hub
 from serfmp.detector.records import Recovered
-from serfmp.detector.stored_state import DRAINS_FILE, LISTS_FILE, VALUES_FILE
+from serfmp.detector.stored_state import CHECKS_FILE, DRAINS_FILE, LISTS_FILE, VALUES_FILE
 from serfmp.errors import UserError
 from serfmp.model.core_config import CoreConfig
 from serfmp.model.events import MemberEvent, QueryReceived, UserEventReceived
@@ -290,6 +290,11 @@ def _read_state_files(child: Child) -> dict[str, bytes]:
             child.metrics.counters["serfmp.state.damaged"] += 1
             result = "the values come back from other members" if name == VALUES_FILE else "this node is not drained"
             child.log("ERR", "agent", f"{error}; {result}")
+    if config.services:
+        try:
+            files[CHECKS_FILE] = read_state(f"{config.state_dir}/{CHECKS_FILE}", STATE_FORMAT) or b""
+        except UserError as error:
+            child.log("WARN", "agent", f"{error}; the agent waits for the results of its checks instead")
     return files
 
 

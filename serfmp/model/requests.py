@@ -40,6 +40,10 @@ class LeaveRequest(Question[None], frozen=True, tag="leave"):
     """Leave the cluster. The answer comes at the end; further requests get the same answer."""
 
 
+class RestartRequest(Question[None], frozen=True, tag="restart"):
+    """Ask the members to wait for the next agent, and store the states of checks for it. Then the agent may stop."""
+
+
 class ForceLeaveRequest(Question[None], frozen=True, tag="force-leave"):
     """Change the state of a failed node to left; with `prune`, remove it. The answer follows the broadcast."""
 
@@ -210,4 +214,5 @@ Request = (
     | DrainRequest
     | SetValueRequest
     | AwaitValueRequest
+    | RestartRequest
 )

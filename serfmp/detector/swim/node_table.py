@@ -92,6 +92,10 @@ class NodeRecord(msgspec.Struct, eq=False):
     entry: bytes = b""
     """The record as an entry of a push/pull; empty if it must be encoded again."""
     suspicion: Suspicion | None = None
+    restart_incarnation: int = 0
+    """Incarnation of the node's last restart notice (`serfmp.detector.swim.restarts`)."""
+    restart_until: float = -math.inf
+    """End of the wait for which that notice asked."""
 
     def __post_init__(self) -> None:
         """Share equal values, and convert the state of a saved record."""
@@ -131,6 +135,10 @@ class NodeRecord(msgspec.Struct, eq=False):
     def checksum(self) -> bool:
         """Whether the node understands packets with a checksum."""
         return self.protocol_max >= 5
+
+    def is_restarting(self, now: float) -> bool:
+        """Return whether members wait for the node's next agent."""
+        return now < self.restart_until and self.incarnation == self.restart_incarnation and not self.gone
 
     def forget_suspicion(self) -> None:
         """End the suspicion, if there is one."""

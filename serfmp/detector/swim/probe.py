@@ -305,6 +305,11 @@ class Prober:
     def _expire(self, probe: ProbeRound) -> None:
         """End a round without an ack: suspect the target, unless it answered by TCP."""
         context, isolation, name = self._context, self._awareness.isolation, probe.target.name
+        # Also if the next agent has refuted meanwhile: the ping went to no process.
+        if probe.incarnation == probe.target.restart_incarnation and context.now < probe.target.restart_until:
+            probe.score_change = 0
+            self._finish(probe, "failed")
+            return
         if probe.stream_answered:
             text = f"Was able to connect to {name} over TCP but UDP probes failed, network may be misconfigured"
             context.log("WARN", "memberlist", text)

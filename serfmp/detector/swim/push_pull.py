@@ -257,6 +257,9 @@ class PushPull:
 
     def _with_local_state(self, join: bool, send: Callable[[bytes], object]) -> None:
         """Call `send` with the push/pull message of the local node: at once, or from `work` if that takes long."""
+        if self._local.is_held:
+            self._local.after_hold.append(lambda: self._with_local_state(join, send))
+            return
         self._waiting.append((join, send))
         if self._encoding:
             return
