@@ -17,6 +17,7 @@ from serfmp.detector.swim.timers import NO_TIMER
 VALUES_FILE: Final = "values"
 DRAINS_FILE: Final = "drain"
 LISTS_FILE: Final = "last-lists"
+CHECKS_FILE: Final = "checks"
 
 STORE_INTERVAL: Final = 0.1
 """Minimum seconds between two writes for which no request waits."""

@@ -115,6 +115,8 @@ class Alive(msgspec.Struct, frozen=True):
     port: int
     meta: bytes
     versions: bytes
+    restart_ms: int = 0
+    """Milliseconds for which members should wait for the node, because its agent restarts. Serf ignores the field."""
 
 
 class User(msgspec.Struct, frozen=True):
@@ -206,6 +208,7 @@ _BODIES: Final[dict[type, tuple[bytes, Callable[[Any], Record]]]] = {
             b"Meta": message.meta,
             b"Node": message.node,
             b"Port": message.port,
+            **({b"RestartMs": message.restart_ms} if message.restart_ms else {}),
             b"Vsn": message.versions,
         },
     ),
@@ -249,6 +252,10 @@ def _read_alive(get: Get) -> Alive:
     alive = _read_member(get, b"Node")
     if fault := version_fault(alive.versions):
         raise WireError(f"alive of {alive.node!r}: {fault}")
+    restart_ms = get(b"RestartMs")
+    # Serf accepts any value in a field that it does not know.
+    if type(restart_ms) is int and 0 < restart_ms < 1 << 32:
+        return msgspec.structs.replace(alive, restart_ms=restart_ms)
     return alive
 
 

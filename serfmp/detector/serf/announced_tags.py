@@ -6,6 +6,12 @@ most once in `UPDATE_INTERVAL`, together. A change by the operator is announced 
 A checked service is up only while it has a lease, which the worker renews with its results. So it goes down if that
 worker is dead or stuck. Leases are in the journal: a restart of the detector changes no tag.
 
+Neither a restart nor a reload sets a healthy service down while its check has no result yet:
+
+* An agent that stops for a restart stores which services pass, and the next one gives them a lease.
+* If a state is unknown at the start, the first announcement is *held* until the results arrive.
+* If a reload adds a check or changes its port, the service keeps its former tag until the result arrives.
+
 A drain takes effect even if the disk fails, because the operator needs the traffic gone. The answer then says that it
 would not survive a restart.
 """
@@ -21,7 +27,8 @@ from msgspec.structs import astuple
 from serfmp.bound import Bound
 from serfmp.detector.effects import Answer, RowChanged, TagsChanged
 from serfmp.detector.records import Recovered
-from serfmp.detector.stored_state import DRAINS_FILE, StoredState
+from serfmp.detector.serf.stored_checks import decode_passing, encode_passing
+from serfmp.detector.stored_state import CHECKS_FILE, DRAINS_FILE, StoredState
 from serfmp.detector.swim.context import Context
 from serfmp.detector.swim.swim import Swim
 from serfmp.detector.swim.timers import NO_TIMER
@@ -29,12 +36,21 @@ from serfmp.errors import UserError
 from serfmp.model.owned_tags import DRAINS_TABLE, Drain, OfferedService
 from serfmp.model.requests import DrainRequest, HealthRequest, RequestId
 from serfmp.services.announcing import check_room, derive_tags, owned_keys
-from serfmp.services.instances import DRAIN_TAG, ordinary_tags
+from serfmp.services.instances import DRAIN_TAG, TAG_PREFIX, ordinary_tags
 from serfmp.wire.msgpack_raw import items, pack, read_value, real, text
 from serfmp.wire.tags import add_version, encode_tags
 
 UPDATE_INTERVAL: Final = 1.0
 """Minimum seconds between two announcements of owned tags. Each costs every member kilobytes of gossip."""
+
+FIRST_RESULT_TIME: Final = 5.0
+"""Maximum seconds for which a service is not announced as down only because its check has no result yet."""
+
+HOLD_SHARE: Final = 0.8
+"""Maximum share of the stream timeout for the hold of the first announcement, because peers that join wait for it."""
+
+RESTORED_LEASE: Final = 10.0
+"""Seconds for which a service that passed before a restart stays up without a result."""
 
 REASON_LIMIT: Final[Annotated[int, Bound("the drain is refused")]] = 1024
 """Maximum number of characters of the reason for a drain."""
@@ -43,8 +59,8 @@ REASON_LIMIT: Final[Annotated[int, Bound("the drain is refused")]] = 1024
 class AnnouncedTags:
     """The sources of the local node's tags."""
 
-    def __init__(self, context: Context, swim: Swim, saved: Recovered, file: bytes | None) -> None:
-        """Continue from the journal. `file` has the drains of an earlier agent."""
+    def __init__(self, context: Context, swim: Swim, saved: Recovered, files: Mapping[str, bytes]) -> None:
+        """Continue from the journal, or from the `files` that an earlier agent left in `state_dir`."""
         config = context.config
         self._context = context
         self._swim = swim
@@ -59,7 +75,13 @@ class AnnouncedTags:
         self._next_update = -math.inf
         self._after_update: list[Callable[[], None]] = []
         self._file = StoredState(context, DRAINS_FILE, lambda: pack([astuple(drain) for drain in self.drains.values()]))
+        self._awaited: dict[str, str | None] = {}
+        """The services that wait for their first result, by name, each with its former tag, if it had one."""
+        self._awaited_timer = NO_TIMER
+        self._passing_at_stop = b""
+        self._checks_file = StoredState(context, CHECKS_FILE, lambda: self._passing_at_stop)
         self._save_sources()
+        file = files.get(DRAINS_FILE)
         for owner, reason, since in map(items, items(read_value(file)) if file else ()):
             self._set_drain(text(owner), Drain(text(owner), text(reason), real(since)))
             context.log("WARN", "agent", f"This node is drained{_describe(text(reason))}; serfmp undrain ends that")
@@ -67,6 +89,8 @@ class AnnouncedTags:
             self._file.mark_changed()
         if self.tags != config.tags:
             context.effects.append(TagsChanged(self.tags))
+        if saved.services is None:
+            self._start_checks(files.get(CHECKS_FILE))
         self._expire_leases()
 
     def encode(self) -> bytes:
@@ -78,6 +102,11 @@ class AnnouncedTags:
         tags = derive_tags(
             self.tags, self.services, config.orchestration, passing=self._leases, is_drained=bool(self.drains)
         )
+        if not self.drains and not self._swim.local.is_held:
+            for name, former in self._awaited.items():
+                del tags[TAG_PREFIX + name]
+                if former is not None:
+                    tags[TAG_PREFIX + name] = former
         try:
             return encode_tags(tags, config.serf_protocol)
         except UserError:
@@ -105,12 +134,21 @@ class AnnouncedTags:
         """Announce a checked change. `finished` is called when it was sent often enough."""
         if tags != self.tags:
             self._context.effects.append(TagsChanged(tags))
+        former = derive_tags(self.tags, self.services, orchestration=False, passing=self._leases, is_drained=False)
+        awaited = {
+            service.name: self._awaited.get(service.name, former.get(TAG_PREFIX + service.name))
+            for service in services
+            if service.is_checked and (service not in self.services or service.name in self._awaited)
+        }
         for service in self.services:
             if service not in services:  # a result for another port says nothing
                 self._set_lease(service.name, None)
+        if services != self.services:
+            self._await_results(awaited, FIRST_RESULT_TIME)
         self.tags, self.services = tags, services
         self._save_sources()
         self._swim.membership.change_meta(self.encode(), finished)
+        self._plan_update()
 
     def _save_sources(self) -> None:
         self._context.changes["tags"] = dict(self.tags)
@@ -125,7 +163,42 @@ class AnnouncedTags:
                 self._set_lease(service.name, self._context.now + request.lease)
             elif service.name in request.failing:
                 self._set_lease(service.name, None)
+        for name in (*request.passing, *request.failing):
+            self._awaited.pop(name, None)
         self._expire_leases()
+
+    def _start_checks(self, file: bytes | None) -> None:
+        """Restore the services that passed before a restart. Hold the first announcement for the other checks."""
+        context, passing = self._context, set()
+        if file:
+            passing = decode_passing(context, file)
+            self._checks_file.mark_changed()  # emptied, because the agent after this one must not use it again
+        checked = [service for service in self.services if service.is_checked]
+        for service in checked:
+            if (service.name, service.port) in passing:
+                self._set_lease(service.name, context.now + RESTORED_LEASE)
+        if unknown := [service.name for service in checked if service.name not in self._leases]:
+            self._swim.local.is_held = True
+            limit = min(FIRST_RESULT_TIME, HOLD_SHARE * context.profile.stream_timeout)
+            self._await_results(dict.fromkeys(unknown), limit)
+
+    def _await_results(self, awaited: dict[str, str | None], seconds: float) -> None:
+        def give_up() -> None:
+            self._awaited.clear()
+            self._plan_update()
+
+        self._awaited = awaited
+        self._awaited_timer.cancel()
+        self._awaited_timer = self._context.after(seconds, give_up)
+
+    def store_passing(self, done: Callable[[], None]) -> None:
+        """Store the passing services for the next agent. `done` is also called after an error."""
+        passing = [service for service in self.services if service.name in self._leases]
+        if passing and self._context.config.has_state_dir:
+            self._passing_at_stop = encode_passing(self._context, passing)
+            self._checks_file.store(lambda _error: done())
+        else:
+            done()
 
     def _set_lease(self, name: str, end: float | None) -> None:
         self._context.changes["lease", name] = end
@@ -198,7 +271,11 @@ class AnnouncedTags:
 
     def _update(self) -> None:
         meta = self.encode()
-        if meta != self._swim.local.meta:
+        if self._swim.local.is_held:
+            if self.drains or not self._awaited:
+                self._next_update = self._context.now + UPDATE_INTERVAL
+                self._swim.membership.end_hold(meta)
+        elif meta != self._swim.local.meta:
             self._next_update = self._context.now + UPDATE_INTERVAL
             self._swim.membership.change_meta(meta)
         waiting, self._after_update = self._after_update, []

@@ -15,6 +15,7 @@ cannot hear it: it is *unheard*, and declares no member dead.
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 from typing import Final
 
 from serfmp.detector.swim.context import Context
@@ -142,6 +143,12 @@ class LocalNode:
         """Whether the local node has left: it neither accepts nor refutes messages about itself any more."""
         self.moving = False
         """Whether the leave from a former address is being broadcast. Refutations wait, or they would overtake it."""
+        self.is_held = False
+        """Whether the first tags are not known yet. Meanwhile the node sends no alive message and no push/pull."""
+        self.after_hold: list[Callable[[], None]] = []
+        """Called when the hold has ended."""
+        self.restart_ms = 0
+        """The wait that alive messages ask for once the agent stops for a restart."""
         self.refutations = 0
         """Number of refutations since the start."""
         self.urgent_alive = b""
@@ -158,7 +165,9 @@ class LocalNode:
         config = self._context.config
         record = self._context.table.get(self._name)
         meta = self.meta if record is None else record.meta
-        return encode(Alive(self.incarnation, self._name, config.address, config.port, meta, config.versions))
+        return encode(
+            Alive(self.incarnation, self._name, config.address, config.port, meta, config.versions, self.restart_ms)
+        )
 
     def refute(self, accused_at: int, accuser: str = "") -> None:
         """Raise the incarnation above that of an accusation. Broadcast it at once, and send it to the accuser."""
@@ -167,6 +176,8 @@ class LocalNode:
         if record is not None:
             record.incarnation = self.incarnation
             self._context.mark_changed(record.name)
+        if self.is_held:  # the announcement at the end of the hold refutes
+            return
         self._awareness.apply(1)
         self.refutations += 1
         self._context.count("serfmp.refutation")
@@ -176,7 +187,7 @@ class LocalNode:
 
     def repeat_alive(self, accuser: str) -> None:
         """Repeat the unchanged alive message for an accuser that missed the last refutation."""
-        if self.left or not self._context.departures.reminders:
+        if self.left or self.is_held or not self._context.departures.reminders:
             return
         self.urgent_alive = self.alive_message()
         if not self._context.is_repeated("repeat alive", REPEAT_INTERVAL):

@@ -21,6 +21,7 @@ from typing import Final
 
 from msgspec.structs import asdict
 
+from serfmp.detector.swim import restarts
 from serfmp.detector.swim.context import Context
 from serfmp.detector.swim.evidence import Sign
 from serfmp.detector.swim.gossip import Gossip
@@ -88,8 +89,31 @@ class Membership:
         if local.left:
             return
         local.advance(local.incarnation)
-        alive = Alive(local.incarnation, self._own, config.address, config.port, local.meta, config.versions)
-        self.handle_alive(alive, bootstrap=True, finished=finished)
+        alive = Alive(
+            local.incarnation, self._own, config.address, config.port, local.meta, config.versions, local.restart_ms
+        )
+        if local.is_held and finished is not None:
+            local.after_hold.append(finished)
+        self.handle_alive(alive, bootstrap=True, finished=finished, is_news=not local.is_held)
+
+    def end_hold(self, meta: bytes) -> None:
+        """Broadcast the first tags, and begin the exchanges of state that have waited for them."""
+        local = self._local
+        local.is_held = False
+        self.change_meta(meta)
+        waiting, local.after_hold = local.after_hold, []
+        for action in waiting:
+            action()
+
+    def announce_restart(self, done: Callable[[], None]) -> None:
+        """Ask the members to wait for the next agent (see `restarts`). `done` is called when the agent may stop."""
+        local = self._local
+        if local.left or local.is_held:
+            done()
+            return
+        local.restart_ms = int(restarts.restart_time(self._context.profile) * 1000)
+        self.announce()
+        restarts.send_notice(self._context, local.alive_message(), done)
 
     def move(self) -> None:
         """Announce the local node at the new address of the configuration.
@@ -157,7 +181,8 @@ class Membership:
         was_gone, old_meta = record.gone, record.meta
         if own and not bootstrap:
             same = message.meta == record.meta and message.versions == record.versions
-            if message.incarnation == record.incarnation and same:  # A10
+            is_false_notice = message.restart_ms and not self._local.restart_ms
+            if message.incarnation == record.incarnation and same and not is_false_notice:  # A10
                 return
             place = describe_address(message.address, port)
             self._context.log("WARN", "memberlist", f"Refuting an alive message for '{record.name}' ({place})")
@@ -173,6 +198,7 @@ class Membership:
             if record.state is not NodeState.ALIVE:
                 record.state = NodeState.ALIVE
                 record.changed = self._context.now
+            restarts.apply_notice(self._context, record, message)
             self._context.mark_changed(record.name)
         self._context.count("memberlist.msg.alive")  # A13
         if was_gone:
@@ -202,7 +228,7 @@ class Membership:
                 self.handle_alive(message, verified=True)
 
         if record.name != self._own and self._context.departures.moves:
-            patient = record.answered and not record.gone
+            patient = record.answered and not record.gone and not record.is_restarting(self._context.now)
             if self.verifications.start(record, None, decide, patient=patient) and patient:
                 self.probe_now(record.name)
         return False
@@ -235,7 +261,7 @@ class Membership:
             self._verify_incarnation(record, message)
         elif record.gone:
             self._correct_sender(record)
-        return True
+        return not restarts.is_first_notice(record, message)
 
     def _verify_incarnation(self, record: NodeRecord, message: Alive) -> None:
         """Ask the member about an incarnation that is not credible.
@@ -314,6 +340,8 @@ class Membership:
         record = self._table.get(message.node)
         if record is None or self._is_stale(record, message.incarnation, message.sender):  # S1
             return
+        if restarts.excuse(self._context, record, message):
+            return
         if record.suspicion is not None:  # S2
             if not from_push_pull:
                 self.suspicions.confirm(record, record.suspicion, message)
@@ -358,6 +386,8 @@ class Membership:
         """Apply a dead message. `finished` is called when the leave of the local node was sent often enough."""
         record = self._table.get(message.node)
         if record is None or self._is_stale(record, message.incarnation, message.sender) or record.gone:  # D1, D3
+            return
+        if message.sender != message.node and restarts.excuse(self._context, record, message):
             return
         own = message.node == self._own
         if own and not self._local.left:  # D4

@@ -4,6 +4,7 @@ import pytest
 
 from serfmp.detector.effects import MemberChanged, StoreState, StoreTags, TagsChanged
 from serfmp.detector.records import Recovered
+from serfmp.detector.serf.announced_tags import FIRST_RESULT_TIME
 from serfmp.errors import UserError
 from serfmp.model.owned_tags import OfferedService
 from serfmp.model.requests import DrainRequest, HealthRequest, TagsRequest
@@ -94,8 +95,28 @@ def test_a_reload_keeps_the_health_of_unchanged_services_only():
     ask(rig, PASSING)
     ask(rig, TagsRequest({}, (), (WEB,)))
     assert tags(rig) == {"role": "a", "svc.web": "80"}
-    ask(rig, TagsRequest({}, (), (OfferedService("web", 81, is_checked=True),)))
+    ask(rig, TagsRequest({}, (), (OfferedService("web", 81, is_checked=True),)), FIRST_RESULT_TIME + 0.1)
     assert tags(rig) == {"role": "a", "svc.web": "81:down"}
+
+
+@pytest.mark.parametrize(
+    ("before", "own_tags", "former"),
+    [
+        pytest.param((WEB,), {}, "80", id="another port"),
+        pytest.param((OfferedService("web", 81, is_checked=False),), {}, "81", id="a check is added"),
+        pytest.param((), {"svc.web": "81"}, "81", id="a tag becomes a service"),
+        pytest.param((), {}, None, id="a new service"),
+    ],
+)
+@pytest.mark.parametrize(("result", "final"), [(PASSING, "81"), (HealthRequest((), ("web",), 5.0), "81:down")])
+def test_after_a_reload_a_service_keeps_its_tag_until_the_first_result(before, own_tags, former, result, final):
+    rig = start(services=before, tags=own_tags)
+    ask(rig, PASSING)
+    seen = len(of_type(rig, MemberChanged)) - 1
+    ask(rig, TagsRequest({}, tuple(own_tags), (OfferedService("web", 81, is_checked=True),)), 2.0)
+    assert {change.member.tags.get("svc.web") for change in of_type(rig, MemberChanged)[seen:]} == {former}
+    ask(rig, result)
+    assert tags(rig)["svc.web"] == final
 
 
 def test_the_largest_tags_that_are_accepted_leave_room_for_a_drain():

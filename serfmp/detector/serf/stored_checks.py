@@ -1,0 +1,37 @@
+"""The services whose checks passed when an agent stopped for a restart, as a file in `state_dir` for the next agent.
+
+The file has the monotonic and the wall time of the stop. Both clocks must show the same short age: after a reboot or a
+suspend of the host they differ, and the services may not run.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final
+
+from serfmp.detector.swim.context import Context
+from serfmp.model.owned_tags import OfferedService
+from serfmp.wire.errors import WireError
+from serfmp.wire.msgpack_raw import items, pack, read_value, real, text, u16
+
+VALID_FOR: Final = 15.0
+"""Seconds after the stop in which the next agent uses the stored states."""
+
+CLOCK_TOLERANCE: Final = 1.0
+"""Maximum difference in seconds between the ages that the two clocks show."""
+
+
+def encode_passing(context: Context, services: Iterable[OfferedService]) -> bytes:
+    """Return the content of the file."""
+    return pack([float(context.now), float(context.wall_time()), [[each.name, each.port] for each in services]])
+
+
+def decode_passing(context: Context, file: bytes) -> set[tuple[str, int]]:
+    """Return name and port of the services in a file; none if it is outdated or invalid."""
+    try:
+        stopped, stopped_wall, services = items(read_value(file))
+        age, wall_age = context.now - real(stopped), context.wall_time() - real(stopped_wall)
+        passing = {(text(name), u16(port)) for name, port in map(items, items(services))}
+    except (WireError, ValueError):
+        return set()
+    return passing if 0 <= age <= VALID_FOR and abs(age - wall_age) <= CLOCK_TOLERANCE else set()

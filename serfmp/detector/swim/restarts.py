@@ -1,0 +1,93 @@
+"""Restart notices: an agent that stops without a leave asks the members to wait for its successor.
+
+A *notice* is an alive message with the time to wait. Serf ignores that field. Until the time is over, accusations of
+the member at the notice's incarnation are ignored, and their senders get the notice: they may have lost it, or have
+started after it. The first refutation of the next agent ends the wait. If none comes, probes find the failure as usual.
+
+A member gets one wait for each incarnation, of at most `restart_time`. So a replayed notice has no effect, and a
+forged one delays a failure once. A member that runs refutes a notice that it has not sent.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+from serfmp.detector.swim.context import Context
+from serfmp.detector.swim.local_node import DIRECT_INTERVAL
+from serfmp.detector.swim.node_table import NodeRecord
+from serfmp.model.core_config import Profile
+from serfmp.wire.messages import Alive, Dead, Suspect, encode
+
+RESTART_TIME: Final = 6.0
+"""Seconds for which members wait for an agent that restarts. A start takes one, and several on a busy host."""
+
+RESTART_PERIODS: Final = 2
+"""Minimum probe periods of that wait, for networks so slow that the refutation needs longer than the start."""
+
+NOTIFIED_MEMBERS: Final = 16
+"""Maximum number of members that get the notice from the agent that stops. They gossip it to the others."""
+
+NOTICE_COPIES: Final = 6
+"""Maximum number of copies of the notice for a member that does not acknowledge it."""
+
+NOTICE_INTERVAL: Final = 0.04
+"""Seconds between two copies."""
+
+
+def restart_time(profile: Profile) -> float:
+    """Return the seconds for which members wait for an agent that restarts."""
+    return max(RESTART_TIME, RESTART_PERIODS * profile.probe_interval)
+
+
+def send_notice(context: Context, notice: bytes, done: Callable[[], None]) -> None:
+    """Send the local node's notice to some members, with a ping. Call `done` after all acks or the last copy."""
+    own = context.config.node
+    targets = context.table.choose(NOTIFIED_MEMBERS, lambda record: not record.gone and record.name != own)
+    pings = [(target.endpoint, context.create_ping(target.name)) for target in targets]
+
+    def send(copies: int) -> None:
+        unanswered = [(endpoint, ping) for endpoint, ping in pings if not ping.answered]
+        if not unanswered or not copies:
+            for _, ping in pings:
+                context.forget_ping(ping)
+            done()
+            return
+        for endpoint, ping in unanswered:
+            context.send(endpoint, notice, ping.message)
+        # A timer that blames waits for a fence, so the gossip process has sent the copies even on a busy host.
+        context.after(NOTICE_INTERVAL, lambda: send(copies - 1), blames=True)
+
+    send(NOTICE_COPIES)
+
+
+def is_first_notice(record: NodeRecord, message: Alive) -> bool:
+    """Return whether a message adds a notice to the known incarnation, which may have come without it from Serf."""
+    is_known = message.incarnation == record.incarnation and message.meta == record.meta and not record.gone
+    return bool(message.restart_ms) and is_known and record.restart_incarnation != record.incarnation
+
+
+def apply_notice(context: Context, record: NodeRecord, notice: Alive) -> None:
+    """Begin the wait if an accepted alive message is the notice of another member."""
+    if not notice.restart_ms or record.name == context.config.node:
+        return
+    record.restart_incarnation = notice.incarnation
+    record.restart_until = context.now + min(notice.restart_ms / 1000, restart_time(context.profile))
+    context.count("serfmp.restart.notices")
+    context.log("DEBUG", "memberlist", f"{record.name} restarts; waiting {record.restart_until - context.now:.1f} s")
+
+
+def excuse(context: Context, record: NodeRecord, accusation: Suspect | Dead) -> bool:
+    """Return whether to ignore an accusation, because the member restarts. If so, send the accuser the notice."""
+    if not record.is_restarting(context.now) or accusation.incarnation != record.incarnation:
+        return False
+    accuser = context.table.get(accusation.sender)
+    if accuser is None or accuser.name == context.config.node:
+        return True
+    if not context.is_repeated(f"excuse {record.name} {accuser.name}", DIRECT_INTERVAL):
+        left_ms = int((record.restart_until - context.now) * 1000)
+        notice = Alive(
+            record.incarnation, record.name, record.address, record.port, record.meta, record.versions, left_ms
+        )
+        context.send(accuser.endpoint, encode(notice))
+    return True
