@@ -21,7 +21,7 @@ from serfmp.agent.report_relay import ReportRelay
 from serfmp.agent.roles import ROLES, Descriptors, Role
 from serfmp.agent.watchdog import CHECK_INTERVAL, CHECK_OFFSET, OWN_LATENESS, Watchdog
 from serfmp.errors import UserError
-from serfmp.model.requests import HandlersRequest
+from serfmp.model.requests import HandlersRequest, RestartRequest
 from serfmp.process import frame_codec, frames, heartbeat, table
 from serfmp.process.child import EXIT_DO_NOT_RESTART
 from serfmp.process.resources import DESCRIPTORS, describe_shortage
@@ -44,6 +44,9 @@ if TYPE_CHECKING:
 
 STOP_GRACE: Final = 1.0
 """Seconds that processes without scripts get to complete their work."""
+
+NOTICE_LIMIT: Final = 1.0
+"""Maximum seconds for which a stop waits until the detector has announced the restart and stored its states."""
 
 STOP_MARGIN: Final = 4.0
 """Seconds beyond the grace period of scripts after which the remaining processes are killed."""
@@ -82,6 +85,9 @@ class ProcessTable:
         self.is_stopping = False
         self._stop_stage = -1
         """Stage of the roles that are stopping now."""
+        self._must_announce = False
+        """Whether the restart is to be announced before the detector stops."""
+        self._is_announcing = False
         self._requests: dict[int, tuple[str, frames.Request, Callback[Body]]] = {}
         """Own requests without an answer: the name of the process, the frame, and the callback."""
         self._last_request = 0
@@ -362,9 +368,13 @@ class ProcessTable:
 
     # --- stop ---------------------------------------------------------------------------------------------------------
 
-    def stop(self) -> None:
-        """Stop all processes, and then the loop. A process that takes too long is killed."""
+    def stop(self, *, may_return: bool) -> None:
+        """Stop all processes, and then the loop. A process that takes too long is killed.
+
+        With `may_return`, the members are asked to wait for the next agent.
+        """
         self.is_stopping = True
+        self._must_announce = may_return
         limit = self._agent.config.script_grace + STOP_MARGIN
         self._loop.call_later(limit, lambda: self._kill_remaining(limit))
         self._stop_next()
@@ -373,7 +383,12 @@ class ProcessTable:
         """Stop the roles of the next stage when those of the previous one have ended."""
         running = {process.role.stop_stage for process in self._processes if process.running}
         last = max(role.stop_stage for role in ROLES.values())
-        while self._stop_stage < last and self._stop_stage not in running:
+        detector = self["detector"]
+        while self._stop_stage < last and self._stop_stage not in running and not self._is_announcing:
+            # As late as possible, so that the time for which scripts still run is not part of the members' wait.
+            if self._must_announce and self._stop_stage + 1 == detector.role.stop_stage and detector.running:
+                self._announce_restart()
+                return
             self._stop_stage += 1
             if self._stop_stage == last:
                 self._log("INFO", "shutdown complete")
@@ -384,6 +399,15 @@ class ProcessTable:
                     process.send(frames.Stop(grace))
         if not running:
             self._loop.stop()
+
+    def _announce_restart(self) -> None:
+        def go_on() -> None:
+            self._is_announcing = False
+            self._stop_next()
+
+        self._must_announce, self._is_announcing = False, True
+        self._loop.call_later(NOTICE_LIMIT, go_on)
+        self.ask("detector", RestartRequest(), lambda _value, _error: go_on())
 
     def _kill_remaining(self, limit: float) -> None:
         for process in self._processes:

@@ -41,6 +41,8 @@ class ServiceManager:
         is_ours = not owner or owner == str(os.getpid())
         self.watchdog_period = int(period) / 1e6 if self._address and is_ours and period.isdecimal() else 0.0
         """Maximum seconds between two `WATCHDOG=1`; 0.0 if none are expected."""
+        self.restarts_on_terminate = environment.pop("SERFMP_RESTART_ON_SIGTERM", "") == "1"
+        """Whether the service manager sends SIGTERM only for a restart, as the unit of systemd does."""
         self._queue: deque[str] = deque(maxlen=QUEUE_LIMIT)
         self._has_failed = False
         self._is_stopping = False

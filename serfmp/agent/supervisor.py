@@ -5,7 +5,8 @@ no network and runs no script. On Linux it has one thread and never uses ZeroMQ,
 
 Start: sockets, then all processes; when all are ready, the banner, the joins of the command line, and the log.
 
-Exit codes: 0 after a complete leave, `EXIT_RESTART_BUDGET` if the agent cannot run without a process, otherwise 1.
+Exit codes: 0 after a complete leave, `EXIT_RESTART_BUDGET` if the agent cannot run without a process,
+`EXIT_RESTART` for a restart by the service manager, otherwise 1.
 """
 
 from __future__ import annotations
@@ -51,6 +52,9 @@ if TYPE_CHECKING:
 
 EXIT_RESTART_BUDGET: Final = 70
 """The agent cannot run without a process that ends again and again (EX_SOFTWARE of sysexits.h)."""
+
+EXIT_RESTART: Final = 75
+"""The agent has stopped to be started again (EX_TEMPFAIL). The unit of systemd counts this code as a success."""
 
 REPEATED_SIGNAL: Final = 0.05
 """Seconds within which a second signal counts as a copy: `timeout` and some shells signal process and group."""
@@ -242,7 +246,9 @@ class Supervisor:
             return
         if error:
             self.log("WARN", f"error joining: {error}")
-            self.fail_start(error)
+            self.explain_failure(error)
+            # The seeds may be restarting, too. The service manager tries again, and the snapshot's members should wait.
+            self.stop(1, may_return=True)
             return
         self.log("INFO", f"joined: {reached} nodes")
         self.terminal.info(f"Join completed. Synced with {reached} initial agents")
@@ -325,8 +331,8 @@ class Supervisor:
             self.log("WARN", f"the leave did not end within {limit:.0f} s; stopping without it")
             self.stop(1)
 
-    def stop(self, exit_code: int) -> None:
-        """Stop all processes, then the loop."""
+    def stop(self, exit_code: int, *, may_return: bool = False) -> None:
+        """Stop all processes, then the loop. With `may_return`, the members wait some seconds for the next agent."""
         if self.processes.is_stopping:
             return
         self._exit_code = exit_code
@@ -334,9 +340,9 @@ class Supervisor:
         self.terminal.release()
         self.service.stopping("Shutting down")
         self.log("INFO", "requesting serf shutdown")
-        if exit_code:
+        if exit_code not in {0, EXIT_RESTART}:
             self.log_hub.write("WARN", "serf", "Shutdown without a Leave")
-        self.processes.stop()
+        self.processes.stop(may_return=may_return)
 
     def end(self) -> int:
         """Release everything after the loop has stopped. Return the exit code."""
@@ -380,7 +386,10 @@ class Supervisor:
         is_interrupt = request is Request.LEAVE
         self.terminal.output(f"Caught signal: {'interrupt' if is_interrupt else 'terminated'}")
         leaves = not self.config.skip_leave_on_interrupt if is_interrupt else self.config.leave_on_terminate
-        if leaves:
+        if request is Request.STOP and self.service.restarts_on_terminate:
+            self.log("INFO", "stopping for a restart, without a leave")
+            self.stop(EXIT_RESTART, may_return=True)
+        elif leaves:
             self._leave()
         else:
-            self.stop(1)
+            self.stop(1, may_return=True)

@@ -4,13 +4,16 @@ import plistlib
 import re
 import signal
 
+import pytest
+
 from tests.harness.systems import LIMIT_S, POSIX
 from tests.pages import ROOT
 
 JOB = plistlib.loads((ROOT / "packaging/launchd/serfmp.plist").read_bytes())
 
 
-def test_the_job_leaves_when_launchd_stops_it_and_is_not_started_again(launch, tmp_path):
+@pytest.mark.parametrize(("number", "code"), [(signal.SIGTERM, 0), (signal.SIGINT, 1)])
+def test_the_job_leaves_when_launchd_stops_it_and_is_started_again_after_an_interrupt(launch, tmp_path, number, code):
     program, command, *flags = JOB["ProgramArguments"]
     assert (program, command) == ("/opt/serfmp/bin/serfmp", "agent")
     page = (ROOT / "docs/platforms.md").read_text()
@@ -20,5 +23,5 @@ def test_the_job_leaves_when_launchd_stops_it_and_is_not_started_again(launch, t
     (tmp_path / path).write_text(settings)
     flags = [flag.replace("/opt/serfmp", ".") for flag in flags if not flag.startswith("-runtime-dir=")]
     agent = launch.serfmp("mac", python=POSIX.python, directory=tmp_path, extra=flags)
-    agent.signal(signal.SIGTERM)
-    assert (agent.wait_exit(LIMIT_S), JOB["KeepAlive"]) == (0, {"SuccessfulExit": False})
+    agent.signal(number)
+    assert (agent.wait_exit(LIMIT_S), JOB["KeepAlive"]) == (code, {"SuccessfulExit": False})

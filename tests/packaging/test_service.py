@@ -30,7 +30,7 @@ Run = Callable[..., subprocess.CompletedProcess[str]]
 
 
 @contextmanager
-def booted(directory: Path, override: str = "") -> Iterator[Run]:
+def booted(directory: Path, override: str = "", **more: object) -> Iterator[Run]:
     """Boot systemd with the service; give a function that runs a command there."""
     settings = directory / "settings.json"
     handlers = [
@@ -38,7 +38,7 @@ def booted(directory: Path, override: str = "") -> Iterator[Run]:
         "user:node=node -p '6 * 7' > $STATE_DIRECTORY/node",
         "user:java=java --version > $STATE_DIRECTORY/java",
     ]
-    settings.write_text(json.dumps({"node_name": "n", "bind": "127.0.0.1", "event_handlers": handlers}))
+    settings.write_text(json.dumps({"node_name": "n", "bind": "127.0.0.1", "event_handlers": handlers, **more}))
     boot = [str(Path(__file__).with_name("boot_systemd.sh")), str(ROOT), sys.base_prefix, str(settings), override]
     namespaces = ["unshare", "--mount", "--pid", "--fork", "--uts", "--ipc", "--net", "--kill-child"]
     with (directory / "console.log").open("w") as console:
@@ -82,6 +82,23 @@ def test_the_service_starts_reloads_and_leaves_gracefully_without_rights(tmp_pat
         logged = "requesting graceful leave"
         eventually(lambda: logged in run("journalctl", "--unit=serfmp").stdout, DEADLINE_S, "the leave is logged")
         assert "leave" in run("cat", "/var/lib/serfmp/snapshot").stdout
+
+
+@pytest.mark.timeout(180)
+def test_a_restart_of_the_service_is_neither_a_leave_nor_a_failure(tmp_path: Path) -> None:
+    def show(name: str) -> str:
+        return run("systemctl", "show", "serfmp", f"--property={name}", "--value").stdout.strip()
+
+    def journal() -> str:
+        return run("journalctl", "--unit=serfmp").stdout
+
+    with booted(tmp_path, leave_on_terminate=True) as run:
+        assert run("systemctl", "restart", "serfmp").returncode == 0
+        assert run("kill", "-TERM", show("MainPID")).returncode == 0
+        eventually(lambda: (show("NRestarts"), show("ActiveState")) == ("1", "active"), DEADLINE_S, "it runs again")
+        log = eventually(lambda: (text := journal()).count("Started serfmp") == 3 and text, DEADLINE_S, "it is logged")
+        assert log.count("stopping for a restart") == 2
+        assert [word for word in ("graceful leave", "Failed with result", "Shutdown without") if word in log] == []
 
 
 @pytest.mark.timeout(180)
