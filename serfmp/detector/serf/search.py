@@ -79,6 +79,8 @@ class Search:
         self._former = self._parse(snapshot.former if is_wanted else {})
         """The same for the members from before the node's own leave. A node without seeds wants no cluster."""
         self._removed: dict[Endpoint, _Known] = {}
+        self._stopped: dict[Endpoint, str] = {}
+        """Names of the members at the endpoints of seeds that have left by themselves, as a stopped service does."""
         self._own: set[Endpoint] = {(to_text(context.config.address), context.config.port)}
         self._aliases: set[Endpoint] = set()
         """Endpoints of seeds that lead to a member which advertises another one."""
@@ -110,7 +112,11 @@ class Search:
     # --- rounds -------------------------------------------------------------------------------------------------------
 
     def _note_gone(self, row: SerfMember) -> None:
-        if not self._serf.members.others_alive() or _endpoint(row) in self.seeds.all_endpoints():
+        is_seed = _endpoint(row) in self.seeds.all_endpoints()
+        self._stopped.pop(_endpoint(row), None)
+        if is_seed and row.status is MemberStatus.LEFT:
+            self._stopped[_endpoint(row)] = row.name
+        if is_seed or not self._serf.members.others_alive():
             self._begin()
 
     def note_removal(self, row: SerfMember) -> None:
@@ -119,7 +125,7 @@ class Search:
             if len(self._removed) >= REMOVED_LIMIT:
                 del self._removed[next(iter(self._removed))]
             self._removed[_endpoint(row)] = _Known(row.name, row.status is MemberStatus.LEFT)
-        for remembered in (self._snapshot, self._former):
+        for remembered in (self._snapshot, self._former, self._stopped):
             remembered.pop(_endpoint(row), None)
 
     def _begin(self) -> None:
@@ -261,6 +267,11 @@ class Search:
         Name and address of a member that left are not enough: it may have been started alone, or in another cluster.
         """
         if their_seeds & self.seeds.endpoints.keys():
+            return True
+        # The first host often has no seeds, so it runs alone after a reboot. A cluster that does without it waits until
+        # the eager search has ended: by then an operator who has removed the host can have changed the seeds.
+        is_late = self._context.now - self._began >= EAGER_PERIODS * self._context.profile.probe_interval
+        if alive == {endpoint: self._stopped.get(endpoint)} and (is_late or not self._serf.members.others_alive()):
             return True
         known = self._find_known()
         # Otherwise the local node may have been moved to another cluster after its leave.

@@ -122,7 +122,16 @@ def test_a_member_that_was_removed_on_purpose_stays_out(seeds, removal, joins_ot
     cluster.add("other")
     start(cluster, removed, *["other"] * joins_others)
     cluster.run(310)
-    assert host.name not in removed.statuses()
+    is_stopped_seed = removal == "leave" and bool(seeds) and not joins_others
+    assert (host.name in removed.statuses()) == is_stopped_seed
+
+
+def test_a_cluster_takes_its_stopped_seed_back_only_after_some_minutes():
+    cluster, hosts = form((), (address(0),), (address(0),))
+    leave(cluster, hosts[0])
+    start(cluster, hosts[0])
+    assert not cluster.run_until(cluster.is_whole, 280)
+    assert cluster.run_until(cluster.is_whole, 330)
 
 
 def test_a_lone_agent_exchanges_state_with_a_member_that_pings_it():
