@@ -64,6 +64,7 @@ def make_service_report(
     doubt: str,
     kept: tuple[str, ...],
     rows: Sequence[tuple[str, str, int, str, str]],
+    _causes: Rows,
 ) -> ServiceReport:
     """Return the answer to `services`."""
     instances = tuple(

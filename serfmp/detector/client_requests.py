@@ -24,6 +24,7 @@ from serfmp.model.members import Lifecycle
 from serfmp.model.requests import (
     AddressRequest,
     AwaitValueRequest,
+    CausesRequest,
     CoordinateRequest,
     DrainRequest,
     EventRequest,
@@ -49,13 +50,25 @@ from serfmp.model.requests import (
 from serfmp.model.values import NEEDS_ORCHESTRATION
 
 if TYPE_CHECKING:
+    from serfmp.detector.serf.cause_queries import CauseQueries
     from serfmp.detector.values.retained import RetainedValues
 
 
 class ClientRequests:
     """The requests to one core. Each gets an `Answer`, now or later."""
 
-    __slots__ = ("_carried_out", "_context", "_holds", "_leaving", "_local_tags", "_serf", "_swim", "_tags", "_values")
+    __slots__ = (
+        "_carried_out",
+        "_causes",
+        "_context",
+        "_holds",
+        "_leaving",
+        "_local_tags",
+        "_serf",
+        "_swim",
+        "_tags",
+        "_values",
+    )
 
     def __init__(
         self,
@@ -75,6 +88,7 @@ class ClientRequests:
         self._tags = tags
         self._holds = Holds(context, serf.members)
         self._values = values
+        self._causes: CauseQueries | None = None
         # Finding the oldest key of a plain dictionary takes longer the more keys were removed before it.
         self._carried_out = OrderedDict(carried_out)
 
@@ -92,6 +106,8 @@ class ClientRequests:
                 self._join(id, request)
             case EventRequest() | QueryRequest():
                 self._send(id, request)
+            case CausesRequest():
+                self._ask_for_causes(id, request)
             case LeaveRequest():
                 self._leaving.request(id)
             case RestartRequest():
@@ -138,6 +154,13 @@ class ClientRequests:
                 return self._holds.find_excused(fall_ages, is_drained=bool(self._tags.drains))
             case WhyRequest(node):
                 return [entry.plain() for entry in self._context.histories.of(node or self._context.config.node)]
+
+    def _ask_for_causes(self, id: RequestId, request: CausesRequest) -> None:
+        if self._causes is None:
+            from serfmp.detector.serf import cause_queries  # an agent that never asks does not load it
+
+            self._causes = cause_queries.CauseQueries(self._context, self._serf)
+        self._causes.request(id, request)
 
     def _require_values(self) -> RetainedValues:
         if self._values is None:

@@ -166,6 +166,16 @@ class QueryProgress(msgspec.Struct, frozen=True):
     payload: bytes = b""
 
 
+class CausesWanted(msgspec.Struct, frozen=True):
+    """Respond to a query with the reasons why a local service is down; with an empty name, why any is."""
+
+    ltime: int
+    id: int
+    service: str
+    is_own: bool
+    """Whether the response stays in this agent."""
+
+
 class Log(msgspec.Struct, frozen=True):
     """Log a line. Levels are TRACE, DEBUG, INFO, WARN and ERR; components are Serf's: `serf`, `memberlist`, `agent`."""
 
@@ -214,6 +224,7 @@ Effect = (
     | LifecycleChanged
     | Answer
     | QueryProgress
+    | CausesWanted
     | StoreKeys
     | StoreTags
     | StoreState

@@ -48,6 +48,7 @@ from serfmp.wire.address import is_public
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from serfmp.detector.cause_responder import CauseResponder
     from serfmp.process.child import Child
     from serfmp.process.state_files import StateFile
 
@@ -95,6 +96,7 @@ class Detector:
             time.time,
             None if saved else _read_state_files(child),
         )
+        self._causes: CauseResponder | None = None
         self._files: dict[str, StateFile] = {}
         child.endpoints.remove_older(child.generation)
         self._disk = BackgroundThread(self._loop, "disk")
@@ -202,6 +204,7 @@ class Detector:
             fx.LifecycleChanged: self._change_lifecycle,
             fx.Answer: self._answer,
             fx.QueryProgress: self._send_query_update,
+            fx.CausesWanted: self._respond_with_causes,
             fx.StoreKeys: self._store_keys,
             fx.StoreTags: self._store_tags,
             fx.KeysChanged: lambda effect: child.send_control(frames.Reconfigure({"keys": effect.keys})),
@@ -243,6 +246,13 @@ class Detector:
     def _send_query_update(self, effect: fx.QueryProgress) -> None:
         role, generation, number = effect.request
         self._hub.answer(role, generation, frames.QueryUpdate(number, effect.kind, effect.node, effect.payload))
+
+    def _respond_with_causes(self, effect: fx.CausesWanted) -> None:
+        if self._causes is None:
+            from serfmp.detector import cause_responder  # an agent that is never asked does not load it
+
+            self._causes = cause_responder.CauseResponder(self._child, self._core)
+        self._causes.respond(effect)
 
     def _store_keys(self, effect: fx.StoreKeys) -> None:
         path = self._child.config.keyring_file

@@ -1,8 +1,13 @@
-"""The results of the local node's health checks. They stay on the node: other members see only the tags."""
+"""The results of the local node's health checks. Other members see the tags, and can ask for `Causes`."""
+
+from typing import Final
 
 import msgspec
 
+from serfmp.model.owned_tags import Drain
 from serfmp.model.questions import Question
+
+CHECKS_PROCESS: Final = "worker-0"
 
 
 class CheckStatus(msgspec.Struct, frozen=True):
@@ -28,6 +33,17 @@ class CheckStatus(msgspec.Struct, frozen=True):
     """Why the last run has failed; empty if it has not."""
     output: str = ""
     """Up to 512 bytes from the end of the command's output, or from the beginning of the HTTP response's body."""
+
+
+class Causes(msgspec.Struct, frozen=True):
+    """Why services of a node are down, as it has told another member."""
+
+    node: str
+    checks: list[CheckStatus] = []
+    """All checks of its failing services."""
+    drains: list[Drain] = []
+    error: str = ""
+    """Why the causes, or some of them, are not known."""
 
 
 class ShowChecks(Question[list[CheckStatus]], frozen=True):

@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from typing import Annotated, Final, TypedDict
 
 from serfmp.bound import Bound
+from serfmp.model.check_status import Causes
 from serfmp.model.owned_tags import OfferedService
 from serfmp.model.questions import Body, Question
 
@@ -84,6 +85,14 @@ class QueryRequest(Question[QueryStart], frozen=True, tag="query"):
     """Seconds; 0: the default."""
     failures: bool = False
     """Whether nodes whose handlers fail should respond with the reason."""
+
+
+class CausesRequest(Question[list[Causes]], frozen=True, tag="causes"):
+    """Ask members why their services are down. The answer lacks the last nodes if they are too many."""
+
+    nodes: tuple[str, ...]
+    service: str
+    """Empty for all services."""
 
 
 class RespondRequest(Question[None], frozen=True, tag="respond"):
@@ -201,6 +210,7 @@ Request = (
     | ForceLeaveRequest
     | WhyRequest
     | QueryRequest
+    | CausesRequest
     | RespondRequest
     | FailureRequest
     | TagsRequest

@@ -141,6 +141,8 @@ CHECK: Final = Fields(
     service=TEXT,
     successes=INTEGER,
 )
+CAUSES: Final = Fields(Checks=list_of(CHECK), Drains=list_of(DRAIN), Error=TEXT, Node=TEXT)
+"""What a node in `Ask` of the command `services` has responded. Agents of version 0.2.0 ignore `Ask`."""
 VALUE: Final = Fields(Deleted=BOOLEAN, Digest=BYTES, Key=TEXT, Value=BYTES, Version=UNSIGNED, Writer=TEXT)
 """A retained value, in answers and as the record after `value-watch`."""
 
@@ -154,6 +156,7 @@ SERVICES: Final = Fields(
     Doubt=TEXT,
     Kept=list_of(TEXT),
     Services=list_of(INSTANCE),
+    Why=list_of(CAUSES),
 )
 _VALUES: Final = Fields(Values=list_of(VALUE))
 _WRITE: Final = Fields(Missing=list_of(TEXT), Version=UNSIGNED)
@@ -207,7 +210,7 @@ COMMANDS: Final = {
     "why": RpcCommand(
         Fields(Node=TEXT), Fields(Entries=list_of(EVIDENCE), Node=TEXT, Now=REAL, Status=TEXT), is_extension=True
     ),
-    "services": RpcCommand(Fields(Name=TEXT), SERVICES, needs=_SECOND_RELEASE),
+    "services": RpcCommand(Fields(Name=TEXT, Ask=list_of(TEXT)), SERVICES, needs=_SECOND_RELEASE),
     "versions": RpcCommand(answer=Fields(Versions=map_of(TEXT)), needs="from version 0.3.0 on"),
     "drain": RpcCommand(Fields(Reason=TEXT), needs=_SECOND_RELEASE),
     "undrain": RpcCommand(needs=_SECOND_RELEASE),

@@ -45,8 +45,21 @@ class DrainRow(NamedTuple):
     since: float
 
 
+class CausesRow:
+    """The fields of `serfmp.model.check_status.Causes`."""
+
+    def __init__(self, checks: Sequence[CheckRow], drains: Sequence[DrainRow], error: str, node: str) -> None:
+        self.checks = list(map(CheckRow._make, checks))
+        self.drains = list(map(DrainRow._make, drains))
+        self.error = error
+        self.node = node
+
+
 class ReportRow:
     """The fields of `serfmp.client.ServiceReport`, made from the values of the answer."""
+
+    is_from_tags = False
+    """Whether the agent lacks the command, so that the client has read the instances from its members."""
 
     def __init__(
         self,
@@ -57,6 +70,7 @@ class ReportRow:
         doubt: str,
         kept: Sequence[str],
         instances: Sequence[InstanceRow],
+        causes: Sequence[tuple[Sequence[CheckRow], Sequence[DrainRow], str, str]] = (),
     ) -> None:
         self.checks = list(map(CheckRow._make, checks))
         self.checks_error = checks_error
@@ -65,3 +79,4 @@ class ReportRow:
         self.doubt = doubt
         self.kept = kept
         self.instances = list(map(InstanceRow._make, instances))
+        self.causes = [CausesRow(*row) for row in causes]

@@ -9,7 +9,17 @@ if TYPE_CHECKING:
 
     from serfmp.model.check_status import CheckStatus
     from serfmp.model.owned_tags import Drain
-    from serfmp.model.service_rows import CheckRow, DrainRow
+    from serfmp.model.service_rows import CheckRow, DrainRow, InstanceRow
+    from serfmp.services.instances import Instance
+
+NO_CAUSE = "its node has no failing check for it and no drain; the state has just changed, or its tag was set by hand"
+
+
+def nodes_to_ask(instances: Iterable[Instance | InstanceRow]) -> list[str]:
+    """Return the nodes that can say why their instances are down. Failing ones come first: not all are asked."""
+    down = [instance for instance in instances if instance.state in {"failing", "draining"}]
+    down.sort(key=lambda instance: instance.state != "failing")
+    return list(dict.fromkeys(instance.node for instance in down))
 
 
 def describe_check(check: CheckStatus | CheckRow) -> str:

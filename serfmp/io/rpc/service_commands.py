@@ -7,8 +7,9 @@ from typing import TYPE_CHECKING, Final
 from serfmp.errors import UserError
 from serfmp.io.rpc.command_group import CommandGroup
 from serfmp.io.rpc.encoding import encode_with_rows
-from serfmp.model.requests import DrainRequest
-from serfmp.model.rpc_commands import DRAIN, INSTANCE, SERVICES
+from serfmp.model.check_status import CHECKS_PROCESS, ShowChecks
+from serfmp.model.requests import CausesRequest, DrainRequest
+from serfmp.model.rpc_commands import CAUSES, DRAIN, INSTANCE, SERVICES
 from serfmp.process.packing import pack
 from serfmp.services.instances import NAME_RULE, TAG_PREFIX, Instance, instances_of, is_service_name
 
@@ -17,10 +18,8 @@ if TYPE_CHECKING:
 
     from serfmp.io.rpc.client_connection import Connection
     from serfmp.io.rpc.request_reader import ClientRequest
-    from serfmp.model.check_status import CheckStatus
+    from serfmp.model.check_status import Causes, CheckStatus
     from serfmp.model.questions import Body
-
-CHECKS_PROCESS: Final = "worker-0"
 
 MEMBERS_PER_STEP: Final = 128
 """Members whose instances are encoded in one loop iteration. All instances of a large cluster take over a second."""
@@ -28,13 +27,34 @@ MEMBERS_PER_STEP: Final = 128
 CHECKS_TIMEOUT: Final = 1.0
 """Seconds for the worker to describe its checks. If it hangs, the client gets the instances without them."""
 
+CAUSES_TIMEOUT: Final = 5.0
+"""Seconds for the detector to ask other nodes, for which it waits less than half as long."""
+
+
+def _causes_map(causes: Causes) -> Body:
+    drains = [DRAIN.write(row.owner, row.reason, row.since) for row in causes.drains]
+    return CAUSES.write(causes.checks, drains, causes.error, causes.node)
+
 
 class ServiceCommands(CommandGroup):
     """The commands about the services of the cluster, and about the checks and drains of the local node."""
 
-    def _do_services(self, client: Connection, request: ClientRequest, name: str) -> None:
+    def _do_services(self, client: Connection, request: ClientRequest, name: str, ask: tuple[str, ...]) -> None:
         if name and not is_service_name(name):
             raise UserError(f"invalid service name {name!r}: a name has {NAME_RULE}")
+
+        def respond(found: list[Causes] | None, error: str) -> None:
+            if found is None:
+                client.answer(request, error)
+            else:
+                self._report(client, request, name, [_causes_map(causes) for causes in found])
+
+        if ask:
+            self._ask(client, request, CausesRequest(ask, name), CAUSES_TIMEOUT, respond)
+        else:
+            respond([], "")
+
+    def _report(self, client: Connection, request: ClientRequest, name: str, causes: list[Body]) -> None:
         has_checks = any(spec.checks and name in {"", spec.name} for spec in self._child.config.services)
 
         def respond(values: list[list[CheckStatus]]) -> None:
@@ -44,11 +64,9 @@ class ServiceCommands(CommandGroup):
             kept = [one for member in self._replica.kept() for one in instances_of(member) if name in {"", one.service}]
             names = sorted({one.service for one in kept})
             body = SERVICES.write(checks, error, drains, self._child.config.node, self._replica.doubt, names)
-            self._answer_in_steps(client, request, self._encode_instances(name, kept, body))
+            self._answer_in_steps(client, request, self._encode_instances(name, kept, {**body, "Why": causes}))
 
         if has_checks:
-            from serfmp.model.check_status import ShowChecks
-
             self._ask_processes(client, request, [CHECKS_PROCESS], ShowChecks(), CHECKS_TIMEOUT, "", respond)
         else:
             respond([])
