@@ -89,13 +89,19 @@ paths:
               x-events:
                 snapshot:
                   type: object
-                  required: [node, members, services, orchestration, timeline]
+                  required: [node, members, services, orchestration, timeline, outages]
                   properties:
                     node: {type: string, description: Name of the agent that answers.}
                     members: {type: array, items: {$ref: "#/components/schemas/Member"}}
                     services: {type: array, items: {$ref: "#/components/schemas/Instance"}}
                     orchestration: {type: boolean, description: Whether `/values` and `/rollouts` are available.}
                     timeline: {type: array, items: {$ref: "#/components/schemas/TimelineEntry"}}
+                    outages: {type: array, items: {$ref: "#/components/schemas/Outage"}}
+                outages:
+                  type: object
+                  required: [outages]
+                  properties:
+                    outages: {type: array, items: {$ref: "#/components/schemas/Outage"}, description: Replaces the list.}
                 timeline: {$ref: "#/components/schemas/TimelineEntry"}
                 member: {$ref: "#/components/schemas/Member"}
                 member-removed:
@@ -188,6 +194,35 @@ paths:
                   at: {$ref: "#/components/schemas/CollectedAt"}
                   error: {type: string, description: Why the checks are missing; usually empty.}
                   checks: {type: array, items: {$ref: "#/components/schemas/Check"}}
+        default: {$ref: "#/components/responses/Error"}
+  /causes:
+    get:
+      operationId: listCauses
+      summary: Why instances are failing or draining. The agent asks their nodes.
+      parameters:
+        - {name: service, in: query, description: Only this service., schema: {type: string}, example: web}
+        - {name: node, in: query, description: Only this node., schema: {type: string}, example: web1}
+      responses:
+        "200":
+          description: The responses of up to 32 nodes.
+          content:
+            application/json:
+              schema:
+                type: object
+                required: [at, error, nodes]
+                properties:
+                  at: {$ref: "#/components/schemas/CollectedAt"}
+                  error: {type: string, description: Why nodes are missing; usually empty.}
+                  nodes:
+                    type: array
+                    items:
+                      type: object
+                      required: [node, error, drain, checks]
+                      properties:
+                        node: {type: string}
+                        error: {type: string, description: Why its causes are not known; usually empty.}
+                        drain: {type: string, description: Who has drained it and why; empty without a drain.}
+                        checks: {type: array, items: {$ref: "#/components/schemas/Check"}}
         default: {$ref: "#/components/responses/Error"}
   /values:
     get:
@@ -368,6 +403,14 @@ components:
         seconds: {type: number, description: Duration of the last run.}
         error: {type: string}
         output: {type: string}
+        text: {type: string, description: "The result in words. Only in `/causes`."}
+    Outage:
+      type: object
+      description: A service without a passing instance.
+      required: [service, left]
+      properties:
+        service: {$ref: "#/components/schemas/ServiceName"}
+        left: {type: array, items: {type: string}, description: "Its members that have left, if it has no instance at all."}
     Value:
       type: object
       required: [key, version, writer, size]

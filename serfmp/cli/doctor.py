@@ -1,7 +1,7 @@
 """`serfmp doctor`: finds out why an agent cannot reach its cluster, or cannot start.
 
-Each check prints what it did, the result, and what to do. The last line is the verdict. The exit code is 1 after an
-error; warnings do not change it.
+Each check prints what it did, the result, and what to do. The first line names the services without a passing instance,
+if there are any. The last line is the verdict. The exit code is 1 after an error; warnings do not change it.
 
 Without a running agent, the doctor checks the host and the given configuration files.
 """
@@ -24,7 +24,8 @@ from serfmp.doctor.finding import Finding, Status, verdict
 from serfmp.doctor.handlers import check_all_runs
 from serfmp.doctor.host import check_host
 from serfmp.doctor.orchestration import check_rollouts, check_values
-from serfmp.doctor.services import check_own_services, check_services
+from serfmp.doctor.seeds import check_configured_seeds, check_seeds
+from serfmp.doctor.services import check_own_services, check_service_tags, check_services
 from serfmp.doctor.start import check_start
 from serfmp.errors import UserError
 from serfmp.escaping import visible
@@ -47,10 +48,10 @@ class _DoctorOptions(RpcOptions):
 
 @command("doctor [options]", _DoctorOptions, examples=["serfmp doctor", "serfmp doctor -config-file=/etc/serfmp.json"])
 def run(options: _DoctorOptions, _words: list[str]) -> int:
-    """Find out why an agent cannot reach its cluster. With a running agent, check ports in both directions by UDP and
-    TCP, packet size, addresses, keys and names, and its services, DNS, HTTP, values and rollouts. Without one, check
-    whether an agent can start with the given configuration files. Always check the host's clock, limits and
-    directories, and the programs of handlers.
+    """Find out why an agent cannot reach its cluster. With a running agent, check its seeds, ports in both directions
+    by UDP and TCP, packet size, addresses, keys and names, and its services, DNS, HTTP, values and rollouts. Without
+    one, check whether an agent can start and join with the given configuration files. Always check the host's clock,
+    limits and directories, and the programs of handlers.
     """
     require_format(options.format)
     if not 1 <= options.peers <= PEERS_MAX:
@@ -60,8 +61,10 @@ def run(options: _DoctorOptions, _words: list[str]) -> int:
         with connected(options) as client:
             subject = query_agent(client)
             findings = [found(Status.OK, f"'{subject.own.name}' with {counted(len(subject.members), 'member')}")]
+            join_error = client.stats().get("serf", {}).get("join_error", "")
+            findings += check_seeds(subject, join_error, options.keyring_file, options.label)
             findings += check_cluster(subject, client, options.peers, options.keyring_file, options.label)
-            findings += check_services(subject.members)
+            findings = _add_services(findings, subject, client)
             settings = subject.settings
             if settings is not None:
                 findings += check_all_runs(client)
@@ -88,11 +91,20 @@ def run(options: _DoctorOptions, _words: list[str]) -> int:
     return 1 if any(finding.status is Status.ERROR for finding in findings) else 0
 
 
+def _add_services(findings: Sequence[Finding], subject: Subject, client: Client) -> list[Finding]:
+    """Return the findings with those about services. An outage comes first, because it is what users notice."""
+    # Older agents close the connection after the request.
+    report = client.service_report() if "services" in (subject.settings or {}) else None
+    services = list(check_services(subject.members, client.services() if report is None else report.instances))
+    details = [*check_service_tags(subject.members), *(() if report is None else check_own_services(report))]
+    if any(finding.status is Status.ERROR for finding in services):
+        return [*services, *findings, *details]
+    return [*findings, *services, *details]
+
+
 def _check_features(subject: Subject, client: Client, options: RpcOptions) -> Iterator[Finding]:
-    """Yield the findings about those of services, DNS, HTTP and orchestration that a serfmp agent has."""
+    """Yield the findings about those of DNS, HTTP and orchestration that a serfmp agent has."""
     settings = subject.settings or {}
-    if "services" in settings:  # older agents close the connection after the request
-        yield from check_own_services(client.service_report())
     yield from check_discovery(subject, options.rpc_addr, options.rpc_auth)
     if settings.get("orchestration"):
         yield from check_values(client.stats().get("serf", {}))
@@ -115,7 +127,7 @@ def _check_files(paths: Sequence[str]) -> tuple[list[Finding], Mapping[str, Any]
     advice = "; ".join(text.removeprefix("==> ").removeprefix("Warning: ") for text in warnings)
     status = Status.WARNING if warnings else Status.OK
     settings = {key: value for key, value, _ in source.rows(config)}
-    return [found(status, "it is valid", advice), *check_start(config)], settings
+    return [found(status, "it is valid", advice), *check_start(config), *check_configured_seeds(config)], settings
 
 
 def _print(findings: Sequence[Finding]) -> None:

@@ -1,7 +1,7 @@
 """`serfmp services`.
 
-Instances come from the tags of the members, so any agent can list them. Results of checks and reasons of drains stay on
-their node: they are shown only for the node of the agent that is asked.
+Instances come from the tags of the members, so any agent can list them. Results of checks and reasons of drains are on
+their node. If instances of other nodes are failing or draining, a second request makes the agent ask those.
 """
 
 from __future__ import annotations
@@ -9,13 +9,13 @@ from __future__ import annotations
 from serfmp.cli.connection import RpcOptions, connected, explained, require_format
 from serfmp.cli.flags import UsageError, command, format_flag, switch
 from serfmp.cli.output import complain, iso_time, say, show, table
-from serfmp.client import AgentError, UnsupportedError
+from serfmp.client import AgentError, ClientError, UnsupportedError
 from serfmp.client.calls import Request
 from serfmp.errors import UserError, suggestion
 from serfmp.escaping import visible
 from serfmp.light_typing import TYPE_CHECKING
-from serfmp.model.service_rows import InstanceRow, ReportRow
-from serfmp.services.texts import describe_check, describe_drains
+from serfmp.model.service_rows import CausesRow, InstanceRow, ReportRow
+from serfmp.services.texts import NO_CAUSE, describe_check, describe_drains, nodes_to_ask
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
@@ -30,6 +30,11 @@ COLUMNS: Final = ("service", "node", "address", "port", "state")
 
 OUTPUT_LINES: Final = 5
 """Number of lines at the end of a check's output that the text format shows."""
+
+NAMED_NODES: Final = 256
+"""Maximum number of nodes in a request for causes. The agent has a lower limit, and ignores the rest."""
+
+_CANNOT_ASK: Final = "this agent is Serf or an older serfmp, which cannot ask for it"
 
 
 class _ServicesOptions(RpcOptions):
@@ -46,7 +51,8 @@ class _ServicesOptions(RpcOptions):
 )
 def run(options: _ServicesOptions, words: list[str]) -> int:
     """List the instances of all services, or of one. Their state is passing, failing, draining, or unreachable if the
-    node has failed. Those of the agent's own node have the last result of their check.
+    node has failed. Those of the agent's own node have the last results of their checks. Other nodes are asked why
+    theirs are failing or draining.
 
     With a name, the exit code is 1 if no instance is listed.
     """
@@ -64,7 +70,7 @@ def run(options: _ServicesOptions, words: list[str]) -> int:
             trips = _round_trips(client, report.node, {found.node for found in instances})
         instances.sort(key=lambda it: (it.service, it.node != report.node, trips[it.node] is None, trips[it.node]))
     if instances or options.format != "text":
-        _print(instances, report, trips, options)
+        _print(instances, report.node, _read_causes(options, name, report, instances), trips, options)
     elif not name:
         say(f"No member offers a {'passing ' if options.passing else ''}service.")
     if report.checks_error:
@@ -94,11 +100,36 @@ def _read_report(options: RpcOptions, name: str) -> ReportRow:
             return _report_from_tags(client, node, name)
 
 
+def _read_causes(
+    options: RpcOptions, name: str, report: ReportRow, instances: Iterable[InstanceRow]
+) -> dict[str, CausesRow]:
+    """Return the checks and drains of the agent's node, and of each node with an instance that is down."""
+    nodes = nodes_to_ask(instances)
+    if report.is_from_tags:
+        return {node: CausesRow((), (), _CANNOT_ASK, node) for node in nodes}
+    found = [CausesRow(report.checks, report.drains, report.checks_error, report.node)]
+    others = [node for node in nodes if node != report.node]
+    reason = ""
+    if others:
+        try:
+            with connected(options) as client:
+                request: Call[ReportRow] = Request("services", name, others[:NAMED_NODES], make=ReportRow)
+                answered = client.do(request).causes
+        except (ClientError, UserError) as error:
+            reason = str(error)
+        else:
+            reason = f"only {len(answered)} of {len(others)} nodes were asked" if answered else _CANNOT_ASK
+            found += answered
+    return {node: CausesRow((), (), reason, node) for node in others} | {causes.node: causes for causes in found}
+
+
 def _report_from_tags(client: Client, node: str, name: str) -> ReportRow:
     found = client.services(name)
-    return ReportRow(
+    report = ReportRow(
         [], "", [], node, "", [], [InstanceRow(it.address, it.node, it.port, it.service, it.state) for it in found]
     )
+    report.is_from_tags = True
+    return report
 
 
 def _round_trips(client: Client, own: str, nodes: Iterable[str]) -> dict[str, float | None]:
@@ -120,31 +151,51 @@ def _round_trips(client: Client, own: str, nodes: Iterable[str]) -> dict[str, fl
 
 
 def _print(
-    instances: list[InstanceRow], report: ReportRow, trips: Mapping[str, float | None], options: _ServicesOptions
+    instances: list[InstanceRow],
+    own: str,
+    causes: Mapping[str, CausesRow],
+    trips: Mapping[str, float | None],
+    options: _ServicesOptions,
 ) -> None:
-    checks = {(report.node, check.service): check for check in report.checks}
-    drained = describe_drains(report.drains)
     maps: list[Plain] = []
     rows: list[list[str | int | None]] = []
+    outputs: list[tuple[str, str]] = []
     for found in instances:
-        check, trip = checks.get((found.node, found.service)), trips.get(found.node)
-        drain = drained if found.node == report.node else ""
+        checks, drain, unknown = _explain(found, causes.get(found.node))
+        trip = trips.get(found.node)
         cells: list[str | int] = [found.service, found.node, found.address, found.port, found.state]
         fields: dict[str, Plain] = {**dict(zip(COLUMNS, cells, strict=True)), **({"rtt": trip} if options.near else {})}
-        maps.append(fields | {"check": None if check is None else _check_map(check), "drain": drain or None})
-        notes = "; ".join(filter(None, [drain, "" if check is None else f"{check.check}: {describe_check(check)}"]))
+        worst = min(checks, key=lambda check: (check.is_passing, not check.error), default=None)
+        fields |= {"check": None if worst is None else _check_map(worst), "drain": drain or None}
+        maps.append(fields | {"checks": [_check_map(check) for check in checks], "unknown": unknown or None})
+        results = [f"{check.check}: {describe_check(check)}" for check in checks]
+        notes = "; ".join(filter(None, [drain, *results, unknown and f"not known: {unknown}"]))
         rows.append([*cells, *([None if trip is None else f"{trip * 1000:.1f} ms"] if options.near else []), notes])
+        title = found.service if found.node == own else f"{found.service} on {found.node}"
+        outputs += [(f"{title} ({check.check})" if checks[1:] else title, check.output.strip()) for check in checks]
     columns = (*COLUMNS, *(["rtt"] if options.near else []), "check")
     if options.format != "text":
         show(options.format, {"services": maps}, columns, rows, maps)
         return
     say(table([columns, *([visible(str(cell or "-")).replace("|", "¦") for cell in row] for row in rows)]))
-    for found in instances:
-        check = checks.get((found.node, found.service))
-        if check is not None and check.output.strip():
-            say(f"\nLast output of the check of {found.service}:")
-            for line in check.output.strip().split("\n")[-OUTPUT_LINES:]:
+    for title, output in outputs:
+        if output:
+            say(f"\nLast output of the check of {visible(title)}:")
+            for line in output.split("\n")[-OUTPUT_LINES:]:
                 say(f"    {visible(line.rstrip())}")
+
+
+def _explain(instance: InstanceRow, causes: CausesRow | None) -> tuple[list[CheckRow], str, str]:
+    """Return the checks of an instance, its drain, and why the cause of its state is not known."""
+    if instance.state == "unreachable":
+        return [], "", "its node has failed; see serfmp why"
+    if causes is None:
+        return [], "", ""
+    checks = [check for check in causes.checks if check.service == instance.service]
+    drain = describe_drains(causes.drains)
+    if instance.state == "passing":
+        return checks, drain, ""
+    return checks, drain, causes.error or ("" if checks or drain else NO_CAUSE)
 
 
 def _check_map(check: CheckRow) -> Plain:

@@ -64,16 +64,21 @@ def check_cluster(subject: Subject, client: Client, limit: int, keyring_file: st
 
     `keyring_file` and `label` replace those of the agent's configuration.
     """
-    known = subject.settings or {}
     try:
-        keyring = _read_keyring(keyring_file or known.get("keyring_file") or "") if subject.encrypted else None
-        packet_format = PacketFormat(keyring, label=label or known.get("label") or "", compress=False)
+        packet_format = read_packet_format(subject, keyring_file, label)
     except UserError as error:
         ports = [Finding("ports", "tried to exchange gossip", Status.SKIPPED, str(error))]
     else:
         ports = _check_ports(subject, limit, packet_format)
     addresses = [check_duplicate_addresses(subject), check_advertised_address(subject)]
     return [*addresses, *ports, check_keys(subject, client)]
+
+
+def read_packet_format(subject: Subject, keyring_file: str, label: str) -> PacketFormat:
+    """Return the keys and the label of the agent's gossip. Raise `UserError` if the keys cannot be read."""
+    known = subject.settings or {}
+    keyring = _read_keyring(keyring_file or known.get("keyring_file") or "") if subject.encrypted else None
+    return PacketFormat(keyring, label=label or known.get("label") or "", compress=False)
 
 
 def _read_keyring(path: str) -> Keyring:

@@ -10,7 +10,7 @@ import secrets
 import select
 import socket
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Final
 
@@ -18,6 +18,7 @@ from serfmp.client import Member
 from serfmp.errors import RemoteError, system_error_text
 from serfmp.system.interfaces import forbid_fragments
 from serfmp.wire.address import from_text, to_text
+from serfmp.wire.errors import WireError
 from serfmp.wire.messages import Ack, ErrorReply, IndirectPing, Nack, Ping, decode_packet_message, encode
 from serfmp.wire.packet import Opened, PacketFormat, open_packet, seal_packet
 from serfmp.wire.push_pull import PushPullReader, encode_push_pull
@@ -36,6 +37,12 @@ BUDGET: Final = 1 << 20
 """Work per step of decoding."""
 
 PARALLEL_STREAMS: Final = 8
+
+PARALLEL_SEEDS: Final = 64
+"""More than for members, because all seeds of an agent that is alone may be silent."""
+
+MemberList = Mapping[str, tuple[str, int]]
+"""Address and port by the name of a node."""
 
 
 def ping(targets: Sequence[Member], packet_format: PacketFormat, *, size: int = 0) -> dict[str, str]:
@@ -117,39 +124,67 @@ def _receive_acks(
                     found[target.name] = "" if isinstance(answer, Ack) else "it received no answer"
 
 
-def read_member_lists(
-    targets: Sequence[Member], packet_format: PacketFormat
-) -> dict[str, Mapping[str, tuple[str, int]] | str]:
+def read_member_lists(targets: Sequence[Member], packet_format: PacketFormat) -> dict[str, MemberList | str]:
     """Request member lists by TCP. Return for each name the addresses by node, or an error."""
+
+    def read(target: Member) -> MemberList | str:
+        try:
+            return _request_member_list((target.address, target.port), packet_format)
+        except (RemoteError, OSError, EOFError) as error:
+            return _describe(error)
+
     with ThreadPoolExecutor(PARALLEL_STREAMS) as pool:
-        answers = pool.map(lambda target: _read_member_list(target, packet_format), targets)
-        return dict(zip((target.name for target in targets), answers, strict=True))
+        return dict(zip((target.name for target in targets), pool.map(read, targets), strict=True))
 
 
-def _read_member_list(target: Member, packet_format: PacketFormat) -> Mapping[str, tuple[str, int]] | str:
-    try:
-        with socket.create_connection((target.address, target.port), STREAM_S) as connection:
-            connection.sendall(seal_stream(encode_push_pull(False, [], b""), packet_format, outbound=True))
-            reader = StreamReader(packet_format, inbound=False)
-            while reader.message is None:
-                data = connection.recv(65536)
-                if not data:
-                    return "it accepted the connection, and closed it without an answer"
-                reader.feed(data)
-                while reader.step(BUDGET):
-                    pass
-        answer = decode_stream_message(reader.message)
-    except RemoteError as error:
-        return f"its answer cannot be read: {error}"
-    except TimeoutError:
-        return f"no answer within {STREAM_S:g} s"
-    except OSError as error:
-        return system_error_text(error)
+def try_joins(
+    endpoints: Collection[tuple[str, int]], packet_format: PacketFormat | None
+) -> dict[tuple[str, int], MemberList | str]:
+    """Return the member list of each endpoint, or why a join would fail. Without a format, only connect."""
+
+    def attempt(endpoint: tuple[str, int]) -> MemberList | str:
+        try:
+            if packet_format is not None:
+                return _request_member_list(endpoint, packet_format)
+            socket.create_connection(endpoint, STREAM_S).close()
+        except (EOFError, ConnectionResetError):
+            return "other label, probably: it closes the connection without an answer"
+        except (RemoteError, OSError) as error:
+            if isinstance(error, WireError) and error.setting == "encrypt":
+                return "other key: it has another gossip key, or only one side has a key"
+            return _describe(error)
+        return {}
+
+    with ThreadPoolExecutor(PARALLEL_SEEDS) as pool:
+        return dict(zip(endpoints, pool.map(attempt, endpoints), strict=True))
+
+
+def _request_member_list(endpoint: tuple[str, int], packet_format: PacketFormat) -> MemberList | str:
+    """Return the list, or what the node sent instead. Raise `RemoteError`, `OSError` or `EOFError`."""
+    with socket.create_connection(endpoint, STREAM_S) as connection:
+        connection.sendall(seal_stream(encode_push_pull(False, [], b""), packet_format, outbound=True))
+        reader = StreamReader(packet_format, inbound=False)
+        while reader.message is None:
+            data = connection.recv(65536)
+            if not data:
+                raise EOFError
+            reader.feed(data)
+            while reader.step(BUDGET):
+                pass
+    answer = decode_stream_message(reader.message)
     if isinstance(answer, ErrorReply):
         return f"it refused: {answer.text}"
     if not isinstance(answer, PushPullReader):
         return "its answer is not a member list"
     return {row.alive.node: (to_text(row.alive.address), row.alive.port) for row in answer.take(answer.count)}
+
+
+def _describe(error: RemoteError | OSError | EOFError) -> str:
+    if isinstance(error, EOFError):
+        return "it accepted the connection, and closed it without an answer"
+    if isinstance(error, TimeoutError):
+        return f"no answer within {STREAM_S:g} s"
+    return system_error_text(error) if isinstance(error, OSError) else f"its answer cannot be read: {error}"
 
 
 def _family(target: Member) -> socket.AddressFamily:

@@ -6,30 +6,52 @@ A cluster without services gets no findings.
 from __future__ import annotations
 
 import time
+from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from functools import partial
 
 from serfmp.client import Member, ServiceReport
-from serfmp.client.service_records import find_instances
-from serfmp.doctor.finding import Finding, Status, list_some
+from serfmp.doctor.finding import SHOWN, Finding, Status, list_some
 from serfmp.plurals import counted
-from serfmp.services.instances import ServiceState, invalid_tags
+from serfmp.services.instances import Instance, ServiceState, invalid_tags
+from serfmp.services.outages import Outage, find_outages, services_before_leave
 from serfmp.services.texts import describe_check, describe_drains
 
 
-def check_services(members: Sequence[Member]) -> Iterator[Finding]:
-    """Yield whether each service has a passing instance, and whether members have invalid tags for services."""
-    instances = find_instances(members)
-    names = {found.service for found in instances}
+def check_services(members: Sequence[Member], instances: Sequence[Instance]) -> Iterator[Finding]:
+    """Yield whether each service has a passing instance."""
+    states: dict[str, list[ServiceState]] = defaultdict(list)
+    for instance in instances:
+        states[instance.service].append(instance.state)
+    departed = {member.name: services_before_leave(member.status, member.tags) for member in members}
     found = partial(Finding, "services", f"read the services of {counted(len(members), 'member')}")
-    passing = [found.service for found in instances if found.state is ServiceState.PASSING]
-    if lost := names.difference(passing):
-        seen = list_some(dict.fromkeys(lost, "no instance is passing"))
-        advice = f"serfmp services {min(lost)} shows their states, and on each node the result of its check"
-        yield found(Status.WARNING, seen, advice)
-    elif names:
+    if outages := find_outages(states, departed):
+        seen = {outage.service: f"no instance is passing{_describe_departure(outage)}" for outage in outages}
+        yield found(Status.ERROR, list_some(seen), _advise(outages))
+    elif states:
+        passing = sum(instance.state is ServiceState.PASSING for instance in instances)
         total = counted(len(instances), "instance")
-        yield found(Status.OK, f"{counted(len(names), 'service')}; {len(passing)} of {total} passing")
+        yield found(Status.OK, f"{counted(len(states), 'service')}; {passing} of {total} passing")
+
+
+def _describe_departure(outage: Outage) -> str:
+    if not outage.left:
+        return ""
+    more = ", …" if len(outage.left) > SHOWN else ""
+    return f", all its members have left ({', '.join(outage.left[:SHOWN])}{more})"
+
+
+def _advise(outages: Sequence[Outage]) -> str:
+    listed = [outage.service for outage in outages if not outage.left]
+    departed = [outage.service for outage in outages if outage.left]
+    advice = [f"serfmp services {listed[0]} shows why no instance is passing"] if listed else []
+    if departed:
+        advice.append(f"start {departed[0]} again, or if it is retired: serfmp force-leave -prune NODE for its members")
+    return "; ".join(advice)
+
+
+def check_service_tags(members: Sequence[Member]) -> Iterator[Finding]:
+    """Yield whether members have invalid tags for services."""
     invalid = {
         f"{key} of {member.name}": reason
         for member in members

@@ -142,7 +142,8 @@ class HttpConnection:
         else:
             self._enter(_Phase.STREAMING)
             self._is_last = True
-            self._send(self._head(first, ""), first.body)
+            # Without this header, nginx holds events back until its buffer is full.
+            self._send(self._head(first, "X-Accel-Buffering: no"), first.body)
         return self._phase is _Phase.STREAMING
 
     def continue_stream(self, data: bytes) -> bool:
@@ -217,7 +218,7 @@ class HttpConnection:
         self._in = self._in[len(data) - len(parser.trailing_data[0]) :]
         path, _, query = event.target.decode("ascii").partition("?")
         headers = {name.decode("ascii"): value.decode("utf-8", "surrogateescape") for name, value in event.headers}
-        self._request = HttpRequest(path, query, headers)
+        self._request = HttpRequest(path, query, headers, is_http_1_0=event.http_version == b"1.0")
         return self._request
 
     def _enter(self, phase: _Phase, seconds: float | None = None) -> None:

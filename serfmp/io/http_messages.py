@@ -19,6 +19,7 @@ class HttpRequest(Struct):
     """By their names in lower case."""
     may_wait: bool = True
     """Whether the handler may return a `Wait`. False once the time of its first one is over."""
+    is_http_1_0: bool = False
 
 
 class HttpResponse(Struct, frozen=True):

@@ -58,7 +58,7 @@ def test_instances_are_listed_with_the_results_of_local_checks(launch, one, ask)
     assert lines[2].split() == ["web", "a¦b", other.bind.host, "81", "passing", "-"]
     assert lines[-1] == r"    no \x1b[2Jdisk"
     assert listed(ask, one, "db")[0]["check"]["output"] == "no \x1b[2Jdisk"
-    assert [row["check"] for row in listed(ask, other)] == [None] * 3
+    assert [row["check"] and row["check"]["error"] for row in listed(ask, other)] == ["exit status 3", None, None]
     assert [row["service"] for row in listed(ask, one, "-passing")] == ["web", "web"]
     nearest, _ = listed(ask, one, "web", "-near")
     assert (nearest["node"], nearest["rtt"]) == ("one", 0.0)

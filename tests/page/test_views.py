@@ -65,7 +65,8 @@ def test_failures_come_first_and_are_explained(fleet, tab, tmp_path):
 
     (tmp_path / "output").write_text("the disk is full")
     fleet.agents["old"].kill()
-    expect(page.locator("h1")).to_have_text("1 member has failed, 1 service instance is failing")
+    expect(page.locator("h1")).to_have_text("db and web have no passing instance")
+    expect(page.locator(".verdict p")).to_have_text("1 member has failed, 1 service instance is failing")
     expect(page.locator("h2").first).to_have_text("Failed members")
     expect(row(page, "db", "old", "unreachable")).to_be_visible()
     assert_legible(page)

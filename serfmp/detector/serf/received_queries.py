@@ -3,7 +3,8 @@
 A query is identified by Lamport time and ID, and handled once. It is gossiped on byte for byte until its deadline,
 unless it says otherwise, or would crash agents of Serf: with an empty filter, or as a key query without a payload. Its
 filters decide who responds, not who passes it on. Internal queries, whose names begin with `_serf_`, go to `handlers`;
-all others are published.
+all others are published. A question for the causes of failing services is a ping that gets a response instead of its
+ack (`cause_queries`).
 
 A query is answered at most once, and not after its deadline on this node's clock. When the direct response was sent,
 the query counts as answered, even if a relayed copy fails. The number of queries that can be answered is limited; the
@@ -16,10 +17,12 @@ this node relays only to members. Both count towards a limit per second, because
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Final
+from typing import Annotated, Final
 
 from msgspec.structs import astuple, replace
 
+from serfmp.bound import Bound
+from serfmp.detector.effects import CausesWanted
 from serfmp.detector.records import KnownQuery, OpenQuery, Recovered, SerfMember
 from serfmp.detector.serf.clock import LamportClock, MessageRing
 from serfmp.detector.serf.member_table import Members
@@ -33,7 +36,7 @@ from serfmp.model.members import MemberStatus
 from serfmp.model.requests import LONG_RESPONSE_LIMIT
 from serfmp.wire.address import to_text
 from serfmp.wire.messages import User, encode
-from serfmp.wire.serf_messages import INTERNAL, Query, QueryResponse, Relay, encode_serf
+from serfmp.wire.serf_messages import INTERNAL, PING, Query, QueryResponse, Relay, encode_serf
 
 ACK: Final = 1
 """Flag of a query that requests acks, and of an ack."""
@@ -47,6 +50,10 @@ EXPIRY_CHECK: Final = 1.0
 """Seconds between removals of expired queries from the gossip queue. Without peers, the queue would keep them."""
 RELAY_PROTOCOL: Final = 5
 """Lowest gossip protocol of nodes that can relay."""
+CAUSES_PREFIX: Final = b"causes:"
+"""Start of the payload of a ping that asks why services are down. The name of one service may follow."""
+CAUSES_RATE: Final[Annotated[int, Bound("further ones get no response", "serfmp.query.causes_refused")]] = 20
+"""Maximum number of questions for the causes of failing services that a node answers per second."""
 
 Respond = Callable[[bytes], None]
 """Sends the response to an internal query. Raises `UserError` if this fails."""
@@ -66,6 +73,8 @@ class ReceivedQueries:
     """The known queries, and those that can be answered."""
 
     __slots__ = (
+        "_causes_asked",
+        "_causes_since",
         "_checks_expiry",
         "_context",
         "_deadlines",
@@ -109,6 +118,8 @@ class ReceivedQueries:
         self._checks_expiry = False
         """Whether a timer for `_drop_expired` is set."""
         self._open = saved.open_query
+        self._causes_asked = 0
+        self._causes_since = 0.0
         self._relayed = 0
         self._relayed_since = 0.0
         self.handlers: dict[str, Callable[[Query, Respond], None]] = {"ping": lambda _query, _respond: None}
@@ -169,6 +180,9 @@ class ReceivedQueries:
             deadline,
             bool(query.flags & FAILURES),
         )
+        if query.name == PING and query.payload.startswith(CAUSES_PREFIX):
+            self._deliver_question_for_causes(opened, query.payload.removeprefix(CAUSES_PREFIX))
+            return
         if query.flags & ACK:
             try:
                 self._send(opened, self._response(opened, ACK, b""))
@@ -186,6 +200,19 @@ class ReceivedQueries:
         self._context.count("serfmp.query.unhandled")
         if not self._context.is_repeated("unhandled query"):
             self._context.log("WARN", "serf", f"Unhandled internal query '{query.name}'")
+
+    def _deliver_question_for_causes(self, query: OpenQuery, service: bytes) -> None:
+        context = self._context
+        if context.now - self._causes_since >= 1.0:
+            self._causes_asked, self._causes_since = 0, context.now
+        self._causes_asked += 1
+        if self._causes_asked > CAUSES_RATE:
+            context.count("serfmp.query.causes_refused")
+            return
+        self._make_room()
+        self._save(query)
+        is_own = (query.address, query.port) == (context.config.address, context.config.port)
+        context.effects.append(CausesWanted(query.ltime, query.id, service.decode(errors="replace"), is_own))
 
     def _make_room(self) -> None:
         """Remove the oldest queries that can be answered, if they have expired or are too many."""

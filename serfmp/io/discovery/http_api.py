@@ -3,7 +3,7 @@
 With `rpc_auth`, every request needs that token, except those for the files of the page, which asks for it. Without it
 the address is loopback or a unix socket, which the configuration ensures. A browser on this host can still be sent
 there by a foreign page whose name resolves to 127.0.0.1, so `Host` must then be an address or `localhost`. Browsers
-cannot reach a unix socket.
+cannot reach a unix socket, and never send HTTP/1.0. nginx does, with any `Host` that its configuration names.
 """
 
 from __future__ import annotations
@@ -19,8 +19,10 @@ from serfmp.bound import Bound
 from serfmp.escaping import visible
 from serfmp.io.discovery.answers import NO_SNIFFING, BodyCache, RequestError
 from serfmp.io.discovery.catalog import Catalog
+from serfmp.io.discovery.cause_route import CauseRoute
 from serfmp.io.discovery.consul import ConsulRoutes
 from serfmp.io.discovery.consul_kv import KeyValueRoute
+from serfmp.io.discovery.outage_watch import OutageWatch
 from serfmp.io.discovery.page_files import PageFiles
 from serfmp.io.discovery.page_routes import PageRoutes
 from serfmp.io.discovery.routes import KEEP_ALIVE, ChangeFeed, OwnRoutes
@@ -75,7 +77,8 @@ class HttpApi:
         bodies = BodyCache(catalog)
         is_orchestrated = child.config.orchestration
         self.timeline = Timeline(time.time)
-        own = OwnRoutes(catalog, bodies, self.timeline, is_orchestrated=is_orchestrated)
+        outages = OutageWatch(catalog)
+        own = OwnRoutes(catalog, bodies, self.timeline, outages, is_orchestrated=is_orchestrated)
         consul = ConsulRoutes(catalog, bodies, server.wake)
         self.page = page = PageRoutes(child, detector, catalog, values, server.wake)
         self.values = KeyValueRoute(catalog, bodies, server.wake)
@@ -89,6 +92,7 @@ class HttpApi:
             "/coordinates": page.coordinates,
             "/why": page.why,
             "/checks": page.checks,
+            "/causes": CauseRoute(child.loop, detector, catalog, server.wake).answer,
             "/values": page.values if is_orchestrated else _refuse_values,
             "/rollouts": page.rollouts if is_orchestrated else _refuse_rollouts,
             "/rollouts/": page.rollouts if is_orchestrated else _refuse_rollouts,
@@ -102,7 +106,7 @@ class HttpApi:
         }
         """A path that ends with a slash is a prefix, and its route gets the rest."""
         self._prefixes = [path for path in self._routes if path.endswith("/")]
-        self._feed = ChangeFeed(catalog, self.timeline, lambda: server.has_streams)
+        self._feed = ChangeFeed(catalog, self.timeline, outages, lambda: server.has_streams)
         # Before the server handles requests, so that no snapshot is followed by older changes.
         child.loop.before_wait.append(self._publish_changes)
         child.loop.call_every(KEEP_ALIVE_PERIOD, lambda: server.publish(KEEP_ALIVE))
@@ -152,10 +156,11 @@ class HttpApi:
             expected = token.encode(errors="surrogateescape")
             if not any(compare_digest(text.encode(errors="surrogateescape"), expected) for text in given):
                 raise RequestError(401, "The token is not the agent's rpc_auth.")
-        elif self._checks_host and not _is_own_host(host := request.headers.get("host", "localhost")):
-            raise RequestError(
-                403, f"Without rpc_auth, Host must be an IP address or localhost, not '{visible(host)}'."
-            )
+        elif self._checks_host and not request.is_http_1_0:
+            host = request.headers.get("host", "localhost")
+            if not _is_own_host(host):
+                rule = f"Without rpc_auth, Host must be an IP address or localhost, not '{visible(host)}'."
+                raise RequestError(403, f"{rule} Let a proxy send 'Host: localhost'.")
 
 
 def _refuse_values(_request: HttpRequest, _key: str) -> HttpResponse:

@@ -19,7 +19,7 @@ from serfmp.io.discovery.catalog import Catalog
 from serfmp.io.discovery.round_trips import NODES_PER_REQUEST
 from serfmp.io.discovery.shared_results import Deliver, SharedResults
 from serfmp.io.http_messages import HttpRequest, HttpResponse, Wait
-from serfmp.model.check_status import CheckStatus, ShowChecks
+from serfmp.model.check_status import CHECKS_PROCESS, CheckStatus, ShowChecks
 from serfmp.model.members import MemberStatus
 from serfmp.model.requests import CoordinateRequest, RoundTripsRequest, WhyRequest
 from serfmp.wire.address import join_host_port
@@ -50,7 +50,6 @@ COORDINATES_RATE: Final = 100
 
 COORDINATES_AT_ONCE: Final = 32
 
-CHECKS_PROCESS: Final = "worker-0"
 CHECKS_TIMEOUT: Final = 0.9
 """Seconds for the worker to describe its checks."""
 

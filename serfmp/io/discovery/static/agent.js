@@ -148,10 +148,17 @@ export class Agent {
   async #get(path, signal, token = this.#token) {
     // A header has one byte for each character.
     const bytes = String.fromCharCode(...new TextEncoder().encode(token));
-    const headers = token ? { Authorization: `Bearer ${bytes}` } : {};
-    const response = await fetch(path, { headers, signal, cache: "no-store", redirect: "error" });
-    if (response.status !== 200) throw new Refusal(response.status, (await response.text()).trim().slice(0, 300));
-    return response;
+    // Not in `Authorization`, which the browser needs for the basic authentication of a proxy.
+    const headers = token ? { "X-Consul-Token": bytes } : {};
+    // `fetch` refuses a relative address if that of the page contains a password.
+    const address = new URL(path, location.origin + location.pathname);
+    const response = await fetch(address, { headers, signal, cache: "no-store", redirect: "error" });
+    if (response.status === 200) return response;
+    // The agent refuses in plain text. The 401 of a proxy does not ask for the token.
+    if (!response.headers.get("Content-Type")?.startsWith("text/plain")) {
+      throw new Refusal(0, `A proxy answers with status ${response.status}.`);
+    }
+    throw new Refusal(response.status, (await response.text()).trim().slice(0, 300));
   }
 
   #receive(kind, data) {

@@ -35,6 +35,8 @@ export class Cluster {
   hasOrchestration = false;
   /** Members by name. Each has `instances`, a map from the name of a service, and a cache `derived`. */
   members = new Map();
+  /** The services without a passing instance. Each has `left`: its former members, if it has no instance at all. */
+  outages = [];
   /** Oldest first. */
   timeline = [];
 
@@ -60,6 +62,7 @@ export class Cluster {
         Object.assign(this, {
           node: data.node,
           hasOrchestration: data.orchestration,
+          outages: data.outages,
           members: new Map(),
           timeline: [],
         });
@@ -80,6 +83,9 @@ export class Cluster {
         break;
       case "service-removed":
         if (this.members.has(data.node)) this.#change(data.node).instances.delete(data.service);
+        break;
+      case "outages":
+        this.outages = data.outages;
         break;
       case "timeline":
         this.timeline.push({ ...data, number: this.#entries++ });

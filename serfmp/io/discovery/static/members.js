@@ -3,7 +3,7 @@
 import { natural, ordinaryTags } from "./cluster.js";
 import { html } from "./dom.js";
 import { href } from "./route.js";
-import { INSTANCE, localChecks } from "./services.js";
+import { causeColumns, INSTANCE, localChecks } from "./services.js";
 import { pagedTable, table } from "./table.js";
 import { recentTable } from "./timeline.js";
 import * as ui from "./widgets.js";
@@ -111,7 +111,7 @@ export function memberView({ cluster, agent, route }) {
     ["Protocol", member.protocol && `version ${member.protocol.version}`],
   ]);
   const why = agent.poll(`why?${new URLSearchParams({ node: name })}`);
-  const columns = [INSTANCE.service, INSTANCE.state, INSTANCE.address];
+  const columns = [INSTANCE.service, INSTANCE.state, INSTANCE.address, ...causeColumns(agent, instances, { node: name })];
   return [
     html("h1", {}, name, " ", ui.state(member.status)),
     ui.card(null, null, ui.body(facts)),

@@ -5,13 +5,16 @@ import { html } from "./dom.js";
 import { MEMBER } from "./members.js";
 import { rolloutTable } from "./rollouts.js";
 import { href } from "./route.js";
-import { INSTANCE } from "./services.js";
+import { causeColumns, departedCard, INSTANCE } from "./services.js";
 import { table } from "./table.js";
 import { recentTable } from "./timeline.js";
 import * as ui from "./widgets.js";
 
 /** Maximum number of rows for each kind of problem. */
 const PROBLEM_ROWS = 8;
+
+/** Maximum number of services that the verdict names. */
+const NAMED_SERVICES = 5;
 
 /** Time after its start for which a rollout that has ended badly is a problem. */
 const FAILED_ROLLOUT_S = 24 * 3600;
@@ -44,6 +47,12 @@ function phrases(...kinds) {
   return found.map(([rows, noun, one, many]) => `${ui.count(rows.length, noun)} ${rows.length === 1 ? one : many}`);
 }
 
+/** Return the names of services as "a, b and 3 more". */
+function listed(names) {
+  const [shown, more] = [names.slice(0, NAMED_SERVICES), names.length - NAMED_SERVICES];
+  return new Intl.ListFormat("en").format(more > 0 ? [...shown, `${ui.number(more)} more`] : shown);
+}
+
 export function overviewView({ cluster, agent }) {
   const poll = cluster.hasOrchestration ? agent.poll("rollouts", 5000) : undefined;
   const [allInstances, allRollouts] = [cluster.instances(), poll?.data?.rollouts ?? []];
@@ -65,25 +74,31 @@ export function overviewView({ cluster, agent }) {
     [pick(rollouts, "running"), "rollout", "is running", "are running"],
     [pick(instances, "draining"), "service instance", "is draining", "are draining"],
   );
+  const lost = cluster.outages.map(({ service }) => service);
+  const outage = lost.length > 0 && `${listed(lost)} ${lost.length === 1 ? "has" : "have"} no passing instance`;
+  const others = [...wrong, ...going].join(", ");
   let banner = verdict(
     "good",
     "All is well",
     `No member has failed${passing.length ? ", and all services pass" : ""}.`,
   );
   if (agent.state === "lost") banner = verdict("warn", "The present state is unknown", "This is what was last known.");
+  else if (outage) banner = verdict("bad", outage, others || `As ${cluster.node} sees it.`);
   else if (wrong.length) banner = verdict("bad", wrong.join(", "), going.join(", ") || `As ${cluster.node} sees it.`);
   else if (going.length) banner = verdict("busy", going.join(", "), "Nothing has failed.");
   else if (poll && (!poll.data || poll.error))
     banner = verdict("idle", "Nothing has failed", "Rollouts are not known yet.");
 
   const memberTable = (rows) => table(Object.values(MEMBER), rows, (member) => member.name);
-  const instanceTable = (rows) => table(Object.values(INSTANCE), rows, (one) => `${one.service} ${one.node}`);
+  const instanceTable = (rows) =>
+    table([...Object.values(INSTANCE), ...causeColumns(agent, rows)], rows, (one) => `${one.service} ${one.node}`);
   const down = pick(instances, "failing", "unreachable", "draining");
   const advice = ["Add a member with ", ui.code("serfmp join ADDRESS"), "."];
   return [
     banner,
     problemCard("Failed members", failed, href("members", { state: "failed" }), memberTable),
     problemCard("Instances out of service", down, href("services", { sort: "state" }), instanceTable),
+    departedCard(cluster.outages),
     problemCard("Rollouts", [...pick(rollouts, "stopped", "running"), ...ended], href("rollouts"), rolloutTable),
     html(
       "div",

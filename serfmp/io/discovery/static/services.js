@@ -1,4 +1,4 @@
-// The list of services, the instances of one, and the results of the local checks.
+// The list of services, the instances of one, why instances are down, and the results of the local checks.
 
 import { groupBy, natural } from "./cluster.js";
 import { html } from "./dom.js";
@@ -14,6 +14,38 @@ export const INSTANCE = {
   state: { title: "State", sort: "state", key: (one) => ui.rankOf(one.state), cell: (one) => ui.state(one.state) },
   address: { title: "Address", class: "mono", cell: hostAndPort },
 };
+
+const hasCause = ({ state }) => state === "failing" || state === "draining";
+
+/** Return the column that says why instances are down, or none if all pass. `filter` has the options of `/causes`. */
+export function causeColumns(agent, instances, filter = {}) {
+  if (instances.every(({ state }) => state === "passing")) return [];
+  const poll = instances.some(hasCause) && agent.poll(`causes?${new URLSearchParams(filter)}`, 3000);
+  const unknown = (reason) => html("div", { class: "faint" }, `Not known: ${reason}`);
+  const result = ({ check, text, output }) =>
+    html("div", {}, ui.code(check), " ", text, output.trim() && html("pre", {}, output.trimEnd()));
+  const cell = (instance) => {
+    if (instance.state === "unreachable") return unknown("its node has failed");
+    if (!hasCause(instance)) return null;
+    const causes = !poll.error && poll.data?.nodes.find(({ node }) => node === instance.node);
+    const problem = poll.error || poll.data?.error;
+    if (!causes) return problem ? unknown(problem) : ui.faint("Asking its node…");
+    const checks = causes.checks.filter(({ service }) => service === instance.service);
+    if (!causes.drain && !causes.error && !checks.length) return unknown("its node reports no failing check or drain");
+    return [causes.drain && html("div", {}, causes.drain), checks.map(result), causes.error && unknown(causes.error)];
+  };
+  return [{ title: "Cause", class: "wide", cell }];
+}
+
+/** Return a card about the services whose members have all left, if there are any. */
+export function departedCard(outages) {
+  const rows = outages.filter(({ left }) => left.length);
+  const some = ({ left }) => ui.chips([...left.slice(0, 5).map(ui.memberLink), ...(left.length > 5 ? ["…"] : [])]);
+  const columns = [INSTANCE.service, { title: "Members that have left", class: "wide", cell: some }];
+  const advice = ["If a service is retired, run ", ui.code("serfmp force-leave -prune NODE"), " for each member."];
+  const listed = table(columns, rows, (row) => row.service);
+  return rows.length > 0 && ui.card("Services whose members have all left", null, listed, ui.body(ui.faint(advice)));
+}
 
 function countStates(instances) {
   return [...groupBy(instances, (instance) => instance.state)].map(([state, those]) => [state, those.length]);
@@ -40,7 +72,7 @@ export function localChecks(cluster, agent, service) {
   const show = ({ error, checks }) => {
     const rows = checks.filter((check) => check.check && (!service || check.service === service));
     if (error) return ui.body(ui.paragraph(error));
-    if (rows.length) return table(columns, rows, (check) => check.service);
+    if (rows.length) return table(columns, rows, (check) => `${check.service} ${check.check}`);
     return ui.empty("No check runs here", "Give a service the key ", ui.code("check"), " in the configuration.");
   };
   return ui.card(`Checks on ${cluster.node}`, null, ui.answer(agent.poll("checks"), show));
@@ -60,7 +92,8 @@ export function servicesView({ cluster, agent, route }) {
       ", or give Serf the tag ",
       ui.code("svc.web=8080"),
     ];
-    return [title, ui.card(null, null, ui.empty("No member offers a service", advice, "."))];
+    const none = ui.card(null, null, ui.empty("No member offers a service", advice, "."));
+    return [title, departedCard(cluster.outages) || none];
   }
   const all = services.map(([name, instances]) => ({ name, states: countStates(instances) }));
   const worst = ({ states }) => Math.min(...states.map(([state]) => ui.rankOf(state)));
@@ -78,6 +111,7 @@ export function servicesView({ cluster, agent, route }) {
       null,
       pagedTable(route, columns, rows, (row) => row.name, "name"),
     ),
+    departedCard(cluster.outages),
     cluster.members.get(cluster.node)?.instances.size > 0 && localChecks(cluster, agent),
   ];
 }
@@ -87,14 +121,13 @@ export function serviceView({ cluster, agent, route }) {
   const instances = cluster.instances().filter((instance) => instance.service === name);
   const title = html("h1", {}, name || "Service");
   if (!instances.length) {
-    return [
-      title,
-      ui.card(null, null, ui.empty("No member offers this service", ui.link(href("services"), "See all"))),
-    ];
+    const none = ui.card(null, null, ui.empty("No member offers this service", ui.link(href("services"), "See all")));
+    return [title, departedCard(cluster.outages.filter(({ service }) => service === name)) || none];
   }
   const node = { ...INSTANCE.node, sort: "node", key: (instance) => cluster.members.get(instance.node).order };
   const rows = route.filter(instances, (instance) => `${instance.node} ${instance.state} ${hostAndPort(instance)}`);
-  const listed = pagedTable(route, [node, INSTANCE.state, INSTANCE.address], rows, (row) => row.node, "state");
+  const columns = [node, INSTANCE.state, INSTANCE.address, ...causeColumns(agent, instances, { service: name })];
+  const listed = pagedTable(route, columns, rows, (row) => row.node, "state");
   return [
     title,
     ui.controls(ui.search(route, "node, state or address")),

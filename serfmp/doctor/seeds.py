@@ -1,0 +1,163 @@
+"""Tries the seeds of an agent (`start_join`, `retry_join`), and shows why a join fails.
+
+A seed is asked for its member list, as by `serfmp.doctor.gossip`. That is no join: it changes no cluster.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from functools import partial
+from typing import Annotated, Final
+
+from msgspec import Struct
+
+from serfmp.bound import Bound
+from serfmp.config.settings import AgentConfig
+from serfmp.detector.swim.join import parse_join_address
+from serfmp.doctor import gossip
+from serfmp.doctor.cluster import Subject, local_addresses, read_packet_format
+from serfmp.doctor.finding import Finding, Status, list_some
+from serfmp.errors import UserError
+from serfmp.io.gossip.resolver import resolve
+from serfmp.plurals import counted
+from serfmp.wire.address import SRV_SCHEME, join_host_port
+from serfmp.wire.crypto import Keyring
+from serfmp.wire.packet import PacketFormat
+
+SEEDS_LIMIT: Final[Annotated[int, Bound("the others are not tried")]] = 16
+"""Maximum number of seeds that `serfmp doctor` tries, and of addresses for each."""
+
+LOOKUP_S: Final = 6.0
+"""Seconds to resolve the names of all seeds."""
+
+_Endpoint = tuple[str, int]
+
+_REMEDIES: Final = {
+    "not resolved": "correct the name of the seed, or the DNS of this host",
+    "no answer": "check that the host of the seed runs, and allow TCP and UDP to its gossip port",
+    "connection refused": "start the agent of the seed, or correct its port (the default is this agent's own port)",
+    "other key": "give both agents the same keyring file",
+    "other label": "give both agents the same -label, and check the seed's allowed_networks; its log has the reason",
+    "answers, but": "serfmp join SEED joins it now, or prints why it cannot",
+}
+"""Advice by the beginning of a fault."""
+
+
+class _Node(Struct, frozen=True):
+    """The agent whose seeds are tried."""
+
+    name: str
+    address: str
+    port: int
+    listens_everywhere: bool
+    packet_format: PacketFormat | None
+    """None if its keys are not known."""
+
+    def is_at(self, endpoint: _Endpoint) -> bool:
+        host, port = endpoint
+        is_local = self.listens_everywhere and (host.startswith("127.") or host in local_addresses())
+        return port == self.port and (host == self.address or is_local)
+
+
+def check_seeds(subject: Subject, join_error: str, keyring_file: str, label: str) -> Iterator[Finding]:
+    """Yield whether a running agent reaches its seeds; nothing without seeds. `join_error` is the agent's own."""
+    settings, own = subject.settings or {}, subject.own
+    seeds = [*(settings.get("start_join") or ()), *(settings.get("retry_join") or ())]
+    try:
+        packet_format = read_packet_format(subject, keyring_file, label)
+    except UserError:
+        packet_format = None
+    node = _Node(own.name, own.address, own.port, _is_wildcard(settings.get("bind") or ""), packet_format)
+    is_alone = not subject.choose_peers(1)
+    answers = _try_seeds(seeds, node)
+    faults = {seed: answer for seed, answer in answers.items() if isinstance(answer, str)}
+    for seed, answer in answers.items():
+        if is_alone and seed not in faults:
+            faults[seed] = "answers, but this agent is not joined with it"
+        elif not isinstance(answer, str) and answer and own.name not in answer:
+            faults[seed] = "answers, but does not list this agent, so it may be in another cluster"
+    found = partial(Finding, "seeds", f"tried {counted(len(answers), 'seed')} by TCP")
+    if is_alone and (faults or (join_error and not seeds)):
+        seen = f"this agent is alone; {list_some(faults)}".removesuffix("; ")
+        if join_error:
+            seen += f"\nits own last error: {' '.join(join_error.split())}"
+        yield found(Status.ERROR, seen, _advise(faults))
+    elif faults:
+        yield found(Status.WARNING, list_some(faults), f"a restart of this agent may need them: {_advise(faults)}")
+    elif answers and packet_format is None:
+        yield found(Status.SKIPPED, "they accept connections, but the keys are not known", "set -keyring-file")
+    elif answers:
+        yield found(Status.OK, "all answered" if len(answers) > 1 else "it answered")
+
+
+def check_configured_seeds(config: AgentConfig) -> Iterator[Finding]:
+    """Yield whether an agent with this configuration would reach its seeds; nothing without seeds."""
+    packet_format = PacketFormat(Keyring(config.keys) if config.keys else None, config.label, compress=False)
+    address = config.advertise_host or config.bind_host
+    node = _Node(config.node, address, config.bind_port, _is_wildcard(config.bind_host), packet_format)
+    answers = _try_seeds([*config.start_join, *config.retry_join], node)
+    faults = {seed: answer for seed, answer in answers.items() if isinstance(answer, str)}
+    found = partial(Finding, "seeds", f"tried {counted(len(answers), 'seed')} by TCP")
+    if faults:
+        yield found(Status.ERROR if faults == answers else Status.WARNING, list_some(faults), _advise(faults))
+    elif answers:
+        yield found(Status.OK, "all answered" if len(answers) > 1 else "it answered")
+
+
+def _is_wildcard(bind: str) -> bool:
+    return bind in {"", "::"} or bind.startswith(("0.0.0.0", "[::]"))
+
+
+def _advise(faults: Mapping[str, str]) -> str:
+    remedies = [text for start, text in _REMEDIES.items() if any(fault.startswith(start) for fault in faults.values())]
+    return "; ".join(remedies) or "check the addresses of the seeds, and the network; the agent's log has each attempt"
+
+
+def _try_seeds(seeds: Sequence[str], node: _Node) -> dict[str, gossip.MemberList | str]:
+    """Return the member list or the fault of each seed that is not the node itself. One good address is enough."""
+    found = _resolve_all(list(dict.fromkeys(seeds))[:SEEDS_LIMIT], node.port)
+    answers: dict[str, gossip.MemberList | str] = {}
+    others: dict[str, list[_Endpoint]] = {}
+    for seed, endpoints in found.items():
+        if isinstance(endpoints, str):
+            answers[seed] = f"not resolved: {endpoints}"
+        elif foreign := [endpoint for endpoint in endpoints if not node.is_at(endpoint)]:
+            others[seed] = foreign[:SEEDS_LIMIT]
+    replies = gossip.try_joins({endpoint for some in others.values() for endpoint in some}, node.packet_format)
+    for seed, endpoints in others.items():
+        good = [replies[endpoint] for endpoint in endpoints if not isinstance(replies[endpoint], str)]
+        address = join_host_port(*endpoints[0])
+        place = "" if seed in {address, endpoints[0][0]} else f" at {address}"
+        answers[seed] = good[0] if good else f"{replies[endpoints[0]]}{place}"
+    return answers
+
+
+def _resolve_all(seeds: Sequence[str], port: int) -> dict[str, list[_Endpoint] | str]:
+    """Return the endpoints of each seed, or why it has none."""
+    found: dict[str, list[_Endpoint] | str] = dict.fromkeys(seeds, f"no answer of DNS within {LOOKUP_S:g} s")
+
+    def look_up(seed: str) -> None:
+        try:
+            found[seed] = _find_endpoints(seed, port)
+        except UserError as error:
+            found[seed] = str(error)
+
+    # Daemon threads, because a lookup cannot be interrupted, and a pool would wait for it at the exit.
+    threads = [threading.Thread(target=look_up, args=(seed,), daemon=True) for seed in seeds]
+    deadline = time.monotonic() + LOOKUP_S
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join(max(0.0, deadline - time.monotonic()))
+    return dict(found)
+
+
+def _find_endpoints(seed: str, default_port: int) -> list[_Endpoint]:
+    host, port, is_literal = parse_join_address(seed, default_port)
+    if is_literal:
+        return [(host, port)]
+    if host.startswith(SRV_SCHEME):
+        return [parse_join_address(address, port)[:2] for address in resolve(host, port)]
+    return [(address, port) for address in resolve(host, port)]

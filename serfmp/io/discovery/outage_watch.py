@@ -1,0 +1,46 @@
+"""Follows the services without a passing instance, for `/events`. They are computed only when a client needs them."""
+
+from __future__ import annotations
+
+from serfmp.io.discovery.answers import to_json
+from serfmp.io.discovery.catalog import Catalog, Host, Listing
+from serfmp.services.outages import find_outages, services_before_leave
+
+
+class OutageWatch:
+    """The outages of a catalog as JSON."""
+
+    def __init__(self, catalog: Catalog) -> None:
+        self._catalog = catalog
+        self._departed: dict[str, list[str]] = {}
+        self._json = b"[]"
+        self._is_stale = True
+        for name, host in catalog.hosts.items():
+            self._on_host(name, host)
+        catalog.on_host.append(self._on_host)
+        catalog.on_listing.append(self._on_listing)
+
+    def current(self) -> bytes:
+        """Return the outages."""
+        if self._is_stale:
+            states = {
+                name: (listing.instance.state for listing in service.listings.values())
+                for name, service in self._catalog.services.items()
+            }
+            outages = find_outages(states, self._departed)
+            self._json = to_json([{"service": outage.service, "left": outage.left} for outage in outages])
+            self._is_stale = False
+        return self._json
+
+    def take_change(self) -> bytes:
+        """Return the outages if they differ from those that either method has returned last, otherwise nothing."""
+        before = self._json
+        return b"" if self.current() == before else self._json
+
+    def _on_host(self, name: str, host: Host | None) -> None:
+        self._is_stale |= self._departed.pop(name, None) is not None
+        if host is not None and (services := services_before_leave(host.member.status.label, host.member.tags)):
+            self._departed[name], self._is_stale = services, True
+
+    def _on_listing(self, _service: str, _node: str, _listing: Listing | None) -> None:
+        self._is_stale = True

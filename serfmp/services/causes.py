@@ -1,0 +1,93 @@
+"""What a node sends to a member that asks why its services are down (docs/protocol/serf.md, Causes).
+
+Without a gossip key any host can ask, so a node then sends only the texts that the agent has worded itself, and the
+reasons of drains. A command line or the query of a URL can contain a password, and never leaves its node.
+
+Any member can respond with anything, so `decode_causes` checks size, types and ranges.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from enum import Enum, auto
+from typing import Annotated, Final
+
+import msgspec
+from msgspec.structs import replace
+
+from serfmp.bound import Bound
+from serfmp.model.check_status import Causes, CheckStatus
+
+RESPONSE_LIMIT: Final[Annotated[int, Bound("outputs are left out, then checks", process="detector")]] = 16 * 1024
+"""Maximum number of bytes in which a node explains its services to another."""
+
+TEXT_LIMIT: Final = 1024
+"""Maximum number of characters of each text in a response."""
+
+_LATEST_TIME: Final = 1e10
+"""Seconds since the epoch that every platform can still format as a date."""
+
+_RUNS_USERS_CODE: Final = frozenset({"run", "python"})
+
+_OWN_WORDS: Final = r"exit status \d+|signal: [a-z ]+|timed out after [\d.]+ s|\w+(Error|Exception)\b"
+"""The start of an error of users' code that contains neither a path nor a message of that code."""
+
+
+class Audience(Enum):
+    """Who reads a response."""
+
+    OWN_AGENT = auto()
+    KEY_HOLDER = auto()
+    ANY_HOST = auto()
+
+
+def disclose(checks: Sequence[CheckStatus], service: str, audience: Audience) -> list[CheckStatus]:
+    """Return what the audience may know about the checks of a service if it fails; for no name, of each that fails."""
+    failing = {check.service for check in checks if not check.is_passing and service in {"", check.service}}
+    return [_disclose_check(check, audience) for check in checks if check.service in failing]
+
+
+def _disclose_check(check: CheckStatus, audience: Audience) -> CheckStatus:
+    text, error, output = check.check, check.error, check.output
+    kind = text.partition(" ")[0]
+    if audience is Audience.KEY_HOLDER:
+        text = kind if kind == "run" or "@" in text else text.partition("?")[0]
+    elif audience is Audience.ANY_HOST:
+        text, output = kind, ""
+        if error and kind in _RUNS_USERS_CODE:
+            harmless = re.match(_OWN_WORDS, error)
+            error = harmless[0] if harmless else "failed; without a gossip key, only its node shows how"
+    return replace(check, check=_clean(text), error=_clean(error), output=_clean(output))
+
+
+def _clean(text: str) -> str:
+    return text[:TEXT_LIMIT].encode(errors="replace").decode()
+
+
+def encode_causes(causes: Causes) -> bytes:
+    """Return a response of at most `RESPONSE_LIMIT` bytes."""
+    drains = [replace(drain, reason=_clean(drain.reason)) for drain in causes.drains]
+    causes = replace(causes, node="", drains=drains)  # the message has the name, which need not be valid UTF-8
+    if len(encoded := msgspec.msgpack.encode(causes)) <= RESPONSE_LIMIT:
+        return encoded
+    checks = sorted((replace(check, output="") for check in causes.checks), key=lambda check: check.is_passing)
+    causes = replace(causes, checks=checks)
+    while len(encoded := msgspec.msgpack.encode(causes)) > RESPONSE_LIMIT and causes.checks:
+        error = "its checks are too many for one response; run serfmp services there"
+        causes = replace(causes, checks=causes.checks[: len(causes.checks) // 2], error=error)
+    return encoded
+
+
+def decode_causes(node: str, payload: bytes) -> Causes:
+    """Return the response of a node. If it is invalid, the result has only an error."""
+    invalid = Causes(node, error="its response cannot be read")
+    if len(payload) > RESPONSE_LIMIT:
+        return invalid
+    try:
+        causes = msgspec.msgpack.decode(payload, type=Causes)
+    except (msgspec.MsgspecError, UnicodeError, RecursionError):
+        return invalid
+    times = [seconds for check in causes.checks for seconds in (check.at, check.held_for, check.seconds)]
+    times += [drain.since for drain in causes.drains]
+    return replace(causes, node=node) if all(0 <= seconds < _LATEST_TIME for seconds in times) else invalid

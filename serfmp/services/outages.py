@@ -1,0 +1,42 @@
+"""Finds the services without a passing instance, for the verdicts of `doctor` and the page.
+
+A member that has left offers no instance, but its last tags show what it offered. A stop of the last agent of a service
+looks the same whether it was meant or not. So the service counts until the operator prunes these members, or the agent
+forgets them (`tombstone_timeout`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping
+
+import msgspec
+
+from serfmp.services.instances import ServiceState, read_instances
+
+
+class Outage(msgspec.Struct, frozen=True):
+    """A service without a passing instance."""
+
+    service: str
+    left: tuple[str, ...]
+    """The members that have offered it and left, if it has no instance at all. Sorted."""
+
+
+def services_before_leave(status: str, tags: Mapping[str, str]) -> list[str]:
+    """Return the services that a member has offered, if it is leaving or has left. `status` is the label."""
+    if status not in {"leaving", "left"}:
+        return []
+    return [instance.service for instance in read_instances("", "", "alive", tags)]
+
+
+def find_outages(states: Mapping[str, Iterable[ServiceState]], departed: Mapping[str, Collection[str]]) -> list[Outage]:
+    """Return the outages, sorted by service.
+
+    `states` has the states of the instances of each service, and `departed` the `services_before_leave` of each member.
+    """
+    left: dict[str, list[str]] = {service: [] for service, found in states.items() if ServiceState.PASSING not in found}
+    for node, services in departed.items():
+        for service in services:
+            if service not in states:
+                left.setdefault(service, []).append(node)
+    return [Outage(service, tuple(sorted(nodes))) for service, nodes in sorted(left.items())]
