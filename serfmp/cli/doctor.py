@@ -93,10 +93,13 @@ def run(options: _DoctorOptions, _words: list[str]) -> int:
 
 def _add_services(findings: Sequence[Finding], subject: Subject, client: Client) -> list[Finding]:
     """Return the findings with those about services. An outage comes first, because it is what users notice."""
-    # Older agents close the connection after the request.
-    report = client.service_report() if "services" in (subject.settings or {}) else None
-    services = list(check_services(subject.members, client.services() if report is None else report.instances))
-    details = [*check_service_tags(subject.members), *(() if report is None else check_own_services(report))]
+    details = list(check_service_tags(subject.members))
+    if "services" in (subject.settings or {}):  # older agents close the connection after the request
+        report = client.service_report()
+        services = list(check_services(subject.members, report.instances, report.doubt, report.kept))
+        details += check_own_services(report)
+    else:
+        services = list(check_services(subject.members, client.services()))
     if any(finding.status is Status.ERROR for finding in services):
         return [*services, *findings, *details]
     return [*findings, *services, *details]

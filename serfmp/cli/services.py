@@ -15,7 +15,7 @@ from serfmp.errors import UserError, suggestion
 from serfmp.escaping import visible
 from serfmp.light_typing import TYPE_CHECKING
 from serfmp.model.service_rows import CausesRow, InstanceRow, ReportRow
-from serfmp.services.texts import NO_CAUSE, describe_check, describe_drains, nodes_to_ask
+from serfmp.services.texts import NO_CAUSE, describe_check, describe_doubt, describe_drains, nodes_to_ask
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
@@ -54,7 +54,7 @@ def run(options: _ServicesOptions, words: list[str]) -> int:
     node has failed. Those of the agent's own node have the last results of their checks. Other nodes are asked why
     theirs are failing or draining.
 
-    With a name, the exit code is 1 if no instance is listed.
+    If no instance is listed, the exit code is 1 with a name, and also without one if the agent may not know all.
     """
     if len(words) > 1:
         raise UsageError("Specify at most one service.")
@@ -71,10 +71,15 @@ def run(options: _ServicesOptions, words: list[str]) -> int:
         instances.sort(key=lambda it: (it.service, it.node != report.node, trips[it.node] is None, trips[it.node]))
     if instances or options.format != "text":
         _print(instances, report.node, _read_causes(options, name, report, instances), trips, options)
-    elif not name:
+    elif not name and not report.doubt:
         say(f"No member offers a {'passing ' if options.passing else ''}service.")
+    if report.doubt:
+        complain(visible(f"Warning: the list may be incomplete or old: {describe_doubt(report.doubt, report.kept)}"))
     if report.checks_error:
         complain(visible(f"Warning: the results of the agent's checks are missing: {report.checks_error}"))
+    if report.doubt and not instances:
+        wanted = f"{'a passing' if options.passing else 'an'} instance of {name or 'any service'}"
+        raise UserError(f"It is not known whether a member offers {wanted}; serfmp doctor shows why")
     if name and not report.instances:
         known = {found.service for found in _read_report(options, "").instances}
         raise UserError(f"No member offers the service {name}{suggestion(name, known)}")

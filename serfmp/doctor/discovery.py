@@ -24,8 +24,8 @@ _SOA_IN: Final = struct.pack(">HH", 6, 1)
 _SERVFAIL: Final = 2
 _HEADER_SIZE: Final = 12
 
-_NOT_JOINED: Final = "it answers with {}, because the agent has not joined its cluster yet"
-_SEE_JOINS: Final = "this ends 30 s after the start at the latest; the agent's log shows why it cannot join"
+_NOT_JOINED: Final = "it answers with {}, because the agent does not know its cluster"
+_SEE_JOINS: Final = "the check of the seeds shows why it cannot join; without seeds, this ends 30 s after the start"
 _SEE_PROCESS: Final = "check the firewall of this host, and the process discovery in serfmp top"
 
 

@@ -1,6 +1,6 @@
 """Checks the services of the cluster, and the checks and the drain of the agent's node.
 
-A cluster without services gets no findings.
+A cluster without services gets no findings, if the agent is sure of that.
 """
 
 from __future__ import annotations
@@ -15,11 +15,13 @@ from serfmp.doctor.finding import SHOWN, Finding, Status, list_some
 from serfmp.plurals import counted
 from serfmp.services.instances import Instance, ServiceState, invalid_tags
 from serfmp.services.outages import Outage, find_outages, services_before_leave
-from serfmp.services.texts import describe_check, describe_drains
+from serfmp.services.texts import describe_check, describe_doubt, describe_drains
 
 
-def check_services(members: Sequence[Member], instances: Sequence[Instance]) -> Iterator[Finding]:
-    """Yield whether each service has a passing instance."""
+def check_services(
+    members: Sequence[Member], instances: Sequence[Instance], doubt: str = "", kept: Sequence[str] = ()
+) -> Iterator[Finding]:
+    """Yield whether each service has a passing instance. See `ServiceReport` for `doubt` and `kept`."""
     states: dict[str, list[ServiceState]] = defaultdict(list)
     for instance in instances:
         states[instance.service].append(instance.state)
@@ -28,7 +30,12 @@ def check_services(members: Sequence[Member], instances: Sequence[Instance]) -> 
     if outages := find_outages(states, departed):
         seen = {outage.service: f"no instance is passing{_describe_departure(outage)}" for outage in outages}
         yield found(Status.ERROR, list_some(seen), _advise(outages))
-    elif states:
+    if doubt:
+        # Clients then get instances that no check has confirmed to this agent.
+        status = Status.ERROR if kept else Status.WARNING
+        advice = "the checks of seeds, failed members and ports show why the agent does not reach its cluster"
+        yield found(status, f"they are not known for sure: {describe_doubt(doubt, kept)}", advice)
+    elif states and not outages:
         passing = sum(instance.state is ServiceState.PASSING for instance in instances)
         total = counted(len(instances), "instance")
         yield found(Status.OK, f"{counted(len(states), 'service')}; {passing} of {total} passing")

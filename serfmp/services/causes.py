@@ -22,7 +22,7 @@ from serfmp.model.check_status import Causes, CheckStatus
 RESPONSE_LIMIT: Final[Annotated[int, Bound("outputs are left out, then checks", process="detector")]] = 16 * 1024
 """Maximum number of bytes in which a node explains its services to another."""
 
-TEXT_LIMIT: Final = 1024
+TEXT_LIMIT: Final[Annotated[int, Bound("the text is cut", process="detector")]] = 1024
 """Maximum number of characters of each text in a response."""
 
 _LATEST_TIME: Final = 1e10

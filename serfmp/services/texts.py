@@ -49,3 +49,8 @@ def describe_drains(drains: Iterable[Drain | DrainRow]) -> str:
         f"drained{f' by a {drain.owner}' if drain.owner else ''}{f': {drain.reason}' if drain.reason else ''}"
         for drain in drains
     )
+
+
+def describe_doubt(doubt: str, kept: Sequence[str]) -> str:
+    """Return why an agent is not sure of its answers, and for which services it answers with their last list."""
+    return f"{doubt}; it answers with the last list of {', '.join(kept)}" if kept else doubt

@@ -8,6 +8,7 @@ import random
 import pytest
 from playwright.sync_api import expect
 
+from tests.harness.commands import run_command
 from tests.harness.invented_members import fill
 
 
@@ -124,3 +125,28 @@ def test_the_projection_keeps_the_distances_within_a_plane(lone):
         places = page.evaluate("async (all) => (await import('./static/projection.js')).project(all)", vectors)
         flat, true = (list(itertools.starmap(math.dist, itertools.combinations(all_, 2))) for all_ in (places, vectors))
         assert flat == pytest.approx(true, abs=1e-9)
+
+
+def test_an_agent_that_has_not_joined_does_not_say_that_all_is_well(open_tab, launch, loopback):
+    http, seed = loopback.endpoint(), loopback.endpoint()
+    agent = launch.serfmp("one", extra=[f"-http-addr={http}", f"-retry-join={seed}", "-retry-interval=1s"])
+    tab = open_tab(http, tolerated="status of 503")
+    page = tab.show("services")
+    expect(page.locator("#notice")).to_contain_text("has not joined its cluster")
+    expect(page.locator(".empty")).to_have_text("No service is known")
+    expect(tab.show().locator("h1")).to_have_text("The state of the cluster is not known")
+    for words in ((), ("web",)):
+        done = run_command(agent, "services", *words)
+        assert (done.returncode, done.stdout, "has not joined" in done.stderr) == (1, "", True)
+        assert "No member offers" not in done.stderr
+
+    other = launch.serfmp("two", bind=seed, tags={"svc.web": "80"})
+    expect(page.locator("h1")).to_have_text("All is well")
+    expect(page.locator("#notice")).to_be_empty()
+    other.pause_tree()
+    expect(page.locator("h1")).to_have_text("No passing instance of web is confirmed")
+    expect(page.locator("#notice")).to_contain_text("last list of web")
+    for command, code in (("services", 0), ("doctor", 1)):
+        done = run_command(agent, command)
+        assert (done.returncode, "last list of web" in (done.stderr or done.stdout).splitlines()[0]) == (code, True)
+    other.resume_tree()

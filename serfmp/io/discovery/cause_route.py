@@ -9,7 +9,7 @@ from msgspec import structs
 
 from serfmp.bound import Bound
 from serfmp.escaping import visible
-from serfmp.io.discovery.answers import QueryOptions, RequestError, require_known
+from serfmp.io.discovery.answers import QueryOptions, RequestError
 from serfmp.io.discovery.shared_results import Deliver, SharedResults
 from serfmp.model.requests import CausesRequest
 from serfmp.services.instances import NAME_RULE, is_service_name
@@ -40,7 +40,6 @@ class CauseRoute:
     def answer(self, request: HttpRequest, _rest: str) -> HttpResponse | Wait:
         """Return the causes for all instances, or for those of one service or node."""
         options = QueryOptions(request.query, {"service", "node"})
-        require_known(self._catalog)
         service = options.text("service")
         if service and not is_service_name(service):
             raise RequestError(400, f"'{visible(service)}' is not the name of a service, which has {NAME_RULE}.")

@@ -14,7 +14,7 @@ from zlib import crc32
 from msgspec import convert, structs
 
 from serfmp.bound import Bound
-from serfmp.io.discovery.answers import QueryOptions, json_response, require_known, to_json
+from serfmp.io.discovery.answers import QueryOptions, json_response, require_members, to_json
 from serfmp.io.discovery.catalog import Catalog
 from serfmp.io.discovery.round_trips import NODES_PER_REQUEST
 from serfmp.io.discovery.shared_results import Deliver, SharedResults
@@ -79,13 +79,13 @@ class PageRoutes:
     def round_trips(self, request: HttpRequest, _rest: str) -> HttpResponse | Wait:
         """Return the estimated round trip to each living member."""
         QueryOptions(request.query, ())
-        require_known(self._catalog)
+        require_members(self._catalog)
         return self._round_trips.answer(request)
 
     def coordinates(self, request: HttpRequest, _rest: str) -> HttpResponse | Wait:
         """Return the coordinates of the living members, or of a sample."""
         QueryOptions(request.query, ())
-        require_known(self._catalog)
+        require_members(self._catalog)
         return self._coordinates.answer(request)
 
     def why(self, request: HttpRequest, _rest: str) -> HttpResponse | Wait:
@@ -102,7 +102,7 @@ class PageRoutes:
     def values(self, request: HttpRequest, _rest: str) -> HttpResponse:
         """Return the retained values without their content."""
         QueryOptions(request.query, ())
-        require_known(self._catalog)
+        require_members(self._catalog)
         rows = [
             {"key": key, "version": entry.version, "writer": entry.writer, "size": len(entry.value)}
             for key, entry in sorted(self._values.items())
@@ -113,7 +113,7 @@ class PageRoutes:
     def rollouts(self, request: HttpRequest, rollout: str) -> HttpResponse | Wait:
         """Return the list of rollouts, or the nodes of one."""
         QueryOptions(request.query, ())
-        require_known(self._catalog)
+        require_members(self._catalog)
         if self._rollouts is None:
             from serfmp.io.discovery.rollout_routes import RolloutRoutes
 

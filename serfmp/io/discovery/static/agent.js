@@ -92,7 +92,7 @@ export class Agent {
       const { needs_token: needsToken } = await (await this.#get("page", connection.signal, "")).json();
       if (!needsToken) this.#token = "";
       else if (!this.#token) throw new Refusal(401, "");
-      await readEvents(await this.#get("events", connection.signal), this.#receive.bind(this), onChunk);
+      await readEvents(await this.#openStream(connection.signal), this.#receive.bind(this), onChunk);
     } catch (error) {
       if (error instanceof Refusal) refusal = error;
     }
@@ -124,6 +124,16 @@ export class Agent {
     for (const [path, poll] of this.#polls) {
       if (!poll.isUsed) this.#polls.delete(path);
       poll.isUsed = false;
+    }
+  }
+
+  /** An agent that does not know its cluster refuses the whole state. The page then shows its part, marked as such. */
+  async #openStream(signal) {
+    try {
+      return await this.#get("events", signal);
+    } catch (error) {
+      if (error.status !== 503) throw error;
+      return await this.#get("events?partial", signal);
     }
   }
 

@@ -37,6 +37,10 @@ export class Cluster {
   members = new Map();
   /** The services without a passing instance. Each has `left`: its former members, if it has no instance at all. */
   outages = [];
+  /** Why the agent may not know all instances; empty if it is sure. */
+  doubt = "";
+  /** The services for which the agent answers with their last list. */
+  kept = [];
   /** Oldest first. */
   timeline = [];
 
@@ -63,6 +67,8 @@ export class Cluster {
           node: data.node,
           hasOrchestration: data.orchestration,
           outages: data.outages,
+          doubt: data.doubt,
+          kept: data.kept,
           members: new Map(),
           timeline: [],
         });
@@ -83,6 +89,9 @@ export class Cluster {
         break;
       case "service-removed":
         if (this.members.has(data.node)) this.#change(data.node).instances.delete(data.service);
+        break;
+      case "doubt":
+        Object.assign(this, { doubt: data.doubt, kept: data.kept });
         break;
       case "outages":
         this.outages = data.outages;

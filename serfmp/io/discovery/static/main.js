@@ -60,6 +60,10 @@ function notice() {
     const lost = html("strong", {}, "No connection to the agent since ", ui.time(from), ". ");
     return html("p", { class: "bad" }, lost, shown, "The page keeps trying. ", agent.reason);
   }
+  if (cluster.doubt && agent.state !== "locked") {
+    const kept = cluster.kept.length > 0 && `It answers with the last list of ${ui.listed(cluster.kept)}.`;
+    return html("p", { class: "warn" }, html("strong", {}, "Incomplete or old: "), `${cluster.doubt}. `, kept);
+  }
   const remaining = to * 1000 + GAP_NOTICE_MS - Date.now();
   if (agent.state !== "live" || remaining <= 0) return null;
   clearTimeout(noticeTimer);

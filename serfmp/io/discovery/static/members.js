@@ -111,7 +111,12 @@ export function memberView({ cluster, agent, route }) {
     ["Protocol", member.protocol && `version ${member.protocol.version}`],
   ]);
   const why = agent.poll(`why?${new URLSearchParams({ node: name })}`);
-  const columns = [INSTANCE.service, INSTANCE.state, INSTANCE.address, ...causeColumns(agent, instances, { node: name })];
+  const columns = [
+    INSTANCE.service,
+    INSTANCE.state,
+    INSTANCE.address,
+    ...causeColumns(agent, instances, { node: name }),
+  ];
   return [
     html("h1", {}, name, " ", ui.state(member.status)),
     ui.card(null, null, ui.body(facts)),

@@ -13,9 +13,6 @@ import * as ui from "./widgets.js";
 /** Maximum number of rows for each kind of problem. */
 const PROBLEM_ROWS = 8;
 
-/** Maximum number of services that the verdict names. */
-const NAMED_SERVICES = 5;
-
 /** Time after its start for which a rollout that has ended badly is a problem. */
 const FAILED_ROLLOUT_S = 24 * 3600;
 
@@ -47,12 +44,6 @@ function phrases(...kinds) {
   return found.map(([rows, noun, one, many]) => `${ui.count(rows.length, noun)} ${rows.length === 1 ? one : many}`);
 }
 
-/** Return the names of services as "a, b and 3 more". */
-function listed(names) {
-  const [shown, more] = [names.slice(0, NAMED_SERVICES), names.length - NAMED_SERVICES];
-  return new Intl.ListFormat("en").format(more > 0 ? [...shown, `${ui.number(more)} more`] : shown);
-}
-
 export function overviewView({ cluster, agent }) {
   const poll = cluster.hasOrchestration ? agent.poll("rollouts", 5000) : undefined;
   const [allInstances, allRollouts] = [cluster.instances(), poll?.data?.rollouts ?? []];
@@ -75,8 +66,11 @@ export function overviewView({ cluster, agent }) {
     [pick(instances, "draining"), "service instance", "is draining", "are draining"],
   );
   const lost = cluster.outages.map(({ service }) => service);
-  const outage = lost.length > 0 && `${listed(lost)} ${lost.length === 1 ? "has" : "have"} no passing instance`;
+  const outage = lost.length > 0 && `${ui.listed(lost)} ${lost.length === 1 ? "has" : "have"} no passing instance`;
   const others = [...wrong, ...going].join(", ");
+  const unsure = cluster.kept.length
+    ? `No passing instance of ${ui.listed(cluster.kept)} is confirmed`
+    : "The state of the cluster is not known";
   let banner = verdict(
     "good",
     "All is well",
@@ -84,6 +78,8 @@ export function overviewView({ cluster, agent }) {
   );
   if (agent.state === "lost") banner = verdict("warn", "The present state is unknown", "This is what was last known.");
   else if (outage) banner = verdict("bad", outage, others || `As ${cluster.node} sees it.`);
+  else if (cluster.doubt)
+    banner = verdict(cluster.kept.length ? "bad" : "warn", unsure, others || "See serfmp doctor.");
   else if (wrong.length) banner = verdict("bad", wrong.join(", "), going.join(", ") || `As ${cluster.node} sees it.`);
   else if (going.length) banner = verdict("busy", going.join(", "), "Nothing has failed.");
   else if (poll && (!poll.data || poll.error))

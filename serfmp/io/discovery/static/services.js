@@ -92,7 +92,11 @@ export function servicesView({ cluster, agent, route }) {
       ", or give Serf the tag ",
       ui.code("svc.web=8080"),
     ];
-    const none = ui.card(null, null, ui.empty("No member offers a service", advice, "."));
+    const none = ui.card(
+      null,
+      null,
+      cluster.doubt ? ui.empty("No service is known") : ui.empty("No member offers a service", advice, "."),
+    );
     return [title, departedCard(cluster.outages) || none];
   }
   const all = services.map(([name, instances]) => ({ name, states: countStates(instances) }));
@@ -121,7 +125,8 @@ export function serviceView({ cluster, agent, route }) {
   const instances = cluster.instances().filter((instance) => instance.service === name);
   const title = html("h1", {}, name || "Service");
   if (!instances.length) {
-    const none = ui.card(null, null, ui.empty("No member offers this service", ui.link(href("services"), "See all")));
+    const text = cluster.doubt ? "No instance is known" : "No member offers this service";
+    const none = ui.card(null, null, ui.empty(text, ui.link(href("services"), "See all")));
     return [title, departedCard(cluster.outages.filter(({ service }) => service === name)) || none];
   }
   const node = { ...INSTANCE.node, sort: "node", key: (instance) => cluster.members.get(instance.node).order };

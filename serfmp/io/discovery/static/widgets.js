@@ -22,6 +22,8 @@ const SIGNS = {
   idle: "M4 8h8",
 };
 
+const LISTED_NAMES = 5;
+
 const NUMBER = new Intl.NumberFormat("en");
 const ROUNDED = new Intl.NumberFormat("en", { maximumSignificantDigits: 3 });
 const CLOCK = { hour: "2-digit", minute: "2-digit", second: "2-digit", hourCycle: "h23" };
@@ -41,6 +43,12 @@ export const paragraph = (...children) => html("p", {}, children);
 export const link = (address, ...children) => html("a", { href: address }, children);
 export const memberLink = (name) => link(href("member", { name }), name);
 export const serviceLink = (name) => link(href("service", { name }), name);
+
+/** Return names as "a, b, and 3 more". */
+export function listed(names) {
+  const [shown, more] = [names.slice(0, LISTED_NAMES), names.length - LISTED_NAMES];
+  return new Intl.ListFormat("en").format(more > 0 ? [...shown, `${number(more)} more`] : shown);
+}
 
 /** Return the local time for seconds since the epoch, with the day unless that is today. */
 export function time(seconds) {
