@@ -31,7 +31,6 @@ from serfmp.io.discovery.answers import (
     to_json,
 )
 from serfmp.io.discovery.catalog import Catalog, Host, Listing, list_views
-from serfmp.io.discovery.outage_watch import OutageWatch
 from serfmp.io.discovery.timeline import Timeline, TimelineEntry
 from serfmp.io.http_messages import HttpRequest, HttpResponse, HttpStream
 from serfmp.services.instances import NAME_RULE, is_service_name, ordinary_tags
@@ -50,13 +49,10 @@ _RETRY: Final = b"retry: 1000\n"
 class OwnRoutes:
     """Each route takes the request and the rest of its path, and raises `RequestError`."""
 
-    def __init__(
-        self, catalog: Catalog, bodies: BodyCache, timeline: Timeline, outages: OutageWatch, *, is_orchestrated: bool
-    ) -> None:
+    def __init__(self, catalog: Catalog, bodies: BodyCache, timeline: Timeline, *, is_orchestrated: bool) -> None:
         self._catalog = catalog
         self._bodies = bodies
         self._timeline = timeline
-        self._outages = outages
         self._is_orchestrated = is_orchestrated
         timeline.on_change.append(lambda _entry: bodies.forget("events"))
 
@@ -122,7 +118,6 @@ class OwnRoutes:
             _write_array(body, map(_instance_json, self._catalog.select(None)))
             body.write(b',"orchestration":%s,"timeline":' % to_json(self._is_orchestrated))
             _write_array(body, (to_json(structs.asdict(entry)) for entry in self._timeline.entries()))
-            body.write(b',"outages":%s' % self._outages.current())
             body.write(b",%s\n\n" % _doubt_json(self._catalog).removeprefix(b"{"))
             return body.getvalue()
 
@@ -141,10 +136,7 @@ class OwnRoutes:
 class ChangeFeed:
     """Collects the server-sent events for changes of the catalog and the timeline, while `has_readers()` is true."""
 
-    def __init__(
-        self, catalog: Catalog, timeline: Timeline, outages: OutageWatch, has_readers: Callable[[], bool]
-    ) -> None:
-        self._outages = outages
+    def __init__(self, catalog: Catalog, timeline: Timeline, has_readers: Callable[[], bool]) -> None:
         self._has_readers = has_readers
         self._catalog = catalog
         self._doubt: tuple[str, set[str]] = "", set()
@@ -155,8 +147,6 @@ class ChangeFeed:
 
     def take(self) -> bytes:
         """Return the events since the last call."""
-        if self._has_readers() and (outages := self._outages.take_change()):
-            self._events.append(_event(b"outages", b'{"outages":%s}' % outages))
         events, self._events = self._events, []
         catalog = self._catalog
         if (doubt := (catalog.outlook.reason, set(catalog.kept))) != self._doubt:
