@@ -78,25 +78,35 @@ paths:
     get:
       operationId: followChanges
       summary: A snapshot, then each change of a member or an instance, and each new entry of the timeline.
+      parameters:
+        - {name: partial, in: query, description: Answer even if the agent does not know its cluster., schema: {type: boolean}, example: true}
       responses:
         "200":
           description: >-
             Server-sent events. `x-events` has the schema of the data for each kind of event. Each connection begins
-            with `snapshot`. A client that is 1 MiB behind is closed.
+            with `snapshot`. A client that is 1 MiB behind is closed. With the header `X-Serfmp-Events: outages`, it also
+            gets `outages`: before the snapshot, and after each change.
           content:
             text/event-stream:
               schema: {type: string}
               x-events:
                 snapshot:
                   type: object
-                  required: [node, members, services, orchestration, timeline, outages]
+                  required: [node, members, services, orchestration, timeline, doubt, kept]
                   properties:
                     node: {type: string, description: Name of the agent that answers.}
                     members: {type: array, items: {$ref: "#/components/schemas/Member"}}
                     services: {type: array, items: {$ref: "#/components/schemas/Instance"}}
                     orchestration: {type: boolean, description: Whether `/values` and `/rollouts` are available.}
                     timeline: {type: array, items: {$ref: "#/components/schemas/TimelineEntry"}}
-                    outages: {type: array, items: {$ref: "#/components/schemas/Outage"}}
+                    doubt: {type: string, description: Why the agent may not know all instances; empty if it is sure.}
+                    kept: {type: array, items: {type: string}, description: Services that are answered with their last list.}
+                doubt:
+                  type: object
+                  required: [doubt, kept]
+                  properties:
+                    doubt: {type: string}
+                    kept: {type: array, items: {type: string}}
                 outages:
                   type: object
                   required: [outages]

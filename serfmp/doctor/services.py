@@ -29,6 +29,7 @@ def check_services(
     found = partial(Finding, "services", f"read the services of {counted(len(members), 'member')}")
     if outages := find_outages(states, departed):
         seen = {outage.service: f"no instance is passing{_describe_departure(outage)}" for outage in outages}
+        seen |= dict.fromkeys(kept, "no passing instance is confirmed")
         yield found(Status.ERROR, list_some(seen), _advise(outages))
     if doubt:
         # Clients then get instances that no check has confirmed to this agent.

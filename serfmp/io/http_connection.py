@@ -135,7 +135,7 @@ class HttpConnection:
             self._phase = _Phase.QUEUED
             self._owner.schedule(self)
 
-    def start_stream(self, first: HttpResponse) -> bool:
+    def start_stream(self, first: HttpResponse, greeting: bytes) -> bool:
         """Begin a response without an end. Return False if it has ended nevertheless, as that to HEAD does."""
         if self._is_head:
             self.respond(first)
@@ -143,7 +143,7 @@ class HttpConnection:
             self._enter(_Phase.STREAMING)
             self._is_last = True
             # Without this header, nginx holds events back until its buffer is full.
-            self._send(self._head(first, "X-Accel-Buffering: no"), first.body)
+            self._send(self._head(first, "X-Accel-Buffering: no") + greeting, first.body)
         return self._phase is _Phase.STREAMING
 
     def continue_stream(self, data: bytes) -> bool:

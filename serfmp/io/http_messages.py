@@ -44,6 +44,10 @@ class HttpStream(Struct, frozen=True):
     """A response without an end. After its first body, the client gets everything that the server publishes."""
 
     first: HttpResponse
+    topic: str = ""
+    """What the client gets besides that which is published to all."""
+    greeting: bytes = b""
+    """Sent before the first body, which clients share."""
 
 
 def text_response(status: int, text: str, *headers: tuple[str, str]) -> HttpResponse:

@@ -67,7 +67,8 @@ class HttpServer:
         self._is_scheduled = False
         self._waiting: dict[str, set[HttpConnection]] = {}
         self._topics: dict[HttpConnection, str] = {}
-        self._streams: set[HttpConnection] = set()
+        self._streams: dict[HttpConnection, str] = {}
+        """The further topic of each stream."""
         self._holders: Counter[int] = Counter()
         """For the `id` of each unsent piece of output, the number of queues that it is in."""
         self._unsent = 0
@@ -84,10 +85,10 @@ class HttpServer:
             del self._topics[connection]
             connection.resume()
 
-    def publish(self, data: bytes) -> None:
-        """Send bytes to all streams."""
-        for connection in list(self._streams):
-            if not connection.continue_stream(data):
+    def publish(self, data: bytes, topic: str = "") -> None:
+        """Send bytes to all streams, or to those with a topic."""
+        for connection, wanted in list(self._streams.items()):
+            if topic in {"", wanted} and not connection.continue_stream(data):
                 self._refuse(connection)
         self._limit_unsent()
 
@@ -111,7 +112,7 @@ class HttpServer:
     def on_close(self, connection: HttpConnection) -> None:
         """Forget a connection."""
         self._clients.remove(connection)
-        self._streams.discard(connection)
+        self._streams.pop(connection, None)
         self._end_wait(connection)
 
     # --- internals ----------------------------------------------------------------------------------------------------
@@ -166,8 +167,8 @@ class HttpServer:
         self._counters[self._requests] += 1
         if isinstance(result, HttpResponse):
             connection.respond(result)
-        elif connection.start_stream(result.first):
-            self._streams.add(connection)
+        elif connection.start_stream(result.first, result.greeting):
+            self._streams[connection] = result.topic
         self._limit_unsent()
 
     def _end_wait(self, connection: HttpConnection) -> None:

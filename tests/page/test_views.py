@@ -58,6 +58,7 @@ def assert_legible(page):
 
 
 def test_failures_come_first_and_are_explained(fleet, tab, tmp_path):
+    fleet.add("witness", "serf")  # an agent that has lost all other members keeps their instances
     page = tab.show()
     expect(page.locator("h1")).to_have_text("All is well")
     expect(page.locator(".tile").nth(1)).to_contain_text("2 of 2 passing")

@@ -52,6 +52,7 @@ KEEP_ALIVE_PERIOD: Final = 15.0
 
 Route: TypeAlias = Callable[[HttpRequest, str], HttpResponse | Wait | HttpStream]
 
+_OUTAGES: Final = "outages"
 _CHALLENGE: Final = ("WWW-Authenticate", "Bearer")
 _RETRY_SOON: Final = ("Retry-After", "1")
 
@@ -77,8 +78,8 @@ class HttpApi:
         bodies = BodyCache(catalog)
         is_orchestrated = child.config.orchestration
         self.timeline = Timeline(time.time)
-        outages = OutageWatch(catalog)
-        own = OwnRoutes(catalog, bodies, self.timeline, outages, is_orchestrated=is_orchestrated)
+        self._outages = OutageWatch(catalog)
+        self._own = own = OwnRoutes(catalog, bodies, self.timeline, is_orchestrated=is_orchestrated)
         consul = ConsulRoutes(catalog, bodies, server.wake)
         self.page = page = PageRoutes(child, detector, catalog, values, server.wake)
         self.values = KeyValueRoute(catalog, bodies, server.wake)
@@ -86,7 +87,7 @@ class HttpApi:
             "/members": own.members,
             "/services": own.services,
             "/services/": own.services,
-            "/events": own.events,
+            "/events": self._events,
             "/prometheus": own.prometheus,
             "/round-trips": page.round_trips,
             "/coordinates": page.coordinates,
@@ -106,7 +107,7 @@ class HttpApi:
         }
         """A path that ends with a slash is a prefix, and its route gets the rest."""
         self._prefixes = [path for path in self._routes if path.endswith("/")]
-        self._feed = ChangeFeed(catalog, self.timeline, outages, lambda: server.has_streams)
+        self._feed = ChangeFeed(catalog, self.timeline, lambda: server.has_streams)
         # Before the server handles requests, so that no snapshot is followed by older changes.
         child.loop.before_wait.append(self._publish_changes)
         child.loop.call_every(KEEP_ALIVE_PERIOD, lambda: server.publish(KEEP_ALIVE))
@@ -115,6 +116,14 @@ class HttpApi:
     def _publish_changes(self) -> None:
         if events := self._feed.take():
             self._server.publish(events)
+        if self._server.has_streams and (event := self._outages.take_change()):
+            self._server.publish(event, _OUTAGES)
+
+    def _events(self, request: HttpRequest, rest: str) -> HttpStream:
+        stream = self._own.events(request, rest)
+        if request.headers.get("x-serfmp-events") != _OUTAGES:
+            return stream
+        return HttpStream(stream.first, _OUTAGES, self._outages.current())
 
     def _handle(self, request: HttpRequest) -> HttpResponse | Wait | HttpStream:
         try:

@@ -8,12 +8,12 @@ from serfmp.services.outages import find_outages, services_before_leave
 
 
 class OutageWatch:
-    """The outages of a catalog as JSON."""
+    """The outages of a catalog as a server-sent event."""
 
     def __init__(self, catalog: Catalog) -> None:
         self._catalog = catalog
         self._departed: dict[str, list[str]] = {}
-        self._json = b"[]"
+        self._event = b""
         self._is_stale = True
         for name, host in catalog.hosts.items():
             self._on_host(name, host)
@@ -28,14 +28,15 @@ class OutageWatch:
                 for name, service in self._catalog.services.items()
             }
             outages = find_outages(states, self._departed)
-            self._json = to_json([{"service": outage.service, "left": outage.left} for outage in outages])
+            rows = [{"service": outage.service, "left": outage.left} for outage in outages]
+            self._event = b"event: outages\ndata: %s\n\n" % to_json({"outages": rows})
             self._is_stale = False
-        return self._json
+        return self._event
 
     def take_change(self) -> bytes:
         """Return the outages if they differ from those that either method has returned last, otherwise nothing."""
-        before = self._json
-        return b"" if self.current() == before else self._json
+        before = self._event
+        return b"" if self.current() == before else self._event
 
     def _on_host(self, name: str, host: Host | None) -> None:
         self._is_stale |= self._departed.pop(name, None) is not None

@@ -160,6 +160,7 @@ export class Agent {
     const bytes = String.fromCharCode(...new TextEncoder().encode(token));
     // Not in `Authorization`, which the browser needs for the basic authentication of a proxy.
     const headers = token ? { "X-Consul-Token": bytes } : {};
+    if (path.startsWith("events")) headers["X-Serfmp-Events"] = "outages";
     // `fetch` refuses a relative address if that of the page contains a password.
     const address = new URL(path, location.origin + location.pathname);
     const response = await fetch(address, { headers, signal, cache: "no-store", redirect: "error" });

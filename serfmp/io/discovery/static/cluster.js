@@ -66,7 +66,6 @@ export class Cluster {
         Object.assign(this, {
           node: data.node,
           hasOrchestration: data.orchestration,
-          outages: data.outages,
           doubt: data.doubt,
           kept: data.kept,
           members: new Map(),

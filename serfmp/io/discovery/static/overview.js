@@ -77,7 +77,8 @@ export function overviewView({ cluster, agent }) {
     `No member has failed${passing.length ? ", and all services pass" : ""}.`,
   );
   if (agent.state === "lost") banner = verdict("warn", "The present state is unknown", "This is what was last known.");
-  else if (outage) banner = verdict("bad", outage, others || `As ${cluster.node} sees it.`);
+  else if (outage)
+    banner = verdict("bad", cluster.doubt ? `${outage}. ${unsure}` : outage, others || `As ${cluster.node} sees it.`);
   else if (cluster.doubt)
     banner = verdict(cluster.kept.length ? "bad" : "warn", unsure, others || "See serfmp doctor.");
   else if (wrong.length) banner = verdict("bad", wrong.join(", "), going.join(", ") || `As ${cluster.node} sees it.`);
