@@ -42,7 +42,7 @@ class CauseResponder:
         if len(self._waiting) > 1:
             return
         receive = partial(self._receive, self._waiting)
-        if any(service.check for service in self._child.config.services):
+        if any(service.checks for service in self._child.config.services):
             self._child.request(CHECKS_PROCESS, ShowChecks(), receive)
             self._child.loop.call_later(CHECKS_TIMEOUT, partial(receive, None, ""))
         else:
