@@ -83,7 +83,8 @@ paths:
       responses:
         "200":
           description: >-
-            Server-sent events. `x-events` has the schema of the data for each kind of event. Each connection begins
+            Server-sent events. `x-events` and `x-further-events` have the schema of the data for each kind of event.
+            Each connection begins
             with `snapshot`. A client that is 1 MiB behind is closed. With the header `X-Serfmp-Events: outages`, it also
             gets `outages`: before the snapshot, and after each change.
           content:
@@ -101,17 +102,6 @@ paths:
                     timeline: {type: array, items: {$ref: "#/components/schemas/TimelineEntry"}}
                     doubt: {type: string, description: Why the agent may not know all instances; empty if it is sure.}
                     kept: {type: array, items: {type: string}, description: Services that are answered with their last list.}
-                doubt:
-                  type: object
-                  required: [doubt, kept]
-                  properties:
-                    doubt: {type: string}
-                    kept: {type: array, items: {type: string}}
-                outages:
-                  type: object
-                  required: [outages]
-                  properties:
-                    outages: {type: array, items: {$ref: "#/components/schemas/Outage"}, description: Replaces the list.}
                 timeline: {$ref: "#/components/schemas/TimelineEntry"}
                 member: {$ref: "#/components/schemas/Member"}
                 member-removed:
@@ -126,6 +116,18 @@ paths:
                   properties:
                     service: {$ref: "#/components/schemas/ServiceName"}
                     node: {type: string}
+              x-further-events:
+                doubt:
+                  type: object
+                  required: [doubt, kept]
+                  properties:
+                    doubt: {type: string}
+                    kept: {type: array, items: {type: string}}
+                outages:
+                  type: object
+                  required: [outages]
+                  properties:
+                    outages: {type: array, items: {$ref: "#/components/schemas/Outage"}, description: Replaces the list.}
         default: {$ref: "#/components/responses/Error"}
   /round-trips:
     get:
