@@ -370,6 +370,7 @@ components:
             max: {type: integer}
             min: {type: integer}
             version: {type: integer}
+        version: {type: string, description: Version of serfmp; missing if it is not known.}
     Instance:
       type: object
       required: [service, node, address, port, state]
