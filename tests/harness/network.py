@@ -6,7 +6,7 @@ from typing import Self
 
 from tests.harness.waiting import eventually
 
-LIFETIME_S = 600
+LIFETIME_S = 1200
 
 
 class NetworkNamespace:

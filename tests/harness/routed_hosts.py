@@ -34,6 +34,20 @@ def router() -> Iterator[None]:
             _call("setns", home.fileno(), CLONE_NEWNET)
 
 
+@contextmanager
+def dropping(*matches: str) -> Iterator[None]:
+    """Let the router drop packets between hosts inside the block. Each match is in the words of iptables."""
+
+    def install(rules: list[str]) -> None:
+        subprocess.run(["iptables-restore"], input="\n".join(["*filter", *rules, "COMMIT", ""]), text=True, check=True)
+
+    install([f"-A FORWARD {match} -j DROP" for match in matches])
+    try:
+        yield
+    finally:
+        install([])
+
+
 def _call(function: str, *arguments: int) -> None:
     if getattr(ctypes.CDLL(None, use_errno=True), function)(*arguments):
         raise OSError(ctypes.get_errno(), f"{function}: {os.strerror(ctypes.get_errno())}")
@@ -50,7 +64,7 @@ class RoutedHost:
         number = next(_numbers)
         self.address = f"10.77.{number >> 8}.{number & 255}"
         self.namespace = stack.enter_context(NetworkNamespace())
-        link = f"host{number}"
+        self._link = link = f"host{number}"
         _ip(
             f"link add {link} type veth peer name eth0 netns {self.namespace.pid}",
             f"link set {link} up",
@@ -65,6 +79,23 @@ class RoutedHost:
     def lose(self) -> None:
         """Let the router drop all packets to this host."""
         _ip(f"route replace blackhole {self.address}/32")
+
+    def reconnect(self) -> None:
+        """Undo `lose`."""
+        _ip(f"route replace {self.address}/32 dev {self._link}")
+
+    @contextmanager
+    def entered(self) -> Iterator[None]:
+        """Move this thread to the host. Sockets and processes that it creates meanwhile stay there."""
+        with (
+            Path("/proc/thread-self/ns/net").open("rb") as home,
+            Path(f"/proc/{self.namespace.pid}/ns/net").open("rb") as host,
+        ):
+            _call("setns", host.fileno(), CLONE_NEWNET)
+            try:
+                yield
+            finally:
+                _call("setns", home.fileno(), CLONE_NEWNET)
 
     def filter(self, *rules: str) -> None:
         """Replace the rules for incoming packets, in the words of iptables. The router can always reach RPC."""

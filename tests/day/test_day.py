@@ -1,0 +1,44 @@
+"""A day in production holds: a short one always, and twenty long ones as `soak`."""
+
+import collections
+import subprocess
+import sys
+
+import pytest
+
+from tests.day.operations import OPERATIONS
+from tests.day.run import UnavailableError, plan, run_day
+from tests.harness.agents import ROOT
+
+SEEDS = range(1, 21)
+SHORT_DAY = ["restart_web_agents", "deploy", "dead_service", "restart_all_agents"]
+
+
+def run_or_skip(seed, names):
+    try:
+        run_day(seed, names)
+    except UnavailableError as error:
+        pytest.skip(str(error))
+
+
+@pytest.mark.linux
+def test_a_short_day_has_no_outage_and_no_false_verdict():
+    run_or_skip(0, SHORT_DAY)
+
+
+@pytest.mark.linux
+@pytest.mark.soak
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("seed", SEEDS)
+def test_a_long_day_has_no_outage_and_no_false_verdict(seed):
+    run_or_skip(seed, plan(seed))
+
+
+def test_the_long_days_have_every_operation_several_times():
+    counts = collections.Counter(name for seed in SEEDS for name in plan(seed))
+    assert [name for name in OPERATIONS if counts[name] < 3] == []
+
+
+def test_a_day_loads_nothing_of_serfmp():
+    code = "import sys, tests.day.run; sys.exit('serfmp' in sys.modules)"
+    subprocess.run([sys.executable, "-c", code], cwd=ROOT, check=True)

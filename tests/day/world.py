@@ -1,0 +1,107 @@
+"""Three web hosts with a shared database, and a balancer host, in a network of their own. Needs root.
+
+A world belongs to the thread that opens it, which becomes its router. So several worlds can run side by side.
+"""
+
+import base64
+import os
+import tempfile
+import time
+from collections.abc import Callable, Iterable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import AbstractContextManager, ExitStack, contextmanager
+from pathlib import Path
+from typing import Self, TypeVar
+
+from tests.day.hosts import Host, WebHost
+from tests.harness import Endpoint
+from tests.harness.routed_hosts import dropping, router
+
+PROGRAMS = ("nginx", "ip", "iptables-restore")
+"""The programs that a world needs."""
+
+DNS, HTTP = Endpoint("127.0.0.1", 8600), Endpoint("127.0.0.1", 8500)
+"""The addresses of the agent on the balancer host, as in the recipes of the manual."""
+
+H = TypeVar("H", bound=Host)
+
+
+def let_pass(seconds: float) -> None:
+    """Let time pass. This is for the duration of a fault or a promise, never to wait for a condition."""
+    time.sleep(max(0.0, seconds))
+
+
+def at_once(action: Callable[[H], object], hosts: Iterable[H]) -> None:
+    """Act on all these hosts at the same time, and wait for all."""
+    with ThreadPoolExecutor(8) as threads:
+        list(threads.map(action, hosts))
+
+
+class World:
+    """The hosts, whose agents have not started yet. The first three web hosts are the seeds of all agents."""
+
+    gossip_port = 7946
+    balancer_type: type[Host] = Host
+    web_type: type[WebHost] = WebHost
+
+    def __init__(self, stack: ExitStack, checkout: Path) -> None:
+        self._stack = stack
+        # A short path, because that of a unix socket has at most 107 bytes.
+        self.directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="day")))
+        self.database = self.directory / "database"
+        """The database works while this file exists."""
+        self.database.touch()
+        self.checkout = checkout
+        self.key = base64.b64encode(os.urandom(32)).decode()
+        self.release = "v1"
+        self.webs: list[WebHost] = []
+        self.retired: list[WebHost] = []
+        self.balancer = self.balancer_type(stack, "balancer", self.directory / "balancer", checkout)
+        self.seeds = [self._create_web().address for _ in range(3)]
+        for web in self.webs:
+            web.install(self.seeds, self.key)
+        self.balancer.install(self.seeds, self.key, dns_addr=str(DNS), http_addr=str(HTTP))
+
+    @classmethod
+    @contextmanager
+    def open(cls, checkout: Path) -> Iterator[Self]:
+        """Provide a world with the serfmp of a checkout. Its programs and files end with the block."""
+        with router(), ExitStack() as stack:
+            yield cls(stack, checkout)
+
+    @property
+    def hosts(self) -> list[Host]:
+        """All hosts that are not retired."""
+        return [*self.webs, self.balancer]
+
+    def list_healthy(self) -> list[WebHost]:
+        """Return the hosts that should get requests."""
+        offered = [web for web in self.webs if web.status == "alive" and not web.is_drained]
+        return [web for web in offered if web.is_serving and self.database.exists()]
+
+    def _create_web(self) -> WebHost:
+        name = f"web{len(self.webs) + len(self.retired) + 1}"
+        web = self.web_type(self._stack, name, self.directory / name, self.checkout)
+        web.install_site(self.release, self.database)
+        web.start_server()
+        self.webs.append(web)
+        return web
+
+    def add_web(self) -> WebHost:
+        """Start a new web host with its agent."""
+        web = self._create_web()
+        web.install(self.seeds, self.key)
+        web.start_agent()
+        return web
+
+    def retire(self, web: WebHost) -> None:
+        """Switch a host off for good."""
+        web.lose()
+        self.webs.remove(web)
+        self.retired.append(web)
+
+    def without_ports(self, host: Host, *ports: int) -> AbstractContextManager[None]:
+        """Drop the packets of a host from and to these ports inside the block. The default is the gossip port."""
+        listed = ",".join(map(str, ports or [self.gossip_port]))
+        ends = f"-s {host.address}", f"-d {host.address}"
+        return dropping(*(f"{end} -p {kind} -m multiport --ports {listed}" for end in ends for kind in ("tcp", "udp")))
