@@ -7,6 +7,7 @@ what an agent says.
 import json
 import os
 import re
+import shlex
 import shutil
 import signal
 import socket
@@ -52,8 +53,9 @@ mkdir current
 
 
 def read_unit(checkout: Path) -> dict[str, str]:
-    """Return the settings of the systemd unit of a checkout."""
-    return dict(re.findall(r"^(\w+)=(.*)$", (checkout / "packaging/systemd/serfmp.service").read_text(), re.MULTILINE))
+    """Return the settings of the systemd unit of a checkout. Several lines of `Environment=` are joined."""
+    lines = re.findall(r"^(\w+)=(.*)$", (checkout / "packaging/systemd/serfmp.service").read_text(), re.MULTILINE)
+    return {**dict(lines), "Environment": " ".join(value for key, value in lines if key == "Environment")}
 
 
 class Host:
@@ -69,6 +71,7 @@ class Host:
         self.status = "left"
         """The status that the other members must show."""
         self.settings: dict[str, Any] = {}
+        self._stack = stack
         self._programs: dict[str, subprocess.Popen[bytes]] = {}
         directory.mkdir()
         stack.callback(self._kill_all)
@@ -137,21 +140,22 @@ class Host:
         """Do what `systemctl start` does."""
         unit, notify = read_unit(self.checkout), self.directory / "notify"
         environment = {"PYTHONPATH": str(self.checkout), "NOTIFY_SOCKET": str(notify)}
+        environment.update(pair.split("=", 1) for pair in shlex.split(unit["Environment"]))
         for kind in ("Configuration", "Runtime", "State", "Cache", "Logs"):
             if f"{kind}Directory" in unit:
                 (self.directory / kind).mkdir(int(unit.get(f"{kind}DirectoryMode", "0755"), 8), exist_ok=True)
                 environment[f"{kind.upper()}_DIRECTORY"] = str(self.directory / kind)
         notify.unlink(missing_ok=True)
-        with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:
-            manager.bind(str(notify))
-            manager.settimeout(0.2)
-            self.spawn("agent", [sys.executable, "-P", "-m", "serfmp", *unit["ExecStart"].split()[1:]], environment)
+        manager = self._stack.enter_context(socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM))
+        manager.bind(str(notify))
+        manager.settimeout(0.2)
+        self.spawn("agent", [sys.executable, "-P", "-m", "serfmp", *unit["ExecStart"].split()[1:]], environment)
 
-            def is_ready() -> bool:
-                assert self._programs["agent"].poll() is None, f"the agent of {self.name} has ended during its start"
-                return b"READY=1" in manager.recv(4096)
+        def is_ready() -> bool:
+            assert self._programs["agent"].poll() is None, f"the agent of {self.name} has ended during its start"
+            return b"READY=1" in manager.recv(4096)
 
-            eventually(is_ready, DEADLINE_S, f"the agent of {self.name} is ready", ignoring=(TimeoutError,))
+        eventually(is_ready, DEADLINE_S, f"the agent of {self.name} is ready", ignoring=(TimeoutError,))
         self.status = "alive"
 
     def stop_agent(self) -> None:

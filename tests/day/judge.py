@@ -1,6 +1,6 @@
 """The three checks of a day: no request fails, everything is right after an operation, and exit codes are true.
 
-An operation gets a `Day`. It changes the world, and says when requests may fail. A failed check raises `AssertionError`.
+An operation gets a `Day`, changes its world, and says when requests may fail. A failed check raises `AssertionError`.
 """
 
 import json

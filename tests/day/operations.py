@@ -15,8 +15,12 @@ from tests.harness.routed_hosts import dropping
 BALANCER_S = 2.5
 """Seconds in which a balancer follows its agent. haproxy asks once a second, and Traefik applies a change in two."""
 
-DEAD_SERVICE_S = 2.5 + BALANCER_S
-LOST_HOST_S = 7.5 + BALANCER_S
+DEAD_SERVICE_S = 2.5 + 1.5
+"""Seconds in which a killed service is out. After a quiet time, Traefik applies a change at once."""
+
+LOST_HOST_S = 10.0
+"""Seconds in which a lost host is out. The median is about half of it (docs/failure-detection.md)."""
+
 RECOVERY_S = 3.0 + BALANCER_S
 """Seconds after the end of an outage of all instances in which requests may still fail."""
 

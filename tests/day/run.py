@@ -28,7 +28,7 @@ LOG_LINES = 40
 
 
 class UnavailableError(Exception):
-    """This machine or checkout cannot run a day."""
+    """The machine or the checkout cannot run a day."""
 
 
 def plan(seed: int) -> list[str]:
@@ -57,9 +57,9 @@ def run_day(seed: int, names: Sequence[str], show: Callable[[str], None] = print
                 day.conclude()
                 show(f"{name}: ok, {time.monotonic() - began:.0f} s")
         except Exception as error:
-            day.note("the day has failed")
-            error.add_note(f"\nTo repeat it: .venv/bin/python -m tests.day --seed {seed} {' '.join(names)}")
+            day.note(f"!! {error}")
             error.add_note("\n".join(_report(day, began)))
+            error.add_note(f"\nTo repeat it: .venv/bin/python -m tests.day --seed {seed} {' '.join(names)}")
             raise
 
 
@@ -91,14 +91,7 @@ def _clock(moment: float) -> str:
 
 
 def _report(day: Day, since: float) -> Iterator[str]:
-    """Yield the steps of the day with the failed requests, and the logs since the last operation began."""
-    notes = list(day.notes)
-    failed = sorted(day.list_failed_requests(), key=lambda request: (request.balancer, request.error))
-    for (balancer, error), group in itertools.groupby(failed, lambda request: (request.balancer, request.error)):
-        times = [request.began for request in group]
-        notes.append((times[0], f"!! {len(times)} requests to {balancer} in {times[-1] - times[0]:.1f} s: {error}"))
-    yield f"\nThe day (UTC), with a load of {os.getloadavg()[0]:.1f} at its end:"
-    yield from (f"  {_clock(moment)[11:]} {text}" for moment, text in sorted(notes))
+    """Yield the logs since the last operation began, and then the steps of the day with the failed requests."""
     for host in day.world.hosts:
         yield f"\nThe agent of {host.name} ({host.address}):"
         lines = list(_read_log(host, _clock(since)))
@@ -109,6 +102,13 @@ def _report(day: Day, since: float) -> Iterator[str]:
         yield f"\nThe last lines of {name}:"
         lines = (day.world.balancer.directory / f"{name}.log").read_text(errors="replace").splitlines()
         yield from (f"  {line}" for line in lines[-LOG_LINES // 4 :])
+    notes = list(day.notes)
+    failed = sorted(day.list_failed_requests(), key=lambda request: (request.balancer, request.error))
+    for (balancer, error), group in itertools.groupby(failed, lambda request: (request.balancer, request.error)):
+        times = [request.began for request in group]
+        notes.append((times[0], f"!! {len(times)} requests to {balancer} in {times[-1] - times[0]:.1f} s: {error}"))
+    yield f"\nThe day (UTC), with a load of {os.getloadavg()[0]:.1f} at its end:"
+    yield from (f"  {_clock(moment)[11:]} {text}" for moment, text in sorted(notes))
 
 
 def _read_log(host: Host, since: str) -> Iterator[str]:
@@ -120,5 +120,5 @@ def _read_log(host: Host, since: str) -> Iterator[str]:
             stamp, text = record["time"], f"{record['level']} {record['message']}"
         except (ValueError, KeyError, TypeError):
             text = line
-        if stamp >= since:
+        if stamp >= since and "Accepted client" not in text:
             yield f"{stamp[11:23]} {text}"
