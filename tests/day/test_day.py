@@ -1,6 +1,7 @@
 """A day in production holds: a short one always, and twenty long ones as `soak`."""
 
 import collections
+import re
 import subprocess
 import sys
 
@@ -8,6 +9,7 @@ import pytest
 
 from tests.day.operations import OPERATIONS
 from tests.day.run import UnavailableError, plan, run_day
+from tests.day.world import let_pass
 from tests.harness.agents import ROOT
 
 SEEDS = range(1, 21)
@@ -32,6 +34,30 @@ def test_a_short_day_has_no_outage_and_no_false_verdict():
 @pytest.mark.parametrize("seed", SEEDS)
 def test_a_long_day_has_no_outage_and_no_false_verdict(seed):
     run_or_skip(seed, plan(seed))
+
+
+def interrupt_the_database(day):
+    day.world.database.unlink()
+    let_pass(0.5)
+    day.world.database.touch()
+
+
+@pytest.mark.linux
+@pytest.mark.soak
+@pytest.mark.parametrize(
+    ("harm", "verdict"),
+    [
+        (interrupt_the_database, "requests have failed"),
+        (lambda day: day.pick_web().command("drain"), r"(?s)DNS, A.*SRV.*HTTP.*API.*services on.*haproxy.*Traefik"),
+        (lambda day: day.command(day.pick_web(), "members", succeeds=False), "exits with 0, but must fail"),
+    ],
+)
+def test_each_check_of_a_day_can_fail(monkeypatch, harm, verdict):
+    monkeypatch.setitem(OPERATIONS, "harm", harm)
+    with pytest.raises(AssertionError) as failure:
+        run_or_skip(5, ["harm"])
+    assert re.search(verdict, str(failure.value))
+    assert failure.value.__notes__[-1].endswith("-m tests.day --seed 5 harm")
 
 
 def test_the_long_days_have_every_operation_several_times():
