@@ -22,10 +22,11 @@ from typing import Any, Final
 from scripts.bench.bench import OTHER, OURS, Bench
 from tests.day.hosts import DEADLINE_S, WEB_PORT, Host, WebHost
 from tests.day.judge import ask_health
-from tests.day.world import HTTP, PROGRAMS, World, at_once, let_pass
+from tests.day.world import HTTP, PROGRAMS, World, at_once
 from tests.harness import NeverHeld, eventually
 from tests.harness.agents import ROOT
 from tests.harness.discovery import conda_program
+from tests.harness.waiting import let_pass
 
 CONSUL: Final = "Consul"
 CONSUL_RPC_PORT: Final = 8300

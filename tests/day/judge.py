@@ -15,11 +15,13 @@ from http.client import HTTPException
 
 import dns.exception
 
+from tests.day.balancers import PORTS
 from tests.day.hosts import DEADLINE_S, WEB_PORT, Host, WebHost
-from tests.day.traffic import PORTS, Request
-from tests.day.world import DNS, HTTP, World, let_pass
+from tests.day.world import DNS, HTTP, World
 from tests.harness import eventually
 from tests.harness.discovery import ask_dns, http_get
+from tests.harness.visitors import Request
+from tests.harness.waiting import let_pass
 
 RIGHT_AFTER_S = 10.0
 """Seconds after a change at which everything must be right."""

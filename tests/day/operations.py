@@ -8,9 +8,10 @@ from collections.abc import Callable
 
 from tests.day.hosts import BAD_RELEASE, Host, WebHost, read_unit
 from tests.day.judge import Day
-from tests.day.world import at_once, let_pass
+from tests.day.world import at_once
 from tests.harness.agents import ROOT
 from tests.harness.routed_hosts import dropping
+from tests.harness.waiting import let_pass
 
 BALANCER_S = 2.5
 """Seconds in which a balancer follows its agent. haproxy asks once a second, and Traefik applies a change in two."""

@@ -13,13 +13,14 @@ from contextlib import ExitStack
 from datetime import UTC, datetime
 from pathlib import Path
 
+from tests.day.balancers import PORTS, start_balancers
 from tests.day.hosts import DEADLINE_S, Host
 from tests.day.judge import Day
 from tests.day.operations import OPERATIONS
-from tests.day.traffic import sending, start_balancers
 from tests.day.world import PROGRAMS, World
 from tests.harness.agents import ROOT
 from tests.harness.discovery import conda_program
+from tests.harness.visitors import sending
 
 LAST_RELEASE = "0665335"
 OPERATIONS_A_DAY = 9
@@ -45,7 +46,7 @@ def run_day(seed: int, names: Sequence[str], show: Callable[[str], None] = print
         for host in world.hosts:
             host.start_agent()
         start_balancers(world.balancer, traefik)
-        day = Day(world, stack.enter_context(sending(world.balancer.address)), seed)
+        day = Day(world, stack.enter_context(sending(world.balancer.address, PORTS)), seed)
         began = time.monotonic()
         try:
             with day.requests_may_fail(then_s=0):

@@ -9,8 +9,8 @@ import pytest
 
 from tests.day.operations import OPERATIONS
 from tests.day.run import UnavailableError, plan, run_day
-from tests.day.world import let_pass
 from tests.harness.agents import ROOT
+from tests.harness.waiting import let_pass
 
 SEEDS = range(1, 21)
 SHORT_DAY = ["restart_web_agents", "deploy", "dead_service", "restart_all_agents"]

@@ -6,7 +6,6 @@ A world belongs to the thread that opens it, which becomes its router. So severa
 import base64
 import os
 import tempfile
-import time
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, ExitStack, contextmanager
@@ -24,11 +23,6 @@ DNS, HTTP = Endpoint("127.0.0.1", 8600), Endpoint("127.0.0.1", 8500)
 """The addresses of the agent on the balancer host, as in the recipes of the manual."""
 
 H = TypeVar("H", bound=Host)
-
-
-def let_pass(seconds: float) -> None:
-    """Let time pass. This is for the duration of a fault or a promise, never to wait for a condition."""
-    time.sleep(max(0.0, seconds))
 
 
 def at_once(action: Callable[[H], object], hosts: Iterable[H]) -> None:

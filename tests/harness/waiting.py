@@ -63,3 +63,8 @@ def holds_throughout(
         if after >= duration_s:
             return
         time.sleep(interval_s)
+
+
+def let_pass(seconds: float) -> None:
+    """Let time pass. This is for the duration of a fault or a promise, never to wait for a condition."""
+    time.sleep(max(0.0, seconds))
