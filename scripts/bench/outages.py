@@ -213,6 +213,9 @@ ROWS: Final[dict[str, tuple[Scenario, float]]] = {
 }
 """The scenario and the limit of each row."""
 
+ROUNDS: Final[dict[Scenario, int]] = {_fail_database: 3}
+"""Rounds of the scenarios whose only figure depends on the chance of when the checks run. The others have one."""
+
 SHORT_ROWS: Final[dict[str, tuple[Scenario, float]]] = {"a killed service is out after, s": (_kill_one_service, 2.5)}
 
 
@@ -247,7 +250,7 @@ def measure(bench: Bench) -> None:
         runs = [
             (label, column, limit, threads.submit(_run, partial(kind.open, checkout), scenario))
             for label, (scenario, limit) in bench.choose(ROWS, short=SHORT_ROWS).items()
-            for _ in range(bench.repeat)
+            for _ in range(ROUNDS.get(scenario, 1) * bench.repeat)
             for column, (kind, checkout) in worlds.items()
         ]
         for label, column, limit, run in runs:
