@@ -23,7 +23,7 @@ from tests.harness.discovery import conda_program
 from tests.harness.visitors import sending
 
 LAST_RELEASE = "0665335"
-OPERATIONS_A_DAY = 9
+OPERATIONS_A_DAY = 8
 LOG_LINES = 40
 """Maximum lines of each log in a report."""
 
@@ -33,8 +33,12 @@ class UnavailableError(Exception):
 
 
 def plan(seed: int) -> list[str]:
-    """Return the operations of a seed."""
-    return random.Random(seed).sample(sorted(OPERATIONS), OPERATIONS_A_DAY)
+    """Return the operations of a seed. Seeds are dealt from shuffled decks in turn, so all operations occur equally."""
+    names = []
+    for position in range(seed * OPERATIONS_A_DAY, (seed + 1) * OPERATIONS_A_DAY):
+        deck, card = divmod(position, len(OPERATIONS))
+        names.append(random.Random(deck).sample(sorted(OPERATIONS), len(OPERATIONS))[card])
+    return names
 
 
 def run_day(seed: int, names: Sequence[str], show: Callable[[str], None] = print) -> None:
