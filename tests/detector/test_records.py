@@ -63,7 +63,7 @@ def state_of(rig: Rig) -> dict[str, Any]:
         "acknowledged": core._serf.outbox.acknowledged,
         "sequence": core._serf.outbox.sequence,
         "minimum": core._serf.events.ring.minimum,
-        "ring": core._serf.events.slots(),
+        "ring": [(slot.ltime, slot.events) for slot in core._serf.events.slots()],
         "queries": list(core._serf.received_queries.ring.messages()),
         "intents": {intent.node: (intent.leaving, intent.ltime) for intent in core._serf.members.intents},
         "ltimes": {row.name: row.status_ltime for row in core._serf.members},

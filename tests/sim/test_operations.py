@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from serfmp.model.core_config import LAN, WAN
+from serfmp.model.core_config import LAN, WAN, Departures
 from serfmp.sim.comparison import HEADING, SERF_RULES, Case, Row, compare, measure
 from serfmp.sim.operations import OPERATIONS
 from serfmp.sim.trial import Figures
@@ -39,16 +39,24 @@ def test_a_healthy_cluster_sends_hardly_more_packets():
     [
         ("fast_failure", "one agent crashes", "seconds"),
         ("isolation", "mute for 45 periods", "false_failures"),
-        ("reminders", "mute for 70 periods", "seconds"),
         ("moves", "one fails and returns elsewhere", "seconds"),
         ("careful_votes", "one is lost and returns elsewhere", "seconds"),
         ("name_checks", "another cluster reuses an address", "seconds"),
-        ("long_rejoin", "all stop slowly, start in order, snapshots", "seconds"),
     ],
 )
 def test_the_comparison_notices_a_departure_that_is_missing(departure, operation, figure):
     row = compare(Case(operation, LAN, 8, SEEDS), without=departure)
     assert figure in Row(row.case, shipped=row.without, without=row.shipped).worse, row.text()
+
+
+@pytest.mark.parametrize(
+    ("departure", "operation"),
+    [("reminders", "mute for 70 periods"), ("long_rejoin", "all stop slowly, start in order, snapshots")],
+)
+def test_a_departure_pays_where_the_search_does_not_do_its_work(departure, operation):
+    case = Case(operation, LAN, 8, SEEDS)
+    with_it, without = (measure(case, departures=Departures(search=False, **{departure: on})) for on in (True, False))
+    assert "seconds" in Row(case, shipped=without, without=with_it).worse
 
 
 @pytest.mark.parametrize(

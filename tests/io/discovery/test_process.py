@@ -89,10 +89,11 @@ def test_each_route_is_in_the_openapi_file_or_the_page(directory):
     assert [route for route in routes if f"`{route.removesuffix('NAME')}" not in page] == []
 
 
-@pytest.mark.parametrize("command", ["members", "services"])
+@pytest.mark.parametrize("command", ["members -detailed", "services"])
 def test_a_route_has_the_json_of_its_command(directory, command):
-    printed = json.loads(run_command(directory.agent, command, "-format=json").stdout)[command]
-    served = directory.get(f"/{command}").json()[command]
+    name, *flags = command.split()
+    printed = json.loads(run_command(directory.agent, name, *flags, "-format=json").stdout)[name]
+    served = directory.get(f"/{name}").json()[name]
     assert served == [{key: row[key] for key in served[0]} for row in printed]
 
 

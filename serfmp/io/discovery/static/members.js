@@ -108,6 +108,7 @@ export function memberView({ cluster, agent, route }) {
     ["Address", html("span", { class: "mono" }, member.addr)],
     ["Round trip", isLocal ? "none: this is the agent of the page" : roundTrip >= 0 && ui.milliseconds(roundTrip)],
     ["Tags", tagChips(member) || ui.faint("none")],
+    ["Version", member.version ? `serfmp ${member.version}` : ui.faint("unknown: Serf, or serfmp before 0.3.0")],
     ["Protocol", member.protocol && `version ${member.protocol.version}`],
   ]);
   const why = agent.poll(`why?${new URLSearchParams({ node: name })}`);
