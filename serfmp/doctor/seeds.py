@@ -44,6 +44,9 @@ _REMEDIES: Final = {
 }
 """Advice by the beginning of a fault."""
 
+_REFUSALS: Final = ("other key", "other label")
+"""Faults of a seed that runs, and with which the agent can never form a cluster."""
+
 
 class _Node(Struct, frozen=True):
     """The agent whose seeds are tried."""
@@ -84,6 +87,9 @@ def check_seeds(subject: Subject, join_error: str, keyring_file: str, label: str
         if join_error:
             seen += f"\nits own last error: {' '.join(join_error.split())}"
         yield found(Status.ERROR, seen, _advise(faults))
+    elif refusing := {seed: fault for seed, fault in faults.items() if fault.startswith(_REFUSALS)}:
+        advice = f"this agent and its peers are a cluster apart from these seeds: {_advise(refusing)}"
+        yield found(Status.ERROR, list_some(faults), advice)
     elif faults:
         yield found(Status.WARNING, list_some(faults), f"a restart of this agent may need them: {_advise(faults)}")
     elif answers and packet_format is None:

@@ -35,6 +35,12 @@ def test_an_agent_that_is_alone_gets_the_fault_of_each_seed(launch, loopback):
     assert gossip.try_joins([endpoint], PacketFormat(Keyring([b"x" * 32])))[endpoint].startswith("other key")
 
 
+def test_two_agents_that_lack_the_key_of_their_seed_are_not_fine(launch):
+    keyed, first = launch.serfmp("keyed", extra=[f"-encrypt={KEY}"]), launch.serfmp("one")
+    code, finding = seeds_finding(launch.serfmp("two", join=[first], extra=[f"-retry-join={keyed.bind}"]))
+    assert (code, finding["status"]) == (1, "error")
+
+
 def test_the_own_address_is_no_seed_and_a_dead_seed_of_a_joined_agent_is_a_warning(launch, loopback, tmp_path):
     own, dead = loopback.endpoint(), loopback.endpoint()
     first = launch.serfmp("one", bind=own, extra=[f"-retry-join={own}"])

@@ -3,6 +3,9 @@
 SWIM lists a failed member for 30 s only, and a node ignores the death of a member that it never knew. Each member is
 sent with the age of its failure, so all nodes reap it at about the same time. A member that a node has pruned or
 reaped is not accepted again. No event is published, because the failure is no news.
+
+Members that have left are passed on in the same way if they had services. Otherwise a restarted agent would not know
+that a service has lost its last instance.
 """
 
 from __future__ import annotations
@@ -17,6 +20,7 @@ from serfmp.detector.swim.context import Context
 from serfmp.detector.swim.node_table import shared
 from serfmp.detector.swim.verification import AliveFilter
 from serfmp.model.members import MemberStatus
+from serfmp.services.instances import TAG_PREFIX
 from serfmp.wire.messages import Alive
 from serfmp.wire.serf_state import FAILED_LIMIT, FailedMember, PushPullState
 
@@ -31,9 +35,10 @@ class SharedFailures:
 
     def to_send(self) -> tuple[FailedMember, ...]:
         """Return the members that failed last."""
-        if not (self._members.counts[MemberStatus.FAILED] and self._context.departures.shared_failures):
+        counts = self._members.counts
+        if not (counts[MemberStatus.FAILED] + counts[MemberStatus.LEFT] and self._context.departures.shared_failures):
             return ()
-        failed: Iterable[SerfMember] = (row for row in self._members if row.status is MemberStatus.FAILED)
+        failed: Iterable[SerfMember] = (row for row in self._members if _is_shared(row))
         return tuple(
             FailedMember(
                 Alive(0, row.name, row.address, row.port, row.meta, row.versions),
@@ -47,10 +52,19 @@ class SharedFailures:
         context = self._context
         if not context.departures.shared_failures:
             return
+        left = set(remote.left_members) if remote.failed else set()
         for node, age in remote.failed:
-            is_wanted = age < context.config.reconnect_timeout and self._members.is_unheard_of(node.node)
+            has_left = node.node in left
+            limit = context.config.tombstone_timeout if has_left else context.config.reconnect_timeout
+            is_wanted = age < limit and self._members.is_unheard_of(node.node)
             if is_wanted and node.port and self._filter.accepts(node):
                 row = SerfMember(node.node, node.address, node.port, shared(node.meta), shared(node.versions))
-                row.status, row.left_at = MemberStatus.FAILED, context.now - age
+                row.status = MemberStatus.LEFT if has_left else MemberStatus.FAILED
+                row.left_at = context.now - age
                 self._members.add_failed(row)
             yield 1
+
+
+def _is_shared(row: SerfMember) -> bool:
+    has_left_service = row.status is MemberStatus.LEFT and TAG_PREFIX.encode() in row.meta
+    return row.status is MemberStatus.FAILED or has_left_service

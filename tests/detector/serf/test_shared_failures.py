@@ -50,3 +50,24 @@ def test_it_joins_like_any_member_when_it_returns():
     cluster.join(lost, first)
     assert cluster.run_until(cluster.is_whole, 2)
     assert "lost" in late.member_events(EventKind.MEMBER_JOIN)
+
+
+def test_a_new_member_lists_those_that_left_only_if_they_had_services():
+    cluster = Cluster(1)
+    first, *others = cluster.add("first"), cluster.add("db", tags={"svc.db": "1"}), cluster.add("plain")
+    for host in others:
+        cluster.join(host, first)
+        cluster.run(5)
+        cluster.leave(host)
+        cluster.run(5)
+        cluster.crash(host)
+    cluster.run(60)
+    late = cluster.add("late")
+    cluster.join(late, first)
+    cluster.run(60)
+    assert (late.statuses().get("db"), late.statuses().get("plain")) == (MemberStatus.LEFT, None)
+    assert late.member_events(EventKind.MEMBER_LEAVE) == []
+    cluster.replace_agent(others[0])
+    cluster.join(others[0], first)
+    cluster.run(60)
+    assert late.statuses()["db"] is first.statuses()["db"] is MemberStatus.ALIVE
