@@ -30,8 +30,9 @@ def resolve_all(host: str) -> list[str]:
     """Return the IP addresses of a host, IPv4 before IPv6. Raise `UserError`. May block for long."""
     try:
         found = socket.getaddrinfo(for_lookup(host), None, type=socket.SOCK_STREAM)
-    except (OSError, UnicodeError):
-        raise UserError(f"lookup {host}: no such host") from None
+    except (OSError, UnicodeError) as error:
+        is_silent = isinstance(error, socket.gaierror) and error.errno == socket.EAI_AGAIN
+        raise UserError(f"lookup {host}: no such host{' (no name server has answered)' if is_silent else ''}") from None
     return [str(entry[4][0]) for entry in sorted(found, key=lambda entry: entry[0] != socket.AF_INET)]
 
 

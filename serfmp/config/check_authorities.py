@@ -10,6 +10,8 @@ from serfmp.errors import UserError, system_error_text
 def client_context(authorities: str, *, verifies: bool) -> ssl.SSLContext:
     """Return a context that trusts the certificates in a file, or else those of the system. Raise `UserError`."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    # Python offers fewer ciphers than OpenSSL, and would fail older services that all their clients can use.
+    context.set_ciphers("DEFAULT")
     # The file may have an intermediate authority, or the certificate of the service itself.
     context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
     if not verifies:

@@ -9,6 +9,7 @@ Any member can respond with anything, so `decode_causes` checks size, types and 
 from __future__ import annotations
 
 import re
+from collections import Counter
 from collections.abc import Sequence
 from enum import Enum, auto
 from typing import Annotated, Final
@@ -45,7 +46,14 @@ class Audience(Enum):
 def disclose(checks: Sequence[CheckStatus], service: str, audience: Audience) -> list[CheckStatus]:
     """Return what the audience may know about the checks of a service if it fails; for no name, of each that fails."""
     failing = {check.service for check in checks if not check.is_passing and service in {"", check.service}}
-    return [_disclose_check(check, audience) for check in checks if check.service in failing]
+    shown = [_disclose_check(check, audience) for check in checks if check.service in failing]
+    # Without their paths, checks of one service can look the same. Their place in its list tells them apart.
+    alike, places = Counter((check.service, check.check) for check in shown), Counter[str]()
+    for index, check in enumerate(shown):
+        places[check.service] += 1
+        if alike[check.service, check.check] > 1:
+            shown[index] = replace(check, check=f"{check.check} (check {places[check.service]})")
+    return shown
 
 
 def _disclose_check(check: CheckStatus, audience: Audience) -> CheckStatus:

@@ -12,7 +12,7 @@ from serfmp.bound import Bound
 KEPT_LIMIT: Final[Annotated[int, Bound("the rest is not shown; without a status the check fails")]] = 32 * 1024
 """Maximum number of bytes that an HTTP check keeps of a response."""
 
-_STATUS_LINE: Final = re.compile(rb"HTTP/1\.\d +([1-9]\d\d)(?:[ \t]+(.*))?", re.DOTALL)
+_STATUS_LINE: Final = re.compile(rb"HTTP/\d\.\d +([1-9]\d\d)(?:[ \t]+(.*))?", re.DOTALL)
 _END_OF_HEAD: Final = re.compile(rb"\n\r?\n")
 _LENGTH: Final = re.compile(rb"\ncontent-length:[ \t]*(\d{1,18})\s", re.IGNORECASE)
 _CHUNKED: Final = re.compile(rb"\ntransfer-encoding:[ \t]*chunked", re.IGNORECASE)

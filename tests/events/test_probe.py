@@ -16,12 +16,13 @@ from serfmp.process.loop import Loop
 from serfmp.services.specs import parse_services
 from tests.events.test_scripts import open_descriptors, run_until
 from tests.harness.certificates import Authority
+from tests.harness.discovery import own_network
 
 OK = b"HTTP/1.1 200 OK\r\n"
 
 
 @contextmanager
-def server(response, *, closes=False, host="127.0.0.1", tls=None):
+def server(response, *, closes=False, host="127.0.0.1", tls=None, port=0):
     """Yield the port of a server that answers one request, and the list of its requests."""
     requests = []
 
@@ -38,7 +39,7 @@ def server(response, *, closes=False, host="127.0.0.1", tls=None):
             elif not closes:
                 connection.recv(1)
 
-    with socket.create_server((host, 0), family=socket.AF_INET6 if ":" in host else socket.AF_INET) as listener:
+    with socket.create_server((host, port), family=socket.AF_INET6 if ":" in host else socket.AF_INET) as listener:
         thread = threading.Thread(target=serve, daemon=True)
         thread.start()
         yield listener.getsockname()[1], requests
@@ -66,6 +67,7 @@ def probe(port, path, host="127.0.0.1", **options):
         (OK + b"Content-Length: 2\r\n\r\nok", False, "", b"ok"),
         (OK + b"Transfer-Encoding: chunked\r\n\r\n2\r\nok\r\n0\r\n\r\n", False, "", b"ok"),
         (b"HTTP/1.0 200\n\nok", True, "", b"ok"),
+        (b"HTTP/2.0 200 OK\r\n\r\nok", True, "", b"ok"),
         (b"HTTP/1.1 103 Early Hints\r\n\r\nHTTP/1.1 204 No Content\r\n\r\n", False, "", b""),
         (OK + b"\r\n" + b"x" * 2 * RESPONSE_LIMIT, False, "", b"x" * 512),
         (b"HTTP/1.1 302 Found\r\nLocation: /\r\nContent-Length: 0\r\n\r\n", False, "", b""),
@@ -179,3 +181,15 @@ def test_https_verifies_the_server_unless_the_check_skips_that(tmp_path, options
     with server(OK + b"\r\n" + b"x" * 100_000, closes=True, tls=context) as (port, _):
         result = probe(port, "https:///health", **options)
     assert result.reason.endswith(reason) if reason else (result.reason, result.output) == ("", b"x" * 512)
+
+
+@pytest.mark.root
+def test_https_omits_its_default_port_and_accepts_the_ciphers_of_older_servers(tmp_path):
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(*Authority(tmp_path, "own").issue("shop", "shop.example"))
+    context.maximum_version = ssl.TLSVersion.TLSv1_2
+    context.set_ciphers("ECDHE-ECDSA-AES128-SHA:ECDHE-RSA-AES128-SHA")
+    with own_network(), server(OK + b"\r\n", closes=True, tls=context, port=443) as (port, requests):
+        result = probe(port, "https:///health", tls_skip_verify=True, tls_server_name="shop.example")
+    assert result.reason == ""
+    assert b"\r\nHost: shop.example\r\n" in requests[0]

@@ -215,3 +215,22 @@ def test_the_templates_of_the_examples_have_all_instances(site):
         return [sum(isinstance(value, dict) for value in found[pool].values()) for pool in pools]
 
     until(lambda: count_servers() == [len(ALL)] * 2, "twemproxy has all servers")
+
+
+def test_with_a_state_file_a_new_haproxy_has_its_servers_while_the_agent_is_down(site):
+    settings = "global\n server-state-file state\n stats socket unix@state.sock\n"
+    settings += "defaults\n load-server-state-from-file global\n"
+    site.start_agent(range(3))
+    with contextlib.ExitStack() as first, socket.socket(socket.AF_UNIX) as stats:
+        site.stack, kept = first, site.stack
+        site.start_haproxy(settings + MANUAL)
+        until_used(range(3))
+        stats.connect(str(site.directory / "state.sock"))
+        stats.sendall(b"show servers state\n")
+        with stats.makefile() as answer:
+            (site.directory / "state").write_text(answer.read())
+    site.stack = kept
+    site.agent.kill()
+    site.start_haproxy(settings + MANUAL)
+    until_used(range(3))
+    assert {ask() for _ in range(6)} == hosts(range(3))

@@ -67,3 +67,8 @@ def test_an_invalid_response_is_an_error_of_its_node():
         damaged = bytearray(valid)
         damaged[rng.randrange(len(valid))] = rng.randrange(256)
         assert decode_causes("one", bytes(damaged)).node == "one"
+
+
+def test_checks_that_look_the_same_without_their_paths_get_their_places():
+    sent = disclose([failing("http /a"), failing("tcp"), failing("http /b")], "", Audience.ANY_HOST)
+    assert [check.check for check in sent] == ["http (check 1)", "tcp", "http (check 3)"]

@@ -267,7 +267,7 @@ class ProbeRun:
 
     def _hide_secrets(self, text: bytes) -> bytes:
         """Remove the values of our headers, which error pages may repeat, also without a scheme such as `Bearer`."""
-        values = [value for _, value in self._probe.headers]
+        values = [value for name, value in self._probe.headers if name.lower() != "host"]
         for secret in sorted({*values, *(value.rpartition(" ")[2] for value in values)}, key=len, reverse=True):
             if len(secret) >= _SHORTEST_SECRET:
                 text = text.replace(secret.encode(), b"<hidden>")
@@ -282,9 +282,8 @@ class ProbeRun:
 def _request(probe: SocketProbe, host: str, port: int) -> bytes:
     """Return the request of an HTTP check. Its own headers replace the defaults."""
     name = probe.tls.server_name if probe.tls else ""
-    authority = join_host_port(name or host, port)
-    if probe.host:
-        authority = authority.removesuffix(":443" if probe.tls else ":80")
+    # Without a default port, as browsers send it: virtual hosts are often matched by the whole text.
+    authority = join_host_port(name or host, port).removesuffix(":443" if probe.tls else ":80")
     defaults = [("Host", authority), ("User-Agent", "serfmp-check"), ("Accept", "*/*"), ("Connection", "close")]
     headers = {name.lower(): f"{name}: {value}\r\n" for name, value in (*defaults, *probe.headers)}
     return f"GET {probe.path} HTTP/1.1\r\n{''.join(headers.values())}\r\n".encode()

@@ -36,7 +36,7 @@ from serfmp.process.detector_channel import DetectorChannel
 
 CLIENT_LIMIT: Final[
     Annotated[
-        int, Bound("the idlest one is closed; if all wait, the new one gets 503", "serfmp.api.refused", "it * 40000")
+        int, Bound("the idlest one is closed; if all wait, the new one gets 503", "serfmp.api.refused", "it * 56000")
     ]
 ] = 512
 """Maximum number of connections to `http_addr`."""
@@ -164,7 +164,8 @@ class HttpApi:
                 raise RequestError(401, "Send the agent's rpc_auth as 'Authorization: Bearer TOKEN' or X-Consul-Token.")
             expected = token.encode(errors="surrogateescape")
             if not any(compare_digest(text.encode(errors="surrogateescape"), expected) for text in given):
-                raise RequestError(401, "The token is not the agent's rpc_auth.")
+                # After a 401, a browser would forget the password that it has given a proxy.
+                raise RequestError(403 if scheme.lower() == "basic" else 401, "The token is not the agent's rpc_auth.")
         elif self._checks_host and not request.is_http_1_0:
             host = request.headers.get("host", "localhost")
             if not _is_own_host(host):

@@ -100,7 +100,7 @@ export class Agent {
     const wasSilent = connection.signal.aborted;
     connection.abort();
     if (connection !== this.#connection) return;
-    if (refusal?.status === 401) {
+    if (refusal?.status === 401 || (refusal?.status === 403 && this.#token)) {
       this.#token = "";
       storage()?.removeItem(TOKEN_KEY);
       this.#enter("locked", refusal.message);
