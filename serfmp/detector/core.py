@@ -89,7 +89,9 @@ class Core:
         files = files or {}
         self._tags = AnnouncedTags(self._context, self._swim, saved, files)
         self._swim.local.meta = self._tags.encode()
-        self._contact = Contact(self._context, self._swim, self._serf, saved, known, files.get(LISTS_FILE))
+        self._contact = Contact(
+            self._context, self._swim, self._serf, self._search, saved, known, files.get(LISTS_FILE)
+        )
         self._values: RetainedValues | None = None
         if config.orchestration:
             from serfmp.detector.values import retained  # other agents do not load it
@@ -145,7 +147,6 @@ class Core:
         """Handle a message of a UDP packet. `timed`: the arrival is exact enough to measure a round trip."""
         self._context.now = max(self._context.now, arrival)
         self._context.source = source
-        self._contact.note_packet()
         handler = self._handlers.get(message.__class__)
         if handler is None:
             self._context.count("serfmp.refused.type")

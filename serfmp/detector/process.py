@@ -288,7 +288,7 @@ def _read_state_files(child: Child) -> dict[str, bytes]:
         return {}
     from serfmp.process.state_files import DamagedFileError, read_state
 
-    if _stores_lists(child):
+    if config.dns_addr or config.http_addr:
         try:
             files[LISTS_FILE] = read_state(f"{config.state_dir}/{LISTS_FILE}", STATE_FORMAT) or b""
         except UserError as error:  # the other members have all that is in it
@@ -306,11 +306,6 @@ def _read_state_files(child: Child) -> dict[str, bytes]:
         except UserError as error:
             child.log("WARN", "agent", f"{error}; the agent waits for the results of its checks instead")
     return files
-
-
-def _stores_lists(child: Child) -> bool:
-    config = child.config
-    return bool(config.state_dir and config.last_list_timeout and (config.dns_addr or config.http_addr))
 
 
 def core_config(child: Child) -> CoreConfig:
@@ -351,7 +346,7 @@ def core_config(child: Child) -> CoreConfig:
         orchestration=config.orchestration,
         has_state_dir=bool(config.state_dir),
         last_list_timeout=config.last_list_timeout,
-        stores_lists=_stores_lists(child),
+        answers_services=bool(config.dns_addr or config.http_addr),
         version=serfmp.__version__,
     )
 

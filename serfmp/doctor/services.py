@@ -34,7 +34,7 @@ def check_services(
     if doubt:
         # Clients then get instances that no check has confirmed to this agent.
         status = Status.ERROR if kept else Status.WARNING
-        advice = "the checks of seeds, failed members and ports show why the agent does not reach its cluster"
+        advice = "see the checks of seeds, failed members and ports; for a member that is gone: serfmp force-leave NODE"
         yield found(status, f"they are not known for sure: {describe_doubt(doubt, kept)}", advice)
     elif states and not outages:
         passing = sum(instance.state is ServiceState.PASSING for instance in instances)

@@ -257,8 +257,8 @@ class CoreConfig(Struct, frozen=True):
     orchestration: bool = False
     has_state_dir: bool = False
     last_list_timeout: float = 600.0
-    stores_lists: bool = False
-    """Whether the members with services are stored in `state_dir`, for the answers after a restart."""
+    answers_services: bool = False
+    """Whether the agent serves DNS or HTTP."""
     version: str = ""
     """Version of serfmp, which the node announces with its tags."""
     replay_on_join: bool = False

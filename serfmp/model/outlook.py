@@ -25,9 +25,9 @@ class Doubt(StrEnum):
     JOINING = "joining"
     """Its configured join has never succeeded."""
     MISSING = "missing"
-    """It remembers members from before its start that it has not reached."""
+    """It remembers members from before its start that it has not reached, or a seed may hide all services."""
     CUT_OFF = "cut-off"
-    """Members with services have failed while it heard no member at all."""
+    """Members with services have failed while no member answered at all."""
 
 
 class Outlook(msgspec.Struct, frozen=True, array_like=True):

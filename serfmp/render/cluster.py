@@ -89,7 +89,14 @@ class FollowedCluster:
         self._next_poll = time.monotonic() + KEPT_POLL if self.kept else math.inf
         is_joining = "joining" in serf or "member_time" not in serf if is_ours else None
         statuses = {name: str.__str__(node.status) for name, node in self._nodes.items()}
-        view = View(time.time(), self._own, statuses, self._connected_at[1], is_joining)
+        view = View(
+            time.time(),
+            self._own,
+            statuses,
+            self._connected_at[1],
+            is_joining,
+            frozenset(node.name for node in self.kept),
+        )
         return view, list(self._nodes.values())
 
     def values(self) -> TextMap:

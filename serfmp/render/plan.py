@@ -44,6 +44,8 @@ class View(NamedTuple):
     """Start of the agent. An agent of Serf does not show it: then it is the start of the connection."""
     is_joining: bool | None
     """Whether the agent has yet to exchange state with its cluster. None for an agent of Serf."""
+    kept: frozenset[str] = frozenset()
+    """The members that are not alive, but whose instances are in last lists."""
 
     @property
     def has_joined(self) -> bool:
@@ -221,6 +223,7 @@ def change(drafts: Sequence[Draft], view: View) -> Generator[ShellCommand, str, 
                 if failure := (yield ShellCommand(item.template.check, item.template.check_timeout, path)):
                     raise UserError(f"{item.file.path} is unchanged: the check of the new file {failure}")
     members = frozenset(name for name, status in view.statuses.items() if status == "alive" and name != view.own)
+    members |= view.kept
     reload = ShellCommand(drafts[0].template.reload, max(item.template.reload_timeout for item in drafts))
     must_reload = bool(reload.text and (changed or any(item.file.memory.is_owed for item in drafts)))
     _write(changed, members, is_owed=must_reload)

@@ -4,8 +4,8 @@ A member is remembered, with the tags that it last had, for one of two reasons:
 
 * The agent has restarted, and the member was alive before. It is *missing* until the agent has reached it, or has
   learned from another member that it has failed or left.
-* The agent has declared it failed without hearing any member since the suspicion began. Then the fault is more likely
-  that of the agent's own host, whose balancer may still reach every instance.
+* The agent has declared it failed although no member has answered since the suspicion began. Then the fault is more
+  likely that of the agent's own host, whose balancer may still reach every instance.
 
 No member is remembered for longer than `timeout` after it was last seen. Times are seconds of one monotonic clock.
 """
@@ -13,7 +13,7 @@ No member is remembered for longer than `timeout` after it was last seen. Times 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from itertools import islice
 from typing import Final
 
@@ -53,10 +53,10 @@ class LastLists:
         for row in rows:
             self._set(row.member.name, row)
 
-    def note_loss(self, member: Member, heard_at: float) -> None:
-        """Remember a member that fails although no member was heard since this time."""
+    def note_loss(self, member: Member, answered_at: float) -> None:
+        """Remember a member that fails although no member has answered since this time."""
         self._settled_at = math.inf
-        self._set(member.name, Remembered(member, heard_at))
+        self._set(member.name, Remembered(member, answered_at))
 
     def note_contact(self, now: float) -> None:
         """Record that a member has answered since the last loss."""
@@ -84,8 +84,14 @@ class LastLists:
         elif now >= self.started + self._timeout:
             self.missing = {}
 
-    def judge(self, now: float, *, is_joining: bool, has_joined: bool, is_alone: bool) -> Outlook:
-        """Return how sure the agent is. `is_joining`: it has something to join, and has not joined."""
+    def judge(
+        self, now: float, *, is_joining: bool, has_joined: bool, is_alone: bool, unmet_seeds: Sequence[str]
+    ) -> Outlook:
+        """Return how sure the agent is.
+
+        `is_joining`: it has something to join, and has not joined. `unmet_seeds`: seeds that have never answered, if it
+        has seen no service of any other member.
+        """
         is_fresh, has_lists = now < self.started + FRESH_TIME, now < self.stored_until
         if is_joining:
             return Outlook(Doubt.JOINING, "the agent has not joined its cluster", False, has_lists)
@@ -95,6 +101,9 @@ class LastLists:
             reason = f"the agent has not reached {counted(count, 'member')} since its start ({shown})"
             knows_members = not (is_alone or is_fresh)
             return Outlook(Doubt.MISSING, reason, knows_members, knows_members or has_lists)
+        if unmet_seeds and now < self.started + self._timeout:
+            reason = f"the agent has found no service of another member, and has not reached the seed {unmet_seeds[0]}"
+            return Outlook(Doubt.MISSING, reason, knows_names=has_lists)
         if self.rows:
             return Outlook(Doubt.CUT_OFF, "the agent has lost contact with all other members")
         if not has_joined and is_alone and now < self.started + NEW_TIME:

@@ -12,9 +12,12 @@ from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from typing import Final
 
+from msgspec import structs
+
 from serfmp.detector.effects import RowChanged
 from serfmp.detector.records import Recovered, SerfMember
 from serfmp.detector.serf.layer import Serf
+from serfmp.detector.serf.search import Search
 from serfmp.detector.stored_state import LISTS_FILE, StoredState
 from serfmp.detector.swim.context import Context
 from serfmp.detector.swim.swim import Swim
@@ -26,12 +29,14 @@ from serfmp.model.outlook import OUTLOOK_TABLE, REMEMBERED_TABLE, Doubt, Outlook
 from serfmp.plurals import counted
 from serfmp.services.instances import TAG_PREFIX
 from serfmp.services.last_lists import LastLists
-from serfmp.wire.address import to_text
 from serfmp.wire.msgpack_raw import flag, integer, items, pack, raw, read_value, real, text
 from serfmp.wire.tags import encode_tags
 
 REVIEW_PERIOD: Final = 0.5
 """Seconds between two looks at missing and remembered members, while there are any."""
+
+ONSET_TIME: Final = 30.0
+"""Seconds before a cut in which a failure counts as a part of it. A new firewall rule reaches hosts one by one."""
 
 REWRITE_PERIOD: Final = 60.0
 """Maximum seconds between two writes of the file. Its time tells the next agent how old the lists are."""
@@ -44,22 +49,33 @@ _read_port: Final = integer(0, 65535)
 
 
 class Contact:
-    """Follows the member table. The core calls `note_packet` and `end_batch`."""
+    """Follows the member table. The core calls `end_batch`."""
 
     def __init__(
-        self, context: Context, swim: Swim, serf: Serf, saved: Recovered, known: Iterable[str], file: bytes | None
+        self,
+        context: Context,
+        swim: Swim,
+        serf: Serf,
+        search: Search,
+        saved: Recovered,
+        known: Iterable[str],
+        file: bytes | None,
     ) -> None:
         """Continue from the journal, or from an earlier agent: its `file`, and the members `known` in its snapshot."""
         config = context.config
         self._context = context
         self._serf = serf
         self._isolation = swim.awareness.isolation
-        self._heard_at, self._lost_at = context.now, -math.inf
-        self._own_endpoint = to_text(config.address), config.port
+        self._created_at, self._lost_at = context.now, -math.inf
+        self._search = search
+        self._has_seen_services = not config.answers_services or any(map(self._is_other_service, serf.members))
+        """Whether any other member has had a service, or there is no need to know."""
+        self._unmet_seeds: list[str] = []
         self._review_timer = self._store_timer = NO_TIMER
         self._next_store = self._store_at = -math.inf
         self._has_warned = False
-        self._file = StoredState(context, LISTS_FILE, self._encode) if config.stores_lists else None
+        is_stored = config.answers_services and config.has_state_dir and config.last_list_timeout
+        self._file = StoredState(context, LISTS_FILE, self._encode) if is_stored else None
         swim.membership.suspicions.on_verdict = self._note_verdict
         rows = list(saved.remembered.values())
         if saved.contact is None:
@@ -77,18 +93,23 @@ class Contact:
 
     # --- facts --------------------------------------------------------------------------------------------------------
 
-    def note_packet(self) -> None:
-        """Record that a message of gossip has arrived."""
-        if self._context.sender != self._own_endpoint:
-            self._heard_at = self._context.now
-
     def _note_verdict(self, name: str, suspected_at: float) -> None:
-        context, row = self._context, self._serf.members.get(name)
-        heard_at = max(self._heard_at, self._isolation.answered_at)
-        is_recent = context.now < heard_at + context.config.last_list_timeout
-        if row is not None and _has_services(row) and heard_at < suspected_at and is_recent:
-            self._lost_at = context.now
-            self.lists.note_loss(row.view(), heard_at)
+        """Remember a member that is about to fail, if no member has answered since it was suspected.
+
+        Only answers count: packets also arrive while none of ours does.
+        """
+        context, members = self._context, self._serf.members
+        answered_at = max(self._isolation.answered_at, self._created_at)
+        if answered_at >= suspected_at or context.now >= answered_at + context.config.last_list_timeout:
+            return
+        lost = [members.get(name)]
+        if self._lost_at < answered_at:  # the first verdict of this cut
+            since = answered_at - ONSET_TIME
+            lost += [row for row in members if row.status is MemberStatus.FAILED and row.left_at > since]
+        self._lost_at = context.now
+        for row in lost:
+            if row is not None and _SERVICE_KEY in row.meta and row.status is not MemberStatus.LEAVING:
+                self.lists.note_loss(structs.replace(row.view(), status=MemberStatus.ALIVE), answered_at)
 
     def end_batch(self) -> None:
         """Follow the members that have changed in this batch."""
@@ -99,12 +120,16 @@ class Contact:
             self._follow(name)
         if changed:
             self._plan_store(0.0)
+        if self._has_seen_services or (self.outlook.doubt is Doubt.JOINING and self._serf.has_joined):
+            self._find_unmet_seeds()
         self._judge()
 
     def _follow(self, name: str) -> None:
         """Forget a missing or remembered member if there is evidence of its state."""
         members = self._serf.members
         row, intent = members.get(name), members.intents.get(name)
+        if row is not None and self._is_other_service(row):
+            self._has_seen_services = True
         if name not in self.lists.missing:
             is_known = row is None or row.status is not MemberStatus.FAILED
         elif row is None:
@@ -114,12 +139,20 @@ class Contact:
         if is_known:
             self.lists.forget(name)
 
+    def _find_unmet_seeds(self) -> None:
+        """Find the seeds that may lead to all services: two balancers that start together may reach only each other."""
+        self._unmet_seeds = [] if self._has_seen_services else self._search.find_unmet_seeds()
+
+    def _is_other_service(self, row: SerfMember) -> bool:
+        return _SERVICE_KEY in row.meta and row.name != self._context.config.node
+
     def _review(self) -> None:
         context, lists = self._context, self.lists
         for name in list(lists.missing):  # an intent about a missing member changes no row
             self._follow(name)
         if self._isolation.answered_at > self._lost_at:
             lists.note_contact(context.now)
+        self._find_unmet_seeds()
         lists.expire(context.now, is_alone=not self._serf.members.others_alive())
         self._judge()
         self._log()
@@ -134,6 +167,7 @@ class Contact:
             is_joining=has_cluster and not serf.has_joined,
             has_joined=serf.has_joined,
             is_alone=not serf.members.others_alive(),
+            unmet_seeds=self._unmet_seeds,
         )
         if outlook != self.outlook:
             self.outlook = outlook
@@ -173,7 +207,8 @@ class Contact:
 
     def _store(self) -> None:
         # Lists that the agent does not have must not look like "there are no services" to the next one.
-        if self._file is not None and self.outlook.knows_members and self.outlook.doubt is not Doubt.NEW:
+        outlook = self.outlook
+        if self._file is not None and outlook.knows_members and outlook.knows_names and outlook.doubt is not Doubt.NEW:
             self._file.mark_changed()
         self._next_store = self._context.now + self._serf.members.size() / MEMBERS_PER_SECOND
         self._plan_store(min(REWRITE_PERIOD, self._context.config.last_list_timeout / 4))

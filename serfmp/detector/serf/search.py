@@ -180,6 +180,12 @@ class Search:
         listed = {_endpoint(row): _Known(row.name, row.status is MemberStatus.LEFT) for row in rows}
         return self._snapshot | self._removed | listed
 
+    def find_unmet_seeds(self) -> list[str]:
+        """Return the seeds that have never answered, and at whose addresses no member is known to be or have been."""
+        met = self._own | self._aliases | self.seeds.reached | self._removed.keys()
+        met |= {_endpoint(row) for row in self._serf.members}
+        return [seed for seed, endpoints in self.seeds.endpoints.items() if met.isdisjoint(endpoints)]
+
     def has_left(self, seed: str) -> bool:
         """Return whether a seed leads to the address of a member that was removed on purpose."""
         known = self._find_known()

@@ -5,7 +5,7 @@ from msgspec import structs
 
 from serfmp.model.members import MemberStatus
 from serfmp.model.outlook import OUTLOOK_TABLE, REMEMBERED_TABLE, Doubt
-from serfmp.model.requests import ForceLeaveRequest
+from serfmp.model.requests import ForceLeaveRequest, JoinRequest
 from serfmp.services.answers import find_kept
 from serfmp.services.instances import ServiceState, instances_of
 from serfmp.services.last_lists import FRESH_TIME, NEW_TIME, SETTLE_TIME
@@ -15,6 +15,7 @@ from serfmp.wire.snapshot import SnapshotState
 
 WEB, DB = {"svc.web": "80"}, {"svc.db": "5432"}
 TIMEOUT = 120.0
+SEEDS = 10
 CUTS = {"dropped": (Rule.DROP, Rule.DROP), "like a crash": (Rule.REJECT, Rule.RESET)}
 
 
@@ -23,7 +24,7 @@ class Site:
         self.cluster = cluster = Cluster(seed)
         self.others = [cluster.add(f"n{number}", tags=each) for number, each in enumerate(tags)]
         self.balancer = cluster.add("balancer", tags=own or {})
-        self.restart(stores_lists=True, last_list_timeout=timeout)
+        self.restart(answers_services=True, has_state_dir=True, last_list_timeout=timeout)
         for host in (*self.others[1:], self.balancer):
             cluster.join(host, self.others[0])
         cluster.run(10)
@@ -69,7 +70,7 @@ def test_no_service_is_empty_at_any_time_of_a_cut_and_of_its_end(tags, cut, seed
     assert sum("last lists" in line for line in site.balancer.logs) == 2
 
 
-@pytest.mark.parametrize("seed", range(10))
+@pytest.mark.parametrize("seed", range(SEEDS))
 @pytest.mark.parametrize("silent", [False, True], ids=["crash", "lost host"])
 @pytest.mark.parametrize("tags", [(WEB, DB), (WEB, WEB, DB)], ids=len)
 def test_a_failure_that_another_member_could_see_empties_the_service_at_once(tags, silent, seed):
@@ -159,3 +160,35 @@ def test_an_agent_whose_seeds_never_answer_stays_in_doubt():
     site.restart(seeds=(site.others[0].endpoint[0],))
     site.cluster.run(3600)
     assert (site.outlook.doubt, site.outlook.knows_names) == (Doubt.JOINING, False)
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_an_agent_that_hears_others_but_reaches_none_keeps_its_lists(seed):
+    site = Site(seed, (WEB, DB))
+    site.cluster.network.cut(["balancer"], ["n0", "n1"])
+    assert not site.is_ever_empty(100)
+    assert site.outlook.doubt is Doubt.CUT_OFF
+
+
+def test_a_member_that_failed_just_before_a_cut_returns_to_the_list():
+    site = Site(9, (WEB, {}))
+    site.cluster.network.partition(["n0"], ["balancer", "n1"])
+    assert site.cluster.run_until(lambda: not site.answer("web"), 30)
+    site.cut()
+    site.cluster.run(30)
+    assert (site.answer("web"), site.outlook.doubt) == ({"n0"}, Doubt.CUT_OFF)
+
+
+def test_two_balancers_that_reach_only_each_other_deny_nothing():
+    site = Site(10, (WEB,))
+    twin = site.cluster.add("twin")
+    site.cluster.network.partition(["n0"], ["balancer", "twin"])
+    site.balancer.files.clear()
+    seeds = site.others[0].endpoint[0], twin.endpoint[0]
+    site.restart(seeds=seeds)
+    site.cluster.request(site.balancer, JoinRequest(seeds, replay=False))
+    assert not site.cluster.run_until(lambda: site.outlook.knows_names, TIMEOUT / 2)
+    assert "twin" in site.balancer.statuses()
+    site.cluster.network.heal()
+    site.cluster.run(10)
+    assert (site.answer("web"), site.outlook.doubt) == ({"n0"}, Doubt.NONE)

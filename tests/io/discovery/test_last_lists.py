@@ -53,3 +53,17 @@ def test_all_interfaces_keep_the_last_list_also_across_a_restart(launch, loopbac
         eventually(lambda: out.exists() and out.read_text() == "web1:80 r7.", DEADLINE_S, "the kept list")
         assert run_command(second.agent, "force-leave", "web1").returncode == 0
         eventually(lambda: out.read_text() == ".", DEADLINE_S, "the member is forgotten")
+
+
+def test_a_file_made_from_a_last_list_stays_after_a_restart_without_stored_lists(launch, tmp_path):
+    (tmp_path / "t.j2").write_text(TEMPLATE)
+    words, out = ["render", "-once", f"-template={tmp_path}/t.j2:{tmp_path}/out"], tmp_path / "out"
+    web = launch.serfmp("web1", tags={"svc.web": "80", "rack": "r7"})
+    first = launch.serfmp("balancer", extra=[f"-retry-join={web.bind}"])
+    first.wait_statuses({"balancer": "alive", "web1": "alive"}, DEADLINE_S)
+    web.kill()
+    first.wait_log("keep their last lists", DEADLINE_S)
+    assert (run_command(first, *words).returncode, out.read_text()) == (0, "web1:80 r7.")
+    first.kill()
+    second = launch.serfmp("balancer", extra=[f"-retry-join={web.bind}"])
+    assert (run_command(second, *words).returncode, out.read_text()) == (3, "web1:80 r7.")
