@@ -65,6 +65,7 @@ class Dispatcher:
         """Reads the `env_file` of handlers, so that a frozen disk delays no handler without one."""
         self._prepared: deque[Invocation] = deque()
         """Invocations in flight whose `env_file` has been read. Later ones of their groups wait until they start."""
+        self._cancelled: set[int] = set()
         self._shortage_delay = 0.0
         """Seconds between attempts to start a run during a shortage; 0 without one."""
         self._next_attempt = 0.0
@@ -99,6 +100,20 @@ class Dispatcher:
             if isinstance(cause, Job) or invocation.number in self._ledger.invocations:
                 return invocation.number
         return None
+
+    def cancel(self, number: int, reason: str) -> None:
+        """Stop the run of an invocation, and begin no further attempt. `reason` follows its name in the log."""
+        if (invocation := self._ledger.invocations.get(number)) is None:
+            return
+        self._cancelled = {number, *self._cancelled.intersection(self._ledger.invocations)}
+        self._retries.hasten(invocation)
+        if run := self._runner.find(number):
+            run.stop(invocation.spec.run.grace, reason)
+
+    def progress(self, number: int) -> Result:
+        """Return the output of an invocation until now; none unless it runs."""
+        run = self._runner.find(number)
+        return run.progress() if run else Result()
 
     # --- queuing ------------------------------------------------------------------------------------------------------
 
@@ -212,6 +227,8 @@ class Dispatcher:
                 self.drop_log.count(invocation.spec, is_expired=True)
                 self._ledger.finish([invocation])
                 self.lanes.finish(invocation)
+            elif invocation.number in self._cancelled:
+                self._on_result(invocation, Result(error="cancelled before its start"))
             elif file and invocation.variables is None:
                 self.lanes.set_paused(invocation, True)
                 warnings: list[str] = []
@@ -252,7 +269,8 @@ class Dispatcher:
             body = structs.asdict(run) | {"event": cause.kind, "handler": spec.title}
             del body["at"], body["output"]
             self._child.reporter.publish("handler.ended", body)
-        pause = self._retries.schedule(invocation) if run.error and not self._runner.is_stopping else None
+        is_last = self._runner.is_stopping or invocation.number in self._cancelled
+        pause = self._retries.schedule(invocation) if run.error and not is_last else None
         if pause is None:
             self._ledger.finish([invocation])
             self.lanes.finish(invocation)

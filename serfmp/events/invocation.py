@@ -28,6 +28,8 @@ class Job(msgspec.Struct, frozen=True):
     """Further environment variables."""
     output_limit: int = 0
     """Bytes of output to keep, if that is more than the handler does."""
+    merges_output: bool = False
+    """Whether a script's standard error goes into its output, in their order, even with `output.separate`."""
 
 
 class Tick(msgspec.Struct, frozen=True):

@@ -48,6 +48,12 @@ class Retries:
         self._lanes.adopt(invocation)
         self._requeue_at(invocation.retry_at, invocation)
 
+    def hasten(self, invocation: Invocation) -> None:
+        """End the wait of an invocation for its next attempt, if it waits."""
+        if timer := self._timers.pop(invocation.number, None):
+            timer.cancel()
+            self._lanes.requeue(invocation)
+
     def drop_outdated(self) -> None:
         """Drop the retries that have no purpose."""
         for invocation in [self._ledger.invocations[number] for number in self._timers]:

@@ -107,6 +107,10 @@ class Runner:
             watched.timers.append(self._loop.call_later(spec.run.timeout, time_out))
         return run
 
+    def find(self, number: int) -> Run | None:
+        """Return the run of an invocation, if it has one at this moment."""
+        return self._running[number].run if number in self._running else None
+
     def retain(self, specs: Collection[HandlerSpec]) -> None:
         """Let the executors release what they keep for other handlers than these."""
         self._retained = () if self.is_stopping else specs

@@ -131,8 +131,10 @@ class Script:
         policy = spec.run
         self._input: Input | None = None
         self._outputs: list[Output] = []
+        job = invocation.cause.job
+        is_separate = policy.separate and not (job and job.merges_output)
         try:
-            for _ in range(1 + policy.separate):
+            for _ in range(2 if is_separate else 1):
                 self._outputs.append(Output(loop, invocation.output_limit))
             self._input = Input(loop, given) if given else None
             stdin = self._input.script_end if self._input else spawner.null_device
