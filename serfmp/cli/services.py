@@ -197,7 +197,7 @@ def _explain(instance: InstanceRow, causes: CausesRow | None) -> tuple[list[Chec
     if causes is None:
         return [], "", ""
     checks = [check for check in causes.checks if check.service == instance.service]
-    drain = describe_drains(causes.drains)
+    drain = describe_drains(causes.drains, instance.service)
     if instance.state == "passing":
         return checks, drain, ""
     return checks, drain, causes.error or ("" if checks or drain else NO_CAUSE)

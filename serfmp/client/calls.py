@@ -361,14 +361,17 @@ def service_report(name: str = "") -> Call[ServiceReport]:
     return Request("services", name, make=make_service_report)
 
 
-def drain(reason: str = "") -> Call[None]:
-    """Announce all services of the agent's node as down, until `undrain`. Only for serfmp agents."""
-    return Request("drain", reason)
+def drain(reason: str = "", service: str = "") -> Call[None]:
+    """Announce all services of the agent's node as down, or only this one, until `undrain`. Only for serfmp agents."""
+    return Request("drain-service", reason, service) if service else Request("drain", reason)
 
 
-def undrain() -> Call[None]:
-    """End all drains of the agent's node, also that of a failed rollout. Only for serfmp agents."""
-    return Request("undrain")
+def undrain(service: str = "") -> Call[None]:
+    """End all drains of the agent's node, also that of a failed rollout. Only for serfmp agents.
+
+    With `service`, end only the drains of that service alone.
+    """
+    return Request("undrain-service", service) if service else Request("undrain")
 
 
 def set_value(key: str, value: bytes, *, wait_s: float = 0.0) -> Call[ValueWrite]:

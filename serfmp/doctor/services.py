@@ -90,5 +90,5 @@ def check_own_services(report: ServiceReport) -> Iterator[Finding]:
     if report.drains:
         since = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(min(drain.since for drain in report.drains)))
         seen = f"since {since} it is {describe_drains(report.drains)}"
-        advice = "its services are down until serfmp undrain"
+        advice = "drained services are down until serfmp undrain"
         yield Finding("drain", "checked whether this node is drained", Status.WARNING, seen, advice)

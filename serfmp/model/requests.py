@@ -159,6 +159,8 @@ class DrainRequest(Question[None], frozen=True, tag="drain"):
     drain: bool
     reason: str = ""
     owner: str = ""
+    service: str = ""
+    """The only service whose drain begins or ends; empty: all."""
 
 
 class SetValueRequest(Question[int], frozen=True, tag="set-value"):

@@ -127,7 +127,7 @@ HANDLER: Final = Fields(
 )
 
 INSTANCE: Final = Fields(Address=TEXT, Node=TEXT, Port=INTEGER, Service=TEXT, State=TEXT)
-DRAIN: Final = Fields(Owner=TEXT, Reason=TEXT, Since=REAL)
+DRAIN: Final = Fields(Owner=TEXT, Reason=TEXT, Since=REAL, Service=TEXT)
 CHECK: Final = Fields(
     at=REAL,
     check=TEXT,
@@ -146,6 +146,7 @@ CAUSES: Final = Fields(Checks=list_of(CHECK), Drains=list_of(DRAIN), Error=TEXT,
 VALUE: Final = Fields(Deleted=BOOLEAN, Digest=BYTES, Key=TEXT, Value=BYTES, Version=UNSIGNED, Writer=TEXT)
 """A retained value, in answers and as the record after `value-watch`."""
 
+_THIRD_RELEASE: Final = "from version 0.3.0 on"
 _SECOND_RELEASE: Final = "from version 0.2.0 on"
 _ORCHESTRATION: Final = f"{_SECOND_RELEASE}, with the setting orchestration = true"
 SERVICES: Final = Fields(
@@ -211,9 +212,12 @@ COMMANDS: Final = {
         Fields(Node=TEXT), Fields(Entries=list_of(EVIDENCE), Node=TEXT, Now=REAL, Status=TEXT), is_extension=True
     ),
     "services": RpcCommand(Fields(Name=TEXT, Ask=list_of(TEXT)), SERVICES, needs=_SECOND_RELEASE),
-    "versions": RpcCommand(answer=Fields(Versions=map_of(TEXT)), needs="from version 0.3.0 on"),
+    "versions": RpcCommand(answer=Fields(Versions=map_of(TEXT)), needs=_THIRD_RELEASE),
     "drain": RpcCommand(Fields(Reason=TEXT), needs=_SECOND_RELEASE),
     "undrain": RpcCommand(needs=_SECOND_RELEASE),
+    # Commands of their own, because an older agent would ignore a further field and drain all services.
+    "drain-service": RpcCommand(Fields(Reason=TEXT, Service=TEXT), needs=_THIRD_RELEASE),
+    "undrain-service": RpcCommand(Fields(Service=TEXT), needs=_THIRD_RELEASE),
     "value-set": RpcCommand(Fields(Key=TEXT, Value=BYTES, Wait=REAL), _WRITE, needs=_ORCHESTRATION),
     "value-delete": RpcCommand(Fields(Key=TEXT, Wait=REAL), _WRITE, needs=_ORCHESTRATION),
     "value-get": RpcCommand(Fields(Key=TEXT), _VALUES, needs=_ORCHESTRATION),

@@ -43,6 +43,7 @@ class DrainRow(NamedTuple):
     owner: str
     reason: str
     since: float
+    service: str = ""
 
 
 class CausesRow:

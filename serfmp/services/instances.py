@@ -21,6 +21,8 @@ from serfmp.wire.address import to_text
 
 TAG_PREFIX: Final = "svc."
 DOWN_SUFFIX: Final = ":down"
+DRAINED_SUFFIX: Final = ":out"
+"""Marks an instance that is drained alone. It is no longer than `DOWN_SUFFIX`, for which room is reserved."""
 DRAIN_TAG: Final = "drain"
 KEPT_STATUS: Final = "kept"
 """Status under which RPC lists a remembered member whose instances are in an answer (`serfmp.services.answers`)."""
@@ -79,8 +81,10 @@ def read_instances(node: str, address: str, status: str, tags: Mapping[str, str]
             state = ServiceState.UNREACHABLE
         elif not suffix:
             state = ServiceState.PASSING
+        elif DRAIN_TAG in tags or suffix == DRAINED_SUFFIX:
+            state = ServiceState.DRAINING
         else:
-            state = ServiceState.DRAINING if DRAIN_TAG in tags else ServiceState.FAILING
+            state = ServiceState.FAILING
         instances.append(Instance(name, node, address, port, state))
     return instances
 

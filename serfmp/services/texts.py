@@ -43,11 +43,15 @@ def describe_checks(checks: Sequence[CheckStatus | CheckRow]) -> str:
     return "; ".join(wrong) or ("ok" if checks else "")
 
 
-def describe_drains(drains: Iterable[Drain | DrainRow]) -> str:
-    """Return who has drained the node and why; an empty text without a drain."""
+def describe_drains(drains: Iterable[Drain | DrainRow], service: str = "") -> str:
+    """Return who has drained the node, or one of its services, and why; an empty text without a drain."""
     return "; ".join(
-        f"drained{f' by a {drain.owner}' if drain.owner else ''}{f': {drain.reason}' if drain.reason else ''}"
+        "drained"
+        + (f" for {drain.service}" if drain.service and not service else "")
+        + (f" by a {drain.owner}" if drain.owner else "")
+        + (f": {drain.reason}" if drain.reason else "")
         for drain in drains
+        if not service or drain.service in {"", service}
     )
 
 

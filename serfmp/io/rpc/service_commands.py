@@ -32,7 +32,7 @@ CAUSES_TIMEOUT: Final = 5.0
 
 
 def _causes_map(causes: Causes) -> Body:
-    drains = [DRAIN.write(row.owner, row.reason, row.since) for row in causes.drains]
+    drains = [DRAIN.write(row.owner, row.reason, row.since, row.service) for row in causes.drains]
     return CAUSES.write(causes.checks, drains, causes.error, causes.node)
 
 
@@ -60,7 +60,9 @@ class ServiceCommands(CommandGroup):
         def respond(values: list[list[CheckStatus]]) -> None:
             checks = [row for rows in values for row in rows if name in {"", row.service}]
             error = f"{CHECKS_PROCESS} does not respond; see the agent's log" if has_checks and not values else ""
-            drains = [DRAIN.write(row.owner, row.reason, row.since) for row in self._replica.drains.values()]
+            drains = [
+                DRAIN.write(row.owner, row.reason, row.since, row.service) for row in self._replica.drains.values()
+            ]
             kept = [one for member in self._replica.kept() for one in instances_of(member) if name in {"", one.service}]
             names = sorted({one.service for one in kept})
             body = SERVICES.write(checks, error, drains, self._child.config.node, self._replica.doubt, names)
@@ -78,6 +80,14 @@ class ServiceCommands(CommandGroup):
     def _do_undrain(self, client: Connection, request: ClientRequest) -> None:
         self._child.log("INFO", "agent.ipc", f"Undrain requested by {client.name}")
         self._forward(client, request, DrainRequest(drain=False))
+
+    def _do_drain_service(self, client: Connection, request: ClientRequest, reason: str, service: str) -> None:
+        self._child.log("INFO", "agent.ipc", f"Drain of a service requested by {client.name}")
+        self._forward(client, request, DrainRequest(drain=True, reason=reason, service=service))
+
+    def _do_undrain_service(self, client: Connection, request: ClientRequest, service: str) -> None:
+        self._child.log("INFO", "agent.ipc", f"Undrain of a service requested by {client.name}")
+        self._forward(client, request, DrainRequest(drain=False, service=service))
 
     def _answer_in_steps(self, client: Connection, request: ClientRequest, steps: Iterator[bytes]) -> None:
         """Take a step in each loop iteration, until one yields the body of the answer or the client has gone."""
