@@ -13,7 +13,9 @@ ORCHESTRATION_QUERIES: Final = "_serfmp_"
 """Prefix of the queries that an agent with orchestration keeps from handlers and streams."""
 
 DRAINS_TABLE: Final = "drains"
-"""Name of the detector's table with a `Drain` for each owner."""
+"""Name of the detector's table with a `Drain` for each owner and service, by `Drain.key`."""
+
+KEY_SEPARATOR: Final = "\0"
 
 
 class OfferedService(msgspec.Struct, frozen=True, array_like=True):
@@ -25,10 +27,17 @@ class OfferedService(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Drain(msgspec.Struct, frozen=True, array_like=True):
-    """A cause for which all services of the local node are down."""
+    """A cause for which one service of the local node is down, or all are."""
 
     owner: str
     """The part of the agent that drained the node, such as `rollout`. Empty for the operator."""
     reason: str
     since: float
     """Seconds since the epoch."""
+    service: str = ""
+    """Empty for all services."""
+
+    @property
+    def key(self) -> str:
+        """Owner and service as one text. The file has it in the place of the owner, so older agents can read it."""
+        return f"{self.owner}{KEY_SEPARATOR}{self.service}" if self.service else self.owner

@@ -10,7 +10,7 @@ from typing import Final
 
 from serfmp.errors import UserError
 from serfmp.model.owned_tags import ORCHESTRATION_TAG, OfferedService
-from serfmp.services.instances import DOWN_SUFFIX, DRAIN_TAG, TAG_PREFIX, service_tag
+from serfmp.services.instances import DOWN_SUFFIX, DRAIN_TAG, DRAINED_SUFFIX, TAG_PREFIX, service_tag
 from serfmp.wire.messages import META_MAX
 from serfmp.wire.msgpack_raw import pack
 from serfmp.wire.tags import encode_tags
@@ -42,6 +42,12 @@ def derive_tags(
     if orchestration:
         derived[ORCHESTRATION_TAG] = "1"
     return derived
+
+
+def drain_services(tags: Mapping[str, str], services: Collection[str]) -> dict[str, str]:
+    """Return the tags with these services drained alone. To older readers they are failing."""
+    ports = {key: tags.get(key, "").removesuffix(DOWN_SUFFIX) for key in (TAG_PREFIX + name for name in services)}
+    return {**tags, **{key: port + DRAINED_SUFFIX for key, port in ports.items() if port.isdigit()}}
 
 
 def owned_keys(services: Sequence[OfferedService], orchestration: bool) -> dict[str, str]:

@@ -22,7 +22,7 @@ import math
 from collections.abc import Callable, Mapping
 from typing import Annotated, Final
 
-from msgspec.structs import astuple
+from msgspec.structs import astuple, replace
 
 from serfmp.bound import Bound
 from serfmp.detector.effects import Answer, RowChanged, TagsChanged
@@ -32,11 +32,11 @@ from serfmp.detector.stored_state import CHECKS_FILE, DRAINS_FILE, StoredState
 from serfmp.detector.swim.context import Context
 from serfmp.detector.swim.swim import Swim
 from serfmp.detector.swim.timers import NO_TIMER
-from serfmp.errors import UserError
-from serfmp.model.owned_tags import DRAINS_TABLE, Drain, OfferedService
+from serfmp.errors import UserError, suggestion
+from serfmp.model.owned_tags import DRAINS_TABLE, KEY_SEPARATOR, Drain, OfferedService
 from serfmp.model.requests import DrainRequest, HealthRequest, RequestId
-from serfmp.services.announcing import check_room, derive_tags, owned_keys
-from serfmp.services.instances import DRAIN_TAG, TAG_PREFIX, ordinary_tags
+from serfmp.services.announcing import check_room, derive_tags, drain_services, owned_keys
+from serfmp.services.instances import DRAIN_TAG, TAG_PREFIX, ordinary_tags, read_instances
 from serfmp.wire.msgpack_raw import items, pack, read_value, real, text
 from serfmp.wire.tags import add_version, encode_tags
 
@@ -68,13 +68,13 @@ class AnnouncedTags:
         """The operator's tags: those of the configuration or the tags file, and of `serfmp tags`."""
         self.services = config.services if saved.services is None else saved.services
         self.drains = saved.drain
-        """Drains by owner."""
+        """By `Drain.key`."""
         self._leases = saved.lease
         """Time until which each passing service stays up, by name."""
         self._lease_timer = self._update_timer = NO_TIMER
         self._next_update = -math.inf
         self._after_update: list[Callable[[], None]] = []
-        self._file = StoredState(context, DRAINS_FILE, lambda: pack([astuple(drain) for drain in self.drains.values()]))
+        self._file = StoredState(context, DRAINS_FILE, self._encode_drains)
         self._awaited: dict[str, str | None] = {}
         """The services that wait for their first result, by name, each with its former tag, if it had one."""
         self._awaited_timer = NO_TIMER
@@ -82,9 +82,12 @@ class AnnouncedTags:
         self._checks_file = StoredState(context, CHECKS_FILE, lambda: self._passing_at_stop)
         self._save_sources()
         file = files.get(DRAINS_FILE)
-        for owner, reason, since in map(items, items(read_value(file)) if file else ()):
-            self._set_drain(text(owner), Drain(text(owner), text(reason), real(since)))
-            context.log("WARN", "agent", f"This node is drained{_describe(text(reason))}; serfmp undrain ends that")
+        for key, reason, since in map(items, items(read_value(file)) if file else ()):
+            owner, _, service = text(key).partition(KEY_SEPARATOR)
+            drain = Drain(owner, text(reason), real(since), service)
+            self._set_drain(drain.key, drain)
+            line = f"{_subject(service).capitalize()} is drained{_describe(drain.reason)}; serfmp undrain ends that"
+            context.log("WARN", "agent", line)
         if saved.wrote_drains:  # the killed detector may not have finished
             self._file.mark_changed()
         if self.tags != config.tags:
@@ -99,14 +102,15 @@ class AnnouncedTags:
 
     def _encode_tags(self) -> bytes:
         config = self._context.config
-        tags = derive_tags(
-            self.tags, self.services, config.orchestration, passing=self._leases, is_drained=bool(self.drains)
-        )
-        if not self.drains and not self._swim.local.is_held:
+        is_drained = self._is_node_drained()
+        tags = derive_tags(self.tags, self.services, config.orchestration, passing=self._leases, is_drained=is_drained)
+        if not is_drained and not self._swim.local.is_held:
             for name, former in self._awaited.items():
                 del tags[TAG_PREFIX + name]
                 if former is not None:
                     tags[TAG_PREFIX + name] = former
+        if not is_drained:
+            tags = drain_services(tags, [drain.service for drain in self.drains.values()])
         try:
             return encode_tags(tags, config.serf_protocol)
         except UserError:
@@ -223,17 +227,22 @@ class AnnouncedTags:
     def request_drain(self, id: RequestId, request: DrainRequest) -> None:
         """Begin or end a drain. Raise `UserError` before any change."""
         context, config = self._context, self._context.config
+        drained = [drain.service for drain in self.drains.values()]
+        if request.service and (request.drain or not request.owner) and request.service not in drained:
+            self._require_offered(request.service)
         if request.drain:
             if len(request.reason) > REASON_LIMIT:
                 raise UserError(f"the reason has {len(request.reason)} characters; the maximum is {REASON_LIMIT}")
             check_room(self.tags, self.services, config.orchestration, config.serf_protocol, is_drained=True)
-            present = self.drains.get(request.owner, Drain(request.owner, "", context.wall_time()))
-            self._set_drain(request.owner, Drain(request.owner, request.reason or present.reason, present.since))
-            context.log("INFO", "agent", f"Draining this node{_describe(request.reason)}")
+            new = Drain(request.owner, request.reason, context.wall_time(), request.service)
+            present = self.drains.get(new.key, new)
+            self._set_drain(new.key, replace(present, reason=request.reason or present.reason))
+            context.log("INFO", "agent", f"Draining {_subject(request.service)}{_describe(request.reason)}")
         else:
-            for owner in [owner for owner in self.drains if request.owner in {"", owner}]:
-                context.log("INFO", "agent", f"Ending the drain{_describe(self.drains[owner].reason)}")
-                self._set_drain(owner, None)
+            for drain in [drain for drain in self.drains.values() if _is_ended_by(drain, request)]:
+                scope = f" of {_subject(drain.service)}" if drain.service else ""
+                context.log("INFO", "agent", f"Ending the drain{scope}{_describe(drain.reason)}")
+                self._set_drain(drain.key, None)
         results: list[str] = []
 
         def end_step(error: str = "") -> None:
@@ -246,19 +255,32 @@ class AnnouncedTags:
 
         self._after_update.append(end_step)
         self._plan_update()
-        if config.has_state_dir:
+        # Without any drain there is nothing to store, unless the end of the last one could not be written.
+        if config.has_state_dir and (drained or self.drains or self._file.error or not request.owner):
             context.changes["wrote_drains"] = True
             self._file.store(end_step)
         else:
             end_step()
 
-    def _set_drain(self, owner: str, drain: Drain | None) -> None:
+    def _require_offered(self, service: str) -> None:
+        offered = {one.name for one in self.services}
+        offered |= {instance.service for instance in read_instances("", "", "alive", self.tags)}
+        if service not in offered:
+            raise UserError(f"this node offers no service {service!r}{suggestion(service, offered)}")
+
+    def _is_node_drained(self) -> bool:
+        return any(not drain.service for drain in self.drains.values())
+
+    def _encode_drains(self) -> bytes:
+        return pack([(key, drain.reason, drain.since) for key, drain in self.drains.items()])
+
+    def _set_drain(self, key: str, drain: Drain | None) -> None:
         if drain is None:
-            del self.drains[owner]
+            del self.drains[key]
         else:
-            self.drains[owner] = drain
-        self._context.changes["drain", owner] = None if drain is None else astuple(drain)
-        self._context.effects.append(RowChanged(DRAINS_TABLE, owner, drain))
+            self.drains[key] = drain
+        self._context.changes["drain", key] = None if drain is None else astuple(drain)
+        self._context.effects.append(RowChanged(DRAINS_TABLE, key, drain))
 
     # --- announcing ---------------------------------------------------------------------------------------------------
 
@@ -272,7 +294,7 @@ class AnnouncedTags:
     def _update(self) -> None:
         meta = self.encode()
         if self._swim.local.is_held:
-            if self.drains or not self._awaited:
+            if self._is_node_drained() or not self._awaited:
                 self._next_update = self._context.now + UPDATE_INTERVAL
                 self._swim.membership.end_hold(meta)
         elif meta != self._swim.local.meta:
@@ -281,6 +303,17 @@ class AnnouncedTags:
         waiting, self._after_update = self._after_update, []
         for action in waiting:
             action()
+
+
+def _is_ended_by(drain: Drain, request: DrainRequest) -> bool:
+    """Return whether a request ends a drain. A rollout of one service also ends its name's drain of the whole node."""
+    if not request.owner:
+        return request.service in {"", drain.service}
+    return drain.owner == request.owner and (not request.service or drain.service in {"", request.service})
+
+
+def _subject(service: str) -> str:
+    return f"the service {service}" if service else "this node"
 
 
 def _describe(reason: str) -> str:
