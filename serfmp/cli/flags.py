@@ -72,7 +72,10 @@ class Flag(Generic[T_co]):
         env: bool = False,
         choices: Sequence[str] = (),
         alias: str = "",
+        bare: str = "",
     ) -> None:
+        self.bare = bare
+        """The value if none follows the flag; empty if one is required."""
         self.shown = shown
         self.name = shown.replace(" ", "=").partition("=")[0]
         self.alias = alias
@@ -317,7 +320,9 @@ def _read_flag(word: str, rest: deque[str], options: Mapping[str, Flag[object]],
         if not equals and rest and not _is_flag(rest[0]):
             rest.popleft()  # probably its value, which would end the flags
         raise FlagError(f"flag provided but not defined: -{name}{suggestion(name, options, '-')}")
-    if not equals:
+    if not equals and option.bare and (not rest or _is_flag(rest[0])):
+        value = option.bare
+    elif not equals:
         if not option.is_boolean and not rest:
             raise FlagError(f"flag needs an argument: -{name}")
         value = "true" if option.is_boolean else rest.popleft()
