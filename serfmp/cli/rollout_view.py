@@ -2,12 +2,13 @@
 
 While a rollout runs, a terminal gets a table that is redrawn in place, and a file or a pipe a line for each change.
 Formats other than text print only the result to stdout; the ID goes to stderr at once, so that a killed command can
-be resumed. No error of the output stops a rollout.
+be resumed. Problems and warnings go to stderr. No error of the output stops a rollout.
 """
 
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import shutil
 import sys
 import time
@@ -15,11 +16,11 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Final
 
 from serfmp.cli.output import OutputError, complain, flush, iso_time, say, show, write
-from serfmp.escaping import visible
+from serfmp.escaping import visible, visible_lines
 from serfmp.plurals import counted
-from serfmp.rollout.messages import ACTIVE, FAILURES, FINISHED, NodeStatus, RolloutPlan, RolloutTask, RunState
-from serfmp.rollout.procedures import names
-from serfmp.rollout.progress import RolloutOutcome, RolloutReport, RolloutSummary
+from serfmp.rollout.messages import ACTIVE, FAILURES, FINISHED, RELAPSE, NodeStatus, RolloutPlan, RolloutTask, RunState
+from serfmp.rollout.progress import RolloutOutcome, RolloutReport, RolloutStatus, RolloutSummary
+from serfmp.rollout.texts import names
 from serfmp.system.terminal import enable_escapes
 
 if TYPE_CHECKING:
@@ -35,6 +36,7 @@ PAYLOAD_SHOWN: Final = 40
 STOPPING: Final = "Stopping: running nodes finish, and no others start. Press Ctrl-C again to exit at once."
 
 _BUSY: Final = ACTIVE | {RunState.STARTING}
+_DRAINED: Final = FAILURES - {RunState.UNKNOWN}
 _COLUMNS: Final = ("node", "state", "payload", "code", "started", "seconds", "detail")
 
 
@@ -57,6 +59,8 @@ class ProgressView:
         """Show the present state."""
         if self.last is None:
             (say if self._form == "text" else complain)(_heading(report.plan))
+            for line in _describe_absent(report.plan):
+                (say if self._form == "text" else complain)(line)
         if self._is_live:
             self._draw(report)
         elif self._form == "text" or sys.stderr.isatty():
@@ -64,6 +68,11 @@ class ProgressView:
         self.last = report
         with contextlib.suppress(OutputError):
             flush()
+
+    def warn(self, text: str) -> None:
+        """Print a warning above the live table."""
+        self.close()
+        complain(visible(f"Warning: {text}"))
 
     def close(self) -> None:
         """Remove the live table."""
@@ -76,7 +85,7 @@ class ProgressView:
         self.update(report)
         self.close()
         if self._form != "text":
-            print_report(self._form, report, advice)
+            print_report(self._form, dataclasses.replace(report, warnings=()), advice)  # `warn` has printed them
             return
         if self._is_live and report.outcome is not RolloutOutcome.REFUSED:
             say(_table(_node_rows(report.nodes)))
@@ -123,8 +132,8 @@ class ProgressView:
         self._drawn_lines = len(lines)
 
 
-def print_plan(form: str, plan: RolloutPlan) -> None:
-    """Print the targets of a rollout that has not begun."""
+def print_plan(form: str, plan: RolloutPlan, problems: Sequence[str]) -> None:
+    """Print the targets of a rollout that has not begun, and why it would be refused."""
     untagged = set(plan.untagged)
     columns = ("order", "node", "canary", "orchestration")
     rows: list[list[Plain]] = [
@@ -132,18 +141,32 @@ def print_plan(form: str, plan: RolloutPlan) -> None:
     ]
     if form == "text":
         say(_heading(plan, has_id=False))
-        say(_table([columns, *rows]))
+        say("\n".join([_table([columns, *rows]), *_describe_absent(plan)]))
     else:
         nodes = [dict(zip(columns, row, strict=True)) for row in rows]
-        show(form, {**_describe_plan(plan), "id": None, "nodes": nodes}, columns, rows)
+        show(form, {**_describe_plan(plan), "id": None, "nodes": nodes, "problems": problems}, columns, rows)
+    for problem in problems:
+        complain(visible(f"Problem: {problem}"))
+
+
+def print_outputs(outputs: Mapping[str, bytes], *, is_labeled: bool) -> None:
+    """Print the output of handlers. `is_labeled`: each line begins with the name of its node."""
+    for node, output in outputs.items():
+        text = output.decode(errors="surrogateescape")
+        if is_labeled:
+            text = "".join(f"{visible(node)}: {line}\n" for line in text.removesuffix("\n").split("\n"))
+        write(visible_lines(text) if sys.stdout.isatty() else text)
 
 
 def print_report(form: str, report: RolloutReport, advice: Sequence[tuple[str, str]] = ()) -> None:
     """Print the state of each node, and `advice`: purposes with their commands."""
     task = report.plan.task
+    for warning in report.warnings:
+        complain(visible(f"Warning: {warning}"))
     if form == "text":
         say(_heading(report.plan))
-        say(f"Created {_local_time(task.created)} on {visible(task.origin)}")
+        by = f" by {task.author}" if task.author else ""
+        say(visible(f"Created {_local_time(task.created)}{by} on {task.origin}"))
         say(_table(_node_rows(report.nodes, payload=_short_payload(task))))
         _print_summary(report, advice)
         return
@@ -166,6 +189,7 @@ def print_report(form: str, report: RolloutReport, advice: Sequence[tuple[str, s
         "nodes": [dict(zip(_COLUMNS, row, strict=True)) for row in rows],
         "problems": report.problems,
         "newcomers": report.newcomers,
+        "status": str(report.status),
     }
     show(form, result, _COLUMNS, rows)
     for line in [*report.problems, *(f"{purpose}: {command}" for purpose, command in advice)]:
@@ -181,25 +205,27 @@ def print_list(form: str, summaries: Sequence[RolloutSummary]) -> None:
                 "size": one.task.size,
                 "states": {str(state): number for state, number in one.counts.items()},
                 "held_by": one.held_by,
+                "status": str(one.status),
             }
             for one in summaries
         ]
-        columns = ("id", "created", "origin", "name", "payload", "size", "states", "held_by")
+        columns = ("id", "created", "origin", "name", "payload", "size", "states", "held_by", "status", "user", "host")
         show(form, {"rollouts": objects}, columns, [[one[key] for key in columns] for one in objects], objects)
     elif summaries:
-        rows = [
+        rows: list[list[Plain]] = [
             [
                 one.task.id,
                 _local_time(one.task.created),
                 one.task.name,
                 _short_payload(one.task),
-                "open" if one.held_by else "ended",
+                str(one.status),
                 f"{one.counts.get(RunState.OK, 0)}/{one.task.size}",
                 sum(one.counts.get(state, 0) for state in FAILURES),
+                one.task.author,
             ]
             for one in summaries
         ]
-        say(_table([("id", "time", "name", "payload", "status", "ok", "failures"), *rows]))
+        say(_table([("id", "time", "name", "payload", "status", "ok", "failures", "by"), *rows]))
     else:
         say("No node remembers a rollout.")
 
@@ -207,28 +233,44 @@ def print_list(form: str, summaries: Sequence[RolloutSummary]) -> None:
 def _print_summary(report: RolloutReport, advice: Sequence[tuple[str, str]], when: str = "") -> None:
     """Print the last lines of a report. `when` is empty unless this command has driven the rollout."""
     for problem in report.problems:
-        say(visible(f"Problem: {problem}"))
+        complain(visible(f"Problem: {problem}"))
+    for line in _describe_absent(report.plan):
+        say(line)
     if report.newcomers:
         say(visible(f"Not included, because they appeared later: {names(report.newcomers)}"))
+    verb = "has" if report.status is RolloutStatus.ENDED else "is"
+    state = f"Rollout {report.plan.task.id} {verb} {report.status}"
     if report.outcome is RolloutOutcome.REFUSED:
-        say(f"Rollout {report.plan.task.id} is refused: no node was started.")
+        say(f"{state}: this command was refused, and no node was started.")
     else:
-        verb = "has" if report.outcome is RolloutOutcome.FAILED else "is"
-        say(f"Rollout {report.plan.task.id} {verb} {report.outcome}{when}: {_counts(report.counts)}.")
-    failed = [name for name, status in report.nodes.items() if status.state in FAILURES - {RunState.UNKNOWN}]
+        say(f"{state}{when}: {_counts(report.counts)}.")
+    # A node that has failed after its gate has ended its drain.
+    failed = [
+        name for name, one in report.nodes.items() if one.state in _DRAINED and not one.detail.startswith(RELAPSE)
+    ]
     if when and report.plan.task.drain and (drained := set(failed).difference(report.plan.untagged)):
         say(visible(f"Left drained, until a later rollout succeeds or 'serfmp undrain' runs there: {names(drained)}"))
     for purpose, command in advice:
         say(visible(f"{purpose}: {command}"))
 
 
+def _describe_absent(plan: RolloutPlan) -> list[str]:
+    by_status = {
+        status: [name for name in plan.absent if plan.absent[name] == status] for status in plan.absent.values()
+    }
+    return [visible(f"Not included, because their status is {key}: {names(nodes)}") for key, nodes in by_status.items()]
+
+
 def _heading(plan: RolloutPlan, *, has_id: bool = True) -> str:
     task = plan.task
     parts = [f"{plan.parallel} at a time"]
     parts += [counted(plan.canary, "canary", "canaries")] if plan.canary else []
+    parts += [f"a soak of {task.soak:g}s"] if task.soak else []
+    parts += ["then a pause"] if task.pause else []
     parts += [f"up to {counted(plan.max_failures, 'failure')}"] if plan.max_failures else []
     parts += [f"drained for {task.drain:g}s"] if task.drain else []
-    parts += ["with a reboot"] if task.reboot else []
+    parts += [f"only the service {task.service}"] if task.service else []
+    parts += ["with a restart of the agent" if task.restart else "with a reboot"] if task.reboot else []
     parts += [f"without {names(plan.left_out)}"] if plan.left_out else []
     what = f"{task.name} {_short_payload(task)}".rstrip()
     title = f"Rollout {task.id}" if has_id else "Plan"
@@ -263,8 +305,15 @@ def _table(rows: Iterable[Sequence[Plain]]) -> str:
 
 
 def _describe_task(task: RolloutTask) -> dict[str, Plain]:
-    created = iso_time(task.created)
-    return {"id": task.id, "name": task.name, "payload": _payload(task), "created": created, "origin": task.origin}
+    return {
+        "id": task.id,
+        "name": task.name,
+        "payload": _payload(task),
+        "created": iso_time(task.created),
+        "origin": task.origin,
+        "user": task.user or None,
+        "host": task.host or None,
+    }
 
 
 def _describe_plan(plan: RolloutPlan) -> dict[str, Plain]:
@@ -277,9 +326,15 @@ def _describe_plan(plan: RolloutPlan) -> dict[str, Plain]:
         "timeout": task.timeout,
         "drain": task.drain,
         "gate": task.gate,
-        "reboot": task.reboot,
+        "reboot": task.reboot and not task.restart,
         "keeper": plan.keeper or None,
         "left_out": plan.left_out,
+        "absent": dict(plan.absent),
+        "service": task.service or None,
+        "restart": task.restart,
+        "soak": task.soak,
+        "pause": task.pause,
+        "force": plan.force,
     }
 
 

@@ -6,53 +6,90 @@ query after another: a Serf agent can give two at once the same Lamport time, an
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import re
 import secrets
 import time
-from collections.abc import Callable, Collection, Sequence
-from typing import TYPE_CHECKING, TypeVar
+from collections.abc import Callable, Collection, Iterable, Sequence
+from typing import TYPE_CHECKING, Final, TypeVar
 
 from serfmp.client.calls import as_list
 from serfmp.client.errors import ClientError
 from serfmp.errors import UserError
-from serfmp.rollout import planning, procedures
+from serfmp.rollout import inquiries, planning, procedures
+from serfmp.rollout.cluster import ClusterView
 from serfmp.rollout.messages import ID_PATTERN, QUERY, QUERY_TIME, TAG, RolloutPlan, unpack_plan
 from serfmp.rollout.planning import RolloutOptions
-from serfmp.rollout.progress import RolloutOutcome, RolloutProgress, RolloutReport, RolloutSummary
+from serfmp.rollout.progress import RolloutOutcome, RolloutProgress, RolloutReport, RolloutStatus, RolloutSummary
 from serfmp.rollout.steps import TICK, Procedure, RolloutDriver, RolloutQuery
-from serfmp.services.instances import ServiceState, read_instances
+from serfmp.rollout.texts import grouped
+from serfmp.rollout.window import DOUBT_TIME
+from serfmp.services.instances import ServiceState as ServiceState  # noqa: PLC0414  programs import it from here
+from serfmp.system.user import user_at_host
 
 if TYPE_CHECKING:
     from serfmp.client.blocking_client import Client, Query
 
 T = TypeVar("T")
 
+VIEW_SHARE: Final = 0.05
+"""Share of its time that a driver spends on reading the members. A large cluster has many."""
+
+VIEW_AGE: Final = 1.5
+"""Maximum seconds between two readings, also if one was slow."""
+
+RECONNECT_PAUSE: Final = 0.2
+
 
 class _ClientHost:
     """The `DriverHost` of one `run` or `resume`."""
 
-    def __init__(self, client: Client) -> None:
-        self._client = client
+    def __init__(self) -> None:
         self.token = secrets.randbits(63)
         self.is_interrupted = False
+        self._view = ClusterView((), "the members have not been read")
+        self._next_read = 0.0
+        self._expected: set[str] = set()
+        """The members that a restarted agent must know again, until `_expected_until`."""
+        self._expected_until = 0.0
 
     def wall_time(self) -> float:
         return time.time()
 
-    def find_trouble(self, node: str) -> str:
-        member = next((member for member in self._client.members() if member.name == node), None)
-        if member is None or member.status != "alive":
-            return f"its status is {member.status if member else 'unknown'}"
-        instances = read_instances(node, member.address, member.status, member.tags)
-        return "; ".join(f"{one.service} is {one.state}" for one in instances if one.state is not ServiceState.PASSING)
+    def view(self) -> ClusterView:
+        return self._view
+
+    def read_view(self, client: Client) -> None:
+        """Read the members, unless the view is recent."""
+        began = time.monotonic()
+        if began < self._next_read:
+            return
+        doubt, members = _find_doubt(client), client.members()
+        self._expected.difference_update(member.name for member in members)
+        if self._expected and began < self._expected_until:
+            doubt = doubt or "the agent has not found its cluster since its restart"
+        self._view = ClusterView(members, doubt)
+        self._next_read = began + min(max(TICK, (time.monotonic() - began) / VIEW_SHARE), VIEW_AGE)
+
+    def on_reconnect(self) -> None:
+        """Distrust the new agent until it knows the members of the old one."""
+        self._expected |= {name for name, status in self._view.statuses.items() if status == "alive"}
+        self._expected_until, self._next_read = time.monotonic() + DOUBT_TIME, 0.0
+
+
+def _find_doubt(client: Client) -> str:
+    return client.stats()["serf"].get("doubt", "")
 
 
 class Rollouts:
     """The rollouts of a cluster. Wrong arguments and unknown IDs raise `UserError`, the connection `ClientError`.
 
     `on_progress` gets a report several times a second during `run` and `resume`. `on_warning` gets texts about nodes
-    that cannot take part fully, or do not respond.
+    that cannot take part fully, or do not respond. `reconnect` returns a new client. With it, a rollout with `restart`
+    goes on after it has restarted the agent of `client`.
+
+    Where a method takes a `rollout`, that is an ID, or a name: for its open rollout, or else for the newest one.
     """
 
     def __init__(
@@ -61,38 +98,53 @@ class Rollouts:
         *,
         on_progress: Callable[[RolloutReport], None] | None = None,
         on_warning: Callable[[str], None] = lambda _text: None,
+        reconnect: Callable[[], Client] | None = None,
     ) -> None:
         if client.is_async:
             raise TypeError("Rollouts needs a blocking Client; with asyncio, run it in asyncio.to_thread")
-        self._client = client
+        self.client = client
+        """The connection in use. After `reconnect` it is a new one, which the caller must close."""
         self._on_progress = on_progress
         self._on_warning = on_warning
-        self._host = _ClientHost(client)
+        self._reconnect = reconnect
+        self._host = _ClientHost()
         self._requests: list[Query] = []
         """The queries of `QUERY` whose timeout may not have passed."""
 
     def plan(self, name: str, payload: bytes | str = b"", options: RolloutOptions | None = None) -> RolloutPlan:
         """Return the plan of a new rollout of the handler for `query:NAME`. Nothing is sent to other nodes."""
-        members, origin = self._client.members(), self._client.stats()["agent"]["name"]
+        stats = self.client.stats()
+        if doubt := stats["serf"].get("doubt"):
+            raise UserError(f"Cannot choose the targets, because {doubt}; wait, or use another agent with -rpc-addr")
+        members, origin = self.client.members(), stats["agent"]["name"]
         options = options or RolloutOptions()
         payload = payload.encode(errors="surrogateescape") if isinstance(payload, str) else bytes(payload)
-        plan = planning.make_plan(secrets.token_hex(4), name, payload, options, members, origin, time.time())
-        for text in planning.find_warnings(plan):
-            self._on_warning(text)
+        user, _, host = user_at_host().rpartition("@")
+        rollout = secrets.token_hex(4)
+        plan = planning.make_plan(rollout, name, payload, options, members, origin, time.time(), (user, host))
+        self._warn(planning.find_warnings(plan))
         return plan
 
-    def run(self, plan: RolloutPlan) -> RolloutReport:
-        """Carry out a new plan until it is complete or stops. A lost connection gives the outcome `interrupted`."""
-        progress = RolloutProgress(plan)
-        return self._follow(progress, procedures.begin(progress, self._host))
+    def check(self, plan: RolloutPlan) -> tuple[str, ...]:
+        """Return the problems of targets that lack the handler or do not respond. It changes nothing."""
+        problems, warnings = self._drive(inquiries.probe(plan))
+        self._warn(warnings)
+        return tuple(problems)
 
-    def resume(self, rollout: str, skip: Sequence[str] = ()) -> RolloutReport:
-        """Continue the rollout with this ID, like `run`. The targets in `skip` are not started, and do not count."""
-        packed = self._find(rollout)
-        plan, skip = unpack_plan(packed), as_list(skip)
-        planning.require_known("skip", skip, [*plan.targets, *plan.left_out], f"target of rollout {rollout}")
-        progress = RolloutProgress(plan, skip)
-        return self._follow(progress, procedures.resume(progress, packed, self._host))
+    def run(self, plan: RolloutPlan, *, replace: bool = False, kill: bool = False) -> RolloutReport:
+        """Carry out a new plan until it is complete or stops. A lost connection gives the outcome `interrupted`.
+
+        `replace` aborts the rollout that holds the name, and waits for its running handlers, or ends them with `kill`.
+        """
+        progress = RolloutProgress(plan)
+        return self._follow(progress, procedures.begin(progress, self._host, replace=replace, kill=kill))
+
+    def resume(self, rollout: str, skip: Sequence[str] = (), *, force: bool = False) -> RolloutReport:
+        """Continue a rollout, like `run`. The targets in `skip` are not started, and do not count."""
+        plan, skip = self._find(rollout, must_be_unique=True), as_list(skip)
+        planning.require_known("skip", skip, [*plan.targets, *plan.left_out], f"target of rollout {plan.task.id}")
+        progress = RolloutProgress(plan, skip, force=force)
+        return self._follow(progress, procedures.resume(progress, self._host))
 
     def interrupt(self) -> None:
         """Let `run` or `resume` start no further node, and return when the running ones have finished.
@@ -102,28 +154,42 @@ class Rollouts:
         self._host.is_interrupted = True
 
     def show(self, rollout: str) -> RolloutReport:
-        """Return the state of the rollout with this ID."""
-        progress = RolloutProgress(unpack_plan(self._find(rollout)))
-        self._drive(procedures.refresh(progress, progress.plan.participants))
+        """Return the state of a rollout."""
+        progress = RolloutProgress(self._find(rollout))
+        self._drive(inquiries.refresh(progress, progress.plan.participants, self._absent(progress.plan)))
         return self._with_newcomers(progress.report())
 
     def output(self, rollout: str, node: str) -> bytes:
-        """Return the end of a node's output in a rollout. Of a node without `orchestration`, only the last line."""
-        progress = RolloutProgress(unpack_plan(self._find(rollout)))
-        planning.require_known("output", [node], progress.plan.targets, f"target of rollout {rollout}")
-        return self._drive(procedures.read_output(progress, node))
+        """Return the end of a node's output until now. Of a node without `orchestration`, only the last line."""
+        plan = self._find(rollout)
+        planning.require_known("output", [node], plan.targets, f"target of rollout {plan.task.id}")
+        outputs, missing = self._drive(inquiries.read_outputs(RolloutProgress(plan), [node]))
+        if missing:
+            raise UserError(f"{node} {missing[node]}")
+        return outputs[node]
 
-    def abort(self, rollout: str) -> RolloutReport:
-        """End a rollout: running nodes finish, and no others start. `problems` names nodes that have not confirmed."""
-        progress = RolloutProgress(unpack_plan(self._find(rollout)))
-        self._drive(procedures.end(progress))
+    def outputs(self, rollout: str) -> dict[str, bytes]:
+        """Return `output` for all targets. `on_warning` gets those that have none."""
+        plan = self._find(rollout)
+        outputs, missing = self._drive(inquiries.read_outputs(RolloutProgress(plan), plan.targets, self._absent(plan)))
+        self._warn(grouped(missing))
+        return outputs
+
+    def abort(self, rollout: str, *, kill: bool = False) -> RolloutReport:
+        """End a rollout, and cancel drains and gates that wait. Running handlers finish, or are ended with `kill`.
+
+        `problems` names the nodes that have not confirmed, or cannot stop.
+        """
+        progress = RolloutProgress(self._find(rollout, must_be_unique=True))
+        self._drive(procedures.abort(progress, self._absent(progress.plan), kill=kill))
         return progress.report()
 
     def list(self) -> tuple[RolloutSummary, ...]:
         """Return the rollouts that living members remember, the oldest first."""
-        summaries, problems = self._drive(procedures.list_all(self._tagged_members()))
-        for text in problems:
-            self._on_warning(text)
+        summaries, problems = self._drive(inquiries.list_all(self._tagged_members()))
+        if doubt := _find_doubt(self.client):
+            problems.append(f"rollouts may be missing, because {doubt}")
+        self._warn(problems)
         return tuple(summaries)
 
     def settle(self) -> None:
@@ -137,7 +203,7 @@ class Rollouts:
                 pass
 
     def _tagged_members(self) -> Collection[str]:
-        members = planning.tagged_members(self._client.members())
+        members = planning.tagged_members(self.client.members())
         if not members:
             raise UserError(
                 "No living member keeps records of rollouts: start agents with -orchestration, "
@@ -145,48 +211,93 @@ class Rollouts:
             )
         return members
 
-    def _find(self, rollout: str) -> bytes:
+    def _warn(self, texts: Iterable[str]) -> None:
+        for text in texts:
+            self._on_warning(text)
+
+    def _absent(self, plan: RolloutPlan) -> set[str]:
+        return ClusterView(self.client.members(), _find_doubt(self.client)).find_absent(plan.participants)
+
+    def _find(self, rollout: str, *, must_be_unique: bool = False) -> RolloutPlan:
         if not re.match(ID_PATTERN, rollout):
-            raise UserError(f"Invalid ID '{rollout}': it has 8 hexadecimal digits; serfmp rollout -list shows all")
-        return self._drive(procedures.find(rollout, self._tagged_members()))
+            rollout = self._find_id(rollout, must_be_unique=must_be_unique)
+        return unpack_plan(self._drive(inquiries.find(rollout, self._tagged_members())))
+
+    def _find_id(self, name: str, *, must_be_unique: bool) -> str:
+        named = [one for one in self.list() if one.task.name == name]
+        if not named:
+            raise UserError(
+                f"Invalid ID '{name}': it is neither 8 hexadecimal digits nor the name of a rollout; "
+                "serfmp rollout -list shows all"
+            )
+        found = [one.task.id for one in named if one.status not in {RolloutStatus.OK, RolloutStatus.ENDED}]
+        if must_be_unique and len(found) > 1:
+            raise UserError(f"Several rollouts of '{name}' are open; give one of the IDs {', '.join(found)}")
+        return found[-1] if found else named[-1].task.id
 
     def _with_newcomers(self, report: RolloutReport) -> RolloutReport:
-        return dataclasses.replace(report, newcomers=planning.find_newcomers(report.plan, self._client.members()))
+        return dataclasses.replace(report, newcomers=planning.find_newcomers(report.plan, self.client.members()))
 
     def _follow(self, progress: RolloutProgress, procedure: Procedure[None]) -> RolloutReport:
-        def publish() -> None:
-            if self._on_progress is not None:
-                self._on_progress(progress.report())
+        task, warned = progress.plan.task, set[str]()
 
+        def publish() -> None:
+            report = progress.report()
+            if self._on_progress is not None:
+                self._on_progress(report)
+            self._warn(text for text in report.warnings if text not in warned)
+            warned.update(report.warnings)
+
+        driver, patience = RolloutDriver(procedure), task.timeout if task.restart else 0.0
         try:
-            self._drive(procedure, publish)
-            return self._with_newcomers(progress.report())
+            while True:
+                try:
+                    self._run(driver, lambda: self._host.read_view(self.client), publish)
+                    return self._with_newcomers(progress.report())
+                except ClientError as error:
+                    patience -= self._connect_again(error, patience)
         except ClientError as error:
-            progress.outcome = RolloutOutcome.INTERRUPTED
+            progress.outcome, progress.is_driving = RolloutOutcome.INTERRUPTED, False
             progress.problems.append(f"cannot go on through this agent: {error}; nodes that are starting or busy go on")
             return progress.report()
         finally:
-            self._host = _ClientHost(self._client)
+            self._host = _ClientHost()
 
-    def _drive(self, procedure: Procedure[T], after_poll: Callable[[], None] = lambda: None) -> T:
-        driver = RolloutDriver(procedure)
+    def _connect_again(self, error: ClientError, seconds: float) -> float:
+        """Replace the connection, and return the time that it took. Raise `error` if it is not possible in time."""
+        began = time.monotonic()
+        while self._reconnect and time.monotonic() < began + seconds and not self._host.is_interrupted:
+            time.sleep(RECONNECT_PAUSE)
+            with contextlib.suppress(ClientError):
+                client = self._reconnect()
+                self.client.close()
+                self.client, self._requests = client, []
+                self._host.on_reconnect()
+                return time.monotonic() - began
+        raise error
+
+    def _drive(self, procedure: Procedure[T]) -> T:
+        return self._run(RolloutDriver(procedure), lambda: None, lambda: None)
+
+    def _run(self, driver: RolloutDriver[T], before_poll: Callable[[], None], after_poll: Callable[[], None]) -> T:
         running: dict[Query, RolloutQuery] = {}
         try:
-            while True:
-                for query in driver.poll(time.monotonic()):
-                    running[self._send(query)] = query
-                after_poll()
-                if driver.is_done:
-                    return driver.result
-                self._client.wait_any(running, TICK)
+            while not driver.is_done:
+                before_poll()
                 for answers, query in tuple(running.items()):
                     while (answer := answers.take()) is not None:
                         if answer.kind != "ack":
                             query.on_answer(answer.node, answer.payload, answer.kind == "failure")
                     if answers.done:
                         del running[answers]
+                for query in driver.poll(time.monotonic()):
+                    running[self._send(query)] = query
+                after_poll()
+                if not driver.is_done:
+                    self.client.wait_any(running, TICK)
+            return driver.result
         finally:
-            self._requests = [answers for answers in self._requests if answers.sequence in self._client.subscriptions]
+            self._requests = [answers for answers in self._requests if answers.sequence in self.client.subscriptions]
             for answers, query in running.items():
                 if query.name == QUERY:
                     self._requests.append(answers)
@@ -195,7 +306,7 @@ class Rollouts:
 
     def _send(self, query: RolloutQuery) -> Query:
         is_request = query.name == QUERY
-        return self._client.query(
+        return self.client.query(
             query.name,
             query.payload,
             nodes=query.nodes,

@@ -14,7 +14,7 @@ go down, and a quick restart of the worker changes no tag.
 import itertools
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from functools import partial
 from typing import Final
 
@@ -122,20 +122,36 @@ class Checks:
         """Return the status of each check."""
         return list(map(self._row, self._checks()))
 
-    def run_now(self) -> None:
-        """Run all checks at once and end their holds, because a rollout has restarted the services."""
+    def run_now(self, services: Collection[str]) -> None:
+        """Run the checks of these services at once and end their holds, because a rollout has restarted them."""
         for check in self._checks():
-            check.service.forget_falls()
-            self._restart(check)
+            if check.status.service in services:
+                check.service.forget_falls()
+                self._restart(check)
 
-    def verified_since(self, since: float) -> list[str]:
-        """Return a text for each check that has not passed `rise` runs in a row that began at this time or later."""
-        return [
-            f"{check.status.service}: {_prefix(check)}"
-            + (check.status.error or f"the check has not passed {check.spec.timing.rise} times in a row yet")
-            for check in self._checks()
-            if not check.health.is_verified(since)
-        ]
+    def hurry(self, services: Collection[str], every: float) -> None:
+        """Run those checks of these services that have not begun within `every` seconds."""
+        before = self._loop.clock() - every
+        for check in self._checks():
+            if check.status.service in services and check.run is None and check.began <= before:
+                self._restart(check)
+
+    def failing(self) -> dict[str, str]:
+        """Return the services that their checks have set down, each with the reason."""
+        return self._describe(lambda health: health.has_result and not health.is_passing)
+
+    def unverified(self, since: float) -> dict[str, str]:
+        """Return the services with a check that has not passed `rise` runs in a row since this time, with reasons."""
+        return self._describe(lambda health: not health.is_verified(since))
+
+    def _describe(self, is_meant: Callable[[CheckHealth], bool]) -> dict[str, str]:
+        """Return the reason of the first check that is meant, for each service that has one."""
+        reasons: dict[str, str] = {}
+        for check in self._checks():
+            if is_meant(check.health):
+                error = check.status.error or f"the check has not passed {check.spec.timing.rise} times in a row yet"
+                reasons.setdefault(check.status.service, _prefix(check) + error)
+        return reasons
 
     def _checks(self) -> Iterator[_Check]:
         for service in self._services.values():

@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 import time
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Mapping
 from typing import Annotated, Final, Protocol
 
 from serfmp.bound import Bound
@@ -32,6 +32,7 @@ from serfmp.rollout.messages import (
     NodeStatus,
     Reply,
     RolloutTask,
+    RunState,
     decode,
     decode_request,
     encode,
@@ -56,11 +57,17 @@ _SHUTDOWN_CODES: Final = frozenset({128 + 1, 128 + 9, 128 + 15, 0x40010004, 0xC0
 class HealthGate(Protocol):
     """The health checks, as a rollout needs them."""
 
-    def run_now(self) -> None:
-        """Run all checks at once."""
+    def run_now(self, services: Collection[str], /) -> None:
+        """Run the checks of these services at once."""
 
-    def verified_since(self, since: float, /) -> list[str]:
-        """Return a text for each check that has not passed often enough in runs that began after `since`."""
+    def hurry(self, services: Collection[str], every: float, /) -> None:
+        """Run those checks of these services that have not begun within `every` seconds."""
+
+    def failing(self) -> Mapping[str, str]:
+        """Return the services that their checks have set down, each with the reason."""
+
+    def unverified(self, since: float, /) -> Mapping[str, str]:
+        """Return the services with a check that has not passed often enough since this time, each with the reason."""
 
 
 class Jobs:
@@ -207,6 +214,9 @@ class _WorkerHost:
         self._checks = checks
         self.name = child.config.node
         self.boot = boot_id()
+        self.agent = f"{self.boot} {child.start.agent_started_at}"
+        self._invocations: dict[str, int | None] = {}
+        """The numbers of the handlers that have not ended, by the ID of the rollout."""
 
     def now(self) -> float:
         return self._child.loop.clock()
@@ -236,8 +246,9 @@ class _WorkerHost:
 
     def run(self, task: RolloutTask, on_end: Callable[[RunEnd], None]) -> None:
         def on_result(result: Result) -> None:
+            del self._invocations[task.id]
             is_killed = not result.timed_out and (bool(result.signal) or result.code in _SHUTDOWN_CODES)
-            on_end(RunEnd(result.reason, result.code, result.output + result.errors, is_killed))
+            on_end(RunEnd(result.reason, result.code, _merge(result), is_killed))
 
         try:
             spec = self._find_handler(task.name)
@@ -246,27 +257,52 @@ class _WorkerHost:
             self._child.loop.call_soon(lambda: on_end(end))
             return
         event = QueryReceived(0, 0, 0, task.name, task.payload, task.origin, 0.0)
-        self._dispatcher.submit(spec, Job(event, on_result, {"SERF_ROLLOUT_ID": task.id}, OUTPUT_LIMIT))
+        job = Job(event, on_result, {"SERF_ROLLOUT_ID": task.id}, OUTPUT_LIMIT, merges_output=True)
+        self._invocations[task.id] = self._dispatcher.submit(spec, job)
+
+    def kill(self, task: RolloutTask) -> None:
+        if (number := self._invocations.get(task.id)) is not None:
+            self._dispatcher.cancel(number, f"belongs to rollout {task.id}, which is aborted with -kill")
+
+    def output(self, task: RolloutTask) -> bytes:
+        number = self._invocations.get(task.id)
+        return b"" if number is None else _merge(self._dispatcher.progress(number))
 
     def drain(self, task: RolloutTask, is_drained: bool, done: Callable[[str], None]) -> None:
-        request = DrainRequest(is_drained, f"rollout {task.id}", f"rollout {task.name}")
+        request = DrainRequest(is_drained, f"rollout {task.id}", f"rollout {task.name}", task.service)
         self._detector.ask(request, lambda _value, error: done(error))
 
-    def begin_gate(self) -> None:
-        self._checks.run_now()
+    def services(self) -> list[str]:
+        return [service.name for service in self._child.config.services]
 
-    def unverified(self, since: float) -> list[str]:
-        return self._checks.verified_since(since)
+    def begin_gate(self, services: Collection[str]) -> None:
+        self._checks.run_now(services)
+
+    def hurry(self, services: Collection[str], every: float) -> None:
+        self._checks.hurry(services, every)
+
+    def failing(self) -> Mapping[str, str]:
+        return self._checks.failing()
+
+    def unverified(self, since: float) -> Mapping[str, str]:
+        return self._checks.unverified(since)
 
     def on_state(self, task: RolloutTask, status: NodeStatus) -> None:
         state, child = status.state, self._child
         error = status.detail if state in FAILURES else ""
         if status.version == 1 or state in FINISHED:
             child.metrics.counters[f"serfmp.rollouts.{state if state in FINISHED else 'started'}"] += 1
-        text = f"Rollout {task.id} of '{task.name}' from {task.origin}: {state}"
-        if error and task.drain:
+        by = f" by {task.author}" if task.author else ""
+        word = "aborted before its handler" if state is RunState.WAITING else state
+        text = f"Rollout {task.id} of '{task.name}' from {task.origin}{by}: {word}"
+        if error and task.drain and not status.verified:
             error += "; the node stays drained until 'serfmp undrain' or a successful rollout"
         child.log("WARN" if error else "INFO", "agent", f"{text}: {error}" if error else text)
         child.reporter.publish(
             "rollout.changed", {"id": task.id, "name": task.name, "state": str(state), "error": error}
         )
+
+
+def _merge(result: Result) -> bytes:
+    """Return the output of a run in its order. Only a Python function has two parts: it prints, and then returns."""
+    return result.errors + result.output

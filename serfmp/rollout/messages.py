@@ -65,6 +65,23 @@ QUERY_TIME: Final = 4.0
 MARK_GRACE: Final = 10.0
 """Seconds beyond the timeout or the gate for which a keeper waits for the next mark of an untagged node."""
 
+LEASE: Final = 4.0
+"""Seconds after a driver's request for which a node reports that the rollout is driven."""
+
+LEVEL: Final = 1
+"""`Reply.level` of this version. A node of level 0 ignores `service`, `kill`, `probe`, leases and verdicts."""
+
+USER_LIMIT: Final[Annotated[int, Bound("the rest is left out")]] = 32
+"""Maximum characters of the user that a rollout records."""
+
+HOST_LIMIT: Final[Annotated[int, Bound("the rest is left out")]] = 64
+"""Maximum characters of the host that a rollout records."""
+
+VERDICT_OK: Final = "ok"
+
+RELAPSE: Final = "failed after its gate"
+"""The beginning of `NodeStatus.detail` for a node that was `ok`."""
+
 RolloutId = Annotated[str, Meta(pattern=ID_PATTERN)]
 Seconds = Annotated[float, Meta(ge=0, le=SECONDS_LIMIT)]
 Epoch = Annotated[float, Meta(ge=0, le=1e11)]
@@ -87,9 +104,9 @@ class RunState(StrEnum):
     FAILED = "failed"
     UNHEALTHY = "unhealthy"
     INTERRUPTED = "interrupted"
-    """The worker, the agent or the host ended during the run."""
+    """The worker, the agent or the host ended during the run, or an abort has cut it short."""
     UNKNOWN = "unknown"
-    """The node does not respond. It may have run, or still run."""
+    """The node does not respond, or has left. It may have run, or still run."""
     SKIPPED = "skipped"
     """The node has not run, and was left out or has ended the rollout. Only in reports."""
 
@@ -112,12 +129,37 @@ class RolloutTask(msgspec.Struct, frozen=True, array_like=True):
     gate: Seconds
     """Time in which the checks must pass after the run; 0: no health gate."""
     reboot: bool
+    """Whether the handler ends the agent. Also set with `restart`, so that a node of level 0 keeps its gate open for
+    the agent that replaces it."""
     created: Epoch
     """Seconds since the epoch, on the clock of the first driver."""
     origin: str
     """The node through whose agent the rollout was created."""
     size: Count
     """Number of targets."""
+    service: Annotated[str, Meta(max_length=63)] = ""
+    """The only service that is drained and checked; empty: all."""
+    restart: bool = False
+    """Whether a new agent is enough for `reboot`, without a new boot."""
+    soak: Seconds = 0.0
+    """Time for which the canaries must stay healthy."""
+    pause: bool = False
+    """Whether the driver stops after the canaries, for a person."""
+    canary: Count = 0
+    """As in the plan. The list of rollouts has only their tasks."""
+    user: Annotated[str, Meta(max_length=USER_LIMIT)] = ""
+    host: Annotated[str, Meta(max_length=HOST_LIMIT)] = ""
+    """User and host of the first command, as it claims them. Empty if it has not."""
+
+    @property
+    def ends_with_soak(self) -> bool:
+        """Whether all targets are canaries that must soak. Then only the verdict shows a success."""
+        return bool(self.soak) and self.canary == self.size
+
+    @property
+    def author(self) -> str:
+        """`user@host`, or an empty text."""
+        return f"{self.user}@{self.host}" if self.user or self.host else ""
 
 
 class RolloutPlan(msgspec.Struct, frozen=True, array_like=True):
@@ -137,6 +179,10 @@ class RolloutPlan(msgspec.Struct, frozen=True, array_like=True):
     tags: dict[str, str] = {}
     left_out: tuple[str, ...] = ()
     """Matching members that the operator excluded."""
+    absent: dict[str, str] = {}
+    """Matching members that are no targets and were not alive, each with its status."""
+    force: bool = False
+    """Whether the last passing instance of a service may start."""
 
     @property
     def participants(self) -> tuple[str, ...]:
@@ -159,6 +205,8 @@ class NodeStatus(msgspec.Struct, frozen=True, array_like=True):
     """Time from the start to the end, or to the response."""
     detail: Annotated[str, Meta(max_length=DETAIL_LIMIT)] = ""
     """Why the node has failed, and the last line of its output."""
+    verified: tuple[str, ...] = ()
+    """The services that have passed the gate."""
 
 
 class Mark(msgspec.Struct, frozen=True, array_like=True):
@@ -193,6 +241,7 @@ class StartRun(msgspec.Struct, frozen=True, array_like=True, tag="start"):
     """Run the handler, unless the node has started for this ID. The response comes at the end, or after `HOLD`."""
 
     id: RolloutId
+    lease: Seconds = 0.0
 
 
 class ShowRun(msgspec.Struct, frozen=True, array_like=True, tag="show"):
@@ -200,6 +249,10 @@ class ShowRun(msgspec.Struct, frozen=True, array_like=True, tag="show"):
 
     id: RolloutId
     detail: Detail = Detail.NONE
+    lease: Seconds | None = None
+    """From a driver: for how long it counts as present."""
+    probe: Annotated[str, Meta(max_length=NAME_LIMIT)] = ""
+    """The name of a rollout: the node refuses if it lacks the handler."""
 
 
 class ListRuns(msgspec.Struct, frozen=True, array_like=True, tag="list"):
@@ -207,9 +260,13 @@ class ListRuns(msgspec.Struct, frozen=True, array_like=True, tag="list"):
 
 
 class EndRun(msgspec.Struct, frozen=True, array_like=True, tag="end"):
-    """Start nothing more for this ID, and free the handler's name once the run is over."""
+    """Start nothing more for this ID, cancel a drain or gate that waits, and free the name once the run is over."""
 
     id: RolloutId
+    kill: bool = False
+    """Whether a running handler is ended."""
+    verdict: Annotated[str, Meta(max_length=DETAIL_LIMIT)] = ""
+    """From a driver that has come to the end: `VERDICT_OK`, or a failure that only it has seen."""
 
 
 class MarkRun(msgspec.Struct, frozen=True, array_like=True, tag="mark"):
@@ -229,10 +286,13 @@ class RunEntry(msgspec.Struct, frozen=True, array_like=True):
     counts: dict[RunState, int]
     """Number of targets by state: the node itself, and those whose marks it keeps."""
     is_ended: bool
+    is_driven: bool = False
+    is_ok: bool | None = None
+    """Whether the verdict is `VERDICT_OK`; None without one."""
 
 
 class Reply(msgspec.Struct, frozen=True, array_like=True):
-    """The response to any request. It shows only what the node has on its disk."""
+    """The response to any request. Its states are those on the node's disk."""
 
     error: str = ""
     """Why the node refuses the request, as a phrase that follows its name."""
@@ -246,6 +306,16 @@ class Reply(msgspec.Struct, frozen=True, array_like=True):
     entries: tuple[RunEntry, ...] = ()
     is_pending: bool = False
     """Whether the request still waits for the disk. The driver repeats it to learn the result."""
+    level: int = 0
+    is_driven: bool = False
+    """Whether the lease of a driver lasts."""
+    verdict: str = ""
+    relapse: str = ""
+    """Why a node that is `ok` is not healthy at this moment."""
+    disk_error: str = ""
+    """Why the next state of the run cannot be stored, as a phrase that follows the node's name."""
+    ended: tuple[str, ...] = ()
+    """With `entries`: the IDs that have ended on the node before their plans arrived."""
 
 
 class _Envelope(msgspec.Struct, array_like=True):

@@ -24,8 +24,11 @@ from serfmp.rollout.messages import (
     ACTIVE,
     FINISHED,
     HOLD,
+    LEVEL,
     MARK_GRACE,
+    OUTPUT_LIMIT,
     UNTAGGED_LIMIT,
+    VERDICT_OK,
     ClaimRun,
     Detail,
     EndRun,
@@ -43,7 +46,7 @@ from serfmp.rollout.messages import (
     StartRun,
     unpack_plan,
 )
-from serfmp.rollout.records import Change, RecordDisk, RunRecord, RunRecords
+from serfmp.rollout.records import Change, RecordDisk, RunRecord, RunRecords, adopt
 from serfmp.rollout.runs import SAVE_RETRY, OwnRuns, RunHost
 
 PARTIAL_PLANS: Final[Annotated[int, Bound("the oldest is dropped; its driver repeats it", memory="it * 40 * 1024")]] = 8
@@ -62,11 +65,16 @@ class RolloutNode:
 
     def __init__(self, host: RunHost, disk: RecordDisk, stored: Iterable[RunRecord]) -> None:
         self._host = host
-        self.records = RunRecords(disk, stored)
+        adopted = {record.id: adopt(record, host.name) for record in stored}
+        for rollout in [rollout for rollout, record in adopted.items() if record is None]:
+            disk.remove(rollout)
+        self.records = RunRecords(disk, filter(None, adopted.values()))
         self.runs = OwnRuns(host, self.records, self._release)
         self._parts: dict[str, dict[int, bytes]] = {}
         self._held: dict[Respond, str] = {}
-        """The `StartRun` requests without a response, with their IDs."""
+        """The requests whose responses wait for the end of a run, with their IDs."""
+        self._leases: dict[str, float] = {}
+        """Time until which a driver counts as present, by ID."""
         self._starting: set[str] = set()
         self._watched: dict[tuple[str, int], float] = {}
         """Time at which an untagged target becomes `unknown`, by ID and position."""
@@ -80,15 +88,20 @@ class RolloutNode:
         match request:
             case ClaimRun():
                 self._on_claim(request, respond)
-            case StartRun(rollout):
+            case StartRun(rollout, lease):
+                self._lease(rollout, lease)
                 self._on_start(rollout, respond)
-            case ShowRun(rollout, detail):
-                respond(self._reply(rollout, detail=detail))
+            case ShowRun(rollout, detail, lease, probe):
+                if lease is not None:
+                    self._lease(rollout, lease)
+                respond(self._reply(rollout, self._probe(probe), detail))
             case ListRuns():
                 records = self.records.stored.values()
-                respond(Reply(entries=tuple(_entry(record, record.task) for record in records if record.task)))
-            case EndRun(rollout):
-                self._store(rollout, self._end, respond, Detail.MARKS)
+                entries = tuple(self._entry(record, record.task) for record in records if record.task)
+                ended = tuple(record.id for record in records if record.is_ended and not record.task)
+                respond(Reply(entries=entries, level=LEVEL, ended=ended))
+            case EndRun():
+                self._on_end(request, respond)
             case MarkRun(rollout, mark):
                 self._on_mark(rollout, mark, respond)
 
@@ -97,14 +110,43 @@ class RolloutNode:
         status = record.status
         if status is not None and status.state in ACTIVE:
             status = replace(status, seconds=max(0.0, self._host.wall_time() - status.started))
+        output = record.output
+        if detail is Detail.OUTPUT and record.task is not None and record.state is RunState.RUNNING:
+            output = self._host.output(record.task)[-OUTPUT_LIMIT:]
         return Reply(
             error or (LOST if record.is_lost and not record.is_ended else ""),
             record.task is not None,
             record.is_ended,
             status,
             record.marks if detail is Detail.MARKS else (),
-            {Detail.PLAN: record.plan, Detail.OUTPUT: record.output}.get(detail, b""),
+            {Detail.PLAN: record.plan, Detail.OUTPUT: output}.get(detail, b""),
+            level=LEVEL,
+            is_driven=self._is_driven(record),
+            verdict=record.verdict,
+            relapse=self.runs.review(rollout),
+            disk_error=self.runs.disk_errors.get(rollout, ""),
         )
+
+    def _entry(self, record: RunRecord, task: RolloutTask) -> RunEntry:
+        statuses = [record.status, *(mark.status for mark in record.marks)]
+        counts = dict(Counter(status.state for status in statuses if status))
+        is_ok = record.verdict == VERDICT_OK if record.verdict else None
+        return RunEntry(task, counts, record.is_ended, self._is_driven(record), is_ok)
+
+    def _lease(self, rollout: str, seconds: float) -> None:
+        self._leases[rollout] = self._host.now() + seconds
+        self._leases = {known: until for known, until in self._leases.items() if known in self.records.stored}
+
+    def _is_driven(self, record: RunRecord) -> bool:
+        return not record.is_ended and record.id in self._leases and self._host.now() < self._leases[record.id]
+
+    def _probe(self, name: str) -> str:
+        try:
+            if name:
+                self._host.check_handler(name)
+        except UserError as refusal:
+            return str(refusal)
+        return ""
 
     def _store(self, rollout: str, change: Change, respond: Respond, detail: Detail = Detail.NONE) -> None:
         """Respond when a change is stored or refused, or after `HOLD` that the disk has not finished."""
@@ -117,8 +159,21 @@ class RolloutNode:
         self._host.call_later(HOLD, lambda: respond_once(Reply(is_pending=True)))
         self.records.change(rollout, change, lambda error: respond_once(self._reply(rollout, error, detail)))
 
-    def _end(self, record: RunRecord) -> RunRecord:
-        return replace(record, is_ended=True)
+    def _on_end(self, request: EndRun, respond: Respond) -> None:
+        def on_stored(reply: Reply) -> None:
+            if reply.is_ended:
+                self.runs.cancel(request.id, kill=request.kill)
+            state = self.records.get(request.id).state
+            # The response waits for a run that is being cancelled, so that the next rollout finds the name free.
+            if reply.is_ended and state in ACTIVE and (request.kill or state is not RunState.RUNNING):
+                self._hold(request.id, lambda last: respond(replace(last, marks=reply.marks)))
+            else:
+                respond(reply)
+
+        self._store(request.id, lambda record: self._end(record, request.verdict), on_stored, Detail.MARKS)
+
+    def _end(self, record: RunRecord, verdict: str) -> RunRecord:
+        return replace(record, is_ended=True, verdict=record.verdict or verdict)
 
     # --- claims -------------------------------------------------------------------------------------------------------
 
@@ -153,12 +208,14 @@ class RolloutNode:
         is_target = self._host.name in plan.targets
         if is_target:
             self._host.check_handler(plan.task.name)
-            if plan.task.reboot and not self._host.boot:
+            if plan.task.reboot and not plan.task.restart and not self._host.boot:
                 raise UserError("cannot detect a reboot, because its system has no boot ID")
             self._require_free(plan.task.name)
-        return replace(record, task=plan.task, plan=packed, status=NodeStatus() if is_target else None)
+        status = NodeStatus() if is_target else None
+        return replace(record, task=plan.task, plan=packed, status=status, node=self._host.name)
 
     def _require_free(self, name: str) -> None:
+        """Raise `UserError` if the name is held. Drivers read the ID from the text (`serfmp.rollout.procedures`)."""
         for other in self.records.stored.values():
             if other.is_open and other.status is not None and other.task is not None and other.task.name == name:
                 if other.is_ended:
@@ -181,15 +238,18 @@ class RolloutNode:
             if error or self.records.get(rollout).state not in ACTIVE:
                 self._release(rollout, error)
 
+        self._hold(rollout, respond)
+        # Repetitions that queued behind a frozen disk would start the run after the driver has got its refusal.
+        if rollout not in self._starting:
+            self._starting.add(rollout)
+            self.runs.start(record.task, on_started)
+
+    def _hold(self, rollout: str, respond: Respond) -> None:
         self._held[respond] = rollout
         if len(self._held) > HELD_LIMIT:
             self._respond_to_held(respond)
         else:
             self._host.call_later(HOLD, lambda: self._respond_to_held(respond))
-        # Repetitions that queued behind a frozen disk would start the run after the driver has got its refusal.
-        if rollout not in self._starting:
-            self._starting.add(rollout)
-            self.runs.start(record.task, on_started)
 
     def _release(self, rollout: str, error: str = "") -> None:
         for respond in [respond for respond, held in self._held.items() if held == rollout]:
@@ -273,8 +333,3 @@ def _with_mark(record: RunRecord, mark: Mark) -> RunRecord:
     status = replace(mark.status, version=old.status.version + 1 if old else 1)
     others = [other for other in record.marks if other is not old]
     return replace(record, marks=(*others, replace(mark, status=status)))
-
-
-def _entry(record: RunRecord, task: RolloutTask) -> RunEntry:
-    statuses = [record.status, *(mark.status for mark in record.marks)]
-    return RunEntry(task, dict(Counter(status.state for status in statuses if status)), record.is_ended)

@@ -5,11 +5,14 @@ from __future__ import annotations
 import re
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Protocol, TypeVar
+from typing import Annotated, Final, TypeVar
 
+from serfmp.bound import Bound
 from serfmp.errors import UserError, suggestion
 from serfmp.filters import Filter, FilterError
+from serfmp.rollout.cluster import Candidate, services_of
 from serfmp.rollout.messages import (
+    HOST_LIMIT,
     NAME_LIMIT,
     PART_SIZE,
     PARTS_LIMIT,
@@ -19,29 +22,17 @@ from serfmp.rollout.messages import (
     TAG,
     TARGETS_LIMIT,
     UNTAGGED_LIMIT,
+    USER_LIMIT,
     RolloutPlan,
     RolloutTask,
     encode,
     pack_plan,
 )
-from serfmp.rollout.procedures import names
+from serfmp.rollout.texts import names
+from serfmp.services.instances import ServiceState
 
-
-class Candidate(Protocol):
-    """A member of the cluster."""
-
-    @property
-    def name(self) -> str:
-        """Its name."""
-
-    @property
-    def status(self) -> str:
-        """One of alive, leaving, left and failed."""
-
-    @property
-    def tags(self) -> Mapping[str, str]:
-        """Its tags."""
-
+ABSENT_LIMIT: Final[Annotated[int, Bound("the others are not named")]] = 256
+"""Maximum number of members that have left or failed which the plan of a rollout names."""
 
 M = TypeVar("M", bound=Candidate)
 
@@ -63,6 +54,11 @@ class RolloutOptions:
     drain: float = 0.0
     gate: float = 120.0
     reboot: bool = False
+    service: str = ""
+    restart: bool = False
+    soak: float = 0.0
+    pause: bool = False
+    force: bool = False
 
 
 def make_plan(
@@ -73,18 +69,27 @@ def make_plan(
     members: Sequence[Candidate],
     origin: str,
     created: float,
+    author: tuple[str, str] = ("", ""),
 ) -> RolloutPlan:
-    """Return the plan for the matching members, in the order of their names. Raise `UserError`."""
+    """Return the plan for the matching members. `author` are user and host of the command. Raise `UserError`.
+
+    Targets with a service that is down come first, and otherwise they are in the order of their names.
+    """
     _check_options(name, payload, options)
     nodes = [options.nodes] if isinstance(options.nodes, str) else list(options.nodes)
     skip = [options.skip] if isinstance(options.skip, str) else list(options.skip)
-    chosen = _choose(members, nodes, options.tags, skip)
-    targets = tuple(sorted(member.name for member in chosen))
+    chosen = _choose(members, nodes, options, skip)
+    chosen.sort(key=lambda member: (_is_serving(member, options.service), member.name))
+    targets = tuple(member.name for member in chosen)
+    matching = _match(members, nodes, options.tags, options.service)
+    absent = sorted((member.name, member.status) for member in matching if member.status != "alive")
     tagged = tagged_members(members)
     untagged = tuple(sorted(set(targets).difference(tagged)))
-    if options.reboot and untagged:
+    ends_agent = options.reboot or options.restart
+    if ends_agent and untagged:
+        flag = "reboot" if options.reboot else "restart"
         raise UserError(
-            f"-reboot needs the setting orchestration, which {names(untagged)} lack; leave them out with -skip"
+            f"-{flag} needs the setting orchestration, which {names(untagged)} lack; leave them out with -skip"
         )
     if len(untagged) > UNTAGGED_LIMIT:
         raise UserError(
@@ -93,17 +98,32 @@ def make_plan(
     keepers = sorted(set(tagged).difference(skip), key=lambda node: (node not in targets, node))
     size = len(targets)
     times = float(options.timeout), float(options.drain), float(options.gate)
+    canary = _read_count("canary", options.canary, size)
+    if (options.soak or options.pause) and not canary:
+        raise UserError(f"-{'soak' if options.soak else 'pause'} is about the canaries; add -canary=1")
+    task = RolloutTask(
+        *(rollout, name, payload, *times, ends_agent, created, origin, size),
+        service=options.service,
+        restart=options.restart,
+        soak=float(options.soak),
+        pause=options.pause,
+        canary=canary,
+        user=author[0][:USER_LIMIT],
+        host=author[1][:HOST_LIMIT],
+    )
     plan = RolloutPlan(
-        RolloutTask(rollout, name, payload, *times, options.reboot, created, origin, size),
+        task,
         targets,
         untagged,
         keepers[0] if untagged and keepers else "",
         _read_count("parallel", options.parallel, size, least=1),
-        _read_count("canary", options.canary, size),
+        canary,
         _read_count("max-failures", options.max_failures, size, rounds_to_zero=True),
         tuple(nodes),
         dict(options.tags),
         tuple(sorted(set(skip))),
+        dict(absent[:ABSENT_LIMIT]),
+        options.force,
     )
     if size > TARGETS_LIMIT or len(encode(plan)) >= PLAN_LIMIT or len(pack_plan(plan)) > PARTS_LIMIT * PART_SIZE:
         raise UserError(f"The plan for {size} nodes is too large; divide them among several rollouts with -tag")
@@ -124,7 +144,8 @@ def find_warnings(plan: RolloutPlan) -> list[str]:
 
 def find_newcomers(plan: RolloutPlan, members: Iterable[Candidate]) -> tuple[str, ...]:
     """Return the living members that match the filters of a plan, but are not in it."""
-    living = {member.name for member in _match(members, plan.nodes, plan.tags) if member.status == "alive"}
+    matching = _match(members, plan.nodes, plan.tags, plan.task.service)
+    living = {member.name for member in matching if member.status == "alive"}
     return tuple(sorted(living.difference(plan.targets, plan.left_out)))
 
 
@@ -140,7 +161,11 @@ def require_known(flag: str, given: Iterable[str], known: Collection[str], what:
             raise UserError(f"Invalid -{flag}: '{name}' is no {what}{suggestion(name, known)}")
 
 
-def _choose(members: Sequence[M], nodes: Sequence[str], tags: Mapping[str, str], skip: Collection[str]) -> list[M]:
+def _is_serving(member: Candidate, service: str) -> bool:
+    return all(state is ServiceState.PASSING for name, state in services_of(member).items() if service in {"", name})
+
+
+def _choose(members: Sequence[M], nodes: Sequence[str], options: RolloutOptions, skip: Collection[str]) -> list[M]:
     """Return the targets. A mistyped name or a failed member must not silently drop out of a rollout."""
     known = [member.name for member in members]
     require_known("skip", skip, known, "member")
@@ -149,7 +174,10 @@ def _choose(members: Sequence[M], nodes: Sequence[str], tags: Mapping[str, str],
         if not _match(present, [expression], {}):
             similar = suggestion(expression, [member.name for member in present])
             raise UserError(f"Invalid -node: '{expression}' matches the whole name of no living member{similar}")
-    chosen = [member for member in _match(present, nodes, tags) if member.name not in skip]
+    if options.service:
+        offered = {name for member in present for name in services_of(member)}
+        require_known("service", [options.service], offered, "service of any member")
+    chosen = [member for member in _match(present, nodes, options.tags, options.service) if member.name not in skip]
     if failed := [member.name for member in chosen if member.status == "failed"]:
         raise UserError(
             f"These matching members have failed: {names(failed)}; wait for them, or leave them out with -skip"
@@ -159,7 +187,7 @@ def _choose(members: Sequence[M], nodes: Sequence[str], tags: Mapping[str, str],
     return chosen
 
 
-def _match(members: Iterable[M], nodes: Sequence[str], tags: Mapping[str, str]) -> list[M]:
+def _match(members: Iterable[M], nodes: Sequence[str], tags: Mapping[str, str], service: str = "") -> list[M]:
     by_name = [_compile("node", expression) for expression in nodes]
     by_tag = {key: _compile("tag", expression) for key, expression in tags.items()}
     return [
@@ -167,6 +195,7 @@ def _match(members: Iterable[M], nodes: Sequence[str], tags: Mapping[str, str]) 
         for member in members
         if (not by_name or any(wanted.matches(member.name) for wanted in by_name))
         and all(wanted.matches(member.tags.get(key, "")) for key, wanted in by_tag.items())
+        and (not service or service in services_of(member))
     ]
 
 
@@ -183,12 +212,19 @@ def _check_options(name: str, payload: bytes, options: RolloutOptions) -> None:
         raise UserError(f"Invalid name '{name}': it needs 1 to {NAME_LIMIT} bytes, and must not be an internal query")
     if len(payload) > PAYLOAD_LIMIT:
         raise UserError(f"The payload has {len(payload)} bytes, more than {PAYLOAD_LIMIT}; send a version or a URL")
-    for flag, seconds in (("timeout", options.timeout), ("drain", options.drain), ("gate", options.gate)):
+    times = {"timeout": options.timeout, "drain": options.drain, "gate": options.gate, "soak": options.soak}
+    for flag, seconds in times.items():
         if not 0 <= seconds <= SECONDS_LIMIT or (flag == "timeout" and not seconds):
             least = "above 0" if flag == "timeout" else "at least 0"
             raise UserError(f"Invalid -{flag}: {seconds:g}s; it must be {least} and at most {SECONDS_LIMIT / 3600:g}h")
     if options.reboot and not options.gate:
         raise UserError("-reboot needs a -gate above 0: it is the time in which the host must begin to reboot")
+    if options.restart and not options.gate:
+        raise UserError("-restart needs a -gate above 0: it is the time in which the agent must begin to restart")
+    if options.soak and not options.gate:
+        raise UserError("-soak needs a -gate above 0: without one, health is not judged")
+    if options.restart and options.reboot:
+        raise UserError("-restart cannot be used with -reboot, which restarts the agent too")
 
 
 def _read_count(flag: str, given: int | str, size: int, *, least: int = 0, rounds_to_zero: bool = False) -> int:

@@ -1,206 +1,221 @@
-"""What `serfmp rollout` does, as procedures for `RolloutDriver`: begin, resume, find, abort and list.
+"""What changes a rollout, as procedures for `RolloutDriver`: begin, resume and end.
 
-A run begins only after all participants have confirmed the claim. So once any target has started, a participant without
-a record has lost it, or has been skipped, and may have run. It is never claimed again.
+Only `begin` claims nodes. A participant without a record may have run, and lost or forgotten the record. So a missing
+record never lets a node start.
 """
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict
-from collections.abc import Collection, Iterable, Mapping
+import re
+from collections.abc import Collection
 from typing import Final
 
-from serfmp.errors import UserError
+from serfmp.errors import RemoteError, UserError
+from serfmp.rollout.cluster import DriverHost
+from serfmp.rollout.inquiries import OLD_AGENT, absorb, find, find_forgetful, refresh, refusals
+from serfmp.rollout.lookout import LEFT
 from serfmp.rollout.messages import (
+    ACTIVE,
+    FAILURES,
     FINISHED,
-    Detail,
+    VERDICT_OK,
     EndRun,
-    ListRuns,
-    Reply,
-    RunEntry,
     RunState,
-    ShowRun,
     claims,
+    describe_end,
     pack_plan,
+    unpack_plan,
 )
-from serfmp.rollout.progress import RolloutOutcome, RolloutProgress, RolloutSummary
-from serfmp.rollout.steps import Gather, Procedure
-from serfmp.rollout.window import DriverHost, RolloutWindow
+from serfmp.rollout.progress import RolloutOutcome, RolloutProgress, RolloutStatus
+from serfmp.rollout.steps import Gather, Procedure, Wait
+from serfmp.rollout.texts import grouped, names
+from serfmp.rollout.window import POLL, RolloutWindow
 
-NAMES_SHOWN: Final = 8
-"""Maximum number of nodes that one problem names."""
-
-PLAN_SOURCES: Final = 3
-"""Maximum number of nodes that are asked for the plan, one after another."""
+_HOLDER: Final = re.compile(r"(?s)(holds|still runs) '.*' for rollout ([0-9a-f]{8}); ")
+"""The refusal of a node whose name is held. It is read from the text, because nodes of level 0 send nothing else."""
 
 
-def begin(progress: RolloutProgress, host: DriverHost) -> Procedure[None]:
-    """Claim all participants of a new rollout and run it. If one is not ready, end the rollout and start nothing."""
-    plan = progress.plan
-    if (yield from _claim(progress, pack_plan(plan), plan.participants)):
-        yield from _run(progress, host)
-    else:
-        progress.outcome = RolloutOutcome.REFUSED
-        yield from end(progress)
+def begin(progress: RolloutProgress, host: DriverHost, *, replace: bool = False, kill: bool = False) -> Procedure[None]:
+    """Claim all participants of a new rollout and run it. If one is not ready, end the rollout and start nothing.
+
+    `replace` aborts the rollouts that hold the name, and waits for their handlers unless it may `kill` them.
+    """
+    progress.is_driving = True
+    if (yield from _claim(progress, host, replace=replace, kill=kill)):
+        window = yield from _run(progress, host)
+        if not window.is_blocked or progress.has_started or progress.observed:
+            return
+    progress.is_driving = False
+    progress.outcome = RolloutOutcome.REFUSED
+    yield from end(progress, _absent(progress, host))
 
 
-def resume(progress: RolloutProgress, packed: bytes, host: DriverHost) -> Procedure[None]:
+def resume(progress: RolloutProgress, host: DriverHost) -> Procedure[None]:
     """Continue a rollout. If a participant is not ready, start nothing."""
-    plan = progress.plan
-    needed = {progress.recorder(target) for target in plan.targets if target not in progress.skip}
-    replies = yield from refresh(progress, plan.participants)
+    plan, view = progress.plan, host.view()
+    left = {node for node in plan.targets if view.has_left(node)}
+    needed = {progress.recorder(target) for target in plan.targets if target not in progress.skip | left}
+    replies = yield from refresh(progress, plan.participants, _absent(progress, host) - needed)
     if progress.ended:
         progress.problems.append("the rollout has ended, so it starts no further nodes")
-        yield from end(progress)
+        yield from end(progress, _absent(progress, host))
         return
-    refusals = {node: "does not respond" for node in plan.participants if node in needed and node not in replies}
-    refusals |= {node: reply.error for node, reply in replies.items() if node in needed and reply.error}
-    unclaimed = [node for node, reply in replies.items() if node in needed and not (reply.has_plan or reply.error)]
-    if _has_started(progress):
-        refusals |= dict.fromkeys(unclaimed, "has no record of this rollout, and may have run")
-    progress.problems += _grouped(refusals)
-    if refusals or not (yield from _claim(progress, packed, unclaimed)):
+    refused = {node: "does not respond" for node in plan.participants if node in needed and node not in replies}
+    for node, reply in replies.items():
+        if node in needed and (reply.error or not reply.has_plan):
+            refused[node] = reply.error or "has no record of this rollout, and may have run"
+    forgetful = yield from find_forgetful(replies)
+    refused |= dict.fromkeys(forgetful, "may have ended this rollout and forgotten it; start a new one")
+    if refused:
+        progress.problems += grouped(refused)
         progress.outcome = RolloutOutcome.REFUSED
-    else:
-        yield from _run(progress, host)
+        return
+    if not plan.task.reboot:
+        for target in left - progress.skip:
+            progress.judge(target, RunState.UNKNOWN, LEFT)
+    progress.is_driving = True
+    yield from _run(progress, host)
 
 
-def find(rollout: str, members: Collection[str]) -> Procedure[bytes]:
-    """Return the compressed plan of a rollout from one of these tagged members. Raise `UserError` if none has it."""
-    asked: set[str] = set()
-    silent = ""
-    for _ in range(PLAN_SOURCES):
-        others = [node for node in members if node not in asked]
-        survey = Gather([ShowRun(rollout)], others, is_enough=lambda reply: reply.has_plan)
-        yield survey
-        source = next((node for node, reply in survey.replies.items() if reply.has_plan), None)
-        if source is None:
-            silent = f" ({names(survey.silent)} did not respond)" if survey.silent else ""
-            break
-        fetch = Gather([ShowRun(rollout, Detail.PLAN)], [source])
-        yield fetch
-        if packed := fetch.replies.get(source, Reply()).data:
-            return packed
-        asked.add(source)
-    if asked:
-        raise UserError(
-            f"The plan of rollout {rollout} did not arrive from {names(asked)}; it may need TCP to this node"
-        )
-    raise UserError(f"No node has a record of rollout {rollout}{silent}; serfmp rollout -list shows all")
-
-
-def refresh(progress: RolloutProgress, nodes: Iterable[str]) -> Procedure[dict[str, Reply]]:
-    """Ask participants for their state, and return their replies."""
-    gather = Gather([ShowRun(progress.plan.task.id, Detail.MARKS)], nodes)
+def end(progress: RolloutProgress, absent: Collection[str] = (), *, kill: bool = False) -> Procedure[bool]:
+    """End a rollout on all participants. Return whether all have confirmed it. Running handlers go on unless `kill`."""
+    plan = progress.plan
+    gather = Gather([EndRun(plan.task.id, kill, progress.verdict)], plan.participants, absent=absent)
     yield gather
-    _absorb(progress, gather)
-    return gather.replies
-
-
-def end(progress: RolloutProgress) -> Procedure[bool]:
-    """End a rollout on all participants. Return whether all have confirmed it. Running handlers continue."""
-    rollout = progress.plan.task.id
-    gather = Gather([EndRun(rollout)], progress.plan.participants)
-    yield gather
-    _absorb(progress, gather)
-    remaining = [node for node in progress.plan.participants if node not in progress.ended]
-    if remaining:
-        progress.problems.append(
-            f"{names(remaining)} did not confirm the end, and may refuse the next rollout until: "
-            f"serfmp rollout -abort {rollout}"
-        )
+    absorb(progress, gather)
+    remaining = {node: reason for node, reason in refusals(gather).items() if node not in progress.ended}
+    progress.problems += [f"the end is not confirmed: {text}" for text in grouped(remaining)]
     return not remaining
 
 
-def read_output(progress: RolloutProgress, target: str) -> Procedure[bytes]:
-    """Return the end of a target's output; of an untagged target only the last line. Raise `UserError`."""
-    recorder = progress.recorder(target)
-    detail = Detail.OUTPUT if recorder == target else Detail.MARKS
-    gather = Gather([ShowRun(progress.plan.task.id, detail)], [recorder])
-    yield gather
-    reply = gather.replies.get(recorder)
-    if reply is None or not reply.has_plan:
-        raise UserError(f"{recorder} {'does not respond' if reply is None else 'has no record of this rollout'}")
-    progress.absorb(recorder, reply)
-    status = progress.stored[target]
-    if status.state not in FINISHED and status.state is not RunState.CHECKING:
-        raise UserError(f"{target} is {status.state}; its output is stored when its handler has ended")
-    return reply.data if recorder == target else f"{status.detail}\n".encode(errors="surrogateescape")
+def abort(progress: RolloutProgress, absent: Collection[str] = (), *, kill: bool = False) -> Procedure[bool]:
+    """Like `end`, but add a problem for each node that cannot stop as it was asked."""
+    is_confirmed = yield from end(progress, absent, kill=kill)
+    unstopped = {}
+    for target, status in progress.stored.items():
+        is_running = status.state is RunState.RUNNING
+        if status.state not in ACTIVE or (is_running and not kill):
+            continue
+        if target in progress.untagged:
+            if is_running:
+                unstopped[target] = "lacks the setting orchestration, so its handler cannot be ended"
+        elif progress.levels.get(target) == 0:
+            effect = "still starts its handler" if status.state is RunState.DRAINING else f"stays {status.state}"
+            unstopped[target] = f"{OLD_AGENT}, which cannot cancel a run: it {effect}"
+        elif is_running:
+            progress.warn(f"the handler of {target} has got SIGTERM, and gets SIGKILL after its grace period")
+    progress.problems += grouped(unstopped)
+    return is_confirmed
 
 
-def list_all(members: Collection[str]) -> Procedure[tuple[list[RolloutSummary], list[str]]]:
-    """Return the rollouts that these tagged members remember, the oldest first, and the problems with members."""
-    gather = Gather([ListRuns()], members)
-    yield gather
-    found: defaultdict[str, dict[str, RunEntry]] = defaultdict(dict)
-    for node, reply in sorted(gather.replies.items()):
-        for entry in reply.entries:
-            found[entry.task.id][node] = entry
-    summaries = [
-        RolloutSummary(
-            next(iter(entries.values())).task,
-            dict(sum((Counter(entry.counts) for entry in entries.values()), Counter[RunState]())),
-            tuple(node for node, entry in entries.items() if not entry.is_ended),
-        )
-        for entries in found.values()
-    ]
-    return sorted(summaries, key=lambda summary: summary.task.created), _grouped(_refusals(gather))
+def _absent(progress: RolloutProgress, host: DriverHost) -> set[str]:
+    return host.view().find_absent(progress.plan.participants)
 
 
-def names(nodes: Iterable[str]) -> str:
-    """Return names for a message, such as `a, b and 20 more`."""
-    ordered = sorted(nodes)
-    more = f" and {len(ordered) - NAMES_SHOWN} more" if len(ordered) > NAMES_SHOWN else ""
-    return ", ".join(ordered[:NAMES_SHOWN]) + more
+# --- claims -----------------------------------------------------------------------------------------------------------
 
 
-def _claim(progress: RolloutProgress, packed: bytes, nodes: Iterable[str]) -> Procedure[bool]:
-    gather = Gather(claims(progress.plan.task.id, packed), nodes)
-    yield gather
-    _absorb(progress, gather)
-    refusals = _refusals(gather)
-    progress.problems += _grouped(refusals)
-    return not refusals
+def _claim(progress: RolloutProgress, host: DriverHost, *, replace: bool, kill: bool) -> Procedure[bool]:
+    """Claim all participants, and end the rollouts in the way that are over or replaced. Return whether it worked."""
+    plan = progress.plan
+    requests, nodes = claims(plan.task.id, pack_plan(plan)), plan.participants
+    handled: set[str] = set()
+    waits_left = plan.task.timeout / POLL if replace else 0
+    while True:
+        gather = Gather(requests, nodes)
+        yield gather
+        absorb(progress, gather)
+        refused = refusals(gather)
+        holders = {node: found[2] for node, text in refused.items() if (found := _HOLDER.match(text))}
+        if not refused or len(holders) < len(refused) or host.is_interrupted or progress.ended:
+            break
+        nodes = tuple(refused)
+        if others := sorted(set(holders.values()) - handled):
+            for other in others:
+                holding = [node for node in holders if holders[node] == other]
+                yield from _clear(progress, other, holding, host, replace=replace, kill=kill)
+            handled.update(others)
+        elif waits_left > 0:
+            waits_left -= 1
+            progress.warn(f"waiting for the replaced rollout to finish on {names(nodes)}")
+            yield Wait(POLL)
+        else:
+            break
+    progress.problems += grouped(refused)
+    if holders and not replace:
+        progress.problems.append("to abort the other rollout and run this one, add -replace")
+    return not refused
 
 
-def _run(progress: RolloutProgress, host: DriverHost) -> Procedure[None]:
-    yield RolloutWindow(progress, host)
-    unfinished = [target for target, status in progress.stored.items() if status.state not in FINISHED]
-    if not progress.ended and not progress.skip.issuperset(unfinished):
-        # Another driver may have got further, and a target that is silent is not known to run any more.
-        yield from refresh(progress, sorted({progress.recorder(target) for target in unfinished} - {""}))
-        unfinished = [target for target in unfinished if progress.stored[target].state not in FINISHED]
-    if progress.skip.issuperset(unfinished):
-        yield from end(progress)
-    elif progress.ended:
-        yield from end(progress)
-        if any(progress.stored[target].state is RunState.WAITING for target in unfinished):
+def _clear(
+    progress: RolloutProgress, rollout: str, holding: list[str], host: DriverHost, *, replace: bool, kill: bool
+) -> Procedure[None]:
+    """End the rollout that holds the name on these nodes, if it is to be replaced or has ended elsewhere."""
+    try:
+        other = RolloutProgress(unpack_plan((yield from find(rollout, holding))))
+    except (UserError, RemoteError) as error:
+        progress.warn(str(error))
+        return
+    absent = _absent(other, host)
+    if replace:
+        yield from abort(other, absent, kill=kill)
+        for text in (*other.problems, *other.warnings):
+            progress.warn(f"rollout {rollout}, which is replaced: {text}")
+        return
+    replies = yield from refresh(other, other.plan.participants, absent)
+    if other.ended or other.report().status is RolloutStatus.OK or (yield from find_forgetful(replies)):
+        yield from end(other, absent)
+
+
+# --- running ----------------------------------------------------------------------------------------------------------
+
+
+def _run(progress: RolloutProgress, host: DriverHost) -> Procedure[RolloutWindow]:
+    plan = progress.plan
+    old = [target for target in plan.targets if progress.levels.get(target) == 0 and target not in progress.untagged]
+    if old and plan.task.service:
+        progress.warn(f"-service does not limit drain and gate on nodes with an older serfmp: {names(old)}")
+    if old and plan.task.restart:
+        progress.warn(f"nodes with an older serfmp pass the gate only if the restart upgrades them: {names(old)}")
+    window = RolloutWindow(progress, host)
+    yield window
+    if not progress.ended:
+        yield from _look_again(progress, host, is_over=_is_over(progress, window))
+    progress.is_driving = False
+    if progress.ended:
+        yield from end(progress, _absent(progress, host))
+        if any(progress.stored[target].state is RunState.WAITING for target in _unfinished(progress)):
             progress.problems.append("another command has ended the rollout")
+    elif _is_over(progress, window):
+        progress.verdict = _find_verdict(progress)
+        yield from end(progress, _absent(progress, host))
+    return window
 
 
-def _has_started(progress: RolloutProgress) -> bool:
-    return any(status.version for status in progress.stored.values())
+def _look_again(progress: RolloutProgress, host: DriverHost, *, is_over: bool) -> Procedure[None]:
+    """Ask the targets for the last time, and end the lease. At the end, only those with services have news."""
+    counted = [target for target in progress.plan.targets if target not in progress.skip]
+    watched = [one for one in counted if progress.status(one).state is RunState.OK and progress.stored[one].verified]
+    # Another driver may have got further, and a target that is silent is not known to run any more.
+    nodes = watched if is_over else sorted(set(map(progress.recorder, counted)) - {""})
+    absent = _absent(progress, host).difference(watched)
+    replies = yield from refresh(progress, nodes, absent, None if is_over else 0.0)
+    for target in set(watched).difference(replies):
+        progress.judge(target, RunState.UNKNOWN, "it has passed its gate, but does not respond any more")
 
 
-def _absorb(progress: RolloutProgress, gather: Gather) -> None:
-    for node, reply in gather.replies.items():
-        progress.absorb(node, reply)
-    progress.silent.update(gather.silent)
-    if _has_started(progress):
-        progress.silent |= {node for node, reply in gather.replies.items() if not reply.has_plan}
+def _is_over(progress: RolloutProgress, window: RolloutWindow) -> bool:
+    has_failures = any(progress.status(target).state in FAILURES for target in progress.stored)
+    return not _unfinished(progress) and (window.is_soaked or has_failures)
 
 
-def _refusals(gather: Gather) -> dict[str, str]:
-    errors = {node: reply.error for node, reply in gather.replies.items() if reply.error}
-    return errors | gather.silent
+def _unfinished(progress: RolloutProgress) -> list[str]:
+    waiting = (target for target, status in progress.stored.items() if status.state not in FINISHED)
+    return [target for target in waiting if target not in progress.skip and target not in progress.judged]
 
 
-def _grouped(refusals: Mapping[str, str]) -> list[str]:
-    """Return one problem for each different refusal."""
-    nodes: defaultdict[str, list[str]] = defaultdict(list)
-    for node, refusal in refusals.items():
-        nodes[refusal].append(node)
-    return sorted(
-        f"{names(group)} {refusal}" if len(group) == 1 else f"each of {names(group)} {refusal}"
-        for refusal, group in nodes.items()
-    )
+def _find_verdict(progress: RolloutProgress) -> str:
+    """Return what the records of the targets would not show later."""
+    for target, status in progress.judged.items():
+        return describe_end(f"{target} was {status.state} at the end: {status.detail}")
+    return VERDICT_OK if all(status.state is RunState.OK for status in progress.stored.values()) else ""

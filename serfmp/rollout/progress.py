@@ -3,17 +3,60 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from enum import StrEnum
 
 from msgspec.structs import replace
 
-from serfmp.rollout.messages import FAILURES, FINISHED, NodeStatus, Reply, RolloutPlan, RolloutTask, RunState
+from serfmp.rollout.messages import (
+    ACTIVE,
+    FAILURES,
+    FINISHED,
+    VERDICT_OK,
+    NodeStatus,
+    Reply,
+    RolloutPlan,
+    RolloutTask,
+    RunState,
+    describe_end,
+)
+from serfmp.rollout.texts import grouped
+
+
+class RolloutStatus(StrEnum):
+    """The state of a rollout, in every command and on the page."""
+
+    RUNNING = "running"
+    """A command drives it, or a target is busy."""
+    PAUSED = "paused"
+    """Its canaries are `ok`, and it waits for a person."""
+    STOPPED = "stopped"
+    """It can be resumed, and holds its name."""
+    OK = "ok"
+    ENDED = "ended"
+    """It is over, and not all targets are `ok`."""
+
+
+def find_status(
+    task: RolloutTask, counts: Mapping[RunState, int], *, is_driven: bool, is_ended: bool, is_ok: bool | None
+) -> RolloutStatus:
+    """Return the state of a rollout. `is_ok` is the verdict of its last driver, which outlasts the targets."""
+    succeeded = counts.get(RunState.OK, 0)
+    if (is_driven and not is_ended) or not ACTIVE.isdisjoint(counts):
+        return RolloutStatus.RUNNING
+    if (is_ok and RunState.UNHEALTHY not in counts) or (
+        is_ok is None and succeeded == task.size and not task.ends_with_soak
+    ):
+        return RolloutStatus.OK
+    if is_ended:
+        return RolloutStatus.ENDED
+    is_paused = task.pause and succeeded == task.canary and FAILURES.isdisjoint(counts)
+    return RolloutStatus.PAUSED if is_paused else RolloutStatus.STOPPED
 
 
 class RolloutOutcome(StrEnum):
-    """How a rollout stands as a whole."""
+    """The result of a command, from which its exit code follows."""
 
     OK = "ok"
     """All targets are `ok`."""
@@ -40,6 +83,9 @@ class RolloutReport:
     """Whether the rollout is over: it cannot be resumed."""
     newcomers: tuple[str, ...] = ()
     """Living members that match the filters and are not in the plan, because they appeared later."""
+    status: RolloutStatus = RolloutStatus.STOPPED
+    warnings: tuple[str, ...] = ()
+    """What the rollout waits for, and what nodes cannot do as it was asked."""
 
     @property
     def counts(self) -> dict[RunState, int]:
@@ -57,13 +103,15 @@ class RolloutSummary:
     """The number of targets in each state, as far as their records were found."""
     held_by: tuple[str, ...]
     """The nodes on which the rollout has not ended. Its targets among them refuse other rollouts of this name."""
+    status: RolloutStatus = RolloutStatus.STOPPED
 
 
 class RolloutProgress:
     """Collects the replies of the nodes. `skip` are targets that this driver does not start, count or wait for."""
 
-    def __init__(self, plan: RolloutPlan, skip: Collection[str] = ()) -> None:
+    def __init__(self, plan: RolloutPlan, skip: Collection[str] = (), *, force: bool = False) -> None:
         self.plan = plan
+        self.force = force or plan.force
         self.skip = frozenset(skip)
         self.untagged = frozenset(plan.untagged)
         self.stored = dict.fromkeys(plan.targets, NodeStatus())
@@ -75,20 +123,52 @@ class RolloutProgress:
         """Participants that did not respond to the last request to all."""
         self.ended: set[str] = set()
         """Participants on which the rollout has ended."""
+        self.judged: dict[str, NodeStatus] = {}
+        """The failures that this driver has seen, and that the targets have not reported."""
+        self.levels: dict[str, int] = {}
+        """The `Reply.level` of each participant that has responded."""
+        self.is_driving = False
+        self.verdict = ""
+        """See `EndRun.verdict`."""
+        self._driven: set[str] = set()
+        self._disk_errors: dict[str, str] = {}
+        self.warnings: list[str] = []
         self.problems: list[str] = []
         self.outcome: RolloutOutcome | None = None
         """Set if the states of the targets do not show it."""
 
+    @property
+    def has_started(self) -> bool:
+        """Whether any target is known to have started."""
+        return any(status.version for status in self.stored.values())
+
     def absorb(self, node: str, reply: Reply) -> None:
         """Take a participant's reply into account."""
         self.silent.discard(node)
+        self.levels[node] = max(reply.level, self.levels.get(node, 0))
+        self.verdict = self.verdict or reply.verdict
+        (self._driven.add if reply.is_driven else self._driven.discard)(node)
+        self._disk_errors.pop(node, None)
+        if reply.disk_error:
+            self._disk_errors[node] = reply.disk_error
         if reply.is_ended:
             self.ended.add(node)
         if reply.status is not None and node in self.stored and node not in self.untagged:
             self._update(node, reply.status)
+            if reply.relapse:
+                self.judge(node, RunState.UNHEALTHY, reply.relapse)
         for mark in reply.marks if node == self.plan.keeper else ():
             if mark.position < len(self.plan.targets) and self.plan.targets[mark.position] in self.untagged:
                 self._update(self.plan.targets[mark.position], mark.status)
+
+    def judge(self, target: str, state: RunState, reason: str) -> None:
+        """Count a target as failed, whatever it has reported."""
+        self.judged.setdefault(target, replace(self.status(target), state=state, detail=describe_end(reason)))
+
+    def warn(self, text: str) -> None:
+        """Add a warning, once."""
+        if text not in self.warnings:
+            self.warnings.append(text)
 
     def recorder(self, target: str) -> str:
         """Return the participant that stores the status of a target; empty if there is none."""
@@ -96,17 +176,25 @@ class RolloutProgress:
 
     def status(self, target: str) -> NodeStatus:
         """Return the best knowledge about a target."""
-        return self.observed.get(target) or self.stored[target]
+        reported = self.observed.get(target) or self.stored[target]
+        return reported if reported.state in FAILURES else self.judged.get(target, reported)
 
     def report(self) -> RolloutReport:
         """Return the present state."""
         nodes = {target: self._shown(target) for target in self.plan.targets}
-        states = {status.state for status in nodes.values()}
-        if states == {RunState.OK}:
+        counts = Counter(status.state for status in nodes.values())
+        is_ok = self.verdict == VERDICT_OK if self.verdict else None
+        if counts.keys() == {RunState.OK} and (is_ok or (is_ok is None and not self.plan.task.ends_with_soak)):
             outcome = RolloutOutcome.OK
+        elif self.outcome:
+            outcome = self.outcome
         else:
-            outcome = self.outcome or (RolloutOutcome.FAILED if states & FAILURES else RolloutOutcome.UNFINISHED)
-        return RolloutReport(self.plan, outcome, nodes, tuple(self.problems), bool(self.ended))
+            outcome = RolloutOutcome.FAILED if counts.keys() & FAILURES or is_ok is False else RolloutOutcome.UNFINISHED
+        is_driven = self.is_driving or bool(self._driven - self.silent)
+        status = find_status(self.plan.task, counts, is_driven=is_driven, is_ended=bool(self.ended), is_ok=is_ok)
+        problems = [*self.problems, *([self.verdict] if is_ok is False and not self.judged else [])]
+        warnings = (*self.warnings, *grouped(self._disk_errors))
+        return RolloutReport(self.plan, outcome, nodes, tuple(problems), bool(self.ended), (), status, warnings)
 
     def _update(self, target: str, status: NodeStatus) -> None:
         if status.version >= self.stored[target].version:

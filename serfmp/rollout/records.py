@@ -12,10 +12,11 @@ from collections.abc import Callable, Iterable
 from typing import Annotated, Final, Protocol
 
 import msgspec
+from msgspec.structs import replace
 
 from serfmp.bound import Bound
-from serfmp.errors import UserError
-from serfmp.rollout.messages import ACTIVE, Mark, NodeStatus, RolloutId, RolloutTask, RunState
+from serfmp.errors import RemoteError, UserError
+from serfmp.rollout.messages import ACTIVE, Mark, NodeStatus, RolloutId, RolloutTask, RunState, unpack_plan
 
 RECORDS_LIMIT: Final[Annotated[int, Bound("the oldest one that has ended is forgotten", memory="it * 128 * 1024")]] = 64
 """Maximum number of rollouts that a node remembers."""
@@ -46,6 +47,15 @@ class RunRecord(msgspec.Struct, frozen=True, array_like=True):
     boot: str = ""
     """The host's boot ID at the start of the run."""
     output: bytes = b""
+    node: str = ""
+    """The name under which the node was claimed. A clone of its disk has another one."""
+    agent: str = ""
+    """The ID of the agent at the start of the run."""
+    failing: tuple[str, ...] = ()
+    """The services that failed before the start."""
+    excused: tuple[str, ...] = ()
+    """Those of them that the gate ignores."""
+    verdict: str = ""
 
     @property
     def state(self) -> RunState:
@@ -56,6 +66,18 @@ class RunRecord(msgspec.Struct, frozen=True, array_like=True):
     def is_open(self) -> bool:
         """Whether the node may still run for this rollout, or keep marks for it."""
         return self.task is not None and (not self.is_ended or self.state in ACTIVE)
+
+
+def adopt(record: RunRecord, node: str) -> RunRecord | None:
+    """Return a stored record as the node with this name uses it; None if it is the record of another node."""
+    if record.node:
+        return record if record.node == node else None
+    try:
+        plan = unpack_plan(record.plan)
+    except RemoteError:
+        return record
+    # An agent of level 0 has stored the whole plan, but only those fields of the task that it knew.
+    return replace(record, task=plan.task) if node in plan.participants else None
 
 
 class RecordDisk(Protocol):

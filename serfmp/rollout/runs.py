@@ -6,24 +6,38 @@ Each state is on the disk before its work begins. So a successor of a killed wor
 never repeats it. It only continues a health gate, which does no harm twice. If the disk refuses a later state, the
 write is repeated, and drivers see the earlier state until it succeeds.
 
-Only `ok` ends the drain. A node that has failed stays out of service until a later rollout of the same name succeeds,
-or the operator undrains it.
+A node that has failed stays drained until a later rollout of the same name succeeds, or the operator undrains it. The
+end of a rollout takes a node that is `draining` back to `waiting` and into service, and interrupts its gate.
+
+Until the rollout ends, a node that is `ok` becomes `unhealthy` if a service of its gate fails: a *relapse*.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Mapping
 from typing import Final, Protocol
 
 import msgspec
 from msgspec.structs import replace
 
 from serfmp.errors import UserError
-from serfmp.rollout.messages import ACTIVE, OUTPUT_LIMIT, NodeStatus, RolloutTask, RunState, describe_end
+from serfmp.rollout.messages import ACTIVE, OUTPUT_LIMIT, RELAPSE, NodeStatus, RolloutTask, RunState, describe_end
 from serfmp.rollout.records import RunRecord, RunRecords
 
 GATE_POLL: Final = 0.05
 """Seconds between two looks at the health checks during a gate."""
+
+GATE_EVERY: Final = 0.5
+"""Maximum seconds between two runs of a check during a gate."""
+
+LAST_GATE: Final = 3.0
+"""Seconds for the gate of a handler that has outlasted its rollout. The next rollout may be waiting."""
+
+WATCH_EVERY: Final = 1.0
+"""Maximum seconds between two runs of a check after the gate, while the node watches for a relapse."""
+
+WATCH_TIME: Final = 600.0
+"""Seconds beyond the soak for which a node watches. After that it looks only when a request arrives."""
 
 SAVE_RETRY: Final = 1.0
 """Seconds until a state or the end of a drain that could not be written is written again."""
@@ -46,6 +60,8 @@ class RunHost(Protocol):
     name: str
     boot: str
     """Changes when the host boots; empty if it is not known."""
+    agent: str
+    """Changes when the agent starts, but not when only its worker does."""
 
     def now(self) -> float:
         """Return the seconds of a monotonic clock."""
@@ -62,14 +78,29 @@ class RunHost(Protocol):
     def run(self, task: RolloutTask, on_end: Callable[[RunEnd], None]) -> None:
         """Run the handler."""
 
+    def kill(self, task: RolloutTask) -> None:
+        """End the handler, and do not try it again."""
+
+    def output(self, task: RolloutTask) -> bytes:
+        """Return the output of the running handler until now."""
+
     def drain(self, task: RolloutTask, is_drained: bool, done: Callable[[str], None]) -> None:
         """Begin or end the drain that belongs to rollouts with this name, then call `done(error)`."""
 
-    def begin_gate(self) -> None:
-        """Run all health checks now."""
+    def services(self) -> Collection[str]:
+        """Return the names of the node's services."""
 
-    def unverified(self, since: float) -> list[str]:
-        """Return a text for each service whose check has not passed often enough in runs that began after `since`."""
+    def begin_gate(self, services: Collection[str]) -> None:
+        """Run the checks of these services now."""
+
+    def hurry(self, services: Collection[str], every: float) -> None:
+        """Run those checks of these services that have not begun within `every` seconds."""
+
+    def failing(self) -> Mapping[str, str]:
+        """Return the services that their checks have set down, each with the reason."""
+
+    def unverified(self, since: float) -> Mapping[str, str]:
+        """Return the services whose checks have not passed often enough since this time, each with the reason."""
 
     def on_state(self, task: RolloutTask, status: NodeStatus) -> None:
         """Log and count a new state of the run."""
@@ -82,6 +113,13 @@ class OwnRuns:
         self._host = host
         self._records = records
         self._on_finished = on_finished
+        self._draining: set[str] = set()
+        """The rollouts whose runs wait for the time of the drain."""
+        self._killed: set[str] = set()
+        self._relapsed: set[str] = set()
+        """The rollouts whose relapse is on its way to the disk."""
+        self.disk_errors: dict[str, str] = {}
+        """Why the next step of a run cannot be stored, by ID."""
         self.is_stopping = False
         """Whether the agent stops. Then no run begins, and the next worker judges open gates."""
 
@@ -90,8 +128,10 @@ class OwnRuns:
         for record in list(self._records.stored.values()):
             task = record.task
             if task is None or record.state not in ACTIVE:
-                continue
-            if record.state is RunState.CHECKING or (task.reboot and record.state is RunState.RUNNING):
+                self._watch(record.id)
+            elif record.state is RunState.DRAINING and record.is_ended:
+                self._withdraw(task)
+            elif record.state is RunState.CHECKING or (task.reboot and record.state is RunState.RUNNING):
                 self._begin_gate(task, None)
             else:
                 self._finish(task, RunState.INTERRUPTED, f"the agent or its worker ended while {record.state}")
@@ -108,7 +148,8 @@ class OwnRuns:
                 raise UserError("is stopping")
             is_new = True
             status = NodeStatus(RunState.DRAINING if task.drain else RunState.RUNNING, 1, None, self._host.wall_time())
-            return replace(record, status=status, boot=self._host.boot)
+            record = replace(record, status=status, boot=self._host.boot, agent=self._host.agent)
+            return replace(record, failing=tuple(self._host.failing()), excused=self._find_excused(task))
 
         def on_saved(error: str) -> None:
             if is_new and not error:
@@ -121,6 +162,17 @@ class OwnRuns:
 
         self._records.change(task.id, begin, on_saved)
 
+    def cancel(self, rollout: str, *, kill: bool) -> None:
+        """Cut the run of an ended rollout short. A gate notices the end by itself."""
+        record = self._records.get(rollout)
+        if record.task is None:
+            return
+        if rollout in self._draining:
+            self._after_drain(record.task)
+        elif kill and record.state is RunState.RUNNING and rollout not in self._killed:
+            self._killed.add(rollout)
+            self._host.kill(record.task)
+
     def _may_start(self, record: RunRecord) -> bool:
         return record.state is RunState.WAITING and not record.is_ended
 
@@ -128,16 +180,39 @@ class OwnRuns:
         if error:
             self._finish(task, RunState.FAILED, f"cannot drain: {error}")
         else:
-            self._host.call_later(task.drain, lambda: self._enter(task, RunState.RUNNING, lambda: self._run(task)))
+            self._draining.add(task.id)
+            seconds = 0.0 if self._records.get(task.id).is_ended else task.drain
+            self._host.call_later(seconds, lambda: self._after_drain(task))
+
+    def _after_drain(self, task: RolloutTask) -> None:
+        if task.id not in self._draining:
+            return
+        self._draining.remove(task.id)
+        if self._records.get(task.id).is_ended:
+            self._withdraw(task)
+        else:
+            self._enter(task, RunState.RUNNING, lambda: self._run(task))
+
+    def _withdraw(self, task: RolloutTask) -> None:
+        """Give up a run whose handler has not begun. The drain stays if an earlier rollout has failed."""
+        earlier = self._find_earlier(task)
+        if any(record.task and record.task.drain for record in earlier if record.state is not RunState.OK):
+            self._finish(task, RunState.WAITING)
+        else:
+            self._undrain(task, lambda: self._finish(task, RunState.WAITING))
 
     def _run(self, task: RolloutTask) -> None:
         if self.is_stopping:
             self._finish(task, RunState.INTERRUPTED, "the agent stopped before the handler could start")
+        elif self._records.get(task.id).is_ended:
+            self._withdraw(task)
         else:
             self._host.run(task, lambda end: self._on_end(task, end))
 
     def _on_end(self, task: RolloutTask, end: RunEnd) -> None:
-        if not end.reason or (task.reboot and (end.is_killed or self.is_stopping)):
+        if task.id in self._killed:
+            self._finish(task, RunState.INTERRUPTED, end=replace(end, reason="ended by -kill"))
+        elif not end.reason or (task.reboot and (end.is_killed or self.is_stopping)):
             self._begin_gate(task, replace(end, reason=""))
         elif self.is_stopping:
             self._finish(task, RunState.INTERRUPTED, end=replace(end, reason=f"the agent stopped ({end.reason})"))
@@ -146,56 +221,122 @@ class OwnRuns:
 
     # --- the gate -----------------------------------------------------------------------------------------------------
 
+    def _find_earlier(self, task: RolloutTask) -> list[RunRecord]:
+        """Return the earlier runs with this name that concern its services: newest first, up to the last success."""
+        found = []
+        for record in reversed(self._records.stored.values()):
+            other = record.task
+            if other is None or other.id == task.id or other.name != task.name or record.state is RunState.WAITING:
+                continue
+            if not task.service or other.service in {"", task.service}:
+                found.append(record)
+                if record.state is RunState.OK and other.service in {"", task.service}:
+                    break
+        return found
+
+    def _find_excused(self, task: RolloutTask) -> tuple[str, ...]:
+        """Return the failing services that are not what this rollout is about, as far as the node can know."""
+        excused, earlier = set(self._host.failing()), self._find_earlier(task)
+        for record in earlier:
+            if record.task and record.state is not RunState.OK:  # this run is to repair what that one has broken
+                excused -= {record.task.service} if record.task.service else excused.difference(record.failing)
+        if excused.issuperset(self._host.services()):  # one of them must be meant
+            excused.intersection_update(earlier[0].excused if earlier else ())
+        return () if task.service else tuple(sorted(excused))
+
+    def _gated(self, task: RolloutTask) -> list[str]:
+        excused = self._records.get(task.id).excused
+        services = self._host.services() if task.gate else ()
+        return [name for name in services if task.service in {"", name} and name not in excused]
+
     def _begin_gate(self, task: RolloutTask, end: RunEnd | None) -> None:
         since = self._host.now()
         if self._find_obstacle(task, since):
-            self._host.begin_gate()
-            self._enter(task, RunState.CHECKING, lambda: self._judge(task, since), end=end)
+            self._host.begin_gate(self._gated(task))
+            is_late = self._records.get(task.id).is_ended
+            kept_until = since + LAST_GATE if is_late else since
+            self._enter(task, RunState.CHECKING, lambda: self._judge(task, since, kept_until), end=end)
         else:
             self._pass(task, end)
 
     def _find_obstacle(self, task: RolloutTask, since: float) -> str:
-        if task.reboot and self._records.get(task.id).boot == self._host.boot:
+        record = self._records.get(task.id)
+        if task.restart:
+            if record.agent == self._host.agent:
+                return "the agent has not restarted"
+        elif task.reboot and record.boot == self._host.boot:
             return "the host has not rebooted"
-        return "; ".join(self._host.unverified(since)) if task.gate else ""
+        return _describe(self._host.unverified(since), self._gated(task))
 
-    def _judge(self, task: RolloutTask, since: float) -> None:
+    def _judge(self, task: RolloutTask, since: float, kept_until: float) -> None:
+        """Look at the gate. Before `kept_until`, the end of the rollout does not cancel it."""
         if self.is_stopping:
             return
-        obstacle = self._find_obstacle(task, since)
+        obstacle, now = self._find_obstacle(task, since), self._host.now()
         if not obstacle:
             self._pass(task, None)
-        elif self._host.now() >= since + task.gate:
+        elif now >= since + task.gate:
             self._finish(task, RunState.UNHEALTHY, obstacle)
+        elif self._records.get(task.id).is_ended and now >= kept_until:
+            self._finish(task, RunState.INTERRUPTED, f"aborted at the gate: {obstacle}")
         else:
-            self._host.call_later(GATE_POLL, lambda: self._judge(task, since))
+            self._host.hurry(self._gated(task), GATE_EVERY)
+            self._host.call_later(GATE_POLL, lambda: self._judge(task, since, kept_until))
 
     def _pass(self, task: RolloutTask, end: RunEnd | None) -> None:
+        ignored = [name for name in self._records.get(task.id).excused if name in self._host.failing()]
+        note = (
+            f"not verified, because it failed before the start: {', '.join(ignored)}" if task.gate and ignored else ""
+        )
+        earlier = self._find_earlier(task)
+        # Without a record of a success, a drain may be left from a rollout that the node does not remember.
+        if task.drain or [record.state for record in earlier] != [RunState.OK]:
+            self._undrain(task, lambda: self._finish(task, RunState.OK, note, end))
+        else:
+            self._finish(task, RunState.OK, note, end)
+
+    def _undrain(self, task: RolloutTask, then: Callable[[], None]) -> None:
         def on_undrained(error: str) -> None:
             if error:
-                self._host.call_later(SAVE_RETRY, lambda: self._pass(task, end))
+                self.disk_errors[task.id] = f"cannot end its drain: {error}"
+                self._host.call_later(SAVE_RETRY, lambda: self._undrain(task, then))
             else:
-                self._finish(task, RunState.OK, end=end)
+                then()
 
-        if self._may_be_drained(task.name):
-            self._host.drain(task, False, on_undrained)
-        else:
-            on_undrained("")
+        self._host.drain(task, False, on_undrained)
 
-    def _may_be_drained(self, name: str) -> bool:
-        """Return whether a rollout with this name has drained the node, and none has succeeded since."""
-        for record in reversed(self._records.stored.values()):
-            if record.task is not None and record.task.name == name and record.state is not RunState.WAITING:
-                if record.state is RunState.OK:
-                    return False
-                if record.task.drain:
-                    return True
-        return False
+    # --- after the gate -----------------------------------------------------------------------------------------------
+
+    def review(self, rollout: str) -> str:
+        """Return the reason if the node has a relapse, and begin to store it."""
+        record = self._records.get(rollout)
+        task, verified = record.task, _watched(record)
+        trouble = _describe(self._host.failing(), verified) if verified and not self.is_stopping else ""
+        if task is None or not trouble:
+            return ""
+        reason = describe_end(f"{RELAPSE}: {trouble}")
+        if rollout not in self._relapsed:
+            self._relapsed.add(rollout)
+            self._finish(task, RunState.UNHEALTHY, reason)
+        return reason
+
+    def _watch(self, rollout: str, seconds: float = 0.0) -> None:
+        """Look for a relapse. `seconds` have passed since the gate."""
+        record = self._records.get(rollout)
+        if record.task and _watched(record) and seconds < record.task.soak + WATCH_TIME and not self.review(rollout):
+            self._host.hurry(_watched(record), WATCH_EVERY)
+            self._host.call_later(WATCH_EVERY / 2, lambda: self._watch(rollout, seconds + WATCH_EVERY / 2))
 
     # --- states -------------------------------------------------------------------------------------------------------
 
     def _finish(self, task: RolloutTask, state: RunState, reason: str = "", end: RunEnd | None = None) -> None:
-        self._enter(task, state, lambda: self._on_finished(task.id), reason, end)
+        def on_stored() -> None:
+            self._killed.discard(task.id)
+            self._relapsed.discard(task.id)
+            self._on_finished(task.id)
+            self._watch(task.id)
+
+        self._enter(task, state, on_stored, reason, end)
 
     def _enter(
         self, task: RolloutTask, state: RunState, then: Callable[[], None], reason: str = "", end: RunEnd | None = None
@@ -206,6 +347,10 @@ class OwnRuns:
         def change(record: RunRecord) -> RunRecord:
             old = record.status or NodeStatus()
             status = replace(old, state=state, version=old.version + 1, seconds=max(0.0, now - old.started))
+            if state is RunState.OK:
+                status = replace(status, verified=tuple(self._gated(task)))
+            elif state is RunState.WAITING:
+                status = NodeStatus(version=status.version)
             if end is not None:
                 status = replace(status, code=end.code, detail=describe_end(end.reason, end.output))
                 record = replace(record, output=end.output[-OUTPUT_LIMIT:])
@@ -213,8 +358,10 @@ class OwnRuns:
 
         def on_saved(error: str) -> None:
             if error:
+                self.disk_errors[task.id] = f"is {state}, but {error}"
                 self._host.call_later(SAVE_RETRY, lambda: self._records.change(task.id, change, on_saved))
             else:
+                self.disk_errors.pop(task.id, None)
                 self._publish(task)
                 then()
 
@@ -222,3 +369,12 @@ class OwnRuns:
 
     def _publish(self, task: RolloutTask) -> None:
         self._host.on_state(task, self._records.get(task.id).status or NodeStatus())
+
+
+def _watched(record: RunRecord) -> tuple[str, ...]:
+    """Return the services whose failure would be a relapse."""
+    return record.status.verified if record.status and record.state is RunState.OK and not record.is_ended else ()
+
+
+def _describe(reasons: Mapping[str, str], services: Collection[str]) -> str:
+    return "; ".join(f"{name}: {reasons[name]}" for name in services if name in reasons)

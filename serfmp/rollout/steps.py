@@ -12,7 +12,7 @@ Queries and responses may be lost, repeated and reordered. Times are seconds of 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Annotated, Final, Generic, Protocol, TypeVar
 
@@ -66,7 +66,7 @@ class Step(Protocol):
     def advance(self, now: float) -> bool:
         """Take the answers and the time into account. Return whether the step is over."""
 
-    def next_query(self, now: float) -> RolloutQuery | None:
+    def next_query(self, now: float, /) -> RolloutQuery | None:
         """Return a query that is due. It is sent at once."""
 
 
@@ -129,15 +129,37 @@ def in_batches(request: RunRequest, nodes: Iterable[str]) -> Iterator[list[str]]
         yield batch
 
 
+class Wait:
+    """A step that only takes time."""
+
+    def __init__(self, seconds: float) -> None:
+        self._seconds = seconds
+        self._until: float | None = None
+
+    def advance(self, now: float) -> bool:
+        """See `Step`."""
+        if self._until is None:
+            self._until = now + self._seconds
+        return now >= self._until
+
+    def next_query(self, _now: float, /) -> None:
+        """See `Step`."""
+
+
 class Gather:
     """A step that repeats requests until each of the nodes has responded to one of them, or the time is over.
 
-    It also ends with the first reply that `is_enough`.
+    It also ends with the first reply that `is_enough`. Nodes that are `absent` are asked, but not waited for.
     """
 
     def __init__(
-        self, requests: Sequence[RunRequest], nodes: Iterable[str], is_enough: Callable[[Reply], bool] = lambda _: False
+        self,
+        requests: Sequence[RunRequest],
+        nodes: Iterable[str],
+        is_enough: Callable[[Reply], bool] = lambda _: False,
+        absent: Collection[str] = (),
     ) -> None:
+        self._absent = absent
         self._is_enough = is_enough
         self._requests = requests
         self.silent = dict.fromkeys(nodes, "does not respond")
@@ -154,7 +176,7 @@ class Gather:
             self._rounds += 1
             self._is_over |= self._rounds > GATHER_TIME / REPEAT
             self._round.extend(query for request in self._requests for query in self._queries(request))
-        self._is_over |= not self.silent
+        self._is_over |= not self.silent or (not self._round and all(node in self._absent for node in self.silent))
         return self._is_over
 
     def next_query(self, now: float) -> RolloutQuery | None:

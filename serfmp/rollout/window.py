@@ -7,6 +7,9 @@ stays finished, any number of drivers together keep to the window. They need not
 A tagged target is asked to start again and again, which is also the poll. An untagged one is first marked at the
 keeper. The driver whose token wins sends it the plain query, once, and reports the result with further marks.
 
+The driver's view of the cluster (`serfmp.rollout.lookout`) can delay a start, but never changes the order. A target
+that has left, or that has failed before its turn, counts as a failure and gets no slot.
+
 After a *halt* no slot opens, and the step ends when the open ones have closed. Their polls cannot start a run then.
 """
 
@@ -16,15 +19,18 @@ import math
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Final, Protocol
+from typing import Final
 
 from msgspec.structs import replace
 
+from serfmp.rollout.cluster import DriverHost
+from serfmp.rollout.lookout import LEFT, SETTLE, Lookout
 from serfmp.rollout.messages import (
     ACTIVE,
     FAILURES,
     FINISHED,
     HOLD,
+    LEASE,
     MARK_GRACE,
     QUERY_TIME,
     Mark,
@@ -46,20 +52,8 @@ POLL: Final = 0.5
 POLL_AGAIN: Final = HOLD - POLL - 0.2
 """Seconds after which a running target is due again. Its last request is still open then, so no end is noticed late."""
 
-
-class DriverHost(Protocol):
-    """What a driver needs besides queries."""
-
-    token: int
-    """A random number that no other driver has."""
-    is_interrupted: bool
-    """Whether the operator wants the rollout to stop."""
-
-    def wall_time(self) -> float:
-        """Return the seconds since the epoch."""
-
-    def find_trouble(self, node: str) -> str:
-        """Return why a member is not alive with all its services up; empty if it is."""
+DOUBT_TIME: Final = 60.0
+"""Seconds for which a driver waits for its agent to know the cluster."""
 
 
 @dataclass(slots=True)
@@ -94,10 +88,23 @@ class RolloutWindow:
         self._slots: dict[str, _Slot] = {}
         self._is_new = True
         self._polled_at = -math.inf
+        self._lookout = Lookout(progress)
+        self._looked_at = -math.inf
+        self._blocked_at: float | None = None
+        """Since when nothing runs, and the next target cannot start."""
+        self._soak_ends: float | None = None
+        is_past = any(at >= plan.canary and progress.stored[name].version for at, name in self._counted)
+        has_canaries = any(at < plan.canary and self._stored(name) not in FINISHED for at, name in self._counted)
+        self._is_before_pause = self._task.pause and has_canaries
+        # With a pause, the person who resumes has decided that the canaries are good.
+        self.is_soaked = not self._task.soak or is_past or (self._task.pause and not has_canaries)
         self.is_halted = False
+        self.is_blocked = False
+        """Whether it has halted because a start would take a service down, or the agent does not know the cluster."""
 
     def advance(self, now: float) -> bool:
         """See `Step`."""
+        self._lookout.look(self._host.view(), now)
         if self._is_new:
             self._is_new = False
             for position, target in self._counted:
@@ -108,27 +115,76 @@ class RolloutWindow:
             if self._is_closed(slot, now):
                 del self._slots[slot.target]
                 self._progress.starting.discard(slot.target)
+        for entry in [entry for entry in self._queue if self._lookout.view.has_left(entry[1])]:
+            self._queue.remove(entry)
+            self._progress.judge(entry[1], RunState.UNKNOWN, LEFT)
         self._check_failures()
         if self._progress.ended:
             self._halt("")
         elif self._host.is_interrupted and not self.is_halted:
             self._progress.outcome = RolloutOutcome.INTERRUPTED
             self._halt("")
-        while self._queue and not self.is_halted and self._has_room(self._queue[0][0]):
-            self._open(*self._queue.popleft(), now)
-        return not self._slots
+        while self._queue and not self.is_halted and self._may_open(*self._queue[0], now):
+            position, target = self._queue.popleft()
+            if self._lookout.view.find_absent([target]):
+                self._progress.judge(target, RunState.UNKNOWN, "it was a failed member at its turn")
+                self._check_failures()
+            else:
+                self._lookout.on_start(target)
+                self._open(position, target, now)
+        if self._slots:
+            return False
+        return self.is_halted or not (self._queue or self._lookout.unsure or self._is_soaking(now))
 
     def next_query(self, now: float) -> RolloutQuery | None:
         """See `Step`."""
         for slot in self._slots.values():
             if slot.target in self._progress.untagged and (query := self._query_untagged(slot, now)):
                 return query
-        return self._query_tagged(now)
+        return self._query_tagged(now) or self._query_finished(now)
 
     # --- slots --------------------------------------------------------------------------------------------------------
 
     def _stored(self, target: str) -> RunState:
         return self._progress.stored[target].state
+
+    def _may_open(self, position: int, target: str, now: float) -> bool:
+        lookout = self._lookout
+        if not self._has_room(position) or lookout.unsure:
+            return False
+        if position >= self._plan.canary:
+            if self._is_soaking(now):
+                return False
+            if self._is_before_pause:
+                self._halt("")
+                return False
+        if lookout.view.doubt:
+            return self._wait_for(f"no node starts while {lookout.view.doubt}", DOUBT_TIME, now)
+        if outage := lookout.find_outage(target, self._slots):
+            return self._wait_for(outage, SETTLE, now)
+        self._blocked_at = None
+        # One target may always run: the rollout may be what repairs the others.
+        down = lookout.count_down(target, self._slots) if self._slots else None
+        return down is None or len(self._slots) + down < self._plan.parallel
+
+    def _wait_for(self, obstacle: str, seconds: float, now: float) -> bool:
+        """Halt if an obstacle outlasts all open slots by this time. Return False."""
+        if self._slots or self._blocked_at is None:
+            self._blocked_at = now
+        elif now >= self._blocked_at + seconds:
+            self.is_blocked = True
+            self._halt(obstacle)
+        return False
+
+    def _is_soaking(self, now: float) -> bool:
+        """Return whether the canaries, which have finished, must stay healthy for longer."""
+        if not self.is_soaked:
+            if self._soak_ends is None:
+                self._soak_ends = now + self._task.soak
+            self.is_soaked = now >= self._soak_ends and not self._lookout.view.doubt
+            if now >= self._soak_ends + DOUBT_TIME and not self.is_soaked:
+                self._halt(f"the canaries cannot be judged while {self._lookout.view.doubt}")
+        return not self.is_soaked
 
     def _has_room(self, position: int) -> bool:
         canary = self._plan.canary
@@ -147,6 +203,9 @@ class RolloutWindow:
             if self._progress.observed[slot.target].state is state and state in FINISHED:
                 return True
         elif state in FINISHED or (state is RunState.WAITING and slot.is_idle):
+            return True
+        if self._lookout.view.has_left(slot.target) and not task.reboot:
+            self._progress.judge(slot.target, RunState.UNKNOWN, LEFT)
             return True
         # A change of the state is seen up to one query later.
         patience = (
@@ -178,6 +237,7 @@ class RolloutWindow:
 
     def _on_reply(self, node: str, reply: Reply) -> None:
         self._progress.absorb(node, reply)
+        self._lookout.on_reply(node, reply)
         if reply.error:
             self._halt(f"{node} {reply.error}")
         elif reply.is_ended:
@@ -211,7 +271,21 @@ class RolloutWindow:
         return ask(request, names, on_reply)
 
     def _poll_request(self) -> RunRequest:
-        return ShowRun(self._task.id) if self.is_halted else StartRun(self._task.id)
+        return ShowRun(self._task.id) if self.is_halted else StartRun(self._task.id, LEASE)
+
+    def _query_finished(self, now: float) -> RolloutQuery | None:
+        """Ask the targets that look unhealthy. Without a slot, ask the canaries or the first one, for the lease."""
+        if self.is_halted or now < self._looked_at + POLL:
+            return None
+        nodes = self._lookout.unsure
+        if not nodes and not self._slots:
+            nodes = [target for _, target in self._counted[: max(1, self._plan.canary)]]
+        request = ShowRun(self._task.id, lease=LEASE)
+        names = next(in_batches(request, filter(None, dict.fromkeys(map(self._progress.recorder, nodes)))), None)
+        if names is None:
+            return None
+        self._looked_at = now
+        return ask(request, names, lambda node, reply: self._on_reply(node, reply) if node in names else None)
 
     # --- untagged targets ---------------------------------------------------------------------------------------------
 
@@ -269,7 +343,7 @@ class RolloutWindow:
         elif status.state is RunState.CHECKING and now >= slot.checked_at + POLL:
             slot.checked_at = now
             slot.gate_at = now if slot.gate_at is None else slot.gate_at
-            trouble = self._host.find_trouble(slot.target) if self._task.gate else ""
+            trouble = self._lookout.find_trouble(slot.target) if self._task.gate else ""
             if not trouble:
                 self._set(slot, RunState.OK, status.detail)
             elif now >= slot.gate_at + self._task.gate:

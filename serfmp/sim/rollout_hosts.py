@@ -7,13 +7,15 @@ query's timeout. Each host has a monotonic clock with a speed of its own, and a 
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import math
+from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
 from functools import partial
 from random import Random
 from typing import Final
 
 from serfmp.errors import UserError
+from serfmp.rollout.cluster import ClusterView
 from serfmp.rollout.messages import QUERY, EndRun, NodeStatus, Reply, RolloutTask, decode, decode_request, encode
 from serfmp.rollout.node import RolloutNode
 from serfmp.rollout.records import RunRecord
@@ -26,6 +28,12 @@ COMMAND_TICK: Final = 0.25
 
 SERF_RUN: Final = 8.0
 """Longest run of a Serf agent in seconds. It is below every timeout, because later runs have no guarantee."""
+
+VIEW_AGE: Final = 1.5
+"""Greatest age in seconds of the tags that a command sees."""
+
+DETECTION: Final = 5.0
+"""Seconds after which an agent that is down counts as failed."""
 
 
 @dataclass(slots=True)
@@ -40,7 +48,17 @@ class TrueRun:
     has_failed: bool = False
     """Whether anything went wrong: the handler, a check, the host."""
     has_rebooted: bool = False
+    has_restarted: bool = False
     is_drained: bool = False
+    began_broken: bool = False
+    """Whether several services, and all that the node has, failed before the handler."""
+    is_in_handler: bool = False
+    is_too_late: bool = False
+    """Whether the drain or the handler began after the node had confirmed the end of the rollout."""
+    passed_at: float = math.inf
+    """When the node became `ok`."""
+    falls_at: float = math.inf
+    """When the release crashes, although it was healthy at first."""
 
 
 @dataclass(slots=True)
@@ -55,6 +73,9 @@ class RolloutWorld:
     failure_rate: float
     nodes: dict[str, SimulatedTarget] = field(default_factory=dict)
     runs: dict[tuple[str, str], TrueRun] = field(default_factory=dict)
+    relapse_rate: float = 0.0
+    on_end: Callable[[EndRun, str], None] = lambda _request, _node: None
+    """Gets the request and the node at which it has arrived."""
 
     def truth(self, rollout: str, node: str) -> TrueRun:
         """Return what has happened on a node."""
@@ -112,8 +133,20 @@ class SimulatedTarget(SimulatedClocks):
 
     def __init__(self, world: RolloutWorld, name: str) -> None:
         super().__init__(world, name)
-        self.tags: dict[str, str] = {}
-        self.status = "alive"
+        self.has_left = False
+        self._down_at = 0.0
+
+    @property
+    def status(self) -> str:
+        """The status that other members see."""
+        if self.is_up or not self.has_left:
+            return "alive" if self.is_up or self.world.scheduler.now < self._down_at + DETECTION else "failed"
+        return "left"
+
+    @property
+    def tags(self) -> dict[str, str]:
+        """The tags that it announces."""
+        return {}
 
     def receive(self, query: RolloutQuery, respond: Callable[[bytes], None]) -> None:
         """Handle a query. The payload of a plain one is the ID of its rollout."""
@@ -134,14 +167,15 @@ class SimulatedTarget(SimulatedClocks):
     def crash(self) -> None:
         """Kill the agent with its handlers."""
         super().crash()
+        self._down_at = self.world.scheduler.now
         for (_, node), run in self.world.runs.items():
             if node == self.name and run.is_busy:
-                run.is_busy, run.has_failed = False, True
+                run.is_busy, run.is_in_handler, run.has_failed = False, False, True
 
     def restart(self, *, reboots: bool = False) -> None:
         """Start the agent again."""
         del reboots
-        self.is_up = True
+        self.is_up, self.has_left = True, False
 
 
 class SimulatedTagged(SimulatedTarget):
@@ -149,19 +183,32 @@ class SimulatedTagged(SimulatedTarget):
 
     def __init__(self, world: RolloutWorld, name: str) -> None:
         super().__init__(world, name)
-        self.tags = {"serfmp": "1"}
-        self.boot = "0"
+        self.boot = self.agent = "0"
+        self.offers: tuple[str, ...] = ("web",)
+        """Its services. Handlers act on `web`; any other one always fails."""
+        self.is_drained = False
         self.files: dict[str, bytes] = {}
         self.disk_error = ""
         self.disk_delay = 0.0
         self.ended: set[str] = set()
         """The rollouts whose end it has confirmed."""
-        self._healthy_at = 0.0
+        self.healthy_at = 0.0
+        self._last_run = TrueRun()
+        self._end_handler: Callable[[bool], None] = lambda _fails: None
         self._node = RolloutNode(self, self, ())
+
+    @property
+    def tags(self) -> dict[str, str]:
+        """The tags that it announces."""
+        down = self.offers if self.is_drained else self.failing()
+        services = {f"svc.{name}": "80:down" if name in down else "80" for name in self.offers}
+        return {"serfmp": "1", **services, **({"drain": "1"} if self.is_drained else {})}
 
     def receive(self, query: RolloutQuery, respond: Callable[[bytes], None]) -> None:
         """Handle a request."""
         request = decode_request(query.payload)
+        if isinstance(request, EndRun):
+            self.world.on_end(request, self.name)
 
         def on_reply(reply: Reply) -> None:
             if isinstance(request, EndRun) and not (reply.error or reply.is_pending):
@@ -173,10 +220,12 @@ class SimulatedTagged(SimulatedTarget):
     def restart(self, *, reboots: bool = False) -> None:
         """Start the agent again, with what its disk has."""
         super().restart()
-        if reboots:
-            self.boot += "1"
-            for (_, node), run in self.world.runs.items():
-                run.has_rebooted |= node == self.name and run.handler_runs > 0
+        self.agent += "1"
+        self.boot += "1" if reboots else ""
+        for (_, node), run in self.world.runs.items():
+            if node == self.name and run.handler_runs:
+                run.has_restarted = True
+                run.has_rebooted |= reboots
         self._node = RolloutNode(self, self, [decode(content, RunRecord) for content in self.files.values()])
 
     def save(self, record: RunRecord, done: Callable[[str], None]) -> None:
@@ -200,52 +249,84 @@ class SimulatedTagged(SimulatedTarget):
             raise UserError(f"has no handler for query:{name}")
 
     def run(self, task: RolloutTask, on_end: Callable[[RunEnd], None]) -> None:
-        """Run a handler that may fail, break the service, or reboot the host."""
-        rng, run = self.world.rng, self.world.begin(task.id, self.name)
+        """Run a handler that may fail, break the service at once or later, or end the agent."""
+        rng, run, now = self.world.rng, self.world.begin(task.id, self.name), self.world.scheduler.now
         run.handler_runs += 1
+        run.is_in_handler, run.is_too_late = True, task.id in self.ended
+        run.began_broken = len(self.failing()) > 1
         seconds = rng.choice((0.01, 1.0, 12.0)) * rng.random()
         fails, breaks = rng.random() < self.world.failure_rate, rng.random() < self.world.failure_rate
+        falls = rng.random() < self.world.relapse_rate
         # The handler of a reboot may be ended at any moment.
         run.has_succeeded = task.reboot
-        self._healthy_at = self.now() + (1e9 if breaks else seconds + rng.choice((0.0, 3.0)) * rng.random())
-        run.has_failed |= breaks
+        self.healthy_at = math.inf if breaks else now + seconds + rng.choice((0.0, 3.0)) * rng.random()
+        run.falls_at = self.healthy_at + rng.uniform(0.5, 3) if falls else math.inf
+        run.has_failed |= breaks or falls
+        self._last_run = run
 
         def reboot() -> None:
             self.crash()
-            self.world.scheduler.after(rng.uniform(1, 10), lambda: None if self.is_up else self.restart(reboots=True))
+            self.has_left = rng.random() < 0.5
+            back = partial(self.restart, reboots=not task.restart)
+            self.world.scheduler.after(rng.uniform(1, 10), lambda: None if self.is_up else back())
 
-        def end() -> None:
-            run.has_succeeded, run.has_failed = not fails, run.has_failed or fails
-            on_end(RunEnd("exit status 1" if fails else "", int(fails), b"output\n"))
+        def end(fails: bool) -> None:
+            if run.is_in_handler:
+                run.is_in_handler, run.has_succeeded, run.has_failed = False, not fails, run.has_failed or fails
+                on_end(RunEnd("exit status 1" if fails else "", int(fails), b"output\n"))
 
-        self.call_later(seconds, end)
+        self._end_handler = end
+        self.call_later(seconds, lambda: end(fails))
         if task.reboot and not fails:
             self.call_later(seconds * rng.uniform(0.5, 1.5), reboot)
+
+    def kill(self, task: RolloutTask) -> None:
+        """End the handler."""
+        del task
+        self.call_later(0.01, partial(self._end_handler, True))
+
+    def output(self, task: RolloutTask) -> bytes:
+        """Return the beginning of the output."""
+        del task
+        return b"out"
 
     def drain(self, task: RolloutTask, is_drained: bool, done: Callable[[str], None]) -> None:
         """Begin or end a drain."""
         if is_drained:
-            self.world.begin(task.id, self.name)
-        self.world.truth(task.id, self.name).is_drained = is_drained
+            self.world.begin(task.id, self.name).is_too_late = task.id in self.ended
+        self.is_drained = self.world.truth(task.id, self.name).is_drained = is_drained
         self.call_later(0.01, lambda: done(""))
 
-    def begin_gate(self) -> None:
-        """Do nothing: the health of the service is known."""
+    def services(self) -> tuple[str, ...]:
+        """Return the names of the services."""
+        return self.offers
 
-    def unverified(self, since: float) -> list[str]:
-        """Return the service while it is broken."""
+    def begin_gate(self, services: Collection[str]) -> None:
+        """Do nothing: the health of the services is known."""
+
+    def hurry(self, services: Collection[str], every: float) -> None:
+        """Do nothing, for the same reason."""
+
+    def failing(self) -> dict[str, str]:
+        """Return the services that are broken."""
+        is_healthy = self.healthy_at <= self.world.scheduler.now < self._last_run.falls_at
+        return {name: "connection refused" for name in self.offers if name != "web" or not is_healthy}
+
+    def unverified(self, since: float) -> dict[str, str]:
+        """Return the services that are broken."""
         del since
-        return ["web: connection refused"] if self.now() < self._healthy_at else []
+        return self.failing()
 
     def on_state(self, task: RolloutTask, status: NodeStatus) -> None:
         """Record the end of a run."""
         run = self.world.truth(task.id, self.name)
-        if status.state in {"ok", "failed", "unhealthy", "interrupted"}:
+        if status.state in {"ok", "failed", "unhealthy", "interrupted", "waiting"}:
             run.is_busy = False
         if status.state == "interrupted":
             run.has_failed = True
-        if status.state == "ok" and task.gate and self._healthy_at > self.now() + 1e8:
-            run.has_succeeded = False
+        if status.state == "ok":
+            run.passed_at = self.world.scheduler.now
+            run.has_succeeded &= not (task.gate and self.offers) or self.healthy_at < math.inf
 
 
 class SimulatedCommand(SimulatedClocks):
@@ -256,10 +337,15 @@ class SimulatedCommand(SimulatedClocks):
         self.token = world.rng.getrandbits(63)
         self.is_interrupted = False
         self.on_query: Callable[[RolloutQuery], None] = lambda _query: None
+        self._view = ClusterView(())
+        self._view_expires = -math.inf
 
-    def find_trouble(self, node: str) -> str:
-        """Return whether a Serf agent is down."""
-        return "" if self.world.nodes[node].is_up else "its status is failed"
+    def view(self) -> ClusterView:
+        """Return the members as they were a moment ago."""
+        if self.world.scheduler.now >= self._view_expires:
+            self._view = ClusterView(self.world.nodes.values())
+            self._view_expires = self.world.scheduler.now + VIEW_AGE * self.world.rng.random()
+        return self._view
 
     def drive(self, procedure: Procedure[None], on_done: Callable[[], None]) -> None:
         """Run a procedure. It also ends with the refusal of an unknown ID."""

@@ -1,20 +1,27 @@
 """Random histories of rollouts: `python -m serfmp.sim.rollouts -seeds 1000`, or `-seed N` for the story of one.
 
-Operators begin, double, interrupt, kill, resume and abort rollouts of the same name, while packets are lost, the
-network is cut, agents restart, disks fill up or hang and clocks jump. Then the faults end, and one operator cleans up.
-Throughout, these must hold, judged by what really happened on the nodes:
+Operators begin, double, interrupt, kill, resume, replace and abort rollouts of the same name, while packets are lost,
+the network is cut, agents restart or leave, releases crash, disks fill up, hang or are cloned, and clocks jump. Then
+the faults end, and one operator cleans up. Throughout, these must hold, judged by what really happened:
 
     once      no node runs twice for one ID
     window    at most `parallel` nodes are busy, and all canaries are ok before another node starts
     budget    a driver that knows of too many failures starts nothing, and no driver gets further than the window
     alone     two rollouts with a common tagged target never run on it, or anywhere, at the same time
     report    a state in a report is true, and only `ok` has ended a drain
-    free      a node never holds a name after the end, and afterwards a new rollout gets all claims and completes
+    free      a node never holds a name after the end, and a rollout that has ended anywhere blocks no new one
+    serving   targets that are out of service go first, and no driver starts the last passing instance
+    healthy   no start and no `ok` follows the crash of a finished node beyond the budget
+    soak      no other node starts before the canaries have soaked, or before a person has ended the pause
+    left      no driver waits for a target that has left
+    stop      after a node has confirmed the end, no handler begins, and only a handler that is not killed keeps it busy
+    word      the list and the report of a rollout have the same status
 """
 
 from __future__ import annotations
 
 import argparse
+import math
 import sys
 import time
 from collections import Counter
@@ -22,25 +29,17 @@ from collections.abc import Callable
 from random import Random
 from typing import Final
 
-from serfmp.rollout import procedures
-from serfmp.rollout.messages import (
-    FAILURES,
-    FINISHED,
-    QUERY,
-    RolloutPlan,
-    RunState,
-    StartRun,
-    decode,
-    decode_request,
-    unpack_plan,
-)
+from serfmp.errors import UserError
+from serfmp.rollout import inquiries, procedures
+from serfmp.rollout.messages import FINISHED, RELAPSE, EndRun, RolloutPlan, RunState, decode, unpack_plan
 from serfmp.rollout.planning import RolloutOptions, make_plan, tagged_members
 from serfmp.rollout.progress import RolloutProgress
 from serfmp.rollout.records import RunRecord
-from serfmp.rollout.steps import Procedure, RolloutQuery
+from serfmp.rollout.steps import Procedure
 from serfmp.sim.invariants import BrokenError
 from serfmp.sim.network import Conditions, Network, Scheduler
 from serfmp.sim.rollout_hosts import RolloutWorld, SimulatedCommand, SimulatedTagged, SimulatedTarget
+from serfmp.sim.rollout_watch import DriverWatch
 
 FAULT_TIME: Final = 40.0
 """Seconds during which faults and operators act."""
@@ -50,6 +49,9 @@ COMMAND_TIME: Final = 2000.0
 
 TIMEOUT: Final = 15.0
 FIRST_ID: Final = "00000000"
+
+STOP_TIME: Final = 3.5
+"""Seconds within which a node without faults is idle after it has cancelled its run. A last gate may be open."""
 
 
 class RolloutHistory:
@@ -66,13 +68,20 @@ class RolloutHistory:
         self._world = world = RolloutWorld(rng, scheduler, self._network, self._on_start, rng.choice((0.0, 0.0, 0.2)))
         self._tagged = [SimulatedTagged(world, f"{rng.randrange(100):02}-t{n}") for n in range(rng.randint(2, 7))]
         untagged = [SimulatedTarget(world, f"{rng.randrange(100):02}-s{n}") for n in range(rng.choice((0, 0, 2, 4)))]
+        world.on_end, world.relapse_rate = self._on_end, rng.choice((0.0, 0.0, 0.4))
         world.nodes = {node.name: node for node in (*self._tagged, *untagged)}
+        for node in self._tagged:
+            node.offers = rng.choice((("web",), ("web",), ("web", "cache"), ()))
+            node.healthy_at = math.inf if node.offers == ("web",) and not rng.randrange(4) else 0.0
         self._plans: dict[str, RolloutPlan] = {}
         self._commands: list[SimulatedCommand] = []
         self._skipped: set[tuple[str, str]] = set()
         """Targets that an operator has skipped. That takes them out of window and budget."""
         self._aborted: set[str] = set()
         self._wiped: set[str] = set()
+        self._troubled: set[str] = set()
+        """The nodes whose agent or disk has had a fault."""
+        self._drivers: list[RolloutProgress] = []
         self.counts: Counter[str] = Counter()
         """How often each fault, command and outcome has occurred."""
 
@@ -89,11 +98,12 @@ class RolloutHistory:
             self._abort,
         ]
         actions += [self._restart, self._restart, self._cut, self._fill_disk, self._set_clock, self._wipe, self._wipe]
+        actions += [self._leave]
         for _ in range(rng.randrange(14)):
             self._scheduler.after(FAULT_TIME * rng.random() ** 2, rng.choice(actions))
         self._pass(FAULT_TIME + 45)
         self._wait_for_commands()
-        self._network.conditions, self._world.failure_rate = Conditions(), 0.0
+        self._network.conditions, self._world.failure_rate, self._world.relapse_rate = Conditions(), 0.0, 0.0
         self._pass(5)
         self._clean_up()
         return self.counts
@@ -103,18 +113,25 @@ class RolloutHistory:
             held = [rollout for rollout in node.ended if self._holds(rollout, node)]
             self._require(not held, f"free: {node.name} holds {held}, although it has confirmed their end")
         for rollout in list(self._plans):
-            self._resume(rollout)
-            self._wait_for_commands()
-            if any(self._holds(rollout, node) for node in self._tagged):
+            if not self._has_ended(rollout):
+                self._resume(rollout)
+                self._wait_for_commands()
+            if not self._has_ended(rollout):
                 self._abort(rollout)
                 self._wait_for_commands()
         self._pass(60)
+        self._command("compares the words").drive(self._compare_words(), lambda: None)
+        self._wait_for_commands()
         succeeded = self.counts["outcome ok"]
         self._begin(RolloutOptions(parallel="100%", timeout=TIMEOUT, gate=0))
         self._wait_for_commands()
         self._require(self.counts["outcome ok"] > succeeded, "free: the last rollout has not succeeded")
         for (rollout, name), run in self._world.runs.items():
             self._require(run.handler_runs <= 1, f"once: {name} ran {run.handler_runs} times for {rollout}")
+            self._require(not run.is_too_late, f"stop: {name} has begun after the end of {rollout}")
+
+    def _has_ended(self, rollout: str) -> bool:
+        return any(rollout in node.files and not self._holds(rollout, node) for node in self._tagged)
 
     def _holds(self, rollout: str, node: SimulatedTagged) -> bool:
         return rollout in node.files and not decode(node.files[rollout], RunRecord).is_ended
@@ -123,20 +140,38 @@ class RolloutHistory:
 
     def _begin(self, options: RolloutOptions | None = None) -> None:
         rng, members = self._rng, list(self._world.nodes.values())
-        options = options or RolloutOptions(
+        replaces = options is None and bool(self._plans) and not rng.randrange(3)
+        rollout = f"{len(self._plans):08x}"
+        try:
+            plan = make_plan(rollout, "deploy", rollout.encode(), options or self._choose_options(), members, "", 0.0)
+        except UserError:  # a member has failed, or none has the service
+            return
+        self._plans[rollout] = plan
+        self._check_order(plan)
+        if replaces:
+            self._aborted.add(rollout)
+        progress, command = RolloutProgress(plan), self._command(f"{'replaces with' if replaces else 'begins'} {plan}")
+        self._watch(command, progress, is_first=True)
+        procedure = procedures.begin(progress, command, replace=replaces, kill=replaces and not rng.randrange(2))
+        command.drive(procedure, lambda: self._check_report(progress))
+
+    def _choose_options(self) -> RolloutOptions:
+        rng, is_tagged = self._rng, len(self._world.nodes) == len(self._tagged)
+        canary, gate = rng.choice((0, 0, 1, 2)), 20.0 if is_tagged else rng.choice((0.0, 20.0))
+        ending = rng.choice(("", "", "", "", "reboot", "restart")) if is_tagged else ""
+        return RolloutOptions(
             parallel=rng.choice((1, 2, 2, 3, "50%")),
-            canary=rng.choice((0, 0, 1, 2)),
+            canary=canary,
             max_failures=rng.choice((0, 1, 3, "100%")),
             timeout=TIMEOUT,
-            drain=rng.choice((0.0, 1.0)),
-            gate=rng.choice((0.0, 20.0)) if len(members) > len(self._tagged) else 20.0,
-            reboot=len(members) == len(self._tagged) and not rng.randrange(4),
+            drain=rng.choice((0.0, 1.0, 9.0)),
+            gate=gate,
+            reboot=ending == "reboot",
+            restart=ending == "restart",
+            service="web" if is_tagged and all(node.offers for node in self._tagged) and rng.randrange(2) else "",
+            soak=rng.choice((0.0, 20.0)) if canary and gate else 0.0,
+            pause=bool(canary) and not rng.randrange(4),
         )
-        rollout = f"{len(self._plans):08x}"
-        plan = self._plans[rollout] = make_plan(rollout, "deploy", rollout.encode(), options, members, "", 0.0)
-        progress, command = RolloutProgress(plan), self._command(f"begins {plan}")
-        self._watch(command, progress)
-        command.drive(procedures.begin(progress, command), lambda: self._check_report(progress))
 
     def _resume(self, rollout: str = "") -> None:
         skip = [] if rollout or self._rng.randrange(5) else [self._rng.choice(list(self._world.nodes))]
@@ -145,10 +180,10 @@ class RolloutHistory:
         command = self._command(f"resumes {rollout}, skipping {skip}")
 
         def procedure() -> Procedure[None]:
-            packed = yield from procedures.find(rollout, tagged_members(self._tagged))
+            packed = yield from inquiries.find(rollout, tagged_members(self._tagged))
             progress = RolloutProgress(unpack_plan(packed), skip)
             self._watch(command, progress)
-            yield from procedures.resume(progress, packed, command)
+            yield from procedures.resume(progress, command)
             self._check_report(progress)
 
         command.drive(procedure(), lambda: None)
@@ -156,10 +191,10 @@ class RolloutHistory:
     def _abort(self, rollout: str = "") -> None:
         rollout = rollout or self._rng.choice(list(self._plans))
         self._aborted.add(rollout)
-        progress = RolloutProgress(self._plans[rollout])
+        progress, kill = RolloutProgress(self._plans[rollout]), not self._rng.randrange(2)
 
         def procedure() -> Procedure[None]:
-            if (yield from procedures.end(progress)):
+            if (yield from procedures.abort(progress, kill=kill)):
                 started = {node.name for node in self._tagged if self._has_started(rollout, node)}
                 self._scheduler.after(10, lambda: self._check_abort(rollout, started))
 
@@ -187,24 +222,33 @@ class RolloutHistory:
         node = self._rng.choice(list(self._world.nodes.values()))
         if node.is_up:
             self._say(f"restarts {node.name}")
+            self._troubled.add(node.name)
             node.crash()
             reboots = not self._rng.randrange(3)
             self._scheduler.after(self._rng.choice((0.05, 3.0, 25.0)), lambda: node.restart(reboots=reboots))
 
-    def _wipe(self) -> None:
-        """Lose the disk of a node that has started, with the commands that run.
+    def _leave(self) -> None:
+        node = self._rng.choice(self._tagged)
+        if node.is_up:
+            self._say(f"removes {node.name}, which leaves")
+            self._troubled.add(node.name)
+            node.crash()
+            node.has_left = True
+            self._scheduler.after(self._rng.uniform(10, 40), node.restart)
 
-        Two other nodes remember a start, since a resume may skip one. If none did, there would be no guarantee.
-        """
+    def _wipe(self) -> None:
+        """Lose the disk of a node that has started, with the commands that run. It may return as a clone."""
         started = [node for node in self._tagged if node.is_up and self._has_started(FIRST_ID, node)]
-        if not self._wiped and len(self._plans) == 1 and len(started) >= 3:
-            node = self._rng.choice(started)
-            self._say(f"wipes the disk of {node.name}")
+        if not self._wiped and len(self._plans) == 1 and started:
+            node, original = self._rng.choice(started), self._rng.choice(self._tagged)
+            self._say(f"wipes the disk of {node.name}, and copies that of {original.name}")
             self._wiped.add(node.name)
+            self._troubled.add(node.name)
             for host in (node, *self._commands):
                 host.crash()
             node.files.clear()
             node.ended.clear()
+            node.files.update(original.files)
             self._scheduler.after(15, node.restart)
 
     def _cut(self) -> None:
@@ -219,6 +263,7 @@ class RolloutHistory:
     def _fill_disk(self) -> None:
         node = self._rng.choice(self._tagged)
         self._say(f"fills or freezes the disk of {node.name}")
+        self._troubled.add(node.name)
         node.disk_error, node.disk_delay = self._rng.choice(
             (("no space left on device", 0.0), ("", 3.0), ("timeout", 9.0))
         )
@@ -242,12 +287,13 @@ class RolloutHistory:
         for (other, name), run in world.runs.items():
             # An abort frees the nodes that are idle, and cannot hold back a query for a Serf agent that is on its way.
             if run.is_busy and other != rollout and not self._wiped:
-                is_excused = {other, rollout} & self._aborted or {(other, name), (rollout, node)} & self._skipped
+                is_given_up = self._is_given_up(other, name) or self._is_given_up(rollout, node)
+                is_excused = {other, rollout} & self._aborted or is_given_up
                 is_same = name == node and node not in plan.untagged
                 self._require(bool(is_excused) and not is_same, f"alone: {rollout} starts while {name} runs {other}")
-        if (rollout, node) in self._skipped:
+        if self._is_given_up(rollout, node):
             return
-        counted = [name for name in plan.targets if (rollout, name) not in self._skipped]
+        counted = [name for name in plan.targets if name == node or not self._is_given_up(rollout, name)]
         busy = [name for name in counted if world.truth(rollout, name).is_busy]
         self._require(len(busy) < plan.parallel, f"window: {node} starts for {rollout} beside {busy}")
         earlier = counted[: counted.index(node)]
@@ -257,19 +303,50 @@ class RolloutHistory:
             self._require(not canaries, f"window: {node} starts for {rollout} before the canaries {canaries} are ok")
         self._require(len(not_ok) < plan.parallel + plan.max_failures, f"budget: {node} starts after {not_ok}")
 
-    def _watch(self, command: SimulatedCommand, progress: RolloutProgress) -> None:
-        def on_query(query: RolloutQuery) -> None:
-            if query.name != QUERY or isinstance(decode_request(query.payload), StartRun):
-                counted = set(progress.plan.targets).difference(progress.skip)
-                failed = [name for name in counted if progress.status(name).state in FAILURES]
-                self._require(len(failed) <= progress.plan.max_failures, f"budget: a start is sent after {failed}")
-                self._require(not command.is_interrupted, "budget: a start is sent after Ctrl-C")
+    def _is_given_up(self, rollout: str, node: str) -> bool:
+        """Return whether a node is skipped, or a driver has counted it as gone. It has no place in the window."""
+        drivers = (progress for progress in self._drivers if progress.plan.task.id == rollout)
+        is_gone = any(node in one.judged and one.judged[node].state is RunState.UNKNOWN for one in drivers)
+        return (rollout, node) in self._skipped or is_gone
 
-        command.on_query = on_query
+    def _watch(self, command: SimulatedCommand, progress: RolloutProgress, *, is_first: bool = False) -> None:
+        self._drivers.append(progress)
+        DriverWatch(command, progress, self._require, is_first=is_first)
 
     def _may_be_ok(self, rollout: str, node: str) -> bool:
         run, task = self._world.truth(rollout, node), self._plans[rollout].task
-        return run.has_succeeded and not run.is_busy and not run.is_drained and (run.has_rebooted or not task.reboot)
+        has_returned = run.has_restarted if task.restart else run.has_rebooted or not task.reboot
+        return run.has_succeeded and not run.is_busy and not run.is_drained and has_returned
+
+    def _check_order(self, plan: RolloutPlan) -> None:
+        down = {
+            node.name
+            for node in self._tagged
+            if (node.is_drained and node.offers) or any(plan.task.service in {"", name} for name in node.failing())
+        }
+        flags = [name not in down for name in plan.targets]
+        self._require(flags == sorted(flags), f"serving: {down} are out of service, but the order is {plan.targets}")
+
+    def _on_end(self, request: EndRun, node: str) -> None:
+        run = self._world.truth(request.id, node)
+
+        def check() -> None:
+            self._require(
+                not run.is_busy or node in self._troubled, f"stop: {node} is busy after the end of {request.id}"
+            )
+
+        if run.is_busy and (request.kill or not run.is_in_handler) and not self._plans[request.id].task.reboot:
+            self._scheduler.after(STOP_TIME, check)
+
+    def _compare_words(self) -> Procedure[None]:
+        summaries, _ = yield from inquiries.list_all(tagged_members(self._tagged))
+        for summary in summaries:
+            progress = RolloutProgress(self._plans[summary.task.id])
+            yield from inquiries.refresh(progress, progress.plan.participants)
+            shown = progress.report().status
+            self._require(
+                shown is summary.status, f"word: {summary.task.id} is {shown}, and listed as {summary.status}"
+            )
 
     def _has_started(self, rollout: str, node: SimulatedTagged) -> bool:
         return rollout in node.files and decode(node.files[rollout], RunRecord).state is not RunState.WAITING
@@ -282,11 +359,17 @@ class RolloutHistory:
         report, rollout = progress.report(), progress.plan.task.id
         self._say(f"reports {report.outcome} for {rollout}: {dict(report.counts)} {report.problems}")
         self.counts[f"outcome {report.outcome}"] += 1
+        self.counts[f"status {report.status}"] += 1
         for name, status in report.nodes.items():
             run, is_tagged = self._world.truth(rollout, name), name not in progress.untagged
             is_true = True
             if status.state is RunState.OK:
                 is_true = self._may_be_ok(rollout, name)
+            elif status.state is RunState.UNHEALTHY and run.began_broken:
+                is_true = True  # if all its services failed before, the node may not know which one is meant
+            elif status.detail.startswith(RELAPSE):
+                # Another rollout may have begun, and a driver cannot tell a lost response from a failure.
+                is_true = run.has_failed or len(self._plans) > 1 or name in progress.judged
             elif status.state in FINISHED and status.state is not RunState.UNKNOWN:
                 is_drained = run.is_drained or not progress.plan.task.drain or status.state is RunState.INTERRUPTED
                 is_true = not is_tagged or (

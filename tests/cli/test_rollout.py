@@ -61,7 +61,7 @@ def test_a_rollout_keeps_order_and_window_and_any_host_shows_it(fleet):
     output = fleet.run("u", "-show", rollout, "-output", "b").stdout
     assert len(output) == 32 * 1024
     assert output.endswith(f"20000\nid {rollout}\nruns v1\n")
-    assert re.search(rf"(?m)^{rollout} .* deploy +v1 +ended +4/4 +0$", fleet.run("b", "-list").stdout)
+    assert re.search(rf"(?m)^{rollout} .* deploy +v1 +ok +4/4 +0 +\S+@\S+$", fleet.run("b", "-list").stdout)
 
 
 def test_exit_code_0_is_success_without_any_output(fleet):
@@ -78,7 +78,7 @@ def test_a_failure_stops_the_rollout_which_holds_its_name_until_it_is_resumed(fl
 
     rival = fleet.run("c", "deploy", "rival")
     assert rival.returncode == 2
-    assert f"each of a, b, c holds 'deploy' for rollout {id_of(failed.stdout)}" in rival.stdout
+    assert f"each of a, b, c holds 'deploy' for rollout {id_of(failed.stdout)}" in rival.stderr
     assert fleet.begun("rival") == []
 
     resumed = fleet.run("c", *advised(failed, "Continue"), "-format=json")
@@ -114,11 +114,11 @@ def test_an_abort_from_another_host_ends_the_rollout_after_the_running_node(flee
     fleet.wait_begun("wrong", "a")
     aborted = fleet.run("b", "-abort", rollout, "-format=json")
     assert (aborted.returncode, states(aborted)["a"]) == (0, "running")
-    assert "a still runs 'deploy'" in fleet.run("b", "deploy", "early").stdout
+    assert "a still runs 'deploy'" in fleet.run("b", "deploy", "early").stderr
     release.touch()
     done = finish(command)
     assert (done.returncode, states(done)) == (1, {"a": "ok", "b": "skipped", "c": "skipped", "u": "skipped"})
-    assert "has ended" in fleet.run("b", "-resume", rollout).stdout
+    assert "has ended" in fleet.run("b", "-resume", rollout).stderr
     assert fleet.begun("wrong") == ["a"]
 
 
@@ -166,7 +166,7 @@ def test_a_dry_run_shows_the_plan_and_leaves_no_record(fleet):
 def test_a_mistake_gives_exit_code_2(fleet, words, error):
     done = fleet.run("a", *words.split())
     assert done.returncode == 2
-    assert error in done.stdout + done.stderr
+    assert error in done.stderr
 
 
 def test_the_client_drives_interrupts_and_resumes_a_rollout(fleet):

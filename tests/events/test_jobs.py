@@ -1,6 +1,7 @@
 """A node in a rollout: drain, health gate, reboot, and faults of its processes and its disk."""
 
 import json
+import re
 import signal
 
 import pytest
@@ -105,9 +106,8 @@ def test_nothing_runs_on_a_full_disk_and_the_end_of_a_run_is_recorded_when_there
         command = fleet.spawn("a", "deploy", "v2")
         fleet.wait_begun("v2", "a")
         disk.fill()
-        errors = agent.log().count("no space left")
         release.touch()
-        eventually(lambda: agent.log().count("no space left") > errors, 30, "the end cannot be written")
+        assert re.match("Warning: a is ok, but cannot write its record: .*no space left", command.stderr.readline())
         disk.free()
         assert finish(command).returncode == 0
         agent.close()
@@ -148,4 +148,4 @@ def test_without_orchestration_a_rollout_warns_and_other_commands_name_the_setti
     done = fleet.run("a", "deploy", "v1")
     assert (done.returncode, fleet.begun("v1")) == (0, ["a"])
     assert "cannot be resumed" in done.stderr
-    assert "start agents with -orchestration" in fleet.run("a", "-list").stdout
+    assert "start agents with -orchestration" in fleet.run("a", "-list").stderr

@@ -11,6 +11,7 @@ from serfmp.errors import RemoteError
 from serfmp.rollout import procedures
 from serfmp.rollout.messages import (
     DETAIL_LIMIT,
+    LEVEL,
     NAME_LIMIT,
     PAYLOAD_LIMIT,
     UNTAGGED_LIMIT,
@@ -113,7 +114,7 @@ def test_a_plan_in_parts_may_arrive_in_any_order_and_only_participants_store_it(
     parts = claims(plan.task.id, pack_plan(plan))
     replies = [send(world, part) for part in reversed(parts)]
     assert len(parts) > 2
-    assert replies == [*[None] * (len(parts) - 1), Reply(has_plan=True, status=NodeStatus())]
+    assert replies == [*[None] * (len(parts) - 1), Reply(has_plan=True, status=NodeStatus(), level=LEVEL)]
     assert unpack_plan(send(world, ShowRun(plan.task.id, Detail.PLAN)).data) == plan
     assert claim(world, plan_for(world, 1, skip=["a"])) is None
     assert list(world.nodes["a"].files) == [plan.task.id]

@@ -11,14 +11,14 @@ from tests.harness.cluster import wait_alive
 
 def test_the_blocks_of_the_page_work(launch, tmp_path):
     blocks = re.findall(r"(?ms)^```(\w+)\n(.*?)^```", (ROOT / "docs/rollouts.md").read_text())
-    assert [kind for kind, _ in blocks] == ["toml", "sh", "sh", "python"]
-    settings, run, inspect, program = (text for _, text in blocks)
+    assert [kind for kind, _ in blocks] == ["sh", "sh", "sh", "toml", "sh", "python"]
+    *recipes, settings, inspect, program = (text for _, text in blocks)
     (tmp_path / "agent.toml").write_text(settings)
     (tmp_path / "web1").mkdir()
     (tmp_path / "web1/deploy").write_text('#!/bin/sh\necho "has $(cat)"\n')
     (tmp_path / "web1/deploy").chmod(0o755)
     flags = [f"-config-file={tmp_path}/agent.toml", f"-state-dir={tmp_path}/state"]
-    agent = launch.serfmp("web1", directory=tmp_path / "web1", tags={"role": "web"}, extra=flags)
+    agent = launch.serfmp("web1", directory=tmp_path / "web1", tags={"role": "web", "svc.web": "80"}, extra=flags)
     wait_alive([agent])
     address = str(agent.options.rpc)
 
@@ -30,5 +30,6 @@ def test_the_blocks_of_the_page_work(launch, tmp_path):
         assert done.returncode == 0, done.stdout + done.stderr
         return done.stdout
 
-    assert "\nhas v1.2.3\n" in execute("sh", "-ec", f'serfmp() {{ {sys.executable} -m serfmp "$@"; }}\n{run}{inspect}')
-    assert execute(sys.executable, "-c", program.replace("127.0.0.1:7373", address)) == "web1 ok has v1.2.4\n"
+    script = f'serfmp() {{ {sys.executable} -m serfmp "$@"; }}\n{"".join(recipes)}{inspect}'
+    assert re.search(r"(?s)\nweb1: [^\n]*load average.*\nhas v1\n", execute("sh", "-ec", script))
+    assert execute(sys.executable, "-c", program.replace("127.0.0.1:7373", address)) == "web1 ok has v4\n"

@@ -71,6 +71,12 @@ def test_a_share_is_rounded_down_but_a_window_never_to_zero(given, parallel, can
         ({"payload": bytes(513)}, "513 bytes, more than 512"),
         ({"name": "_serf_ping"}, "Invalid name"),
         ({"name": ""}, "Invalid name"),
+        ({"service": "web"}, "'web' is no service of any member"),
+        ({"soak": 5}, "add -canary=1"),
+        ({"pause": True}, "add -canary=1"),
+        ({"soak": 5, "canary": 1, "gate": 0}, "-soak needs a -gate"),
+        ({"restart": True}, "-restart needs the setting orchestration.*old-web2"),
+        ({"restart": True, "reboot": True}, "cannot be used with -reboot"),
     ],
 )
 def test_a_wrong_option_is_named(options, error):
@@ -84,6 +90,11 @@ def test_a_failed_member_must_be_skipped_by_name_and_is_no_newcomer_when_it_retu
     made = plan([*MEMBERS, member("web3", "failed", role="web")], skip=["web3"], tags={"role": "web"})
     later = [*MEMBERS, member("web3", role="web"), member("web4", role="web"), member("db2", role="db")]
     assert find_newcomers(made, later) == ("web4",)
+
+
+def test_matching_members_that_have_left_or_failed_are_named():
+    members = [*MEMBERS, member("web3", "failed", role="web"), member("db2", "left", role="db")]
+    assert plan(members, skip=["web3"], tags={"role": "web"}).absent == {"gone": "left", "web3": "failed"}
 
 
 def test_the_keeper_is_the_first_tagged_target_or_else_another_member():

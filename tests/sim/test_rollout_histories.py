@@ -5,7 +5,8 @@ from collections import Counter
 
 import pytest
 
-from serfmp.rollout import procedures
+from serfmp.rollout import inquiries, planning, procedures, records
+from serfmp.rollout.lookout import Lookout
 from serfmp.rollout.node import RolloutNode
 from serfmp.rollout.runs import OwnRuns
 from serfmp.rollout.window import RolloutWindow
@@ -17,19 +18,20 @@ SEEDS = 1000
 # The function, its text, the replacement, and the invariants that must notice it.
 RULES = {
     "a node starts once": (OwnRuns._may_start, "record.state is RunState.WAITING and ", "", "once"),
-    "an ended ID does not start": (OwnRuns._may_start, " and not record.is_ended", "", "report|alone"),
+    "an ended ID does not start": (OwnRuns._may_start, " and not record.is_ended", "", "report|alone|stop"),
     "a run waits for the disk": (OwnRuns.start, "if is_new and not error:", "if is_new:", "once|report|window|alone"),
     "a restart does not run again": (OwnRuns.recover, "self._begin_gate(task, None)", "self._run(task)", "once"),
-    "the gate waits for the checks": (
+    "the gate waits for the checks": (OwnRuns._gated, "if task.gate else", "if False else", "report|window|budget"),
+    "the gate waits for the restart": (
         OwnRuns._find_obstacle,
-        "if task.gate else",
-        "if False else",
+        "if record.agent ==",
+        "if None ==",
         "report|window|budget",
     ),
     "the gate waits for the reboot": (
         OwnRuns._find_obstacle,
-        "if task.reboot and",
-        "if False and",
+        "elif task.reboot and",
+        "elif False and",
         "report|window|budget",
     ),
     "only ok undrains": (
@@ -41,9 +43,9 @@ RULES = {
     "a claim holds the name": (RolloutNode._claim, "self._require_free(plan.task.name)", "pass", "alone"),
     "an unknown ID that has ended is remembered": (
         RolloutNode._end,
-        "is_ended=True)",
-        "is_ended=True) if record.task else record",
-        "free",
+        "or verdict)",
+        "or verdict) if record.task else record",
+        "free|report",
     ),
     "the first token wins": (
         RolloutNode._accepts,
@@ -67,13 +69,28 @@ RULES = {
     ),
     "a resumed run keeps its slot": (RolloutWindow.advance, "self._stored(target) in ACTIVE", "False", "window|budget"),
     "others wait for the canaries": (RolloutWindow._has_room, " and not waits_for_canary", "", "window"),
-    "a failed canary stops": (RolloutWindow._check_failures, "if failed and", "if False and", "window"),
+    "a failed canary stops": (RolloutWindow._check_failures, "if failed and", "if False and", "window|soak"),
     "the budget stops": (RolloutWindow._check_failures, "> self._plan.max_failures:", "> 99:", "budget"),
-    "a silent node stops": (RolloutWindow._is_closed, "self._halt(f", "str(f", "window|budget"),
+    "a silent node stops": (RolloutWindow._is_closed, "self._halt(f", "str(f", "window|budget|soak"),
     "polls after a halt start nothing": (RolloutWindow._poll_request, "if self.is_halted", "if False", "budget"),
-    "all claims come first": (procedures._claim, "return not refusals", "return True", "alone"),
-    "a lost record is not claimed again": (procedures.resume, "if _has_started(progress):", "if False:", "once"),
+    "all claims come first": (procedures._claim, "return not refused", "return True", "alone"),
+    "a clone ignores the records": (records.adopt, "if record.node == node", "if True", "report|window|budget|once"),
+    "an end elsewhere frees the name": (procedures._clear, "if other.ended or", "if", "free"),
+    "nodes out of service go first": (planning._is_serving, "return all(", "return True or all(", "serving"),
+    "the last instance does not start": (Lookout.find_outage, "if others and", "if False and", "serving"),
+    "a broken neighbor is excused": (OwnRuns._gated, " and name not in excused", "", "report"),
+    "finished nodes are looked at": (Lookout.look, "elif self._task.gate:", "elif False:", "healthy"),
+    "canaries soak": (RolloutWindow._is_soaking, "now + self._task.soak", "now", "soak"),
+    "the pause stops": (RolloutWindow._may_open, "if self._is_before_pause:", "if False:", "soak"),
+    "a node that leaves has failed": (RolloutWindow._is_closed, "if self._lookout.view", "if False and self", "left"),
+    "an abort cancels the drain": (OwnRuns.cancel, "if rollout in self._draining:", "if False:", "stop"),
+    "an abort cancels the gate": (OwnRuns._judge, "and now >= kept_until", "and False", "stop"),
+    "a kill ends the handler": (OwnRuns.cancel, "elif kill and", "elif False and", "stop"),
+    "the list has the report's word": (inquiries._summarize, "is_ended=is_ended or", "is_ended=False and", "word"),
 }
+
+# Hundreds of histories pass before one depends on these rules.
+RARE = {"the keeper waits for the timeout", "a run waits for the disk", "all claims come first"}
 
 
 def remove_rule(monkeypatch, function, text, replacement):
@@ -88,11 +105,13 @@ def remove_rule(monkeypatch, function, text, replacement):
 def test_random_histories_keep_the_guarantees_and_meet_each_fault_and_outcome():
     counts = sum((RolloutHistory(seed).run() for seed in range(100)), Counter())
     faults = {"aborts", "cuts", "fills", "interrupts", "kills", "restarts", "resumes", "sets", "wipes"}
+    faults |= {"removes", "replaces"}
     outcomes = {f"outcome {name}" for name in ("ok", "failed", "unfinished", "refused", "interrupted")}
-    assert counts.keys() >= faults | outcomes
+    statuses = {f"status {name}" for name in ("running", "paused", "stopped", "ok", "ended")}
+    assert counts.keys() >= faults | outcomes | statuses
 
 
-@pytest.mark.parametrize("rule", RULES)
+@pytest.mark.parametrize("rule", [pytest.param(rule, marks=[pytest.mark.soak] * (rule in RARE)) for rule in RULES])
 def test_a_history_notices_a_missing_rule(rule, monkeypatch):
     function, text, replacement, invariants = RULES[rule]
     remove_rule(monkeypatch, function, text, replacement)

@@ -18,9 +18,9 @@ from serfmp.io.discovery.answers import RequestError
 from serfmp.io.discovery.shared_results import Deliver, SharedResults
 from serfmp.model.members import MemberStatus
 from serfmp.model.requests import QueryRequest
-from serfmp.rollout import procedures
-from serfmp.rollout.messages import ACTIVE, ID_PATTERN, TAG, RunState, unpack_plan
-from serfmp.rollout.progress import RolloutProgress, RolloutSummary
+from serfmp.rollout import inquiries
+from serfmp.rollout.messages import ID_PATTERN, TAG, RunState, unpack_plan
+from serfmp.rollout.progress import RolloutProgress, RolloutStatus, RolloutSummary
 from serfmp.rollout.steps import TICK, Procedure, RolloutDriver, RolloutQuery
 
 if TYPE_CHECKING:
@@ -60,9 +60,8 @@ class RolloutRoutes:
         """The queries of running procedures, by the numbers of their requests."""
         self._followed: dict[str, RolloutProgress] = {}
         """The rollouts that were shown last, so that their plans are fetched once."""
-        self._counts: dict[str, dict[RunState, int]] = {}
-        """The states in the previous list. They show progress until `_counts_expire`."""
-        self._counts_expire = 0.0
+        self._succeeded: set[str] = set()
+        """The rollouts in the previous list whose targets were all `ok`."""
 
     def answer(self, request: HttpRequest, rollout: str) -> HttpResponse | Wait:
         """Return the nodes of a rollout, or the list if the ID is empty."""
@@ -102,34 +101,32 @@ class RolloutRoutes:
 
     def _list(self) -> Procedure[tuple[_Fields, int]]:
         tagged = self._tagged()
-        before = self._counts if self._loop.clock() < self._counts_expire else {}
-        summaries, problems = yield from procedures.list_all(tagged)
+        summaries, problems = yield from inquiries.list_all(tagged)
         # A success is final, also if one of its nodes has failed since and its record is out of reach.
         newest = [
-            replace(one, counts=known)
-            if (known := self._counts.get(one.task.id)) == {RunState.OK: one.task.size}
+            replace(one, counts={RunState.OK: one.task.size}, status=RolloutStatus.OK)
+            if one.task.id in self._succeeded
             else one
             for one in summaries[::-1][:LISTED_LIMIT]
         ]
-        self._counts = {one.task.id: one.counts for one in newest}
-        self._counts_expire = self._loop.clock() + 5 * _pause(len(tagged))
-        rows = [_describe(one, before.get(one.task.id, one.counts)) for one in newest]
-        return {"problems": problems, "rollouts": rows}, len(tagged)
+        self._succeeded = {one.task.id for one in newest if one.status is RolloutStatus.OK and not one.held_by}
+        return {"problems": problems, "rollouts": list(map(_describe, newest))}, len(tagged)
 
     def _show(self, rollout: str) -> Procedure[tuple[_Fields, int]]:
         tagged = set(self._tagged())
         progress = self._followed.pop(rollout, None)
         if progress is None:
             try:
-                progress = RolloutProgress(unpack_plan((yield from procedures.find(rollout, tagged))))
+                progress = RolloutProgress(unpack_plan((yield from inquiries.find(rollout, tagged))))
             except (UserError, RemoteError) as error:
-                return {"id": rollout, "error": str(error), "nodes": []}, len(tagged)
+                return {"id": rollout, "error": str(error), "nodes": [], "absent": {}, "problems": []}, len(tagged)
         self._followed[rollout] = progress
         if len(self._followed) > FOLLOWED_LIMIT:
             del self._followed[next(iter(self._followed))]
         living = [node for node in progress.plan.participants if node in tagged]
         progress.silent.update(set(progress.plan.participants) - tagged)
-        yield from procedures.refresh(progress, living)
+        yield from inquiries.refresh(progress, living)
+        report = progress.report()
         rows = [
             {
                 "node": node,
@@ -139,26 +136,18 @@ class RolloutRoutes:
                 "seconds": one.seconds,
                 "detail": one.detail,
             }
-            for node, one in progress.report().nodes.items()
+            for node, one in report.nodes.items()
         ]
-        return {"id": rollout, "error": "", "nodes": rows}, len(living)
+        notes = [*report.problems, *report.warnings]
+        return {"id": rollout, "error": "", "nodes": rows, "absent": report.plan.absent, "problems": notes}, len(living)
 
 
 def _pause(asked: int) -> float:
     return max(PAUSE, asked / RESPONSE_RATE)
 
 
-def _describe(summary: RolloutSummary, earlier_counts: Mapping[RunState, int]) -> _Fields:
+def _describe(summary: RolloutSummary) -> _Fields:
     task, counts = summary.task, summary.counts
-    if counts.get(RunState.OK) == task.size:
-        status = "ok"
-    elif not ACTIVE.isdisjoint(counts):
-        status = "running"
-    elif not summary.held_by:
-        status = "ended"
-    else:
-        # No node is active for a moment between two of them, and never for long if the handler is fast.
-        status = "running" if counts.get(RunState.OK, 0) > earlier_counts.get(RunState.OK, 0) else "stopped"
     return {
         "id": task.id,
         "name": task.name,
@@ -166,6 +155,9 @@ def _describe(summary: RolloutSummary, earlier_counts: Mapping[RunState, int]) -
         "created": task.created,
         "origin": task.origin,
         "size": task.size,
-        "status": status,
+        "status": summary.status.value,
         "states": {state.value: number for state, number in counts.items()},
+        "user": task.user,
+        "host": task.host,
+        "service": task.service,
     }

@@ -16,6 +16,11 @@ function countStates({ states, size }) {
   return Object.entries({ ...states, unknown }).filter(([, nodes]) => nodes > 0);
 }
 
+/** Return who has started a rollout. Older commands leave only the node of their agent. */
+function author({ user, host, origin }) {
+  return user || host ? `${user}@${host}` : origin;
+}
+
 function progress(rollout) {
   return html("div", { class: "progress" }, ui.bar(countStates(rollout)), ui.tally(countStates(rollout)));
 }
@@ -29,7 +34,7 @@ export function rolloutTable(rollouts) {
   const columns = [
     { title: "Rollout", cell: name },
     { title: "State", cell: (rollout) => ui.state(rollout.status) },
-    { title: "Started", cell: (rollout) => [ui.time(rollout.created), ui.faint(" from ", rollout.origin)] },
+    { title: "Started", cell: (rollout) => [ui.time(rollout.created), ui.faint(" by ", author(rollout))] },
     { title: "Nodes", class: "wide third", cell: progress },
   ];
   return table(columns, rollouts, (rollout) => rollout.id);
@@ -66,15 +71,21 @@ const NODE_COLUMNS = [
   { title: "Last output", class: "wide", cell: (row) => row.detail && html("pre", {}, row.detail) },
 ];
 
-function summary(rollout) {
+function summary(rollout, { absent = {}, problems = [] }) {
+  const isWaiting = ["stopped", "paused"].includes(rollout.status);
+  const missing = Object.entries(absent).map(([node, status]) => `${node} (${status})`);
   const command = (flag) => ui.code(`serfmp rollout -${flag} ${rollout.id}`);
   const facts = ui.facts([
     ["ID", ui.code(rollout.id)],
     ["Payload", rollout.payload && ui.code(rollout.payload)],
     ["Started", [ui.time(rollout.created), " from ", ui.memberLink(rollout.origin)]],
+    ["By", rollout.user && author(rollout)],
+    ["Service", rollout.service],
     ["Nodes", progress(rollout)],
-    ["To go on", rollout.status === "stopped" && command("resume")],
-    ["To give up", rollout.status === "stopped" && command("abort")],
+    ["Not included", missing.join(", ")],
+    ["Problems", problems.join("; ")],
+    ["To go on", isWaiting && command("resume")],
+    ["To give up", isWaiting && command("abort")],
   ]);
   return ui.card(null, null, ui.body(facts));
 }
@@ -86,9 +97,10 @@ export function rolloutView({ cluster, agent, route }) {
   const missing = (error) => ui.empty("This rollout is not known", error, " ", ui.link(href("rollouts"), "See all"));
   const show = ({ error, nodes }) =>
     nodes.length ? pagedTable(route, NODE_COLUMNS, nodes, (row) => row.node) : missing(error);
+  const poll = /^\w+$/.test(id) && agent.poll(`rollouts/${id}`);
   return [
     html("h1", {}, `Rollout ${rollout?.name ?? id} `, rollout && ui.state(rollout.status)),
-    rollout && summary(rollout),
-    ui.card("Progress by node", null, /^\w+$/.test(id) ? ui.answer(agent.poll(`rollouts/${id}`), show) : missing("")),
+    rollout && summary(rollout, poll.data ?? {}),
+    ui.card("Progress by node", null, poll ? ui.answer(poll, show) : missing("")),
   ];
 }

@@ -1,0 +1,158 @@
+"""Procedures that only read the records of the nodes: find, refresh, list, output and the dry run."""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Collection, Iterable, Sequence
+from typing import Annotated, Final
+
+from serfmp.bound import Bound
+from serfmp.errors import UserError
+from serfmp.rollout.messages import Detail, ListRuns, Reply, RolloutPlan, RunEntry, RunState, ShowRun
+from serfmp.rollout.progress import RolloutProgress, RolloutSummary, find_status
+from serfmp.rollout.records import RECORDS_LIMIT, UNUSED_KEPT
+from serfmp.rollout.steps import Gather, Procedure
+from serfmp.rollout.texts import grouped, names
+
+PLAN_SOURCES: Final = 3
+"""Maximum number of nodes that are asked for the plan, one after another."""
+
+OUTPUTS_AT_ONCE: Final[Annotated[int, Bound("the others are asked afterwards")]] = 16
+"""Maximum number of nodes that are asked for their output at one time. Each may respond over TCP."""
+
+OLD_AGENT: Final = "runs an older serfmp"
+
+
+def find(rollout: str, members: Collection[str]) -> Procedure[bytes]:
+    """Return the compressed plan of a rollout from one of these tagged members. Raise `UserError` if none has it."""
+    asked: set[str] = set()
+    silent = ""
+    for _ in range(PLAN_SOURCES):
+        others = [node for node in members if node not in asked]
+        survey = Gather([ShowRun(rollout)], others, is_enough=lambda reply: reply.has_plan)
+        yield survey
+        source = next((node for node, reply in survey.replies.items() if reply.has_plan), None)
+        if source is None:
+            silent = f" ({names(survey.silent)} did not respond)" if survey.silent else ""
+            break
+        fetch = Gather([ShowRun(rollout, Detail.PLAN)], [source])
+        yield fetch
+        if packed := fetch.replies.get(source, Reply()).data:
+            return packed
+        asked.add(source)
+    if asked:
+        raise UserError(
+            f"The plan of rollout {rollout} did not arrive from {names(asked)}; it may need TCP to this node"
+        )
+    raise UserError(f"No node has a record of rollout {rollout}{silent}; serfmp rollout -list shows all")
+
+
+def refresh(
+    progress: RolloutProgress, nodes: Iterable[str], absent: Collection[str] = (), lease: float | None = None
+) -> Procedure[dict[str, Reply]]:
+    """Ask participants for their state, and return their replies. Those that are `absent` are not waited for."""
+    gather = Gather([ShowRun(progress.plan.task.id, Detail.MARKS, lease)], nodes, absent=absent)
+    yield gather
+    absorb(progress, gather)
+    return gather.replies
+
+
+def find_forgetful(replies: dict[str, Reply]) -> Procedure[list[str]]:
+    """Return the participants that have no record of a rollout, and so many others that they may have forgotten it.
+
+    A node forgets only rollouts that have ended.
+    """
+    gather = Gather([ListRuns()], [node for node, reply in replies.items() if not (reply.has_plan or reply.error)])
+    yield gather
+    # The list lacks the records without a plan, which are unused ones.
+    return [node for node, reply in gather.replies.items() if len(reply.entries) >= RECORDS_LIMIT - UNUSED_KEPT - 1]
+
+
+def read_outputs(
+    progress: RolloutProgress, targets: Sequence[str], absent: Collection[str] = ()
+) -> Procedure[tuple[dict[str, bytes], dict[str, str]]]:
+    """Return the end of the output of these targets, and for those without one a phrase that says why.
+
+    Of an untagged target there is only the last line.
+    """
+    rollout = progress.plan.task.id
+    tagged = [target for target in targets if target not in progress.untagged]
+    replies: dict[str, Reply] = {}
+    if len(tagged) < len(targets) and progress.plan.keeper:
+        replies |= yield from refresh(progress, [progress.plan.keeper], absent)
+    data: dict[str, Reply] = {}
+    for start in range(0, len(tagged), OUTPUTS_AT_ONCE):
+        gather = Gather([ShowRun(rollout, Detail.OUTPUT)], tagged[start : start + OUTPUTS_AT_ONCE], absent=absent)
+        yield gather
+        absorb(progress, gather)
+        data |= gather.replies
+    outputs, missing = {}, {}
+    for target in targets:
+        is_tagged, status = target not in progress.untagged, progress.stored[target]
+        reply = data.get(target) if is_tagged else replies.get(progress.plan.keeper)
+        if reply is None or not reply.has_plan:
+            whose = "" if is_tagged else f"has the keeper {progress.plan.keeper}, which "
+            missing[target] = whose + ("does not respond" if reply is None else "has no record of this rollout")
+        elif status.state in {RunState.WAITING, RunState.DRAINING}:
+            missing[target] = "has not run its handler"
+        elif status.state is RunState.RUNNING and not (is_tagged and reply.level):
+            cause = OLD_AGENT if is_tagged else "lacks the setting orchestration"
+            missing[target] = f"{cause}, and shows its output only when its handler has ended"
+        else:
+            outputs[target] = reply.data if is_tagged else f"{status.detail}\n".encode(errors="surrogateescape")
+    return outputs, missing
+
+
+def probe(plan: RolloutPlan) -> Procedure[tuple[list[str], list[str]]]:
+    """Ask the targets whether they have the handler. Return the problems, and warnings about those that cannot say."""
+    untagged = set(plan.untagged)
+    gather = Gather([ShowRun(plan.task.id, probe=plan.task.name)], [one for one in plan.targets if one not in untagged])
+    yield gather
+    unknown = {node: OLD_AGENT for node, reply in gather.replies.items() if not reply.level}
+    unknown |= dict.fromkeys(untagged, "lacks the setting orchestration")
+    return grouped(refusals(gather)), [
+        f"{text}, and cannot say whether it has the handler" for text in grouped(unknown)
+    ]
+
+
+def list_all(members: Collection[str]) -> Procedure[tuple[list[RolloutSummary], list[str]]]:
+    """Return the rollouts that these tagged members remember, the oldest first, and the problems with members."""
+    gather = Gather([ListRuns()], members)
+    yield gather
+    found: defaultdict[str, dict[str, RunEntry]] = defaultdict(dict)
+    for node, reply in sorted(gather.replies.items()):
+        for entry in reply.entries:
+            found[entry.task.id][node] = entry
+    ended = {rollout for reply in gather.replies.values() for rollout in reply.ended}
+    summaries = [_summarize(by_node, is_ended=rollout in ended) for rollout, by_node in found.items()]
+    return sorted(summaries, key=lambda summary: summary.task.created), grouped(refusals(gather))
+
+
+def absorb(progress: RolloutProgress, gather: Gather) -> None:
+    """Pass the result of a step to `progress`."""
+    for node, reply in gather.replies.items():
+        progress.absorb(node, reply)
+    progress.silent.update(gather.silent)
+    if progress.has_started:
+        progress.silent |= {node for node, reply in gather.replies.items() if not reply.has_plan}
+
+
+def refusals(gather: Gather) -> dict[str, str]:
+    """Return the nodes that have refused or are silent, each with the reason."""
+    errors = {node: reply.error for node, reply in gather.replies.items() if reply.error}
+    return errors | gather.silent
+
+
+def _summarize(by_node: dict[str, RunEntry], *, is_ended: bool) -> RolloutSummary:
+    entries = by_node.values()
+    # A node of level 0 has only a part of the task.
+    task = max((entry.task for entry in entries), key=lambda task: bool(task.author or task.canary))
+    counts = dict(sum((Counter(entry.counts) for entry in entries), Counter[RunState]()))
+    status = find_status(
+        task,
+        counts,
+        is_driven=any(entry.is_driven for entry in entries),
+        is_ended=is_ended or any(entry.is_ended for entry in entries),
+        is_ok=next((entry.is_ok for entry in entries if entry.is_ok is not None), None),
+    )
+    return RolloutSummary(task, counts, tuple(node for node, entry in by_node.items() if not entry.is_ended), status)

@@ -1,0 +1,140 @@
+"""Judges from the driver's view of the cluster whether finished targets are healthy, and whether the next may start.
+
+Tags cost no query, and Serf agents have them too. But they arrive later than a node's response. So a finished target
+that looks unhealthy is only *unsure* at first: no other target starts, and the node is asked. It has failed if it says
+so, or if it still looks unhealthy after `SETTLE` without having denied it.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection
+from typing import Final
+
+from serfmp.rollout.cluster import ClusterView
+from serfmp.rollout.messages import FAILURES, RELAPSE, Reply, RunState
+from serfmp.rollout.progress import RolloutProgress
+from serfmp.rollout.texts import names
+from serfmp.services.instances import ServiceState
+
+SETTLE: Final = 6.0
+"""Seconds within which a change of tags has reached the driver."""
+
+TRUST: Final = 2.0
+"""Seconds for which a node's word that it is healthy outweighs its tags."""
+
+LEFT: Final = "it has left the cluster"
+
+
+class Lookout:
+    """The health of the targets of one driver. Call `look` before the other methods."""
+
+    view: ClusterView
+
+    def __init__(self, progress: RolloutProgress) -> None:
+        self._progress = progress
+        self._task = progress.plan.task
+        self._counted = [target for target in progress.plan.targets if target not in progress.skip]
+        self.unsure: list[str] = []
+        self._troubled_at: dict[str, float] = {}
+        self._trusted_until: dict[str, float] = {}
+        self._confirmed: set[str] = set()
+        """The targets that have reported good health since the last look."""
+        self._excused: dict[str, set[str]] = {}
+        self._started: set[str] = set()
+
+    def look(self, view: ClusterView, now: float) -> None:
+        """Take a new view into account: update `unsure`, and judge the finished targets that have failed since."""
+        self.view, self.unsure = view, []
+        for target in self._confirmed:
+            self._trusted_until[target] = now + TRUST
+            self._troubled_at.pop(target, None)
+        self._confirmed.clear()
+        if view.doubt:
+            self._troubled_at.clear()
+        elif self._task.gate:
+            for target in self._counted:
+                if self._progress.status(target).state is RunState.OK:
+                    self._look_at(target, now)
+
+    def on_reply(self, node: str, reply: Reply) -> None:
+        """Note a node's word about its health."""
+        if reply.level and reply.status is not None and reply.status.state is RunState.OK:
+            self._confirmed.add(node)
+
+    def on_start(self, target: str) -> None:
+        """Note which services of a target fail before its start. They are excused unless they are all it has."""
+        services = self.view.services(target, self._task.service)
+        failing = {name for name, state in services.items() if state is not ServiceState.PASSING}
+        self._excused[target] = failing if len(failing) < len(services) else set()
+        self._started.add(target)
+
+    def find_trouble(self, target: str, tolerated: ServiceState = ServiceState.PASSING) -> str:
+        """Return why a target is not alive with the services of its gate up; empty if it is."""
+        status = self.view.statuses.get(target, "unknown")
+        if status != "alive":
+            return f"its status is {status}"
+        services = self.view.services(target, self._task.service)
+        if self._progress.levels.get(target):
+            gated = set(self._progress.stored[target].verified)
+        else:
+            gated = services.keys() - self._excused.get(target, ())
+        good = {ServiceState.PASSING, tolerated}
+        return "; ".join(
+            f"{name} is {state}" for name, state in services.items() if name in gated and state not in good
+        )
+
+    def count_down(self, target: str, busy: Collection[str]) -> int | None:
+        """Return how many targets that are not `busy` have a service down that passes on this one.
+
+        Return None if no service passes on it, so that its start takes nothing away.
+        """
+        idle = set(self._counted).difference(busy) if self.view.instances else set()
+        counts = [
+            sum(node in idle and state is not ServiceState.PASSING for node, state in self.view.instances[name].items())
+            for name in self._endangered(target)
+        ]
+        return max(counts, default=None)
+
+    def find_outage(self, target: str, busy: Collection[str]) -> str:
+        """Return why the start of a target would take a service down; empty if it would not."""
+        if self._progress.force or not (self._task.drain or self._task.service):
+            return ""
+        for service in self._endangered(target):
+            others = {
+                node: state
+                for node, state in self.view.instances[service].items()
+                if node != target and (node in self._progress.stored or not self.view.has_left(node))
+            }
+            serving = (node for node, state in others.items() if state is ServiceState.PASSING and node not in busy)
+            if others and all(map(self._is_left_drained, serving)):
+                return (
+                    f"{target} has the last passing instance of {service}, which is down on {names(others)}; "
+                    "repair one of those, or accept an outage with -force"
+                )
+        return ""
+
+    def _endangered(self, target: str) -> list[str]:
+        """Return the passing services that a target's run may set down."""
+        drains_all = self._task.drain and self._progress.levels.get(target) == 0
+        services = self.view.services(target, "" if drains_all else self._task.service)
+        return [name for name, state in services.items() if state is ServiceState.PASSING]
+
+    def _is_left_drained(self, node: str) -> bool:
+        """Return whether a node has failed under this driver's drain, which its tags may not show yet."""
+        is_drained = bool(self._task.drain) and node in self._started and node not in self._progress.untagged
+        return is_drained and self._progress.status(node).state in FAILURES
+
+    def _look_at(self, target: str, now: float) -> None:
+        # A drain is the operator's, or one whose end has not arrived.
+        trouble = self.find_trouble(target, tolerated=ServiceState.DRAINING)
+        if not trouble:
+            self._troubled_at.pop(target, None)
+            self._trusted_until.pop(target, None)
+        elif self.view.has_left(target) and not self._task.reboot:
+            self._progress.judge(target, RunState.UNKNOWN, LEFT)
+        elif now >= self._trusted_until.get(target, -math.inf):
+            if now >= self._troubled_at.setdefault(target, now) + SETTLE:
+                self._progress.judge(target, RunState.UNHEALTHY, f"{RELAPSE}: {trouble}")
+            else:
+                self.unsure.append(target)

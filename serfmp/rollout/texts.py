@@ -1,0 +1,28 @@
+"""Puts groups of nodes into words."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Mapping
+from typing import Final
+
+NAMES_SHOWN: Final = 8
+"""Maximum number of nodes that one problem names."""
+
+
+def names(nodes: Iterable[str]) -> str:
+    """Return names for a message, such as `a, b and 20 more`."""
+    ordered = sorted(nodes)
+    more = f" and {len(ordered) - NAMES_SHOWN} more" if len(ordered) > NAMES_SHOWN else ""
+    return ", ".join(ordered[:NAMES_SHOWN]) + more
+
+
+def grouped(phrases: Mapping[str, str]) -> list[str]:
+    """Return one sentence for each different phrase, with the nodes that have it."""
+    nodes: defaultdict[str, list[str]] = defaultdict(list)
+    for node, phrase in phrases.items():
+        nodes[phrase].append(node)
+    return sorted(
+        f"{names(group)} {phrase}" if len(group) == 1 else f"each of {names(group)} {phrase}"
+        for phrase, group in nodes.items()
+    )

@@ -1,0 +1,97 @@
+"""Checks each query of a simulated driver against what has really happened. `serfmp.sim.rollouts` lists the rules."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+from serfmp.rollout.messages import FAILURES, QUERY, VERDICT_OK, EndRun, StartRun, decode_request
+from serfmp.rollout.progress import RolloutProgress
+from serfmp.rollout.steps import RolloutQuery
+from serfmp.services.instances import ServiceState
+from serfmp.sim.rollout_hosts import SimulatedCommand, SimulatedTagged, TrueRun
+
+NOTICE_TIME: Final = 8.0
+"""Seconds within which a driver must notice that a finished node has failed: old tags, and a late response."""
+
+CLOCK_ERROR: Final = 0.97
+"""Least share of a time that passes while a fast clock measures it."""
+
+
+class DriverWatch:
+    """Watches one command. `require(condition, text)` raises the error."""
+
+    def __init__(
+        self,
+        command: SimulatedCommand,
+        progress: RolloutProgress,
+        require: Callable[[bool, str], None],
+        *,
+        is_first: bool,
+    ) -> None:
+        self._command = command
+        self._world = command.world
+        self._progress = progress
+        self._plan = progress.plan
+        self._require = require
+        self._is_first = is_first
+        self._counted = [name for name in self._plan.targets if name not in progress.skip]
+        self._asked: set[str] = set()
+        self._has_verdict = False
+        command.on_query = self._on_query
+
+    def _on_query(self, query: RolloutQuery) -> None:
+        request = decode_request(query.payload) if query.name == QUERY else None
+        if request is None or isinstance(request, StartRun):
+            failed = [name for name in self._counted if self._progress.status(name).state in FAILURES]
+            self._require(len(failed) <= self._plan.max_failures, f"budget: a start is sent after {failed}")
+            self._require(not self._command.is_interrupted, "budget: a start is sent after Ctrl-C")
+        if isinstance(request, StartRun):
+            for node in sorted(set(query.nodes) - self._asked):
+                self._asked.add(node)
+                run = self._truth(node)
+                if not (run.is_busy or run.handler_runs or self._progress.stored[node].version):
+                    self._on_start(node)
+            left = [node for node in query.nodes if self._command.view().has_left(node)]
+            self._require(not left or self._plan.task.reboot, f"left: the driver waits for {left}")
+        elif isinstance(request, EndRun) and request.verdict == VERDICT_OK and not self._has_verdict:
+            self._has_verdict = True
+            fallen = [] if self._progress.ended else self._find_fallen()
+            self._require(not fallen, f"healthy: the verdict is ok, but {fallen} have failed since their gate")
+
+    def _on_start(self, node: str) -> None:
+        plan, task = self._plan, self._plan.task
+        canaries = [name for name in plan.targets[: plan.canary] if name in self._counted]
+        fallen = self._find_fallen()
+        is_bearable = len(fallen) <= plan.max_failures and set(fallen).isdisjoint(canaries)
+        self._require(is_bearable, f"healthy: {node} is started after {fallen} have failed since their gate")
+        if self._is_first and node not in canaries:
+            self._require(not task.pause, f"soak: {node} is started without the pause")
+            passed = [self._truth(name).passed_at for name in canaries if name not in plan.untagged]
+            soaked = self._world.scheduler.now - max(passed, default=0.0)
+            is_soaked = not task.soak or soaked >= task.soak * CLOCK_ERROR
+            self._require(is_soaked, f"soak: {node} is started after {soaked:.1f} s")
+        instances = self._command.view().instances.get("web", {})
+        if (task.drain or task.service) and not plan.force and instances.get(node) is ServiceState.PASSING:
+            gone = {name for name in instances if name not in plan.targets and self._command.view().has_left(name)}
+            others = {name: state for name, state in instances.items() if name != node and name not in gone}
+            serving = [name for name in others if others[name] is ServiceState.PASSING and not self._is_ours(name)]
+            self._require(bool(serving) or not others, f"serving: {node} is started with the last passing instance")
+
+    def _is_ours(self, node: str) -> bool:
+        """Return whether this driver has started a node that is still busy."""
+        return node in self._asked and self._truth(node).is_busy and node not in self._progress.judged
+
+    def _find_fallen(self) -> list[str]:
+        """Return the targets that have passed their gate, and whose release has crashed some time ago."""
+        before = self._world.scheduler.now - NOTICE_TIME
+        return [
+            name
+            for name in (self._counted if self._plan.task.gate else ())
+            if self._truth(name).passed_at < self._truth(name).falls_at < before
+            and isinstance(node := self._world.nodes[name], SimulatedTagged)
+            and "web" in node.failing()
+        ]
+
+    def _truth(self, node: str) -> TrueRun:
+        return self._world.truth(self._plan.task.id, node)

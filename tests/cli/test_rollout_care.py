@@ -1,0 +1,158 @@
+"""`serfmp rollout` with real services: scope, last instance, stopping, output, restarts and older records."""
+
+import json
+import re
+import shutil
+import signal
+
+import pytest
+
+from serfmp.client import Client
+from serfmp.client.rollouts import Rollouts
+from serfmp.errors import UserError
+from serfmp.system.user import user_at_host
+from tests.harness import Launcher, LoopbackAllocator
+from tests.harness.agents import ROOT
+from tests.harness.commands import LIMIT_S, run_command
+from tests.harness.rollouts import Fleet, finish, states
+from tests.harness.waiting import eventually
+
+NOISY = "echo early >&2; echo middle; echo late >&2; touch $TRACE.noisy; sleep 600"
+
+
+@pytest.fixture(scope="module")
+def fleet(tmp_path_factory):
+    """Start three agents. `a` and `b` have `web`, whose check is rare. `b` also has `cache`, which fails."""
+    directory = tmp_path_factory.mktemp("care")
+    with LoopbackAllocator() as loopback, Launcher(directory / "agents", loopback) as launch:
+        fleet = Fleet(launch, directory / "fleet", profile="lan")
+        for node in "ab":
+            check = {"run": ["test", "!", "-e", f"{fleet.directory}/broken-{node}"], "every": "1h", "fall": 1}
+            services = [{"name": "web", "port": 80, "check": check}]
+            services += [{"name": "cache", "port": 81, "check": {"run": "false"}}] if node == "b" else []
+            handlers = [{"on": ["rollout:noisy"], "run": NOISY, "retries": 3}] if node == "a" else []
+            (directory / f"{node}.json").write_text(json.dumps({"services": services, "event_handlers": handlers}))
+            fleet.add(node, extra=[f"-config-file={directory}/{node}.json"])
+        fleet.add("c")
+        fleet.wait_alive()
+        fleet.hook("bad", f"touch {fleet.directory}/broken-$SERF_SELF_NAME")
+        fleet.hook("good", f"rm -f {fleet.directory}/broken-$SERF_SELF_NAME")
+        yield fleet
+
+
+@pytest.fixture(autouse=True)
+def _in_service(request):
+    if "fleet" in request.fixturenames:
+        wait_states(request.getfixturevalue("fleet"), "failing passing passing")
+
+
+def wait_states(fleet, expected):
+    """Wait until `c` sees these states of cache on b, web on a, and web on b."""
+    with Client(str(fleet.agents["c"].options.rpc)) as client:
+        eventually(lambda: " ".join(one.state for one in client.services()) == expected, LIMIT_S, expected)
+
+
+def test_a_bad_release_keeps_the_last_instance_and_one_command_rolls_it_back(fleet):
+    bad = fleet.run("c", "deploy", "bad", "-service=web", "-drain=10ms", "-gate=300ms", "-max-failures=1")
+    assert (bad.returncode, fleet.begun("bad")) == (1, ["a"])
+    assert "b has the last passing instance of web" in bad.stderr
+    assert " is stopped " in bad.stdout
+    assert re.search(rf" bad +stopped .* {re.escape(user_at_host())}\n", fleet.run("a", "-list").stdout)
+    back = fleet.run("c", "deploy", "good", "-service=web", "-drain=10ms", "-replace", "-format=json")
+    assert (states(back), json.loads(back.stdout)["status"]) == ({"a": "ok", "b": "ok"}, "ok")
+    assert f"by {user_at_host()}: ok" in fleet.agents["a"].log()
+
+
+def test_a_canary_with_a_rare_check_that_crashes_during_the_soak_stops_the_rollout(fleet):
+    command = fleet.spawn("c", "deploy", "late", "-service=web", "-canary=1", "-soak=10m")
+    assert any(" a ok " in line for line in iter(command.stdout.readline, ""))
+    (fleet.directory / "broken-a").touch()
+    assert "a unhealthy" in finish(command).stdout
+    assert fleet.begun("late") == ["a"]
+    assert fleet.run("c", "deploy", "good", "-node=a", "-replace").returncode == 0
+
+
+def test_an_abort_by_name_takes_a_draining_service_back_without_its_handler(fleet):
+    command = fleet.spawn("c", "deploy", "wrong", "-service=web", "-node=b", "-drain=10m")
+    wait_states(fleet, "failing passing draining")
+    aborted = fleet.run("a", "-abort", "deploy", "-format=json")
+    assert (aborted.returncode, states(aborted)) == (0, {"b": "skipped"})
+    assert (finish(command).returncode, fleet.begun("wrong")) == (1, [])
+    wait_states(fleet, "failing passing passing")
+
+
+def test_the_output_of_a_running_handler_is_in_order_and_a_kill_ends_it_without_a_retry(fleet):
+    command = fleet.spawn("c", "noisy", "-node=a", "-format=json")
+    eventually((fleet.directory / "trace.noisy").exists, LIMIT_S, "the handler runs")
+    expected = "a: early\na: middle\na: late\n"
+    eventually(lambda: fleet.run("b", "-show=noisy", "-output").stdout == expected, LIMIT_S, "its output")
+    assert fleet.run("b", "-abort=noisy", "-kill").returncode == 0
+    assert json.loads(finish(command).stdout)["nodes"][0]["detail"] == "ended by -kill: late"
+
+
+def test_a_dry_run_finds_the_nodes_without_the_handler(fleet):
+    done = fleet.run("a", "noisy", "-dry-run")
+    assert (done.returncode, done.stderr) == (2, "Problem: each of b, c has no handler with the filter query:noisy\n")
+
+
+@pytest.mark.linux
+def test_a_hangup_stops_the_rollout_like_an_interrupt(fleet):
+    release = fleet.block("hangup")
+    command = fleet.spawn("c", "deploy", "hangup", "-node=[ac]")
+    fleet.wait_begun("hangup", "a")
+    command.send_signal(signal.SIGHUP)
+    assert any(line.startswith("Stopping") for line in iter(command.stdout.readline, ""))
+    release.touch()
+    assert (finish(command).returncode, fleet.begun("hangup")) == (3, ["a"])
+    assert fleet.run("a", "-resume=deploy", "-output=all").stdout.endswith("a: runs hangup\nc: runs hangup\n")
+
+
+def test_one_service_is_drained_and_undrained_by_its_name(fleet):
+    agent = fleet.agents["b"]
+    assert "no service 'webb' (did you mean web?)" in run_command(agent, "drain", "-service=webb").stderr
+    assert run_command(agent, "drain", "-service=web", "-reason=disk").stdout.endswith("serfmp undrain: web\n")
+    wait_states(fleet, "failing passing draining")
+    listed = json.loads(run_command(agent, "services", "-format=json").stdout)["services"]
+    assert [one["drain"] for one in listed] == [None, None, "drained: disk"]
+    assert run_command(agent, "undrain", "-service=cache").stdout.startswith("cache on b was not drained")
+    assert run_command(agent, "undrain", "-service=web").stdout.startswith("Ended the drain of web on b")
+
+
+def test_a_rollout_restarts_all_agents_also_the_one_that_it_is_driven_through(launch, tmp_path):
+    fleet = Fleet(launch, tmp_path / "fleet")
+    for node in "ab":
+        fleet.add(node)
+    fleet.wait_alive()
+    done = fleet.run("a", "deploy", "v1", "-node=b", "-restart", "-gate=100ms")
+    assert "the agent has not restarted" in done.stdout
+    fleet.block("v2")
+    command = fleet.spawn("a", "deploy", "v2", "-restart", "-format=json")
+    for node in "ab":
+        fleet.wait_begun("v2", node)
+        fleet.restart(node)
+    assert states(finish(command)) == {"a": "ok", "b": "ok"}
+
+
+def test_an_agent_that_has_not_joined_its_cluster_makes_no_plan(launch, tmp_path):
+    fleet = Fleet(launch, tmp_path / "fleet")
+    agent = fleet.add("a", extra=["-retry-join=127.0.0.1:1"])
+    with Client(str(agent.options.rpc)) as client, pytest.raises(UserError, match="has not joined its cluster"):
+        Rollouts(client).plan("deploy")
+
+
+def test_the_records_and_drains_of_0_2_0_open(launch, tmp_path):
+    fleet = Fleet(launch, tmp_path / "fleet")
+    shutil.copytree(ROOT / "tests/data/rollouts-0.2.0", fleet.state_dir("a"))
+    fleet.state_dir("a").chmod(0o700)
+    agent = fleet.add("a", extra=["-event-handler=query:bad=true"])
+    with Client(str(agent.options.rpc)) as client:
+        rollouts = Rollouts(client)
+        assert [(one.task.name, one.status, one.counts) for one in rollouts.list()] == [
+            ("deploy", "ok", {"ok": 2}),
+            ("bad", "ended", {"failed": 1}),
+            ("half", "stopped", {"failed": 1}),
+        ]
+        assert rollouts.output("bad", "a") == b"broken\n"
+        assert [drain.owner for drain in client.service_report().drains] == ["rollout bad", ""]
+        assert rollouts.run(rollouts.plan("bad")).outcome == "ok"
+        assert [(drain.reason, drain.service) for drain in client.service_report().drains] == [("update", "")]
