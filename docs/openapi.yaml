@@ -287,6 +287,11 @@ paths:
                   id: {$ref: "#/components/schemas/RolloutId"}
                   error: {type: string, description: "Why there are no nodes, as for an unknown ID; usually empty."}
                   nodes: {type: array, items: {$ref: "#/components/schemas/RolloutNode"}}
+                  absent:
+                    type: object
+                    description: The matching members that had left or failed, and are not included, with that status.
+                    additionalProperties: {type: string}
+                  problems: {type: array, items: {type: string}, description: "Errors of nodes, such as a full disk."}
         default: {$ref: "#/components/responses/Error"}
   /page:
     get:
@@ -444,13 +449,16 @@ components:
         size: {type: integer, description: Number of its nodes.}
         status:
           type: string
-          enum: [running, stopped, ok, ended]
-          description: "`stopped` waits for `-resume` or `-abort`. `ended` is over, and not all nodes report `ok`."
+          enum: [running, stopped, ok, ended, paused]
+          description: "`stopped` and `paused` wait for `-resume` or `-abort`. `ended` is over, and not all nodes report `ok`."
         states:
           type: object
           description: Number of nodes in each state. Those whose records are out of reach are missing.
           propertyNames: {$ref: "#/components/schemas/RunState"}
           additionalProperties: {type: integer}
+        user: {type: string, description: "Who has started it, as the command claims. Empty for an older command."}
+        host: {type: string, description: "Where the command ran, as it claims."}
+        service: {type: string, description: The only service that it drains and checks. Empty for all.}
     RolloutNode:
       type: object
       required: [node, state, code, started, seconds, detail]

@@ -27,8 +27,6 @@ NEARLY_FULL: Final = 0.9
 FREE_BYTES: Final = 16 * 1024 * 1024
 """Free space in the state directory below which the doctor warns: a full map of values and the records of rollouts."""
 
-_ACTIVE: Final = frozenset({"draining", "running", "checking"})
-
 
 def check_values(stats: Mapping[str, str]) -> Iterator[Finding]:
     """Yield whether the agent can store all values. `stats` is its section `serf`."""
@@ -70,9 +68,9 @@ def check_rollouts(client: Client) -> Iterator[Finding]:
 def _describe_held(summaries: Iterable[RolloutSummary]) -> Iterator[tuple[str, str]]:
     for summary in summaries:
         task = summary.task
-        if summary.held_by and not any(state.value in _ACTIVE for state, count in summary.counts.items() if count):
+        if summary.status in {"stopped", "paused"}:
             nodes = counted(len(summary.held_by), "node")
-            seen = f"rollout {task.id} of {task.name} runs on no node, but has not ended on {nodes}"
+            seen = f"rollout {task.id} of {task.name} is {summary.status}, and has not ended on {nodes}"
             resume = f"serfmp rollout -resume {task.id}, or serfmp rollout -abort {task.id}"
             yield seen, f"it blocks other rollouts of this name: {resume}"
 

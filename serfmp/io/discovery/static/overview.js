@@ -53,6 +53,7 @@ export function overviewView({ cluster, agent }) {
   const pick = (groups, ...states) => states.flatMap((state) => groups.get(state) ?? []);
   const [alive, failed, passing] = [pick(members, "alive"), pick(members, "failed"), pick(instances, "passing")];
 
+  const open = pick(rollouts, "stopped", "paused", "running");
   const ended = failedRollouts(allRollouts, poll?.data?.at);
 
   const wrong = phrases(
@@ -63,6 +64,7 @@ export function overviewView({ cluster, agent }) {
   );
   const going = phrases(
     [pick(rollouts, "running"), "rollout", "is running", "are running"],
+    [pick(rollouts, "paused"), "rollout", "is paused", "are paused"],
     [pick(instances, "draining"), "service instance", "is draining", "are draining"],
   );
   const lost = cluster.outages.map(({ service }) => service);
@@ -96,7 +98,7 @@ export function overviewView({ cluster, agent }) {
     problemCard("Failed members", failed, href("members", { state: "failed" }), memberTable),
     problemCard("Instances out of service", down, href("services", { sort: "state" }), instanceTable),
     departedCard(cluster.outages),
-    problemCard("Rollouts", [...pick(rollouts, "stopped", "running"), ...ended], href("rollouts"), rolloutTable),
+    problemCard("Rollouts", [...open, ...ended], href("rollouts"), rolloutTable),
     html(
       "div",
       { class: "tiles", "data-key": "tiles" },

@@ -6,7 +6,7 @@ import { href } from "./route.js";
 /** States by their tone, the worst first. */
 const TONES = {
   bad: ["failed", "failing", "unreachable", "unhealthy", "interrupted", "stopped", "lost"],
-  warn: ["unknown", "draining", "leaving", "ended"],
+  warn: ["unknown", "draining", "leaving", "ended", "paused"],
   busy: ["running", "checking", "starting", "connecting", "event"],
   good: ["alive", "passing", "ok", "joined", "live"],
   idle: ["waiting", "skipped", "left", "removed", "locked"],
