@@ -17,9 +17,10 @@ from typing import TYPE_CHECKING, Final, TypeVar
 from serfmp.client.calls import as_list
 from serfmp.client.errors import ClientError
 from serfmp.errors import UserError
+from serfmp.model.owned_tags import ORCHESTRATION_FILTER
 from serfmp.rollout import inquiries, planning, procedures
 from serfmp.rollout.cluster import ClusterView
-from serfmp.rollout.messages import ID_PATTERN, QUERY, QUERY_TIME, TAG, RolloutPlan, unpack_plan
+from serfmp.rollout.messages import ID_PATTERN, QUERY, QUERY_TIME, RolloutPlan, unpack_plan
 from serfmp.rollout.planning import RolloutOptions
 from serfmp.rollout.progress import RolloutOutcome, RolloutProgress, RolloutReport, RolloutStatus, RolloutSummary
 from serfmp.rollout.steps import TICK, Procedure, RolloutDriver, RolloutQuery
@@ -310,7 +311,7 @@ class Rollouts:
             query.name,
             query.payload,
             nodes=query.nodes,
-            tags={TAG: "."} if is_request else None,
+            tags=ORCHESTRATION_FILTER if is_request else None,
             timeout_s=query.timeout,
             failures=not is_request,
         )

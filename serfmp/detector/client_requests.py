@@ -110,8 +110,6 @@ class ClientRequests:
                 self._ask_for_causes(id, request)
             case LeaveRequest():
                 self._leaving.request(id)
-            case RestartRequest():
-                self._swim.membership.announce_restart(lambda: self._tags.store_passing(lambda: self._answer(id)))
             case ForceLeaveRequest(node, prune):
                 self._leaving.force(id, node, prune)
             case RespondRequest(ltime, query_id, payload, limit):
@@ -120,14 +118,8 @@ class ClientRequests:
             case FailureRequest(ltime, query_id, reason):
                 serf.received_queries.report_failure(ltime, query_id, reason)
                 self._answer(id)
-            case TagsRequest():
-                self._local_tags.request(id, request)
-            case HealthRequest():
-                self._tags.report_health(request)
-                self._answer(id)
-            case DrainRequest():
-                self._tags.request_drain(id, request)
-                self._holds.note_drain_request()
+            case TagsRequest() | HealthRequest() | DrainRequest() | RestartRequest():
+                self._announce(id, request)
             case SetValueRequest() | AwaitValueRequest():
                 self._require_values().request(id, request)
             case AddressRequest(address):
@@ -141,6 +133,20 @@ class ClientRequests:
                 serf.key_manager.request(id, request)
             case _:
                 self._answer(id, self._look_up(request))
+
+    def _announce(self, id: RequestId, request: TagsRequest | HealthRequest | DrainRequest | RestartRequest) -> None:
+        """Carry out a request that changes what the node says about itself."""
+        match request:
+            case TagsRequest():
+                self._local_tags.request(id, request)
+            case HealthRequest():
+                self._tags.report_health(request)
+                self._answer(id)
+            case DrainRequest():
+                self._tags.request_drain(id, request)
+                self._holds.note_drain_request()
+            case RestartRequest():
+                self._swim.membership.announce_restart(lambda: self._tags.store_passing(lambda: self._answer(id)))
 
     def _look_up(self, request: CoordinateRequest | RoundTripsRequest | HoldRequest | WhyRequest) -> Plain:
         coordinates = self._serf.coordinates

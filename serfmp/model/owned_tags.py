@@ -2,12 +2,18 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Final
 
 import msgspec
 
 ORCHESTRATION_TAG: Final = "serfmp"
 """Key of the tag by which an agent shows that it takes part in rollouts and retained values."""
+
+ORCHESTRATION_VALUE: Final = "1"
+
+ORCHESTRATION_FILTER: Final = {ORCHESTRATION_TAG: f"^{ORCHESTRATION_VALUE}$"}
+"""The filter of a query for the members of which `has_orchestration` is true."""
 
 ORCHESTRATION_QUERIES: Final = "_serfmp_"
 """Prefix of the queries that an agent with orchestration keeps from handlers and streams."""
@@ -16,6 +22,11 @@ DRAINS_TABLE: Final = "drains"
 """Name of the detector's table with a `Drain` for each owner and service, by `Drain.key`."""
 
 KEY_SEPARATOR: Final = "\0"
+
+
+def has_orchestration(tags: Mapping[str, str]) -> bool:
+    """Return whether a member takes part in rollouts and values. Operators may use the key for other purposes."""
+    return tags.get(ORCHESTRATION_TAG) == ORCHESTRATION_VALUE
 
 
 class OfferedService(msgspec.Struct, frozen=True, array_like=True):

@@ -21,8 +21,7 @@ from serfmp.bound import Bound
 from serfmp.errors import RemoteError
 
 QUERY: Final = "_serfmp_run"
-TAG: Final = "serfmp"
-"""The tag of agents with `orchestration`. Requests have a filter for it, so other agents only pass them on."""
+
 
 ID_PATTERN: Final = r"\A[0-9a-f]{8}\Z"
 

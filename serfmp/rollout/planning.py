@@ -10,6 +10,7 @@ from typing import Annotated, Final, TypeVar
 from serfmp.bound import Bound
 from serfmp.errors import UserError, suggestion
 from serfmp.filters import Filter, FilterError
+from serfmp.model.owned_tags import has_orchestration
 from serfmp.rollout.cluster import Candidate, services_of
 from serfmp.rollout.messages import (
     HOST_LIMIT,
@@ -19,7 +20,6 @@ from serfmp.rollout.messages import (
     PAYLOAD_LIMIT,
     PLAN_LIMIT,
     SECONDS_LIMIT,
-    TAG,
     TARGETS_LIMIT,
     UNTAGGED_LIMIT,
     USER_LIMIT,
@@ -151,7 +151,7 @@ def find_newcomers(plan: RolloutPlan, members: Iterable[Candidate]) -> tuple[str
 
 def tagged_members(members: Iterable[Candidate]) -> list[str]:
     """Return the names of the living members with `orchestration`."""
-    return sorted(member.name for member in members if member.status == "alive" and member.tags.get(TAG))
+    return sorted(member.name for member in members if member.status == "alive" and has_orchestration(member.tags))
 
 
 def require_known(flag: str, given: Iterable[str], known: Collection[str], what: str) -> None:

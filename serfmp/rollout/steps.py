@@ -49,7 +49,7 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True)
 class RolloutQuery:
-    """A query to send. One named `QUERY` also needs the filter for `TAG`; any other one asks for failures."""
+    """A query to send. One named `QUERY` also needs `ORCHESTRATION_FILTER`; any other one asks for failures."""
 
     name: str
     payload: bytes

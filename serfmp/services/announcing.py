@@ -9,7 +9,7 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import Final
 
 from serfmp.errors import UserError
-from serfmp.model.owned_tags import ORCHESTRATION_TAG, OfferedService
+from serfmp.model.owned_tags import ORCHESTRATION_TAG, ORCHESTRATION_VALUE, OfferedService
 from serfmp.services.instances import DOWN_SUFFIX, DRAIN_TAG, DRAINED_SUFFIX, TAG_PREFIX, service_tag
 from serfmp.wire.messages import META_MAX
 from serfmp.wire.msgpack_raw import pack
@@ -40,7 +40,7 @@ def derive_tags(
         up = [key for key, value in derived.items() if key.startswith(TAG_PREFIX) and value.isdigit()]
         derived |= {key: derived[key] + DOWN_SUFFIX for key in up} | {DRAIN_TAG: "1"}
     if orchestration:
-        derived[ORCHESTRATION_TAG] = "1"
+        derived[ORCHESTRATION_TAG] = ORCHESTRATION_VALUE
     return derived
 
 

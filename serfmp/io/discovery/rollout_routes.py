@@ -17,9 +17,10 @@ from serfmp.escaping import visible
 from serfmp.io.discovery.answers import RequestError
 from serfmp.io.discovery.shared_results import Deliver, SharedResults
 from serfmp.model.members import MemberStatus
+from serfmp.model.owned_tags import ORCHESTRATION_FILTER, has_orchestration
 from serfmp.model.requests import QueryRequest
 from serfmp.rollout import inquiries
-from serfmp.rollout.messages import ID_PATTERN, TAG, RunState, unpack_plan
+from serfmp.rollout.messages import ID_PATTERN, RunState, unpack_plan
 from serfmp.rollout.progress import RolloutProgress, RolloutStatus, RolloutSummary
 from serfmp.rollout.steps import TICK, Procedure, RolloutDriver, RolloutQuery
 
@@ -81,7 +82,9 @@ class RolloutRoutes:
 
         def poll() -> None:
             for query in driver.poll(self._loop.clock()):
-                request = QueryRequest(query.name, query.payload, query.nodes, {TAG: "."}, False, 0, query.timeout)
+                request = QueryRequest(
+                    query.name, query.payload, query.nodes, ORCHESTRATION_FILTER, False, 0, query.timeout
+                )
                 # A query that cannot be sent is repeated like a lost one, and its nodes count as silent in the end.
                 numbers.append(self._detector.ask(request, lambda _start, _error: None))
                 self._queries[numbers[-1]] = query
@@ -97,7 +100,9 @@ class RolloutRoutes:
 
     def _tagged(self) -> list[str]:
         members = (host.member for host in self._catalog.hosts.values())
-        return [member.name for member in members if member.status is MemberStatus.ALIVE and member.tags.get(TAG)]
+        return [
+            member.name for member in members if member.status is MemberStatus.ALIVE and has_orchestration(member.tags)
+        ]
 
     def _list(self) -> Procedure[tuple[_Fields, int]]:
         tagged = self._tagged()
