@@ -36,6 +36,12 @@ def check_values(stats: Mapping[str, str]) -> Iterator[Finding]:
     keys, size, refused = (int(stats[name]) for name in ("values", "values_bytes", "values_refused"))
     seen = f"{keys} of {KEYS_LIMIT} keys, {size} of {MAP_LIMIT} bytes"
     delete = "serfmp value list shows the sizes; delete values that are not needed"
+    if future := stats.get("values_future"):
+        advice = "it wins over writes that have not seen it: check the clocks of its writers and of this host"
+        yield found(Status.WARNING, f"the version of {future}", advice)
+    if revived := stats.get("values_revived"):
+        advice = "a member that was away for long may have revived them: delete each key, or set it again"
+        yield found(Status.WARNING, f"keys have arrived that are older than all remembered deletes: {revived}", advice)
     if error := stats.get("values_error"):
         yield found(Status.ERROR, error, "this agent cannot keep values over a restart: repair its state directory")
     elif refused:
@@ -43,7 +49,7 @@ def check_values(stats: Mapping[str, str]) -> Iterator[Finding]:
         yield found(Status.WARNING, seen, f"this agent may lack values, and its log has the reason: {delete}")
     elif max(keys / KEYS_LIMIT, size / MAP_LIMIT) >= NEARLY_FULL:
         yield found(Status.WARNING, seen, f"writes beyond a limit are refused: {delete}")
-    else:
+    elif not (future or revived):
         yield found(Status.OK, f"{seen}; agents that agree have the digest {stats['values_digest']}")
 
 

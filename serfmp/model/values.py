@@ -25,6 +25,9 @@ KEYS_LIMIT: Final[Annotated[int, Bound("a write of a new key is refused", proces
 MAP_LIMIT: Final[Annotated[int, Bound("a write that adds bytes is refused", process="detector")]] = 1024 * 1024
 """Maximum number of bytes of all retained values, without their keys."""
 
+CLOCK_TOLERANCE: Final = 60_000
+"""Milliseconds by which a version may be ahead of the local clock without a warning."""
+
 NEEDS_ORCHESTRATION: Final = (
     "retained values need orchestration: start the agent with -orchestration, or set orchestration = true"
 )
@@ -61,3 +64,12 @@ def check_key(key: str) -> None:
             f"{key!r} is not a valid key: use letters, digits and _.:@+- in parts between slashes, as in app/config; "
             "no part may be empty, '.' or '..', and the key must not begin with '-'"
         )
+
+
+def describe_lead(milliseconds: int) -> str:
+    """Return how far a version is ahead of the clock, such as `3 hours in the future`."""
+    minutes = round(milliseconds / 60_000)
+    for unit, length in ("day", 24 * 60), ("hour", 60):
+        if minutes >= 2 * length:
+            return f"{round(minutes / length)} {unit}s in the future"
+    return f"{minutes} minute{'' if minutes == 1 else 's'} in the future"

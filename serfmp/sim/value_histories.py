@@ -6,6 +6,7 @@ end. These invariants must hold:
 * Agreement: `AGREEMENT` seconds after the members see each other again, all maps are equal.
 * Durability: an acknowledged write is lost only to one of higher rank. For a delete: the key does not return.
 * Order: a write is above the version that its writer knew, and no running agent goes back to a lower one.
+* Clock: a version is not ahead of its writer's clock, unless the key had such a version before.
 * Once: a request that is repeated to a new detector gets the same version.
 * Confirmation: a member that has confirmed a write has it on its disk.
 * Silence: the host without orchestration gets no message about values.
@@ -60,6 +61,8 @@ class ValueHistory(Cluster):
         self._last_write: dict[tuple[Host, int], int] = {}
         """Number of the last request for a write, by host and its life."""
         self._ranks: dict[tuple[Host, int, str], tuple[int, bytes]] = {}
+        self._versions: dict[tuple[Host, int, str], set[int]] = {}
+        """The versions that a key has had, by host and its life."""
         loss = rng.choice((0.0, 0.05, 0.3))
         super().__init__(seed, conditions=Conditions(loss=loss, duplicate=0.05, straggle=0.05, latest=2.0))
         self._plain = self.add("plain")
@@ -172,6 +175,7 @@ class ValueHistory(Cluster):
                     if entry.rank < self._ranks.get((host, host.life, key), entry.rank):
                         self._fail("Order", f"{host.name} went back to version {entry.version} of {key}")
                     self._ranks[host, host.life, key] = entry.rank
+                    self._versions.setdefault((host, host.life, key), set()).add(entry.version)
                 case Answer((_, _, number), int(version)) if (host, number) in self._written:
                     self._check_write(host, number, version)
                 case Answer((_, _, number), list(missing)) if (host, number) in self._awaited:
@@ -187,6 +191,9 @@ class ValueHistory(Cluster):
         entry = read_entry((request.key, version, host.name, request.value), version)
         if self._acknowledged.setdefault((host, number), entry) != entry:
             self._fail("Once", f"a request to {host.name} has written {request.key} twice")
+        before = self._versions.get((host, host.life, request.key), ())
+        if version > (host.now + host.clock_offset) * 1000 + 1 and version - 1 not in {known, *before}:
+            self._fail("Clock", f"{host.name} has dated {request.key} in the future, with version {version}")
         if version <= known:
             self._fail("Order", f"{host.name} knew version {known} of {request.key}, and wrote {version}")
 

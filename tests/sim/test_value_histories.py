@@ -21,6 +21,14 @@ RULES = {
         "entry.version > known.version",
         "Agreement|Durability",
     ),
+    "a delete is not above all others": (
+        "value_map",
+        "ValueMap",
+        "        entry = read_entry((key, version",
+        "        version = max([version, *(rank[0] + 1 for rank in self._tombstones)])\n"
+        "        entry = read_entry((key, version",
+        "Clock",
+    ),
     "tombstones are kept": ("value_map", "ValueMap", "> TOMBSTONES_LIMIT", "> 0", "Order|Durability"),
     "the answer follows the sync": (
         "writes",

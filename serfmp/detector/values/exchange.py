@@ -51,7 +51,7 @@ TRANSFERS_LIMIT: Final[
 
 
 class ValueExchange:
-    """The local node's part. `merge(writes)` adds received entries to the map."""
+    """The local node's part. `merge(writes, sender)` adds received entries to the map."""
 
     def __init__(
         self,
@@ -59,7 +59,7 @@ class ValueExchange:
         gossip: Gossip,
         values: ValueMap,
         peers: ValuePeers,
-        merge: Callable[[Iterable[Write]], None],
+        merge: Callable[[Iterable[Write], str], None],
     ) -> None:
         self._context = context
         self._gossip = gossip
@@ -115,7 +115,7 @@ class ValueExchange:
 
     def receive_digest(self, digest: ValuesDigest) -> None:
         """Merge the entries of a digest, and compare the maps if they still differ."""
-        self._merge(digest.entries)
+        self._merge(digest.entries, digest.sender)
         self._note_difference(digest.total, digest.sender, is_reply=False)
 
     # --- haves --------------------------------------------------------------------------------------------------------

@@ -19,6 +19,7 @@ from serfmp.detector.records import Recovered
 from serfmp.detector.serf.layer import Serf
 from serfmp.detector.swim.context import Context
 from serfmp.detector.swim.gossip import Gossip
+from serfmp.detector.values.anomalies import Anomalies
 from serfmp.detector.values.confirmations import Confirmations
 from serfmp.detector.values.exchange import ValueExchange
 from serfmp.detector.values.peers import ValuePeers
@@ -44,6 +45,7 @@ class RetainedValues:
         self._exchange = ValueExchange(context, gossip, self.map, self._peers, self._merge)
         self._writes = ValueWrites(context, self.map, saved.value_answer)
         self._confirmations = Confirmations(context, self._peers)
+        self._anomalies = Anomalies(context, self.map)
         self._refused = saved.values_refused
         serf.add_message(wire.VALUES_TYPE, self._receive)
         serf.members.on_change = self._follow_member
@@ -71,6 +73,7 @@ class RetainedValues:
             "values_refused": str(self._refused),
             "values_digest": f"{self.map.total:016x}",
             **({"values_error": self._writes.file.error} if self._writes.file.error else {}),
+            **self._anomalies.stats(),
         }
 
     def _follow_member(self, name: str) -> None:
@@ -97,13 +100,13 @@ class RetainedValues:
             case wire.ValuesHave():
                 self._exchange.receive_have(message)
             case wire.ValuesEntries():
-                self._merge(message.entries)
+                self._merge(message.entries, message.sender)
             case wire.ValuesCheck():
                 self._confirmations.receive_check(message, self._writes.stored)
             case wire.ValuesConfirm():
                 self._confirmations.receive_confirm(message)
 
-    def _merge(self, writes: Iterable[wire.Write]) -> None:
+    def _merge(self, writes: Iterable[wire.Write], sender: str) -> None:
         context, own = self._context, self._context.config.node
         clock = int(context.wall_time() * 1000)
         for write in writes:
@@ -116,7 +119,9 @@ class RetainedValues:
                 self._refuse(str(error))
                 continue
             context.count("serfmp.values.merged")
-            if known is not None and known.writer == own != writer:
+            if known is None:
+                self._anomalies.note_new_key(self.map.entries[key], sender)
+            elif known.writer == own != writer:
                 text = f"Value {key}: version {version} by {writer} replaces version {known.version} by {own}"
                 context.log("INFO", "agent", text)
 
@@ -134,6 +139,7 @@ class RetainedValues:
         if entry is None:
             context.count("serfmp.values.forgotten")
         self._writes.note_change(key, entry)
+        self._anomalies.note_change(key, entry)
         self._exchange.spread(key)
         self._measure()
 

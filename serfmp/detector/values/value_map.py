@@ -5,8 +5,9 @@ order nor on repetitions. A new version is the clock in milliseconds, but above 
 write therefore replaces what its writer saw, and clocks decide only between writes that did not see each other.
 
 A delete is a write of a tombstone. Tombstones never expire by time, because a member may be away for any time. Those
-with the lowest rank are dropped when there are too many. A new one is also above all tombstones that its writer knows;
-otherwise a writer with a slow clock would drop its own tombstone first, and the key would return.
+with the lowest rank are dropped when there are too many. A new one is placed in the upper half of the limit; otherwise
+a writer with a slow clock would drop its own tombstone first, and the key would return. It is not placed above all
+others, because one tombstone of a fast clock would then date every later delete in the future.
 
 Writes must keep the map within its limits. Merges may exceed them `MERGE_FACTOR` times, because both sides of a
 partition may have filled their maps.
@@ -108,12 +109,17 @@ class ValueMap:
         """Number of keys with a value."""
         return len(self.entries) - len(self._tombstones)
 
+    @property
+    def horizon(self) -> int:
+        """The version below which deletes may have been forgotten; 0 while all are remembered."""
+        return self._tombstones[0][0] if len(self._tombstones) >= TOMBSTONES_LIMIT else 0
+
     def prepare(self, key: str, value: bytes | None, writer: str, clock: int) -> ValueEntry:
         """Return the entry for a local write, without merging it. Raise `UserError` if it breaks a limit."""
         known = self.entries.get(key)
         version = max(clock, 1 if known is None else known.version + 1)
-        if value is None and self._tombstones:
-            version = max(version, self._tombstones[-1][0] + 1)
+        if value is None and len(self._tombstones) >= TOMBSTONES_LIMIT // 2:
+            version = max(version, self._tombstones[-(TOMBSTONES_LIMIT // 2)][0] + 1)
         entry = read_entry((key, version, writer[:WRITER_LIMIT], value), clock)
         self._check_room(entry, 1)
         return entry

@@ -1,0 +1,74 @@
+"""Warns of entries that win by the rules, but probably not by the operator's intention.
+
+* A version in the future comes from a wrong clock. Until that time it wins over every write that has not seen it.
+* An unknown key that is older than all tombstones may have been deleted, and its tombstone dropped, while the member
+  that brings it was away.
+
+Both are merged all the same: members that refused them by their own clocks or tombstones would never agree.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated, Final
+
+from serfmp.bound import Bound
+from serfmp.detector.swim.context import Context
+from serfmp.detector.values.value_map import ValueMap
+from serfmp.model.values import CLOCK_TOLERANCE, ValueEntry, describe_lead
+
+LOG_INTERVAL: Final = 60.0
+"""Minimum seconds between two warnings of one kind."""
+
+REVIVED_LIMIT: Final[Annotated[int, Bound("further ones are only counted", "serfmp.values.revived")]] = 32
+"""Maximum number of possibly revived keys that `serfmp doctor` names."""
+
+
+class Anomalies:
+    """The doubtful entries of a map."""
+
+    def __init__(self, context: Context, values: ValueMap) -> None:
+        self._context = context
+        self._values = values
+        self._future = {key: entry for key, entry in values.entries.items() if self._is_future(entry)}
+        self._revived: set[str] = set()
+
+    def _lead(self, entry: ValueEntry) -> int:
+        return entry.version - int(self._context.wall_time() * 1000)
+
+    def _is_future(self, entry: ValueEntry) -> bool:
+        return self._lead(entry) > CLOCK_TOLERANCE
+
+    def note_change(self, key: str, entry: ValueEntry | None) -> None:
+        """Follow a change of the map, and warn of a version in the future."""
+        self._revived.discard(key)
+        self._future.pop(key, None)
+        if entry is not None and self._is_future(entry):
+            self._future[key] = entry
+            self._context.count("serfmp.values.future")
+            if not self._context.is_repeated("future value", LOG_INTERVAL):
+                advice = "it wins over writes that have not seen it. Check the clocks of its writers and of this host"
+                self._context.log("WARN", "agent", f"The version of value {self._describe(entry)}: {advice}")
+
+    def note_new_key(self, entry: ValueEntry, sender: str) -> None:
+        """Warn if a key that the map did not have may have been deleted. Call it after `note_change`."""
+        if entry.value is None or entry.version >= self._values.horizon:
+            return
+        self._context.count("serfmp.values.revived")
+        if len(self._revived) < REVIVED_LIMIT:
+            self._revived.add(entry.key)
+        if not self._context.is_repeated("revived value", LOG_INTERVAL):
+            cause = f"it brings {entry.key}, which is older than all remembered deletes. See serfmp doctor"
+            self._context.log("WARN", "agent", f"Member {sender} may revive deleted keys: {cause}")
+
+    def stats(self) -> dict[str, str]:
+        """Return the statistics that describe doubtful entries; none if there are none."""
+        self._future = {key: entry for key, entry in self._future.items() if self._is_future(entry)}
+        stats = {"values_revived": ", ".join(sorted(self._revived))} if self._revived else {}
+        if self._future:
+            furthest = self._describe(max(self._future.values(), key=self._lead))
+            others = len(self._future) - 1
+            stats["values_future"] = furthest + (f", and {others} more" if others else "")
+        return stats
+
+    def _describe(self, entry: ValueEntry) -> str:
+        return f"{entry.key} by {entry.writer} is {describe_lead(self._lead(entry))}"
