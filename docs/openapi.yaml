@@ -437,6 +437,7 @@ components:
         version: {type: integer}
         writer: {type: string}
         size: {type: integer, description: Bytes.}
+        by: {type: string, description: "User and host of the command, as its client claims; empty if unknown."}
     Rollout:
       type: object
       required: [id, name, payload, created, origin, size, status, states]

@@ -168,6 +168,7 @@ class SetValueRequest(Question[int], frozen=True, tag="set-value"):
 
     key: str
     value: bytes | None
+    by: str = ""
 
 
 class AwaitValueRequest(Question[list[str]], frozen=True, tag="await-value"):

@@ -143,7 +143,7 @@ CHECK: Final = Fields(
 )
 CAUSES: Final = Fields(Checks=list_of(CHECK), Drains=list_of(DRAIN), Error=TEXT, Node=TEXT)
 """What a node in `Ask` of the command `services` has responded. Agents of version 0.2.0 ignore `Ask`."""
-VALUE: Final = Fields(Deleted=BOOLEAN, Digest=BYTES, Key=TEXT, Value=BYTES, Version=UNSIGNED, Writer=TEXT)
+VALUE: Final = Fields(Deleted=BOOLEAN, Digest=BYTES, Key=TEXT, Value=BYTES, Version=UNSIGNED, Writer=TEXT, By=TEXT)
 """A retained value, in answers and as the record after `value-watch`."""
 
 _THIRD_RELEASE: Final = "from version 0.3.0 on"
@@ -218,8 +218,8 @@ COMMANDS: Final = {
     # Commands of their own, because an older agent would ignore a further field and drain all services.
     "drain-service": RpcCommand(Fields(Reason=TEXT, Service=TEXT), needs=_THIRD_RELEASE),
     "undrain-service": RpcCommand(Fields(Service=TEXT), needs=_THIRD_RELEASE),
-    "value-set": RpcCommand(Fields(Key=TEXT, Value=BYTES, Wait=REAL), _WRITE, needs=_ORCHESTRATION),
-    "value-delete": RpcCommand(Fields(Key=TEXT, Wait=REAL), _WRITE, needs=_ORCHESTRATION),
+    "value-set": RpcCommand(Fields(Key=TEXT, Value=BYTES, Wait=REAL, By=TEXT), _WRITE, needs=_ORCHESTRATION),
+    "value-delete": RpcCommand(Fields(Key=TEXT, Wait=REAL, By=TEXT), _WRITE, needs=_ORCHESTRATION),
     "value-get": RpcCommand(Fields(Key=TEXT), _VALUES, needs=_ORCHESTRATION),
     "value-list": RpcCommand(Fields(Prefix=TEXT), _VALUES, needs=_ORCHESTRATION),
     "value-watch": RpcCommand(Fields(Prefix=TEXT), needs=_ORCHESTRATION),

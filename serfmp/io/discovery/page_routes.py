@@ -104,7 +104,7 @@ class PageRoutes:
         QueryOptions(request.query, ())
         require_members(self._catalog)
         rows = [
-            {"key": key, "version": entry.version, "writer": entry.writer, "size": len(entry.value)}
+            {"key": key, "version": entry.version, "writer": entry.writer, "size": len(entry.value), "by": entry.by}
             for key, entry in sorted(self._values.items())
             if entry.value is not None
         ]

@@ -10,6 +10,7 @@ import jsonschema
 import pytest
 
 from serfmp.client import Client
+from serfmp.client.author import user_at_host
 from serfmp.io.discovery.page_routes import LOCAL_PERIOD
 from serfmp.io.discovery.rollout_routes import FOLLOWED_LIMIT, PAUSE
 from tests.harness import Launcher, LoopbackAllocator, eventually, processes
@@ -123,7 +124,7 @@ def test_values_have_their_writer_and_size(directory, fleet):
         client.set_value("gone", b"x")
         client.delete_value("gone")
         version = client.set_value("app/color", b"green").version
-    expected = [{"key": "app/color", "version": version, "writer": "web2", "size": 5}]
+    expected = [{"key": "app/color", "version": version, "writer": "web2", "size": 5, "by": user_at_host()}]
     read(directory, "/values", lambda answer: answer["values"] == expected)
 
 
