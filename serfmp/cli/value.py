@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 OPERATIONS: Final = {"set": "KEY VALUE", "get": "KEY", "list": "[PREFIX]", "delete": "KEY", "watch": "[PREFIX]"}
 """The operations with their arguments."""
 
-COLUMNS: Final = ("key", "version", "writer", "size", "value")
+COLUMNS: Final = ("key", "version", "writer", "size", "value", "by")
 
 PREVIEW: Final = 60
 """Maximum number of characters of a value in the text of `list` and `watch`."""
@@ -48,6 +48,7 @@ class _Row(NamedTuple):
     value: bytes
     version: int
     writer: str
+    by: str
 
 
 class _ValueOptions(RpcOptions):
@@ -173,7 +174,10 @@ def _list(options: _ValueOptions, prefix: str) -> None:
         maps = [_map(entry) for entry in entries]
         show(options.format, {"values": maps}, COLUMNS, [_cells(entry) for entry in entries], maps)
     elif entries:
-        rows = [[*(visible(str(cell)) for cell in _cells(entry)[:-1]), _preview(entry)] for entry in entries]
+        rows = [
+            [*(visible(str(cell)) for cell in _cells(entry)[:4]), _preview(entry), visible(entry.by)]
+            for entry in entries
+        ]
         say(table([COLUMNS, *([cell.replace("|", "¦") for cell in row] for row in rows)]))
     else:
         say(f"No key begins with {visible(prefix)}." if prefix else "The agent has no values.")
@@ -235,6 +239,7 @@ def _print_change(entry: ValueEntry, form: str) -> None:
     event = "deleted" if entry.value is None else "set"
     if form == "text":
         cells = [time.strftime("%Y/%m/%d %H:%M:%S"), f"{event:7}", entry.key, visible(entry.writer), _preview(entry)]
+        cells += [f"(by {visible(entry.by)})"] if entry.by else []
         say("  ".join(cells).rstrip())
     else:
         say(json_text({"time": iso_time(time.time()), "event": event, **_map(entry)}))
@@ -251,7 +256,7 @@ def _preview(entry: ValueEntry) -> str:
 
 
 def _cells(entry: ValueEntry | _Row) -> list[Plain]:
-    return [entry.key, entry.version, entry.writer, len(entry.value or b""), _text(entry)]
+    return [entry.key, entry.version, entry.writer, len(entry.value or b""), _text(entry), entry.by]
 
 
 def _map(entry: ValueEntry | _Row) -> dict[str, Plain]:

@@ -391,10 +391,11 @@ def delete_value(key: str, *, wait_s: float = 0.0) -> Call[ValueWrite]:
 
 
 def _write(command: str, wait_s: float, *values: Body) -> Call[ValueWrite]:
+    from serfmp.client.author import user_at_host
     from serfmp.client.value_records import ValueWrite
 
     request: Call[ValueWrite] = Request(
-        command, *values, wait_s, make=lambda missing, version: ValueWrite(version, missing)
+        command, *values, wait_s, user_at_host(), make=lambda missing, version: ValueWrite(version, missing)
     )
     if 0 < wait_s <= WAIT_LIMIT_S:  # the agent refuses other times at once
         request.added_s = wait_s

@@ -21,12 +21,12 @@ class ValueWrite:
     """Living members with `orchestration` that did not have the write after `wait_s`. Empty without `wait_s`."""
 
 
-def make_entries(rows: Iterable[tuple[bool, bytes, str, bytes, int, str]]) -> tuple[ValueEntry, ...]:
+def make_entries(rows: Iterable[tuple[bool, bytes, str, bytes, int, str, str]]) -> tuple[ValueEntry, ...]:
     """Return the entries of an answer."""
     return tuple(
         [
-            ValueEntry(key, version, writer, None if deleted else value, digest)
-            for deleted, digest, key, value, version, writer in rows
+            ValueEntry(key, version, writer, None if deleted else value, digest, by)
+            for deleted, digest, key, value, version, writer, by in rows
         ]
     )
 

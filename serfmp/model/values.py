@@ -47,7 +47,9 @@ class ValueEntry(msgspec.Struct, frozen=True, array_like=True, gc=False):
     value: bytes | None
     """None in a tombstone: the key is deleted."""
     digest: bytes = b""
-    """A hash of the other fields, with 8 bytes. It identifies the write, because two writes can have one version."""
+    """A hash of the fields above, with 8 bytes. It identifies the write, because two writes can have one version."""
+    by: str = ""
+    """`USER@HOST` of the command, as its client claims; empty if unknown. Version 0.2.0 drops it, so it is not hashed."""
 
     @property
     def rank(self) -> tuple[int, bytes]:

@@ -9,6 +9,7 @@ end. These invariants must hold:
 * Clock: a version is not ahead of its writer's clock, unless the key had such a version before.
 * Once: a request that is repeated to a new detector gets the same version.
 * Confirmation: a member that has confirmed a write has it on its disk.
+* Author: a write keeps its user and host, on every member and disk.
 * Silence: the host without orchestration gets no message about values.
 """
 
@@ -105,6 +106,9 @@ class ValueHistory(Cluster):
             if entry.key not in final or final[entry.key].rank < entry.rank:
                 kind = "delete" if entry.value is None else "write"
                 self._fail("Durability", f"the {kind} of {entry.key} with version {entry.version} is lost")
+        for entry in final.values():
+            if entry.by != f"user@{entry.writer}":
+                self._fail("Author", f"version {entry.version} of {entry.key} has lost its user and host")
         return self.now - begun
 
     def _agree(self) -> bool:
@@ -120,7 +124,7 @@ class ValueHistory(Cluster):
     def _write(self, host: Host, key: str = "") -> None:
         key = key or self._rng.choice("abcd")
         size = self._rng.choice((0, 0, 8, 8, 8, 3000))
-        request = SetValueRequest(key, self._rng.randbytes(size) if size else None)
+        request = SetValueRequest(key, self._rng.randbytes(size) if size else None, f"user@{host.name}")
         known = _entries(host).get(key)
         host.requests += 1
         self._written[host, host.requests] = _Written(request, 0 if known is None else known.version)
@@ -188,7 +192,7 @@ class ValueHistory(Cluster):
 
     def _check_write(self, host: Host, number: int, version: int) -> None:
         request, known = self._written[host, number]
-        entry = read_entry((request.key, version, host.name, request.value), version)
+        entry = read_entry((request.key, version, host.name, request.value, request.by), version)
         if self._acknowledged.setdefault((host, number), entry) != entry:
             self._fail("Once", f"a request to {host.name} has written {request.key} twice")
         before = self._versions.get((host, host.life, request.key), ())

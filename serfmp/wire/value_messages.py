@@ -17,8 +17,8 @@ VALUES_TYPE: Final = 64
 HASH_SIZE: Final = 8
 """Bytes of the hash of an entry."""
 
-Write = tuple[str, int, str, bytes | None]
-"""An entry as it is sent: key, version, writer, and the value or None for a tombstone."""
+Write = tuple[str, int, str, bytes | None] | tuple[str, int, str, bytes | None, str]
+"""An entry as it is sent: key, version, writer, the value or None for a tombstone, and user and host if known."""
 
 _version: Final = integer(1, 2**63 - 1)
 
@@ -70,7 +70,7 @@ ValuesMessage = ValuesDigest | ValuesHave | ValuesEntries | ValuesCheck | Values
 
 def hash_write(write: Write) -> bytes:
     """Return the hash of an entry. Its key must be ASCII without NUL."""
-    key, version, writer, value = write
+    key, version, writer, value = write[:4]
     name = writer.encode("utf-8", "surrogateescape")
     head = b"".join((key.encode(), b"\0", version.to_bytes(8, "big"), len(name).to_bytes(4, "big"), name))
     return blake2b(head + (b"\0" if value is None else b"\1" + value), digest_size=HASH_SIZE).digest()
@@ -117,4 +117,5 @@ def _read_write(entry: Decoded) -> Write:
     if len(fields) < 4:
         raise WireError(f"an entry has {len(fields)} fields instead of 4")
     key, version, writer, value = fields[:4]
-    return text(key), _version(version), text(writer), None if value is None else raw(value)
+    write = text(key), _version(version), text(writer), None if value is None else raw(value)
+    return (*write, text(fields[4])) if len(fields) > 4 and isinstance(fields[4], bytes) else write

@@ -5,6 +5,7 @@ import json
 import os
 import select
 import signal
+import socket
 import subprocess
 
 import pytest
@@ -56,12 +57,16 @@ def test_a_text_is_stored_as_it_is(agent, value, words, stored):
     assert value(agent, "get", "text") == (0, stored, "")
 
 
-def test_values_are_listed_completed_and_deleted(agent, value, tmp_path):
+def test_values_are_listed_completed_and_deleted(agent, value, tmp_path, monkeypatch):
+    monkeypatch.setenv("SUDO_USER", "alice")
+    by = f"alice@{socket.gethostname()}"
     (tmp_path / "file").write_text("a|b\n\x1b" + "x" * 100)
     assert value(agent, "set", "app/file", f"@{tmp_path}/file") == (0, "Set app/file (105 bytes)\n", "")
     version = json.loads(value(agent, "set", "app/color", "green", "-format=json")[1])["version"]
     rows = [line.split() for line in value(agent, "list", "app/")[1].splitlines()]
-    assert rows[:2] == [["key", "version", "writer", "size", "value"], ["app/color", str(version), "one", "5", "green"]]
+    assert rows[0] == ["key", "version", "writer", "size", "value", "by"]
+    assert rows[1] == ["app/color", str(version), "one", "5", "green", by]
+    agent.wait_log(f"with version {version}, for {by}", DEADLINE_S)
     assert rows[2][4] == r"a¦b\n\x1b" + "x" * 54 + "…"
     for words, typed, expected in ([], "d", ["delete"]), (["get"], "app/", ["app/color", "app/file"]):
         offered = suggest(["value", f"-rpc-addr={agent.options.rpc}", *words], typed, can_list_files=True)
@@ -70,7 +75,7 @@ def test_values_are_listed_completed_and_deleted(agent, value, tmp_path):
     assert value(agent, "delete", "app/file") == (0, "Deleted app/file\n", "")
     assert value(agent, "delete", "app/file")[2] == "Warning: the agent has no value app/file\n"
     assert json.loads(value(agent, "list", "app/", "-format=json")[1]) == {
-        "values": [{"key": "app/color", "version": version, "writer": "one", "size": 5, "value": "green"}]
+        "values": [{"key": "app/color", "version": version, "writer": "one", "size": 5, "value": "green", "by": by}]
     }
 
 

@@ -29,6 +29,7 @@ RULES = {
         "        entry = read_entry((key, version",
         "Clock",
     ),
+    "a write has its user": ("value_map", "ValueMap", "value, by), clock)", "value), clock)", "Author"),
     "tombstones are kept": ("value_map", "ValueMap", "> TOMBSTONES_LIMIT", "> 0", "Order|Durability"),
     "the answer follows the sync": (
         "writes",

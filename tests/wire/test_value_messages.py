@@ -12,7 +12,7 @@ from serfmp.wire import value_messages as wire
 from serfmp.wire.errors import WireError
 from serfmp.wire.msgpack_raw import pack
 
-WRITES = (("a", 1, "n\udcff", b""), ("b/c", 2**63 - 1, "", None))
+WRITES = (("a", 1, "n\udcff", b""), ("b/c", 2**63 - 1, "", None, "ann@laptop"))
 MESSAGES = [
     wire.ValuesDigest("n", 2**64 - 1, WRITES),
     wire.ValuesHave("n", bytes(16), is_reply=True),

@@ -110,7 +110,7 @@ class RetainedValues:
         context, own = self._context, self._context.config.node
         clock = int(context.wall_time() * 1000)
         for write in writes:
-            key, version, writer, _ = write
+            key, version, writer = write[:3]
             known = self.map.entries.get(key)
             try:
                 if not self.map.merge(read_entry(write, clock)):

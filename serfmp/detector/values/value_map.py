@@ -35,7 +35,7 @@ MERGE_FACTOR: Final[
 """Maximum factor by which merged values may exceed the limits of keys and bytes."""
 
 WRITER_LIMIT: Final = 128
-"""Maximum number of characters of the writer in an entry. A longer name of a node is cut."""
+"""Maximum number of characters of the writer in an entry, and of its user and host. A longer text is cut."""
 
 FUTURE_LIMIT: Final = 100 * 365 * 86400 * 1000
 """Maximum lead of a version over the local clock, in milliseconds. It leaves versions for all later writes."""
@@ -49,7 +49,7 @@ PART_ENTRIES: Final = 256
 
 def read_entry(write: Write, clock: int) -> ValueEntry:
     """Return the entry for a write, with its hash. `clock` is in milliseconds. Raise `UserError` if it is invalid."""
-    key, version, writer, value = write
+    key, version, writer, value = write[:4]
     check_key(key)
     if value is not None and len(value) > VALUE_LIMIT:
         raise UserError(f"the value of {key} has {len(value)} bytes; the maximum is {VALUE_LIMIT}")
@@ -57,12 +57,18 @@ def read_entry(write: Write, clock: int) -> ValueEntry:
         raise UserError(f"the writer of {key} has more than {WRITER_LIMIT} characters")
     if version > clock + FUTURE_LIMIT:
         raise UserError(f"version {version} of {key} is more than 100 years ahead of this host's clock")
-    return ValueEntry(*write, hash_write(write))
+    return as_entry(write)
+
+
+def as_entry(write: Write) -> ValueEntry:
+    """Return the entry for a valid write."""
+    return ValueEntry(*write[:4], hash_write(write), write[4][:WRITER_LIMIT] if len(write) == 5 else "")
 
 
 def as_write(entry: ValueEntry) -> Write:
     """Return an entry as it is sent."""
-    return entry.key, entry.version, entry.writer, entry.value
+    write = entry.key, entry.version, entry.writer, entry.value
+    return (*write, entry.by) if entry.by else write
 
 
 def in_parts(entries: Iterable[ValueEntry]) -> Iterator[tuple[Write, ...]]:
@@ -114,13 +120,13 @@ class ValueMap:
         """The version below which deletes may have been forgotten; 0 while all are remembered."""
         return self._tombstones[0][0] if len(self._tombstones) >= TOMBSTONES_LIMIT else 0
 
-    def prepare(self, key: str, value: bytes | None, writer: str, clock: int) -> ValueEntry:
+    def prepare(self, key: str, value: bytes | None, writer: str, clock: int, by: str = "") -> ValueEntry:
         """Return the entry for a local write, without merging it. Raise `UserError` if it breaks a limit."""
         known = self.entries.get(key)
         version = max(clock, 1 if known is None else known.version + 1)
         if value is None and len(self._tombstones) >= TOMBSTONES_LIMIT // 2:
             version = max(version, self._tombstones[-(TOMBSTONES_LIMIT // 2)][0] + 1)
-        entry = read_entry((key, version, writer[:WRITER_LIMIT], value), clock)
+        entry = read_entry((key, version, writer[:WRITER_LIMIT], value, by), clock)
         self._check_room(entry, 1)
         return entry
 

@@ -17,12 +17,13 @@ from serfmp.bound import Bound
 from serfmp.detector.effects import Answer
 from serfmp.detector.stored_state import VALUES_FILE, StoredState
 from serfmp.detector.swim.context import Context
-from serfmp.detector.values.value_map import ValueMap, in_parts
+from serfmp.detector.values.value_map import ValueMap, as_entry, in_parts
 from serfmp.errors import UserError
 from serfmp.model.requests import RequestId, SetValueRequest
 from serfmp.model.values import ValueEntry
+from serfmp.plurals import counted
 from serfmp.wire.msgpack_raw import items, pack, raw, read_value
-from serfmp.wire.value_messages import ValuesEntries, decode_values, encode_values, hash_write
+from serfmp.wire.value_messages import ValuesEntries, decode_values, encode_values
 
 WRITE_RATE: Final[Annotated[int, Bound("the write is refused", "serfmp.values.write_refused")]] = 10
 """Maximum number of writes of retained values per second on one agent."""
@@ -40,7 +41,7 @@ def read_values_file(content: bytes) -> list[ValueEntry]:
     """Return the entries of the file. They are not judged again: a wrong clock must not drop them."""
     messages = (decode_values(raw(part)) for part in items(read_value(content)))
     writes = (write for message in messages if isinstance(message, ValuesEntries) for write in message.entries)
-    return [ValueEntry(*write, hash_write(write)) for write in writes]
+    return [as_entry(write) for write in writes]
 
 
 class ValueWrites:
@@ -84,7 +85,7 @@ class ValueWrites:
             request_id, request = self._queue[0]
             clock = int(context.wall_time() * 1000)
             try:
-                self._staged = self._values.prepare(request.key, request.value, context.config.node, clock)
+                self._staged = self._values.prepare(request.key, request.value, context.config.node, clock, request.by)
             except UserError as error:
                 self._queue.popleft()
                 context.count("serfmp.values.write_refused")
@@ -104,6 +105,10 @@ class ValueWrites:
         request_id, _ = self._queue.popleft()
         self._values.put(entry)
         context.count("serfmp.values.written")
+        change = (
+            f"Deleted {entry.key}" if entry.value is None else f"Set {entry.key} ({counted(len(entry.value), 'byte')})"
+        )
+        context.log("INFO", "agent", f"{change} with version {entry.version}, for {entry.by or 'an unnamed client'}")
         self._answered[request_id] = context.changes["value_answer", *request_id] = entry.version
         if len(self._answered) > ANSWERS_KEPT:
             oldest = next(iter(self._answered))

@@ -70,7 +70,7 @@ class ValueQueue(ChangeQueue):
         else:
             self._present.add(key)
         # A tombstone is forgotten after some thousand later deletions.
-        return pack(VALUE.write(True, b"", key, b"", 0, "") if entry is None else _value_map(entry))
+        return pack(VALUE.write(True, b"", key, b"", 0, "", "") if entry is None else _value_map(entry))
 
 
 class ValueCommands(CommandGroup):
@@ -92,11 +92,11 @@ class ValueCommands(CommandGroup):
         client.watches[request.sequence] = ValueQueue(request.sequence, prefix, self._replica.values)
         client.answer(request)
 
-    def _do_value_delete(self, client: Connection, request: ClientRequest, key: str, wait: float) -> None:
-        self._do_value_set(client, request, key, None, wait)
+    def _do_value_delete(self, client: Connection, request: ClientRequest, key: str, wait: float, by: str) -> None:
+        self._do_value_set(client, request, key, None, wait, by)
 
     def _do_value_set(
-        self, client: Connection, request: ClientRequest, key: str, value: bytes | None, wait: float
+        self, client: Connection, request: ClientRequest, key: str, value: bytes | None, wait: float, by: str
     ) -> None:
         if not 0 <= wait <= WAIT_LIMIT_S:
             raise UserError(f"cannot wait {wait:g} s for the other members; the time must be 0 to {WAIT_LIMIT_S} s")
@@ -115,7 +115,7 @@ class ValueCommands(CommandGroup):
             else:
                 on_spread([], "")
 
-        self._ask(client, request, SetValueRequest(key, value), DETECTOR_TIMEOUT, on_written)
+        self._ask(client, request, SetValueRequest(key, value, by), DETECTOR_TIMEOUT, on_written)
 
 
 def _list(entries: Mapping[str, ValueEntry], prefix: str) -> list[ValueEntry]:
@@ -124,4 +124,6 @@ def _list(entries: Mapping[str, ValueEntry], prefix: str) -> list[ValueEntry]:
 
 
 def _value_map(entry: ValueEntry) -> Body:
-    return VALUE.write(entry.value is None, entry.digest, entry.key, entry.value or b"", entry.version, entry.writer)
+    return VALUE.write(
+        entry.value is None, entry.digest, entry.key, entry.value or b"", entry.version, entry.writer, entry.by
+    )

@@ -15,6 +15,7 @@ const COLUMNS = [
     key: (one) => natural(one.writer),
     cell: (one) => ui.memberLink(one.writer),
   },
+  { title: "By", class: "labeled", sort: "by", key: (one) => natural(one.by), cell: (one) => one.by || "unknown" },
   { title: "Size", class: "number", sort: "size", key: (one) => one.size, cell: (one) => ui.count(one.size, "byte") },
 ];
 
@@ -23,12 +24,12 @@ export function valuesView({ cluster, agent, route }) {
   const poll = agent.poll("values");
   const show = ({ values }) => {
     if (!values.length) return ui.empty("No values yet", "Try ", ui.code("serfmp value set app/color blue"), ".");
-    const rows = route.filter(values, (value) => `${value.key} ${value.writer}`);
+    const rows = route.filter(values, (value) => `${value.key} ${value.writer} ${value.by}`);
     return pagedTable(route, COLUMNS, rows, (value) => value.key, "key");
   };
   return [
     html("h1", {}, "Values ", poll.data && ui.faint(ui.number(poll.data.values.length))),
-    poll.data?.values.length > 0 && ui.controls(ui.search(route, "key or writer")),
+    poll.data?.values.length > 0 && ui.controls(ui.search(route, "key, writer or user")),
     ui.card(null, null, ui.answer(poll, show)),
   ];
 }
