@@ -10,6 +10,7 @@ from serfmp.client.errors import (
     KeysError,
     ProtocolError,
     UnsupportedError,
+    UnsureError,
 )
 from serfmp.light_typing import TYPE_CHECKING
 
@@ -82,6 +83,7 @@ __all__ = [
     "Stream",
     "Tls",
     "UnsupportedError",
+    "UnsureError",
     "UserEvent",
     "ValueEntry",
     "ValueWatch",

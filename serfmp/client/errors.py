@@ -37,6 +37,10 @@ class UnsupportedError(AgentError):
     """The agent does not have this command, because it is not a serfmp agent."""
 
 
+class UnsureError(AgentError):
+    """The agent cannot say which retained values exist, because it has not compared them with another member."""
+
+
 class JoinError(AgentError):
     """The join has failed. `reached` is the number of agents that were contacted nevertheless."""
 

@@ -40,7 +40,7 @@ from serfmp.model.members import Lifecycle, Member, MemberStatus
 from serfmp.model.outlook import OUTLOOK_TABLE, REMEMBERED_TABLE
 from serfmp.model.owned_tags import DRAINS_TABLE
 from serfmp.model.requests import Request, RequestId
-from serfmp.model.values import VALUES_TABLE
+from serfmp.model.values import VALUES_DOUBT_TABLE, VALUES_TABLE
 from serfmp.plurals import counted
 from serfmp.wire.messages import Message
 from serfmp.wire.msgpack_raw import Buffer
@@ -96,7 +96,9 @@ class Core:
         if config.orchestration:
             from serfmp.detector.values import retained  # other agents do not load it
 
-            self._values = retained.RetainedValues(self._context, gossip, self._serf, saved, files.get(VALUES_FILE))
+            self._values = retained.RetainedValues(
+                self._context, gossip, self._serf, self._contact, saved, files.get(VALUES_FILE)
+            )
         self._requests = ClientRequests(
             self._context, self._swim, self._serf, self._leaving, self._tags, self._values, saved.answered
         )
@@ -282,6 +284,8 @@ class Core:
         context, serf, swim = self._context, self._serf, self._swim
         swim.end_batch()
         self._contact.end_batch()
+        if self._values is not None:
+            self._values.end_batch()
         effects, context.effects = context.effects, []
         changes, context.changes = context.changes, {}
         for name in context.changed_nodes:
@@ -329,6 +333,7 @@ class Core:
         tables: dict[str, Mapping[str, Struct]] = {
             DRAINS_TABLE: self._tags.drains,
             VALUES_TABLE: values,
+            VALUES_DOUBT_TABLE: {} if self._values is None else {"": self._values.doubt},
             OUTLOOK_TABLE: {"": self._contact.outlook},
             REMEMBERED_TABLE: self._contact.lists.rows,
         }

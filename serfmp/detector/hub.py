@@ -145,6 +145,7 @@ class Hub:
         """Send a new or changed row of a named table, or remove it with None."""
         for consumer in self._consumers.values():
             if table in consumer.wants.tables and consumer.live:
+                consumer.before_events.pop((table, key), None)  # a row must not overtake those that it vouches for
                 consumer.before_events[table, key] = frames.TableRows(table, False, False, {key: row})
 
     def publish_state(self, state: frames.DetectorState) -> None:

@@ -240,6 +240,7 @@ class Recovered(msgspec.Struct):
     value_answer: dict[RequestId, int] = msgspec.field(default_factory=dict)
     """The version that each of the latest writes of values got."""
     values_refused: int = 0
+    values_standing: int | None = None
     remembered: dict[str, Remembered] = msgspec.field(default_factory=dict)
     contact: tuple[float, float, tuple[str, ...]] | None = None
     """Of `LastLists`: `started`, `stored_until`, and the members that were missing at the start."""

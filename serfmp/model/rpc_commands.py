@@ -41,6 +41,9 @@ RPC_VERSION: Final = 1
 WAIT_LIMIT_S: Final[Annotated[int, Bound("the write fails with an error", process="rpc")]] = 3600
 """Maximum seconds that a write of a retained value waits for the other members."""
 
+UNSURE: Final = "the answer is not known yet"
+"""Beginning of the error of an agent that may lack the retained values that it is asked for."""
+
 
 class RpcCommand:
     """A command of the protocol."""

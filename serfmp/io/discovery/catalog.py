@@ -25,6 +25,7 @@ from msgspec import Struct, field, structs
 from serfmp.model.labels import second_label, zone_label
 from serfmp.model.members import Member, MemberStatus
 from serfmp.model.outlook import Doubt, Outlook, Remembered
+from serfmp.model.values import ValuesDoubt
 from serfmp.services.answers import may_deny, stands_in
 from serfmp.services.instances import Instance, ServiceState, ordinary_tags, read_instances
 from serfmp.wire.address import MAPPED_PREFIX, V4_LENGTH, V6_LENGTH, to_text
@@ -124,6 +125,7 @@ class Catalog:
         self.on_listing: list[Callable[[str, str, Listing | None], None]] = []
         """Called with service and node of each listing that has changed, and None if it was removed."""
         self.on_round_trips: list[Callable[[], None]] = []
+        self.values_doubt = ValuesDoubt()
         self.on_outlook: list[Callable[[], None]] = []
         self._clock = clock
         self._last_index = 0

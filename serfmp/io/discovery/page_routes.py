@@ -16,6 +16,7 @@ from msgspec import convert, structs
 from serfmp.bound import Bound
 from serfmp.io.discovery.answers import QueryOptions, json_response, require_members, to_json
 from serfmp.io.discovery.catalog import Catalog
+from serfmp.io.discovery.consul_kv import require_sure
 from serfmp.io.discovery.round_trips import NODES_PER_REQUEST
 from serfmp.io.discovery.shared_results import Deliver, SharedResults
 from serfmp.io.http_messages import HttpRequest, HttpResponse, Wait
@@ -102,12 +103,12 @@ class PageRoutes:
     def values(self, request: HttpRequest, _rest: str) -> HttpResponse:
         """Return the retained values without their content."""
         QueryOptions(request.query, ())
-        require_members(self._catalog)
         rows = [
             {"key": key, "version": entry.version, "writer": entry.writer, "size": len(entry.value), "by": entry.by}
             for key, entry in sorted(self._values.items())
             if entry.value is not None
         ]
+        require_sure(self._catalog.values_doubt, is_empty=not rows, is_list=True)
         return json_response(to_json({"values": rows}))
 
     def rollouts(self, request: HttpRequest, rollout: str) -> HttpResponse | Wait:

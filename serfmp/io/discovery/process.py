@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Final
 from serfmp.io.discovery.catalog import Catalog
 from serfmp.io.discovery.round_trips import RoundTrips
 from serfmp.model.outlook import OUTLOOK_TABLE, REMEMBERED_TABLE, Outlook, Remembered
-from serfmp.model.values import VALUES_TABLE, ValueEntry
+from serfmp.model.values import VALUES_DOUBT_TABLE, VALUES_TABLE, ValueEntry, ValuesDoubt
 from serfmp.process import frames
 from serfmp.process.detector_channel import DetectorChannel
 from serfmp.process.log import LimitedLog
@@ -48,10 +48,11 @@ class Discovery:
         self._replica.on_change.append(self._on_member)
         self._replica.on_table.append(self._start)
         self._values = TableCopy(VALUES_TABLE, ValueEntry, self._on_value)
+        doubt = TableCopy(VALUES_DOUBT_TABLE, ValuesDoubt, self._on_values_doubt)
         tables: list[TableReceiver] = [
             TableCopy(OUTLOOK_TABLE, Outlook, self._on_outlook),
             TableCopy(REMEMBERED_TABLE, Remembered, self._catalog.remember),
-            *([self._values] if child.config.orchestration and "http" in child.descriptors else []),
+            *([self._values, doubt] if child.config.orchestration and "http" in child.descriptors else []),
         ]
         self._api: HttpApi | None = None
         self._is_serving = False
@@ -91,6 +92,9 @@ class Discovery:
     def _on_outlook(self, _key: str, outlook: Outlook | None) -> None:
         if outlook is not None:
             self._catalog.set_outlook(outlook)
+
+    def _on_values_doubt(self, _key: str, doubt: ValuesDoubt | None) -> None:
+        self._catalog.values_doubt = doubt or ValuesDoubt()
 
     def _on_value(self, key: str, entry: ValueEntry | None) -> None:
         if self._api is not None:

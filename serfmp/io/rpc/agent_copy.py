@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 
 from serfmp.model.outlook import OUTLOOK_TABLE, REMEMBERED_TABLE, Outlook, Remembered
 from serfmp.model.owned_tags import DRAINS_TABLE, Drain
+from serfmp.model.values import VALUES_DOUBT_TABLE, VALUES_TABLE, ValueEntry, ValuesDoubt
 from serfmp.process.replica import Replica
 from serfmp.process.table_copy import TableCopy, TableReceiver
 from serfmp.services.answers import find_kept
@@ -14,7 +15,6 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from serfmp.model.members import Member
-    from serfmp.model.values import ValueEntry
 
 
 class AgentCopy(Replica):
@@ -35,26 +35,36 @@ class AgentCopy(Replica):
         """Retained values by key, with their tombstones."""
         self._outlook = TableCopy(OUTLOOK_TABLE, Outlook)
         self._remembered = TableCopy(REMEMBERED_TABLE, Remembered)
+        self._values_doubt = TableCopy(VALUES_DOUBT_TABLE, ValuesDoubt)
         self.tables: list[TableReceiver] = [drains, self._outlook, self._remembered]
         if has_values:
-            from serfmp.model.values import VALUES_TABLE, ValueEntry
-
             values = TableCopy(VALUES_TABLE, ValueEntry, self._report_value)
             self.values = values.rows
-            self.tables.append(values)
+            self.tables += [values, self._values_doubt]
 
     @property
     def doubt(self) -> str:
         """Why the agent may not know all instances; empty if it is sure."""
         return self._outlook.rows.get("", Outlook()).reason
 
+    @property
+    def values_doubt(self) -> ValuesDoubt:
+        """Whether the agent may lack retained values."""
+        return self._values_doubt.rows.get("", ValuesDoubt())
+
     def kept(self) -> list[Member]:
         """Return the remembered members that stand in for instances (`serfmp.services.answers`)."""
         return find_kept(self.members(), self._remembered.rows.values())
 
     def serf_stats(self) -> dict[str, str]:
-        """Return the section `serf` of `stats`, with the doubt."""
-        return super().serf_stats() | ({"doubt": self.doubt} if self.doubt else {})
+        """Return the section `serf` of `stats`, with the doubts."""
+        values = self.values_doubt
+        doubts = {
+            "doubt": self.doubt,
+            "values_doubt": values.reason,
+            "values_partial": "true" if values.is_partial else "",
+        }
+        return super().serf_stats() | {name: text for name, text in doubts.items() if text}
 
     def _report_drain(self, _owner: str, _drain: Drain | None) -> None:
         for callback in self.on_drain:
