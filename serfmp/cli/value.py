@@ -12,7 +12,7 @@ import time
 from serfmp.cli.connection import RpcOptions, connect, connected, explained, require_format
 from serfmp.cli.flags import UsageError, command, duration, format_flag, switch
 from serfmp.cli.output import accept_interrupts, complain, flush, iso_time, say, show, table, write
-from serfmp.client import AgentError, ClientError
+from serfmp.client import AgentError, ClientError, UnsureError
 from serfmp.client.calls import Request
 from serfmp.errors import UserError, suggestion
 from serfmp.escaping import json_text, visible, visible_lines
@@ -31,6 +31,9 @@ OPERATIONS: Final = {"set": "KEY VALUE", "get": "KEY", "list": "[PREFIX]", "dele
 """The operations with their arguments."""
 
 COLUMNS: Final = ("key", "version", "writer", "size", "value", "by")
+
+EXIT_UNSURE: Final = 2
+"""Exit code if the agent cannot say whether a key exists."""
 
 PREVIEW: Final = 60
 """Maximum number of characters of a value in the text of `list` and `watch`."""
@@ -101,7 +104,13 @@ def run(options: _ValueOptions, words: list[str]) -> int:
 
         check_key(key)
         return _change(options, key, _read_value(arguments[1]) if operation == "set" else None)
-    {"get": _get, "list": _list, "watch": _watch}[operation](options, key)
+    try:
+        {"get": _get, "list": _list, "watch": _watch}[operation](options, key)
+    except UserError as error:
+        if not isinstance(error.__cause__, UnsureError):
+            raise
+        complain(visible(str(error)))
+        return EXIT_UNSURE
     return 0
 
 
@@ -126,7 +135,7 @@ def _change(options: _ValueOptions, key: str, value: bytes | None) -> int:
     wait_s = options.timeout if options.wait else 0.0
     with connected(options) as client, explained(f"Error {'deleting' if value is None else 'setting'} {key}"):
         if value is None:
-            if client.get_value(key) is None:
+            if "values_doubt" not in client.stats()["serf"] and client.get_value(key) is None:
                 complain(f"Warning: the agent has no value {key}")  # other members may have one
             done = client.delete_value(key, wait_s=wait_s)
         else:
@@ -196,6 +205,8 @@ def _watch(options: _ValueOptions, prefix: str) -> None:
             with client:
                 for entry in _changes(client, prefix, known):
                     _print_change(entry, options.format)
+        except UnsureError as error:
+            complain(visible(str(error)))
         except AgentError as error:
             raise UserError(f"Error watching values: {error}") from None
         except ClientError as error:
@@ -209,7 +220,8 @@ def _changes(client: Client, prefix: str, known: dict[str, ValueEntry]) -> Itera
     from serfmp.client import ValueEntry
 
     subscription = client.watch_values(prefix)
-    for key in sorted(known.keys() - {entry.key for entry in client.list_values(prefix)}):
+    present = {entry.key for entry in client.list_values(prefix)} if known else set()
+    for key in sorted(known.keys() - present):
         del known[key]
         yield ValueEntry(key, 0, "", None)  # deleted while there was no connection
     for entry in subscription:

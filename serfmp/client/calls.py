@@ -10,9 +10,9 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 
 import serfmp.client
-from serfmp.client.errors import AgentError, DeadlineError, JoinError, KeysError, UnsupportedError
+from serfmp.client.errors import AgentError, DeadlineError, JoinError, KeysError, UnsupportedError, UnsureError
 from serfmp.light_typing import TYPE_CHECKING, Generic, TypeVar
-from serfmp.model.rpc_commands import COMMANDS, LOG_RECORD, QUERY_RECORD, RPC_VERSION, STATS, WAIT_LIMIT_S
+from serfmp.model.rpc_commands import COMMANDS, LOG_RECORD, QUERY_RECORD, RPC_VERSION, STATS, UNSURE, WAIT_LIMIT_S
 
 if TYPE_CHECKING:
     import asyncio
@@ -111,7 +111,7 @@ class Request(Expected, Generic[S_co, A_co]):
         command = COMMANDS[self.command]
         if self._error == "Unsupported command" and command.is_extension:
             raise UnsupportedError(f"{self._error}: only serfmp agents have it {command.needs}".rstrip())
-        raise AgentError(self._error)
+        raise (UnsureError if self._error.startswith(UNSURE) else AgentError)(self._error)
 
 
 Call: TypeAlias = Request[T, T]
@@ -403,14 +403,17 @@ def _write(command: str, wait_s: float, *values: Body) -> Call[ValueWrite]:
 
 
 def get_value(key: str) -> Call[ValueEntry | None]:
-    """Return the agent's entry for a key, or None if it has no value. Needs an agent with `orchestration`."""
+    """Return the agent's entry for a key, or None if it has no value. Needs an agent with `orchestration`.
+
+    Raise `UnsureError` instead of returning None while the agent has not compared its values with another member.
+    """
     from serfmp.client.value_records import make_entries
 
     return Request("value-get", key, make=lambda rows: next(iter(make_entries(rows)), None))
 
 
 def list_values(prefix: str = "") -> Call[tuple[ValueEntry, ...]]:
-    """Return the retained values whose keys begin with `prefix`, by key. Needs an agent with `orchestration`."""
+    """Return the retained values whose keys begin with `prefix`, by key. For errors, see `get_value`."""
     from serfmp.client.value_records import make_entries
 
     return Request("value-list", prefix, make=make_entries)

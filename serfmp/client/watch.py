@@ -167,12 +167,14 @@ class MemberWatch:
     def values(self) -> Mapping[str, ValueEntry]:
         """Return the retained values by key, and follow them from now on. Raise `ClientError`.
 
-        After an `AgentError`, which says that the agent keeps no values, the connection still works.
+        After an `AgentError`, such as for an agent without values or an unsure one, the connection still works.
         """
         if self._value_watch is None:
             refusal = self.ask(self._follow_values)
-            if refusal:
-                raise AgentError(refusal)
+            if refusal is not None:
+                raise refusal
+        elif self.is_connected:
+            self.ask(lambda _client: self._take_values())
         return self._values
 
     def take_value_changes(self) -> set[str]:
@@ -180,24 +182,28 @@ class MemberWatch:
         keys, self._changed_keys = self._changed_keys, set()
         return keys
 
-    def _follow_values(self, client: Client) -> str:
-        """Subscribe to the values and read them. Return the reason if the agent keeps none."""
+    def _follow_values(self, client: Client) -> AgentError | None:
+        """Subscribe to the values and read them. Return the error if the agent refuses that."""
         from serfmp.model.values import NEEDS_ORCHESTRATION
 
         # Serf would close the connection after a command that it does not know.
         if not client.stats().get("runtime", {}).get("version", "").startswith("python"):
-            return NEEDS_ORCHESTRATION
+            return AgentError(NEEDS_ORCHESTRATION)
         try:
             self._value_watch = client.watch_values()
+            self._values = {entry.key: entry for entry in client.list_values()}
         except UnsupportedError:
             raise
         except AgentError as error:
-            return str(error)
-        self._values = {entry.key: entry for entry in client.list_values()}
-        return ""
+            watch, self._value_watch = self._value_watch, None
+            if watch is not None:
+                watch.close()
+            return error
+        return None
 
-    def _take_values(self, watch: ValueWatch) -> None:
-        while (entry := watch.next_value(0.0)) is not None:
+    def _take_values(self) -> None:
+        watch = self._value_watch
+        while watch is not None and (entry := watch.next_value(0.0)) is not None:
             known = self._values.get(entry.key)
             # The first records may be older than the list, which was read after the subscription.
             if entry == known or (known is not None and 0 < entry.version < known.version):
@@ -250,8 +256,7 @@ class MemberWatch:
         try:
             while (event := self._stream.next_event(0.0)) is not None:
                 self._changed.update(member.name for member in getattr(event, "members", ()))
-            if self._value_watch is not None:
-                self._take_values(self._value_watch)
+            self._take_values()
         except ClientError as error:
             self._lose(error)
         return bool(self._changed or self._changed_keys)

@@ -36,6 +36,9 @@ def check_values(stats: Mapping[str, str]) -> Iterator[Finding]:
     keys, size, refused = (int(stats[name]) for name in ("values", "values_bytes", "values_refused"))
     seen = f"{keys} of {KEYS_LIMIT} keys, {size} of {MAP_LIMIT} bytes"
     delete = "serfmp value list shows the sizes; delete values that are not needed"
+    if doubt := stats.get("values_doubt"):
+        advice = "it cannot say that a key is missing, and render keeps its files: restore its contact with the cluster"
+        yield found(Status.WARNING, doubt, advice)
     if future := stats.get("values_future"):
         advice = "it wins over writes that have not seen it: check the clocks of its writers and of this host"
         yield found(Status.WARNING, f"the version of {future}", advice)
@@ -49,7 +52,7 @@ def check_values(stats: Mapping[str, str]) -> Iterator[Finding]:
         yield found(Status.WARNING, seen, f"this agent may lack values, and its log has the reason: {delete}")
     elif max(keys / KEYS_LIMIT, size / MAP_LIMIT) >= NEARLY_FULL:
         yield found(Status.WARNING, seen, f"writes beyond a limit are refused: {delete}")
-    elif not (future or revived):
+    elif not (doubt or future or revived):
         yield found(Status.OK, f"{seen}; agents that agree have the digest {stats['values_digest']}")
 
 

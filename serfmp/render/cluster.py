@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Final
 
-from serfmp.client import AgentError, ClientError
+from serfmp.client import AgentError, ClientError, UnsureError
 from serfmp.client.calls import Call, Request
 from serfmp.client.members import Member, make_members
 from serfmp.client.watch import MemberWatch
@@ -16,7 +16,7 @@ from serfmp.errors import UserError
 from serfmp.model.owned_tags import ORCHESTRATION_TAG
 from serfmp.model.values import NEEDS_ORCHESTRATION
 from serfmp.render.filters import Node, StatusText, TextMap
-from serfmp.render.plan import View
+from serfmp.render.plan import HeldError, View
 from serfmp.services.instances import KEPT_STATUS
 
 KEPT_POLL: Final = 1.0
@@ -38,6 +38,8 @@ class FollowedCluster:
         self._next_poll = math.inf
         """When to ask whether `kept` has changed. No event announces that."""
         self._own = ""
+        self._stats: Mapping[str, str] = {}
+        """The section `serf`, as of the last `look`."""
         self._has_changed = self._was_lost = False
         self._connected_at = (0, 0.0)
         """Number of the watch's connection, and the wall time at which it was first used."""
@@ -75,6 +77,7 @@ class FollowedCluster:
         """Return what the agent shows now, and its members by name. Raise `ClientError`."""
         watch, stats = self._watch, self._watch.ask(lambda client: client.stats())
         serf, self._own = stats.get("serf", {}), stats.get("agent", {}).get("name", "")
+        self._stats = serf
         is_ours = stats.get("runtime", {}).get("version", "").startswith("python")
         if self._connected_at[0] != watch.connections:
             uptime = watch.ask(lambda client: client.uptime()) if is_ours else 0.0
@@ -99,13 +102,21 @@ class FollowedCluster:
         )
         return view, list(self._nodes.values())
 
-    def values(self) -> TextMap:
-        """Return the retained values, and follow them. Raise `UserError` if the agent keeps none, or `ClientError`."""
+    def values(self, *, accepts_old: bool) -> TextMap:
+        """Return the retained values, and follow them. Raise `UserError` if the agent keeps none, or `ClientError`.
+
+        Raise `HeldError` if the agent may lack some, unless it has an old complete map and `accepts_old` is set.
+        """
         own = self._nodes.get(self._own)
         if own is None or ORCHESTRATION_TAG not in own.tags:
             raise UserError(NEEDS_ORCHESTRATION)  # an older agent would close the connection after the request
+        doubt = self._stats.get("values_doubt")
+        if doubt and ("values_partial" in self._stats or not accepts_old):
+            raise HeldError(doubt)
         try:
             entries = sorted(self._watch.values().items())
+        except UnsureError as error:
+            raise HeldError(str(error)) from None
         except AgentError as error:
             raise UserError(str(error)) from None
         return TextMap({key: (entry.value or b"").decode(errors="surrogateescape") for key, entry in entries})

@@ -79,7 +79,7 @@ class ShellCommand(NamedTuple):
 
 
 class HeldError(UserError):
-    """The files stay as they are, because the agent may not know all members."""
+    """The files stay as they are, because the agent may not know all members or values."""
 
 
 class File(Protocol):

@@ -124,15 +124,15 @@ class Renderer:
         with self._interruptible():
             view, nodes = self._cluster.look()
             values = cache(self._cluster.values)
-            drafts = [
-                draft(
-                    template,
-                    file,
-                    partial(source.render, nodes, view.own, read_values=values, kept=self._cluster.kept),
-                    view.now,
-                )
-                for template, source, file in group.parts
-            ]
+            drafts = []
+            for template, source, file in group.parts:
+                accepts_old = view.now >= view.started + template.join_timeout or not Path(file.path).exists()
+                read_values = partial(values, accepts_old=accepts_old)
+                render = partial(source.render, nodes, view.own, read_values=read_values, kept=self._cluster.kept)
+                try:
+                    drafts.append(draft(template, file, render, view.now))
+                except HeldError as error:
+                    raise HeldError(f"{file.path} stays as it is: {error}") from None
         return drafts, view
 
     def _keep_source(self, template: Template, source: Source, file: Destination) -> Source:

@@ -36,6 +36,7 @@ from serfmp.errors import UserError
 from serfmp.render import filters
 from serfmp.render.escapes import ESCAPES, TESTS
 from serfmp.render.filters import Node, RoundTrip, ServiceMap, TextMap, by_rtt, require_status
+from serfmp.render.plan import HeldError
 
 _SELF: Final = "_self"
 """Name of the variable `self` in the compiled template, where Jinja itself uses `self` for blocks."""
@@ -155,7 +156,7 @@ class Source:
         }
         try:
             return self._environment.get_template(self._path.name).render(values).encode(errors="surrogateescape")
-        except ClientError:
+        except (ClientError, HeldError):
             raise
         except Exception as error:  # noqa: BLE001  a template can cause any error, and must not end the renderer
             raise self._explain(error) from None

@@ -9,6 +9,7 @@ end. These invariants must hold:
 * Clock: a version is not ahead of its writer's clock, unless the key had such a version before.
 * Once: a request that is repeated to a new detector gets the same version.
 * Confirmation: a member that has confirmed a write has it on its disk.
+* Evidence: a node that joins after the agreement is sure of its map only when it has every key, and all become sure.
 * Author: a write keeps its user and host, on every member and disk.
 * Silence: the host without orchestration gets no message about values.
 """
@@ -24,7 +25,7 @@ from serfmp.detector.stored_state import VALUES_FILE
 from serfmp.detector.values.value_map import read_entry
 from serfmp.detector.values.writes import read_values_file
 from serfmp.model.requests import AwaitValueRequest, SetValueRequest
-from serfmp.model.values import VALUES_TABLE, ValueEntry
+from serfmp.model.values import VALUES_DOUBT_TABLE, VALUES_TABLE, ValueEntry, ValuesDoubt
 from serfmp.sim.cluster import Cluster
 from serfmp.sim.host import Host
 from serfmp.sim.invariants import BrokenError
@@ -64,6 +65,8 @@ class ValueHistory(Cluster):
         self._ranks: dict[tuple[Host, int, str], tuple[int, bytes]] = {}
         self._versions: dict[tuple[Host, int, str], set[int]] = {}
         """The versions that a key has had, by host and its life."""
+        self._owed: dict[Host, set[str]] = {}
+        """The keys that each newcomer must have when it is sure."""
         loss = rng.choice((0.0, 0.05, 0.3))
         super().__init__(seed, conditions=Conditions(loss=loss, duplicate=0.05, straggle=0.05, latest=2.0))
         self._plain = self.add("plain")
@@ -109,7 +112,19 @@ class ValueHistory(Cluster):
         for entry in final.values():
             if entry.by != f"user@{entry.writer}":
                 self._fail("Author", f"version {entry.version} of {entry.key} has lost its user and host")
-        return self.now - begun
+        agreed = self.now
+        self._add_newcomers(set(final))
+        return agreed - begun
+
+    def _add_newcomers(self, keys: set[str]) -> None:
+        """Start two nodes without values, which must not take each other for evidence."""
+        seeds = (self._plain.endpoint[0],)
+        self._owed = {self.add(f"new{number}", orchestration=True, seeds=seeds): keys for number in range(2)}
+        self.run(0.1)
+        for host in self._owed:
+            self.join(host, self._plain)
+        if not self.run_until(lambda: all(map(_is_sure, (*self.tagged, *self._owed))), AGREEMENT):
+            self._fail("Evidence", f"an agent is in doubt after {AGREEMENT:.0f} s")
 
     def _agree(self) -> bool:
         first, *others = (host.running_core.table(VALUES_TABLE) for host in self.tagged)
@@ -173,6 +188,8 @@ class ValueHistory(Cluster):
 
     def batch_ended(self, host: Host, effects: list[Effect]) -> None:
         """Check the effects of a batch."""
+        if host in self._owed and _is_sure(host) and (lacking := self._owed[host] - _entries(host).keys()):
+            self._fail("Evidence", f"{host.name} is sure, but lacks {sorted(lacking)}")
         for effect in effects:
             match effect:
                 case RowChanged(_, key, ValueEntry() as entry):
@@ -209,6 +226,10 @@ class ValueHistory(Cluster):
 
 def _entries(host: Host) -> dict[str, ValueEntry]:
     return {key: row for key, row in host.running_core.table(VALUES_TABLE).items() if isinstance(row, ValueEntry)}
+
+
+def _is_sure(host: Host) -> bool:
+    return host.running_core.table(VALUES_DOUBT_TABLE)[""] == ValuesDoubt()
 
 
 def _knows(host: Host, other: Host) -> bool:

@@ -5,6 +5,7 @@ Only agents with orchestration import this module, because `hashlib` loads OpenS
 
 from __future__ import annotations
 
+from enum import IntEnum
 from hashlib import blake2b
 from typing import Final
 
@@ -23,12 +24,23 @@ Write = tuple[str, int, str, bytes | None] | tuple[str, int, str, bytes | None, 
 _version: Final = integer(1, 2**63 - 1)
 
 
+class Standing(IntEnum):
+    """How sure the sender is of its map."""
+
+    SURE = 0
+    OLD = 1
+    """It has not compared its map since its start, but the map was complete once."""
+    PARTIAL = 2
+    """It began without entries, and has not compared its map."""
+
+
 class ValuesDigest(msgspec.Struct, frozen=True):
     """The sum of the hashes of the sender's entries, modulo 2^64, with new entries that fit into the packet."""
 
     sender: str
     total: int
     entries: tuple[Write, ...] = ()
+    standing: Standing = Standing.SURE
 
 
 class ValuesHave(msgspec.Struct, frozen=True):
@@ -38,6 +50,11 @@ class ValuesHave(msgspec.Struct, frozen=True):
     hashes: bytes
     is_reply: bool
     """Whether it replies to a `ValuesHave`. It then causes no further one."""
+    standing: Standing = Standing.SURE
+
+    def split(self) -> set[bytes]:
+        """Return the single hashes."""
+        return {self.hashes[at : at + HASH_SIZE] for at in range(0, len(self.hashes), HASH_SIZE)}
 
 
 class ValuesEntries(msgspec.Struct, frozen=True):
@@ -89,6 +106,8 @@ def encode_values(message: ValuesMessage) -> bytes:
         case ValuesCheck(_, key, version, digest) | ValuesConfirm(_, key, version, digest):
             kind = "check" if isinstance(message, ValuesCheck) else "confirm"
             body = {"Kind": kind, "Key": key, "Version": version, "Hash": digest}
+    if isinstance(message, ValuesDigest | ValuesHave) and message.standing:
+        body["Standing"] = message.standing.value
     return bytes((VALUES_TYPE,)) + pack({"From": message.sender, **body})
 
 
@@ -96,14 +115,15 @@ def decode_values(data: bytes) -> ValuesMessage | None:
     """Decode a message with its type byte. Return None for a kind of a later release. Raise `WireError`."""
     get = read_record(memoryview(data)[1:]).get
     sender, kind = text(get(b"From")), text(get(b"Kind"))
+    standing = Standing(min(u64(get(b"Standing")), Standing.PARTIAL))
     match kind:
         case "digest":
-            return ValuesDigest(sender, u64(get(b"Sum")), tuple(map(_read_write, items(get(b"Entries")))))
+            return ValuesDigest(sender, u64(get(b"Sum")), tuple(map(_read_write, items(get(b"Entries")))), standing)
         case "have":
             hashes = raw(get(b"Hashes"))
             if len(hashes) % HASH_SIZE:
                 raise WireError(f"a list of hashes has {len(hashes)} bytes, which is no multiple of {HASH_SIZE}")
-            return ValuesHave(sender, hashes, flag(get(b"Reply")))
+            return ValuesHave(sender, hashes, flag(get(b"Reply")), standing)
         case "entries":
             return ValuesEntries(sender, tuple(map(_read_write, items(get(b"Entries")))))
         case "check" | "confirm":

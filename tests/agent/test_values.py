@@ -3,13 +3,18 @@
 import os
 import re
 import signal
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from http.client import HTTPConnection
 
 import pytest
 
 from serfmp.client import Client, ClientError
+from serfmp.doctor.orchestration import check_values
 from serfmp.model.values import VALUE_LIMIT
 from tests.harness import eventually, needs_serf
 from tests.harness.cluster import wait_alive
+from tests.harness.commands import run_command
 
 LARGE = bytes(range(256)) * (VALUE_LIMIT // 256)
 
@@ -80,3 +85,33 @@ def test_agents_without_orchestration_log_nothing_about_values(launch, tmp_path)
     for agent in serf, plain:
         # A busy host can cause other warnings, about late acks.
         assert re.findall(r".*(?:\[ERR|unknown type|\[WARN\] serf).*", agent.log()) == []
+
+
+def test_no_interface_of_a_new_node_denies_a_key_before_its_join(launch, loopback, tmp_path):
+    first, http, nobody = start(launch, tmp_path, "a"), loopback.endpoint(), loopback.endpoint()
+    write(first, "deny", b"10.0.0.1")
+    new = start(launch, tmp_path, "b", f"-retry-join={nobody}", f"-http-addr={http}")
+    (tmp_path / "rules.j2").write_text("{{ values['deny'] | default('nobody') }}")
+    render = "render", "-once", f"-template={tmp_path}/rules.j2:{tmp_path}/rules"
+    write(new, "own", b"1")
+
+    def status(path):
+        with closing(HTTPConnection(str(http), timeout=60)) as connection:
+            connection.request("GET", path)
+            return connection.getresponse().status
+
+    def codes():
+        commands = ("value", "get", "own"), ("value", "get", "other"), ("value", "list"), render
+        with ThreadPoolExecutor() as pool:
+            exits = [done.returncode for done in pool.map(lambda words: run_command(new, *words), commands)]
+        return exits, [status(path) for path in ("/v1/kv/own", "/v1/kv/other", "/v1/kv/?keys", "/values")]
+
+    eventually(lambda: status("/v1/kv/own") == 200, 60, "HTTP is served", ignoring=(OSError,))
+    assert codes() == ([0, 2, 2, 1], [200, 503, 503, 503])
+    assert not (tmp_path / "rules").exists()
+    with Client(str(new.options.rpc)) as client:
+        assert "has not joined" in str(list(check_values(client.stats()["serf"])))
+    new.join(first)
+    wait_values(new, {"deny": b"10.0.0.1", "own": b"1"})
+    assert codes() == ([0, 1, 0, 0], [200, 404, 200, 200])
+    assert (tmp_path / "rules").read_text() == "10.0.0.1"

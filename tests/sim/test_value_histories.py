@@ -24,12 +24,13 @@ RULES = {
     "a delete is not above all others": (
         "value_map",
         "ValueMap",
-        "        entry = read_entry((key, version",
-        "        version = max([version, *(rank[0] + 1 for rank in self._tombstones)])\n"
-        "        entry = read_entry((key, version",
+        "read_entry((key, version,",
+        "read_entry((key, max([version, *(rank[0] + 1 for rank in self._tombstones)]),",
         "Clock",
     ),
     "a write has its user": ("value_map", "ValueMap", "value, by), clock)", "value), clock)", "Author"),
+    "a new peer is no evidence": ("doubts", "Doubts", "if standing is not Standing.PARTIAL", "if True", "Evidence"),
+    "an agent that has not joined is unsure": ("doubts", "Doubts", "not outlook.knows_members or", "", "Evidence"),
     "tombstones are kept": ("value_map", "ValueMap", "> TOMBSTONES_LIMIT", "> 0", "Order|Durability"),
     "the answer follows the sync": (
         "writes",
@@ -47,7 +48,7 @@ RULES = {
         "(message, self.map.entries)",
         "Confirmation",
     ),
-    "idle nodes send digests": ("exchange", "ValueExchange", "self._send_digest(1)", "None", "Agreement"),
+    "idle nodes send digests": ("exchange", "ValueExchange", "self.send_digest(peers.choose(1))", "None", "Agreement"),
     "different sums are compared": ("exchange", "ValueExchange", "total == self._values.total", "True", "Agreement"),
     "only tagged members get messages": (
         "peers",

@@ -16,6 +16,8 @@ import math
 from collections.abc import Callable, Iterable, Iterator
 from typing import Annotated, Final
 
+from msgspec.structs import replace
+
 from serfmp.bound import Bound
 from serfmp.detector.swim.context import Context, Ticker
 from serfmp.detector.swim.gossip import Gossip
@@ -24,7 +26,7 @@ from serfmp.detector.values.peers import ValuePeers
 from serfmp.detector.values.value_map import ValueMap, as_write, in_parts, sum_hashes
 from serfmp.wire.messages import User, encode
 from serfmp.wire.msgpack_raw import pack
-from serfmp.wire.value_messages import HASH_SIZE, ValuesDigest, ValuesEntries, ValuesHave, Write, encode_values
+from serfmp.wire.value_messages import Standing, ValuesDigest, ValuesEntries, ValuesHave, Write, encode_values
 
 DIGEST_PERIOD: Final = 10.0
 """Seconds between two digests of an idle node."""
@@ -76,7 +78,9 @@ class ValueExchange:
         self._differences: dict[int, tuple[str, bool]] = {}
         """A peer for each sum that differed, and whether the have for it is a reply. The newest is last."""
         self._transfers: set[str] = set()
-        Ticker(context, DIGEST_PERIOD, lambda: self._send_digest(1))
+        self.standing = Standing.SURE
+        """What digests and haves say about the map."""
+        Ticker(context, DIGEST_PERIOD, lambda: self.send_digest(peers.choose(1)))
 
     # --- digests ------------------------------------------------------------------------------------------------------
 
@@ -95,23 +99,24 @@ class ValueExchange:
 
     def _send_round(self) -> None:
         context = self._context
-        self._send_digest(context.profile.gossip_nodes)
+        self.send_digest(self._peers.choose(context.profile.gossip_nodes))
         self._next_prompt = context.now + PROMPT_INTERVAL
         self._news = {key: rounds - 1 for key, rounds in self._news.items() if rounds > 1}
         self._rounds -= 1
         if self._rounds:
             self._round_timer = context.after(context.profile.gossip_interval, self._send_round)
 
-    def _send_digest(self, count: int) -> None:
-        total = self._values.total
+    def send_digest(self, names: list[str]) -> None:
+        """Send one digest to these peers."""
+        bare = ValuesDigest(self._own, self._values.total, (), self.standing)
         # The header of a list of more than 15 entries has two more bytes.
-        room = self._gossip.message_limit - len(encode(User(encode_values(ValuesDigest(self._own, total))))) - 2
+        room = self._gossip.message_limit - len(encode(User(encode_values(bare)))) - 2
         writes = []
         for entry in filter(None, map(self._values.entries.get, reversed(self._news))):
             if len(entry.value or b"") < room and (size := len(pack(as_write(entry)))) <= room:
                 writes.append(as_write(entry))
                 room -= size
-        self._peers.send_packet(self._peers.choose(count), ValuesDigest(self._own, total, tuple(writes)))
+        self._peers.send_packet(names, replace(bare, entries=tuple(writes)))
 
     def receive_digest(self, digest: ValuesDigest) -> None:
         """Merge the entries of a digest, and compare the maps if they still differ."""
@@ -138,13 +143,17 @@ class ValueExchange:
         _, (peer, is_reply) = self._differences.popitem()
         self._next_have = self._context.now + HAVE_INTERVAL
         self._have_timer = self._context.timers.at(self._next_have, self._send_have)
+        self.send_have(peer, is_reply=is_reply)
+
+    def send_have(self, peer: str, *, is_reply: bool = False, extra: bytes = b"") -> None:
+        """Send the hashes of all entries, and an `extra` one."""
         self._context.count("serfmp.values.comparisons")
         hashes = b"".join(entry.digest for entry in self._values.entries.values())
-        self._peers.send_stream(peer, ValuesHave(self._own, hashes, is_reply))
+        self._peers.send_stream(peer, ValuesHave(self._own, hashes + extra, is_reply, self.standing))
 
     def receive_have(self, have: ValuesHave) -> None:
         """Send the entries that the peer lacks, and ask for those that it has."""
-        theirs = {have.hashes[at : at + HASH_SIZE] for at in range(0, len(have.hashes), HASH_SIZE)}
+        theirs = have.split()
         entries = self._values.entries.values()
         lacking = [entry for entry in entries if entry.digest not in theirs]
         if len(theirs) > len(entries) - len(lacking) and not have.is_reply:

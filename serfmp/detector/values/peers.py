@@ -12,6 +12,7 @@ from serfmp.detector.effects import Endpoint
 from serfmp.detector.records import SerfMember, decode_cached
 from serfmp.detector.serf.member_table import Members
 from serfmp.detector.swim.context import Context
+from serfmp.model.members import MemberStatus
 from serfmp.model.owned_tags import ORCHESTRATION_TAG
 from serfmp.wire.address import to_text
 from serfmp.wire.messages import User, encode
@@ -27,11 +28,17 @@ class ValuePeers:
         self.names: list[str] = []
         self._places: dict[str, int] = {}
         """Index of each name in `names`."""
+        self.failed: set[str] = set()
+        """The members with orchestration that have failed."""
         for row in members:
             self.update(row.name)
 
     def update(self, name: str) -> bool:
         """Follow a change of the member table. Return whether this member has become a peer."""
+        row = self._members.get(name)
+        self.failed.discard(name)
+        if row is not None and row.status is MemberStatus.FAILED and self._keeps_values(row):
+            self.failed.add(name)
         is_peer = self.endpoint(name) is not None
         if is_peer == (name in self._places):
             return False
@@ -47,11 +54,13 @@ class ValuePeers:
     def endpoint(self, name: str) -> Endpoint | None:
         """Return the address of a peer, or None for any other name."""
         row = self._members.get(name)
-        return (to_text(row.address), row.port) if row is not None and self._is_peer(row) else None
+        return (
+            (to_text(row.address), row.port) if row is not None and row.is_there and self._keeps_values(row) else None
+        )
 
-    def _is_peer(self, row: SerfMember) -> bool:
+    def _keeps_values(self, row: SerfMember) -> bool:
         is_other = row.name != self._context.config.node
-        return is_other and row.is_there and decode_cached(row.meta).get(ORCHESTRATION_TAG) == "1"
+        return is_other and decode_cached(row.meta).get(ORCHESTRATION_TAG) == "1"
 
     def choose(self, count: int) -> list[str]:
         """Return up to `count` peers at random."""

@@ -16,18 +16,20 @@ from msgspec.structs import astuple
 
 from serfmp.detector.effects import RowChanged
 from serfmp.detector.records import Recovered
+from serfmp.detector.serf.contact import Contact
 from serfmp.detector.serf.layer import Serf
 from serfmp.detector.swim.context import Context
 from serfmp.detector.swim.gossip import Gossip
 from serfmp.detector.values.anomalies import Anomalies
 from serfmp.detector.values.confirmations import Confirmations
+from serfmp.detector.values.doubts import Doubts
 from serfmp.detector.values.exchange import ValueExchange
 from serfmp.detector.values.peers import ValuePeers
 from serfmp.detector.values.value_map import ValueMap, read_entry
-from serfmp.detector.values.writes import ValueWrites, read_values_file
+from serfmp.detector.values.writes import ValueWrites, is_partial_file, read_values_file
 from serfmp.errors import RemoteError, UserError
 from serfmp.model.requests import AwaitValueRequest, RequestId, SetValueRequest
-from serfmp.model.values import VALUES_TABLE, ValueEntry
+from serfmp.model.values import VALUES_TABLE, ValueEntry, ValuesDoubt
 from serfmp.wire import value_messages as wire
 
 REFUSED_LOG_INTERVAL: Final = 60.0
@@ -37,13 +39,21 @@ REFUSED_LOG_INTERVAL: Final = 60.0
 class RetainedValues:
     """The map with everything that it needs."""
 
-    def __init__(self, context: Context, gossip: Gossip, serf: Serf, saved: Recovered, file: bytes | None) -> None:
+    def __init__(
+        self, context: Context, gossip: Gossip, serf: Serf, contact: Contact, saved: Recovered, file: bytes | None
+    ) -> None:
         """Continue from the journal, or from the `file` of an earlier agent."""
         self._context = context
         self.map = ValueMap(read_values_file(file) if file else saved.value.values(), self._publish)
         self._peers = ValuePeers(context, serf.members)
         self._exchange = ValueExchange(context, gossip, self.map, self._peers, self._merge)
         self._writes = ValueWrites(context, self.map, saved.value_answer)
+        standing = (
+            wire.Standing.PARTIAL if not self.map.entries or (file and is_partial_file(file)) else wire.Standing.OLD
+        )
+        if saved.values_standing is not None:
+            standing = wire.Standing(saved.values_standing)
+        self._doubts = Doubts(context, self.map, self._peers, self._exchange, lambda: contact.outlook, standing)
         self._confirmations = Confirmations(context, self._peers)
         self._anomalies = Anomalies(context, self.map)
         self._refused = saved.values_refused
@@ -56,6 +66,16 @@ class RetainedValues:
             self._writes.file.mark_changed()
             self._exchange.spread()
         self._measure()
+
+    @property
+    def doubt(self) -> ValuesDoubt:
+        """Whether the agent may lack keys."""
+        return self._doubts.doubt
+
+    def end_batch(self) -> None:
+        """Follow the members and messages of this batch."""
+        self._doubts.judge()
+        self._writes.note_partial(is_partial=self.doubt.is_partial)
 
     def request(self, id: RequestId, request: SetValueRequest | AwaitValueRequest) -> None:
         """Carry out a request. An `Answer` follows, unless this raises `UserError`."""
@@ -97,10 +117,13 @@ class RetainedValues:
         match message:
             case wire.ValuesDigest():
                 self._exchange.receive_digest(message)
+                self._doubts.note_digest(message)
             case wire.ValuesHave():
                 self._exchange.receive_have(message)
+                self._doubts.note_have(message)
             case wire.ValuesEntries():
                 self._merge(message.entries, message.sender)
+                self._doubts.note_entries(message.entries)
             case wire.ValuesCheck():
                 self._confirmations.receive_check(message, self._writes.stored)
             case wire.ValuesConfirm():
@@ -119,9 +142,9 @@ class RetainedValues:
                 self._refuse(str(error))
                 continue
             context.count("serfmp.values.merged")
-            if known is None:
+            if known is None and not self.doubt.reason:  # a node that catches up gets many old keys
                 self._anomalies.note_new_key(self.map.entries[key], sender)
-            elif known.writer == own != writer:
+            if known is not None and known.writer == own != writer:
                 text = f"Value {key}: version {version} by {writer} replaces version {known.version} by {own}"
                 context.log("INFO", "agent", text)
 

@@ -23,7 +23,7 @@ from serfmp.model.requests import RequestId, SetValueRequest
 from serfmp.model.values import ValueEntry
 from serfmp.plurals import counted
 from serfmp.wire.msgpack_raw import items, pack, raw, read_value
-from serfmp.wire.value_messages import ValuesEntries, decode_values, encode_values
+from serfmp.wire.value_messages import Standing, ValuesDigest, ValuesEntries, decode_values, encode_values
 
 WRITE_RATE: Final[Annotated[int, Bound("the write is refused", "serfmp.values.write_refused")]] = 10
 """Maximum number of writes of retained values per second on one agent."""
@@ -36,12 +36,20 @@ QUEUED_LIMIT: Final[
 ANSWERS_KEPT: Final = 256
 """Number of latest writes whose requests are recognized if they are repeated."""
 
+_PARTIAL: Final = encode_values(ValuesDigest("", 0, (), Standing.PARTIAL))
+"""The part that marks a file as partial. Version 0.2.0 skips it."""
+
 
 def read_values_file(content: bytes) -> list[ValueEntry]:
     """Return the entries of the file. They are not judged again: a wrong clock must not drop them."""
     messages = (decode_values(raw(part)) for part in items(read_value(content)))
     writes = (write for message in messages if isinstance(message, ValuesEntries) for write in message.entries)
     return [as_entry(write) for write in writes]
+
+
+def is_partial_file(content: bytes) -> bool:
+    """Return whether a file was written before its agent had a complete map."""
+    return _PARTIAL in items(read_value(content))
 
 
 class ValueWrites:
@@ -60,6 +68,7 @@ class ValueWrites:
         self.stored: dict[str, ValueEntry] = {}
         """The entries that the file is known to have."""
         self._storing: dict[str, ValueEntry] = {}
+        self._is_partial = False
         self.file = StoredState(context, VALUES_FILE, self._encode, self._note_stored)
 
     def request(self, id: RequestId, request: SetValueRequest) -> None:
@@ -122,11 +131,18 @@ class ValueWrites:
         if self.stored.get(key) is not entry or entry is None:
             self.file.mark_changed()
 
+    def note_partial(self, *, is_partial: bool) -> None:
+        """Record in the file whether the map has never been complete."""
+        if is_partial != self._is_partial and (self._values.entries or self._staged):
+            self.file.mark_changed()
+        self._is_partial = is_partial
+
     def _encode(self) -> bytes:
         self._storing = dict(self._values.entries)
         if self._staged is not None and self._values.is_news(self._staged):
             self._storing[self._staged.key] = self._staged
-        return pack([encode_values(ValuesEntries("", part)) for part in in_parts(self._storing.values())])
+        parts = [encode_values(ValuesEntries("", part)) for part in in_parts(self._storing.values())]
+        return pack([*parts, _PARTIAL] if self._is_partial else parts)
 
     def _note_stored(self) -> None:
         self.stored = self._storing

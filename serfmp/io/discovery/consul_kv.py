@@ -10,10 +10,12 @@ from binascii import b2a_base64
 from collections.abc import Callable
 from typing import Final
 
-from serfmp.io.discovery.answers import BodyCache, RequestError, json_response, require_known, to_json
+from serfmp.escaping import visible
+from serfmp.io.discovery.answers import BodyCache, RequestError, json_response, to_json
 from serfmp.io.discovery.catalog import Catalog
 from serfmp.io.discovery.consul import ConsulQuery
 from serfmp.io.http_messages import HttpRequest, HttpResponse, Wait
+from serfmp.model.values import ValuesDoubt
 
 _TOPIC: Final = "kv"
 _MISSING: Final = HttpResponse(404, b"")
@@ -54,7 +56,7 @@ class KeyValueRoute:
             keys = [key] if key in self._values else []
         else:
             raise RequestError(400, "The path must end with a key, unless 'recurse' or 'keys' is given.")
-        require_known(self._catalog, is_known=bool(keys))
+        require_sure(self._catalog.values_doubt, is_empty=not keys, is_list=is_prefix)
         indexes = [self._indexes[known] for known in keys]
         index = max([self._absent_index, *indexes] if is_prefix or not keys else indexes)
 
@@ -83,6 +85,12 @@ class KeyValueRoute:
                 for key in keys
             ]
         )
+
+
+def require_sure(doubt: ValuesDoubt, *, is_empty: bool, is_list: bool) -> None:
+    """Raise `RequestError` if an answer would deny keys without evidence."""
+    if doubt.forbids(is_empty=is_empty, is_list=is_list):
+        raise RequestError(503, f"The answer is not known: {visible(doubt.reason)}; try again.")
 
 
 def _cut(keys: list[str], start: int, separator: str) -> list[str]:

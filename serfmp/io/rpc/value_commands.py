@@ -13,12 +13,12 @@ from serfmp.errors import UserError
 from serfmp.io.rpc.command_group import DETECTOR_TIMEOUT, CommandGroup
 from serfmp.io.rpc.subscriptions import ChangeQueue
 from serfmp.model.requests import AwaitValueRequest, SetValueRequest
-from serfmp.model.rpc_commands import VALUE, WAIT_LIMIT_S
+from serfmp.model.rpc_commands import UNSURE, VALUE, WAIT_LIMIT_S
 from serfmp.model.values import check_key
 from serfmp.process.packing import pack
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Callable, Mapping
 
     from serfmp.io.rpc.client_connection import Connection
     from serfmp.io.rpc.request_reader import ClientRequest
@@ -27,6 +27,11 @@ if TYPE_CHECKING:
 
 WATCH_LIMIT: Final[Annotated[int, Bound("the next one fails with an error")]] = 64
 """Maximum number of watches of retained values that a client has."""
+
+DOUBT_WAIT: Final = 2.0
+"""Seconds for which a read waits for an agent in doubt. A comparison after a join takes less."""
+
+DOUBT_POLL: Final = 0.05
 
 
 class ValueQueue(ChangeQueue):
@@ -78,11 +83,33 @@ class ValueCommands(CommandGroup):
 
     def _do_value_get(self, client: Connection, request: ClientRequest, key: str) -> None:
         check_key(key)
-        entry = self._replica.values.get(key)
-        client.answer_with(request, [] if entry is None or entry.value is None else [_value_map(entry)])
+
+        def read() -> list[ValueEntry]:
+            entry = self._replica.values.get(key)
+            return [] if entry is None or entry.value is None else [entry]
+
+        self._answer_when_sure(client, request, read, is_list=False)
 
     def _do_value_list(self, client: Connection, request: ClientRequest, prefix: str) -> None:
-        client.answer_with(request, [_value_map(entry) for entry in _list(self._replica.values, prefix)])
+        self._answer_when_sure(client, request, lambda: _list(self._replica.values, prefix), is_list=True)
+
+    def _answer_when_sure(
+        self, client: Connection, request: ClientRequest, read: Callable[[], list[ValueEntry]], *, is_list: bool
+    ) -> None:
+        """Answer with the entries that `read` returns, unless the agent may still lack some after `DOUBT_WAIT`."""
+        loop = self._child.loop
+        deadline = loop.clock() + DOUBT_WAIT
+
+        def attempt() -> None:
+            entries, doubt = read(), self._replica.values_doubt
+            if not doubt.forbids(is_empty=not entries, is_list=is_list):
+                client.answer_with(request, [_value_map(entry) for entry in entries])
+            elif loop.clock() < deadline:
+                loop.call_later(DOUBT_POLL, lambda: self._guard(client, request, attempt))
+            else:
+                raise UserError(f"{UNSURE}: {doubt.reason}; try again")
+
+        attempt()
 
     def _do_value_watch(self, client: Connection, request: ClientRequest, prefix: str) -> None:
         if client.has_sequence(request.sequence):
