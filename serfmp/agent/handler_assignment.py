@@ -27,7 +27,7 @@ class HandlerAssignment:
     that becomes one of them moves if others are at another worker.
 
     The first worker also runs health checks and rollouts. A rollout runs a query handler, so with `orchestration` the
-    first worker is the shared one.
+    first worker is the shared one. It has the handlers of values too, because it keeps their record.
     """
 
     def __init__(self, workers: int, *, orchestration: bool = False) -> None:
@@ -67,4 +67,5 @@ class HandlerAssignment:
 
 
 def _shares_worker(spec: HandlerSpec) -> bool:
-    return spec.queue.order is Order.AGENT or any(pattern.kind in {None, EventKind.QUERY} for pattern in spec.patterns)
+    kinds = {None, EventKind.QUERY, EventKind.VALUE}
+    return spec.queue.order is Order.AGENT or any(pattern.kind in kinds for pattern in spec.patterns)

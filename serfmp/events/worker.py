@@ -29,13 +29,13 @@ from serfmp.model.check_status import ShowChecks
 from serfmp.model.events import Event, EventKind, HandlersChanged, MemberEvent, QueryReceived, ValueChanged
 from serfmp.model.handler_runs import HandlerStatus, RunHandler, ShowHandlers, StartedRun
 from serfmp.model.handler_specs import MEMBER_KINDS, HandlerEvent, HandlerSpec
-from serfmp.model.values import VALUES_TABLE, ValueEntry
+from serfmp.model.values import VALUES_DOUBT_TABLE, VALUES_TABLE, ValueEntry, ValuesDoubt
 from serfmp.plurals import counted
 from serfmp.process import frames
 from serfmp.process.child import Child
 from serfmp.process.detector_channel import DetectorChannel
 from serfmp.process.table import Table
-from serfmp.process.table_copy import TableCopy
+from serfmp.process.table_copy import TableCopy, TableReceiver
 
 if TYPE_CHECKING:
     from serfmp.events.checks import Checks
@@ -90,8 +90,10 @@ class Worker:
         self._has_jobs = child.config.orchestration and child.start.index == 0
         after, events = self._ledger.last_event, self._wanted_events()
         values = self._values = [TableCopy(VALUES_TABLE, ValueEntry)] if child.config.orchestration else []
+        doubt = TableCopy(VALUES_DOUBT_TABLE, ValuesDoubt)
+        tables: list[TableReceiver] = [*values, doubt] if values else []
         self._detector = DetectorChannel(
-            child, members=False, on_event=self._received.append, after=after, events=events, tables=values
+            child, members=False, on_event=self._received.append, after=after, events=events, tables=tables
         )
         self._answers = QueryAnswers(self._detector, self._ledger.invocations, partial(child.log, "WARN", "agent"))
         self._runner = Runner(child)
@@ -104,7 +106,7 @@ class Worker:
         if values:
             from serfmp.events import value_runs
 
-            self._value_runs = value_runs.ValueRuns(child, self._dispatcher, values[0])
+            self._value_runs = value_runs.ValueRuns(child, self._dispatcher, values[0], doubt)
         self._checks: Checks | None = None
         self._configure_checks()
         self._jobs: Jobs | None = None
@@ -244,7 +246,7 @@ class Worker:
         self._wait_for_answers()
 
     def _wait_for_answers(self) -> None:
-        is_saving = self._jobs is not None and self._jobs.is_saving
+        is_saving = any(part is not None and part.is_saving for part in (self._jobs, self._value_runs))
         if (is_saving or (self._answers.unanswered and self._detector.live)) and self._loop.clock() < self._exit_at:
             self._loop.call_later(STOP_POLL, self._wait_for_answers)
         else:
