@@ -1,10 +1,13 @@
 """Runs the handlers for `value:PREFIX` until each has handled the present entry of every matching key.
 
-Values are state, not history. The worker compares its copy of the table with a record of the writes that each handler
-has handled successfully. So a newcomer handles all keys, versions in between are skipped, and no death of a process
-loses a run. The record is a file in `state_dir`, written after the run: a handler may run twice for one write.
+Values are state, not history. The first worker has all such handlers. It compares its copy of the table with the
+`ValueRecord` of the writes that each has handled successfully. So a newcomer handles all keys, versions in between are
+skipped, and no death of a process loses a run. The record is written after the run: a crash may repeat one.
 
-A handler has one run at a time. A key whose run fails waits for a growing pause, and does not delay other keys.
+A handler has one run at a time. A key whose run fails waits for a growing pause, and does not delay other keys. An *old
+delete* is that of a key which the handler has never handled. There may be thousands, and they arrive first, so they wait
+until the agent is sure of its map and the handler has nothing else to do.
+
 A handler that renders a file reads all values itself, so it runs once for all changes of a moment and needs no record.
 """
 
@@ -16,25 +19,23 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from serfmp.events.invocation import Job
+from serfmp.events.value_record import ValueRecord
 from serfmp.model.events import EventKind, MemberEvent, ValueChanged
-from serfmp.model.values import ValueEntry
-from serfmp.process.packing import pack, unpack
-from serfmp.process.state_files import StateFile
-from serfmp.process.table_copy import TableCopy
 
 if TYPE_CHECKING:
     from serfmp.events.dispatcher import Dispatcher
     from serfmp.events.results import Result
     from serfmp.model.handler_specs import HandlerSpec
+    from serfmp.model.values import ValueEntry, ValuesDoubt
     from serfmp.process.child import Child
     from serfmp.process.loop import Timer
+    from serfmp.process.table_copy import TableCopy
 
 FIRST_PAUSE: Final = 1.0
 """Seconds until a failed run is repeated. They double with each further failure of the key."""
 
 LONGEST_PAUSE: Final = 300.0
 """Maximum seconds until a failed run is repeated."""
-
 
 RENDER_DELAY: Final = 0.1
 """Seconds for which changes are collected before files are rendered."""
@@ -44,9 +45,9 @@ class _ValueHandler(msgspec.Struct):
     spec: HandlerSpec
     due: dict[str, None] = msgspec.field(default_factory=dict)
     """Keys that may need a run, in order."""
+    old_deletes: dict[str, None] = msgspec.field(default_factory=dict)
     pauses: dict[str, tuple[float, Timer]] = msgspec.field(default_factory=dict)
     """The last pause in seconds, and its timer, for each key whose run has failed."""
-    is_running: bool = False
 
     def end_pause(self, key: str) -> None:
         """Forget the failures of a key."""
@@ -57,46 +58,51 @@ class _ValueHandler(msgspec.Struct):
 class ValueRuns:
     """The handlers of values in one worker."""
 
-    def __init__(self, child: Child, dispatcher: Dispatcher, table: TableCopy[ValueEntry]) -> None:
+    def __init__(
+        self, child: Child, dispatcher: Dispatcher, table: TableCopy[ValueEntry], doubt: TableCopy[ValuesDoubt]
+    ) -> None:
         self._child = child
         self._dispatcher = dispatcher
         self._table = table
+        self._doubt = doubt
         table.on_change, table.on_complete = self._on_change, self._queue_all
+        doubt.on_change = lambda _key, _row: self._start_all()
         self._handlers: dict[str, _ValueHandler] = {}
+        self._running: set[str] = set()
+        """Identities of the handlers that have a run, including removed ones."""
         self._to_render: set[str] = set()
-        self._handled: dict[str, dict[str, bytes]] | None = None
-        """The hash of the last handled write, by identity of the handler and key. None until the file is read."""
-        self._file = StateFile(child, f"handled-values-{child.start.index}", version=1)
-        self._may_save = False
-        """Whether the file can be replaced: it has been read, and no write is running."""
-        self._is_unsaved = False
-        self._file.load(self._on_loaded)
+        self._is_ready = False
+        """Whether record and table are complete."""
+        self._record: ValueRecord | None = None
+        if child.start.index == 0:
+            self._record = ValueRecord(child, self._handlers, table.rows, self._queue_all)
         self.update_handlers()
+
+    @property
+    def is_saving(self) -> bool:
+        """Whether a success is not on the disk yet."""
+        return self._record is not None and self._record.is_saving
 
     def update_handlers(self) -> None:
         """Follow a change of the dispatcher's handlers. Runs that have failed are repeated at once."""
-        former = self._handlers
-        self._handlers = {}
-        for handler in former.values():
+        for handler in self._handlers.values():
             for key in list(handler.pauses):
                 handler.end_pause(key)
+        self._handlers.clear()
         for spec in self._dispatcher.handlers:
             if not spec.template and any(pattern.kind is EventKind.VALUE for pattern in spec.patterns):
-                handler = self._handlers[spec.identity] = former.get(spec.identity) or _ValueHandler(spec)
-                handler.spec = spec
-        self._queue_all()
-
-    def _on_loaded(self, content: bytes | None, error: str) -> None:
-        self._handled = unpack(content) if content else {}
-        self._may_save = not error
+                self._handlers[spec.identity] = _ValueHandler(spec)
         self._queue_all()
 
     def _queue_all(self) -> None:
         """Check every key for every handler: values in the order of their versions, then deleted keys."""
-        entries = sorted(self._table.rows.values(), key=lambda entry: (entry.value is None, entry.rank))
-        for handler in self._handlers.values():
-            handler.due = dict.fromkeys(entry.key for entry in entries)
-            self._start_next(handler)
+        if self._record is not None and self._record.is_loaded and self._table.complete:
+            self._record.take_over()
+            self._is_ready = True
+            entries = sorted(self._table.rows.values(), key=lambda entry: (entry.value is None, entry.rank))
+            for handler in self._handlers.values():
+                handler.due = dict.fromkeys(entry.key for entry in entries if entry.key not in handler.pauses)
+            self._start_all()
 
     def _on_change(self, key: str, entry: ValueEntry | None) -> None:
         for spec in self._dispatcher.handlers:
@@ -115,50 +121,43 @@ class ValueRuns:
                 self._dispatcher.submit(spec, MemberEvent(0, EventKind.MEMBER_UPDATE, ()))
 
     def _queue(self, handler: _ValueHandler, key: str) -> None:
+        handler.old_deletes.pop(key, None)
         handler.due[key] = None
         self._start_next(handler)
 
-    def _start_next(self, handler: _ValueHandler) -> None:
-        identity = handler.spec.identity
-        if self._handled is None or self._handlers.get(identity) is not handler:
-            return
-        while handler.due and not handler.is_running:
-            key = next(iter(handler.due))
-            del handler.due[key]
-            entry = self._table.rows.get(key)
-            if entry is None or self._handled.get(identity, {}).get(key) == entry.digest:
-                continue
-            event = ValueChanged(entry)
-            if handler.spec.runs(event):
-                handler.is_running = True
-                self._dispatcher.submit(handler.spec, Job(event, partial(self._on_end, handler, entry)))
+    def _start_all(self) -> None:
+        for handler in self._handlers.values():
+            self._start_next(handler)
 
-    def _on_end(self, handler: _ValueHandler, entry: ValueEntry, result: Result) -> None:
-        handler.is_running = False
-        key, identity = entry.key, handler.spec.identity
+    def _start_next(self, handler: _ValueHandler) -> None:
+        identity, record = handler.spec.identity, self._record
+        is_sure = "" in self._doubt.rows and not self._doubt.rows[""].reason
+        while record is not None and self._is_ready and identity not in self._running:
+            keys = handler.due or (handler.old_deletes if is_sure else {})
+            if not keys:
+                return
+            key = next(iter(keys))
+            del keys[key]
+            entry, last = self._table.rows.get(key), record.last(identity, key)
+            if entry is None or entry.digest == last or not handler.spec.runs(ValueChanged(entry)):
+                continue
+            if entry.value is None and last is None and keys is handler.due:
+                handler.old_deletes[key] = None
+            else:
+                self._running.add(identity)
+                on_end = partial(self._on_end, record, identity, entry)
+                self._dispatcher.submit(handler.spec, Job(ValueChanged(entry), on_end))
+
+    def _on_end(self, record: ValueRecord, identity: str, entry: ValueEntry, result: Result) -> None:
+        self._running.remove(identity)
+        if not result.reason:
+            record.add(identity, entry)
+        key, handler = entry.key, self._handlers.get(identity)
+        if handler is None:
+            return
         pause = min(2 * handler.pauses[key][0], LONGEST_PAUSE) if key in handler.pauses else FIRST_PAUSE
         handler.end_pause(key)
-        if not result.reason and self._handled is not None:
-            self._handled.setdefault(identity, {})[key] = entry.digest
-            self._is_unsaved = True
-            self._save()
-        elif self._table.rows.get(key) == entry:
+        if result.reason and self._table.rows.get(key) == entry:
             handler.pauses[key] = pause, self._child.loop.call_later(pause, partial(self._queue, handler, key))
             self._child.log("INFO", "agent", f"Script '{handler.spec.title}' gets value {key} again in {pause:g} s")
         self._start_next(handler)
-
-    def _save(self) -> None:
-        """Write the record, without handlers and keys that are gone."""
-        if not (self._may_save and self._is_unsaved and self._handled):
-            return
-        self._may_save = self._is_unsaved = False
-        self._handled = {
-            identity: {key: digest for key, digest in handled.items() if key in self._table.rows}
-            for identity, handled in self._handled.items()
-            if identity in self._handlers
-        }
-        self._file.save(pack(self._handled), self._on_saved)
-
-    def _on_saved(self, _error: str) -> None:
-        self._may_save = True
-        self._save()

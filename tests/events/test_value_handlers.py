@@ -1,6 +1,7 @@
 """What handlers of retained values get, and the option `response_limit`, in real agents."""
 
 import json
+import shutil
 
 import pytest
 
@@ -9,7 +10,11 @@ from serfmp.events.script_input import script_input
 from serfmp.model.events import UserEventReceived, ValueChanged
 from serfmp.model.handler_specs import parse_handlers, parse_pattern
 from serfmp.model.values import ValueEntry
+from serfmp.process.packing import pack, unpack
+from serfmp.process.state_files import read_state, write_state
+from tests.harness import eventually
 from tests.harness.commands import run_command
+from tests.pages import ROOT
 
 
 def changed(key, value=b"x"):
@@ -66,3 +71,76 @@ def test_a_response_is_sent_whole_up_to_its_limit_and_not_at_all_beyond(launch, 
     whole, beyond = (run_command(asker, "query", "-node=a", "-timeout=50s", "q", size) for size in ("20000", "20001"))
     assert f"Response from 'a': <{'0' * 19998}>" in whole.stdout
     assert "Failure from 'a'" in beyond.stdout
+
+
+class Recording:
+    """An agent in a directory, whose handlers append each key to the file `NAME.runs`."""
+
+    def __init__(self, launch, directory):
+        self._launch, self._directory = launch, directory
+        (directory / "state").mkdir(0o700, parents=True)
+
+    def configure(self, *handlers):
+        specs = [
+            one if "=" in one else {"name": one, "on": ["value:app/"], "run": f"echo $SERF_VALUE_KEY >> {one}.runs"}
+            for one in handlers
+        ]
+        (self._directory / "agent.json").write_text(json.dumps({"event_handlers": specs}))
+
+    def start(self, *handlers, **options):
+        self.configure(*handlers)
+        extra = ["-orchestration", f"-state-dir={self._directory}/state", f"-config-file={self._directory}/agent.json"]
+        self.agent = self._launch.serfmp("a", extra=extra, prefix=["env", "-C", str(self._directory)], **options)
+
+    def runs(self, name, last):
+        """Return the keys for which a handler has run, when `last` is among them."""
+        path = self._directory / f"{name}.runs"
+        eventually(lambda: last in path.read_text().split(), 60, f"{name} has run for {last}", ignoring=(OSError,))
+        return path.read_text().split()
+
+    def write(self, key, value=b"x"):
+        with Client(str(self.agent.options.rpc)) as client:
+            client.delete_value(key) if value is None else client.set_value(key, value)
+
+
+def test_no_order_removal_or_restart_of_handlers_repeats_a_run(launch, tmp_path):
+    node, keys = Recording(launch, tmp_path / "a"), []
+    node.start("web")
+    for number, names in enumerate((["web"], ["db", "web"], ["db"], ["web", "db"], None, None)):
+        if names is None:
+            node.agent.leave()
+            node.agent.wait_exit(60)
+            names = ["db", "web"] if number % 2 == 0 else ["web", "new", "db"]
+            node.start(*names)
+        else:
+            node.configure(*names)
+            assert run_command(node.agent, "reload").returncode == 0
+        keys.append(f"app/{number}")
+        node.write(keys[-1])
+        assert [node.runs(name, keys[-1]) for name in names] == [keys] * len(names)
+
+
+def test_a_new_node_handles_present_values_before_old_deletes(launch, tmp_path):
+    first = launch.serfmp("first", extra=["-orchestration", f"-state-dir={tmp_path}/first"])
+    with Client(str(first.options.rpc)) as client:
+        client.delete_value("app/gone")
+        for key in "app/a", "app/b":
+            client.set_value(key, bytes(2000))
+    node = Recording(launch, tmp_path / "a")
+    node.start("web", join=[first])
+    assert node.runs("web", "app/gone") == ["app/a", "app/b", "app/gone"]
+
+
+def test_the_values_and_records_of_0_2_0_open_whichever_worker_wrote_them(launch, tmp_path):
+    node, state = Recording(launch, tmp_path / "a"), tmp_path / "a/state"
+    for file in (ROOT / "tests/data/values-0.2.0").iterdir():
+        shutil.copyfile(file, state / file.name)
+    outdated = {"apply": dict.fromkeys(unpack(read_state(f"{state}/handled-values-1", 1))["apply"], bytes(8))}
+    for index in 0, 2:
+        write_state(f"{state}/handled-values-{index}", 1, pack(outdated))
+    node.start("value:app/=echo $SERF_VALUE_KEY >> unnamed.runs", "apply")
+    with Client(str(node.agent.options.rpc)) as client:
+        assert [entry.key for entry in client.list_values("app/")] == ["app/bytes", "app/empty", "app/text"]
+    node.write("app/last", None)
+    assert node.runs("unnamed", "app/last") == node.runs("apply", "app/last") == ["app/last"]
+    eventually(lambda: [path.name for path in state.glob("handled*")] == ["handled-values"], 60, "one record is left")
