@@ -10,9 +10,9 @@ import jsonschema
 import pytest
 
 from serfmp.client import Client
-from serfmp.client.author import user_at_host
 from serfmp.io.discovery.page_routes import LOCAL_PERIOD
 from serfmp.io.discovery.rollout_routes import FOLLOWED_LIMIT, PAUSE
+from serfmp.system.user import user_at_host
 from tests.harness import Launcher, LoopbackAllocator, eventually, processes
 from tests.harness.agents import ROOT
 from tests.harness.commands import SERFMP, run_command
