@@ -391,8 +391,8 @@ def delete_value(key: str, *, wait_s: float = 0.0) -> Call[ValueWrite]:
 
 
 def _write(command: str, wait_s: float, *values: Body) -> Call[ValueWrite]:
-    from serfmp.client.author import user_at_host
     from serfmp.client.value_records import ValueWrite
+    from serfmp.system.user import user_at_host
 
     request: Call[ValueWrite] = Request(
         command, *values, wait_s, user_at_host(), make=lambda missing, version: ValueWrite(version, missing)
