@@ -41,7 +41,7 @@ COMMANDS = {
     "query -tag role=^web$ load": QUERY,
     "tags -set version=2": {"cli.tags"},
     "services web": {"cli.services", "model.service_rows", "services", "services.texts"},
-    "value get color": {"cli.value", "plurals"},
+    "value get color": {"cli.value"},
 }
 """Command lines with the modules of serfmp that they need besides `EVERY_COMMAND`."""
 

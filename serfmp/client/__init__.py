@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from serfmp.client.rollouts import Rollouts
     from serfmp.client.service_records import CheckStatus, Drain, Instance, ServiceReport, ServiceState
     from serfmp.client.tls import Tls
-    from serfmp.client.value_records import ValueEntry, ValueWrite
+    from serfmp.client.value_records import MemberValue, ValueEntry, ValueState, ValueStatus, ValueWrite
     from serfmp.model.history import Evidence, History
     from serfmp.rollout.planning import RolloutOptions
     from serfmp.rollout.progress import RolloutOutcome, RolloutReport
@@ -67,6 +67,7 @@ __all__ = [
     "KeysError",
     "Member",
     "MemberEvent",
+    "MemberValue",
     "Monitor",
     "ProtocolError",
     "Query",
@@ -86,6 +87,8 @@ __all__ = [
     "UnsureError",
     "UserEvent",
     "ValueEntry",
+    "ValueState",
+    "ValueStatus",
     "ValueWatch",
     "ValueWrite",
 ]
@@ -98,7 +101,7 @@ _MODULES = {
     "rollouts": {"Rollouts", "RolloutOptions", "RolloutOutcome", "RolloutReport"},
     "service_records": {"CheckStatus", "Drain", "Instance", "ServiceReport", "ServiceState"},
     "tls": {"Tls"},
-    "value_records": {"ValueEntry", "ValueWrite"},
+    "value_records": {"MemberValue", "ValueEntry", "ValueState", "ValueStatus", "ValueWrite"},
 }
 """The names that are not in `records`, by module."""
 

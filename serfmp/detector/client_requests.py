@@ -30,6 +30,7 @@ from serfmp.model.requests import (
     EventRequest,
     FailureRequest,
     ForceLeaveRequest,
+    HandledValuesRequest,
     HandlersRequest,
     HealthRequest,
     HoldRequest,
@@ -120,7 +121,7 @@ class ClientRequests:
                 self._answer(id)
             case TagsRequest() | HealthRequest() | DrainRequest() | RestartRequest():
                 self._announce(id, request)
-            case SetValueRequest() | AwaitValueRequest():
+            case SetValueRequest() | AwaitValueRequest() | HandledValuesRequest():
                 self._require_values().request(id, request)
             case AddressRequest(address):
                 self._context.config = structs.replace(self._context.config, address=address)

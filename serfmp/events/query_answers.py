@@ -16,6 +16,7 @@ from typing import Annotated, Final
 from serfmp.bound import Bound
 from serfmp.events.invocation import Invocation
 from serfmp.events.results import Result, last_errors
+from serfmp.model.handler_specs import HandlerSpec
 from serfmp.model.requests import FailureRequest, RespondRequest
 from serfmp.process.detector_channel import DetectorChannel
 
@@ -42,7 +43,7 @@ class QueryAnswers:
         if query is None:
             return
         if result.reason or not result.output:
-            self.on_failure(invocation, _report(invocation, result) if result.reason else b"")
+            self.on_failure(invocation, failure_report(invocation.spec, result) if result.reason else b"")
         else:
             request = RespondRequest(*query, result.output, invocation.spec.run.response_limit)
             self._ask(request, lambda error: self._on_response(invocation, error))
@@ -75,8 +76,9 @@ class QueryAnswers:
         self._detector.ask(request, on_answer)
 
 
-def _report(invocation: Invocation, result: Result) -> bytes:
-    if not invocation.spec.run.report_errors:
+def failure_report(spec: HandlerSpec, result: Result) -> bytes:
+    """Return what other members may learn about a failed run."""
+    if not spec.run.report_errors:
         return b"the script could not be started" if result.error else result.reason.encode()
-    errors = last_errors(invocation.spec, result)
+    errors = last_errors(spec, result)
     return b"\n".join(filter(None, (result.reason.encode(errors="surrogateescape"), errors)))

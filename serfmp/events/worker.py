@@ -106,7 +106,7 @@ class Worker:
         if values:
             from serfmp.events import value_runs
 
-            self._value_runs = value_runs.ValueRuns(child, self._dispatcher, values[0], doubt)
+            self._value_runs = value_runs.ValueRuns(child, self._detector, self._dispatcher, values[0], doubt)
         self._checks: Checks | None = None
         self._configure_checks()
         self._jobs: Jobs | None = None

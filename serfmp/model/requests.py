@@ -9,6 +9,7 @@ from serfmp.bound import Bound
 from serfmp.model.check_status import Causes
 from serfmp.model.owned_tags import OfferedService
 from serfmp.model.questions import Body, Question
+from serfmp.model.value_status import Goal, ValueState, ValueStatus
 
 LONG_RESPONSE_LIMIT: Final[Annotated[int, Bound("the response is refused", process="detector")]] = 64 * 1024
 """Maximum number of bytes of the payload of a response that is sent by TCP."""
@@ -171,15 +172,19 @@ class SetValueRequest(Question[int], frozen=True, tag="set-value"):
     by: str = ""
 
 
-class AwaitValueRequest(Question[list[str]], frozen=True, tag="await-value"):
-    """Wait until all living members with orchestration have stored this version of a key, or a higher one.
-
-    The answer names those that have not confirmed it after `timeout` seconds.
-    """
+class AwaitValueRequest(Question[ValueStatus], frozen=True, tag="await-value"):
+    """Ask the other members about this version of a key, until `goal` is reached or `timeout` has passed."""
 
     key: str
     version: int
     timeout: float
+    goal: Goal = Goal.STORED
+
+
+class HandledValuesRequest(Question[None], frozen=True, tag="handled-values"):
+    """Report how far the handlers are with each key: the hash of its entry, the state, and the reason for it."""
+
+    keys: Mapping[str, tuple[bytes, ValueState, str]]
 
 
 class AddressRequest(Question[None], frozen=True, tag="address"):
@@ -227,5 +232,6 @@ Request = (
     | DrainRequest
     | SetValueRequest
     | AwaitValueRequest
+    | HandledValuesRequest
     | RestartRequest
 )

@@ -163,7 +163,9 @@ SERVICES: Final = Fields(
     Why=list_of(CAUSES),
 )
 _VALUES: Final = Fields(Values=list_of(VALUE))
-_WRITE: Final = Fields(Missing=list_of(TEXT), Version=UNSIGNED)
+MEMBER_VALUE: Final = Fields(Node=TEXT, Stored=BOOLEAN, State=TEXT, Detail=TEXT)
+_WRITE: Final = Fields(Missing=list_of(TEXT), Version=UNSIGNED, Members=list_of(MEMBER_VALUE))
+_VALUE_STATUS: Final = Fields(Version=UNSIGNED, Members=list_of(MEMBER_VALUE), Doubt=TEXT)
 _MEMBERS: Final = Fields(Members=list_of(MEMBER))
 _KEY: Final = Fields(Key=TEXT, Force=BOOLEAN)
 _KEY_RESULT: Final = Fields(
@@ -221,10 +223,15 @@ COMMANDS: Final = {
     # Commands of their own, because an older agent would ignore a further field and drain all services.
     "drain-service": RpcCommand(Fields(Reason=TEXT, Service=TEXT), needs=_THIRD_RELEASE),
     "undrain-service": RpcCommand(Fields(Service=TEXT), needs=_THIRD_RELEASE),
-    "value-set": RpcCommand(Fields(Key=TEXT, Value=BYTES, Wait=REAL, By=TEXT), _WRITE, needs=_ORCHESTRATION),
-    "value-delete": RpcCommand(Fields(Key=TEXT, Wait=REAL, By=TEXT), _WRITE, needs=_ORCHESTRATION),
+    "value-set": RpcCommand(
+        Fields(Key=TEXT, Value=BYTES, Wait=REAL, By=TEXT, Applied=BOOLEAN), _WRITE, needs=_ORCHESTRATION
+    ),
+    "value-delete": RpcCommand(Fields(Key=TEXT, Wait=REAL, By=TEXT, Applied=BOOLEAN), _WRITE, needs=_ORCHESTRATION),
     "value-get": RpcCommand(Fields(Key=TEXT), _VALUES, needs=_ORCHESTRATION),
     "value-list": RpcCommand(Fields(Prefix=TEXT), _VALUES, needs=_ORCHESTRATION),
+    "value-status": RpcCommand(
+        Fields(Key=TEXT, Wait=REAL, Until=TEXT), _VALUE_STATUS, needs=f"{_THIRD_RELEASE}, with orchestration = true"
+    ),
     "value-watch": RpcCommand(Fields(Prefix=TEXT), needs=_ORCHESTRATION),
 }
 """Commands by name."""

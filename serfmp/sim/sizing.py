@@ -16,7 +16,7 @@ from typing import Final
 
 from serfmp.errors import InternalError
 from serfmp.model.members import MemberStatus
-from serfmp.model.requests import AwaitValueRequest, DrainRequest, QueryRequest, SetValueRequest
+from serfmp.model.requests import AwaitValueRequest, DrainRequest, Plain, QueryRequest, SetValueRequest
 from serfmp.model.values import VALUE_LIMIT
 from serfmp.services.instances import DRAIN_TAG
 from serfmp.sim.host import Host
@@ -148,8 +148,9 @@ class Sizing:
         version = self._wait_for_answer(host, written)
         if not isinstance(version, int):
             raise InternalError(f"{host.name} refused a value: {host.answers[written].error}")
-        missing = self._wait_for_answer(host, cluster.request(host, AwaitValueRequest(key, version, LONGEST)))
-        self.figures["confirmed value"].append(math.inf if missing else cluster.now - begun)
+        request = AwaitValueRequest(key, version, LONGEST)
+        status = request.read_answer(self._wait_for_answer(host, cluster.request(host, request)))
+        self.figures["confirmed value"].append(math.inf if status is None or status.missing else cluster.now - begun)
         cluster.wait()
         self.figures["large value"].append(cluster.known_at.get(key, math.inf) - begun)
 
@@ -165,7 +166,7 @@ class Sizing:
         key = self._expect_key()
         return key, self.cluster.request(host, SetValueRequest(key, self._rng.randbytes(size)))
 
-    def _wait_for_answer(self, host: Host, request: int) -> object:
+    def _wait_for_answer(self, host: Host, request: int) -> Plain:
         end = self.cluster.now + 2 * LONGEST
         while request not in host.answers and self.cluster.scheduler.step(end):
             pass
