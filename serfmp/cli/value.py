@@ -17,18 +17,28 @@ from serfmp.client.calls import Request
 from serfmp.errors import UserError, suggestion
 from serfmp.escaping import json_text, visible, visible_lines
 from serfmp.light_typing import TYPE_CHECKING, NamedTuple
-from serfmp.plurals import counted
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Iterable, Iterator
     from typing import Final
 
     from serfmp.cli.output import Plain
     from serfmp.client import Client, ValueEntry
     from serfmp.client.calls import Call
 
-OPERATIONS: Final = {"set": "KEY VALUE", "get": "KEY", "list": "[PREFIX]", "delete": "KEY", "watch": "[PREFIX]"}
+OPERATIONS: Final = {
+    "set": "KEY VALUE",
+    "get": "KEY",
+    "list": "[PREFIX]",
+    "delete": "KEY",
+    "watch": "[PREFIX]",
+    "status": "KEY",
+}
 """The operations with their arguments."""
+
+_WAITING: Final = ("set", "delete", "status")
+_FLAGS: Final = {"wait": _WAITING, "wait-applied": _WAITING}
+"""The flags that only some operations have."""
 
 COLUMNS: Final = ("key", "version", "writer", "size", "value", "by")
 
@@ -37,9 +47,6 @@ EXIT_UNSURE: Final = 2
 
 PREVIEW: Final = 60
 """Maximum number of characters of a value in the text of `list` and `watch`."""
-
-NAMES_SHOWN: Final = 10
-"""Maximum number of members that an error names."""
 
 
 class _Row(NamedTuple):
@@ -56,21 +63,23 @@ class _Row(NamedTuple):
 
 class _ValueOptions(RpcOptions):
     format = format_flag()
-    timeout = duration("timeout=10s", "Maximum time for -wait.", 10.0)
+    timeout = duration("timeout=10s", "Maximum time for -wait, -wait-applied and status.", 10.0)
     wait = switch(
         "wait",
-        "With set and delete: wait until all living members with -orchestration have the change. The exit code is 1 "
-        "if some do not; the change stays.",
+        "Wait until all living members with -orchestration have the change. The exit code is 1 if some do not, or if "
+        "they are not the majority; the change stays.",
     )
+    wait_applied = switch("wait-applied", "Like -wait, and also wait until their handlers of the key have succeeded.")
 
 
 @command(
-    "value [options] set|get|list|delete|watch [key] [value]",
+    "value [options] set|get|list|delete|watch|status [key] [value]",
     _ValueOptions,
     uses_stderr=True,
     examples=[
         "serfmp value set app/color green",
         "serfmp value set app/config @config.json -wait",
+        "serfmp value status app/config",
         "serfmp value get app/config",
         "serfmp value list app/",
         "serfmp value delete app/color",
@@ -81,37 +90,50 @@ def run(options: _ValueOptions, words: list[str]) -> int:
     """Write and read retained values. Each agent with -orchestration keeps all of them, also one that joins later.
 
     set takes a text, @FILE, or @- for standard input. Write @@ for a text that begins with @, and -- before one that
-    begins with a dash. get prints the value exactly as it was set; the exit code is 1 without one.
+    begins with a dash. get prints the value exactly as it was set; the exit code is 1 without one, and 2 while a new
+    agent cannot say. status shows on which members a key is stored and applied.
 
     list and watch take the beginning of keys. watch prints the present values, then each change, until interrupted.
     In JSON, a value that is not UTF-8 is in the field base64.
     """
     operation, *arguments = words or [""]
-    if operation not in OPERATIONS:
-        unknown = f"Unknown operation: {visible(operation)}{suggestion(operation, OPERATIONS)}. " if words else ""
-        raise UsageError(f"{unknown}Expected: set, get, list, delete or watch.")
-    expected = OPERATIONS[operation]
-    if len(arguments) != len(expected.split()) and (arguments or expected != "[PREFIX]"):
-        raise UsageError(f"Expected: serfmp value {operation} {expected}")
-    if options.wait and operation not in {"set", "delete"}:
-        raise UsageError("-wait is for set and delete.")
-    if "timeout" in options.texts and not (options.wait and options.timeout > 0):
-        raise UsageError("-timeout needs -wait, and must be more than 0s.")
-    require_format(options.format)
-    key = arguments[0] if arguments else ""
-    if operation in {"set", "delete"}:
-        from serfmp.model.values import check_key
-
-        check_key(key)
-        return _change(options, key, _read_value(arguments[1]) if operation == "set" else None)
+    _check_usage(options, operation, arguments)
+    readers = {"get": _get, "list": _list, "watch": _watch}
     try:
-        {"get": _get, "list": _list, "watch": _watch}[operation](options, key)
+        if operation not in readers:
+            return _change(options, operation, arguments)
+        readers[operation](options, arguments[0] if arguments else "")
     except UserError as error:
         if not isinstance(error.__cause__, UnsureError):
             raise
         complain(visible(str(error)))
         return EXIT_UNSURE
     return 0
+
+
+def _check_usage(options: _ValueOptions, operation: str, arguments: list[str]) -> None:
+    if operation not in OPERATIONS:
+        unknown = f"Unknown operation: {visible(operation)}{suggestion(operation, OPERATIONS)}. " if operation else ""
+        raise UsageError(f"{unknown}Expected: {_either(OPERATIONS, 'or')}.")
+    expected = OPERATIONS[operation].split()
+    if not sum("[" not in word for word in expected) <= len(arguments) <= len(expected):
+        raise UsageError(f"Expected: serfmp value {operation} {OPERATIONS[operation]}")
+    for name, operations in _FLAGS.items():
+        if (
+            name in options.texts
+            and operation not in operations
+            and getattr(options, name.replace("-", "_")) is not False
+        ):
+            raise UsageError(f"-{name} is for {_either(operations, 'and')}.")
+    waits = options.wait or options.wait_applied or operation == "status"
+    if "timeout" in options.texts and not (waits and options.timeout > 0):
+        raise UsageError("-timeout needs -wait, -wait-applied or status, and must be more than 0s.")
+    require_format(options.format)
+
+
+def _either(words: Iterable[str], conjunction: str) -> str:
+    *others, last = words
+    return f"{', '.join(others)} {conjunction} {last}" if others else last
 
 
 def _read_value(word: str) -> bytes:
@@ -130,27 +152,23 @@ def _read_value(word: str) -> bytes:
         raise UserError(f"Error reading the value from '{path}': {error.cause}") from None
 
 
-def _change(options: _ValueOptions, key: str, value: bytes | None) -> int:
-    """Set a value, or delete it for None. Return the exit code."""
-    wait_s = options.timeout if options.wait else 0.0
-    with connected(options) as client, explained(f"Error {'deleting' if value is None else 'setting'} {key}"):
-        if value is None:
-            if "values_doubt" not in client.stats()["serf"] and client.get_value(key) is None:
-                complain(f"Warning: the agent has no value {key}")  # other members may have one
-            done = client.delete_value(key, wait_s=wait_s)
-        else:
-            done = client.set_value(key, value, wait_s=wait_s)
-    if options.format == "text":
-        change = f"Deleted {key}" if value is None else f"Set {key} ({counted(len(value), 'byte')})"
-        say(change + (" on all members" if options.wait and not done.missing else ""))
-    else:
-        row: dict[str, Plain] = {"key": key, "version": done.version, "missing": done.missing if options.wait else None}
-        show(options.format, row, tuple(row), [tuple(row.values())])
-    if done.missing:
-        more = len(done.missing) - NAMES_SHOWN
-        names = visible(", ".join(done.missing[:NAMES_SHOWN])) + (f" and {more} more" if more > 0 else "")
-        complain(f"Not confirmed within {wait_s:g}s by {names}. They get the change when they can be reached")
-    return 1 if done.missing else 0
+def _change(options: _ValueOptions, operation: str, arguments: list[str]) -> int:
+    from serfmp.cli import value_changes
+    from serfmp.model.value_status import Goal
+    from serfmp.model.values import check_key
+
+    wait = value_changes.Wait()
+    if options.wait or options.wait_applied:
+        wait = value_changes.Wait(options.timeout, Goal.APPLIED if options.wait_applied else Goal.STORED)
+    elif operation == "status":
+        wait = value_changes.Wait(options.timeout, Goal.ANSWERED)
+    key = arguments[0]
+    check_key(key)
+    value = _read_value(arguments[1]) if operation == "set" else None
+    with connected(options) as client:
+        if operation == "status":
+            return value_changes.status(client, key, wait, options.format)
+        return value_changes.change(client, key, value, wait, options.format)
 
 
 def _get(options: _ValueOptions, key: str) -> None:

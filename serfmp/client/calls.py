@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from serfmp.client.protocol import Records
     from serfmp.client.records import Event, Handler, KeyResult, QueryAnswer, QueryEvent, ReloadResult, Setting
     from serfmp.client.service_records import ServiceReport
-    from serfmp.client.value_records import ValueWrite
+    from serfmp.client.value_records import ValueStatus, ValueWrite
     from serfmp.model.history import History
     from serfmp.model.questions import Body
     from serfmp.model.values import ValueEntry
@@ -374,32 +374,45 @@ def undrain(service: str = "") -> Call[None]:
     return Request("undrain-service", service) if service else Request("undrain")
 
 
-def set_value(key: str, value: bytes, *, wait_s: float = 0.0) -> Call[ValueWrite]:
+def set_value(key: str, value: bytes, *, wait_s: float = 0.0, applied: bool = False) -> Call[ValueWrite]:
     """Write a retained value, and return when it is on the agent's disk. Needs an agent with `orchestration`.
 
-    With `wait_s`, also wait that long for all living members with `orchestration` to have it. The result names those
-    that do not. The agent executes no other call of this client meanwhile.
+    With `wait_s`, also wait that long for all living members with `orchestration` to have it, and with `applied` for
+    their handlers. The result names those that do not. The agent executes no other call of this client meanwhile.
     """
     if not isinstance(value, bytes | bytearray | memoryview | str):  # the agent would close the connection
         raise TypeError(f"a value must be bytes, not {type(value).__name__}; encode it first, for example as JSON")
-    return _write("value-set", wait_s, key, _checked(value))
+    return _write("value-set", wait_s, key, _checked(value), applied=applied)
 
 
-def delete_value(key: str, *, wait_s: float = 0.0) -> Call[ValueWrite]:
+def delete_value(key: str, *, wait_s: float = 0.0, applied: bool = False) -> Call[ValueWrite]:
     """Delete a retained value. An unknown key is no error, because other members may have it. See `set_value`."""
-    return _write("value-delete", wait_s, key)
+    return _write("value-delete", wait_s, key, applied=applied)
 
 
-def _write(command: str, wait_s: float, *values: Body) -> Call[ValueWrite]:
-    from serfmp.client.value_records import ValueWrite
+def _write(command: str, wait_s: float, *values: Body, applied: bool) -> Call[ValueWrite]:
+    from serfmp.client.value_records import make_write
     from serfmp.system.user import user_at_host
 
-    request: Call[ValueWrite] = Request(
-        command, *values, wait_s, user_at_host(), make=lambda missing, version: ValueWrite(version, missing)
-    )
+    if applied and not wait_s:
+        raise ValueError("applied needs wait_s, the time to wait for the handlers")
+    return _waiting(Request(command, *values, wait_s, user_at_host(), applied, make=make_write), wait_s)
+
+
+def _waiting(request: Call[T], wait_s: float) -> Call[T]:
     if 0 < wait_s <= WAIT_LIMIT_S:  # the agent refuses other times at once
         request.added_s = wait_s
     return request
+
+
+def value_status(key: str, *, wait_s: float = 5.0, until: str = "answered") -> Call[ValueStatus]:
+    """Return where the agent's version of a key is stored and applied. Needs an agent with `orchestration`.
+
+    Wait up to `wait_s` until each living member has `answered`, or has `stored` or `applied` the version.
+    """
+    from serfmp.client.value_records import make_status
+
+    return _waiting(Request("value-status", key, wait_s, until, make=make_status), wait_s)
 
 
 def get_value(key: str) -> Call[ValueEntry | None]:

@@ -177,6 +177,7 @@ class BaseClient:
     delete_value = Method(calls.delete_value)
     get_value = Method(calls.get_value)
     list_values = Method(calls.list_values)
+    value_status = Method(calls.value_status)
     watch_values = Method(calls.watch_values)
 
     def _begin(self, request: Request[object, object]) -> bytes:

@@ -6,10 +6,11 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 
 from serfmp.model.rpc_commands import VALUE
+from serfmp.model.value_status import MemberValue, ValueState, ValueStatus
 from serfmp.model.values import ValueEntry
 from serfmp.wire.msgpack_raw import Decoded
 
-__all__ = ["ValueEntry", "ValueWrite"]
+__all__ = ["MemberValue", "ValueEntry", "ValueState", "ValueStatus", "ValueWrite"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -18,7 +19,21 @@ class ValueWrite:
 
     version: int
     missing: tuple[str, ...]
-    """Living members with `orchestration` that did not have the write after `wait_s`. Empty without `wait_s`."""
+    """Living members with `orchestration` that did not have the write after `wait_s`; failed ones too, unless most
+    members have it. Empty without `wait_s`."""
+    members: tuple[MemberValue, ...] = ()
+    """The state on each member. Empty without `wait_s`, and from an agent of version 0.2.0."""
+
+
+def make_write(missing: tuple[str, ...], version: int, rows: Iterable[tuple[str, bool, str, str]]) -> ValueWrite:
+    """Return the result of a write."""
+    return ValueWrite(version, missing, make_status(version, rows, "").members)
+
+
+def make_status(version: int, rows: Iterable[tuple[str, bool, str, str]], doubt: str) -> ValueStatus:
+    """Return the answer to `value-status`."""
+    members = (MemberValue(node, is_stored, ValueState.read(state), detail) for node, is_stored, state, detail in rows)
+    return ValueStatus(version, tuple(members), doubt)
 
 
 def make_entries(rows: Iterable[tuple[bool, bytes, str, bytes, int, str, str]]) -> tuple[ValueEntry, ...]:

@@ -2,8 +2,8 @@
 
 It outlives its subjects: a handler may come back with the next reload, and a key after the loss of the agent's map.
 
-Version 0.2.0 kept a file for each worker, `handled-values-N`. Several of them may have the same handler, with nothing to
-say which is the latest. So they are read as a set of handled writes, and removed when the record has taken them over.
+Version 0.2.0 kept a file for each worker, `handled-values-N`. Several of them may have the same handler, and nothing
+says which is the latest. So a write counts as handled if any has it. They are removed when the record has them.
 """
 
 from __future__ import annotations

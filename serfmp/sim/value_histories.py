@@ -9,6 +9,8 @@ end. These invariants must hold:
 * Clock: a version is not ahead of its writer's clock, unless the key had such a version before.
 * Once: a request that is repeated to a new detector gets the same version.
 * Confirmation: a member that has confirmed a write has it on its disk.
+* Majority: a wait succeeds only if most members that its host knows have confirmed, failed ones counted.
+* Applied: a member says so only of a version that its handlers have had.
 * Evidence: a node that joins after the agreement is sure of its map only when it has every key, and all become sure.
 * Author: a write keeps its user and host, on every member and disk.
 * Silence: the host without orchestration gets no message about values.
@@ -20,11 +22,14 @@ from collections.abc import Callable
 from random import Random
 from typing import Final, NamedTuple, NoReturn
 
+import msgspec
+
 from serfmp.detector.effects import Answer, Effect, Log, RowChanged
 from serfmp.detector.stored_state import VALUES_FILE
 from serfmp.detector.values.value_map import read_entry
 from serfmp.detector.values.writes import read_values_file
-from serfmp.model.requests import AwaitValueRequest, SetValueRequest
+from serfmp.model.requests import AwaitValueRequest, HandledValuesRequest, SetValueRequest
+from serfmp.model.value_status import Goal, ValueState, ValueStatus
 from serfmp.model.values import VALUES_DOUBT_TABLE, VALUES_TABLE, ValueEntry, ValuesDoubt
 from serfmp.sim.cluster import Cluster
 from serfmp.sim.host import Host
@@ -58,8 +63,10 @@ class ValueHistory(Cluster):
         self._rng = rng = Random(f"values {seed}")
         self._written: dict[tuple[Host, int], _Written] = {}
         self._acknowledged: dict[tuple[Host, int], ValueEntry] = {}
-        self._awaited: dict[tuple[Host, int], tuple[ValueEntry, list[Host]]] = {}
-        """The write of each wait, and the members that its host knew to be alive."""
+        self._awaited: dict[tuple[Host, int], tuple[ValueEntry, int, int]] = {}
+        """The write of each wait, the life of its host, and how many members with values that knew."""
+        self._handled: dict[tuple[str, str], set[int]] = {}
+        """The versions that were reported as applied, by host and key."""
         self._last_write: dict[tuple[Host, int], int] = {}
         """Number of the last request for a write, by host and its life."""
         self._ranks: dict[tuple[Host, int, str], tuple[int, bytes]] = {}
@@ -77,10 +84,12 @@ class ValueHistory(Cluster):
 
     def play(self) -> float:
         """Run the history. Return the seconds from the reunion to the agreement."""
-        actions: dict[Callable[[Host], None], int] = {
+        actions: dict[Callable[[Host], None], float] = {
             self._write: 12,
             self._write_twice: 2,
             self._await: 3,
+            self._await_cut_off: 0.2,
+            self._handle: 3,
             self._kill_detector: 3,
             self._restart: 2,
             self._restart_all: 1,
@@ -157,8 +166,25 @@ class ValueHistory(Cluster):
         self.run_until(lambda: (host, number) in self._acknowledged, 0.2)
         if entry := self._acknowledged.get((host, number)):
             host.requests += 1
-            self._awaited[host, host.requests] = entry, [other for other in self.tagged if _knows(host, other)]
-            self.request(host, AwaitValueRequest(entry.key, entry.version, 1.0), host.requests)
+            self._awaited[host, host.requests] = entry, host.life, sum(_knows(host, other) for other in self.tagged)
+            goal = self._rng.choice(list(Goal))
+            self.request(host, AwaitValueRequest(entry.key, entry.version, 1.0, goal), host.requests)
+
+    def _handle(self, host: Host) -> None:
+        """Report all present entries as applied, as the worker does."""
+        entries = _entries(host).values()
+        for entry in entries:
+            self._handled.setdefault((host.name, entry.key), set()).add(entry.version)
+        self.request(host, HandledValuesRequest({one.key: (one.digest, ValueState.APPLIED, "") for one in entries}))
+
+    def _await_cut_off(self, host: Host) -> None:
+        """Wait for a write on a host for which all others have failed."""
+        self.network.partition({host.name}, self.hosts.keys() - {host.name})
+        self.run_until(lambda: not host.running_core.serf.members.others_alive(), REUNION)
+        self._await(host)
+        self.run(1.0)
+        self.network.heal()
+        self.join(host, self._plain)
 
     def _kill_detector(self, host: Host) -> None:
         """Kill the detector, and repeat the last write as a consumer does whose answer was lost."""
@@ -199,11 +225,8 @@ class ValueHistory(Cluster):
                     self._versions.setdefault((host, host.life, key), set()).add(entry.version)
                 case Answer((_, _, number), int(version)) if (host, number) in self._written:
                     self._check_write(host, number, version)
-                case Answer((_, _, number), list(missing)) if (host, number) in self._awaited:
-                    entry, peers = self._awaited[host, number]
-                    for peer in peers:
-                        if peer.name not in missing and _knows(host, peer):
-                            self._check_disk(peer, entry)
+                case Answer((_, _, number), answer, "") if (host, number) in self._awaited:
+                    self._check_wait(host, number, msgspec.convert(answer, ValueStatus))
                 case Log(_, _, text) if "unknown type" in text:
                     self._fail("Silence", f"{host.name} logged: {text}")
 
@@ -217,6 +240,18 @@ class ValueHistory(Cluster):
             self._fail("Clock", f"{host.name} has dated {request.key} in the future, with version {version}")
         if version <= known:
             self._fail("Order", f"{host.name} knew version {known} of {request.key}, and wrote {version}")
+
+    def _check_wait(self, host: Host, number: int, status: ValueStatus) -> None:
+        entry, life, known = self._awaited[host, number]
+        for member in status.members:
+            if member.is_stored:
+                self._check_disk(self.hosts[member.node], entry)
+            handled = self._handled.get((member.node, entry.key), ())
+            if member.state is ValueState.APPLIED and entry.version not in handled:
+                self._fail("Applied", f"no handler of {member.node} has got version {entry.version} of {entry.key}")
+        confirmed = len(status.members) - len(status.lacking)
+        if not (status.missing or status.doubt) and life == host.life and 2 * confirmed <= known:
+            self._fail("Majority", f"a wait of {host.name} has succeeded on {confirmed} of {known} members")
 
     def _check_disk(self, host: Host, entry: ValueEntry) -> None:
         stored = read_values_file(host.files[VALUES_FILE]) if VALUES_FILE in host.files else []
@@ -233,4 +268,4 @@ def _is_sure(host: Host) -> bool:
 
 
 def _knows(host: Host, other: Host) -> bool:
-    return host.running_core.serf.members.is_there(other.name)
+    return host.running_core.serf.members.get(other.name) is not None

@@ -71,6 +71,8 @@ class ValuesCheck(msgspec.Struct, frozen=True):
     key: str
     version: int
     digest: bytes
+    wants_status: bool = False
+    """Whether the answer should be a `ValuesStatus`. Version 0.2.0 ignores this."""
 
 
 class ValuesConfirm(msgspec.Struct, frozen=True):
@@ -82,7 +84,19 @@ class ValuesConfirm(msgspec.Struct, frozen=True):
     digest: bytes
 
 
-ValuesMessage = ValuesDigest | ValuesHave | ValuesEntries | ValuesCheck | ValuesConfirm
+class ValuesStatus(msgspec.Struct, frozen=True):
+    """The answer to a `ValuesCheck` with the same key, version and digest that wants one."""
+
+    sender: str
+    key: str
+    version: int
+    digest: bytes
+    is_stored: bool
+    state: str
+    detail: str
+
+
+ValuesMessage = ValuesDigest | ValuesHave | ValuesEntries | ValuesCheck | ValuesConfirm | ValuesStatus
 
 
 def hash_write(write: Write) -> bytes:
@@ -103,9 +117,13 @@ def encode_values(message: ValuesMessage) -> bytes:
             body = {"Kind": "have", "Hashes": hashes, "Reply": is_reply}
         case ValuesEntries(_, entries):
             body = {"Kind": "entries", "Entries": entries}
-        case ValuesCheck(_, key, version, digest) | ValuesConfirm(_, key, version, digest):
-            kind = "check" if isinstance(message, ValuesCheck) else "confirm"
-            body = {"Kind": kind, "Key": key, "Version": version, "Hash": digest}
+        case ValuesCheck(_, key, version, digest, wants_status):
+            body = {"Kind": "check", "Key": key, "Version": version, "Hash": digest, "Status": wants_status}
+        case ValuesConfirm(_, key, version, digest):
+            body = {"Kind": "confirm", "Key": key, "Version": version, "Hash": digest}
+        case ValuesStatus(_, key, version, digest, is_stored, state, detail):
+            body = {"Kind": "status", "Key": key, "Version": version, "Hash": digest}
+            body |= {"Stored": is_stored, "State": state, "Detail": detail}
     if isinstance(message, ValuesDigest | ValuesHave) and message.standing:
         body["Standing"] = message.standing.value
     return bytes((VALUES_TYPE,)) + pack({"From": message.sender, **body})
@@ -126,9 +144,11 @@ def decode_values(data: bytes) -> ValuesMessage | None:
             return ValuesHave(sender, hashes, flag(get(b"Reply")), standing)
         case "entries":
             return ValuesEntries(sender, tuple(map(_read_write, items(get(b"Entries")))))
-        case "check" | "confirm":
+        case "check" | "confirm" | "status":
             fields = sender, text(get(b"Key")), _version(get(b"Version")), raw(get(b"Hash"))
-            return ValuesCheck(*fields) if kind == "check" else ValuesConfirm(*fields)
+            if kind == "status":
+                return ValuesStatus(*fields, flag(get(b"Stored")), text(get(b"State")), text(get(b"Detail")))
+            return ValuesCheck(*fields, flag(get(b"Status"))) if kind == "check" else ValuesConfirm(*fields)
     return None
 
 

@@ -92,7 +92,7 @@ def test_values_are_listed_completed_and_deleted(agent, value, tmp_path, monkeyp
         ("set key @/dev/zero", "Error reading the value from '/dev/zero'"),
         ("set key x -timeout=1s", "-timeout needs -wait"),
         ("set key x -format=xml", "Invalid format: xml"),
-        ("get key -wait", "-wait is for set and delete"),
+        ("get key -wait", "-wait is for set, delete"),
         ("get key -nope", "flag provided but not defined: -nope"),
         ("watch -format=csv", "watch has the formats text and json"),
     ],
@@ -114,12 +114,12 @@ def test_wait_names_the_members_that_lack_the_value(launch, value, tmp_path):
     one = start(launch, tmp_path, "one", profile="wan")  # a silent member stays alive for long
     two = start(launch, tmp_path, "two", profile="wan", join=[one])
     one.wait_statuses({"one": "alive", "two": "alive"}, DEADLINE_S)
-    assert value(one, "set", "a", "1", "-wait", "-timeout=1m") == (0, "Set a (1 byte) on all members\n", "")
+    assert value(one, "set", "a", "1", "-wait", "-timeout=1m") == (0, "Set a (1 byte) on 2 of 2 members\n", "")
     assert value(two, "get", "a")[1] == "1"
     two.pause_tree()
     code, _, errors = value(one, "delete", "a", "-wait", "-timeout=300ms")
     two.resume_tree()
-    assert (code, errors.partition(". ")[0]) == (1, "Not confirmed within 0.3s by two")
+    assert (code, errors.splitlines()[0]) == (1, "Not confirmed by two: no answer")
 
 
 def test_watch_prints_each_change_once_also_those_while_the_agent_was_away(launch, value, tmp_path):
@@ -148,3 +148,24 @@ def test_watch_prints_each_change_once_also_those_while_the_agent_was_away(launc
             assert read(1) == [("deleted", "app/kept", None)]
         finally:
             watch.kill()
+
+
+def test_the_writer_learns_where_a_version_is_not_applied_and_why(launch, value, tmp_path):
+    one = start(launch, tmp_path, "one", handlers=["value:app/=true"])
+    start(launch, tmp_path, "two", join=[one], handlers=["value:app/=echo secret; grep -q good"])
+    start(launch, tmp_path, "three", join=[one])
+    one.wait_statuses(dict.fromkeys(("one", "two", "three"), "alive"), DEADLINE_S)
+    good = "Set app/a (4 bytes) on 3 of 3 members, applied on 2 (1 without a handler)\n"
+    assert value(one, "set", "app/a", "good", "-wait-applied", "-timeout=1m") == (0, good, "")
+    assert value(one, "status", "app/a")[0] == 0
+    assert value(one, "set", "app/a", "bad", "-wait", "-timeout=1m")[0] == 0
+
+    def states():
+        code, out, _ = value(one, "status", "app/a", "-format=json")
+        return code, {row["node"]: row["state"] for row in json.loads(out)["members"]}
+
+    eventually(lambda: states() == (1, {"one": "applied", "two": "failed", "three": "stored"}), DEADLINE_S, "two fails")
+    assert "two    failed   a handler has failed: exit status 1\n" in value(one, "status", "app/a")[1]
+    code, _, errors = value(one, "delete", "app/a", "-wait-applied", "-timeout=1s")
+    assert (code, " two" in errors, "secret" in errors) == (1, True, False)
+    assert value(one, "status", "other") == (1, "", "Error getting the status of other: the agent has no value other\n")

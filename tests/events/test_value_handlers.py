@@ -106,11 +106,11 @@ class Recording:
 def test_no_order_removal_or_restart_of_handlers_repeats_a_run(launch, tmp_path):
     node, keys = Recording(launch, tmp_path / "a"), []
     node.start("web")
-    for number, names in enumerate((["web"], ["db", "web"], ["db"], ["web", "db"], None, None)):
-        if names is None:
+    steps = "reload web", "reload db web", "reload db", "reload web db", "restart db web", "restart web new db"
+    for number, (step, *names) in enumerate(map(str.split, steps)):
+        if step == "restart":
             node.agent.leave()
             node.agent.wait_exit(60)
-            names = ["db", "web"] if number % 2 == 0 else ["web", "new", "db"]
             node.start(*names)
         else:
             node.configure(*names)

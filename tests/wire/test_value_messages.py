@@ -18,6 +18,10 @@ MESSAGES = [
     wire.ValuesHave("n", bytes(16), is_reply=True),
     wire.ValuesEntries("n", WRITES),
     wire.ValuesCheck("n", "a", 5, bytes(8)),
+    wire.ValuesCheck("n", "a", 5, bytes(8), wants_status=True),
+    wire.ValuesStatus("n", "a", 5, bytes(8), is_stored=True, state="failed", detail="exit status 1"),
+    wire.ValuesDigest("n", 0, (), wire.Standing.PARTIAL),
+    wire.ValuesHave("n", b"", is_reply=False, standing=wire.Standing.OLD),
     wire.ValuesConfirm("n", "a", 5, bytes(8)),
 ]
 SCALARS = st.none() | st.booleans() | st.integers(-1, 2**64 - 1) | st.binary(max_size=9)
@@ -34,8 +38,10 @@ def test_a_kind_of_a_later_release_is_no_error():
 
 
 @given(
-    st.sampled_from(["digest", "have", "entries", "check"]),
-    st.dictionaries(st.sampled_from(["From", "Sum", "Entries", "Hashes", "Reply", "Key", "Version", "Hash"]), FIELDS),
+    st.sampled_from(["digest", "have", "entries", "check", "status"]),
+    st.dictionaries(
+        st.sampled_from(["From", "Sum", "Entries", "Hashes", "Reply", "Key", "Version", "Hash", "Standing"]), FIELDS
+    ),
 )
 def test_any_fields_give_a_message_or_a_wire_error(kind, fields):
     with suppress(WireError):

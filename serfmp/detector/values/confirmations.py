@@ -1,13 +1,16 @@
-"""Finds out whether all peers have stored a write, for `serfmp value set -wait`.
+"""Finds out where a write is stored and applied, for `-wait`, `-wait-applied` and `serfmp value status`.
 
-In each gossip interval the node sends a *check* to the peers that have not confirmed it. A peer confirms only when its
-file has the write or one that wins over it. Checks carry no value and cause no transfer: in a large cluster, all peers
-would fetch the value from the writer at once.
+In each gossip interval the node sends a *check* to the peers that have not reached the goal. A peer answers with its
+*status*, which counts as stored only when its file has the write or one that wins over it. Checks carry no value and
+cause no transfer: in a large cluster, all peers would fetch the value from the writer at once.
+
+Failed members count among the members, because an agent that is cut off sees all others as failed. A wait does not end
+before most members have the write, but it does not wait for failed ones beyond that.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable
 from typing import Annotated, Final
 
 import msgspec
@@ -16,13 +19,19 @@ from serfmp.bound import Bound
 from serfmp.detector.effects import Answer
 from serfmp.detector.swim.context import Context
 from serfmp.detector.values.peers import ValuePeers
+from serfmp.detector.values.value_map import ValueMap
+from serfmp.detector.values.writes import ValueWrites
 from serfmp.errors import UserError
-from serfmp.model.requests import AwaitValueRequest, RequestId
-from serfmp.model.values import ValueEntry, check_key
-from serfmp.wire.value_messages import ValuesCheck, ValuesConfirm
+from serfmp.model.requests import AwaitValueRequest, HandledValuesRequest, RequestId
+from serfmp.model.value_status import Goal, MemberValue, ValueState, ValueStatus
+from serfmp.model.values import check_key
+from serfmp.wire.value_messages import ValuesCheck, ValuesConfirm, ValuesStatus
 
 WAITS_LIMIT: Final[Annotated[int, Bound("the request is refused")]] = 16
 """Maximum number of writes for whose confirmations clients wait."""
+
+DETAIL_LIMIT: Final[Annotated[int, Bound("the rest is cut off")]] = 640
+"""Maximum number of bytes of the reason why a member has not stored or applied a write."""
 
 CHECKS_PER_ROUND: Final = 128
 """Maximum number of peers that are asked about one write in a gossip interval."""
@@ -30,55 +39,146 @@ CHECKS_PER_ROUND: Final = 128
 
 class _Wait(msgspec.Struct):
     check: ValuesCheck
+    goal: Goal
     deadline: float
-    confirmed: set[str] = msgspec.field(default_factory=set)
+    answers: dict[str, MemberValue] = msgspec.field(default_factory=dict)
+    done: set[str] = msgspec.field(default_factory=set)
+    """Members that need no further check."""
+
+    def add(self, answer: MemberValue) -> None:
+        """Record an answer, unless it is a late one from before the goal."""
+        if answer.node not in self.done:
+            self.answers[answer.node] = answer
+            is_owed = self.goal is Goal.APPLIED and answer.state in {ValueState.PENDING, ValueState.FAILED}
+            if self.goal is Goal.ANSWERED or (answer.is_stored and not is_owed):
+                self.done.add(answer.node)
 
 
 class Confirmations:
-    """The waiting requests, and the answers to the checks of peers."""
+    """The waiting requests, and the answers to the checks of peers.
 
-    def __init__(self, context: Context, peers: ValuePeers) -> None:
+    `find_unseen()` returns former members that the agent has not reached, and why it may not know its cluster.
+    """
+
+    def __init__(
+        self,
+        context: Context,
+        values: ValueMap,
+        peers: ValuePeers,
+        writes: ValueWrites,
+        find_unseen: Callable[[], tuple[list[str], str]],
+    ) -> None:
         self._context = context
+        self._values = values
         self._peers = peers
+        self._writes = writes
+        self._find_unseen = find_unseen
         self._waits: dict[RequestId, _Wait] = {}
+        self._handled: dict[str, tuple[bytes, ValueState, str]] = {}
+        """The worker's last report for each key. It reports all again to a new detector."""
 
-    def request(self, id: RequestId, request: AwaitValueRequest, known: ValueEntry | None) -> None:
-        """Begin to wait. `known` is the local entry of the key. Raise `UserError`."""
+    # --- asking -------------------------------------------------------------------------------------------------------
+
+    def request(self, id: RequestId, request: AwaitValueRequest) -> None:
+        """Begin to wait. Raise `UserError`."""
         check_key(request.key)
         if len(self._waits) >= WAITS_LIMIT:
             raise UserError(f"{WAITS_LIMIT} clients wait for values already; the write spreads without waiting, too")
+        known = self._values.entries.get(request.key)
         digest = known.digest if known is not None and known.version == request.version else b""
-        check = ValuesCheck(self._context.config.node, request.key, request.version, digest)
-        self._waits[id] = _Wait(check, self._context.now + request.timeout)
+        check = ValuesCheck(self._context.config.node, request.key, request.version, digest, wants_status=True)
+        self._waits[id] = _Wait(check, request.goal, self._context.now + request.timeout)
         self._ask(id)
 
     def _ask(self, id: RequestId) -> None:
         context, wait = self._context, self._waits.get(id)
-        if wait is None:
+        if wait is None or self._try_to_end(id, wait):
             return
-        missing = [name for name in self._peers.names if name not in wait.confirmed]
-        if missing and context.now < wait.deadline:
-            self._peers.send_packet(context.rng.sample(missing, min(len(missing), CHECKS_PER_ROUND)), wait.check)
-            context.timers.at(min(wait.deadline, context.now + context.profile.gossip_interval), lambda: self._ask(id))
+        open_names = [name for name in self._peers.names if name not in wait.done]
+        self._peers.send_packet(context.rng.sample(open_names, min(len(open_names), CHECKS_PER_ROUND)), wait.check)
+        context.timers.at(min(wait.deadline, context.now + context.profile.gossip_interval), lambda: self._ask(id))
+
+    def _try_to_end(self, id: RequestId, wait: _Wait) -> bool:
+        """Answer a request if it has reached its goal or its deadline. Return whether it has."""
+        own, is_late = self._examine(wait.check), self._context.now >= wait.deadline
+        wait.done.discard(own.node)
+        wait.add(own)
+        if not (is_late or wait.done.issuperset((own.node, *self._peers.names))):
+            return False
+        status = self._sum_up(wait)
+        if not (is_late or status.has_majority or wait.goal is Goal.ANSWERED):
+            return False
+        del self._waits[id]
+        self._context.effects.append(Answer(id, msgspec.to_builtins(status)))
+        return True
+
+    def _sum_up(self, wait: _Wait) -> ValueStatus:
+        own, (unseen, doubt) = self._context.config.node, self._find_unseen()
+        groups = (
+            (unseen, ValueState.DOWN, "this agent has not reached it since its start"),
+            (self._peers.failed, ValueState.DOWN, "the member has failed"),
+            (self._peers.names, ValueState.UNKNOWN, "no answer"),
+        )
+        members = {name: MemberValue(name, False, state, why) for names, state, why in groups for name in names}
+        for name, answer in wait.answers.items():
+            if name == own or (name in members and (answer.is_stored or members[name].state is not ValueState.DOWN)):
+                members[name] = answer
+        return ValueStatus(wait.check.version, tuple(members[name] for name in sorted(members)), doubt)
+
+    def receive_answer(self, message: ValuesConfirm | ValuesStatus) -> None:
+        """Count an answer, and end the requests for which it is the last one."""
+        if isinstance(message, ValuesStatus):
+            answer = MemberValue(
+                message.sender, message.is_stored, ValueState.read(message.state), _cut(message.detail)
+            )
         else:
-            del self._waits[id]
-            context.effects.append(Answer(id, [*sorted(missing)]))
-
-    def receive_check(self, check: ValuesCheck, stored: Mapping[str, ValueEntry]) -> None:
-        """Confirm a write if the entries of the file have it."""
-        entry = stored.get(check.key)
-        if entry is not None and entry.rank >= (check.version, check.digest):
-            confirm = ValuesConfirm(self._context.config.node, check.key, check.version, check.digest)
-            self._peers.send_packet([check.sender], confirm)
-
-    def receive_confirm(self, confirm: ValuesConfirm) -> None:
-        """Count a confirmation, and answer the requests for which it is the last one."""
+            answer = MemberValue(message.sender, True, ValueState.UNKNOWN, "its version of serfmp cannot say")
+        write = message.key, message.version, message.digest
         for waiting, wait in list(self._waits.items()):
-            if (confirm.key, confirm.version, confirm.digest) == (
-                wait.check.key,
-                wait.check.version,
-                wait.check.digest,
-            ):
-                wait.confirmed.add(confirm.sender)
-                if len(wait.confirmed) >= len(self._peers.names) and wait.confirmed.issuperset(self._peers.names):
-                    self._ask(waiting)
+            if write == (wait.check.key, wait.check.version, wait.check.digest):
+                wait.add(answer)
+                if len(wait.done) >= len(self._peers.names):
+                    self._try_to_end(waiting, wait)
+
+    # --- answering ----------------------------------------------------------------------------------------------------
+
+    def note_handled(self, request: HandledValuesRequest) -> None:
+        """Store a report of the worker."""
+        self._handled.update((key, row) for key, row in request.keys.items() if key in self._values.entries)
+
+    def forget(self, key: str) -> None:
+        """Drop the report about a key that has left the map."""
+        self._handled.pop(key, None)
+
+    def receive_check(self, check: ValuesCheck) -> None:
+        """Answer the check of a peer."""
+        own = self._examine(check)
+        write = own.node, check.key, check.version, check.digest
+        if check.wants_status:
+            self._peers.send_packet([check.sender], ValuesStatus(*write, own.is_stored, own.state.value, own.detail))
+        elif own.is_stored:
+            self._peers.send_packet([check.sender], ValuesConfirm(*write))
+
+    def _examine(self, check: ValuesCheck) -> MemberValue:
+        """Return the state of a write on this node."""
+        entry, stored = self._values.entries.get(check.key), self._writes.stored.get(check.key)
+        rank = check.version, check.digest
+        is_stored = stored is not None and stored.rank >= rank
+        if entry is None or entry.rank < rank:
+            state, detail = (
+                ValueState.LACKING,
+                "it has no value" if entry is None else f"it has version {entry.version}",
+            )
+        elif not is_stored:
+            state, detail = ValueState.LACKING, self._writes.file.error or "it is not on the disk yet"
+        elif entry.version > check.version or check.digest not in {b"", entry.digest}:
+            state, detail = ValueState.REPLACED, f"it has version {entry.version} by {entry.writer}"
+        else:
+            digest, state, detail = self._handled.get(check.key, (b"", ValueState.PENDING, ""))
+            if digest != entry.digest:
+                state, detail = ValueState.PENDING, "the worker has not reported on it yet"
+        return MemberValue(self._context.config.node, is_stored, state, _cut(detail))
+
+
+def _cut(detail: str) -> str:
+    return detail.encode(errors="replace")[:DETAIL_LIMIT].decode(errors="ignore")

@@ -14,7 +14,7 @@ from typing import Final
 
 from msgspec.structs import astuple
 
-from serfmp.detector.effects import RowChanged
+from serfmp.detector.effects import Answer, RowChanged
 from serfmp.detector.records import Recovered
 from serfmp.detector.serf.contact import Contact
 from serfmp.detector.serf.layer import Serf
@@ -28,7 +28,8 @@ from serfmp.detector.values.peers import ValuePeers
 from serfmp.detector.values.value_map import ValueMap, read_entry
 from serfmp.detector.values.writes import ValueWrites, is_partial_file, read_values_file
 from serfmp.errors import RemoteError, UserError
-from serfmp.model.requests import AwaitValueRequest, RequestId, SetValueRequest
+from serfmp.model.outlook import Doubt
+from serfmp.model.requests import AwaitValueRequest, HandledValuesRequest, RequestId, SetValueRequest
 from serfmp.model.values import VALUES_TABLE, ValueEntry, ValuesDoubt
 from serfmp.wire import value_messages as wire
 
@@ -44,6 +45,8 @@ class RetainedValues:
     ) -> None:
         """Continue from the journal, or from the `file` of an earlier agent."""
         self._context = context
+        self._members = serf.members
+        self._contact = contact
         self.map = ValueMap(read_values_file(file) if file else saved.value.values(), self._publish)
         self._peers = ValuePeers(context, serf.members)
         self._exchange = ValueExchange(context, gossip, self.map, self._peers, self._merge)
@@ -54,7 +57,7 @@ class RetainedValues:
         if saved.values_standing is not None:
             standing = wire.Standing(saved.values_standing)
         self._doubts = Doubts(context, self.map, self._peers, self._exchange, lambda: contact.outlook, standing)
-        self._confirmations = Confirmations(context, self._peers)
+        self._confirmations = Confirmations(context, self.map, self._peers, self._writes, self._find_unseen)
         self._anomalies = Anomalies(context, self.map)
         self._refused = saved.values_refused
         serf.add_message(wire.VALUES_TYPE, self._receive)
@@ -77,12 +80,15 @@ class RetainedValues:
         self._doubts.judge()
         self._writes.note_partial(is_partial=self.doubt.is_partial)
 
-    def request(self, id: RequestId, request: SetValueRequest | AwaitValueRequest) -> None:
+    def request(self, id: RequestId, request: SetValueRequest | AwaitValueRequest | HandledValuesRequest) -> None:
         """Carry out a request. An `Answer` follows, unless this raises `UserError`."""
         if isinstance(request, SetValueRequest):
             self._writes.request(id, request)
+        elif isinstance(request, AwaitValueRequest):
+            self._confirmations.request(id, request)
         else:
-            self._confirmations.request(id, request, self.map.entries.get(request.key))
+            self._confirmations.note_handled(request)
+            self._context.effects.append(Answer(id, None))
 
     def stats(self) -> dict[str, str]:
         """Return the statistics for the RPC command `stats`."""
@@ -95,6 +101,14 @@ class RetainedValues:
             **({"values_error": self._writes.file.error} if self._writes.file.error else {}),
             **self._anomalies.stats(),
         }
+
+    def _find_unseen(self) -> tuple[list[str], str]:
+        """Return the members of an earlier agent that may keep values, and why there may be unknown ones."""
+        outlook = self._contact.outlook
+        if not (self._peers.names or self._peers.failed):
+            return [], self.doubt.reason
+        unseen = [name for name in self._contact.lists.missing if self._members.get(name) is None]
+        return unseen, outlook.reason if outlook.doubt is Doubt.JOINING else ""
 
     def _follow_member(self, name: str) -> None:
         """Send digests when a peer appears. In a large cluster only a few members do, and the newcomer itself."""
@@ -125,9 +139,9 @@ class RetainedValues:
                 self._merge(message.entries, message.sender)
                 self._doubts.note_entries(message.entries)
             case wire.ValuesCheck():
-                self._confirmations.receive_check(message, self._writes.stored)
-            case wire.ValuesConfirm():
-                self._confirmations.receive_confirm(message)
+                self._confirmations.receive_check(message)
+            case wire.ValuesConfirm() | wire.ValuesStatus():
+                self._confirmations.receive_answer(message)
 
     def _merge(self, writes: Iterable[wire.Write], sender: str) -> None:
         context, own = self._context, self._context.config.node
@@ -161,6 +175,7 @@ class RetainedValues:
         context.effects.append(RowChanged(VALUES_TABLE, key, entry))
         if entry is None:
             context.count("serfmp.values.forgotten")
+            self._confirmations.forget(key)
         self._writes.note_change(key, entry)
         self._anomalies.note_change(key, entry)
         self._exchange.spread(key)

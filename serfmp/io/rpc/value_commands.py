@@ -13,7 +13,8 @@ from serfmp.errors import UserError
 from serfmp.io.rpc.command_group import DETECTOR_TIMEOUT, CommandGroup
 from serfmp.io.rpc.subscriptions import ChangeQueue
 from serfmp.model.requests import AwaitValueRequest, SetValueRequest
-from serfmp.model.rpc_commands import UNSURE, VALUE, WAIT_LIMIT_S
+from serfmp.model.rpc_commands import MEMBER_VALUE, UNSURE, VALUE, WAIT_LIMIT_S
+from serfmp.model.value_status import Goal, ValueStatus
 from serfmp.model.values import check_key
 from serfmp.process.packing import pack
 
@@ -119,30 +120,69 @@ class ValueCommands(CommandGroup):
         client.watches[request.sequence] = ValueQueue(request.sequence, prefix, self._replica.values)
         client.answer(request)
 
-    def _do_value_delete(self, client: Connection, request: ClientRequest, key: str, wait: float, by: str) -> None:
-        self._do_value_set(client, request, key, None, wait, by)
+    def _do_value_delete(
+        self, client: Connection, request: ClientRequest, key: str, wait: float, by: str, applied: bool
+    ) -> None:
+        self._do_value_set(client, request, key, None, wait, by, applied)
 
     def _do_value_set(
-        self, client: Connection, request: ClientRequest, key: str, value: bytes | None, wait: float, by: str
+        self,
+        client: Connection,
+        request: ClientRequest,
+        key: str,
+        value: bytes | None,
+        wait: float,
+        by: str,
+        applied: bool,
     ) -> None:
-        if not 0 <= wait <= WAIT_LIMIT_S:
-            raise UserError(f"cannot wait {wait:g} s for the other members; the time must be 0 to {WAIT_LIMIT_S} s")
+        _check_wait(wait)
 
         def on_written(version: int | None, error: str) -> None:
-            def on_spread(missing: list[str] | None, error: str) -> None:
-                if missing is None:
-                    client.answer(request, f"version {version} is written, but waiting for the members failed: {error}")
+            def on_spread(status: ValueStatus | None, error: str) -> None:
+                if status is None or status.doubt:
+                    reason = error if status is None else status.doubt
+                    client.answer(
+                        request, f"version {version} is written, but waiting for the members failed: {reason}"
+                    )
                 else:
-                    client.answer_with(request, missing, version)
+                    client.answer_with(request, status.missing, version, _member_maps(status))
 
             if version is None:
                 client.answer(request, error)
             elif wait:
-                self._ask(client, request, AwaitValueRequest(key, version, wait), DETECTOR_TIMEOUT + wait, on_spread)
+                asked = AwaitValueRequest(key, version, wait, Goal.APPLIED if applied else Goal.STORED)
+                self._ask(client, request, asked, DETECTOR_TIMEOUT + wait, on_spread)
             else:
-                on_spread([], "")
+                client.answer_with(request, [], version, [])
 
         self._ask(client, request, SetValueRequest(key, value, by), DETECTOR_TIMEOUT, on_written)
+
+    def _do_value_status(self, client: Connection, request: ClientRequest, key: str, wait: float, until: str) -> None:
+        check_key(key)
+        _check_wait(wait)
+        if until not in {"", *Goal}:
+            raise UserError(f"cannot wait until {until!r}; the goals are {', '.join(Goal)}")
+        entry, doubt = self._replica.values.get(key), self._replica.values_doubt
+        if entry is None:
+            raise UserError(f"{UNSURE}: {doubt.reason}; try again" if doubt.reason else f"the agent has no value {key}")
+
+        def on_status(status: ValueStatus | None, error: str) -> None:
+            if status is None:
+                client.answer(request, error)
+            else:
+                client.answer_with(request, status.version, _member_maps(status), status.doubt)
+
+        asked = AwaitValueRequest(key, entry.version, wait, Goal(until or Goal.ANSWERED))
+        self._ask(client, request, asked, DETECTOR_TIMEOUT + wait, on_status)
+
+
+def _check_wait(wait: float) -> None:
+    if not 0 <= wait <= WAIT_LIMIT_S:
+        raise UserError(f"cannot wait {wait:g} s for the other members; the time must be 0 to {WAIT_LIMIT_S} s")
+
+
+def _member_maps(status: ValueStatus) -> list[Body]:
+    return [MEMBER_VALUE.write(one.node, one.is_stored, one.state.value, one.detail) for one in status.members]
 
 
 def _list(entries: Mapping[str, ValueEntry], prefix: str) -> list[ValueEntry]:

@@ -7,7 +7,7 @@ from serfmp.detector.values.doubts import WITNESS_TIME, WITNESSES
 from serfmp.model.requests import SetValueRequest
 from serfmp.model.values import VALUES_DOUBT_TABLE, ValuesDoubt
 from serfmp.sim.cluster import Cluster
-from tests.detector.values.test_retained import ask, start, values
+from tests.detector.values.test_retained import NOBODY, ask, start, values
 
 
 def doubt(host):
@@ -23,7 +23,7 @@ def test_the_only_agent_with_orchestration_is_sure_alone_and_among_others():
     only = cluster.add("only", orchestration=True)
     assert is_sure(only)
     plain = cluster.add("plain")
-    joiner = cluster.add("joiner", orchestration=True, seeds=(plain.endpoint[0],))
+    joiner = cluster.add("joiner", orchestration=True, seeds=NOBODY)
     cluster.run(60)
     assert doubt(joiner) == ValuesDoubt("the agent has not joined its cluster", is_partial=True)
     cluster.join(joiner, plain)
@@ -53,7 +53,7 @@ def test_a_newcomer_becomes_sure_without_any_digest(keys):
             perform(host, effect)
 
     cluster.perform = drop_digests
-    newcomer = cluster.add("new", seeds=(seed.endpoint[0],))
+    newcomer = cluster.add("new", seeds=NOBODY)
     cluster.join(newcomer, seed)
     assert cluster.run_until(lambda: is_sure(newcomer), 5)
     assert sorted(values(newcomer)) == list(keys)
@@ -62,7 +62,7 @@ def test_a_newcomer_becomes_sure_without_any_digest(keys):
 def test_a_doubt_and_its_end_survive_the_detector_and_a_partial_map_survives_the_agent():
     cluster, (seed,) = start(1)
     ask(cluster, seed, SetValueRequest("theirs", b"1"))
-    host = cluster.add("new", seeds=(seed.endpoint[0],))
+    host = cluster.add("new", seeds=NOBODY)
     ask(cluster, host, SetValueRequest("own", b"1"))
 
     def restart():

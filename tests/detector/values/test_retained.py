@@ -7,11 +7,15 @@ from serfmp.detector.values.value_map import PART_ENTRIES, TOMBSTONES_LIMIT
 from serfmp.doctor.finding import Status
 from serfmp.doctor.orchestration import check_values
 from serfmp.model.requests import AwaitValueRequest, SetValueRequest
+from serfmp.model.value_status import Goal
 from serfmp.model.values import NEEDS_ORCHESTRATION, VALUE_LIMIT
 from serfmp.sim.cluster import Cluster
 from serfmp.sim.invariants import Invariants
 from serfmp.wire.messages import User
 from serfmp.wire.value_messages import ValuesEntries, encode_values
+
+NOBODY = ("127.0.0.250",)
+"""Seeds that never answer."""
 
 
 def start(count):
@@ -26,6 +30,11 @@ def ask(cluster, host, request):
     number = cluster.request(host, request)
     assert cluster.run_until(lambda: number in host.answers, 60)
     return host.answers[number]
+
+
+def wait(cluster, host, version, timeout, goal=Goal.STORED):
+    request = AwaitValueRequest("a", version, timeout, goal)
+    return request.read_answer(ask(cluster, host, request).value)
 
 
 def values(host):
@@ -75,12 +84,12 @@ def test_a_newcomer_gets_a_full_map_once():
 def test_a_wait_names_the_members_that_lack_the_write():
     cluster, hosts = start(4)
     version = ask(cluster, hosts[0], SetValueRequest("a", b"1")).value
-    assert ask(cluster, hosts[0], AwaitValueRequest("a", version, 5.0)).value == []
+    assert wait(cluster, hosts[0], version, 5.0).missing == ()
     hosts[2].disk_fails_until = cluster.now + 3
     version = ask(cluster, hosts[0], SetValueRequest("a", b"2")).value
-    assert ask(cluster, hosts[0], AwaitValueRequest("a", version, 2.0)).value == ["n2"]
+    assert wait(cluster, hosts[0], version, 2.0).missing == ("n2",)
     assert "no space" in hosts[2].core.stats()["values_error"]
-    assert ask(cluster, hosts[0], AwaitValueRequest("a", version, 10.0)).value == []
+    assert wait(cluster, hosts[0], version, 10.0).missing == ()
     assert "values_error" not in hosts[2].core.stats()
 
 

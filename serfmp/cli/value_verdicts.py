@@ -1,0 +1,106 @@
+"""Prints where a write of a retained value is stored and applied, and decides the exit code of `serfmp value`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from typing import TYPE_CHECKING, Final
+
+from serfmp.cli.output import complain, say, show, table
+from serfmp.escaping import visible
+from serfmp.model.value_status import Goal, MemberValue, ValueState, ValueStatus
+from serfmp.plurals import counted
+
+if TYPE_CHECKING:
+    from serfmp.cli.output import Plain
+
+NAMES_SHOWN: Final = 10
+"""Maximum number of members that a line names."""
+
+COLUMNS: Final = ("node", "stored", "state", "detail")
+
+
+def summary(status: ValueStatus, goal: Goal) -> str:
+    """Return how many members have a write, such as `on 2 of 3 members, applied on 1`."""
+    total = len(status.members)
+    text = f"on {total - len(status.lacking)} of {counted(total, 'member')}"
+    if goal is Goal.STORED:
+        return text
+    states = [member.state for member in status.members]
+    without = states.count(ValueState.STORED)
+    return f"{text}, applied on {states.count(ValueState.APPLIED)}" + (
+        f" ({without} without a handler)" * bool(without)
+    )
+
+
+def is_verified(status: ValueStatus, goal: Goal) -> bool:
+    """Return whether most members have a write, and all living ones have reached the goal."""
+    return status.has_majority and not status.missing and (goal is Goal.STORED or not _unapplied(status))
+
+
+def explain(status: ValueStatus, goal: Goal) -> None:
+    """Name the members that lack a write or have not applied it on stderr, with the reasons."""
+    lines = list(_grouped("Not confirmed by", (one for one in status.members if not one.is_stored)))
+    if goal is Goal.STORED:
+        lines += _grouped("Replaced on", (one for one in status.members if one.state is ValueState.REPLACED))
+    else:
+        unapplied = _unapplied(status)
+        lines += _grouped("Not applied on", (one for one in unapplied if one.state is not ValueState.UNKNOWN))
+        lines += _grouped("Unknown whether applied on", (one for one in unapplied if one.state is ValueState.UNKNOWN))
+    for line in [*lines, *_conclusions(status)]:
+        complain(visible(line))
+
+
+def _conclusions(status: ValueStatus) -> Iterator[str]:
+    if status.doubt:
+        yield f"There may be further members: {status.doubt}"
+    elif not status.has_majority:
+        yield "Most members are not known to have the change. It stays, and reaches them when they can be reached"
+
+
+def _unapplied(status: ValueStatus) -> list[MemberValue]:
+    return [member for member in status.members if member.is_stored and not member.is_applied]
+
+
+def _grouped(verb: str, members: Iterable[MemberValue]) -> Iterator[str]:
+    """Yield a line for each reason, with its members."""
+    groups: dict[str, list[str]] = {}
+    for member in members:
+        groups.setdefault(member.detail, []).append(member.node)
+    for detail, names in list(groups.items())[:NAMES_SHOWN]:
+        more = len(names) - NAMES_SHOWN
+        yield f"{verb} {', '.join(names[:NAMES_SHOWN])}{f' and {more} more' if more > 0 else ''}: {detail}"
+    if len(groups) > NAMES_SHOWN:
+        yield f"{verb} further members; serfmp value status KEY shows all"
+
+
+def member_maps(status: ValueStatus) -> list[Plain]:
+    """Return the members for JSON."""
+    return [dict(zip(COLUMNS, _cells(member), strict=True)) for member in status.members]
+
+
+def _cells(member: MemberValue) -> list[Plain]:
+    return [member.node, member.is_stored, member.state.value, member.detail]
+
+
+def print_status(key: str, status: ValueStatus, origin: dict[str, str], form: str) -> None:
+    """Print the result of `serfmp value status`. `origin` has `writer` and `by` of the version, or empty texts."""
+    if form == "text":
+        source = "".join(f", {name} {visible(text)}" for name, text in origin.items() if text)
+        say(f"{key} (version {status.version}{source}) is {summary(status, Goal.APPLIED)}")
+        rows = [[one.node, one.state.value, one.detail] for one in status.members]
+        lines = table(
+            [("node", "state", "detail"), *([visible(cell).replace("|", "¦") for cell in row] for row in rows)]
+        )
+        say("\n".join(map(str.rstrip, lines.split("\n"))))
+    else:
+        maps = member_maps(status)
+        fields: dict[str, Plain] = {
+            "key": key,
+            "version": status.version,
+            **origin,
+            "doubt": status.doubt,
+            "members": maps,
+        }
+        show(form, fields, COLUMNS, [_cells(member) for member in status.members], maps)
+    for line in _conclusions(status):
+        complain(visible(line))

@@ -1,0 +1,80 @@
+"""Where a write of a retained value is stored and applied, and the verdict about it (docs/values.md)."""
+
+from __future__ import annotations
+
+from enum import StrEnum
+
+import msgspec
+
+
+class ValueState(StrEnum):
+    """What a member has done with a write."""
+
+    APPLIED = "applied"
+    """All of its handlers for the key have succeeded."""
+    STORED = "stored"
+    """It has no handler for the key."""
+    PENDING = "pending"
+    FAILED = "failed"
+    """The last run of a handler has failed."""
+    REPLACED = "replaced"
+    """It has a write that wins over this one."""
+    LACKING = "lacking"
+    DOWN = "down"
+    """The member has failed, so it was not asked."""
+    UNKNOWN = "unknown"
+    """It has not answered, or cannot say."""
+
+    @classmethod
+    def read(cls, text: str) -> ValueState:
+        """Return the state with this name, or `UNKNOWN` for that of a later release."""
+        return next((state for state in cls if state == text), cls.UNKNOWN)
+
+
+class Goal(StrEnum):
+    """What a request waits for from each living member."""
+
+    ANSWERED = "answered"
+    STORED = "stored"
+    APPLIED = "applied"
+
+
+class MemberValue(msgspec.Struct, frozen=True, array_like=True):
+    """The state of a write on one member with `orchestration`."""
+
+    node: str
+    is_stored: bool
+    """Whether the member has confirmed that its disk has the write, or one that wins over it."""
+    state: ValueState
+    detail: str = ""
+
+    @property
+    def is_applied(self) -> bool:
+        """Whether the member has confirmed that no handler owes a run."""
+        return self.state in {ValueState.APPLIED, ValueState.STORED}
+
+
+class ValueStatus(msgspec.Struct, frozen=True, array_like=True):
+    """The state of a write on all members with `orchestration` that have not left, sorted by name."""
+
+    version: int
+    members: tuple[MemberValue, ...]
+    doubt: str = ""
+    """Why there may be further members; empty if the agent knows its cluster."""
+
+    @property
+    def lacking(self) -> tuple[str, ...]:
+        """Names of the members that have not confirmed the write, including failed ones."""
+        return tuple(member.node for member in self.members if not member.is_stored)
+
+    @property
+    def has_majority(self) -> bool:
+        """Whether more than half of the members are known to have the write."""
+        return not self.doubt and 2 * len(self.lacking) < len(self.members)
+
+    @property
+    def missing(self) -> tuple[str, ...]:
+        """Names of the members because of which a wait fails: living ones, and without a majority failed ones too."""
+        if not self.has_majority:
+            return self.lacking
+        return tuple(one.node for one in self.members if not one.is_stored and one.state is not ValueState.DOWN)

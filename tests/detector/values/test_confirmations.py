@@ -1,0 +1,68 @@
+"""The verdict about a write, in simulated clusters."""
+
+import pytest
+
+from serfmp.model.requests import HandledValuesRequest, SetValueRequest
+from serfmp.model.value_status import Goal, ValueState
+from serfmp.wire.messages import User
+from serfmp.wire.value_messages import ValuesConfirm, encode_values
+from tests.detector.values.test_retained import NOBODY, ask, start, wait
+
+
+def write(cluster, host):
+    return ask(cluster, host, SetValueRequest("a", b"1")).value
+
+
+def states(status):
+    return [member.state for member in status.members]
+
+
+@pytest.mark.parametrize(("count", "failed", "succeeds"), [(3, 1, True), (3, 2, False), (4, 2, False), (5, 2, True)])
+def test_a_wait_names_failed_members_and_waits_for_them_only_without_a_majority(count, failed, succeeds):
+    cluster, hosts = start(count)
+    for host in hosts[-failed:]:
+        cluster.crash(host)
+    cluster.run(60)
+    begun = cluster.now
+    status = wait(cluster, hosts[0], write(cluster, hosts[0]), 10.0)
+    assert status.lacking == tuple(host.name for host in hosts[-failed:])
+    assert (not status.missing, cluster.now < begun + 10) == (succeeds, succeeds)
+
+
+def test_members_that_have_left_do_not_count():
+    cluster, hosts = start(3)
+    for host in hosts[1:]:
+        cluster.leave(host)
+    cluster.run(20)
+    status = wait(cluster, hosts[0], write(cluster, hosts[0]), 10.0)
+    assert (len(status.members), status.has_majority) == (1, True)
+
+
+def test_an_agent_that_has_not_joined_is_no_majority():
+    cluster, _ = start(1)
+    host = cluster.add("new", seeds=NOBODY)
+    status = wait(cluster, host, write(cluster, host), 1.0)
+    assert (status.has_majority, status.doubt) == (False, "the agent has not joined its cluster")
+
+
+def test_a_wait_for_handlers_ends_with_the_last_state_of_each_member():
+    cluster, hosts = start(4)
+    version = write(cluster, hosts[0])
+    cluster.run(1)
+    digest = hosts[0].core.table("values")["a"].digest
+    for host, state in zip(hosts, (ValueState.APPLIED, ValueState.FAILED, ValueState.STORED), strict=False):
+        ask(cluster, host, HandledValuesRequest({"a": (digest, state, "é" * 2000)}))
+    assert states(wait(cluster, hosts[0], version, 1.0, Goal.APPLIED)) == ["applied", "failed", "stored", "pending"]
+    write(cluster, hosts[1])
+    cluster.run(1)
+    assert states(wait(cluster, hosts[0], version, 1.0, Goal.APPLIED)) == ["replaced"] * 4
+
+
+def test_a_member_that_only_confirms_has_the_write_in_an_unknown_state():
+    cluster, (host, old) = start(2)
+    version = write(cluster, host)
+    old.pause(1.0)
+    confirm = ValuesConfirm(old.name, "a", version, host.core.table("values")["a"].digest)
+    cluster.scheduler.after(0.1, lambda: cluster.forge(host, User(encode_values(confirm))))
+    member = wait(cluster, host, version, 0.5, Goal.APPLIED).members[1]
+    assert (member.is_stored, member.state, member.is_applied) == (True, "unknown", False)
