@@ -38,7 +38,7 @@ COMMANDS: Final = {
     "top": "Show a live view of an agent",
     "undrain": "End the drain of the agent's node",
     "uptime": "Print the time since the start of the agent",
-    "value": "Set, get, list, delete and watch retained values",
+    "value": "Write, read, verify, export and import retained values",
     "version": "Print the version",
     "why": "Show the observations that led to a node's state",
 }

@@ -127,7 +127,7 @@ def _arguments(name: str, target: Subcommand[Options], words: Sequence[str]) -> 
 
         with suppress(UserError):
             given = target.parse(words)[1]
-            if len(given) == 1:
+            if len(given) == 1 and given != ["import"]:
                 return _ask(target, words, lambda client: (entry.key for entry in client.list_values()))
             return () if given else tuple(OPERATIONS)
     return WORDS.get(name, ())

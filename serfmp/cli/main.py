@@ -34,7 +34,7 @@ ACTIONS: Final = frozenset(
 )
 """Commands that do more than print. Lost output does not change their exit code."""
 
-_ACTION_WORDS: Final = {"handlers": {"run"}, "value": {"set", "delete"}}
+_ACTION_WORDS: Final = {"handlers": {"run"}, "value": {"set", "delete", "import"}}
 """Commands that do more than print if their first argument is one of these."""
 
 EXIT_NO_COMMAND: Final = 127

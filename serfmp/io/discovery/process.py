@@ -48,12 +48,12 @@ class Discovery:
         self._replica.on_change.append(self._on_member)
         self._replica.on_table.append(self._start)
         self._values = TableCopy(VALUES_TABLE, ValueEntry, self._on_value)
-        doubt = TableCopy(VALUES_DOUBT_TABLE, ValuesDoubt, self._on_values_doubt)
         tables: list[TableReceiver] = [
             TableCopy(OUTLOOK_TABLE, Outlook, self._on_outlook),
             TableCopy(REMEMBERED_TABLE, Remembered, self._catalog.remember),
-            *([self._values, doubt] if child.config.orchestration and "http" in child.descriptors else []),
         ]
+        if child.config.orchestration and "http" in child.descriptors:
+            tables += [self._values, TableCopy(VALUES_DOUBT_TABLE, ValuesDoubt, self._on_values_doubt)]
         self._api: HttpApi | None = None
         self._is_serving = False
         self._detector = DetectorChannel(
