@@ -10,7 +10,7 @@ import sys
 import time
 
 from serfmp.cli.connection import RpcOptions, connect, connected, explained, require_format
-from serfmp.cli.flags import UsageError, command, duration, format_flag, switch
+from serfmp.cli.flags import FORMATS, UsageError, command, duration, flag, format_flag, switch
 from serfmp.cli.output import accept_interrupts, complain, flush, iso_time, say, show, table, write
 from serfmp.client import AgentError, ClientError, UnsureError
 from serfmp.client.calls import Request
@@ -19,10 +19,11 @@ from serfmp.escaping import json_text, visible, visible_lines
 from serfmp.light_typing import TYPE_CHECKING, NamedTuple
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+    from collections.abc import Iterable, Iterator, Mapping
     from typing import Final
 
     from serfmp.cli.output import Plain
+    from serfmp.cli.value_changes import Wait
     from serfmp.client import Client, ValueEntry
     from serfmp.client.calls import Call
 
@@ -33,11 +34,19 @@ OPERATIONS: Final = {
     "delete": "KEY",
     "watch": "[PREFIX]",
     "status": "KEY",
+    "export": "[PREFIX]",
+    "import": "FILE [PREFIX]",
 }
 """The operations with their arguments."""
 
-_WAITING: Final = ("set", "delete", "status")
-_FLAGS: Final = {"wait": _WAITING, "wait-applied": _WAITING}
+_WAITING: Final = ("set", "delete", "status", "import")
+_FLAGS: Final = {
+    "wait": _WAITING,
+    "wait-applied": _WAITING,
+    "dry-run": ("import", "delete"),
+    "prefix": ("delete",),
+    "prune": ("import",),
+}
 """The flags that only some operations have."""
 
 COLUMNS: Final = ("key", "version", "writer", "size", "value", "by")
@@ -62,7 +71,10 @@ class _Row(NamedTuple):
 
 
 class _ValueOptions(RpcOptions):
-    format = format_flag()
+    dry_run = switch("dry-run", "With import and delete -prefix: show the difference, and change nothing.")
+    format = format_flag((*FORMATS, "consul"))
+    prefix = flag("prefix=app/", "With delete, instead of a key: delete all keys that begin with this text.")
+    prune = switch("prune", "With import: also delete the keys that the file lacks, within its prefix.")
     timeout = duration("timeout=10s", "Maximum time for -wait, -wait-applied and status.", 10.0)
     wait = switch(
         "wait",
@@ -73,7 +85,7 @@ class _ValueOptions(RpcOptions):
 
 
 @command(
-    "value [options] set|get|list|delete|watch|status [key] [value]",
+    "value [options] set|get|list|delete|watch|status|export|import [key] [value]",
     _ValueOptions,
     uses_stderr=True,
     examples=[
@@ -84,6 +96,9 @@ class _ValueOptions(RpcOptions):
         "serfmp value list app/",
         "serfmp value delete app/color",
         "serfmp value watch app/ -format=json",
+        "serfmp value delete -prefix=app/ -dry-run",
+        "serfmp value export app/",
+        "serfmp value import backup.json -prune -dry-run",
     ],
 )
 def run(options: _ValueOptions, words: list[str]) -> int:
@@ -95,11 +110,18 @@ def run(options: _ValueOptions, words: list[str]) -> int:
 
     list and watch take the beginning of keys. watch prints the present values, then each change, until interrupted.
     In JSON, a value that is not UTF-8 is in the field base64.
+
+    export prints JSON, or with -format=consul the form of consul kv export. import reads both from a file, or from
+    standard input for -, and writes the values that differ. A prefix after the file selects keys.
     """
     operation, *arguments = words or [""]
     _check_usage(options, operation, arguments)
-    readers = {"get": _get, "list": _list, "watch": _watch}
+    readers = {"get": _get, "list": _list, "watch": _watch, "export": _export}
     try:
+        if operation == "import":
+            return _import(options, *arguments)
+        if options.prefix:
+            return _replace(options, {}, (options.prefix,), prunes=True)
         if operation not in readers:
             return _change(options, operation, arguments)
         readers[operation](options, arguments[0] if arguments else "")
@@ -115,7 +137,12 @@ def _check_usage(options: _ValueOptions, operation: str, arguments: list[str]) -
     if operation not in OPERATIONS:
         unknown = f"Unknown operation: {visible(operation)}{suggestion(operation, OPERATIONS)}. " if operation else ""
         raise UsageError(f"{unknown}Expected: {_either(OPERATIONS, 'or')}.")
-    expected = OPERATIONS[operation].split()
+    has_prefix = operation == "delete" and "prefix" in options.texts
+    if has_prefix and (arguments or not options.prefix):
+        raise UsageError("Expected: serfmp value delete -prefix=PREFIX, with a prefix that is not empty")
+    if options.dry_run and operation == "delete" and not has_prefix:
+        raise UsageError("-dry-run is for import and delete -prefix.")
+    expected = [] if has_prefix else OPERATIONS[operation].split()
     if not sum("[" not in word for word in expected) <= len(arguments) <= len(expected):
         raise UsageError(f"Expected: serfmp value {operation} {OPERATIONS[operation]}")
     for name, operations in _FLAGS.items():
@@ -128,7 +155,8 @@ def _check_usage(options: _ValueOptions, operation: str, arguments: list[str]) -
     waits = options.wait or options.wait_applied or operation == "status"
     if "timeout" in options.texts and not (waits and options.timeout > 0):
         raise UsageError("-timeout needs -wait, -wait-applied or status, and must be more than 0s.")
-    require_format(options.format)
+    formats = {"export": ("text", "json", "consul"), "import": (*FORMATS, "consul")}
+    require_format(options.format, formats.get(operation, FORMATS))
 
 
 def _either(words: Iterable[str], conjunction: str) -> str:
@@ -152,23 +180,68 @@ def _read_value(word: str) -> bytes:
         raise UserError(f"Error reading the value from '{path}': {error.cause}") from None
 
 
+def _wait(options: _ValueOptions) -> Wait:
+    from serfmp.cli.value_changes import Wait
+    from serfmp.model.value_status import Goal
+
+    if options.wait or options.wait_applied:
+        return Wait(options.timeout, Goal.APPLIED if options.wait_applied else Goal.STORED)
+    return Wait(0.0, Goal.ANSWERED)
+
+
 def _change(options: _ValueOptions, operation: str, arguments: list[str]) -> int:
     from serfmp.cli import value_changes
-    from serfmp.model.value_status import Goal
     from serfmp.model.values import check_key
 
-    wait = value_changes.Wait()
-    if options.wait or options.wait_applied:
-        wait = value_changes.Wait(options.timeout, Goal.APPLIED if options.wait_applied else Goal.STORED)
-    elif operation == "status":
-        wait = value_changes.Wait(options.timeout, Goal.ANSWERED)
-    key = arguments[0]
+    key, wait = arguments[0], _wait(options)
     check_key(key)
     value = _read_value(arguments[1]) if operation == "set" else None
     with connected(options) as client:
         if operation == "status":
-            return value_changes.status(client, key, wait, options.format)
+            return value_changes.status(client, key, wait._replace(seconds=options.timeout), options.format)
         return value_changes.change(client, key, value, wait, options.format)
+
+
+def _import(options: _ValueOptions, path: str, prefix: str = "") -> int:
+    from serfmp.cli.value_files import read_value_file
+
+    is_consul = {"consul": True, "json": False}.get(options.format)
+    file = read_value_file(
+        path.removeprefix("@"), lambda text: complain(f"Warning: {visible(text)}"), is_consul=is_consul
+    )
+    wanted = {key: value for key, value in file.values.items() if key.startswith(prefix)}
+    if file.values and not wanted:
+        raise UserError(f"No key in {path} begins with {prefix}")
+    return _replace(options, wanted, (prefix, file.prefix), prunes=options.prune)
+
+
+def _replace(options: _ValueOptions, wanted: Mapping[str, bytes], prefixes: tuple[str, ...], *, prunes: bool) -> int:
+    """Write the `wanted` values. `prunes`: delete the other keys that begin with all `prefixes`."""
+    from serfmp.cli import value_batches
+    from serfmp.plurals import counted
+
+    form, wait = "text" if options.format == "consul" else options.format, _wait(options)
+    with connected(options) as client:
+        present = value_batches.read_present(client)
+        others = [key for key in present if key not in wanted and all(map(key.startswith, prefixes))]
+        target: dict[str, bytes | None] = {**dict.fromkeys(others if prunes else ()), **wanted}
+        value_batches.carry_out(client, value_batches.plan(present, target), form, is_dry=options.dry_run)
+        if others and not prunes:
+            complain(
+                f"Not in the file, and kept: {counted(len(others), 'key')}, such as {others[0]}. -prune deletes them"
+            )
+        return value_batches.verify(client, target, wait, form) if wait.seconds and not options.dry_run else 0
+
+
+def _export(options: _ValueOptions, prefix: str) -> None:
+    from serfmp.cli.value_files import consul_rows
+
+    with connected(options) as client, explained("Error exporting values"):
+        entries = client.list_values(prefix)
+        if doubt := client.stats()["serf"].get("values_doubt"):
+            complain(f"Warning: the values may be old: {visible(doubt)}")
+    ours = {"prefix": prefix, "values": [_map(entry) for entry in entries]}
+    say(json_text(consul_rows(entries) if options.format == "consul" else ours, indent=2))
 
 
 def _get(options: _ValueOptions, key: str) -> None:

@@ -13,6 +13,7 @@ end. These invariants must hold:
 * Applied: a member says so only of a version that its handlers have had.
 * Evidence: a node that joins after the agreement is sure of its map only when it has every key, and all become sure.
 * Author: a write keeps its user and host, on every member and disk.
+* Patience: a write fails only because of the disk, not because of the rate.
 * Silence: the host without orchestration gets no message about values.
 """
 
@@ -27,7 +28,7 @@ import msgspec
 from serfmp.detector.effects import Answer, Effect, Log, RowChanged
 from serfmp.detector.stored_state import VALUES_FILE
 from serfmp.detector.values.value_map import read_entry
-from serfmp.detector.values.writes import read_values_file
+from serfmp.detector.values.writes import WRITE_RATE, read_values_file
 from serfmp.model.requests import AwaitValueRequest, HandledValuesRequest, SetValueRequest
 from serfmp.model.value_status import Goal, ValueState, ValueStatus
 from serfmp.model.values import VALUES_DOUBT_TABLE, VALUES_TABLE, ValueEntry, ValuesDoubt
@@ -87,6 +88,7 @@ class ValueHistory(Cluster):
         actions: dict[Callable[[Host], None], float] = {
             self._write: 12,
             self._write_twice: 2,
+            self._write_burst: 0.5,
             self._await: 3,
             self._await_cut_off: 0.2,
             self._handle: 3,
@@ -123,7 +125,18 @@ class ValueHistory(Cluster):
                 self._fail("Author", f"version {entry.version} of {entry.key} has lost its user and host")
         agreed = self.now
         self._add_newcomers(set(final))
+        self._lose_a_write()
         return agreed - begun
+
+    def _lose_a_write(self) -> None:
+        """Lose all packets about one write, for too short a time to fail its host."""
+        host = self.tagged[0]
+        self.network.partition({host.name}, self.hosts.keys() - {host.name})
+        self._write(host)
+        self.run(0.8)
+        self.network.heal()
+        if not self.run_until(self._agree, AGREEMENT):
+            self._fail("Agreement", f"a write whose packets were lost has not spread after {AGREEMENT:.0f} s")
 
     def _add_newcomers(self, keys: set[str]) -> None:
         """Start two nodes without values, which must not take each other for evidence."""
@@ -159,6 +172,10 @@ class ValueHistory(Cluster):
         key = self._rng.choice("abcd")
         self._write(host, key)
         self._write(self._rng.choice(self.tagged), key)
+
+    def _write_burst(self, host: Host) -> None:
+        for _ in range(WRITE_RATE + 2):
+            self._write(host)
 
     def _await(self, host: Host) -> None:
         self._write(host)
@@ -225,6 +242,11 @@ class ValueHistory(Cluster):
                     self._versions.setdefault((host, host.life, key), set()).add(entry.version)
                 case Answer((_, _, number), int(version)) if (host, number) in self._written:
                     self._check_write(host, number, version)
+                case Answer((_, _, number), None, error) if (
+                    host,
+                    number,
+                ) in self._written and "state_dir" not in error:
+                    self._fail("Patience", f"a write on {host.name} has failed: {error}")
                 case Answer((_, _, number), answer, "") if (host, number) in self._awaited:
                     self._check_wait(host, number, msgspec.convert(answer, ValueStatus))
                 case Log(_, _, text) if "unknown type" in text:

@@ -12,6 +12,7 @@ import pytest
 
 from serfmp.cli.completion import suggest
 from serfmp.cli.main import main
+from serfmp.client import Client
 from tests.harness import Launcher, LoopbackAllocator, eventually
 from tests.harness.commands import SERFMP
 
@@ -94,6 +95,12 @@ def test_values_are_listed_completed_and_deleted(agent, value, tmp_path, monkeyp
         ("set key x -format=xml", "Invalid format: xml"),
         ("get key -wait", "-wait is for set, delete"),
         ("get key -nope", "flag provided but not defined: -nope"),
+        ("set key x -dry-run", "-dry-run is for import and delete"),
+        ("delete key -dry-run", "-dry-run is for import and delete -prefix"),
+        ("delete -prefix=", "not empty"),
+        ("delete key -prefix=a", "Expected: serfmp value delete -prefix"),
+        ("import missing.json", "missing.json: No such file"),
+        ("list -format=consul", "Invalid format: consul"),
         ("watch -format=csv", "watch has the formats text and json"),
     ],
 )
@@ -169,3 +176,38 @@ def test_the_writer_learns_where_a_version_is_not_applied_and_why(launch, value,
     code, _, errors = value(one, "delete", "app/a", "-wait-applied", "-timeout=1s")
     assert (code, " two" in errors, "secret" in errors) == (1, True, False)
     assert value(one, "status", "other") == (1, "", "Error getting the status of other: the agent has no value other\n")
+
+
+@pytest.mark.parametrize("form", ["json", "consul"])
+def test_an_import_restores_an_export_and_a_dry_run_only_shows_the_difference(agent, value, tmp_path, form):
+    prefix, file = f"{form}/", tmp_path / "export.json"
+    saved = {
+        f"{prefix}{name}": data for name, data in (("a", b"1\n2"), ("bytes", b"\xff\0"), ("empty", b""), ("z", b"z"))
+    }
+    with Client(str(agent.options.rpc)) as client:
+
+        def present():
+            return {entry.key: entry.value for entry in client.list_values(prefix)}
+
+        for key, data in (*saved.items(), (form, b"outside")):
+            client.set_value(key, data)
+        file.write_text(value(agent, "export", prefix, f"-format={form}")[1])
+        unchanged = client.get_value(f"{prefix}z")
+        client.set_value(f"{prefix}a", b"1\n3")
+        client.set_value(f"{prefix}later", b"x")
+        for name in "bytes", "empty":
+            client.delete_value(prefix + name)
+        before, words = present(), ["import", str(file), *([prefix] if form == "consul" else [])]
+        out = value(agent, *words, "-prune", "-dry-run")[1]
+        assert f"change {prefix}a\n   1\n  -3\n  +2\n" in out
+        assert (f"delete {prefix}later" in out, out.splitlines()[-1], present()) == (
+            True,
+            "4 keys would be changed",
+            before,
+        )
+        assert "-prune deletes" in value(agent, *words)[2]
+        assert present() == saved | {f"{prefix}later": b"x"}
+        assert value(agent, *words, "-prune", "-wait-applied", "-timeout=1m")[0] == 0
+        assert (present(), client.get_value(f"{prefix}z")) == (saved, unchanged)
+        assert value(agent, "delete", f"-prefix={prefix}", "-wait")[0] == 0
+        assert (present(), client.get_value(form).value) == ({}, b"outside")

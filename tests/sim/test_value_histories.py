@@ -39,6 +39,7 @@ RULES = {
         "if False",
         "Applied",
     ),
+    "writes wait": ("writes", "ValueWrites", ">= QUEUED_LIMIT", ">= WRITE_RATE", "Patience"),
     "tombstones are kept": ("value_map", "ValueMap", "> TOMBSTONES_LIMIT", "> 0", "Order|Durability"),
     "the answer follows the sync": (
         "writes",

@@ -2,7 +2,8 @@
 
 A write is synced to the file first, and only then enters the map. So an acknowledged write survives the death of all
 agents at once, and a write that fails has reached no handler and no peer. Writes wait in a queue, because version and
-limits of each depend on the one before. Entries of peers enter the map at once, and the file follows.
+limits of each depend on the one before, and their rate is limited. Entries of peers
+enter the map at once, and the file follows.
 
 The versions of the latest writes are in the journal by request. A request that is repeated to a new detector gets the
 same answer, and does not overwrite what another member has written since.
@@ -10,6 +11,7 @@ same answer, and does not overwrite what another member has written since.
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from typing import Annotated, Final
 
@@ -17,6 +19,7 @@ from serfmp.bound import Bound
 from serfmp.detector.effects import Answer
 from serfmp.detector.stored_state import VALUES_FILE, StoredState
 from serfmp.detector.swim.context import Context
+from serfmp.detector.swim.timers import NO_TIMER
 from serfmp.detector.values.value_map import ValueMap, as_entry, in_parts
 from serfmp.errors import UserError
 from serfmp.model.requests import RequestId, SetValueRequest
@@ -25,13 +28,13 @@ from serfmp.plurals import counted
 from serfmp.wire.msgpack_raw import items, pack, raw, read_value
 from serfmp.wire.value_messages import Standing, ValuesDigest, ValuesEntries, decode_values, encode_values
 
-WRITE_RATE: Final[Annotated[int, Bound("the write is refused", "serfmp.values.write_refused")]] = 10
+WRITE_RATE: Final[Annotated[int, Bound("further writes wait")]] = 10
 """Maximum number of writes of retained values per second on one agent."""
 
 QUEUED_LIMIT: Final[
     Annotated[int, Bound("the write is refused", "serfmp.values.write_refused", "it * model.values:VALUE_LIMIT")]
-] = 64
-"""Maximum number of writes of retained values that wait for the disk."""
+] = 200
+"""Maximum number of writes of retained values that wait for their turn. The last is done before its client gives up."""
 
 ANSWERS_KEPT: Final = 256
 """Number of latest writes whose requests are recognized if they are repeated."""
@@ -62,9 +65,9 @@ class ValueWrites:
         self._queue: deque[tuple[RequestId, SetValueRequest]] = deque()
         self._staged: ValueEntry | None = None
         """The entry of the first request of the queue, while it is written."""
-        self._credit = float(WRITE_RATE)
-        """Number of writes that were allowed at the time `_credited_at`."""
-        self._credited_at = context.now
+        self._next_write = -math.inf
+        """Earliest time of the next write. It lags behind after a pause, which allows `WRITE_RATE` writes at once."""
+        self._timer = NO_TIMER
         self.stored: dict[str, ValueEntry] = {}
         """The entries that the file is known to have."""
         self._storing: dict[str, ValueEntry] = {}
@@ -77,20 +80,18 @@ class ValueWrites:
         if id in self._answered:
             context.effects.append(Answer(id, self._answered[id]))
             return
-        self._credit = min(WRITE_RATE, self._credit + (context.now - self._credited_at) * WRITE_RATE)
-        self._credited_at = context.now
-        if self._credit < 1 or len(self._queue) >= QUEUED_LIMIT:
+        if len(self._queue) >= QUEUED_LIMIT:
             context.count("serfmp.values.write_refused")
-            if self._credit < 1:
-                raise UserError(f"an agent accepts {WRITE_RATE} writes of values a second; wait, and write again")
-            raise UserError(f"{QUEUED_LIMIT} writes of values wait for the disk of state_dir; try again later")
-        self._credit -= 1
+            raise UserError(f"{QUEUED_LIMIT} writes of values wait for their turn on this agent; try again later")
         self._queue.append((id, request))
         self._stage_next()
 
     def _stage_next(self) -> None:
         context = self._context
-        while self._queue and self._staged is None:
+        while self._queue and self._staged is None and self._timer.callback is None:
+            if context.now < self._next_write:
+                self._timer = context.timers.at(self._next_write, self._stage_next)
+                return
             request_id, request = self._queue[0]
             clock = int(context.wall_time() * 1000)
             try:
@@ -100,6 +101,8 @@ class ValueWrites:
                 context.count("serfmp.values.write_refused")
                 context.effects.append(Answer(request_id, None, str(error)))
             else:
+                burst_begin = context.now - (WRITE_RATE - 1) / WRITE_RATE
+                self._next_write = max(self._next_write, burst_begin) + 1 / WRITE_RATE
                 self.file.store(self._end_write)
 
     def _end_write(self, error: str) -> None:

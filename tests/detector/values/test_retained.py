@@ -4,6 +4,7 @@ import pytest
 
 from serfmp.detector.effects import SendPacket
 from serfmp.detector.values.value_map import PART_ENTRIES, TOMBSTONES_LIMIT
+from serfmp.detector.values.writes import QUEUED_LIMIT, WRITE_RATE
 from serfmp.doctor.finding import Status
 from serfmp.doctor.orchestration import check_values
 from serfmp.model.requests import AwaitValueRequest, SetValueRequest
@@ -102,13 +103,15 @@ def test_a_write_that_the_disk_refuses_changes_nothing():
     assert values(hosts[0]) == values(hosts[1]) == {"a": b"1"}
 
 
-def test_the_eleventh_write_of_a_moment_is_refused():
+def test_writes_above_the_rate_wait_in_order_until_the_queue_is_full():
     cluster, (host,) = start(1)
-    numbers = [cluster.request(host, SetValueRequest("a", b"%d" % number)) for number in range(11)]
-    cluster.run(1)
-    assert [bool(host.answers[number].error) for number in numbers] == [False] * 10 + [True]
-    assert values(host) == {"a": b"9"}
-    assert not ask(cluster, host, SetValueRequest("a", None)).error
+    numbers = [cluster.request(host, SetValueRequest("a", b"%d" % number)) for number in range(QUEUED_LIMIT + 1)]
+    assert "wait for their turn" in host.answers[numbers.pop()].error
+    cluster.run(1.05)
+    assert sum(number in host.answers for number in numbers) == 2 * WRITE_RATE
+    cluster.run(QUEUED_LIMIT / WRITE_RATE)
+    assert not any(host.answers[number].error for number in numbers)
+    assert values(host) == {"a": b"%d" % (QUEUED_LIMIT - 1)}
 
 
 def test_a_node_whose_write_is_replaced_logs_both_writers():

@@ -1,0 +1,117 @@
+"""Changes many retained values, for `serfmp value import` and `serfmp value delete -prefix`.
+
+All changes are planned and checked before the first write. They are ordinary writes, so they win over what the agent
+has, which an old file in `state_dir` would not. Equal values are not written, so a repetition continues after an error
+and runs no handler again.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterable, Mapping
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from serfmp.cli.connection import explained
+from serfmp.cli.output import complain, say, show, try_flush
+from serfmp.cli.value_verdicts import explain, is_verified, summary
+from serfmp.errors import UserError
+from serfmp.escaping import visible, visible_lines
+from serfmp.model.values import KEYS_LIMIT, MAP_LIMIT
+from serfmp.plurals import counted
+
+if TYPE_CHECKING:
+    from serfmp.cli.output import Plain
+    from serfmp.cli.value_changes import Wait
+    from serfmp.client import Client
+
+LEAST_WAIT: Final = 1.0
+"""Seconds that the members have to answer about a key, even after the timeout of the whole wait."""
+
+COLUMNS: Final = ("key", "change", "size")
+
+
+class Change(NamedTuple):
+    """A key with its value before and after; None is no value."""
+
+    key: str
+    old: bytes | None
+    new: bytes | None
+
+    @property
+    def kind(self) -> str:
+        """`add`, `change` or `delete`."""
+        return "add" if self.old is None else "delete" if self.new is None else "change"
+
+    @property
+    def growth(self) -> int:
+        """Bytes that the change adds to the map."""
+        return len(self.new or b"") - len(self.old or b"")
+
+
+def plan(present: Mapping[str, bytes], wanted: Mapping[str, bytes | None]) -> list[Change]:
+    """Return the changes, those that make room first. Raise `UserError` if the result is beyond the limits."""
+    changes = [Change(key, present.get(key), value) for key, value in wanted.items() if present.get(key) != value]
+    after = [value for value in {**present, **wanted}.values() if value is not None]
+    if len(after) > KEYS_LIMIT and any(change.old is None for change in changes):
+        raise UserError(f"Nothing was changed: there would be {len(after)} keys, and the maximum is {KEYS_LIMIT}")
+    if (size := sum(map(len, after))) > MAP_LIMIT and any(change.growth > 0 for change in changes):
+        raise UserError(f"Nothing was changed: all values would have {size} bytes, and the maximum is {MAP_LIMIT}")
+    return sorted(changes, key=lambda change: (change.new is not None, change.growth > 0, change.key))
+
+
+def read_present(client: Client) -> dict[str, bytes]:
+    """Return all values. An old map is not enough: a write would be skipped although other members need it."""
+    with explained("Error listing values"):
+        client.list_values("/")  # no key begins with a slash, so this waits for an agent in doubt, or fails
+        return {entry.key: entry.value or b"" for entry in client.list_values()}
+
+
+def carry_out(client: Client, changes: list[Change], form: str, *, is_dry: bool) -> None:
+    """Make the changes, or with `is_dry` only show them."""
+    for number, change in enumerate(changes):
+        if not is_dry:
+            with explained(f"Error at {change.key}, after {number} of {counted(len(changes), 'change')}"):
+                if change.new is None:
+                    client.delete_value(change.key)
+                else:
+                    client.set_value(change.key, change.new)
+        if form == "text":
+            say("\n".join([f"{change.kind} {change.key}", *(_difference(change) if is_dry else ())]))
+            try_flush()
+    if form == "text":
+        say(f"{counted(len(changes), 'key')} {'would be changed' if is_dry else 'changed'}")
+    else:
+        cells: list[list[Plain]] = [[one.key, one.kind, None if one.new is None else len(one.new)] for one in changes]
+        maps: list[Plain] = [dict(zip(COLUMNS, row, strict=True)) for row in cells]
+        show(form, {"dry_run": is_dry, "changes": maps}, COLUMNS, cells, maps)
+
+
+def _difference(change: Change) -> list[str]:
+    from difflib import unified_diff
+
+    try:
+        old, new = ([] if value is None else value.decode().split("\n") for value in (change.old, change.new))
+    except UnicodeDecodeError:
+        return [f"  {len(change.old or b'')} bytes become {len(change.new or b'')}; they are not text"]
+    lines = list(unified_diff(old, new, lineterm=""))[3:]  # without the names and the first position
+    return [f"  {visible_lines(line)}" for line in lines]
+
+
+def verify(client: Client, keys: Iterable[str], wait: Wait, form: str) -> int:
+    """Wait for each key, and return the exit code. The first one that fails ends the wait."""
+    deadline, worst = time.monotonic() + wait.seconds, None
+    for key in keys:
+        left = max(deadline - time.monotonic(), min(wait.seconds, LEAST_WAIT))
+        with explained(f"The changes are made, but waiting for {key} failed"):
+            status = client.value_status(key, wait_s=left, until=wait.goal.value)
+        if not is_verified(status, wait.goal):
+            complain(visible(f"{key} is {summary(status, wait.goal)}; later keys were not checked"))
+            explain(status, wait.goal)
+            return 1
+        if worst is None or len(status.lacking) > len(worst[1].lacking):
+            worst = key, status
+    if worst is not None:
+        if form == "text":
+            say(f"All keys are verified; {worst[0]} is {summary(worst[1], wait.goal)}")
+        explain(worst[1], wait.goal)
+    return 0

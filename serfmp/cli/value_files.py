@@ -1,0 +1,117 @@
+"""Reads the files of `serfmp value import`, and writes those of `serfmp value export`.
+
+All are JSON:
+
+* Ours: `{"prefix": …, "values": [ROW, …]}`, or only the rows. A row has `key`, and the text `value` or else `base64`.
+* That of `consul kv export`: a list of rows with `key`, `flags`, and `value` in base64.
+* An object with a text for each key, as people write it. It is only read.
+
+Errors name the file and the key, but never quote a value.
+"""
+
+from __future__ import annotations
+
+import base64
+import sys
+from collections.abc import Callable, Iterable, Iterator
+from typing import TYPE_CHECKING, NamedTuple
+
+from serfmp.config.json_text import Json, parse_json
+from serfmp.config.text_files import TextFileError, decode_text, read_bytes, read_stream
+from serfmp.errors import UserError
+from serfmp.model.values import VALUE_LIMIT, check_key
+
+if TYPE_CHECKING:
+    from serfmp.cli.output import Plain
+    from serfmp.model.values import ValueEntry
+
+
+class ValueFile(NamedTuple):
+    """The content of a file."""
+
+    prefix: str
+    """The beginning of the keys that were exported. The file says nothing about others."""
+    values: dict[str, bytes]
+
+
+def consul_rows(entries: Iterable[ValueEntry]) -> list[Plain]:
+    """Return the rows that `consul kv import` reads."""
+    return [{"key": one.key, "flags": 0, "value": base64.b64encode(one.value or b"").decode()} for one in entries]
+
+
+def read_value_file(path: str, warn: Callable[[str], None], *, is_consul: bool | None) -> ValueFile:
+    """Read a file, or standard input for `-`. `is_consul` is None if the rows must show it. Raise `UserError`."""
+    try:
+        data = read_stream(sys.stdin.buffer, path) if path == "-" else read_bytes(path)
+    except OSError as error:
+        raise TextFileError(path, error.strerror or str(error)) from None
+    content = parse_json(decode_text(data, path, warn), path, warn, refuse_rest=True)
+    try:
+        prefix, pairs = _read_pairs(content, lambda text: warn(f"{path}: {text}"), is_consul)
+        values: dict[str, bytes] = {}
+        for key, value in pairs:
+            check_key(key)
+            if len(value) > VALUE_LIMIT:
+                raise UserError(f"the value of {key} has {len(value)} bytes; the maximum is {VALUE_LIMIT}")
+            if values.setdefault(key, value) != value:
+                raise UserError(f"{key} has two different values; remove one")
+    except UserError as error:
+        raise TextFileError(path, str(error)) from None
+    return ValueFile(prefix, values)
+
+
+def _read_pairs(
+    content: Json, warn: Callable[[str], None], is_consul: bool | None
+) -> tuple[str, Iterable[tuple[str, bytes]]]:
+    if isinstance(content, list):
+        return "", _read_rows(content, warn, is_consul)
+    if not isinstance(content, dict):
+        raise UserError("it must contain a JSON object or list, as serfmp value export prints it")
+    if isinstance(rows := content.get("values"), list):
+        if unknown := content.keys() - {"prefix", "values"}:
+            raise UserError(f"the field {min(unknown)!r} is unknown; an export has prefix and values")
+        return _text(content.get("prefix", ""), "the prefix"), _read_rows(rows, warn, bool(is_consul))
+    if "key" in content and content.keys() & {"value", "base64"}:
+        raise UserError("it has a single row; put it into a list: [{...}]")
+    return "", ((key, _encode(_text(text, f"the value of {key}"))) for key, text in content.items())
+
+
+def _read_rows(rows: list[Json], warn: Callable[[str], None], is_consul: bool | None) -> Iterator[tuple[str, bytes]]:
+    for number, given in enumerate(rows, 1):
+        # The answers of /v1/kv have capitals.
+        row = {name.lower(): field for name, field in given.items()} if isinstance(given, dict) else {}
+        key = row.get("key")
+        if not isinstance(key, str) or not row.keys() & {"value", "base64"}:
+            raise UserError(f"row {number} must be an object with the texts key and value")
+        if is_consul is None and not row.keys() & {"flags", "base64", "version", "size"}:
+            raise UserError(f"the value of {key} may be text or base64; give -format=json or -format=consul")
+        text = row.get("value")
+        if row.get("base64") is not None:
+            if text is not None:
+                raise UserError(f"{key} has both value and base64; remove one")
+            yield key, _decode(row["base64"], key)
+        elif not (is_consul or "flags" in row):
+            yield key, _encode(_text(text, f"the value of {key}"))
+        elif key.endswith("/") and not text:
+            warn(f"the folder {key} is skipped")
+        else:
+            if row.get("flags"):
+                warn(f"the flags of {key} are dropped")
+            yield key, b"" if text is None else _decode(text, key)
+
+
+def _text(field: Json, name: str) -> str:
+    if not isinstance(field, str):
+        raise UserError(f"{name} must be a text in quotes")
+    return field
+
+
+def _encode(text: str) -> bytes:
+    return text.encode(errors="surrogateescape")
+
+
+def _decode(field: Json, key: str) -> bytes:
+    try:
+        return base64.b64decode("".join(_text(field, f"the value of {key}").splitlines()), validate=True)
+    except ValueError:
+        raise UserError(f"the value of {key} is not valid base64") from None
