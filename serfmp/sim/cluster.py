@@ -57,6 +57,7 @@ class Overrides(TypedDict, total=False):
     coalesce_period: float
     quiescent_period: float
     orchestration: bool
+    seeds: tuple[str, ...]
     tags: Mapping[str, str]
     services: tuple[OfferedService, ...]
 
