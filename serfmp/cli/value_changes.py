@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Iterator
 from typing import TYPE_CHECKING, NamedTuple
 
 from serfmp.cli.connection import explained
 from serfmp.cli.output import complain, say, show
 from serfmp.cli.value_verdicts import explain, is_verified, member_maps, print_status, summary
-from serfmp.escaping import visible
-from serfmp.model.value_status import Goal, ValueStatus
+from serfmp.model.owned_tags import ORCHESTRATION_TAG
+from serfmp.model.value_status import Goal, MemberValue, ValueState, ValueStatus
 from serfmp.model.values import CLOCK_TOLERANCE, describe_lead
 from serfmp.plurals import counted
 
@@ -36,32 +37,35 @@ def change(client: Client, key: str, value: bytes | None, wait: Wait, form: str)
             done = client.delete_value(key, wait_s=wait.seconds, applied=applied)
         else:
             done = client.set_value(key, value, wait_s=wait.seconds, applied=applied)
-    status = ValueStatus(done.version, done.members)
+        members = done.members or tuple(_reconstruct(client, done) if wait.seconds else ())
+    status = ValueStatus(done.version, members)
     if form == "text":
         text = f"Deleted {key}" if value is None else f"Set {key} ({counted(len(value), 'byte')})"
-        say(f"{text} {summary(status, wait.goal)}" if done.members else text)
+        say(f"{text} {summary(status, wait.goal)}" if wait.seconds else text)
     else:
         row: dict[str, Plain] = {"key": key, "version": done.version, "missing": done.missing if wait.seconds else None}
-        row["lacking"] = status.lacking if done.members else None
-        fields = row | {"members": member_maps(status) if done.members else None}
+        row["lacking"] = status.lacking if wait.seconds else None
+        fields = row | {"members": member_maps(status) if wait.seconds else None}
         show(form, fields, tuple(row), [tuple(row.values())], [fields])
     if (lead := done.version - int(time.time() * 1000)) > CLOCK_TOLERANCE:
         complain(f"Warning: the version is {describe_lead(lead)}; check the clocks of the hosts that write {key}")
     if not wait.seconds:
         return 0
-    if not done.members:
-        return _judge_old_answer(done, wait)
     explain(status, wait.goal)
     return 0 if is_verified(status, wait.goal) else 1
 
 
-def _judge_old_answer(done: ValueWrite, wait: Wait) -> int:
-    """Return the exit code for the answer of an agent of version 0.2.0, which names only living members."""
-    if done.missing:
-        complain(f"Not confirmed by {visible(', '.join(done.missing))}")
-    unknown = "where the change is applied" if wait.goal is Goal.APPLIED else "whether failed members have the change"
-    complain(f"It is unknown {unknown}: the agent's version of serfmp cannot say")
-    return 1 if done.missing or wait.goal is Goal.APPLIED else 0
+def _reconstruct(client: Client, done: ValueWrite) -> Iterator[MemberValue]:
+    """Yield the members for the answer of an agent of version 0.2.0, which names only those that are missing."""
+    for member in sorted(client.members(), key=lambda member: member.name):
+        if ORCHESTRATION_TAG not in member.tags or member.status == "left":
+            continue
+        if member.status == "failed":
+            yield MemberValue(member.name, False, ValueState.DOWN, "the member has failed")
+        elif member.name in done.missing:
+            yield MemberValue(member.name, False, ValueState.UNKNOWN, "no answer")
+        else:
+            yield MemberValue(member.name, True, ValueState.UNKNOWN, "the agent's version of serfmp cannot say")
 
 
 def status(client: Client, key: str, wait: Wait, form: str) -> int:

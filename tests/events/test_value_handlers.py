@@ -5,7 +5,7 @@ import shutil
 
 import pytest
 
-from serfmp.client import Client
+from serfmp.client import AgentError, Client
 from serfmp.events.script_input import script_input
 from serfmp.model.events import UserEventReceived, ValueChanged
 from serfmp.model.handler_specs import parse_handlers, parse_pattern
@@ -53,8 +53,10 @@ def test_a_script_gets_the_value_unchanged(value, stdin, deleted):
 def test_a_handler_of_values_can_be_run_for_a_given_or_the_newest_value(launch, tmp_path):
     handler = "value:app/=echo $SERF_VALUE_KEY is $(cat)"
     agent = launch.serfmp("a", handlers=[handler], extra=["-orchestration", f"-state-dir={tmp_path}/state"])
+    with Client(str(agent.options.rpc)) as client:
+        eventually(lambda: client.run_handler(handler, "value:app/x"), 60, "the worker serves", ignoring=(AgentError,))
     done = run_command(agent, "handlers", "run", handler, "value:app/color", "blue")
-    assert (done.returncode, "app/color is blue" in done.stdout) == (0, True), done.stderr
+    assert (done.returncode, "app/color is blue" in done.stdout) == (0, True), done
     with Client(str(agent.options.rpc)) as client:
         for key, value in (("app/a", b"old"), ("app/b", b"new"), ("other", b"newer")):
             client.set_value(key, value)
