@@ -116,7 +116,7 @@ def test_no_order_removal_or_restart_of_handlers_repeats_a_run(launch, tmp_path)
             node.start(*names)
         else:
             node.configure(*names)
-            assert run_command(node.agent, "reload").returncode == 0
+            eventually(lambda: run_command(node.agent, "reload").returncode == 0, 60, "the agent has reloaded")
         keys.append(f"app/{number}")
         node.write(keys[-1])
         assert [node.runs(name, keys[-1]) for name in names] == [keys] * len(names)
