@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 from playwright.sync_api import expect
 
+from serfmp.system.user import user_at_host
 from tests.harness import needs_serf
 from tests.harness.commands import run_command
 from tests.harness.rollouts import Fleet, finish
@@ -194,7 +195,7 @@ def test_hostile_names_stay_text(fleet, tab, launch, tmp_path):
         ("map?tag=%3Cb%3E", f"<b>={HOSTILE} (2)"),
         ("timeline", f"Member {HOSTILE}", f"User event event {HOSTILE}"),
         ("rollouts", f"deploy {HOSTILE}"),
-        ("values", "app/color", "web111 bytes"),
+        ("values", "app/color", f"web1{user_at_host()}11 bytes"),
         ("member?name=%3Cb%3E", "<b>No member has this name"),
         ("rollout?id=../%3Cb%3E", "This rollout is not known"),
         ("constructor", "There is no such view"),
