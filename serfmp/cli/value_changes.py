@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from serfmp.cli.connection import explained
 from serfmp.cli.output import complain, say, show
 from serfmp.cli.value_verdicts import explain, is_verified, member_maps, print_status, summary
-from serfmp.model.owned_tags import ORCHESTRATION_TAG
+from serfmp.model.owned_tags import has_orchestration
 from serfmp.model.value_status import Goal, MemberValue, ValueState, ValueStatus
 from serfmp.model.values import CLOCK_TOLERANCE, describe_lead
 from serfmp.plurals import counted
@@ -58,7 +58,7 @@ def change(client: Client, key: str, value: bytes | None, wait: Wait, form: str)
 def _reconstruct(client: Client, done: ValueWrite) -> Iterator[MemberValue]:
     """Yield the members for the answer of an agent of version 0.2.0, which names only those that are missing."""
     for member in sorted(client.members(), key=lambda member: member.name):
-        if ORCHESTRATION_TAG not in member.tags or member.status == "left":
+        if not has_orchestration(member.tags) or member.status == "left":
             continue
         if member.status == "failed":
             yield MemberValue(member.name, False, ValueState.DOWN, "the member has failed")

@@ -13,7 +13,7 @@ from serfmp.client.calls import Call, Request
 from serfmp.client.members import Member, make_members
 from serfmp.client.watch import MemberWatch
 from serfmp.errors import UserError
-from serfmp.model.owned_tags import ORCHESTRATION_TAG
+from serfmp.model.owned_tags import has_orchestration
 from serfmp.model.values import NEEDS_ORCHESTRATION
 from serfmp.render.filters import Node, StatusText, TextMap
 from serfmp.render.plan import HeldError, View
@@ -108,7 +108,7 @@ class FollowedCluster:
         Raise `HeldError` if the agent may lack some, unless it has an old complete map and `accepts_old` is set.
         """
         own = self._nodes.get(self._own)
-        if own is None or ORCHESTRATION_TAG not in own.tags:
+        if own is None or not has_orchestration(own.tags):
             raise UserError(NEEDS_ORCHESTRATION)  # an older agent would close the connection after the request
         doubt = self._stats.get("values_doubt")
         if doubt and ("values_partial" in self._stats or not accepts_old):

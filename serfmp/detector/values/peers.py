@@ -13,7 +13,7 @@ from serfmp.detector.records import SerfMember, decode_cached
 from serfmp.detector.serf.member_table import Members
 from serfmp.detector.swim.context import Context
 from serfmp.model.members import MemberStatus
-from serfmp.model.owned_tags import ORCHESTRATION_TAG
+from serfmp.model.owned_tags import has_orchestration
 from serfmp.wire.address import to_text
 from serfmp.wire.messages import User, encode
 from serfmp.wire.value_messages import ValuesMessage, encode_values
@@ -60,7 +60,7 @@ class ValuePeers:
 
     def _keeps_values(self, row: SerfMember) -> bool:
         is_other = row.name != self._context.config.node
-        return is_other and decode_cached(row.meta).get(ORCHESTRATION_TAG) == "1"
+        return is_other and has_orchestration(decode_cached(row.meta))
 
     def choose(self, count: int) -> list[str]:
         """Return up to `count` peers at random."""
