@@ -40,6 +40,7 @@ TESTED_ELSEWHERE = {
     ".venv/bin/python -m serfmp.sim -table": "tests/sim/test_figures.py",
     ".venv/bin/python -m serfmp.sim -values": "tests/sim/test_value_histories.py",
     ".venv/bin/python -m scripts.bench": "tests/test_bench.py",
+    ".venv/bin/python -m tests.day": "tests/day/test_day.py",
     "serfmp rollout": "tests/rollout/test_page.py",
     "openssl req -x509": "tests/config/test_certificates.py",
     "python3 -c '": "tests/client/test_bus_monitor.py",

@@ -106,7 +106,7 @@ class LastLists:
             return Outlook(Doubt.MISSING, reason, knows_names=has_lists)
         if self.rows:
             return Outlook(Doubt.CUT_OFF, "the agent has lost contact with all other members")
-        if not has_joined and is_alone and now < self.started + NEW_TIME:
+        if not has_joined and now < self.started + NEW_TIME:
             return Outlook(Doubt.NEW)
         return Outlook()
 

@@ -67,7 +67,7 @@ def test_options_that_do_not_fit_the_action_are_refused(entry, text):
 
 def test_only_a_python_check_has_the_options_of_hosts():
     (service,) = parse_services([{"name": "db", "port": 1, "check": {"python": "m:f", "max_runs": 2, "cwd": "/"}}])
-    assert (service.check.text, service.check.handler.run.max_runs) == ("python m:f", 2)
+    assert (service.checks[0].text, service.checks[0].handler.run.max_runs) == ("python m:f", 2)
     with pytest.raises(UserError, match="only a check with 'python'"):
         parse_services([{"name": "db", "port": 1, "check": {"run": "x", "max_runs": 2}}])
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import mmap
 import os
 import subprocess
 import sys
@@ -31,9 +32,12 @@ def test_cpu_time_is_that_which_the_process_measures_itself() -> None:
 
 def test_memory_grows_with_what_the_process_uses() -> None:
     before = host.read_pss(os.getpid()), host.resident_memory()
-    block = b"x" * 2**25
-    assert host.read_pss(os.getpid()) > before[0] + len(block) / 2
-    assert host.resident_memory() > before[1] + len(block) / 2
+    # Mapped, because the allocator may have as many bytes left from earlier tests.
+    with mmap.mmap(-1, 2**25) as block:
+        for start in range(0, len(block), mmap.PAGESIZE):
+            block[start] = 1
+        assert host.read_pss(os.getpid()) > before[0] + len(block) / 2
+        assert host.resident_memory() > before[1] + len(block) / 2
 
 
 def test_a_running_process_has_a_state_and_is_older_than_its_child() -> None:

@@ -161,7 +161,7 @@ class Contact:
 
     def _judge(self) -> None:
         context, serf = self._context, self._serf
-        has_cluster = bool(context.config.seeds or context.config.discovers or serf.members.size() > 1)
+        has_cluster = bool(context.config.seeds or context.config.discovers)
         outlook = self.lists.judge(
             context.now,
             is_joining=has_cluster and not serf.has_joined,

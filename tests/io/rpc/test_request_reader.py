@@ -56,7 +56,7 @@ def test_requests_byte_by_byte() -> None:
     assert found == [
         ClientRequest(0, "handshake", (1,)),
         ClientRequest(1, "members"),
-        ClientRequest(2, "event", ("deploy", b"\xff" * 300, True)),
+        ClientRequest(2, "event", ("deploy", b"\xff" * 300, True, "")),
         ClientRequest(3, "bogus"),
     ]
     assert not reader.has_partial
@@ -118,12 +118,12 @@ def test_invalid_headers(header: Any) -> None:
 @pytest.mark.parametrize(
     ("command", "body", "expected"),
     [
-        ("event", None, ["", b"", False]),
-        ("event", {"Name": b"n", "Payload": "p", "Coalesce": 1, "Bogus": 1}, ["n", b"p", True]),
-        ("event", ["n", b"p", True], ["n", b"p", True]),
+        ("event", None, ["", b"", False, ""]),
+        ("event", {"Name": b"n", "Payload": "p", "Coalesce": 1, "Bogus": 1}, ["n", b"p", True, ""]),
+        ("event", ["n", b"p", True], ["n", b"p", True, ""]),
         ("join", {"Existing": ["a", b"b"]}, [("a", "b"), False]),
         ("join", {"Existing": None, "Replay": True}, [(), True]),
-        ("members-filtered", {"Tags": {"a": "b"}}, [{"a": "b"}, "", ""]),
+        ("members-filtered", {"Tags": {"a": "b"}}, [{"a": "b"}, "", "", False]),
         ("stream", {}, [""]),
         ("stop", {"Stop": 9}, [9]),
         ("handshake", {"Version": -1}, [-1]),
@@ -132,9 +132,9 @@ def test_invalid_headers(header: Any) -> None:
         ("join", {"Existing": {}}, [(), False]),
         ("tags", {"DeleteTags": {"a": "b", "c": None}}, [{}, ("a", "b", "c", "")]),
         ("tags", {"Tags": {"a": None}}, [{"a": ""}, ()]),
-        ("event", {"Payload": [104, 105, None]}, ["", b"hi\0", False]),
-        ("event", {"Payload": []}, ["", b"", False]),
-        ("event", {"Payload": {}}, ["", b"", False]),
+        ("event", {"Payload": [104, 105, None]}, ["", b"hi\0", False, ""]),
+        ("event", {"Payload": []}, ["", b"", False, ""]),
+        ("event", {"Payload": {}}, ["", b"", False, ""]),
     ],
 )
 def test_bodies(command: str, body: Any, expected: list[Any]) -> None:
