@@ -51,6 +51,15 @@ mkdir current
 [ "$release" = {BAD_RELEASE} ] || echo "$SERF_SELF_NAME $release" | tee current/health > current/index.html
 """
 
+UPGRADE = "touch restart-requested; exec sleep 600"
+"""Stands for `systemctl restart`, which waits until the shutdown kills it."""
+
+APPLY = """
+sleep 1  # longer than a write needs to spread
+mkdir -p app
+if [ "$SERF_VALUE_DELETED" = 1 ]; then rm -f "$SERF_VALUE_KEY"; else cat > "$SERF_VALUE_KEY"; fi
+"""
+
 
 def read_unit(checkout: Path) -> dict[str, str]:
     """Return the settings of the systemd unit of a checkout. Several lines of `Environment=` are joined."""
@@ -60,6 +69,8 @@ def read_unit(checkout: Path) -> dict[str, str]:
 
 class Host:
     """A host with an agent. Its programs end when `stack` is closed."""
+
+    handlers: Mapping[str, str] = {"query:upgrade": UPGRADE, "value:app/": APPLY}
 
     def __init__(self, stack: ExitStack, name: str, directory: Path, checkout: Path) -> None:
         self.name = name
@@ -128,13 +139,20 @@ class Host:
         keyring.touch(0o600)
         keyring.write_text(json.dumps([key]))
         own = {"node_name": self.name, "bind": self.address, "keyring_file": str(keyring)}
-        self.configure(**own, retry_join=list(seeds), orchestration=True, log_json=True, **settings)
+        handlers = [{"on": [on], "run": run, "cwd": str(self.directory)} for on, run in self.handlers.items()]
+        self.configure(
+            **own, retry_join=list(seeds), orchestration=True, log_json=True, event_handlers=handlers, **settings
+        )
 
     def configure(self, **settings: Any) -> None:
         """Change settings in the configuration file."""
         self.settings |= settings
         (self.directory / "Configuration").mkdir(exist_ok=True)
         (self.directory / "Configuration/agent.json").write_text(json.dumps(self.settings))
+
+    def read_applied(self) -> dict[str, str]:
+        """Return the values that the handler has written to files."""
+        return {f"app/{file.name}": file.read_text() for file in self.directory.glob("app/*")}
 
     def start_agent(self) -> None:
         """Do what `systemctl start` does."""
@@ -199,6 +217,7 @@ class Host:
 class WebHost(Host):
     """A host that offers the service `web`. A page has the names of the host and of its release."""
 
+    handlers: Mapping[str, str] = {**Host.handlers, "query:deploy": DEPLOY}
     is_drained = False
     release = ""
 
@@ -208,10 +227,8 @@ class WebHost(Host):
         return "nginx" in self._programs and self.release != BAD_RELEASE
 
     def install(self, seeds: Sequence[str], key: str, **settings: Any) -> None:
-        """Also configure the service, with the default check, and the handler `deploy`."""
-        deploy = {"on": ["query:deploy"], "run": DEPLOY, "cwd": str(self.directory)}
-        service = f"web:{WEB_PORT}/health"
-        super().install(seeds, key, services=[service], event_handlers=[deploy], tags={"role": "web"}, **settings)
+        """Also configure the service, with the default check."""
+        super().install(seeds, key, services=[f"web:{WEB_PORT}/health"], tags={"role": "web"}, **settings)
 
     def install_site(self, release: str, database: Path) -> None:
         """Write the files of the web server. It answers with 503 while the file `database` is missing."""
@@ -220,6 +237,13 @@ class WebHost(Host):
         (self.directory / "current").mkdir()
         for page in ("index.html", "health"):
             (self.directory / "current" / page).write_text(f"{self.name} {release}\n")
+
+    def has_installed(self, release: str) -> bool:
+        """Return whether the files of a release are on the disk."""
+        try:
+            return (self.directory / "current/index.html").read_text() == f"{self.name} {release}\n"
+        except FileNotFoundError:  # the handler is running
+            return False
 
     def start_server(self) -> None:
         """Start the web server, and wait until it listens."""

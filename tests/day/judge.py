@@ -8,6 +8,7 @@ import math
 import random
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
@@ -62,14 +63,26 @@ class Day:
         self.note(f"the host is {web.name}")
         return web
 
-    def command(self, host: Host, *words: str, succeeds: bool = True) -> str:
-        """Run a command of serfmp, check that its exit code is the true one, and return its output."""
+    def command(self, host: Host, *words: str, code: int = 0, says: str = "") -> str:
+        """Run a command of serfmp, and return its output. It must exit with `code`, and print `says` on any stream."""
         self.note(f"{host.name}: serfmp {' '.join(words)}")
         result = host.command(*words)
-        if (result.returncode == 0) != succeeds:
-            verdict = f"exits with {result.returncode}, but must {'succeed' if succeeds else 'fail'}"
-            raise AssertionError(f"serfmp {words[0]} on {host.name} {verdict}:\n{result.stdout}{result.stderr}")
+        subject, printed = f"serfmp {words[0]} on {host.name}", result.stdout + result.stderr
+        assert result.returncode == code, f"{subject} exits with {result.returncode}, not with {code}:\n{printed}"
+        assert says in printed, f"{subject} does not say {says!r}:\n{printed}"
         return result.stdout
+
+    @contextmanager
+    def meanwhile(self, host: Host, *words: str, code: int = 0, says: str = "") -> Iterator[Future[str]]:
+        """Run `command` during the block, and wait for its end after the block."""
+        with ThreadPoolExecutor(1) as thread:
+            output = thread.submit(self.command, host, *words, code=code, says=says)
+            try:
+                yield output
+            except Exception as error:
+                error.add_note(f"The command that ran meanwhile: {output.exception() or output.result()}")
+                raise
+            output.result()
 
     @contextmanager
     def requests_may_fail(self, then_s: float) -> Iterator[None]:
@@ -125,6 +138,9 @@ class Day:
             if host.status == "alive":
                 yield from _compare(f"members on {host.name}", partial(self._ask_members, host), members)
                 yield from _compare(f"services on {host.name}", partial(_ask_services, host), names)
+                if world.values:
+                    yield from _compare(f"values on {host.name}", partial(_ask_values, host), world.values)
+                    yield from _compare(f"applied values on {host.name}", host.read_applied, world.values)
         if healthy:
             pages = sorted(f"{web.name} {web.release}" for web in healthy)
             for balancer in PORTS:
@@ -173,6 +189,11 @@ def ask_health(host: Host) -> list[str]:
     """Return the nodes with a passing instance, by Consul's API. Raise `AssertionError` for a status other than 200."""
     with host.network.entered():
         return sorted(row["Node"]["Node"] for row in http_get(HTTP, "/v1/health/service/web?passing").json())
+
+
+def _ask_values(host: Host) -> dict[str, str]:
+    rows = json.loads(host.command("value", "list", "-format=json").stdout)["values"]
+    return {row["key"]: row["value"] for row in rows}
 
 
 def _ask_services(host: Host) -> list[str]:

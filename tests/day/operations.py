@@ -4,11 +4,13 @@ A function with `@operation` is in the table. No request may fail, unless the fu
 """
 
 import json
+import time
 from collections.abc import Callable
 
-from tests.day.hosts import BAD_RELEASE, Host, WebHost, read_unit
-from tests.day.judge import Day
+from tests.day.hosts import BAD_RELEASE, DEADLINE_S, Host, WebHost, read_unit
+from tests.day.judge import RIGHT_AFTER_S, Day
 from tests.day.world import at_once
+from tests.harness import eventually
 from tests.harness.agents import ROOT
 from tests.harness.routed_hosts import dropping
 from tests.harness.waiting import let_pass
@@ -27,6 +29,15 @@ RECOVERY_S = 3.0 + BALANCER_S
 
 CUT_OFF_S = 40.0
 DRAIN = "-drain=4s"
+
+CANARY_S = 30.0
+"""Seconds in which a rollout starts, drains and deploys its canary, and the balancers use it again."""
+
+NOT_OK, NOT_STARTED, PAUSED = 1, 2, 3
+"""Exit codes of `serfmp rollout`."""
+
+UNSURE = 2
+"""Exit code of `serfmp value get` if the agent cannot say whether the key exists."""
 
 OPERATIONS: dict[str, Callable[[Day], None]] = {}
 
@@ -47,22 +58,62 @@ def _undrain(day: Day, web: WebHost) -> None:
     web.is_drained = False
 
 
-def _roll_out(day: Day, release: str) -> None:
-    day.command(day.world.balancer, "rollout", "deploy", release, "-tag=role=web", "-canary=1", DRAIN)
+def _draw_word(day: Day) -> str:
+    """Return a new name for a release, a tag or a value."""
+    return f"v{day.random.getrandbits(32):x}"
+
+
+def _deploy_command(release: str, *flags: str) -> list[str]:
+    """Return the words of the usual deploy. `flags` can override its own."""
+    return ["rollout", "deploy", release, "-service=web", "-canary=1", DRAIN, *flags]
+
+
+def _record_release(day: Day, release: str) -> None:
     day.world.release = release
     for web in day.world.webs:
-        web.release = release
+        if web.status == "alive":
+            web.release = release
+
+
+def _roll_out(day: Day, release: str, *flags: str) -> None:
+    day.command(day.world.balancer, *_deploy_command(release, *flags))
+    _record_release(day, release)
+
+
+def _write(day: Day, host: Host, key: str, *flags: str, code: int = 0, says: str = "") -> None:
+    """Give a key a new value. The write stays even if its verification fails."""
+    day.world.values[key] = _draw_word(day)
+    day.command(host, "value", "set", key, day.world.values[key], *flags, code=code, says=says)
+
+
+def _assert_applied(day: Day) -> None:
+    applied = {host.name: host.read_applied() for host in day.world.hosts}
+    assert all(one == day.world.values for one in applied.values()), f"-wait-applied has ended too early: {applied}"
 
 
 @operation
 def upgrade(day: Day) -> None:
-    """Replace the last release, host by host. A day with this operation begins with it, and on that release."""
-    day.world.checkout = ROOT
-    for host in day.random.sample(day.world.hosts, len(day.world.hosts)):
-        day.note(f"{host.name} gets the new version")
-        host.checkout = ROOT
-        host.restart_agent()
-        day.settle()
+    """Replace the last release by a rollout. A day with this operation begins with it, and on that release."""
+    waiting, operator = day.world.hosts, day.random.choice(day.world.hosts)
+    day.world.checkout = operator.checkout = ROOT
+
+    def list_requests() -> list[Host]:
+        return [host for host in waiting if (host.directory / "restart-requested").exists()]
+
+    with day.meanwhile(operator, "rollout", "upgrade", "-restart") as rollout:
+        while waiting:
+            eventually(lambda: list_requests() or rollout.done(), DEADLINE_S, "a handler asks for a restart")
+            hosts = list_requests()
+            assert len(hosts) == 1, f"{len(hosts)} hosts ask for a restart, and {len(waiting)} have not had one"
+            host = hosts[0]
+            day.note(f"{host.name} gets the new version")
+            host.checkout = ROOT
+            host.restart_agent()
+            waiting.remove(host)
+            day.settle()
+    members = json.loads(day.command(operator, "members", "-detailed", "-format=json"))["members"]
+    installed = day.command(operator, "version")
+    assert all(one["version"] and one["version"] in installed for one in members), f"not all are upgraded: {members}"
 
 
 @operation
@@ -81,12 +132,15 @@ def restart_all_agents(day: Day) -> None:
 
 
 @operation
-def restart_agent_of_only_instance(day: Day) -> None:
+def only_instance(day: Day) -> None:
+    """Try to deploy the last passing instance, and restart its agent. It must stay in service."""
     only = day.pick_web()
     others = [web for web in day.world.webs if web is not only]
     for web in others:
         _drain(day, web)
     day.settle()
+    refused = _deploy_command(_draw_word(day), f"-node={only.name}")
+    day.command(day.world.balancer, *refused, code=NOT_STARTED, says="last passing")
     only.restart_agent()
     let_pass(BALANCER_S)
     day.settle()
@@ -103,9 +157,15 @@ def restart_balancer_without_seeds(day: Day) -> None:
 
 @operation
 def balancer_loses_gossip_port(day: Day) -> None:
+    """Also write on the host that is cut off. The writes must not report success, and must spread afterwards."""
     with day.world.without_ports(day.world.balancer):
-        let_pass(CUT_OFF_S)
-        day.command(day.world.balancer, "doctor", succeeds=False)
+        ends = time.monotonic() + CUT_OFF_S
+        # The other members seem alive at the first write, and failed at the second.
+        alone = f"on 1 of {len(day.world.hosts)}"
+        _write(day, day.world.balancer, "app/color", "-wait", "-timeout=2s", code=1, says=alone)
+        let_pass(ends - time.monotonic())
+        _write(day, day.world.balancer, "app/size", "-wait", "-timeout=2s", code=1, says=alone)
+        day.command(day.world.balancer, "doctor", code=1)
 
 
 @operation
@@ -126,7 +186,7 @@ def crashed_agent(day: Day) -> None:
 
 @operation
 def reload(day: Day) -> None:
-    tag = f"{day.random.getrandbits(32):x}"
+    tag = _draw_word(day)
     for host in day.world.hosts:
         host.configure(tags={**host.settings.get("tags", {}), "configuration": tag})
     at_once(Host.reload_agent, day.world.webs)
@@ -142,7 +202,7 @@ def refused_reload(day: Day) -> None:
         services = web.settings["services"]
         web.configure(services=["web:eighty"])
         web.reload_agent()
-        day.command(web, "reload", succeeds=False)
+        day.command(web, "reload", code=1)
         web.configure(services=services)
 
 
@@ -160,27 +220,71 @@ def drain_for_maintenance(day: Day) -> None:
 
 @operation
 def deploy(day: Day) -> None:
-    _roll_out(day, f"v{int(day.world.release[1:]) + 1}")
+    _roll_out(day, _draw_word(day))
 
 
 @operation
-def deploy_and_roll_back(day: Day) -> None:
-    before = day.world.release
-    deploy(day)
+def paused_deploy(day: Day) -> None:
+    release = _draw_word(day)
+    day.command(day.world.balancer, *_deploy_command(release, "-pause"), code=PAUSED)
+    day.world.webs[0].release = release
     day.settle()
-    _roll_out(day, before)
+    day.command(day.pick_web(), "rollout", "-resume", "deploy")
+    _record_release(day, release)
+
+
+@operation
+def aborted_deploy(day: Day) -> None:
+    """No host may ever get the release, not even by a later `-resume`."""
+    balancer, canary = day.world.balancer, day.world.webs[0]
+    words = _deploy_command(_draw_word(day), "-drain=10m", "-format=json")
+    with day.meanwhile(balancer, *words, code=NOT_OK) as rollout:
+        canary.is_drained = True
+        day.settle(within_s=CANARY_S)
+        day.command(day.pick_web(), "rollout", "-abort", "deploy")
+        canary.is_drained = False
+    day.settle()
+    day.command(day.pick_web(), "rollout", "-resume", json.loads(rollout.result())["id"], code=NOT_OK, says="ended")
 
 
 @operation
 def bad_release(day: Day) -> None:
     balancer, canary = day.world.balancer, day.world.webs[0]
-    flags = "-tag=role=web", "-canary=1", DRAIN, "-gate=5s", "-format=json"
-    result = json.loads(day.command(balancer, "rollout", "deploy", BAD_RELEASE, *flags, succeeds=False))
+    words = _deploy_command(BAD_RELEASE, "-gate=5s", "-format=json")
+    bad = json.loads(day.command(balancer, *words, code=NOT_OK))["id"]
     canary.release = BAD_RELEASE
     day.settle()
-    day.command(balancer, "rollout", "-show", result["id"], succeeds=False)
-    day.command(balancer, "rollout", "-abort", result["id"])
-    _roll_out(day, day.world.release)
+    day.command(balancer, "rollout", "-show", bad, code=NOT_OK)
+    _roll_out(day, day.world.release, "-replace")
+    day.command(balancer, "rollout", "-resume", bad, f"-skip={canary.name}", code=NOT_OK, says="ended")
+
+
+@operation
+def canary_dies_during_soak(day: Day) -> None:
+    release, canary = _draw_word(day), day.world.webs[0]
+    with day.meanwhile(day.world.balancer, *_deploy_command(release, "-soak=1m"), code=NOT_OK, says="unhealthy"):
+        canary.release = release
+        day.settle(within_s=CANARY_S)
+        with day.requests_may_fail(then_s=DEAD_SERVICE_S):
+            canary.kill_server()
+    day.settle()
+    canary.start_server()
+    day.command(day.world.balancer, *_deploy_command(day.world.release, "-replace", f"-node={canary.name}"))
+    canary.release = day.world.release
+
+
+@operation
+def deploy_with_dead_service(day: Day) -> None:
+    """Mend a host by a release. It must go first, although its name is the last."""
+    release, (*others, dead) = _draw_word(day), day.world.webs
+    with day.requests_may_fail(then_s=DEAD_SERVICE_S):
+        dead.kill_server()
+    day.settle()
+    with day.meanwhile(day.world.balancer, *_deploy_command(release)):
+        eventually(lambda: dead.has_installed(release), CANARY_S, f"{dead.name} has the release")
+        assert not any(web.has_installed(release) for web in others), f"{dead.name} was not the first"
+        dead.start_server()
+    _record_release(day, release)
 
 
 @operation
@@ -199,27 +303,45 @@ def database_fails_three_times(day: Day) -> None:
         with day.requests_may_fail(then_s=RECOVERY_S):
             day.world.database.unlink()
             day.settle()
-            verdict = day.command(day.world.balancer, "doctor", succeeds=False)
+            verdict = day.command(day.world.balancer, "doctor", code=1)
             assert "web" in verdict.partition("\n")[0], f"the first line of doctor does not name web:\n{verdict}"
             day.world.database.touch()
 
 
 @operation
 def lost_host(day: Day) -> None:
+    """Also deploy, which must be refused unless it skips the failed member. The host catches up after its return."""
     web = day.pick_web()
     with day.requests_may_fail(then_s=LOST_HOST_S):
         web.lose()
     day.settle()
+    release = _draw_word(day)
+    day.command(day.world.balancer, *_deploy_command(release), code=NOT_STARTED, says=web.name)
+    _roll_out(day, release, f"-skip={web.name}")
     web.network.reconnect()
     web.start_server()
     web.start_agent()
+    day.settle()
+    _roll_out(day, release, f"-node={web.name}")
 
 
 @operation
 def new_host(day: Day) -> None:
+    """Open the firewall only after the start. The agent must never say that an existing key is missing."""
     if len(day.world.webs) > 3:
         retired_host(day)
-    day.note(f"{day.world.add_web().name} has started")
+    _write(day, day.world.balancer, "app/color", "-wait")
+    web = day.world.add_web()
+    with day.world.without_ports(web):
+        web.start_agent()
+        day.command(web, "value", "get", "app/color", code=UNSURE)
+
+    def has_value() -> bool:
+        result = web.command("value", "get", "app/color")
+        assert result.returncode in {0, UNSURE}, f"value get exits with {result.returncode}: {result.stderr}"
+        return result.stdout == day.world.values["app/color"]
+
+    eventually(has_value, RIGHT_AFTER_S, f"{web.name} has the value")
 
 
 @operation
@@ -234,10 +356,29 @@ def retired_host(day: Day) -> None:
 
 
 @operation
+def change_and_restore_values(day: Day) -> None:
+    world, backup = day.world, day.world.directory / "backup.json"
+    everywhere = f"on {len(world.hosts)} of {len(world.hosts)}"
+    _write(day, day.pick_web(), "app/color", "-wait")
+    _write(day, day.pick_web(), "app/size", "-wait-applied", says=everywhere)
+    _assert_applied(day)
+    backup.write_text(day.command(world.balancer, "value", "export", "app/"))
+    exported = dict(world.values)
+    _write(day, day.pick_web(), "app/color")
+    _write(day, day.pick_web(), "app/mistake")
+    day.command(day.pick_web(), "value", "delete", "app/size")
+    del world.values["app/size"]
+    day.settle()
+    day.command(day.pick_web(), "value", "import", str(backup), "-prune", "-wait-applied")
+    world.values = exported
+    _assert_applied(day)
+
+
+@operation
 def new_key(day: Day) -> None:
     host = day.pick_web()
     old, day.world.key = day.world.key, day.command(host, "keygen").strip()
-    day.command(host, "keys", f"-use={day.world.key}", succeeds=False)
+    day.command(host, "keys", f"-use={day.world.key}", code=1)
     day.command(host, "keys", f"-install={day.world.key}")
     day.command(host, "keys", f"-use={day.world.key}")
     day.command(host, "keys", f"-remove={old}")

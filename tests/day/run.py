@@ -23,7 +23,7 @@ from tests.harness.discovery import conda_program
 from tests.harness.visitors import sending
 
 LAST_RELEASE = "0665335"
-OPERATIONS_A_DAY = 8
+OPERATIONS_A_DAY = 7
 LOG_LINES = 40
 """Maximum lines of each log in a report."""
 

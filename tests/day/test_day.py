@@ -49,7 +49,8 @@ def interrupt_the_database(day):
     [
         (interrupt_the_database, "requests have failed"),
         (lambda day: day.pick_web().command("drain"), r"(?s)DNS, A.*SRV.*HTTP.*API.*services on.*haproxy.*Traefik"),
-        (lambda day: day.command(day.pick_web(), "members", succeeds=False), "exits with 0, but must fail"),
+        (lambda day: day.command(day.pick_web(), "members", code=1), "exits with 0, not with 1"),
+        (lambda day: day.world.values.update({"app/color": "unwritten"}), r"(?s)values on web1.*applied values"),
     ],
 )
 def test_each_check_of_a_day_can_fail(monkeypatch, harm, verdict):
@@ -60,8 +61,8 @@ def test_each_check_of_a_day_can_fail(monkeypatch, harm, verdict):
     assert failure.value.__notes__[-1].endswith("-m tests.day --seed 5 harm")
 
 
-def test_the_long_days_have_every_operation_several_times():
-    counts = collections.Counter(name for seed in SEEDS for name in plan(seed))
+def test_every_operation_is_in_several_long_days():
+    counts = collections.Counter(name for seed in SEEDS for name in set(plan(seed)))
     assert [name for name in OPERATIONS if counts[name] < 3] == []
 
 

@@ -48,6 +48,8 @@ class World:
         self.checkout = checkout
         self.key = base64.b64encode(os.urandom(32)).decode()
         self.release = "v1"
+        self.values: dict[str, str] = {}
+        """The retained values that each agent must have and apply."""
         self.webs: list[WebHost] = []
         self.retired: list[WebHost] = []
         self.balancer = self.balancer_type(stack, "balancer", self.directory / "balancer", checkout)
@@ -82,10 +84,9 @@ class World:
         return web
 
     def add_web(self) -> WebHost:
-        """Start a new web host with its agent."""
+        """Start a new web host, and install its agent."""
         web = self._create_web()
         web.install(self.seeds, self.key)
-        web.start_agent()
         return web
 
     def retire(self, web: WebHost) -> None:
