@@ -293,7 +293,7 @@ class _WorkerHost:
         if status.version == 1 or state in FINISHED:
             child.metrics.counters[f"serfmp.rollouts.{state if state in FINISHED else 'started'}"] += 1
         by = f" by {task.author}" if task.author else ""
-        word = "aborted before its handler" if state is RunState.WAITING else state
+        word = "withdrawn before its handler" if state is RunState.WAITING else state
         text = f"Rollout {task.id} of '{task.name}' from {task.origin}{by}: {word}"
         if error and task.drain and not status.verified:
             error += "; the node stays drained until 'serfmp undrain' or a successful rollout"

@@ -41,7 +41,8 @@ class Lookout:
         self._confirmed: set[str] = set()
         """The targets that have reported good health since the last look."""
         self._excused: dict[str, set[str]] = {}
-        self._started: set[str] = set()
+        self._started: dict[str, dict[str, ServiceState]] = {}
+        """The services of each target before this driver started it."""
 
     def look(self, view: ClusterView, now: float) -> None:
         """Take a new view into account: update `unsure`, and judge the finished targets that have failed since."""
@@ -67,7 +68,7 @@ class Lookout:
         services = self.view.services(target, self._task.service)
         failing = {name for name, state in services.items() if state is not ServiceState.PASSING}
         self._excused[target] = failing if len(failing) < len(services) else set()
-        self._started.add(target)
+        self._started[target] = self.view.services(target)
 
     def find_trouble(self, target: str, tolerated: ServiceState = ServiceState.PASSING) -> str:
         """Return why a target is not alive with the services of its gate up; empty if it is."""
@@ -115,10 +116,11 @@ class Lookout:
         return ""
 
     def _endangered(self, target: str) -> list[str]:
-        """Return the passing services that a target's run may set down."""
+        """Return the services that a target's run may set down, and that pass before its start."""
         drains_all = self._task.drain and self._progress.levels.get(target) == 0
-        services = self.view.services(target, "" if drains_all else self._task.service)
-        return [name for name, state in services.items() if state is ServiceState.PASSING]
+        only = "" if drains_all else self._task.service
+        services = self._started[target] if target in self._started else self.view.services(target)
+        return [name for name, state in services.items() if state is ServiceState.PASSING and only in {"", name}]
 
     def _is_left_drained(self, node: str) -> bool:
         """Return whether a node has failed under this driver's drain, which its tags may not show yet."""

@@ -252,6 +252,8 @@ class ShowRun(msgspec.Struct, frozen=True, array_like=True, tag="show"):
     """From a driver: for how long it counts as present."""
     probe: Annotated[str, Meta(max_length=NAME_LIMIT)] = ""
     """The name of a rollout: the node refuses if it lacks the handler."""
+    withdraw: bool = False
+    """Whether a node that waits in its drain goes back to `waiting`, and into service."""
 
 
 class ListRuns(msgspec.Struct, frozen=True, array_like=True, tag="list"):

@@ -91,9 +91,11 @@ class RolloutNode:
             case StartRun(rollout, lease):
                 self._lease(rollout, lease)
                 self._on_start(rollout, respond)
-            case ShowRun(rollout, detail, lease, probe):
+            case ShowRun(rollout, detail, lease, probe, withdraw):
                 if lease is not None:
                     self._lease(rollout, lease)
+                if withdraw:
+                    self.runs.withdraw(rollout)
                 respond(self._reply(rollout, self._probe(probe), detail))
             case ListRuns():
                 records = self.records.stored.values()

@@ -7,7 +7,8 @@ never repeats it. It only continues a health gate, which does no harm twice. If 
 write is repeated, and drivers see the earlier state until it succeeds.
 
 A node that has failed stays drained until a later rollout of the same name succeeds, or the operator undrains it. The
-end of a rollout takes a node that is `draining` back to `waiting` and into service, and interrupts its gate.
+end of a rollout takes a node that is `draining` back to `waiting` and into service, and interrupts its gate. A driver
+that halts does the former too; such a node can start again.
 
 Until the rollout ends, a node that is `ok` becomes `unhealthy` if a service of its gate fails: a *relapse*.
 """
@@ -113,8 +114,8 @@ class OwnRuns:
         self._host = host
         self._records = records
         self._on_finished = on_finished
-        self._draining: set[str] = set()
-        """The rollouts whose runs wait for the time of the drain."""
+        self._draining: dict[str, object] = {}
+        """The rollouts whose runs wait for the time of the drain, each with a token of its timer."""
         self._killed: set[str] = set()
         self._relapsed: set[str] = set()
         """The rollouts whose relapse is on its way to the disk."""
@@ -147,7 +148,9 @@ class OwnRuns:
             if self.is_stopping:
                 raise UserError("is stopping")
             is_new = True
-            status = NodeStatus(RunState.DRAINING if task.drain else RunState.RUNNING, 1, None, self._host.wall_time())
+            version = record.status.version + 1 if record.status else 1
+            state = RunState.DRAINING if task.drain else RunState.RUNNING
+            status = NodeStatus(state, version, None, self._host.wall_time())
             record = replace(record, status=status, boot=self._host.boot, agent=self._host.agent)
             return replace(record, failing=tuple(self._host.failing()), excused=self._find_excused(task))
 
@@ -168,10 +171,16 @@ class OwnRuns:
         if record.task is None:
             return
         if rollout in self._draining:
-            self._after_drain(record.task)
+            self.withdraw(rollout)
         elif kill and record.state is RunState.RUNNING and rollout not in self._killed:
             self._killed.add(rollout)
             self._host.kill(record.task)
+
+    def withdraw(self, rollout: str) -> None:
+        """Take the node back into service if it still waits in its drain."""
+        task = self._records.get(rollout).task
+        if task is not None and self._draining.pop(rollout, None):
+            self._withdraw(task)
 
     def _may_start(self, record: RunRecord) -> bool:
         return record.state is RunState.WAITING and not record.is_ended
@@ -180,14 +189,15 @@ class OwnRuns:
         if error:
             self._finish(task, RunState.FAILED, f"cannot drain: {error}")
         else:
-            self._draining.add(task.id)
+            token = self._draining[task.id] = object()
             seconds = 0.0 if self._records.get(task.id).is_ended else task.drain
-            self._host.call_later(seconds, lambda: self._after_drain(task))
+            self._host.call_later(seconds, lambda: self._after_drain(task, token))
 
-    def _after_drain(self, task: RolloutTask) -> None:
-        if task.id not in self._draining:
+    def _after_drain(self, task: RolloutTask, token: object) -> None:
+        # The timer of a withdrawn drain must not shorten the next one.
+        if self._draining.get(task.id) is not token:
             return
-        self._draining.remove(task.id)
+        del self._draining[task.id]
         if self._records.get(task.id).is_ended:
             self._withdraw(task)
         else:

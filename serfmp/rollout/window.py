@@ -11,6 +11,7 @@ The driver's view of the cluster (`serfmp.rollout.lookout`) can delay a start, b
 that has left, or that has failed before its turn, counts as a failure and gets no slot.
 
 After a *halt* no slot opens, and the step ends when the open ones have closed. Their polls cannot start a run then.
+If a problem is the cause, they also withdraw the drains that still wait.
 """
 
 from __future__ import annotations
@@ -93,12 +94,13 @@ class RolloutWindow:
         self._blocked_at: float | None = None
         """Since when nothing runs, and the next target cannot start."""
         self._soak_ends: float | None = None
-        is_past = any(at >= plan.canary and progress.stored[name].version for at, name in self._counted)
+        is_past = any(at >= plan.canary and self._stored(name) is not RunState.WAITING for at, name in self._counted)
         has_canaries = any(at < plan.canary and self._stored(name) not in FINISHED for at, name in self._counted)
         self._is_before_pause = self._task.pause and has_canaries
         # With a pause, the person who resumes has decided that the canaries are good.
         self.is_soaked = not self._task.soak or is_past or (self._task.pause and not has_canaries)
         self.is_halted = False
+        self._has_problem = False
         self.is_blocked = False
         """Whether it has halted because a start would take a service down, or the agent does not know the cluster."""
 
@@ -119,6 +121,7 @@ class RolloutWindow:
             self._queue.remove(entry)
             self._progress.judge(entry[1], RunState.UNKNOWN, LEFT)
         self._check_failures()
+        self._check_drains()
         if self._progress.ended:
             self._halt("")
         elif self._host.is_interrupted and not self.is_halted:
@@ -221,7 +224,7 @@ class RolloutWindow:
         return True
 
     def _check_failures(self) -> None:
-        if self.is_halted:
+        if self._has_problem:
             return
         failed = [(at, name) for at, name in self._counted if self._progress.status(name).state in FAILURES]
         if failed and failed[0][0] < self._plan.canary:
@@ -230,8 +233,17 @@ class RolloutWindow:
             nodes = "node has" if len(failed) == 1 else "nodes have"
             self._halt(f"{len(failed)} {nodes} failed, and -max-failures is {self._plan.max_failures}")
 
+    def _check_drains(self) -> None:
+        """Halt if a target has become the last passing instance during its drain."""
+        if self._has_problem or self._lookout.view.doubt:
+            return
+        for target in self._slots:
+            if self._stored(target) is RunState.DRAINING and (outage := self._lookout.find_outage(target, self._slots)):
+                self._halt(outage)
+
     def _halt(self, problem: str) -> None:
         self.is_halted = True
+        self._has_problem |= bool(problem)
         if problem and problem not in self._progress.problems:
             self._progress.problems.append(problem)
 
@@ -271,7 +283,8 @@ class RolloutWindow:
         return ask(request, names, on_reply)
 
     def _poll_request(self) -> RunRequest:
-        return ShowRun(self._task.id) if self.is_halted else StartRun(self._task.id, LEASE)
+        rollout = self._task.id
+        return ShowRun(rollout, withdraw=self._has_problem) if self.is_halted else StartRun(rollout, LEASE)
 
     def _query_finished(self, now: float) -> RolloutQuery | None:
         """Ask the targets that look unhealthy. Without a slot, ask the canaries or the first one, for the lease."""

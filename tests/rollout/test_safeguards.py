@@ -1,0 +1,33 @@
+"""What keeps a bad release from spreading: withdrawn drains, canaries, the soak and the last instance."""
+
+import math
+
+import pytest
+
+from tests.rollout.test_judgment import Operator, states
+
+
+def break_for_good(node):
+    node.failing = lambda: {"web": "broken"}
+
+
+def pass_time(operator, seconds):
+    until = operator.world.scheduler.now + seconds
+    while operator.world.scheduler.step(until):
+        pass
+
+
+@pytest.mark.parametrize("options", [{"force": True}, {"max_failures": 1}])
+def test_a_failure_or_the_loss_of_the_last_peer_withdraws_a_drain_and_a_resume_drains_in_full(options):
+    operator = Operator("ab")
+    progress = operator.begin(drain=60, **options)
+    operator.wait(lambda: progress.stored["b"].state == "draining")
+    break_for_good(operator.nodes["a"])
+    report = operator.finish(progress)
+    run = operator.world.truth(report.plan.task.id, "b")
+    assert (states(report), run.handler_runs, run.is_drained) == ("a:unhealthy b:waiting", 0, False)
+    del operator.nodes["a"].failing
+    resumed_at = operator.world.scheduler.now
+    assert states(operator.resume(report, ["a"])) == "a:unhealthy b:ok"
+    assert run.handler_runs == 1
+    assert run.passed_at > resumed_at + 58
