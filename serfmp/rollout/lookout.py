@@ -79,10 +79,11 @@ class Lookout:
         if self._progress.levels.get(target):
             gated = set(self._progress.stored[target].verified)
         else:
-            gated = services.keys() - self._excused.get(target, ())
+            before = {name for name in self._started.get(target, ()) if self._task.service in {"", name}}
+            gated = before.union(services).difference(self._excused.get(target, ()))
         good = {ServiceState.PASSING, tolerated}
         return "; ".join(
-            f"{name} is {state}" for name, state in services.items() if name in gated and state not in good
+            f"{name} is {services.get(name, 'gone')}" for name in sorted(gated) if services.get(name) not in good
         )
 
     def count_down(self, target: str, busy: Collection[str]) -> int | None:

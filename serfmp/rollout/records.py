@@ -56,6 +56,8 @@ class RunRecord(msgspec.Struct, frozen=True, array_like=True):
     excused: tuple[str, ...] = ()
     """Those of them that the gate ignores."""
     verdict: str = ""
+    offered: tuple[str, ...] = ()
+    """The services of the node at the start of the run."""
 
     @property
     def state(self) -> RunState:

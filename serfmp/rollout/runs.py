@@ -43,6 +43,8 @@ WATCH_TIME: Final = 600.0
 SAVE_RETRY: Final = 1.0
 """Seconds until a state or the end of a drain that could not be written is written again."""
 
+VANISHED: Final = "the node does not offer it any more"
+
 
 class RunEnd(msgspec.Struct, frozen=True):
     """How a handler has ended."""
@@ -152,6 +154,7 @@ class OwnRuns:
             state = RunState.DRAINING if task.drain else RunState.RUNNING
             status = NodeStatus(state, version, None, self._host.wall_time())
             record = replace(record, status=status, boot=self._host.boot, agent=self._host.agent)
+            record = replace(record, offered=tuple(self._host.services()))
             return replace(record, failing=tuple(self._host.failing()), excused=self._find_excused(task))
 
         def on_saved(error: str) -> None:
@@ -255,8 +258,9 @@ class OwnRuns:
         return () if task.service else tuple(sorted(excused))
 
     def _gated(self, task: RolloutTask) -> list[str]:
-        excused = self._records.get(task.id).excused
-        services = self._host.services() if task.gate else ()
+        record = self._records.get(task.id)
+        excused = record.excused
+        services = dict.fromkeys([*record.offered, *self._host.services()]) if task.gate else {}
         return [name for name in services if task.service in {"", name} and name not in excused]
 
     def _begin_gate(self, task: RolloutTask, end: RunEnd | None) -> None:
@@ -276,7 +280,12 @@ class OwnRuns:
                 return "the agent has not restarted"
         elif task.reboot and record.boot == self._host.boot:
             return "the host has not rebooted"
-        return _describe(self._host.unverified(since), self._gated(task))
+        return self._describe(self._host.unverified(since), self._gated(task))
+
+    def _describe(self, reasons: Mapping[str, str], services: Collection[str]) -> str:
+        """Return what is wrong with these services. One that has vanished has no check that could fail."""
+        reasons = {**reasons, **dict.fromkeys(set(services).difference(self._host.services()), VANISHED)}
+        return "; ".join(f"{name}: {reasons[name]}" for name in services if name in reasons)
 
     def _judge(self, task: RolloutTask, since: float, kept_until: float) -> None:
         """Look at the gate. Before `kept_until`, the end of the rollout does not cancel it."""
@@ -321,7 +330,7 @@ class OwnRuns:
         """Return the reason if the node has a relapse, and begin to store it."""
         record = self._records.get(rollout)
         task, verified = record.task, _watched(record)
-        trouble = _describe(self._host.failing(), verified) if verified and not self.is_stopping else ""
+        trouble = self._describe(self._host.failing(), verified) if verified and not self.is_stopping else ""
         if task is None or not trouble:
             return ""
         reason = describe_end(f"{RELAPSE}: {trouble}")
@@ -384,7 +393,3 @@ class OwnRuns:
 def _watched(record: RunRecord) -> tuple[str, ...]:
     """Return the services whose failure would be a relapse."""
     return record.status.verified if record.status and record.state is RunState.OK and not record.is_ended else ()
-
-
-def _describe(reasons: Mapping[str, str], services: Collection[str]) -> str:
-    return "; ".join(f"{name}: {reasons[name]}" for name in services if name in reasons)

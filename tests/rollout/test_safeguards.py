@@ -31,3 +31,16 @@ def test_a_failure_or_the_loss_of_the_last_peer_withdraws_a_drain_and_a_resume_d
     assert states(operator.resume(report, ["a"])) == "a:unhealthy b:ok"
     assert run.handler_runs == 1
     assert run.passed_at > resumed_at + 58
+
+
+@pytest.mark.parametrize("service", ["", "web"])
+@pytest.mark.parametrize("is_after_gate", [False, True])
+def test_a_service_that_vanishes_is_a_failure(service, is_after_gate):
+    operator = Operator("ab")
+    progress = operator.begin(service=service, canary=1, soak=30, gate=10)
+    run = operator.world.truth(progress.plan.task.id, "a")
+    operator.wait(lambda: run.passed_at < math.inf if is_after_gate else run.handler_runs)
+    operator.nodes["a"].offers = ()
+    report = operator.finish(progress)
+    assert states(report) == "a:unhealthy b:waiting"
+    assert "web: the node does not offer it any more" in report.nodes["a"].detail
