@@ -248,7 +248,7 @@ def _advise(options: _RolloutFlags, report: RolloutReport) -> list[tuple[str, st
         return advice
     skip = options.skip if options.resume else ()
     blocking = [name for name in failed if name not in skip]
-    is_canary = any(name in plan.targets[: plan.canary] for name in blocking)
+    is_canary = any(name in report.canaries for name in blocking)
     abort = f"Give up, and free '{plan.task.name}' for another rollout", _command(options, report, "abort")
     if report.outcome is RolloutOutcome.REFUSED and not blocking:
         return [*advice, abort]

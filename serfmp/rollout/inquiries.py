@@ -51,7 +51,8 @@ def refresh(
     progress: RolloutProgress, nodes: Iterable[str], absent: Collection[str] = (), lease: float | None = None
 ) -> Procedure[dict[str, Reply]]:
     """Ask participants for their state, and return their replies. Those that are `absent` are not waited for."""
-    gather = Gather([ShowRun(progress.plan.task.id, Detail.MARKS, lease)], nodes, absent=absent)
+    request = ShowRun(progress.plan.task.id, Detail.MARKS, lease, pause=None if lease is None else progress.pause)
+    gather = Gather([request], nodes, absent=absent)
     yield gather
     absorb(progress, gather)
     return gather.replies
@@ -154,5 +155,6 @@ def _summarize(by_node: dict[str, RunEntry], *, is_ended: bool) -> RolloutSummar
         is_driven=any(entry.is_driven for entry in entries),
         is_ended=is_ended or any(entry.is_ended for entry in entries),
         is_ok=next((entry.is_ok for entry in entries if entry.is_ok is not None), None),
+        pause=max((entry.pause for entry in entries if entry.pause), default=None),
     )
     return RolloutSummary(task, counts, tuple(node for node, entry in by_node.items() if not entry.is_ended), status)

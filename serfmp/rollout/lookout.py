@@ -40,7 +40,7 @@ class Lookout:
         self._trusted_until: dict[str, float] = {}
         self._confirmed: set[str] = set()
         """The targets that have reported good health since the last look."""
-        self._excused: dict[str, set[str]] = {}
+        self.excused: dict[str, set[str]] = {}
         self._started: dict[str, dict[str, ServiceState]] = {}
         """The services of each target before this driver started it."""
 
@@ -67,7 +67,7 @@ class Lookout:
         """Note which services of a target fail before its start. They are excused unless they are all it has."""
         services = self.view.services(target, self._task.service)
         failing = {name for name, state in services.items() if state is not ServiceState.PASSING}
-        self._excused[target] = failing if len(failing) < len(services) else set()
+        self.excused[target] = failing if len(failing) < len(services) else set()
         self._started[target] = self.view.services(target)
 
     def find_trouble(self, target: str, tolerated: ServiceState = ServiceState.PASSING) -> str:
@@ -80,7 +80,7 @@ class Lookout:
             gated = set(self._progress.stored[target].verified)
         else:
             before = {name for name in self._started.get(target, ()) if self._task.service in {"", name}}
-            gated = before.union(services).difference(self._excused.get(target, ()))
+            gated = before.union(services).difference(self.excused.get(target, ()))
         good = {ServiceState.PASSING, tolerated}
         return "; ".join(
             f"{name} is {services.get(name, 'gone')}" for name in sorted(gated) if services.get(name) not in good

@@ -149,11 +149,13 @@ class RolloutTask(msgspec.Struct, frozen=True, array_like=True):
     user: Annotated[str, Meta(max_length=USER_LIMIT)] = ""
     host: Annotated[str, Meta(max_length=HOST_LIMIT)] = ""
     """User and host of the first command, as it claims them. Empty if it has not."""
+    may_lack_others: bool = False
+    """Whether all targets may become canaries, because the first ones may prove nothing."""
 
     @property
     def ends_with_soak(self) -> bool:
-        """Whether all targets are canaries that must soak. Then only the verdict shows a success."""
-        return bool(self.soak) and self.canary == self.size
+        """Whether all targets may be canaries that must soak. Then only the verdict shows a success."""
+        return bool(self.soak) and (self.canary == self.size or self.may_lack_others)
 
     @property
     def author(self) -> str:
@@ -182,6 +184,8 @@ class RolloutPlan(msgspec.Struct, frozen=True, array_like=True):
     """Matching members that are no targets and were not alive, each with its status."""
     force: bool = False
     """Whether the last passing instance of a service may start."""
+    services: tuple[str, ...] = ()
+    """The gated services that passed on any target. A canary must prove those of them that it has."""
 
     @property
     def participants(self) -> tuple[str, ...]:
@@ -206,6 +210,18 @@ class NodeStatus(msgspec.Struct, frozen=True, array_like=True):
     """Why the node has failed, and the last line of its output."""
     verified: tuple[str, ...] = ()
     """The services that have passed the gate."""
+    excused: tuple[str, ...] = ()
+    """The services that the gate has ignored."""
+
+
+class Pause(msgspec.Struct, frozen=True, array_like=True, order=True):
+    """The point at which a driver has paused, after the whole soak."""
+
+    position: Count
+    """Index of the first target after the canaries."""
+    succeeded: Count
+    failed: Count
+    """Number of targets that were `ok`, and that had failed and were skipped."""
 
 
 class Mark(msgspec.Struct, frozen=True, array_like=True):
@@ -254,6 +270,8 @@ class ShowRun(msgspec.Struct, frozen=True, array_like=True, tag="show"):
     """The name of a rollout: the node refuses if it lacks the handler."""
     withdraw: bool = False
     """Whether a node that waits in its drain goes back to `waiting`, and into service."""
+    pause: Pause | None = None
+    """From a driver that has paused. The node stores it."""
 
 
 class ListRuns(msgspec.Struct, frozen=True, array_like=True, tag="list"):
@@ -290,6 +308,7 @@ class RunEntry(msgspec.Struct, frozen=True, array_like=True):
     is_driven: bool = False
     is_ok: bool | None = None
     """Whether the verdict is `VERDICT_OK`; None without one."""
+    pause: Pause | None = None
 
 
 class Reply(msgspec.Struct, frozen=True, array_like=True):
@@ -317,6 +336,7 @@ class Reply(msgspec.Struct, frozen=True, array_like=True):
     """Why the next state of the run cannot be stored, as a phrase that follows the node's name."""
     ended: tuple[str, ...] = ()
     """With `entries`: the IDs that have ended on the node before their plans arrived."""
+    pause: Pause | None = None
 
 
 class _Envelope(msgspec.Struct, array_like=True):

@@ -36,6 +36,7 @@ from serfmp.rollout.messages import (
     Mark,
     MarkRun,
     NodeStatus,
+    Pause,
     Reply,
     RolloutPlan,
     RolloutTask,
@@ -91,12 +92,15 @@ class RolloutNode:
             case StartRun(rollout, lease):
                 self._lease(rollout, lease)
                 self._on_start(rollout, respond)
-            case ShowRun(rollout, detail, lease, probe, withdraw):
+            case ShowRun(rollout, detail, lease, probe, withdraw, pause):
                 if lease is not None:
                     self._lease(rollout, lease)
                 if withdraw:
                     self.runs.withdraw(rollout)
-                respond(self._reply(rollout, self._probe(probe), detail))
+                if pause and rollout in self.records.stored:
+                    self._on_pause(rollout, pause, lambda _stored: respond(self._reply(rollout, "", detail)))
+                else:
+                    respond(self._reply(rollout, self._probe(probe), detail))
             case ListRuns():
                 records = self.records.stored.values()
                 entries = tuple(self._entry(record, record.task) for record in records if record.task)
@@ -127,13 +131,14 @@ class RolloutNode:
             verdict=record.verdict,
             relapse=self.runs.review(rollout),
             disk_error=self.runs.disk_errors.get(rollout, ""),
+            pause=record.pause,
         )
 
     def _entry(self, record: RunRecord, task: RolloutTask) -> RunEntry:
         statuses = [record.status, *(mark.status for mark in record.marks)]
         counts = dict(Counter(status.state for status in statuses if status))
         is_ok = record.verdict == VERDICT_OK if record.verdict else None
-        return RunEntry(task, counts, record.is_ended, self._is_driven(record), is_ok)
+        return RunEntry(task, counts, record.is_ended, self._is_driven(record), is_ok, record.pause)
 
     def _lease(self, rollout: str, seconds: float) -> None:
         self._leases[rollout] = self._host.now() + seconds
@@ -160,6 +165,12 @@ class RolloutNode:
 
         self._host.call_later(HOLD, lambda: respond_once(Reply(is_pending=True)))
         self.records.change(rollout, change, lambda error: respond_once(self._reply(rollout, error, detail)))
+
+    def _on_pause(self, rollout: str, pause: Pause, respond: Respond) -> None:
+        def change(record: RunRecord) -> RunRecord:
+            return replace(record, pause=max(pause, record.pause or pause)) if record.task else record
+
+        self._store(rollout, change, respond)
 
     def _on_end(self, request: EndRun, respond: Respond) -> None:
         def on_stored(reply: Reply) -> None:

@@ -101,6 +101,8 @@ def make_plan(
     canary = _read_count("canary", options.canary, size)
     if (options.soak or options.pause) and not canary:
         raise UserError(f"-{'soak' if options.soak else 'pause'} is about the canaries; add -canary=1")
+    services = _find_passing(chosen, options.service) if canary and options.gate else set()
+    provers = sum(_can_prove(member, services) for member in chosen[:-1])
     task = RolloutTask(
         *(rollout, name, payload, *times, ends_agent, created, origin, size),
         service=options.service,
@@ -110,6 +112,7 @@ def make_plan(
         canary=canary,
         user=author[0][:USER_LIMIT],
         host=author[1][:HOST_LIMIT],
+        may_lack_others=provers < canary,
     )
     plan = RolloutPlan(
         task,
@@ -124,6 +127,7 @@ def make_plan(
         tuple(sorted(set(skip))),
         dict(absent[:ABSENT_LIMIT]),
         options.force,
+        tuple(sorted(services)),
     )
     if size > TARGETS_LIMIT or len(encode(plan)) >= PLAN_LIMIT or len(pack_plan(plan)) > PARTS_LIMIT * PART_SIZE:
         raise UserError(f"The plan for {size} nodes is too large; divide them among several rollouts with -tag")
@@ -163,6 +167,17 @@ def require_known(flag: str, given: Iterable[str], known: Collection[str], what:
 
 def _is_serving(member: Candidate, service: str) -> bool:
     return all(state is ServiceState.PASSING for name, state in services_of(member).items() if service in {"", name})
+
+
+def _find_passing(members: Iterable[Candidate], service: str) -> set[str]:
+    states = (item for member in members for item in services_of(member).items())
+    return {name for name, state in states if state is ServiceState.PASSING and service in {"", name}}
+
+
+def _can_prove(member: Candidate, services: Collection[str]) -> bool:
+    """Return whether a member's gate is sure to judge those of the services that it has."""
+    states = {state for name, state in services_of(member).items() if name in services}
+    return not services or states == {ServiceState.PASSING}
 
 
 def _choose(members: Sequence[M], nodes: Sequence[str], options: RolloutOptions, skip: Collection[str]) -> list[M]:

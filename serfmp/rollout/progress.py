@@ -15,6 +15,7 @@ from serfmp.rollout.messages import (
     FINISHED,
     VERDICT_OK,
     NodeStatus,
+    Pause,
     Reply,
     RolloutPlan,
     RolloutTask,
@@ -39,7 +40,13 @@ class RolloutStatus(StrEnum):
 
 
 def find_status(
-    task: RolloutTask, counts: Mapping[RunState, int], *, is_driven: bool, is_ended: bool, is_ok: bool | None
+    task: RolloutTask,
+    counts: Mapping[RunState, int],
+    *,
+    is_driven: bool,
+    is_ended: bool,
+    is_ok: bool | None,
+    pause: Pause | None = None,
 ) -> RolloutStatus:
     """Return the state of a rollout. `is_ok` is the verdict of its last driver, which outlasts the targets."""
     succeeded = counts.get(RunState.OK, 0)
@@ -51,7 +58,10 @@ def find_status(
         return RolloutStatus.OK
     if is_ended:
         return RolloutStatus.ENDED
-    is_paused = task.pause and succeeded == task.canary and FAILURES.isdisjoint(counts)
+    if pause is None and task.pause and not task.soak:  # the driver may have died after the canaries
+        pause = Pause(task.canary, task.canary, 0)
+    failed = sum(counts.get(state, 0) for state in FAILURES)
+    is_paused = pause is not None and succeeded == pause.succeeded and failed <= pause.failed
     return RolloutStatus.PAUSED if is_paused else RolloutStatus.STOPPED
 
 
@@ -86,6 +96,8 @@ class RolloutReport:
     status: RolloutStatus = RolloutStatus.STOPPED
     warnings: tuple[str, ...] = ()
     """What the rollout waits for, and what nodes cannot do as it was asked."""
+    canaries: tuple[str, ...] = ()
+    """The targets that must all succeed before the others start, as far as it is known."""
 
     @property
     def counts(self) -> dict[RunState, int]:
@@ -130,6 +142,7 @@ class RolloutProgress:
         self.is_driving = False
         self.verdict = ""
         """See `EndRun.verdict`."""
+        self.pause: Pause | None = None
         self._driven: set[str] = set()
         self._disk_errors: dict[str, str] = {}
         self.warnings: list[str] = []
@@ -147,6 +160,7 @@ class RolloutProgress:
         self.silent.discard(node)
         self.levels[node] = max(reply.level, self.levels.get(node, 0))
         self.verdict = self.verdict or reply.verdict
+        self.pause = max(filter(None, [self.pause, reply.pause]), default=None)
         (self._driven.add if reply.is_driven else self._driven.discard)(node)
         self._disk_errors.pop(node, None)
         if reply.disk_error:
@@ -179,6 +193,31 @@ class RolloutProgress:
         reported = self.observed.get(target) or self.stored[target]
         return reported if reported.state in FAILURES else self.judged.get(target, reported)
 
+    def find_canaries_end(self) -> int:
+        """Return the position after the last canary.
+
+        The next target takes the place of one that is skipped, or that is `ok` without having proved its services.
+        """
+        missing = self.plan.canary
+        for position, target in enumerate(self.plan.targets):
+            if not missing:
+                return position
+            missing -= target not in self.skip and not self._has_proved_nothing(target)
+        return len(self.plan.targets)
+
+    def mark_pause(self, position: int) -> None:
+        """Note that the rollout pauses before this target."""
+        states = [self._shown(target).state for target in self.plan.targets]
+        self.pause = Pause(position, states.count(RunState.OK), sum(state in FAILURES for state in states))
+
+    def _has_proved_nothing(self, target: str) -> bool:
+        status, wanted = self.stored[target], self.plan.services
+        if status.state is not RunState.OK or not wanted:
+            return False
+        # Only a node of level 1 says what it has verified.
+        is_bare = bool(self.levels.get(target)) and not status.verified
+        return is_bare or any(name in wanted for name in status.excused)
+
     def report(self) -> RolloutReport:
         """Return the present state."""
         nodes = {target: self._shown(target) for target in self.plan.targets}
@@ -191,10 +230,15 @@ class RolloutProgress:
         else:
             outcome = RolloutOutcome.FAILED if counts.keys() & FAILURES or is_ok is False else RolloutOutcome.UNFINISHED
         is_driven = self.is_driving or bool(self._driven - self.silent)
-        status = find_status(self.plan.task, counts, is_driven=is_driven, is_ended=bool(self.ended), is_ok=is_ok)
+        status = find_status(
+            self.plan.task, counts, is_driven=is_driven, is_ended=bool(self.ended), is_ok=is_ok, pause=self.pause
+        )
         problems = [*self.problems, *([self.verdict] if is_ok is False and not self.judged else [])]
         warnings = (*self.warnings, *grouped(self._disk_errors))
-        return RolloutReport(self.plan, outcome, nodes, tuple(problems), bool(self.ended), (), status, warnings)
+        canaries = tuple(name for name in self.plan.targets[: self.find_canaries_end()] if name not in self.skip)
+        return RolloutReport(
+            self.plan, outcome, nodes, tuple(problems), bool(self.ended), (), status, warnings, canaries
+        )
 
     def _update(self, target: str, status: NodeStatus) -> None:
         if status.version >= self.stored[target].version:

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from serfmp.bound import Bound
 from serfmp.errors import RemoteError, UserError
-from serfmp.rollout.messages import ACTIVE, Mark, NodeStatus, RolloutId, RolloutTask, RunState, unpack_plan
+from serfmp.rollout.messages import ACTIVE, Mark, NodeStatus, Pause, RolloutId, RolloutTask, RunState, unpack_plan
 
 RECORDS_LIMIT: Final[Annotated[int, Bound("the oldest one that has ended is forgotten", memory="it * 128 * 1024")]] = 64
 """Maximum number of rollouts that a node remembers."""
@@ -58,6 +58,7 @@ class RunRecord(msgspec.Struct, frozen=True, array_like=True):
     verdict: str = ""
     offered: tuple[str, ...] = ()
     """The services of the node at the start of the run."""
+    pause: Pause | None = None
 
     @property
     def state(self) -> RunState:

@@ -367,7 +367,7 @@ class OwnRuns:
             old = record.status or NodeStatus()
             status = replace(old, state=state, version=old.version + 1, seconds=max(0.0, now - old.started))
             if state is RunState.OK:
-                status = replace(status, verified=tuple(self._gated(task)))
+                status = replace(status, verified=tuple(self._gated(task)), excused=record.excused)
             elif state is RunState.WAITING:
                 status = NodeStatus(version=status.version)
             if end is not None:

@@ -94,11 +94,14 @@ class RolloutWindow:
         self._blocked_at: float | None = None
         """Since when nothing runs, and the next target cannot start."""
         self._soak_ends: float | None = None
-        is_past = any(at >= plan.canary and self._stored(name) is not RunState.WAITING for at, name in self._counted)
-        has_canaries = any(at < plan.canary and self._stored(name) not in FINISHED for at, name in self._counted)
-        self._is_before_pause = self._task.pause and has_canaries
-        # With a pause, the person who resumes has decided that the canaries are good.
-        self.is_soaked = not self._task.soak or is_past or (self._task.pause and not has_canaries)
+        self._canaries_end = end = progress.find_canaries_end()
+        is_past = any(at >= end and self._stored(name) is not RunState.WAITING for at, name in self._counted)
+        has_canaries = any(self._stored(name) not in FINISHED for name in self._canaries())
+        has_paused = progress.pause is not None and progress.pause.position >= end and not has_canaries
+        self.is_soaked = not self._task.soak or is_past or has_paused
+        # Nodes of level 0 store no pause, so with only those, each resume would come to it again.
+        is_pause_ahead = not self.is_soaked and any(progress.levels.values())
+        self._is_before_pause = self._task.pause and (has_canaries or is_pause_ahead)
         self.is_halted = False
         self._has_problem = False
         self.is_blocked = False
@@ -107,6 +110,7 @@ class RolloutWindow:
     def advance(self, now: float) -> bool:
         """See `Step`."""
         self._lookout.look(self._host.view(), now)
+        self._canaries_end = self._progress.find_canaries_end()
         if self._is_new:
             self._is_new = False
             for position, target in self._counted:
@@ -151,14 +155,18 @@ class RolloutWindow:
     def _stored(self, target: str) -> RunState:
         return self._progress.stored[target].state
 
+    def _canaries(self) -> list[str]:
+        return [name for name in self._plan.targets[: self._canaries_end] if name not in self._progress.skip]
+
     def _may_open(self, position: int, target: str, now: float) -> bool:
         lookout = self._lookout
         if not self._has_room(position) or lookout.unsure:
             return False
-        if position >= self._plan.canary:
+        if position >= self._canaries_end:
             if self._is_soaking(now):
                 return False
             if self._is_before_pause:
+                self._progress.mark_pause(self._canaries_end)
                 self._halt("")
                 return False
         if lookout.view.doubt:
@@ -190,7 +198,7 @@ class RolloutWindow:
         return not self.is_soaked
 
     def _has_room(self, position: int) -> bool:
-        canary = self._plan.canary
+        canary = self._canaries_end
         waits_for_canary = position >= canary and any(slot.position < canary for slot in self._slots.values())
         return len(self._slots) < self._plan.parallel and not waits_for_canary
 
@@ -227,7 +235,7 @@ class RolloutWindow:
         if self._has_problem:
             return
         failed = [(at, name) for at, name in self._counted if self._progress.status(name).state in FAILURES]
-        if failed and failed[0][0] < self._plan.canary:
+        if failed and failed[0][0] < self._canaries_end:
             self._halt(f"the canary {failed[0][1]} has failed")
         elif len(failed) > self._plan.max_failures:
             nodes = "node has" if len(failed) == 1 else "nodes have"
@@ -292,7 +300,7 @@ class RolloutWindow:
             return None
         nodes = self._lookout.unsure
         if not nodes and not self._slots:
-            nodes = [target for _, target in self._counted[: max(1, self._plan.canary)]]
+            nodes = self._canaries() or [target for _, target in self._counted[:1]]
         request = ShowRun(self._task.id, lease=LEASE)
         names = next(in_batches(request, filter(None, dict.fromkeys(map(self._progress.recorder, nodes)))), None)
         if names is None:
@@ -330,7 +338,10 @@ class RolloutWindow:
 
     def _send_plain(self, slot: _Slot, now: float) -> RolloutQuery:
         slot.started_at = slot.since = now
-        self._progress.observed[slot.target] = NodeStatus(RunState.RUNNING, started=self._host.wall_time())
+        excused = tuple(sorted(self._lookout.excused.get(slot.target, ())))
+        self._progress.observed[slot.target] = NodeStatus(
+            RunState.RUNNING, started=self._host.wall_time(), excused=excused
+        )
         return RolloutQuery(self._task.name, self._task.payload, (slot.target,), self._task.timeout, self._reader(slot))
 
     def _reader(self, slot: _Slot) -> Callable[[str, bytes, bool], None]:

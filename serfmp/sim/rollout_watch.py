@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-from serfmp.rollout.messages import FAILURES, QUERY, VERDICT_OK, EndRun, StartRun, decode_request
+from serfmp.rollout.messages import FAILURES, QUERY, VERDICT_OK, EndRun, RunState, StartRun, decode_request
 from serfmp.rollout.progress import RolloutProgress
 from serfmp.rollout.steps import RolloutQuery
 from serfmp.services.instances import ServiceState
@@ -61,7 +61,10 @@ class DriverWatch:
 
     def _on_start(self, node: str) -> None:
         plan, task = self._plan, self._plan.task
-        canaries = [name for name in plan.targets[: plan.canary] if name in self._counted]
+        canaries: list[str] = []
+        for name in self._counted:
+            if sum(map(self._may_prove, canaries)) < plan.canary:
+                canaries.append(name)
         fallen = self._find_fallen()
         is_bearable = len(fallen) <= plan.max_failures and set(fallen).isdisjoint(canaries)
         self._require(is_bearable, f"healthy: {node} is started after {fallen} have failed since their gate")
@@ -77,6 +80,12 @@ class DriverWatch:
             others = {name: state for name, state in instances.items() if name != node and name not in gone}
             serving = [name for name in others if others[name] is ServiceState.PASSING and not self._is_ours(name)]
             self._require(bool(serving) or not others, f"serving: {node} is started with the last passing instance")
+
+    def _may_prove(self, name: str) -> bool:
+        """Return whether a target counts as a canary. One that is `ok` without any service does not."""
+        node = self._world.nodes[name]
+        is_bare = isinstance(node, SimulatedTagged) and not node.offers
+        return not (is_bare and self._plan.services and self._progress.stored[name].state is RunState.OK)
 
     def _is_ours(self, node: str) -> bool:
         """Return whether this driver has started a node that is still busy."""

@@ -298,7 +298,8 @@ class RolloutHistory:
         self._require(len(busy) < plan.parallel, f"window: {node} starts for {rollout} beside {busy}")
         earlier = counted[: counted.index(node)]
         not_ok = [name for name in earlier if not self._may_be_ok(rollout, name)]
-        if node not in plan.targets[: plan.canary]:
+        bare = {one.name for one in self._tagged if plan.services and not one.offers}
+        if len(set(earlier) - bare) >= plan.canary:  # otherwise it may be a canary in the place of another
             canaries = set(not_ok).intersection(plan.targets[: plan.canary])
             self._require(not canaries, f"window: {node} starts for {rollout} before the canaries {canaries} are ok")
         self._require(len(not_ok) < plan.parallel + plan.max_failures, f"budget: {node} starts after {not_ok}")

@@ -44,3 +44,37 @@ def test_a_service_that_vanishes_is_a_failure(service, is_after_gate):
     report = operator.finish(progress)
     assert states(report) == "a:unhealthy b:waiting"
     assert "web: the node does not offer it any more" in report.nodes["a"].detail
+
+
+def test_the_next_node_takes_the_place_of_a_skipped_canary_with_soak_and_pause():
+    operator = Operator("abc")
+    break_for_good(operator.nodes["c"])
+    report = operator.resume(operator.roll(canary=1, soak=60, pause=True, gate=5), ["c"])
+    assert (states(report), report.status, operator.listed()) == ("c:unhealthy a:ok b:waiting", "paused", "paused")
+    assert operator.world.scheduler.now > operator.world.truth(report.plan.task.id, "a").passed_at + 58
+    assert states(operator.resume(report, ["c"])) == "c:unhealthy a:ok b:ok"
+
+
+@pytest.mark.parametrize(("offers", "started"), [(("web", "db"), "ab"), ((), "ab"), (("db", "cache"), "a")])
+def test_a_canary_counts_only_if_it_proves_the_services_that_pass_elsewhere(offers, started):
+    operator = Operator("abcd")
+    operator.count_down = lambda _node: 0
+    operator.nodes["a"].offers = offers
+    operator.nodes["a"].failing = lambda: {name: "broken" for name in offers if name != "db"}
+    report = operator.roll(canary=1, pause=True, parallel="100%")
+    assert (operator.started(), report.status, operator.listed()) == (started, "paused", "paused")
+    assert operator.resume(report).outcome == "ok"
+
+
+def test_a_soak_that_is_cut_short_is_stopped_and_is_repeated_before_the_pause():
+    operator = Operator("ab")
+    progress = operator.begin(canary=1, soak=600, pause=True)
+    operator.wait(lambda: progress.stored["a"].state == "ok")
+    pass_time(operator, 5)
+    operator.command.is_interrupted = True
+    report = operator.finish(progress)
+    assert report.status == operator.listed() == "stopped"
+    for status, soaks in [("paused", True), ("ok", False)]:
+        began = operator.world.scheduler.now
+        assert operator.resume(report).status == operator.listed() == status
+        assert (operator.world.scheduler.now > began + 580) == soaks

@@ -8,6 +8,7 @@ import pytest
 from serfmp.rollout import inquiries, planning, procedures, records
 from serfmp.rollout.lookout import Lookout
 from serfmp.rollout.node import RolloutNode
+from serfmp.rollout.progress import RolloutProgress
 from serfmp.rollout.runs import OwnRuns
 from serfmp.rollout.window import RolloutWindow
 from serfmp.sim.invariants import BrokenError
@@ -81,6 +82,7 @@ RULES = {
     "a broken neighbor is excused": (OwnRuns._gated, " and name not in excused", "", "report"),
     "finished nodes are looked at": (Lookout.look, "elif self._task.gate:", "elif False:", "healthy"),
     "canaries soak": (RolloutWindow._is_soaking, "now + self._task.soak", "now", "soak"),
+    "a canary proves a service": (RolloutProgress._has_proved_nothing, "is_bare or ", "", "soak"),
     "the pause stops": (RolloutWindow._may_open, "if self._is_before_pause:", "if False:", "soak"),
     "a node that leaves has failed": (RolloutWindow._is_closed, "if self._lookout.view", "if False and self", "left"),
     "an abort cancels the drain": (OwnRuns.cancel, "if rollout in self._draining:", "if False:", "stop"),
