@@ -45,7 +45,7 @@ from serfmp.rollout.messages import (
     describe_end,
 )
 from serfmp.rollout.progress import RolloutOutcome, RolloutProgress
-from serfmp.rollout.steps import RolloutQuery, ask, in_batches
+from serfmp.rollout.steps import GATHER_TIME, RolloutQuery, ask, in_batches
 
 POLL: Final = 0.5
 """Minimum seconds between two polls."""
@@ -94,6 +94,9 @@ class RolloutWindow:
         self._blocked_at: float | None = None
         """Since when nothing runs, and the next target cannot start."""
         self._soak_ends: float | None = None
+        self._unheard: list[str] = []
+        """The tagged canaries that have not responded to a request from the end of the soak or later."""
+        self._heard_by = math.inf
         self._canaries_end = end = progress.find_canaries_end()
         is_past = any(at >= end and self._stored(name) is not RunState.WAITING for at, name in self._counted)
         has_canaries = any(self._stored(name) not in FINISHED for name in self._canaries())
@@ -192,9 +195,17 @@ class RolloutWindow:
         if not self.is_soaked:
             if self._soak_ends is None:
                 self._soak_ends = now + self._task.soak
-            self.is_soaked = now >= self._soak_ends and not self._lookout.view.doubt
-            if now >= self._soak_ends + DOUBT_TIME and not self.is_soaked:
-                self._halt(f"the canaries cannot be judged while {self._lookout.view.doubt}")
+                self._unheard = [name for name in self._canaries() if name not in self._progress.untagged]
+            doubt = self._lookout.view.doubt
+            self.is_soaked = now >= self._soak_ends and not (doubt or self._unheard)
+            if doubt or now < self._soak_ends:
+                self._heard_by = max(now, self._soak_ends) + GATHER_TIME
+            elif now >= self._heard_by:
+                for name in self._unheard:
+                    self._progress.judge(name, RunState.UNKNOWN, "it does not respond at the end of the soak")
+                self._check_failures()
+            if now >= self._soak_ends + DOUBT_TIME and doubt:
+                self._halt(f"the canaries cannot be judged while {doubt}")
         return not self.is_soaked
 
     def _has_room(self, position: int) -> bool:
@@ -298,7 +309,8 @@ class RolloutWindow:
         """Ask the targets that look unhealthy. Without a slot, ask the canaries or the first one, for the lease."""
         if self.is_halted or now < self._looked_at + POLL:
             return None
-        nodes = self._lookout.unsure
+        is_soak_over = self._soak_ends is not None and now >= self._soak_ends
+        nodes = [*self._lookout.unsure, *(self._unheard if is_soak_over else ())]
         if not nodes and not self._slots:
             nodes = self._canaries() or [target for _, target in self._counted[:1]]
         request = ShowRun(self._task.id, lease=LEASE)
@@ -306,7 +318,15 @@ class RolloutWindow:
         if names is None:
             return None
         self._looked_at = now
-        return ask(request, names, lambda node, reply: self._on_reply(node, reply) if node in names else None)
+
+        def on_reply(node: str, reply: Reply) -> None:
+            if node in names:
+                self._on_reply(node, reply)
+                if is_soak_over and node in self._unheard and reply.status is not None:
+                    self._unheard.remove(node)
+                    self._heard_by = max(self._heard_by, now + GATHER_TIME)
+
+        return ask(request, names, on_reply)
 
     # --- untagged targets ---------------------------------------------------------------------------------------------
 

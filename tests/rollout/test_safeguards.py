@@ -78,3 +78,12 @@ def test_a_soak_that_is_cut_short_is_stopped_and_is_repeated_before_the_pause():
         began = operator.world.scheduler.now
         assert operator.resume(report).status == operator.listed() == status
         assert (operator.world.scheduler.now > began + 580) == soaks
+
+
+def test_a_soak_does_not_end_while_a_canary_is_dead_but_not_yet_a_failed_member():
+    operator = Operator("ab")
+    progress = operator.begin(canary=1, soak=3)
+    operator.wait(lambda: progress.stored["a"].state == "ok")
+    pass_time(operator, 1)
+    operator.nodes["a"].crash()
+    assert (operator.finish(progress).problems, operator.started()) == (("the canary a has failed",), "a")
