@@ -35,6 +35,7 @@ class Lookout:
         self._progress = progress
         self._task = progress.plan.task
         self._counted = [target for target in progress.plan.targets if target not in progress.skip]
+        self._unfailed = {target for target in self._counted if progress.status(target).state not in FAILURES}
         self.unsure: list[str] = []
         self._troubled_at: dict[str, float] = {}
         self._trusted_until: dict[str, float] = {}
@@ -108,10 +109,11 @@ class Lookout:
                 for node, state in self.view.instances[service].items()
                 if node != target and (node in self._progress.stored or not self.view.has_left(node))
             }
-            serving = (node for node, state in others.items() if state is ServiceState.PASSING and node not in busy)
-            if others and all(map(self._is_left_drained, serving)):
+            serving = [node for node, state in others.items() if state is ServiceState.PASSING and node not in busy]
+            if others and all(map(self._has_just_failed, serving)):
+                down = "may be down" if serving else "is down"
                 return (
-                    f"{target} has the last passing instance of {service}, which is down on {names(others)}; "
+                    f"{target} has the last passing instance of {service}, which {down} on {names(others)}; "
                     "repair one of those, or accept an outage with -force"
                 )
         return ""
@@ -123,10 +125,9 @@ class Lookout:
         services = self._started[target] if target in self._started else self.view.services(target)
         return [name for name, state in services.items() if state is ServiceState.PASSING and only in {"", name}]
 
-    def _is_left_drained(self, node: str) -> bool:
-        """Return whether a node has failed under this driver's drain, which its tags may not show yet."""
-        is_drained = bool(self._task.drain) and node in self._started and node not in self._progress.untagged
-        return is_drained and self._progress.status(node).state in FAILURES
+    def _has_just_failed(self, node: str) -> bool:
+        """Return whether a target has failed under this driver. Its checks and its tags may not show the harm yet."""
+        return node in self._unfailed and self._progress.status(node).state in FAILURES
 
     def _look_at(self, target: str, now: float) -> None:
         # A drain is the operator's, or one whose end has not arrived.

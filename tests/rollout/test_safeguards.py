@@ -4,6 +4,7 @@ import math
 
 import pytest
 
+from serfmp.rollout.runs import RunEnd
 from tests.rollout.test_judgment import Operator, states
 
 
@@ -87,3 +88,12 @@ def test_a_soak_does_not_end_while_a_canary_is_dead_but_not_yet_a_failed_member(
     pass_time(operator, 1)
     operator.nodes["a"].crash()
     assert (operator.finish(progress).problems, operator.started()) == (("the canary a has failed",), "a")
+
+
+def test_a_peer_whose_handler_has_failed_does_not_count_as_serving_whatever_its_tags_say():
+    operator = Operator("ab")
+    operator.nodes["a"].run = lambda _task, on_end: operator.nodes["a"].call_later(1, lambda: on_end(RunEnd("exit 1")))
+    report = operator.roll(service="web", max_failures=1)
+    assert states(report) == "a:failed b:waiting"
+    assert "b has the last passing instance of web, which may be down on a" in report.problems[0]
+    assert states(operator.resume(report)) == "a:failed b:ok"
