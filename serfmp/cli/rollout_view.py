@@ -249,7 +249,8 @@ def _print_summary(report: RolloutReport, advice: Sequence[tuple[str, str]], whe
         name for name, one in report.nodes.items() if one.state in _DRAINED and not one.detail.startswith(RELAPSE)
     ]
     if when and report.plan.task.drain and (drained := set(failed).difference(report.plan.untagged)):
-        say(visible(f"Left drained, until a later rollout succeeds or 'serfmp undrain' runs there: {names(drained)}"))
+        until = "a rollout of the same name succeeds or 'serfmp undrain' runs there"
+        say(visible(f"Left drained, until {until}: {names(drained)}"))
     for purpose, command in advice:
         say(visible(f"{purpose}: {command}"))
 

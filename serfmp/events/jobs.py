@@ -296,7 +296,7 @@ class _WorkerHost:
         word = "withdrawn before its handler" if state is RunState.WAITING else state
         text = f"Rollout {task.id} of '{task.name}' from {task.origin}{by}: {word}"
         if error and task.drain and not status.verified:
-            error += "; the node stays drained until 'serfmp undrain' or a successful rollout"
+            error += "; the node stays drained until 'serfmp undrain' or a successful rollout of the same name"
         child.log("WARN" if error else "INFO", "agent", f"{text}: {error}" if error else text)
         child.reporter.publish(
             "rollout.changed", {"id": task.id, "name": task.name, "state": str(state), "error": error}

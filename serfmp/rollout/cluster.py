@@ -50,6 +50,14 @@ class ClusterView:
         """Return the states of all services of a node, or of `only` one."""
         return {name: state for name, state in self._services.get(node, {}).items() if only in {"", name}}
 
+    def find_drained(self, nodes: Iterable[str]) -> dict[str, list[str]]:
+        """Return those of the nodes that have drained services, each with these."""
+        found = {
+            node: [name for name, state in self.services(node).items() if state is ServiceState.DRAINING]
+            for node in nodes
+        }
+        return {node: services for node, services in found.items() if services}
+
     def has_left(self, node: str) -> bool:
         """Return whether a node has left on purpose, or was removed."""
         return not self.doubt and self.statuses.get(node) not in {"alive", "failed"}

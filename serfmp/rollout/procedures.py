@@ -13,7 +13,7 @@ from typing import Final
 from serfmp.errors import RemoteError, UserError
 from serfmp.rollout.cluster import DriverHost
 from serfmp.rollout.inquiries import OLD_AGENT, absorb, find, find_forgetful, refresh, refusals
-from serfmp.rollout.lookout import LEFT
+from serfmp.rollout.lookout import LEFT, SETTLE
 from serfmp.rollout.messages import (
     ACTIVE,
     FAILURES,
@@ -177,6 +177,7 @@ def _run(progress: RolloutProgress, host: DriverHost) -> Procedure[RolloutWindow
         progress.warn(f"-service does not limit drain and gate on nodes with an older serfmp: {names(old)}")
     if old and plan.task.restart:
         progress.warn(f"nodes with an older serfmp pass the gate only if the restart upgrades them: {names(old)}")
+    drained = host.view().find_drained(plan.targets)
     window = RolloutWindow(progress, host)
     yield window
     if not progress.ended:
@@ -189,7 +190,22 @@ def _run(progress: RolloutProgress, host: DriverHost) -> Procedure[RolloutWindow
     elif _is_over(progress, window):
         progress.verdict = _find_verdict(progress)
         yield from end(progress, _absent(progress, host))
+    yield from _name_drains(progress, host, drained)
     return window
+
+
+def _name_drains(progress: RolloutProgress, host: DriverHost, drained: Collection[str]) -> Procedure[None]:
+    """Warn of the targets that should serve again, and are drained when the tags have had time to arrive.
+
+    These are the successes among those that were `drained` before, and the withdrawn ones. A resume needs their tags.
+    """
+    freed = [target for target in drained if progress.status(target).state is RunState.OK]
+    freed += [target for target, one in progress.stored.items() if one.state is RunState.WAITING and one.version]
+    for _ in range(round(SETTLE / POLL)):
+        if host.is_interrupted or not host.view().find_drained(freed):
+            return
+        yield Wait(POLL)
+    progress.warn_of_drains(host.view().find_drained(freed))
 
 
 def _look_again(progress: RolloutProgress, host: DriverHost, *, is_over: bool) -> Procedure[None]:

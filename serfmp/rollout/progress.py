@@ -184,6 +184,12 @@ class RolloutProgress:
         if text not in self.warnings:
             self.warnings.append(text)
 
+    def warn_of_drains(self, drained: Mapping[str, list[str]]) -> None:
+        """Name the drained services of targets that have ended the drain of this rollout."""
+        remedy = "by 'serfmp drain' or another rollout; 'serfmp undrain' there ends that"
+        for text in grouped({node: f"still has {', '.join(drained[node])} drained, {remedy}" for node in drained}):
+            self.warn(text)
+
     def recorder(self, target: str) -> str:
         """Return the participant that stores the status of a target; empty if there is none."""
         return self.plan.keeper if target in self.untagged else target

@@ -97,3 +97,15 @@ def test_a_peer_whose_handler_has_failed_does_not_count_as_serving_whatever_its_
     assert states(report) == "a:failed b:waiting"
     assert "b has the last passing instance of web, which may be down on a" in report.problems[0]
     assert states(operator.resume(report)) == "a:failed b:ok"
+
+
+@pytest.mark.parametrize("is_own", [True, False])
+def test_a_drain_that_outlasts_a_success_is_named_with_its_remedy(is_own):
+    operator = Operator("a")
+    node = operator.nodes["a"]
+    node.is_drained = True
+    if not is_own:
+        node.drain = lambda _task, _is_drained, done: node.call_later(0.01, lambda: done(""))
+    report = operator.roll(drain=1)
+    named = [text for text in report.warnings if "a still has web drained" in text and "serfmp undrain" in text]
+    assert (report.outcome, len(named)) == ("ok", 0 if is_own else 1)
