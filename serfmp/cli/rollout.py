@@ -111,7 +111,7 @@ def run(options: _RolloutFlags, words: list[str]) -> int:
             if options.output not in {"", ALL_NODES}:
                 require_known("output", [options.output], plan.targets, "target")
             if options.dry_run:
-                problems = rollouts.check(plan)
+                problems = rollouts.check(plan, replace=options.replace)
                 print_plan(options.format, plan, problems)
                 code = EXIT_NOT_STARTED if problems else 0
             else:

@@ -126,11 +126,13 @@ class Rollouts:
         self._warn(planning.find_warnings(plan))
         return plan
 
-    def check(self, plan: RolloutPlan) -> tuple[str, ...]:
-        """Return the problems of targets that lack the handler or do not respond. It changes nothing."""
-        problems, warnings = self._drive(inquiries.probe(plan))
-        self._warn(warnings)
-        return tuple(problems)
+    def check(self, plan: RolloutPlan, *, replace: bool = False) -> tuple[str, ...]:
+        """Return the problems for which `run` would be refused. It changes nothing."""
+        progress, host = RolloutProgress(plan), _ClientHost()
+        host.read_view(self.client)
+        self._drive(procedures.rehearse(progress, host, replace=replace))
+        self._warn(progress.warnings)
+        return tuple(progress.problems)
 
     def run(self, plan: RolloutPlan, *, replace: bool = False, kill: bool = False) -> RolloutReport:
         """Carry out a new plan until it is complete or stops. A lost connection gives the outcome `interrupted`.

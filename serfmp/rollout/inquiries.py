@@ -1,4 +1,4 @@
-"""Procedures that only read the records of the nodes: find, refresh, list, output and the dry run."""
+"""Procedures that only read the records of the nodes: find, refresh, list and output."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Annotated, Final
 
 from serfmp.bound import Bound
 from serfmp.errors import UserError
-from serfmp.rollout.messages import Detail, ListRuns, Reply, RolloutPlan, RunEntry, RunState, ShowRun
+from serfmp.rollout.messages import Detail, ListRuns, Reply, RunEntry, RunState, ShowRun
 from serfmp.rollout.progress import RolloutProgress, RolloutSummary, find_status
 from serfmp.rollout.records import RECORDS_LIMIT, UNUSED_KEPT
 from serfmp.rollout.steps import Gather, Procedure
@@ -102,18 +102,6 @@ def read_outputs(
         else:
             outputs[target] = reply.data if is_tagged else f"{status.detail}\n".encode(errors="surrogateescape")
     return outputs, missing
-
-
-def probe(plan: RolloutPlan) -> Procedure[tuple[list[str], list[str]]]:
-    """Ask the targets whether they have the handler. Return the problems, and warnings about those that cannot say."""
-    untagged = set(plan.untagged)
-    gather = Gather([ShowRun(plan.task.id, probe=plan.task.name)], [one for one in plan.targets if one not in untagged])
-    yield gather
-    unknown = {node: OLD_AGENT for node, reply in gather.replies.items() if not reply.level}
-    unknown |= dict.fromkeys(untagged, "lacks the setting orchestration")
-    return grouped(refusals(gather)), [
-        f"{text}, and cannot say whether it has the handler" for text in grouped(unknown)
-    ]
 
 
 def list_all(members: Collection[str]) -> Procedure[tuple[list[RolloutSummary], list[str]]]:

@@ -267,7 +267,7 @@ class ShowRun(msgspec.Struct, frozen=True, array_like=True, tag="show"):
     lease: Seconds | None = None
     """From a driver: for how long it counts as present."""
     probe: Annotated[str, Meta(max_length=NAME_LIMIT)] = ""
-    """The name of a rollout: the node refuses if it lacks the handler."""
+    """The name of a rollout: the node refuses if it lacks the handler, or if the name is held."""
     withdraw: bool = False
     """Whether a node that waits in its drain goes back to `waiting`, and into service."""
     pause: Pause | None = None

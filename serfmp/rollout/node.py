@@ -151,6 +151,7 @@ class RolloutNode:
         try:
             if name:
                 self._host.check_handler(name)
+                self._require_free(name)
         except UserError as refusal:
             return str(refusal)
         return ""

@@ -1,4 +1,4 @@
-"""What changes a rollout, as procedures for `RolloutDriver`: begin, resume and end.
+"""What changes a rollout, as procedures for `RolloutDriver`: begin, resume and end; and the dry run.
 
 Only `begin` claims nodes. A participant without a record may have run, and lost or forgotten the record. So a missing
 record never lets a node start.
@@ -13,7 +13,7 @@ from typing import Final
 from serfmp.errors import RemoteError, UserError
 from serfmp.rollout.cluster import DriverHost
 from serfmp.rollout.inquiries import OLD_AGENT, absorb, find, find_forgetful, refresh, refusals
-from serfmp.rollout.lookout import LEFT, SETTLE
+from serfmp.rollout.lookout import LEFT, SETTLE, Lookout
 from serfmp.rollout.messages import (
     ACTIVE,
     FAILURES,
@@ -21,6 +21,7 @@ from serfmp.rollout.messages import (
     VERDICT_OK,
     EndRun,
     RunState,
+    ShowRun,
     claims,
     describe_end,
     pack_plan,
@@ -48,6 +49,34 @@ def begin(progress: RolloutProgress, host: DriverHost, *, replace: bool = False,
     progress.is_driving = False
     progress.outcome = RolloutOutcome.REFUSED
     yield from end(progress, _absent(progress, host))
+
+
+def rehearse(progress: RolloutProgress, host: DriverHost, *, replace: bool = False) -> Procedure[None]:
+    """Add the problems for which `begin` would be refused, and warnings about targets that cannot say."""
+    plan = progress.plan
+    tagged = [target for target in plan.targets if target not in progress.untagged]
+    gather = Gather([ShowRun(plan.task.id, probe=plan.task.name)], tagged)
+    yield gather
+    absorb(progress, gather)
+    refused = refusals(gather)
+    holders = {node: found for node, text in refused.items() if (found := _HOLDER.match(text))}
+    for rollout in sorted({found[2] for found in holders.values()}):
+        holding = [node for node, found in holders.items() if found[2] == rollout]
+        other = None if replace else (yield from _find_holder(progress, rollout, holding))
+        is_stale = other is not None and (yield from _is_stale(other, host))
+        for node in holding:
+            if replace or (is_stale and holders[node][1] == "holds"):
+                del refused[node]
+    progress.problems += grouped(refused)
+    lookout = Lookout(progress)
+    lookout.look(host.view(), 0.0)
+    # What `replace` takes back into service is not known before.
+    if not (replace and holders) and (outage := lookout.find_outage(plan.targets[0], ())):
+        progress.problems.append(outage)
+    unknown = {node: OLD_AGENT for node, reply in gather.replies.items() if not reply.level}
+    unknown |= dict.fromkeys(plan.untagged, "lacks the setting orchestration")
+    for text in grouped(unknown):
+        progress.warn(f"{text}, and cannot say whether it has the handler")
 
 
 def resume(progress: RolloutProgress, host: DriverHost) -> Procedure[None]:
@@ -151,20 +180,30 @@ def _clear(
     progress: RolloutProgress, rollout: str, holding: list[str], host: DriverHost, *, replace: bool, kill: bool
 ) -> Procedure[None]:
     """End the rollout that holds the name on these nodes, if it is to be replaced or has ended elsewhere."""
-    try:
-        other = RolloutProgress(unpack_plan((yield from find(rollout, holding))))
-    except (UserError, RemoteError) as error:
-        progress.warn(str(error))
+    other = yield from _find_holder(progress, rollout, holding)
+    if other is None:
         return
     absent = _absent(other, host)
     if replace:
         yield from abort(other, absent, kill=kill)
         for text in (*other.problems, *other.warnings):
             progress.warn(f"rollout {rollout}, which is replaced: {text}")
-        return
-    replies = yield from refresh(other, other.plan.participants, absent)
-    if other.ended or other.report().status is RolloutStatus.OK or (yield from find_forgetful(replies)):
+    elif (yield from _is_stale(other, host)):
         yield from end(other, absent)
+
+
+def _find_holder(progress: RolloutProgress, rollout: str, holding: list[str]) -> Procedure[RolloutProgress | None]:
+    try:
+        return RolloutProgress(unpack_plan((yield from find(rollout, holding))))
+    except (UserError, RemoteError) as error:
+        progress.warn(str(error))
+        return None
+
+
+def _is_stale(other: RolloutProgress, host: DriverHost) -> Procedure[bool]:
+    """Return whether a rollout that holds a name is over."""
+    replies = yield from refresh(other, other.plan.participants, _absent(other, host))
+    return bool(other.ended or other.report().status is RolloutStatus.OK or (yield from find_forgetful(replies)))
 
 
 # --- running ----------------------------------------------------------------------------------------------------------

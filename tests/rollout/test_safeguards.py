@@ -4,8 +4,11 @@ import math
 
 import pytest
 
+from serfmp.rollout import procedures
+from serfmp.rollout.messages import EndRun
 from serfmp.rollout.runs import RunEnd
 from tests.rollout.test_judgment import Operator, states
+from tests.rollout.test_node import plan_for, send
 
 
 def break_for_good(node):
@@ -109,3 +112,20 @@ def test_a_drain_that_outlasts_a_success_is_named_with_its_remedy(is_own):
     report = operator.roll(drain=1)
     named = [text for text in report.warnings if "a still has web drained" in text and "serfmp undrain" in text]
     assert (report.outcome, len(named)) == ("ok", 0 if is_own else 1)
+
+
+@pytest.mark.parametrize("replace", [False, True])
+@pytest.mark.parametrize("obstacle", ["", "last instance", "held", "ended elsewhere"])
+def test_a_dry_run_has_problems_if_the_real_run_is_refused(obstacle, replace):
+    operator = Operator("ab")
+    if obstacle == "last instance":
+        break_for_good(operator.nodes["a"])
+    elif obstacle:
+        held = operator.roll(canary=1, pause=True)
+        if obstacle == "ended elsewhere":
+            send(operator.world, EndRun(held.plan.task.id))
+    plan = plan_for(operator.world, 9, nodes=["b"], drain=1)
+    rehearsed = operator.finish(operator.launch(plan, procedures.rehearse, replace=replace))
+    real = operator.finish(operator.launch(plan, procedures.begin, replace=replace))
+    is_refused = obstacle == "last instance" or (obstacle == "held" and not replace)
+    assert (bool(rehearsed.problems), real.outcome == "refused") == (is_refused, is_refused)

@@ -76,7 +76,7 @@ RULES = {
     "polls after a halt start nothing": (RolloutWindow._poll_request, "if self.is_halted", "if False", "budget"),
     "all claims come first": (procedures._claim, "return not refused", "return True", "alone"),
     "a clone ignores the records": (records.adopt, "if record.node == node", "if True", "report|window|budget|once"),
-    "an end elsewhere frees the name": (procedures._clear, "if other.ended or", "if", "free"),
+    "an end elsewhere frees the name": (procedures._is_stale, "other.ended or ", "", "free"),
     "nodes out of service go first": (planning._is_serving, "return all(", "return True or all(", "serving"),
     "the last instance does not start": (Lookout.find_outage, "if others and", "if False and", "serving"),
     "a broken neighbor is excused": (OwnRuns._gated, " and name not in excused", "", "report"),
