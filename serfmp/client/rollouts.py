@@ -17,14 +17,14 @@ from typing import TYPE_CHECKING, Final, TypeVar
 from serfmp.client.calls import as_list
 from serfmp.client.errors import ClientError
 from serfmp.errors import UserError
-from serfmp.model.owned_tags import ORCHESTRATION_FILTER
+from serfmp.model.owned_tags import ORCHESTRATION_FILTER, has_orchestration
 from serfmp.rollout import inquiries, planning, procedures
 from serfmp.rollout.cluster import ClusterView
 from serfmp.rollout.messages import ID_PATTERN, QUERY, QUERY_TIME, RolloutPlan, unpack_plan
 from serfmp.rollout.planning import RolloutOptions
 from serfmp.rollout.progress import RolloutOutcome, RolloutProgress, RolloutReport, RolloutStatus, RolloutSummary
 from serfmp.rollout.steps import TICK, Procedure, RolloutDriver, RolloutQuery
-from serfmp.rollout.texts import grouped
+from serfmp.rollout.texts import grouped, names
 from serfmp.rollout.window import DOUBT_TIME
 from serfmp.services.instances import ServiceState as ServiceState  # noqa: PLC0414  programs import it from here
 from serfmp.system.user import user_at_host
@@ -229,6 +229,12 @@ class Rollouts:
     def _find_id(self, name: str, *, must_be_unique: bool) -> str:
         named = [one for one in self.list() if one.task.name == name]
         if not named:
+            gone = [one.name for one in self.client.members() if one.status != "alive" and has_orchestration(one.tags)]
+            if gone:
+                raise UserError(
+                    f"No living member has a record of a rollout '{name}'; it may be on {names(gone)}, "
+                    "which failed or left: try again when they are back"
+                )
             raise UserError(
                 f"Invalid ID '{name}': it is neither 8 hexadecimal digits nor the name of a rollout; "
                 "serfmp rollout -list shows all"

@@ -42,6 +42,8 @@ RETRY_MIN: Final = 0.05
 RETRY_MAX: Final = 1.0
 """Seconds until the next attempt after a start has failed because of a shortage. They double with each attempt."""
 
+CANCELLED: Final = "cancelled before its start"
+
 _DROPPED: Final = "dropped, because too many runs of the handler wait"
 
 
@@ -103,12 +105,15 @@ class Dispatcher:
 
     def cancel(self, number: int, reason: str) -> None:
         """Stop the run of an invocation, and begin no further attempt. `reason` follows its name in the log."""
-        if (invocation := self._ledger.invocations.get(number)) is None:
-            return
-        self._cancelled = {number, *self._cancelled.intersection(self._ledger.invocations)}
-        self._retries.hasten(invocation)
-        if run := self._runner.find(number):
+        self.withhold(number)
+        if (invocation := self._ledger.invocations.get(number)) and (run := self._runner.find(number)):
             run.stop(invocation.spec.run.grace, reason)
+
+    def withhold(self, number: int) -> None:
+        """Begin no further attempt of an invocation. Unless one is running, it ends with the error `CANCELLED`."""
+        if (invocation := self._ledger.invocations.get(number)) is not None:
+            self._cancelled = {number, *self._cancelled.intersection(self._ledger.invocations)}
+            self._retries.hasten(invocation)
 
     def progress(self, number: int) -> Result:
         """Return the output of an invocation until now; none unless it runs."""
@@ -228,7 +233,7 @@ class Dispatcher:
                 self._ledger.finish([invocation])
                 self.lanes.finish(invocation)
             elif invocation.number in self._cancelled:
-                self._on_result(invocation, Result(error="cancelled before its start"))
+                self._on_result(invocation, Result(error=CANCELLED))
             elif file and invocation.variables is None:
                 self.lanes.set_paused(invocation, True)
                 warnings: list[str] = []

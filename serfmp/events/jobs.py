@@ -14,7 +14,7 @@ from typing import Annotated, Final, Protocol
 
 from serfmp.bound import Bound
 from serfmp.errors import RemoteError, UserError, suggestion
-from serfmp.events.dispatcher import Dispatcher
+from serfmp.events.dispatcher import CANCELLED, Dispatcher
 from serfmp.events.invocation import Job
 from serfmp.events.results import Result
 from serfmp.model.events import EventKind, QueryReceived
@@ -248,7 +248,7 @@ class _WorkerHost:
         def on_result(result: Result) -> None:
             del self._invocations[task.id]
             is_killed = not result.timed_out and (bool(result.signal) or result.code in _SHUTDOWN_CODES)
-            on_end(RunEnd(result.reason, result.code, _merge(result), is_killed))
+            on_end(RunEnd(result.reason, result.code, _merge(result), is_killed, result.error == CANCELLED))
 
         try:
             spec = self._find_handler(task.name)
@@ -263,6 +263,10 @@ class _WorkerHost:
     def kill(self, task: RolloutTask) -> None:
         if (number := self._invocations.get(task.id)) is not None:
             self._dispatcher.cancel(number, f"belongs to rollout {task.id}, which is aborted with -kill")
+
+    def withhold(self, task: RolloutTask) -> None:
+        if (number := self._invocations.get(task.id)) is not None:
+            self._dispatcher.withhold(number)
 
     def output(self, task: RolloutTask) -> bytes:
         number = self._invocations.get(task.id)

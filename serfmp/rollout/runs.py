@@ -55,6 +55,8 @@ class RunEnd(msgspec.Struct, frozen=True):
     output: bytes = b""
     is_killed: bool = False
     """Whether a signal from outside the agent ended it, as during a shutdown of the host."""
+    is_withheld: bool = False
+    """Whether it waited for an attempt that was not begun."""
 
 
 class RunHost(Protocol):
@@ -83,6 +85,9 @@ class RunHost(Protocol):
 
     def kill(self, task: RolloutTask) -> None:
         """End the handler, and do not try it again."""
+
+    def withhold(self, task: RolloutTask) -> None:
+        """Let a running attempt of the handler finish, and begin no other."""
 
     def output(self, task: RolloutTask) -> bytes:
         """Return the output of the running handler until now."""
@@ -178,6 +183,8 @@ class OwnRuns:
         elif kill and record.state is RunState.RUNNING and rollout not in self._killed:
             self._killed.add(rollout)
             self._host.kill(record.task)
+        elif record.state is RunState.RUNNING:
+            self._host.withhold(record.task)
 
     def withdraw(self, rollout: str) -> None:
         """Take the node back into service if it still waits in its drain."""
@@ -225,6 +232,8 @@ class OwnRuns:
     def _on_end(self, task: RolloutTask, end: RunEnd) -> None:
         if task.id in self._killed:
             self._finish(task, RunState.INTERRUPTED, end=replace(end, reason="ended by -kill"))
+        elif end.is_withheld:
+            self._finish(task, RunState.INTERRUPTED, "aborted while the handler waited for an attempt")
         elif not end.reason or (task.reboot and (end.is_killed or self.is_stopping)):
             self._begin_gate(task, replace(end, reason=""))
         elif self.is_stopping:

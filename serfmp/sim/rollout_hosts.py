@@ -285,6 +285,9 @@ class SimulatedTagged(SimulatedTarget):
         del task
         self.call_later(0.01, partial(self._end_handler, True))
 
+    def withhold(self, task: RolloutTask) -> None:
+        """Do nothing: the handler has one attempt, which begins at once."""
+
     def output(self, task: RolloutTask) -> bytes:
         """Return the beginning of the output."""
         del task

@@ -18,6 +18,7 @@ from tests.harness.rollouts import Fleet, finish, states
 from tests.harness.waiting import eventually
 
 NOISY = "echo early >&2; echo middle; echo late >&2; touch $TRACE.noisy; sleep 600"
+FLAKY = "echo attempt >> $TRACE.flaky; exit 1"
 
 
 @pytest.fixture(scope="module")
@@ -31,6 +32,7 @@ def fleet(tmp_path_factory):
             services = [{"name": "web", "port": 80, "check": check}]
             services += [{"name": "cache", "port": 81, "check": {"run": "false"}}] if node == "b" else []
             handlers = [{"on": ["rollout:noisy"], "run": NOISY, "retries": 3}] if node == "a" else []
+            handlers += [{"on": ["rollout:flaky"], "run": FLAKY, "retries": 3, "backoff": "20s"}]
             (directory / f"{node}.json").write_text(json.dumps({"services": services, "event_handlers": handlers}))
             fleet.add(node, extra=[f"-config-file={directory}/{node}.json"])
         fleet.add("c")
@@ -88,6 +90,23 @@ def test_the_output_of_a_running_handler_is_in_order_and_a_kill_ends_it_without_
     eventually(lambda: fleet.run("b", "-show=noisy", "-output").stdout == expected, LIMIT_S, "its output")
     assert fleet.run("b", "-abort=noisy", "-kill").returncode == 0
     assert json.loads(finish(command).stdout)["nodes"][0]["detail"] == "ended by -kill: late"
+
+
+def test_an_abort_ends_the_wait_for_a_retry(fleet):
+    command = fleet.spawn("c", "flaky", "-node=a", "-format=json")
+    attempts = fleet.directory / "trace.flaky"
+    eventually(attempts.exists, LIMIT_S, "the first attempt")
+    assert fleet.run("b", "-abort=flaky").returncode == 0
+    assert (finish(command).returncode, attempts.read_text()) == (1, "attempt\n")
+
+
+def test_a_name_is_not_called_invalid_while_a_member_that_may_have_its_record_is_gone(launch, tmp_path):
+    fleet = Fleet(launch, tmp_path / "fleet")
+    for node in "ab":
+        fleet.add(node)
+    fleet.wait_alive()
+    fleet.agents["b"].kill()
+    eventually(lambda: "it may be on b, " in fleet.run("a", "-show=deploy").stderr, LIMIT_S, "b is named")
 
 
 def test_a_dry_run_finds_the_nodes_without_the_handler(fleet):
