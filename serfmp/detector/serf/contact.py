@@ -17,7 +17,7 @@ from msgspec import structs
 from serfmp.detector.effects import RowChanged
 from serfmp.detector.records import Recovered, SerfMember
 from serfmp.detector.serf.layer import Serf
-from serfmp.detector.serf.search import Search
+from serfmp.detector.serf.search import EAGER_PERIODS, Search
 from serfmp.detector.stored_state import LISTS_FILE, StoredState
 from serfmp.detector.swim.context import Context
 from serfmp.detector.swim.swim import Swim
@@ -138,6 +138,11 @@ class Contact:
             is_known = row.status is not MemberStatus.FAILED or members.others_alive()
         if is_known:
             self.lists.forget(name)
+
+    def find_awaited_seeds(self) -> list[str]:
+        """Return the seeds that have never answered, during the eager search after the agent's start."""
+        is_eager = self._context.now < self.lists.started + EAGER_PERIODS * self._context.profile.probe_interval
+        return self._search.find_unmet_seeds() if is_eager else []
 
     def _find_unmet_seeds(self) -> None:
         """Find the seeds that may lead to all services: two balancers that start together may reach only each other."""
