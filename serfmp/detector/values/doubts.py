@@ -7,21 +7,25 @@ A peer that began without entries and has not compared either is no evidence: tw
 no values. But in a new cluster all are like that, so they count together.
 
 An agent without peers is sure while it knows its cluster and no other member there has orchestration.
+
+Neither exception holds for an empty map while a seed has never answered, because all values may be behind that seed. A
+write or the end of the search for the seed ends this doubt, so that a new cluster with a dead seed can begin.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from typing import Final
 
 from serfmp.detector.effects import RowChanged
+from serfmp.detector.serf.contact import Contact
 from serfmp.detector.swim.context import Context
 from serfmp.detector.swim.timers import NO_TIMER
 from serfmp.detector.values.exchange import ValueExchange
 from serfmp.detector.values.peers import ValuePeers
 from serfmp.detector.values.value_map import WRITER_LIMIT, ValueMap
-from serfmp.model.outlook import Doubt, Outlook
+from serfmp.model.outlook import Doubt
 from serfmp.model.values import VALUES_DOUBT_TABLE, ValuesDoubt
 from serfmp.wire.value_messages import Standing, ValuesDigest, ValuesHave, Write, hash_write
 
@@ -37,6 +41,9 @@ WITNESSES: Final = 16
 WITNESS_TIME: Final = 10.0
 """Seconds for which the agent looks for a complete map before it believes these peers."""
 
+SEEDS_INTERVAL: Final = 0.2
+"""Minimum seconds between two looks at the seeds. Each reads the whole member table."""
+
 
 class Doubts:
     """The doubt of one agent. The owner calls `judge` at the end of each batch."""
@@ -47,14 +54,14 @@ class Doubts:
         values: ValueMap,
         peers: ValuePeers,
         exchange: ValueExchange,
-        outlook: Callable[[], Outlook],
+        contact: Contact,
         standing: Standing,
     ) -> None:
         self._context = context
         self._values = values
         self._peers = peers
         self._exchange = exchange
-        self._outlook = outlook
+        self._contact = contact
         self._has_compared = standing is Standing.SURE
         self._is_partial = standing is Standing.PARTIAL
         self._had_peers = any(entry.writer != context.config.node[:WRITER_LIMIT] for entry in values.entries.values())
@@ -63,6 +70,9 @@ class Doubts:
         self._witnesses: set[str] = set()
         """Peers without a complete map that have no more than this agent."""
         self._believe_at = math.inf
+        self._silent_seed = ""
+        """A seed that has never answered, while that is a reason for doubt."""
+        self._seeds_due = -math.inf
         self._probe_at = math.inf
         self._timer = NO_TIMER
         self.doubt = ValuesDoubt()
@@ -102,9 +112,20 @@ class Doubts:
             self._witnesses.add(peer)
             self._believe_at = min(self._believe_at, self._context.now + WITNESS_TIME)
 
+    def _follow_seeds(self) -> None:
+        if self._values.entries or self._has_compared:
+            self._silent_seed = ""
+        elif self._context.now >= self._seeds_due:
+            self._seeds_due = self._context.now + SEEDS_INTERVAL
+            self._silent_seed = next(iter(self._contact.find_awaited_seeds()), "")
+            if not self._silent_seed:
+                self._seeds_due = math.inf
+            elif self._witnesses:  # the members behind the seed need their time, too
+                self._believe_at = self._context.now + WITNESS_TIME
+
     def _is_new_cluster(self) -> bool:
         peers = self._peers
-        if not self._witnesses or not self._outlook().knows_members:
+        if not self._witnesses or self._silent_seed or not self._contact.outlook.knows_members:
             return False
         if len(self._witnesses) >= WITNESSES and self._context.now >= self._believe_at:
             return True
@@ -117,6 +138,7 @@ class Doubts:
         if self._has_compared and self._exchange.standing is Standing.SURE:
             return
         context = self._context
+        self._follow_seeds()
         self._has_compared = self._has_compared or self._is_new_cluster()
         reason = "" if self._has_compared else self._find_reason()
         if not reason:
@@ -140,7 +162,9 @@ class Doubts:
         self._context.changes["values_standing"] = self._exchange.standing.value
 
     def _find_reason(self) -> str:
-        outlook = self._outlook()
+        outlook = self._contact.outlook
+        if self._silent_seed and outlook.knows_members:
+            return f"the agent has found no values, and has not reached the seed {self._silent_seed}"
         if self._peers.names:
             return "the agent has not compared its values with another member"
         if self._peers.failed:

@@ -56,7 +56,7 @@ class RetainedValues:
         )
         if saved.values_standing is not None:
             standing = wire.Standing(saved.values_standing)
-        self._doubts = Doubts(context, self.map, self._peers, self._exchange, lambda: contact.outlook, standing)
+        self._doubts = Doubts(context, self.map, self._peers, self._exchange, contact, standing)
         self._confirmations = Confirmations(context, self.map, self._peers, self._writes, self._find_unseen)
         self._anomalies = Anomalies(context, self.map)
         self._refused = saved.values_refused

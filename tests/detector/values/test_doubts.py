@@ -3,6 +3,7 @@
 import pytest
 
 from serfmp.detector.effects import SendPacket
+from serfmp.detector.serf.search import EAGER_PERIODS
 from serfmp.detector.values.doubts import WITNESS_TIME, WITNESSES
 from serfmp.model.requests import SetValueRequest
 from serfmp.model.values import VALUES_DOUBT_TABLE, ValuesDoubt
@@ -27,7 +28,27 @@ def test_the_only_agent_with_orchestration_is_sure_alone_and_among_others():
     cluster.run(60)
     assert doubt(joiner) == ValuesDoubt("the agent has not joined its cluster", is_partial=True)
     cluster.join(joiner, plain)
-    assert cluster.run_until(lambda: is_sure(joiner), 1)
+    cluster.run(1)
+    assert "has not reached the seed" in doubt(joiner).reason
+    cluster.run(EAGER_PERIODS)
+    assert is_sure(joiner)
+
+
+@pytest.mark.parametrize("end", ["seed", "write", "time"])
+def test_new_nodes_that_reach_only_each_other_wait_for_a_silent_seed(end):
+    cluster, (old,) = start(1)
+    ask(cluster, old, SetValueRequest("theirs", b"1"))
+    one, two = (cluster.add(name, seeds=NOBODY) for name in ("one", "two"))
+    cluster.join(one, two)
+    cluster.join(two, one)
+    cluster.run(60)
+    assert all("has not reached the seed" in doubt(host).reason for host in (one, two))
+    if end == "seed":
+        cluster.join(one, old)
+    elif end == "write":
+        ask(cluster, one, SetValueRequest("own", b"1"))
+    assert cluster.run_until(lambda: is_sure(one, two), EAGER_PERIODS if end == "time" else 5)
+    assert list(values(two)) == {"seed": ["theirs"], "write": ["own"], "time": []}[end]
 
 
 @pytest.mark.parametrize(("count", "seconds"), [(2, 1), (5, 2), (2 * WITNESSES, WITNESS_TIME + 3)])
