@@ -44,6 +44,7 @@ _FLAGS: Final = {
     "wait": _WAITING,
     "wait-applied": _WAITING,
     "dry-run": ("import", "delete"),
+    "if-missing": ("set",),
     "prefix": ("delete",),
     "prune": ("import",),
 }
@@ -73,6 +74,9 @@ class _Row(NamedTuple):
 class _ValueOptions(RpcOptions):
     dry_run = switch("dry-run", "With import and delete -prefix: show the difference, and change nothing.")
     format = format_flag((*FORMATS, "consul"))
+    if_missing = switch(
+        "if-missing", "With set: keep a value that exists. The exit code is 2 while a new agent cannot say."
+    )
     prefix = flag("prefix=app/", "With delete, instead of a key: delete all keys that begin with this text.")
     prune = switch("prune", "With import: also delete the keys that the file lacks, within its prefix.")
     timeout = duration("timeout=10s", "Maximum time for -wait, -wait-applied and status.", 10.0)
@@ -91,6 +95,7 @@ class _ValueOptions(RpcOptions):
     examples=[
         "serfmp value set app/color green",
         "serfmp value set app/config @config.json -wait",
+        "serfmp value set app/color blue -if-missing",
         "serfmp value status app/config",
         "serfmp value get app/config",
         "serfmp value list app/",
@@ -199,6 +204,8 @@ def _change(options: _ValueOptions, operation: str, arguments: list[str]) -> int
     with connected(options) as client:
         if operation == "status":
             return value_changes.status(client, key, wait._replace(seconds=options.timeout), options.format)
+        if options.if_missing and (entry := value_changes.find_present(client, key)):
+            return value_changes.keep(client, entry, wait, options.format)
         return value_changes.change(client, key, value, wait, options.format)
 
 

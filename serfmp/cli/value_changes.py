@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from serfmp.cli.connection import explained
 from serfmp.cli.output import complain, say, show
 from serfmp.cli.value_verdicts import explain, is_verified, member_maps, print_status, summary
+from serfmp.errors import UserError
 from serfmp.model.owned_tags import has_orchestration
 from serfmp.model.value_status import Goal, MemberValue, ValueState, ValueStatus
 from serfmp.model.values import CLOCK_TOLERANCE, describe_lead
@@ -16,7 +17,7 @@ from serfmp.plurals import counted
 
 if TYPE_CHECKING:
     from serfmp.cli.output import Plain
-    from serfmp.client import Client, ValueWrite
+    from serfmp.client import Client, ValueEntry, ValueWrite
 
 
 class Wait(NamedTuple):
@@ -38,16 +39,44 @@ def change(client: Client, key: str, value: bytes | None, wait: Wait, form: str)
         else:
             done = client.set_value(key, value, wait_s=wait.seconds, applied=applied)
         members = done.members or tuple(_reconstruct(client, done) if wait.seconds else ())
-    status = ValueStatus(done.version, members)
+    text = f"Deleted {key}" if value is None else f"Set {key} ({counted(len(value), 'byte')})"
+    return _conclude(key, ValueStatus(done.version, members), done.missing, wait, form, text, is_written=True)
+
+
+def require_recent_agent(client: Client, feature: str) -> None:
+    """Raise `UserError` for an agent before version 0.3.0. It denies keys without evidence, and refuses fast writes."""
+    with explained("Error querying agent"):
+        if "version" not in client.stats()["agent"]:
+            raise UserError(f"Nothing was changed: {feature} needs a serfmp agent of version 0.3.0 or later")
+
+
+def find_present(client: Client, key: str) -> ValueEntry | None:
+    """Return the entry of a key, or None if the agent is sure that it has no value. Raise `UserError`."""
+    require_recent_agent(client, "-if-missing")
+    with explained(f"Error setting {key}"):
+        return client.get_value(key)
+
+
+def keep(client: Client, entry: ValueEntry, wait: Wait, form: str) -> int:
+    """Report a value that `-if-missing` leaves. A wait verifies it, so that repeating a failed one proves something."""
+    found = ValueStatus(entry.version, ())
+    if wait.seconds:
+        with explained(f"Error waiting for {entry.key}"):
+            found = client.value_status(entry.key, wait_s=wait.seconds, until=wait.goal.value)
+    return _conclude(entry.key, found, found.missing, wait, form, f"Kept {entry.key}", is_written=False)
+
+
+def _conclude(
+    key: str, status: ValueStatus, missing: tuple[str, ...], wait: Wait, form: str, text: str, *, is_written: bool
+) -> int:
     if form == "text":
-        text = f"Deleted {key}" if value is None else f"Set {key} ({counted(len(value), 'byte')})"
         say(f"{text} {summary(status, wait.goal)}" if wait.seconds else text)
     else:
-        row: dict[str, Plain] = {"key": key, "version": done.version, "missing": done.missing if wait.seconds else None}
+        row: dict[str, Plain] = {"key": key, "version": status.version, "missing": missing if wait.seconds else None}
         row["lacking"] = status.lacking if wait.seconds else None
-        fields = row | {"members": member_maps(status) if wait.seconds else None}
+        fields = row | {"members": member_maps(status) if wait.seconds else None, "written": is_written}
         show(form, fields, tuple(row), [tuple(row.values())], [fields])
-    if (lead := done.version - int(time.time() * 1000)) > CLOCK_TOLERANCE:
+    if (lead := status.version - int(time.time() * 1000)) > CLOCK_TOLERANCE:
         complain(f"Warning: the version is {describe_lead(lead)}; check the clocks of the hosts that write {key}")
     if not wait.seconds:
         return 0

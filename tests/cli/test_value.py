@@ -211,3 +211,14 @@ def test_an_import_restores_an_export_and_a_dry_run_only_shows_the_difference(ag
         assert (present(), client.get_value(f"{prefix}z")) == (saved, unchanged)
         assert value(agent, "delete", f"-prefix={prefix}", "-wait")[0] == 0
         assert (present(), client.get_value(form).value) == ({}, b"outside")
+
+
+def test_a_default_is_set_only_if_the_agent_is_sure_that_the_key_is_missing(agent, launch, loopback, value, tmp_path):
+    assert value(agent, "set", "default", "1", "-if-missing") == (0, "Set default (1 byte)\n", "")
+    assert value(agent, "set", "default", "2", "-if-missing", "-wait") == (0, "Kept default on 1 of 1 member\n", "")
+    assert json.loads(value(agent, "set", "default", "2", "-if-missing", "-format=json")[1])["written"] is False
+    assert value(agent, "get", "default")[1] == "1"
+    new = launch.serfmp("new", extra=["-orchestration", f"-state-dir={tmp_path}", f"-retry-join={loopback.endpoint()}"])
+    assert value(new, "set", "default", "3", "-if-missing")[:2] == (2, "")
+    with Client(str(new.options.rpc)) as client:
+        assert client.stats()["serf"]["values"] == "0"
