@@ -209,17 +209,22 @@ def _change(options: _ValueOptions, operation: str, arguments: list[str]) -> int
         return value_changes.change(client, key, value, wait, options.format)
 
 
-def _import(options: _ValueOptions, path: str, prefix: str = "") -> int:
+def _import(options: _ValueOptions, path: str, prefix: str | None = None) -> int:
     from serfmp.cli.value_files import read_value_file
 
     is_consul = {"consul": True, "json": False}.get(options.format)
     file = read_value_file(
-        path.removeprefix("@"), lambda text: complain(f"Warning: {visible(text)}"), is_consul=is_consul
+        path.removeprefix("@"),
+        lambda text: complain(f"Warning: {visible(text)}"),
+        is_consul=is_consul,
+        selection=prefix or "",
     )
-    wanted = {key: value for key, value in file.values.items() if key.startswith(prefix)}
-    if file.values and not wanted:
-        raise UserError(f"No key in {path} begins with {prefix}")
-    return _replace(options, wanted, (prefix, file.prefix), prunes=options.prune)
+    if options.prune and prefix is None and file.prefix is None:
+        raise UserError(
+            f"Nothing was changed: {path} names no prefix, so -prune would delete all other keys. "
+            "Give a prefix after the file, or '' for all keys"
+        )
+    return _replace(options, file.values, (prefix or "", file.prefix or ""), prunes=options.prune)
 
 
 def _replace(options: _ValueOptions, wanted: Mapping[str, bytes], prefixes: tuple[str, ...], *, prunes: bool) -> int:

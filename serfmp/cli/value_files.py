@@ -29,8 +29,8 @@ if TYPE_CHECKING:
 class ValueFile(NamedTuple):
     """The content of a file."""
 
-    prefix: str
-    """The beginning of the keys that were exported. The file says nothing about others."""
+    prefix: str | None
+    """The beginning of the keys that were exported; the file says nothing about others. None if it does not tell."""
     values: dict[str, bytes]
 
 
@@ -39,15 +39,26 @@ def consul_rows(entries: Iterable[ValueEntry]) -> list[Plain]:
     return [{"key": one.key, "flags": 0, "value": base64.b64encode(one.value or b"").decode()} for one in entries]
 
 
-def read_value_file(path: str, warn: Callable[[str], None], *, is_consul: bool | None) -> ValueFile:
-    """Read a file, or standard input for `-`. `is_consul` is None if the rows must show it. Raise `UserError`."""
+def read_value_file(
+    path: str, warn: Callable[[str], None], *, is_consul: bool | None, selection: str = ""
+) -> ValueFile:
+    """Read a file, or standard input for `-`. `is_consul` is None if the rows must show it. Raise `UserError`.
+
+    Keys that do not begin with `selection` are skipped unchecked.
+    """
     try:
         data = read_stream(sys.stdin.buffer, path) if path == "-" else read_bytes(path)
     except OSError as error:
         raise TextFileError(path, error.strerror or str(error)) from None
     content = parse_json(decode_text(data, path, warn), path, warn, refuse_rest=True)
+    seen: set[str] = set()
+
+    def selects(key: str) -> bool:
+        seen.add(key)
+        return key.startswith(selection)
+
     try:
-        prefix, pairs = _read_pairs(content, lambda text: warn(f"{path}: {text}"), is_consul)
+        prefix, pairs = _read_pairs(content, lambda text: warn(f"{path}: {text}"), is_consul, selects)
         values: dict[str, bytes] = {}
         for key, value in pairs:
             check_key(key)
@@ -57,30 +68,37 @@ def read_value_file(path: str, warn: Callable[[str], None], *, is_consul: bool |
                 raise UserError(f"{key} has two different values; remove one")
     except UserError as error:
         raise TextFileError(path, str(error)) from None
+    if not values and any(not key.startswith(selection) for key in seen):
+        raise UserError(f"No key in {path} begins with {selection}")
     return ValueFile(prefix, values)
 
 
 def _read_pairs(
-    content: Json, warn: Callable[[str], None], is_consul: bool | None
-) -> tuple[str, Iterable[tuple[str, bytes]]]:
+    content: Json, warn: Callable[[str], None], is_consul: bool | None, selects: Callable[[str], bool]
+) -> tuple[str | None, Iterable[tuple[str, bytes]]]:
     if isinstance(content, list):
-        return "", _read_rows(content, warn, is_consul)
+        return None, _read_rows(content, warn, is_consul, selects)
     if not isinstance(content, dict):
         raise UserError("it must contain a JSON object or list, as serfmp value export prints it")
     if isinstance(rows := content.get("values"), list):
         if unknown := content.keys() - {"prefix", "values"}:
             raise UserError(f"the field {min(unknown)!r} is unknown; an export has prefix and values")
-        return _text(content.get("prefix", ""), "the prefix"), _read_rows(rows, warn, bool(is_consul))
+        prefix = _text(content["prefix"], "the prefix") if "prefix" in content else None
+        return prefix, _read_rows(rows, warn, bool(is_consul), selects)
     if "key" in content and content.keys() & {"value", "base64"}:
         raise UserError("it has a single row; put it into a list: [{...}]")
-    return "", ((key, _encode(_text(text, f"the value of {key}"))) for key, text in content.items())
+    return None, ((key, _encode(_text(text, f"the value of {key}"))) for key, text in content.items() if selects(key))
 
 
-def _read_rows(rows: list[Json], warn: Callable[[str], None], is_consul: bool | None) -> Iterator[tuple[str, bytes]]:
+def _read_rows(
+    rows: list[Json], warn: Callable[[str], None], is_consul: bool | None, selects: Callable[[str], bool]
+) -> Iterator[tuple[str, bytes]]:
     for number, given in enumerate(rows, 1):
         # The answers of /v1/kv have capitals.
         row = {name.lower(): field for name, field in given.items()} if isinstance(given, dict) else {}
         key = row.get("key")
+        if isinstance(key, str) and not selects(key):
+            continue
         if not isinstance(key, str) or not row.keys() & {"value", "base64"}:
             raise UserError(f"row {number} must be an object with the texts key and value")
         if is_consul is None and not row.keys() & {"flags", "base64", "version", "size"}:

@@ -222,3 +222,13 @@ def test_a_default_is_set_only_if_the_agent_is_sure_that_the_key_is_missing(agen
     assert value(new, "set", "default", "3", "-if-missing")[:2] == (2, "")
     with Client(str(new.options.rpc)) as client:
         assert client.stats()["serf"]["values"] == "0"
+
+
+@pytest.mark.parametrize("text", ["[]", "{}", '{"values": []}', '{"p/a": "1"}', '[{"key":"p/a","flags":0,"value":""}]'])
+def test_a_file_without_a_prefix_prunes_only_within_a_given_one(agent, value, tmp_path, text):
+    (file := tmp_path / "file").write_text(text)
+    value(agent, "set", "unrelated", "1")
+    code, out, errors = value(agent, "import", str(file), "-prune")
+    assert (code, out, "names no prefix" in errors) == (1, "", True)
+    assert "delete unrelated" in value(agent, "import", str(file), "", "-prune", "-dry-run")[1]
+    assert value(agent, "import", str(file), "p/", "-prune")[0] == value(agent, "get", "unrelated")[0] == 0

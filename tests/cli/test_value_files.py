@@ -89,3 +89,17 @@ def test_a_plan_beyond_a_limit_is_refused_whole():
         plan({"a": b""}, dict.fromkeys(map(str, range(KEYS_LIMIT)), b""))
     with pytest.raises(UserError, match="Nothing was changed: all values"):
         plan({"a": bytes(MAP_LIMIT)}, {"b": b"1"})
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        '{"app/a": "1", "a,b": "1", "number": 1}',
+        '[{"key": "app/a", "flags": 0, "value": "MQ=="}, {"key": "a,b", "flags": 7, "value": "?"}]',
+    ],
+)
+def test_mistakes_outside_the_selection_do_not_count(tmp_path, text):
+    (file := tmp_path / "file").write_text(text)
+    assert read_value_file(str(file), pytest.fail, is_consul=None, selection="app/").values == {"app/a": b"1"}
+    with pytest.raises(UserError, match="begins with db/"):
+        read_value_file(str(file), pytest.fail, is_consul=None, selection="db/")
