@@ -425,11 +425,14 @@ def get_value(key: str) -> Call[ValueEntry | None]:
     return Request("value-get", key, make=lambda rows: next(iter(make_entries(rows)), None))
 
 
-def list_values(prefix: str = "") -> Call[tuple[ValueEntry, ...]]:
-    """Return the retained values whose keys begin with `prefix`, by key. For errors, see `get_value`."""
+def list_values(prefix: str = "", *, deleted: bool = False) -> Call[tuple[ValueEntry, ...]]:
+    """Return the retained values whose keys begin with `prefix`, by key. For errors, see `get_value`.
+
+    With `deleted`, also return the deleted keys that the agent remembers, with the value None (from version 0.3.0 on).
+    """
     from serfmp.client.value_records import make_entries
 
-    return Request("value-list", prefix, make=make_entries)
+    return Request("value-list", prefix, deleted, make=make_entries)
 
 
 def watch_values(prefix: str = "") -> Request[ValueWatch, AsyncRecords[ValueEntry]]:

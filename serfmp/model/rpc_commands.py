@@ -228,7 +228,7 @@ COMMANDS: Final = {
     ),
     "value-delete": RpcCommand(Fields(Key=TEXT, Wait=REAL, By=TEXT, Applied=BOOLEAN), _WRITE, needs=_ORCHESTRATION),
     "value-get": RpcCommand(Fields(Key=TEXT), _VALUES, needs=_ORCHESTRATION),
-    "value-list": RpcCommand(Fields(Prefix=TEXT), _VALUES, needs=_ORCHESTRATION),
+    "value-list": RpcCommand(Fields(Prefix=TEXT, Deleted=BOOLEAN), _VALUES, needs=_ORCHESTRATION),
     "value-status": RpcCommand(
         Fields(Key=TEXT, Wait=REAL, Until=TEXT), _VALUE_STATUS, needs=f"{_THIRD_RELEASE}, with orchestration = true"
     ),

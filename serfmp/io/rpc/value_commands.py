@@ -91,8 +91,10 @@ class ValueCommands(CommandGroup):
 
         self._answer_when_sure(client, request, read, is_list=False)
 
-    def _do_value_list(self, client: Connection, request: ClientRequest, prefix: str) -> None:
-        self._answer_when_sure(client, request, lambda: _list(self._replica.values, prefix), is_list=True)
+    def _do_value_list(self, client: Connection, request: ClientRequest, prefix: str, deleted: bool) -> None:
+        self._answer_when_sure(
+            client, request, lambda: _list(self._replica.values, prefix, deleted=deleted), is_list=True
+        )
 
     def _answer_when_sure(
         self, client: Connection, request: ClientRequest, read: Callable[[], list[ValueEntry]], *, is_list: bool
@@ -185,9 +187,10 @@ def _member_maps(status: ValueStatus) -> list[Body]:
     return [MEMBER_VALUE.write(one.node, one.is_stored, one.state.value, one.detail) for one in status.members]
 
 
-def _list(entries: Mapping[str, ValueEntry], prefix: str) -> list[ValueEntry]:
-    """Return the entries with a prefix that have a value, sorted by key."""
-    return [entries[key] for key in sorted(entries) if key.startswith(prefix) and entries[key].value is not None]
+def _list(entries: Mapping[str, ValueEntry], prefix: str, *, deleted: bool = False) -> list[ValueEntry]:
+    """Return the entries with a prefix that have a value, and with `deleted` the tombstones too, sorted by key."""
+    found = (entries[key] for key in sorted(entries) if key.startswith(prefix))
+    return [entry for entry in found if deleted or entry.value is not None]
 
 
 def _value_map(entry: ValueEntry) -> Body:
