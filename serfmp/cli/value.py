@@ -234,15 +234,20 @@ def _replace(options: _ValueOptions, wanted: Mapping[str, bytes], prefixes: tupl
 
     form, wait = "text" if options.format == "consul" else options.format, _wait(options)
     with connected(options) as client:
-        present = value_batches.read_present(client)
+        entries = value_batches.read_present(client)
+        present = {key: entry.value or b"" for key, entry in entries.items()}
         others = [key for key in present if key not in wanted and all(map(key.startswith, prefixes))]
         target: dict[str, bytes | None] = {**dict.fromkeys(others if prunes else ()), **wanted}
-        value_batches.carry_out(client, value_batches.plan(present, target), form, is_dry=options.dry_run)
+        written = value_batches.carry_out(client, value_batches.plan(present, target), form, is_dry=options.dry_run)
         if others and not prunes:
             complain(
                 f"Not in the file, and kept: {counted(len(others), 'key')}, such as {others[0]}. -prune deletes them"
             )
-        return value_batches.verify(client, target, wait, form) if wait.seconds and not options.dry_run else 0
+        if options.dry_run or not wait.seconds:
+            return 0
+        versions = {key: written[key] if key in written else entries[key].version for key in target}
+        deleted = value_batches.read_deleted(client, prefixes) if prunes else {}
+        return value_batches.verify(client, deleted | versions, wait, form)
 
 
 def _export(options: _ValueOptions, prefix: str) -> None:

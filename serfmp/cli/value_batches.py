@@ -8,7 +8,7 @@ and runs no handler again.
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from serfmp.cli.connection import explained
@@ -16,13 +16,14 @@ from serfmp.cli.output import complain, say, show, try_flush
 from serfmp.cli.value_verdicts import explain, is_verified, summary
 from serfmp.errors import UserError
 from serfmp.escaping import visible, visible_lines
+from serfmp.model.value_status import Goal
 from serfmp.model.values import KEYS_LIMIT, MAP_LIMIT
 from serfmp.plurals import counted
 
 if TYPE_CHECKING:
     from serfmp.cli.output import Plain
     from serfmp.cli.value_changes import Wait
-    from serfmp.client import Client
+    from serfmp.client import Client, ValueEntry
 
 LEAST_WAIT: Final = 1.0
 """Seconds that the members have to answer about a key, even after the timeout of the whole wait."""
@@ -59,22 +60,30 @@ def plan(present: Mapping[str, bytes], wanted: Mapping[str, bytes | None]) -> li
     return sorted(changes, key=lambda change: (change.new is not None, change.growth > 0, change.key))
 
 
-def read_present(client: Client) -> dict[str, bytes]:
+def read_present(client: Client) -> dict[str, ValueEntry]:
     """Return all values. An old map is not enough: a write would be skipped although other members need it."""
     with explained("Error listing values"):
         client.list_values("/")  # no key begins with a slash, so this waits for an agent in doubt, or fails
-        return {entry.key: entry.value or b"" for entry in client.list_values()}
+        return {entry.key: entry for entry in client.list_values()}
 
 
-def carry_out(client: Client, changes: list[Change], form: str, *, is_dry: bool) -> None:
-    """Make the changes, or with `is_dry` only show them."""
+def read_deleted(client: Client, prefixes: tuple[str, ...]) -> dict[str, int]:
+    """Return the versions of the deleted keys that begin with all `prefixes`. An earlier attempt may have left them."""
+    with explained("The changes are made, but listing the deleted keys failed"):
+        entries = client.list_values(max(prefixes, key=len), deleted=True)
+    return {one.key: one.version for one in entries if one.value is None and all(map(one.key.startswith, prefixes))}
+
+
+def carry_out(client: Client, changes: list[Change], form: str, *, is_dry: bool) -> dict[str, int]:
+    """Make the changes and return their versions, or with `is_dry` only show them."""
+    versions = {}
     for number, change in enumerate(changes):
         if not is_dry:
             with explained(f"Error at {change.key}, after {number} of {counted(len(changes), 'change')}"):
                 if change.new is None:
-                    client.delete_value(change.key)
+                    versions[change.key] = client.delete_value(change.key).version
                 else:
-                    client.set_value(change.key, change.new)
+                    versions[change.key] = client.set_value(change.key, change.new).version
         if form == "text":
             say("\n".join([f"{change.kind} {change.key}", *(_difference(change) if is_dry else ())]))
             try_flush()
@@ -84,6 +93,7 @@ def carry_out(client: Client, changes: list[Change], form: str, *, is_dry: bool)
         cells: list[list[Plain]] = [[one.key, one.kind, None if one.new is None else len(one.new)] for one in changes]
         maps: list[Plain] = [dict(zip(COLUMNS, row, strict=True)) for row in cells]
         show(form, {"dry_run": is_dry, "changes": maps}, COLUMNS, cells, maps)
+    return versions
 
 
 def _difference(change: Change) -> list[str]:
@@ -97,13 +107,19 @@ def _difference(change: Change) -> list[str]:
     return [f"  {visible_lines(line)}" for line in lines]
 
 
-def verify(client: Client, keys: Iterable[str], wait: Wait, form: str) -> int:
-    """Wait for each key, and return the exit code. The first one that fails ends the wait."""
+def verify(client: Client, versions: Mapping[str, int], wait: Wait, form: str) -> int:
+    """Wait for these versions of keys, and return the exit code. The first one that fails ends the wait."""
     deadline, worst = time.monotonic() + wait.seconds, None
-    for key in keys:
+    for key, version in versions.items():
         left = max(deadline - time.monotonic(), min(wait.seconds, LEAST_WAIT))
         with explained(f"The changes are made, but waiting for {key} failed"):
             status = client.value_status(key, wait_s=left, until=wait.goal.value)
+        if status.version != version:
+            replaced = f"{key} is replaced: the agent has version {status.version} instead of {version}"
+            if wait.goal is Goal.APPLIED:
+                complain(f"{replaced}; later keys were not checked")
+                return 1
+            complain(f"Warning: {replaced}")
         if not is_verified(status, wait.goal):
             complain(visible(f"{key} is {summary(status, wait.goal)}; later keys were not checked"))
             explain(status, wait.goal)

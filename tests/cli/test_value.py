@@ -12,7 +12,10 @@ import pytest
 
 from serfmp.cli.completion import suggest
 from serfmp.cli.main import main
+from serfmp.cli.value_batches import Change, carry_out, verify
+from serfmp.cli.value_changes import Wait
 from serfmp.client import Client
+from serfmp.model.value_status import Goal
 from tests.harness import Launcher, LoopbackAllocator, eventually
 from tests.harness.commands import SERFMP
 
@@ -232,3 +235,22 @@ def test_a_file_without_a_prefix_prunes_only_within_a_given_one(agent, value, tm
     assert (code, out, "names no prefix" in errors) == (1, "", True)
     assert "delete unrelated" in value(agent, "import", str(file), "", "-prune", "-dry-run")[1]
     assert value(agent, "import", str(file), "p/", "-prune")[0] == value(agent, "get", "unrelated")[0] == 0
+
+
+def test_a_repeated_wait_verifies_the_deletes_of_the_first_attempt(launch, value, tmp_path):
+    one = start(launch, tmp_path, "one", handlers=["value:app/=grep -q ."])
+    (file := tmp_path / "file").write_text('{"prefix": "app/", "values": []}')
+    value(one, "set", "app/a", "1")
+    for words in ["delete", "-prefix=app/"], ["delete", "-prefix=app/"], ["import", str(file), "-prune"]:
+        code, _, errors = value(one, *words, "-wait-applied", "-timeout=300ms")
+        assert (code, errors.startswith("app/a is on 1 of 1 member, applied on 0")) == (1, True), errors
+    assert value(one, "delete", "-prefix=other/", "-wait-applied")[0] == 0
+
+
+@pytest.mark.parametrize(("goal", "code"), [(Goal.STORED, 0), (Goal.APPLIED, 1)])
+def test_a_batch_does_not_take_the_write_of_another_for_its_own(agent, capsys, goal, code):
+    with Client(str(agent.options.rpc)) as client:
+        written = carry_out(client, [Change("contested", None, b"ours")], "text", is_dry=False)
+        client.set_value("contested", b"theirs")
+        assert verify(client, written, Wait(DEADLINE_S, goal), "text") == code
+    assert "contested is replaced" in capsys.readouterr().err
