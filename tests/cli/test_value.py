@@ -7,6 +7,8 @@ import select
 import signal
 import socket
 import subprocess
+from contextlib import closing
+from http.client import HTTPConnection
 
 import pytest
 
@@ -254,3 +256,17 @@ def test_a_batch_does_not_take_the_write_of_another_for_its_own(agent, capsys, g
         client.set_value("contested", b"theirs")
         assert verify(client, written, Wait(DEADLINE_S, goal), "text") == code
     assert "contested is replaced" in capsys.readouterr().err
+
+
+def test_a_lone_new_agent_denies_a_key_to_the_command_but_not_over_http(launch, loopback, value, tmp_path):
+    http = loopback.endpoint()
+    lone = launch.serfmp("lone", extra=["-orchestration", f"-state-dir={tmp_path}", f"-http-addr={http}"])
+
+    def status(path):
+        with closing(HTTPConnection(str(http), timeout=DEADLINE_S)) as connection:
+            connection.request("GET", path)
+            return connection.getresponse().status
+
+    value(lone, "set", "own", "1")
+    eventually(lambda: status("/v1/kv/own") == 200, DEADLINE_S, "HTTP is served", ignoring=(OSError,))
+    assert (status("/v1/kv/other"), status("/v1/kv/other?keys"), value(lone, "get", "other")[0]) == (503, 503, 1)

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from typing import Final
 
 from serfmp.escaping import visible
-from serfmp.io.discovery.answers import BodyCache, RequestError, json_response, to_json
+from serfmp.io.discovery.answers import BodyCache, RequestError, json_response, require_known, to_json
 from serfmp.io.discovery.catalog import Catalog
 from serfmp.io.discovery.consul import ConsulQuery
 from serfmp.io.http_messages import HttpRequest, HttpResponse, Wait
@@ -57,6 +57,7 @@ class KeyValueRoute:
         else:
             raise RequestError(400, "The path must end with a key, unless 'recurse' or 'keys' is given.")
         require_sure(self._catalog.values_doubt, is_empty=not keys, is_list=is_prefix)
+        require_known(self._catalog, is_known=bool(keys))  # a new agent without seeds may be a rebuilt seed
         indexes = [self._indexes[known] for known in keys]
         index = max([self._absent_index, *indexes] if is_prefix or not keys else indexes)
 
