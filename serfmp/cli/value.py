@@ -230,10 +230,13 @@ def _import(options: _ValueOptions, path: str, prefix: str | None = None) -> int
 def _replace(options: _ValueOptions, wanted: Mapping[str, bytes], prefixes: tuple[str, ...], *, prunes: bool) -> int:
     """Write the `wanted` values. `prunes`: delete the other keys that begin with all `prefixes`."""
     from serfmp.cli import value_batches
+    from serfmp.cli.value_changes import require_recent_agent
     from serfmp.plurals import counted
 
     form, wait = "text" if options.format == "consul" else options.format, _wait(options)
     with connected(options) as client:
+        if not options.dry_run:
+            require_recent_agent(client, "delete -prefix" if options.prefix else "import")
         entries = value_batches.read_present(client)
         present = {key: entry.value or b"" for key, entry in entries.items()}
         others = [key for key in present if key not in wanted and all(map(key.startswith, prefixes))]
