@@ -283,8 +283,10 @@ class Hub:
 
     def _take_snapshot(self, wants: frames.Subscribe) -> Iterator[frames.Frame]:
         """Yield the named tables, then the members: a consumer that has these has everything."""
-        for table in wants.tables:
-            for first, last, rows in _slices(list(self._core.table(table).items())):
+        # All of one moment, because a row of one table may vouch for another table.
+        tables = {table: list(self._core.table(table).items()) for table in wants.tables}
+        for table, items in tables.items():
+            for first, last, rows in _slices(items):
                 yield frames.TableRows(table, first, last, dict(rows))
         if wants.members:
             yield from starmap(frames.MemberRows, _slices(self._core.members()))

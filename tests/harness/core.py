@@ -24,6 +24,7 @@ class CoreState:
 
     def __init__(self, *members: Member) -> None:
         self.rows = {member.name: member for member in members}
+        self.tables: dict[str, dict[str, Any]] = {}
         self.events: list[Event | HandlersChanged] = []
         self.acknowledged: dict[str, int] = {}
         self.requests: list[tuple[RequestId, frames.Request]] = []
@@ -44,6 +45,10 @@ class CoreState:
     def members(self) -> Iterator[Member]:
         """Return the member table."""
         return iter(list(self.rows.values()))
+
+    def table(self, name: str) -> dict[str, Any]:
+        """Return the rows of a named table."""
+        return self.tables[name]
 
     def request(self, id: RequestId, request: Request, _now: float) -> None:
         """Record a request as the frame that contained it."""

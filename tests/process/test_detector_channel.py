@@ -15,9 +15,11 @@ from serfmp.model import plain
 from serfmp.model.events import Event, HandlersChanged, UserEventReceived
 from serfmp.model.members import Member, MemberStatus
 from serfmp.model.requests import EventRequest, JoinRequest
+from serfmp.model.values import ValueEntry, ValuesDoubt
 from serfmp.process import frames
 from serfmp.process.detector_channel import EVENT_INTERVAL, DetectorChannel
 from serfmp.process.loop import RECEIVE_TIME, Loop
+from serfmp.process.table_copy import TableCopy
 from serfmp.system.bus import Endpoints
 from tests.harness import eventually
 from tests.harness.core import CoreState, start_hub
@@ -128,6 +130,21 @@ def test_a_consumer_gets_the_member_table_in_slices_and_then_its_changes(pair: P
     row, removal = pair.frames[3:]
     assert plain.from_plain(row.row) == member(7, MemberStatus.FAILED)
     assert removal == frames.MemberRemoved("n8")
+
+
+def test_the_snapshot_of_a_table_does_not_vouch_for_rows_that_are_still_on_their_way(pair: Pair) -> None:
+    deleted = {key: ValueEntry(key, 1, "n", None) for key in map(str, range(3 * ROWS_PER_SLICE))}
+    pair.core.tables = {"values": deleted, "doubt": {"": ValuesDoubt("not compared")}}
+    values, seen = TableCopy("values", ValueEntry), []
+    doubt = TableCopy("doubt", ValuesDoubt, lambda _key, row: seen.append((row, "late" in values.rows)))
+    worker = Side("worker", 1, pair.loop, pair.context, pair.endpoints, {"detector": 1})
+    DetectorChannel(cast("Child", worker), members=False, on_event=pair.delivered.append, tables=[values, doubt])
+    pair.until(lambda: "worker" in pair.core.acknowledged)
+    for table, key, row in ("values", "late", ValueEntry("late", 2, "n", b"1")), ("doubt", "", ValuesDoubt()):
+        pair.core.tables[table][key] = row
+        pair.hub.publish(table, key, row)
+    pair.until(lambda: "late" in values.rows)
+    assert seen == [(ValuesDoubt("not compared"), False), (ValuesDoubt(), True)]
 
 
 def test_events_wait_for_acknowledgements_if_too_many_are_in_flight(pair: Pair) -> None:
