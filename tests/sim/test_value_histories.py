@@ -62,8 +62,8 @@ RULES = {
     "only tagged members get messages": (
         "peers",
         "ValuePeers",
-        '(ORCHESTRATION_TAG) == "1"',
-        "('') is None",
+        "has_orchestration(decode_cached(row.meta))",
+        "True",
         "Silence",
     ),
 }
