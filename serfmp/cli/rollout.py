@@ -79,7 +79,7 @@ class _RolloutFlags(RpcOptions):
     "rollout [options] name [payload]",
     _RolloutFlags,
     examples=[
-        "serfmp rollout deploy v1.2.3 -service=web -parallel=25% -canary=1 -soak=1m -drain=5s",
+        "serfmp rollout deploy v1.2.3 -service=web -canary=1 -soak=1m -drain=5s",
         "serfmp rollout deploy v1.2.2 -service=web -drain=5s -replace",
         "serfmp rollout -list",
         "serfmp rollout -show 5f0c2a9e -output all",
