@@ -53,6 +53,7 @@ from serfmp.wire.packet import PacketFormat, seal_packet
 from serfmp.wire.serf_messages import SerfType
 from serfmp.wire.stream import seal_stream
 from serfmp.wire.tags import encode_tags
+from serfmp.wire.value_messages import Standing
 
 TAGS: Final = {"role": "web", "zone": "eu-west-1a"}
 SERVICES: Final = (OfferedService("web", 8080, is_checked=False),)
@@ -86,7 +87,14 @@ def formed_journal(nodes: Collection[SavedNode], own: str) -> Recovered:
     }
     known = {node.name: node for node in nodes}
     known[own] = structs.replace(known[own], incarnation=known[own].incarnation - 1)
-    return Recovered(known[own].incarnation, (len(rows), 1, 1), node=known, member=rows, has_joined=True)
+    return Recovered(
+        known[own].incarnation,
+        (len(rows), 1, 1),
+        node=known,
+        member=rows,
+        has_joined=True,
+        values_standing=Standing.SURE.value,
+    )
 
 
 def formed_nodes(size: int) -> list[SavedNode]:

@@ -50,13 +50,16 @@ def test_the_comparison_notices_a_departure_that_is_missing(departure, operation
 
 
 @pytest.mark.parametrize(
-    ("departure", "operation"),
-    [("reminders", "mute for 70 periods"), ("long_rejoin", "all stop slowly, start in order, snapshots")],
+    ("departure", "operation", "figure"),
+    [
+        ("reminders", "mute for 70 periods", "false_failures"),
+        ("long_rejoin", "all stop slowly, start in order, snapshots", "seconds"),
+    ],
 )
-def test_a_departure_pays_where_the_search_does_not_do_its_work(departure, operation):
+def test_a_departure_pays_where_the_search_does_not_do_its_work(departure, operation, figure):
     case = Case(operation, LAN, 8, SEEDS)
     with_it, without = (measure(case, departures=Departures(search=False, **{departure: on})) for on in (True, False))
-    assert "seconds" in Row(case, shipped=without, without=with_it).worse
+    assert figure in Row(case, shipped=without, without=with_it).worse
 
 
 @pytest.mark.parametrize(
