@@ -85,9 +85,9 @@ class Day:
             output.result()
 
     @contextmanager
-    def requests_may_fail(self, then_s: float) -> Iterator[None]:
-        """Excuse the requests inside the block, and for `then_s` seconds after it."""
-        excuse = Excuse(time.monotonic())
+    def requests_may_fail(self, then_s: float, since: float | None = None) -> Iterator[None]:
+        """Excuse the requests inside the block or `since` an earlier time, and for `then_s` seconds after it."""
+        excuse = Excuse(time.monotonic() if since is None else since)
         self._excuses.append(excuse)
         self.note("requests may fail")
         yield

@@ -2,6 +2,7 @@
 
 import itertools
 import json
+import math
 import os
 import random
 import shutil
@@ -53,7 +54,8 @@ def run_day(seed: int, names: Sequence[str], show: Callable[[str], None] = print
         day = Day(world, stack.enter_context(sending(world.balancer.address, PORTS)), seed)
         began = time.monotonic()
         try:
-            with day.requests_may_fail(then_s=0):
+            # The client has begun already, and the balancers may not know their servers yet.
+            with day.requests_may_fail(then_s=0, since=-math.inf):
                 day.settle(within_s=DEADLINE_S)
             for name in names:
                 began = time.monotonic()
