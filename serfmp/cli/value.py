@@ -89,7 +89,7 @@ class _ValueOptions(RpcOptions):
 
 
 @command(
-    "value [options] operation [key] [value]",
+    "value [options] set|get|list|delete|watch|status|export|import",
     _ValueOptions,
     uses_stderr=True,
     examples=[
@@ -108,8 +108,6 @@ class _ValueOptions(RpcOptions):
 )
 def run(options: _ValueOptions, words: list[str]) -> int:
     """Write and read retained values. Each agent with -orchestration keeps all of them, also one that joins later.
-
-    The operations are set, get, list, delete, watch, status, export and import.
 
     set takes a text, @FILE, or @- for standard input. Write @@ for a text that begins with @, and -- before one that
     begins with a dash. get prints the value exactly as it was set; the exit code is 1 without one, and 2 while a new
