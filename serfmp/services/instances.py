@@ -20,6 +20,8 @@ from serfmp.model.members import Member
 from serfmp.wire.address import to_text
 
 TAG_PREFIX: Final = "svc."
+ENCODED_PREFIX: Final = TAG_PREFIX.encode()
+"""Encoded tags without these bytes have no service, and need not be decoded."""
 DOWN_SUFFIX: Final = ":down"
 DRAINED_SUFFIX: Final = ":out"
 """Marks an instance that is drained alone. It is no longer than `DOWN_SUFFIX`, for which room is reserved."""

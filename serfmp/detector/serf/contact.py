@@ -27,7 +27,7 @@ from serfmp.model import plain
 from serfmp.model.members import Lifecycle, MemberStatus
 from serfmp.model.outlook import OUTLOOK_TABLE, REMEMBERED_TABLE, Doubt, Outlook, Remembered
 from serfmp.plurals import counted
-from serfmp.services.instances import TAG_PREFIX
+from serfmp.services.instances import ENCODED_PREFIX
 from serfmp.services.last_lists import LastLists
 from serfmp.wire.msgpack_raw import flag, integer, items, pack, raw, read_value, real, text
 from serfmp.wire.tags import encode_tags
@@ -44,7 +44,6 @@ REWRITE_PERIOD: Final = 60.0
 MEMBERS_PER_SECOND: Final = 1000
 """Members that are encoded for the file in a second, at most. In a large cluster, a change waits for the next write."""
 
-_SERVICE_KEY: Final = TAG_PREFIX.encode()
 _read_port: Final = integer(0, 65535)
 
 
@@ -108,7 +107,7 @@ class Contact:
             lost += [row for row in members if row.status is MemberStatus.FAILED and row.left_at > since]
         self._lost_at = context.now
         for row in lost:
-            if row is not None and _SERVICE_KEY in row.meta and row.status is not MemberStatus.LEAVING:
+            if row is not None and ENCODED_PREFIX in row.meta and row.status is not MemberStatus.LEAVING:
                 self.lists.note_loss(structs.replace(row.view(), status=MemberStatus.ALIVE), answered_at)
 
     def end_batch(self) -> None:
@@ -149,7 +148,7 @@ class Contact:
         self._unmet_seeds = [] if self._has_seen_services else self._search.find_unmet_seeds()
 
     def _is_other_service(self, row: SerfMember) -> bool:
-        return _SERVICE_KEY in row.meta and row.name != self._context.config.node
+        return ENCODED_PREFIX in row.meta and row.name != self._context.config.node
 
     def _review(self) -> None:
         context, lists = self._context, self.lists
@@ -249,4 +248,4 @@ class Contact:
 
 
 def _has_services(row: SerfMember) -> bool:
-    return row.status is MemberStatus.ALIVE and _SERVICE_KEY in row.meta
+    return row.status is MemberStatus.ALIVE and ENCODED_PREFIX in row.meta

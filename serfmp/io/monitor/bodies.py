@@ -3,20 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 from msgspec.structs import asdict
 
 from serfmp.model.members import Member
 from serfmp.model.questions import Body
 from serfmp.process.packing import unpack
-from serfmp.services.instances import TAG_PREFIX, Instance, read_instances
+from serfmp.services.instances import ENCODED_PREFIX, Instance, read_instances
 from serfmp.wire.address import to_text
 
 if TYPE_CHECKING:
     from serfmp.model.values import ValueEntry
-
-_SERVICE_TAG: Final = TAG_PREFIX.encode()
 
 
 def describe_member(member: Member) -> dict[str, Body]:
@@ -42,7 +40,7 @@ def changed_instances(before: bytes, after: bytes) -> Iterator[dict[str, Body]]:
 
     An instance that is gone has an empty state.
     """
-    if _SERVICE_TAG not in before and _SERVICE_TAG not in after:
+    if ENCODED_PREFIX not in before and ENCODED_PREFIX not in after:
         return
     old, new = _read_instances(before), _read_instances(after)
     for name in sorted(old.keys() | new.keys()):
