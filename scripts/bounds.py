@@ -31,10 +31,10 @@ PROCESSES: Final = {
     "every process": ("process",),
     "supervisor": ("agent", "config"),
     "gossip": ("io.gossip", "wire"),
-    "detector": ("detector", "model.core_config"),
+    "detector": ("detector", "model.core_config", "values"),
     "rpc": ("io",),
     "discovery": ("io.discovery",),
-    "worker": ("events", "handlers", "model", "rollout", "services"),
+    "worker": ("events", "handlers", "model", "rollout", "services", "text"),
     "logger": ("agent.logs.logger",),
     "mdns": ("io.mdns",),
 }
@@ -49,13 +49,14 @@ HARMLESS: Final = {
     "Ranges of fields and settings": """
         config.build:NUMBER_LIMIT config.json_text:DIGITS_LIMIT
         agent.supervisor:EXIT_RESTART_BUDGET process.endpoints:RECONNECT_LIMIT_MS
+        text.durations:_LENGTH_LIMIT text.durations:_LIMIT
         model.core_config:SERF_PROTOCOL_MAX
         model.core_config:CoreConfig.query_response_size_limit model.core_config:CoreConfig.query_size_limit
         model.core_config:CoreConfig.user_event_size_limit model.core_config:CoreConfig.queue_depth_warning
         detector.serf.sent_queries:RELAY_FACTOR_MAX detector.serf.cluster_keys:ROOM_PER_KEY
         detector.swim.join:PORT_LIMIT detector.swim.membership:INCARNATION_LIMIT detector.swim.broadcast_queue:NO_LIMIT
-        model.run_policy:NICE_MAX model.run_policy:RETRIES_MAX model.labels:LABEL_LIMIT
-        detector.values.value_map:FUTURE_LIMIT
+        model.run_policy:NICE_MAX model.run_policy:RETRIES_MAX text.labels:LABEL_LIMIT
+        values.value_map:FUTURE_LIMIT
         wire.coordinate:_MAX_DIMENSIONS wire.lzw:MAX_WIDTH wire.messages:META_MAX wire.messages:NAME_MAX
         wire.messages:MESSAGE_MAX
         wire.msgpack_raw:LTIME_MAX wire.snapshot:CLOCK_MAX detector.swim.local_node:LARGEST_STEP""",
@@ -63,13 +64,13 @@ HARMLESS: Final = {
         wire.msgpack_raw:MAX_ARRAY wire.msgpack_raw:MAX_ODD_FIELDS wire.packet:MAX_PARTS wire.push_pull:MAX_NODES
         wire.push_pull:MAX_USER wire.serf_state:MAX_EVENT wire.serf_state:MAX_EVENTS wire.serf_state:MAX_MEMBERS
         wire.serf_state:MAX_SLOTS wire.stream:MAX_MAP wire.stream:MAX_FIELDS wire.stream:MAX_SHORT_MEMBERS
-        wire.stream:MAX_USER_MESSAGE detector.serf.layer:GOSSIP_LIMIT detector.values.value_map:PART_BYTES
-        detector.values.value_map:WRITER_LIMIT events.jobs:RESPONSE_LIMIT rollout.messages:DETAIL_LIMIT
+        wire.stream:MAX_USER_MESSAGE detector.serf.layer:GOSSIP_LIMIT values.value_map:PART_BYTES
+        values.value_map:WRITER_LIMIT events.rollouts:RESPONSE_LIMIT rollout.messages:DETAIL_LIMIT
         rollout.messages:NAME_LIMIT rollout.messages:PLAN_LIMIT rollout.steps:QUERY_ROOM""",
     "Buffers and caches below 1 MiB": """
         agent.sockets:BACKLOG detector.host_monitor:WINDOW
         detector.records:_TAGS_CACHED io.monitor.public_socket:REQUEST_LIMIT
-        wire.address:_CACHED
+        wire.address:_CACHED text.escaping:ESCAPES_LIMIT
         wire.lzw:_ENTRY_BYTES io.rpc.penalties:SOURCE_LIMIT
         io.rpc.request_reader:_SPARE_BUFFER io.rpc.request_reader:_SPARE_LIMIT""",
     "Messages in sockets between processes, which the limits on their content bound": """

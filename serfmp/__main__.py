@@ -12,10 +12,10 @@ gc.disable()
 
 import os  # noqa: E402  see the docstring
 import sys  # noqa: E402
+from typing import TYPE_CHECKING  # noqa: E402
 
 from serfmp.cli.main import main  # noqa: E402
 from serfmp.cli.title import hide_secrets, show_command_line  # noqa: E402
-from serfmp.light_typing import TYPE_CHECKING  # noqa: E402
 
 if TYPE_CHECKING:
     from typing import NoReturn

@@ -15,8 +15,8 @@ class Bound(NamedTuple):
     memory: str = ""
     """Largest memory in bytes, if it exceeds 0.1 MiB and is no part of another limit.
 
-    It is a product such as `it * 1024 * events.lanes:SLOTS`, in which `it` is the value of this constant. Numbers are
-    estimates for one item whose content an attacker chooses.
+    It is a product such as `it * 1024 * events.handlers.lanes:SLOTS`, in which `it` is the value of this constant.
+    Numbers are estimates for one item whose content an attacker chooses.
     """
     process: str = ""
     """The process that has the limit, if the package of the constant does not imply it (`scripts/bounds.py`)."""

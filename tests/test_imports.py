@@ -18,28 +18,31 @@ MODULES = {
 }
 
 BELOW = {
+    "serfmp": set[str](),
+    "__main__": {"cli"},
     "cli": {"doctor", "sim", "render", "handlers"},
     "doctor": {"agent", "client"},
     "render": {"client", "config"},
-    "handlers": {"client"},
+    "handlers": {"client", "config"},
     "agent": {"io", "events", "detector"},
     "sim": {"detector", "rollout"},
     "io": {"process", "rollout"},
-    "events": {"process", "rollout"},
-    "detector": {"process"},
+    "events": {"process", "rollout", "values"},
+    "detector": {"process", "values"},
     "process": {"config"},
     "config": {"services", "system"},
     "client": {"rollout", "system"},
     "rollout": {"services"},
     "services": {"model"},
+    "values": {"model"},
     "model": {"wire"},
-    "wire": {"errors"},
-    "system": {"errors"},
+    "wire": {"text"},
+    "system": {"text"},
+    "text": {"errors", "bound"},
     "errors": set[str](),
+    "bound": set[str](),
 }
-"""Each package with those right below it. It may import them and everything below them. Modules such as
-`serfmp.escaping` belong to no package; all packages may import them, and they import only each other, `system` and
-`errors`."""
+"""Each package with those right below it. It may import them and everything below them."""
 
 MAY_HAVE_CIRCLES = {"serfmp.client", "serfmp.sim"}
 """Packages whose modules may name each other's types: a client and its subscriptions, a cluster and its nodes."""
@@ -51,9 +54,11 @@ PURE = {
     "serfmp.detector.swim",
     "serfmp.detector.serf",
     "serfmp.detector.values",
+    "serfmp.text",
+    "serfmp.values",
     "serfmp.rollout",
     "serfmp.services",
-    "serfmp.events.lanes",
+    "serfmp.events.handlers.lanes",
 }
 """Code without sockets, files, clocks, threads and global random numbers. The same holds for all that it imports."""
 
@@ -70,9 +75,10 @@ PURE_EXCEPTIONS = {
     "serfmp.wire.crypto": {"os.urandom"},
     # Only for the error about a package that is not installed.
     "serfmp.errors": {"sys.executable", "importlib.util"},
+    # A port may be given by its name, as in Serf. Only settings and flags are read this way.
+    "serfmp.text.addresses": {"_socket.getservbyname"},
     # Constants, for the text of a command and of a result.
-    "serfmp.events.results": {"os.linesep", "signal.strsignal"},
-    "serfmp.model.handler_specs": {"sys.executable"},
+    "serfmp.events.handlers.results": {"os.linesep", "signal.strsignal"},
     # Checks the `cwd` of a handler while the configuration is read.
     "serfmp.model.run_policy": {"os.path"},
 }
@@ -156,15 +162,13 @@ def package_of(module: str) -> str:
 
 
 def is_allowed(importer: str, imported: str) -> bool:
-    if importer in {"serfmp", "__main__", imported} or (imported not in BELOW and imported != "__main__"):
+    if imported in {importer, "serfmp", "light_typing"}:
         return True
-    if importer not in BELOW:
-        return imported in {"errors", "system"}
     return any(imported == package or is_allowed(package, imported) for package in BELOW[importer])
 
 
 def test_packages_import_only_packages_below_them() -> None:
-    assert {path.parent.name for path in PACKAGE.glob("*/__init__.py")} <= BELOW.keys()
+    assert {package_of(module) for module in MODULES} - {"light_typing"} == BELOW.keys()
     violations = {
         f"{module} -> {imported}"
         for module, all_imported in import_graph().items()

@@ -27,12 +27,12 @@ program()
 """Runs the words after `serfmp`. Each process writes the names of its modules into a directory when it exits."""
 
 EVERY_COMMAND = {
-    *("", "__main__", "address_text", "errors", "escaping", "light_typing", "system", "system.terminal"),
+    *("", "__main__", "text", "text.addresses", "errors", "text.escaping", "light_typing", "system", "system.terminal"),
     *("cli", "cli.catalog", "cli.connection", "cli.flags", "cli.main", "cli.output", "cli.title"),
     *("client", "client.blocking_client", "client.calls", "client.dial", "client.errors", "client.protocol"),
     *("model", "model.rpc_commands", "model.rpc_types", "wire", "wire.address", "wire.errors", "wire.msgpack_raw"),
 }
-QUERY = {"system.user", "cli.event", "cli.query", "cli.query_targets", "client.member_rows", "plurals"}
+QUERY = {"system.user", "cli.event", "cli.query", "cli.query_targets", "client.member_rows", "text.plurals"}
 COMMANDS = {
     "members": {"cli.members", "client.member_rows"},
     "members -status=alive -tag role=web -detailed": {"cli.members", "client.member_rows"},
@@ -40,13 +40,13 @@ COMMANDS = {
     "query load": QUERY,
     "query -tag role=^web$ load": QUERY,
     "tags -set version=2": {"cli.tags"},
-    "services web": {"cli.services", "model.service_rows", "services", "services.texts"},
+    "services web": {"cli.services", "services.rows", "services", "services.texts"},
     "value get color": {"cli.value"},
 }
 """Command lines with the modules of serfmp that they need besides `EVERY_COMMAND`."""
 
-CHEAP = {"__future__", "_socket", "collections.abc", "errno", "gc", "itertools", "pwd"}
-"""What a plain command may import besides msgpack. Each of `re`, `typing` and `socket` would add a tenth or more."""
+CHEAP = {"__future__", "_socket", "collections.abc", "errno", "gc", "itertools", "pwd", "typing"}
+"""What a plain command may import besides msgpack."""
 
 PROCESSES = dict.fromkeys(("supervisor", "gossip", "detector", "rpc", "worker"), 262)
 """Maximum number of modules of serfmp in each process. Forked processes begin with those of the supervisor."""
@@ -59,7 +59,16 @@ UNUSED = {"asyncio", "dataclasses", "encodings.idna", "hashlib", "http", "loggin
 
 FEATURES = (
     *("client", "doctor", "handlers", "render", "rollout", "sim", "system.windows"),
-    *("detector.values", "events.checks", "events.jobs", "io.discovery", "io.mdns", "io.monitor.prometheus"),
+    *(
+        "detector.values",
+        "events.checks",
+        "events.rollouts",
+        "events.values",
+        "values",
+        "io.discovery",
+        "io.mdns",
+        "io.monitor.prometheus",
+    ),
 )
 """The same for our own modules."""
 

@@ -176,7 +176,7 @@ class Process:
 
         def answer(value: Body, error: str) -> None:
             if control is not None:
-                control.send(frames.Response(number, value, error))
+                control.send(frames.AnswerFrame(number, value, error))
 
         return answer
 

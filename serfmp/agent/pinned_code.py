@@ -23,10 +23,10 @@ if TYPE_CHECKING:
 
 _PACKAGE: Final = Path(__file__).absolute().parent.parent
 
-_NOT_IN_AGENTS: Final = frozenset({"cli", "client", "doctor", "handlers", "render", "sim", "windows", "__pycache__"})
-"""Directories that forked processes do not import."""
+_NOT_IN_AGENTS: Final = frozenset({"cli", "client", "doctor", "handlers", "render", "sim", "system.windows"})
+"""Packages that forked processes do not import."""
 
-_OF_ORCHESTRATION: Final = frozenset({"rollout", "values"})
+_OF_ORCHESTRATION: Final = frozenset({"rollout", "values", "detector.values", "events.values"})
 
 
 def pin_code(config: AgentConfig) -> None:
@@ -34,11 +34,13 @@ def pin_code(config: AgentConfig) -> None:
     # No reload switches these features on.
     unused = _NOT_IN_AGENTS if config.orchestration else _NOT_IN_AGENTS | _OF_ORCHESTRATION
     if not (config.dns_addr or config.http_addr):
-        unused |= {"discovery"}
+        unused |= {"io.discovery"}
     sources: dict[str, _KeptSource] = {}
     for directory, subdirectories, files in os.walk(_PACKAGE):
-        subdirectories[:] = set(subdirectories) - unused
         package = "serfmp" + directory.removeprefix(str(_PACKAGE)).replace(os.sep, ".")
+        if package.removeprefix("serfmp.") in unused:
+            subdirectories.clear()
+            continue
         for file in files:
             name = f"{package}.{file.removesuffix('.py')}".removesuffix(".__init__")
             if file.endswith(".py") and name not in sys.modules:

@@ -88,7 +88,7 @@ class ProcessTable:
         self._must_announce = False
         """Whether the restart is to be announced before the detector stops."""
         self._is_announcing = False
-        self._requests: dict[int, tuple[str, frames.Request, Callback[Body]]] = {}
+        self._requests: dict[int, tuple[str, frames.QuestionFrame, Callback[Body]]] = {}
         """Own requests without an answer: the name of the process, the frame, and the callback."""
         self._last_request = 0
         self._runtime: RuntimeDirectory
@@ -219,7 +219,7 @@ class ProcessTable:
             on_answer(None, f"{name} is being restarted; try again")
             return
         self._last_request += 1
-        frame = frames.Request(self._last_request, kind, body)
+        frame = frames.QuestionFrame(self._last_request, kind, body)
         self._requests[frame.number] = name, frame, on_answer
         if is_ready:
             process.send(frame)
@@ -230,9 +230,9 @@ class ProcessTable:
                 self._on_ready(process)
             case frames.Report():
                 self._relay.forward(frame)
-            case frames.Request(number, kind, body, name) if name != "supervisor":
+            case frames.QuestionFrame(number, kind, body, name) if name != "supervisor":
                 self._forward(name, kind, body, process.answer_to(number))
-            case frames.Response(number, value, error):
+            case frames.AnswerFrame(number, value, error):
                 if number in self._requests:
                     self._requests.pop(number)[2](value, error)
             case _:

@@ -33,12 +33,12 @@ from pathlib import Path
 from typing import IO, TYPE_CHECKING, Final, NamedTuple
 
 from serfmp.config.build import group_id
-from serfmp.digest import short_digest
 from serfmp.errors import UserError, system_error_text
-from serfmp.paths import PRIVATE_MODE, SOCKET_PATH_LIMIT, containing_directory, open_file
 from serfmp.system import files
 from serfmp.system.host import network_identity
+from serfmp.system.paths import PRIVATE_MODE, SOCKET_PATH_LIMIT, containing_directory, open_file
 from serfmp.system.sockets import HAS_UNIX_SOCKETS
+from serfmp.text.digests import short_digest
 
 if TYPE_CHECKING:
     from serfmp.config.settings import AgentConfig

@@ -18,13 +18,13 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Annotated, Final, NamedTuple
 
-from serfmp.address_text import for_lookup, unix_path
 from serfmp.bound import Bound
 from serfmp.config.interfaces import ANY_HOSTS, private_addresses
 from serfmp.errors import UserError, system_error_text
-from serfmp.paths import SOCKET_PATH_LIMIT, containing_directory
 from serfmp.system.files import Directory
+from serfmp.system.paths import SOCKET_PATH_LIMIT, containing_directory
 from serfmp.system.sockets import lookup_error_text, prepare_to_bind, unix_socket
+from serfmp.text.addresses import for_lookup, unix_path
 from serfmp.wire.address import join_host_port
 
 UDP_RECEIVE_BUFFER: Final[Annotated[int, Bound("the kernel drops packets", memory="it", process="gossip")]] = (

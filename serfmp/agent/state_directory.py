@@ -11,9 +11,9 @@ import os
 from typing import Final
 
 from serfmp.errors import UserError
-from serfmp.paths import PRIVATE_MODE, containing_directory
 from serfmp.process.state_files import DIRECTORY_MODE
 from serfmp.system import files
+from serfmp.system.paths import PRIVATE_MODE, containing_directory
 
 PARENT_MODE: Final = 0o755
 """Mode of missing directories above `state_dir`."""

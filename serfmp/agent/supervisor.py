@@ -39,7 +39,7 @@ from serfmp.process import frames
 from serfmp.process.loop import Loop
 from serfmp.process.resources import describe_shortage, descriptor_warning
 from serfmp.system.children import KILL, become_subreaper
-from serfmp.system.signals import Receiver, Request
+from serfmp.system.signals import Intent, Receiver
 from serfmp.wire.address import Networks, to_text
 
 if TYPE_CHECKING:
@@ -271,7 +271,7 @@ class Supervisor:
     def on_frame(self, process: Process, frame: frames.Frame) -> None:
         """Handle a frame of a process."""
         match frame:
-            case frames.Request(number, kind):
+            case frames.QuestionFrame(number, kind):
                 self._respond(kind, process.answer_to(number))
             case frames.Reconfigure(fields):
                 self.reconfigure(fields, process)
@@ -358,24 +358,24 @@ class Supervisor:
 
     # --- signals ------------------------------------------------------------------------------------------------------
 
-    def _on_signal(self, request: Request) -> None:
+    def _on_signal(self, request: Intent) -> None:
         match request:
-            case Request.COLLECT:
+            case Intent.COLLECT:
                 self.processes.reap()
-            case Request.METRICS:
+            case Intent.METRICS:
                 self.processes.ask("rpc", DumpMetrics(), lambda text, _error: self._errors.raw(text or ""))
-            case Request.RELOAD if not self._is_running and not self.processes.is_stopping:
+            case Intent.RELOAD if not self._is_running and not self.processes.is_stopping:
                 self._reload_after_start = True
-            case Request.RELOAD if not self.is_ending:
+            case Intent.RELOAD if not self.is_ending:
                 self._on_hangup()
-            case Request.LEAVE | Request.STOP | Request.RELOAD:
+            case Intent.LEAVE | Intent.STOP | Intent.RELOAD:
                 self._on_stop_signal(request)
 
     def _on_hangup(self) -> None:
         self.processes.send(frames.Reopen())
         self._reload.request("Caught signal: hangup")
 
-    def _on_stop_signal(self, request: Request) -> None:
+    def _on_stop_signal(self, request: Intent) -> None:
         now = time.monotonic()
         if self.processes.is_stopping or now - self._signaled_at < REPEATED_SIGNAL:
             return
@@ -383,10 +383,10 @@ class Supervisor:
         if self._is_leaving:
             self.stop(1)
             return
-        is_interrupt = request is Request.LEAVE
+        is_interrupt = request is Intent.LEAVE
         self.terminal.output(f"Caught signal: {'interrupt' if is_interrupt else 'terminated'}")
         leaves = not self.config.skip_leave_on_interrupt if is_interrupt else self.config.leave_on_terminate
-        if request is Request.STOP and self.service.restarts_on_terminate:
+        if request is Intent.STOP and self.service.restarts_on_terminate:
             self.log("INFO", "stopping for a restart, without a leave")
             self.stop(EXIT_RESTART, may_return=True)
         elif leaves:

@@ -22,9 +22,9 @@ from serfmp.config.settings import (
     Texts,
     setting_errors,
 )
-from serfmp.durations import parse_duration
 from serfmp.errors import UserError
-from serfmp.escaping import visible
+from serfmp.text.durations import parse_duration
+from serfmp.text.escaping import visible
 
 if TYPE_CHECKING:
     from collections.abc import Callable

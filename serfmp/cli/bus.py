@@ -5,7 +5,7 @@ from __future__ import annotations
 from serfmp.cli.connection import RpcOptions, connected, explained
 from serfmp.cli.flags import UsageError, command, switch
 from serfmp.cli.output import accept_interrupts, flush, say, table, with_text
-from serfmp.escaping import json_text
+from serfmp.text.escaping import json_text
 
 
 class _BusOptions(RpcOptions):

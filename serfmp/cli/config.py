@@ -10,7 +10,7 @@ from serfmp.cli.connection import RpcOptions, connected, explained, require_form
 from serfmp.cli.flags import UsageError, command, format_flag
 from serfmp.cli.output import go_json, say
 from serfmp.config.settings import SETTINGS
-from serfmp.escaping import visible
+from serfmp.text.escaping import visible
 
 if TYPE_CHECKING:
     from serfmp.cli.output import Plain

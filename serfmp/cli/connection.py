@@ -6,12 +6,13 @@ environment variables.
 
 from __future__ import annotations
 
-from serfmp.address_text import TLS_SCHEME
+from typing import TYPE_CHECKING
+
 from serfmp.cli.flags import FORMATS, Flag, Options, duration, flag, last_boolean
 from serfmp.client import Client, ClientError, DeadlineError
 from serfmp.client.dial import DEFAULT_ADDRESS
 from serfmp.errors import UserError
-from serfmp.light_typing import TYPE_CHECKING
+from serfmp.text.addresses import TLS_SCHEME
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator

@@ -28,8 +28,8 @@ from serfmp.doctor.seeds import check_configured_seeds, check_seeds
 from serfmp.doctor.services import check_own_services, check_service_tags, check_services
 from serfmp.doctor.start import check_start
 from serfmp.errors import UserError
-from serfmp.escaping import visible
-from serfmp.plurals import counted
+from serfmp.text.escaping import visible
+from serfmp.text.plurals import counted
 
 PEERS: Final = 16
 """Maximum number of members to check, by default."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from serfmp.cli.connection import RpcOptions, connected, explained
 from serfmp.cli.flags import UsageError, command, flag
 from serfmp.cli.output import complain, say
-from serfmp.escaping import visible
+from serfmp.text.escaping import visible
 
 
 class _DrainOptions(RpcOptions):

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import os
 import sys
+from typing import TYPE_CHECKING
 
 from serfmp.cli.connection import RpcOptions, connected, explained
 from serfmp.cli.flags import UsageError, command, flag, switch
 from serfmp.cli.output import say
 from serfmp.client import calls
 from serfmp.errors import UserError
-from serfmp.escaping import visible
-from serfmp.light_typing import TYPE_CHECKING
 from serfmp.system.user import user_at_host
+from serfmp.text.escaping import visible
 
 if TYPE_CHECKING:
     from typing import Final

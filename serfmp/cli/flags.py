@@ -19,9 +19,9 @@ from __future__ import annotations
 
 import os
 from collections import deque
+from typing import TYPE_CHECKING, Generic, TypeVar
 
 from serfmp.errors import UserError, suggestion
-from serfmp.light_typing import TYPE_CHECKING, Generic, TypeVar
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -147,7 +147,7 @@ def duration(shown: str, text: str, default: float = 0.0) -> Flag[float]:
 
 
 def _last_duration(texts: Sequence[str]) -> float:
-    from serfmp.durations import parse_duration
+    from serfmp.text.durations import parse_duration
 
     return parse_duration(texts[-1])
 

@@ -20,8 +20,8 @@ from typing import Final, TypeAlias
 
 from rich.cells import cell_len, set_cell_size
 
-from serfmp.escaping import json_text, visible
 from serfmp.system.terminal import enable_escapes
+from serfmp.text.escaping import json_text, visible
 
 Plain: TypeAlias = bool | int | float | str | bytes | Sequence["Plain"] | Mapping[str, "Plain"] | None
 """A value that a command prints: a cell of a table, or JSON after `with_text`."""

@@ -17,7 +17,7 @@ from serfmp.cli.flags import UsageError, command, format_flag, switch
 from serfmp.cli.output import OutputError, complain, flush, go_json, say, show, table, with_text
 from serfmp.client import Client, Handler, HandlerResult, HandlerRun
 from serfmp.errors import UserError
-from serfmp.escaping import visible
+from serfmp.text.escaping import visible
 
 if TYPE_CHECKING:
     from serfmp.cli.output import Plain

@@ -7,7 +7,7 @@ from serfmp.cli.connection import RpcOptions
 from serfmp.cli.flags import Flag, Options, command
 from serfmp.cli.output import say
 from serfmp.errors import UserError, suggestion
-from serfmp.escaping import visible
+from serfmp.text.escaping import visible
 
 
 @command("help [command]", Options, flags_first=True, examples=["serfmp help members", "serfmp help rpc"])

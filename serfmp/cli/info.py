@@ -5,7 +5,7 @@ from __future__ import annotations
 from serfmp.cli.connection import RpcOptions, connected, explained
 from serfmp.cli.flags import command, format_flag
 from serfmp.cli.output import say, show
-from serfmp.escaping import visible
+from serfmp.text.escaping import visible
 
 
 class _InfoOptions(RpcOptions):

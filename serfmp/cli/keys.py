@@ -10,7 +10,7 @@ from serfmp.cli.flags import UsageError, command, flag, format_flag, switch
 from serfmp.cli.output import complain, say, show, table
 from serfmp.client import ClientError, KeyResult, KeysError
 from serfmp.errors import UserError
-from serfmp.escaping import visible
+from serfmp.text.escaping import visible
 
 TEXTS: Final = {
     "list": (

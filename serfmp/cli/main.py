@@ -15,13 +15,13 @@ from __future__ import annotations
 import gc
 import os
 import sys
+from typing import TYPE_CHECKING
 
 from serfmp.cli.catalog import COMMANDS, COMPLETION_VARIABLE, command_list, load_command
 from serfmp.cli.output import OutputError, complain, flush, open_streams, say
 from serfmp.errors import UserError, suggestion
-from serfmp.escaping import visible, visible_lines
-from serfmp.light_typing import TYPE_CHECKING
 from serfmp.system import find_choice_fault
+from serfmp.text.escaping import visible, visible_lines
 
 if TYPE_CHECKING:
     from typing import Final

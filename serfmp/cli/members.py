@@ -7,16 +7,16 @@ from __future__ import annotations
 
 import time
 from operator import attrgetter
+from typing import TYPE_CHECKING
 
 from serfmp.cli.connection import RpcOptions, connect, connected, explained
 from serfmp.cli.flags import command, flag, format_flag, parse_tags, repeated, switch
 from serfmp.cli.output import accept_interrupts, complain, flush, iso_time, say, show, table
 from serfmp.client import ClientError
-from serfmp.client.calls import Request
+from serfmp.client.calls import CommandCall
 from serfmp.client.member_rows import MemberRow, make_member_rows
 from serfmp.errors import UserError, suggestion
-from serfmp.escaping import json_text, visible
-from serfmp.light_typing import TYPE_CHECKING
+from serfmp.text.escaping import json_text, visible
 from serfmp.wire.address import join_host_port
 
 if TYPE_CHECKING:
@@ -68,11 +68,13 @@ def run(options: _MembersOptions, _words: list[str]) -> None:
         _watch(options, tags)
         return
     with connected(options) as client, explained("Error retrieving members"):
-        request: Call[list[MemberRow]] = Request("members-filtered", tags, status, options.name, make=make_member_rows)
+        request: Call[list[MemberRow]] = CommandCall(
+            "members-filtered", tags, status, options.name, make=make_member_rows
+        )
         found = client.do(request)
         versions = _read_versions(client) if options.detailed else {}
     if status and not status.isalpha() and not found:
-        from serfmp.filters import member_filter  # only here, because the import takes longer than the request
+        from serfmp.text.filters import member_filter  # only here, because the import takes longer than the request
 
         if not any(map(member_filter(status).matches, (*STATUSES, "none"))):
             raise UserError(f"Unknown status: {status}")
@@ -90,7 +92,7 @@ def run(options: _MembersOptions, _words: list[str]) -> None:
 
 def _read_versions(client: Client) -> dict[str, str]:
     """Return the version of each member that announces one. Serf and older agents would close the connection."""
-    request: Call[dict[str, str]] = Request("versions", make=dict)
+    request: Call[dict[str, str]] = CommandCall("versions", make=dict)
     return client.do(request) if "version" in client.stats().get("agent", {}) else {}
 
 
@@ -128,7 +130,7 @@ def _watch(options: _MembersOptions, tags: dict[str, str]) -> None:
 
 def _selector(name: str, status: str, tags: Mapping[str, str]) -> Callable[[Member], bool]:
     """Return a function that selects the same members as the agent does. Raise `UserError` for invalid expressions."""
-    from serfmp.filters import member_filter
+    from serfmp.text.filters import member_filter
 
     by_field = {field: member_filter(text) for field, text in (("name", name), ("status", status)) if text}
     by_tag = {key: member_filter(text) for key, text in tags.items()}

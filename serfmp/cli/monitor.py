@@ -14,7 +14,7 @@ from serfmp.cli.connection import RpcOptions, connected, explained
 from serfmp.cli.flags import command, flag
 from serfmp.cli.output import accept_interrupts, flush, say
 from serfmp.client import ClientError, MemberEvent, UserEvent
-from serfmp.escaping import escape, log_text
+from serfmp.text.escaping import escape, log_text
 from serfmp.wire.address import from_text
 
 if TYPE_CHECKING:

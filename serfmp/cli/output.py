@@ -10,11 +10,11 @@ import os
 import sys
 import time
 from itertools import chain, repeat, zip_longest
+from typing import TYPE_CHECKING
 
 from serfmp.errors import UserError
-from serfmp.escaping import json_text
-from serfmp.light_typing import TYPE_CHECKING
 from serfmp.system.terminal import is_closed_pipe
+from serfmp.text.escaping import json_text
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence

@@ -8,6 +8,7 @@ the timeout, as Serf does.
 from __future__ import annotations
 
 import sys
+from typing import TYPE_CHECKING, NamedTuple
 
 from serfmp.cli.connection import RpcOptions, answers, connected, explained, limit_of, require_format
 from serfmp.cli.event import PAYLOAD_FILE, name_and_payload
@@ -17,11 +18,10 @@ from serfmp.cli.query_targets import Targets, find_targets
 from serfmp.client import ClientError, calls
 from serfmp.client.member_rows import MemberRow, make_member_rows
 from serfmp.errors import UserError
-from serfmp.escaping import json_text, visible, visible_lines
-from serfmp.light_typing import TYPE_CHECKING, NamedTuple
 from serfmp.model.rpc_commands import QUERY_RECORD
-from serfmp.plurals import counted
 from serfmp.system.user import user_at_host
+from serfmp.text.escaping import json_text, visible, visible_lines
+from serfmp.text.plurals import counted
 
 if TYPE_CHECKING:
     from collections.abc import Collection
@@ -83,7 +83,7 @@ def run(options: _QueryOptions, words: list[str]) -> int:
     if expect not in {"", "all"} and not expect.isdecimal():
         raise UserError(f"Invalid -expect: '{expect}' is neither a number nor 'all'")
     tags = parse_tags(options.tag)
-    members: Call[list[MemberRow]] = calls.Request("members", make=make_member_rows)
+    members: Call[list[MemberRow]] = calls.CommandCall("members", make=make_member_rows)
     with connected(options) as client, explained("Error sending query"):
         targets = find_targets(client.do(members), options.node, tags)
         for text in targets.warnings:

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING, NamedTuple
+
 from serfmp.errors import UserError, suggestion
-from serfmp.light_typing import TYPE_CHECKING, NamedTuple
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -78,7 +79,7 @@ def _compile(expression: str) -> Callable[[str], object] | None:
         if expression.startswith("^"):
             return word.__eq__ if expression.endswith("$") else lambda value: value.startswith(word)
         return lambda value: value.endswith(word) if expression.endswith("$") else word in value
-    from serfmp.filters import Filter
+    from serfmp.text.filters import Filter
 
     try:
         return Filter(expression).matches

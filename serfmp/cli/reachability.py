@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final
 from serfmp.cli.connection import RpcOptions, answers, connected, explained, limit_of, require_format
 from serfmp.cli.flags import command, format_flag, switch
 from serfmp.cli.output import say, show
-from serfmp.escaping import visible
+from serfmp.text.escaping import visible
 from serfmp.wire.serf_messages import PING
 
 if TYPE_CHECKING:

@@ -11,7 +11,7 @@ from serfmp.cli.flags import command, flag
 from serfmp.cli.output import say
 from serfmp.client import UnsupportedError
 from serfmp.errors import UserError, system_error_text
-from serfmp.escaping import visible_lines
+from serfmp.text.escaping import visible_lines
 
 
 class _ReloadOptions(RpcOptions):

@@ -13,11 +13,11 @@ from serfmp.cli.flags import command, flag, repeated, switch
 from serfmp.cli.output import complain, write
 from serfmp.client.watch import MemberWatch
 from serfmp.errors import UserError
-from serfmp.escaping import log_text
 from serfmp.system import reload_signal
+from serfmp.text.escaping import log_text
 
 if TYPE_CHECKING:
-    from serfmp.model.template import Template
+    from serfmp.config.template import Template
     from serfmp.render.plan import Draft
 
 HELD_CODE: Final = 3
@@ -89,7 +89,7 @@ def run(options: _RenderOptions, _words: list[str]) -> int:
 def _read_templates(options: _RenderOptions) -> list[Template]:
     from msgspec.structs import replace
 
-    from serfmp.model.template import CHECKS
+    from serfmp.config.template import CHECKS
     from serfmp.render.settings import parse_template, read_templates
 
     found = [parse_template(text) for text in options.template]

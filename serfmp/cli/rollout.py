@@ -17,10 +17,10 @@ from serfmp.cli.rollout_view import ProgressView, print_list, print_outputs, pri
 from serfmp.client import ClientError
 from serfmp.client.rollouts import Rollouts
 from serfmp.errors import UserError
-from serfmp.escaping import visible
 from serfmp.rollout.messages import FAILURES
 from serfmp.rollout.planning import RolloutOptions, require_known
 from serfmp.rollout.progress import RolloutOutcome, RolloutReport, RolloutStatus
+from serfmp.text.escaping import visible
 
 EXIT_NOT_OK: Final = 1
 EXIT_NOT_STARTED: Final = 2

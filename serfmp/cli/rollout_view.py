@@ -16,12 +16,12 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Final
 
 from serfmp.cli.output import OutputError, complain, flush, iso_time, say, show, write
-from serfmp.escaping import visible, visible_lines
-from serfmp.plurals import counted
 from serfmp.rollout.messages import ACTIVE, FAILURES, FINISHED, RELAPSE, NodeStatus, RolloutPlan, RolloutTask, RunState
 from serfmp.rollout.progress import RolloutOutcome, RolloutReport, RolloutStatus, RolloutSummary
 from serfmp.rollout.texts import names
 from serfmp.system.terminal import enable_escapes
+from serfmp.text.escaping import visible, visible_lines
+from serfmp.text.plurals import counted
 
 if TYPE_CHECKING:
     from serfmp.cli.output import Plain

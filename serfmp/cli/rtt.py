@@ -6,7 +6,7 @@ from serfmp.cli.connection import RpcOptions, connected, explained, require_form
 from serfmp.cli.flags import UsageError, command, format_flag
 from serfmp.cli.output import say, show
 from serfmp.errors import UserError
-from serfmp.escaping import visible
+from serfmp.text.escaping import visible
 from serfmp.wire.coordinate import distance_ns
 
 

@@ -6,16 +6,17 @@ their node. If instances of other nodes are failing or draining, a second reques
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING
+
 from serfmp.cli.connection import RpcOptions, connected, explained, require_format
 from serfmp.cli.flags import UsageError, command, format_flag, switch
 from serfmp.cli.output import complain, iso_time, say, show, table
 from serfmp.client import AgentError, ClientError, UnsupportedError
-from serfmp.client.calls import Request
+from serfmp.client.calls import CommandCall
 from serfmp.errors import UserError, suggestion
-from serfmp.escaping import visible
-from serfmp.light_typing import TYPE_CHECKING
-from serfmp.model.service_rows import CausesRow, InstanceRow, ReportRow
+from serfmp.services.rows import CausesRow, InstanceRow, ReportRow
 from serfmp.services.texts import NO_CAUSE, describe_check, describe_doubt, describe_drains, nodes_to_ask
+from serfmp.text.escaping import visible
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
@@ -24,7 +25,7 @@ if TYPE_CHECKING:
     from serfmp.cli.output import Plain
     from serfmp.client import Client
     from serfmp.client.calls import Call
-    from serfmp.model.service_rows import CheckRow
+    from serfmp.services.rows import CheckRow
 
 COLUMNS: Final = ("service", "node", "address", "port", "state")
 
@@ -97,7 +98,7 @@ def _read_report(options: RpcOptions, name: str) -> ReportRow:
             if not stats.get("runtime", {}).get("version", "").startswith("python"):
                 return _report_from_tags(client, node, name)  # Serf would log an unknown command
             try:
-                request: Call[ReportRow] = Request("services", name, make=ReportRow)
+                request: Call[ReportRow] = CommandCall("services", name, make=ReportRow)
                 return client.do(request)
             except UnsupportedError:
                 pass  # an older serfmp, which has closed the connection
@@ -118,7 +119,7 @@ def _read_causes(
     if others:
         try:
             with connected(options) as client:
-                request: Call[ReportRow] = Request("services", name, others[:NAMED_NODES], make=ReportRow)
+                request: Call[ReportRow] = CommandCall("services", name, others[:NAMED_NODES], make=ReportRow)
                 answered = client.do(request).causes
         except (ClientError, UserError) as error:
             reason = str(error)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from serfmp.cli.connection import RpcOptions, connected, explained, require_format
 from serfmp.cli.flags import UsageError, command, format_flag, parse_tags, repeated, switch
 from serfmp.cli.output import say, show
-from serfmp.escaping import visible
+from serfmp.text.escaping import visible
 
 
 class _TagsOptions(RpcOptions):

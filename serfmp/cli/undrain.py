@@ -6,7 +6,7 @@ from serfmp.cli.connection import RpcOptions, connected, explained
 from serfmp.cli.flags import UsageError, command, flag
 from serfmp.cli.output import say
 from serfmp.errors import UserError
-from serfmp.escaping import visible
+from serfmp.text.escaping import visible
 
 
 class _UndrainOptions(RpcOptions):

@@ -8,15 +8,15 @@ from __future__ import annotations
 import os
 import sys
 import time
+from typing import TYPE_CHECKING, NamedTuple
 
 from serfmp.cli.connection import RpcOptions, connect, connected, explained, require_format
 from serfmp.cli.flags import FORMATS, UsageError, command, duration, flag, format_flag, switch
 from serfmp.cli.output import accept_interrupts, complain, flush, iso_time, say, show, table, write
 from serfmp.client import AgentError, ClientError, UnsureError
-from serfmp.client.calls import Request
+from serfmp.client.calls import CommandCall
 from serfmp.errors import UserError, suggestion
-from serfmp.escaping import json_text, visible, visible_lines
-from serfmp.light_typing import TYPE_CHECKING, NamedTuple
+from serfmp.text.escaping import json_text, visible, visible_lines
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping
@@ -231,7 +231,7 @@ def _replace(options: _ValueOptions, wanted: Mapping[str, bytes], prefixes: tupl
     """Write the `wanted` values. `prunes`: delete the other keys that begin with all `prefixes`."""
     from serfmp.cli import value_batches
     from serfmp.cli.value_changes import require_recent_agent
-    from serfmp.plurals import counted
+    from serfmp.text.plurals import counted
 
     form, wait = "text" if options.format == "consul" else options.format, _wait(options)
     with connected(options) as client:
@@ -265,7 +265,7 @@ def _export(options: _ValueOptions, prefix: str) -> None:
 
 
 def _get(options: _ValueOptions, key: str) -> None:
-    request: Call[list[_Row]] = Request("value-get", key, make=lambda rows: [_Row(*row) for row in rows])
+    request: Call[list[_Row]] = CommandCall("value-get", key, make=lambda rows: [_Row(*row) for row in rows])
     try:
         with connected(options) as client, explained(f"Error getting {key}"):
             found = client.do(request)

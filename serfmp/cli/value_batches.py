@@ -15,10 +15,10 @@ from serfmp.cli.connection import explained
 from serfmp.cli.output import complain, say, show, try_flush
 from serfmp.cli.value_verdicts import explain, is_verified, summary
 from serfmp.errors import UserError
-from serfmp.escaping import visible, visible_lines
 from serfmp.model.value_status import Goal
 from serfmp.model.values import KEYS_LIMIT, MAP_LIMIT
-from serfmp.plurals import counted
+from serfmp.text.escaping import visible, visible_lines
+from serfmp.text.plurals import counted
 
 if TYPE_CHECKING:
     from serfmp.cli.output import Plain

@@ -13,7 +13,7 @@ from serfmp.errors import UserError
 from serfmp.model.owned_tags import has_orchestration
 from serfmp.model.value_status import Goal, MemberValue, ValueState, ValueStatus
 from serfmp.model.values import CLOCK_TOLERANCE, describe_lead
-from serfmp.plurals import counted
+from serfmp.text.plurals import counted
 
 if TYPE_CHECKING:
     from serfmp.cli.output import Plain

@@ -6,9 +6,9 @@ from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, Final
 
 from serfmp.cli.output import complain, say, show, table
-from serfmp.escaping import visible
 from serfmp.model.value_status import Goal, MemberValue, ValueState, ValueStatus
-from serfmp.plurals import counted
+from serfmp.text.escaping import visible
+from serfmp.text.plurals import counted
 
 if TYPE_CHECKING:
     from serfmp.cli.output import Plain

@@ -11,8 +11,8 @@ from typing import Final
 from serfmp.cli.connection import RpcOptions, connected, explained, require_format
 from serfmp.cli.flags import UsageError, command, format_flag, switch
 from serfmp.cli.output import iso_time, say, show
-from serfmp.escaping import visible
-from serfmp.model.observations import cause, sentence
+from serfmp.text.escaping import visible
+from serfmp.text.observations import cause, sentence
 
 _STATES: Final = {"none": "is unknown to this agent", "left": "has left"}
 

@@ -1,5 +1,7 @@
 """Clients for agents: RPC, blocking and with asyncio, and the monitor bus. See docs/client.md."""
 
+from typing import TYPE_CHECKING
+
 from serfmp.client.errors import (
     AgentError,
     ClientError,
@@ -12,7 +14,6 @@ from serfmp.client.errors import (
     UnsupportedError,
     UnsureError,
 )
-from serfmp.light_typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from serfmp.client.asyncio_client import AsyncClient, AsyncQuery, AsyncRecords
@@ -36,9 +37,9 @@ if TYPE_CHECKING:
     from serfmp.client.service_records import CheckStatus, Drain, Instance, ServiceReport, ServiceState
     from serfmp.client.tls import Tls
     from serfmp.client.value_records import MemberValue, ValueEntry, ValueState, ValueStatus, ValueWrite
-    from serfmp.model.history import Evidence, History
     from serfmp.rollout.planning import RolloutOptions
     from serfmp.rollout.progress import RolloutOutcome, RolloutReport
+    from serfmp.text.observations import Evidence, History
 
 __all__ = [
     "AgentError",

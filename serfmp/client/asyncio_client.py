@@ -14,7 +14,7 @@ import contextlib
 from typing import TYPE_CHECKING, ClassVar, Final, Self, TypeVar
 
 from serfmp.client import calls
-from serfmp.client.calls import CALL_LIMIT_S, Request
+from serfmp.client.calls import CALL_LIMIT_S, CommandCall
 from serfmp.client.dial import DEFAULT_ADDRESS, DIAL_TIMEOUT_S, dial_socket
 from serfmp.client.errors import ClientError, ConnectError, ConnectionLostError, ProtocolError
 from serfmp.client.protocol import READ_SIZE, BaseClient, Records
@@ -130,7 +130,7 @@ class AsyncClient(BaseClient):
             with contextlib.suppress(OSError):
                 await self._writer.wait_closed()
 
-    async def do(self, request: Request[object, A]) -> A:
+    async def do(self, request: CommandCall[object, A]) -> A:
         """Send a request and return its result."""
         data = self._begin(request)
         try:
@@ -145,7 +145,7 @@ class AsyncClient(BaseClient):
         result: A = request.finish()
         return result
 
-    async def wait(self, expected: Request[object, object] | Records[object]) -> None:
+    async def wait(self, expected: CommandCall[object, object] | Records[object]) -> None:
         """Wait until an answer or a record has arrived."""
         while not expected.is_ready:
             if self.lost is not None:

@@ -10,13 +10,13 @@ from __future__ import annotations
 
 import time
 from collections import deque
+from typing import TYPE_CHECKING, TypeVar
 
 from serfmp.client import calls
-from serfmp.client.calls import CALL_LIMIT_S, Request
+from serfmp.client.calls import CALL_LIMIT_S, CommandCall
 from serfmp.client.dial import DEFAULT_ADDRESS, DIAL_TIMEOUT_S, dial
 from serfmp.client.errors import ConnectionLostError, ProtocolError
 from serfmp.client.protocol import READ_SIZE, BaseClient, Records
-from serfmp.light_typing import TYPE_CHECKING, TypeVar
 from serfmp.system.terminal import LONGEST_WAIT_S
 
 if TYPE_CHECKING:
@@ -144,7 +144,7 @@ class Client(BaseClient):
         stream.queue = merged
         return monitor
 
-    def do(self, request: Request[S, object]) -> S:
+    def do(self, request: CommandCall[S, object]) -> S:
         """Send a request and return its result."""
         data = self._begin(request)
         try:
@@ -156,7 +156,7 @@ class Client(BaseClient):
         result: S = request.finish()
         return result
 
-    def wait(self, expected: Request[object, object] | Records[object], limit_s: float | None) -> bool:
+    def wait(self, expected: CommandCall[object, object] | Records[object], limit_s: float | None) -> bool:
         """Process data until an answer or a record has arrived. Return False after `limit_s` seconds."""
         return self._read_until(lambda: expected.is_ready, limit_s)
 

@@ -8,10 +8,10 @@ a short command should not load all of them.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from typing import TYPE_CHECKING, Generic, TypeVar
 
 import serfmp.client
 from serfmp.client.errors import AgentError, DeadlineError, JoinError, KeysError, UnsupportedError, UnsureError
-from serfmp.light_typing import TYPE_CHECKING, Generic, TypeVar
 from serfmp.model.rpc_commands import COMMANDS, LOG_RECORD, QUERY_RECORD, RPC_VERSION, STATS, UNSURE, WAIT_LIMIT_S
 
 if TYPE_CHECKING:
@@ -24,10 +24,10 @@ if TYPE_CHECKING:
     from serfmp.client.records import Event, Handler, KeyResult, QueryAnswer, QueryEvent, ReloadResult, Setting
     from serfmp.client.service_records import ServiceReport
     from serfmp.client.value_records import ValueStatus, ValueWrite
-    from serfmp.model.history import History
     from serfmp.model.questions import Body
     from serfmp.model.values import ValueEntry
     from serfmp.services.instances import Instance
+    from serfmp.text.observations import History
     from serfmp.wire.coordinate import Coordinate
     from serfmp.wire.msgpack_raw import Decoded
 
@@ -41,7 +41,7 @@ PAYLOAD_LIMIT: Final = 1_000_000
 """Maximum size of a payload that is sent, in bytes. Agents close the connection after a request of more than 1 MiB."""
 
 LIMIT_OF_CLIENT: Final = -1.0
-"""Value of `Request.limit_s` that selects the time limit of the client."""
+"""Value of `CommandCall.limit_s` that selects the time limit of the client."""
 
 A_co = TypeVar("A_co", covariant=True)
 S_co = TypeVar("S_co", covariant=True)
@@ -60,7 +60,7 @@ class Expected:
             self.changed.set()
 
 
-class Request(Expected, Generic[S_co, A_co]):
+class CommandCall(Expected, Generic[S_co, A_co]):
     """A request and its answer. The result is an `S_co` in `Client`, and an `A_co` in `AsyncClient`."""
 
     def __init__(
@@ -114,7 +114,7 @@ class Request(Expected, Generic[S_co, A_co]):
         raise (UnsureError if self._error.startswith(UNSURE) else AgentError)(self._error)
 
 
-Call: TypeAlias = Request[T, T]
+Call: TypeAlias = CommandCall[T, T]
 """A request with the same result in both clients."""
 
 
@@ -131,19 +131,19 @@ def _checked(payload: bytes) -> bytes:
 
 def handshake() -> Call[None]:
     """Start the conversation."""
-    return Request("handshake", RPC_VERSION)
+    return CommandCall("handshake", RPC_VERSION)
 
 
 def auth(token: str) -> Call[None]:
     """Authenticate with the agent's token."""
-    return Request("auth", token)
+    return CommandCall("auth", token)
 
 
 def members() -> Call[tuple[serfmp.client.Member, ...]]:
     """Return all members that the agent knows."""
     from serfmp.client.members import make_members
 
-    return Request("members", make=make_members)
+    return CommandCall("members", make=make_members)
 
 
 def members_filtered(
@@ -152,7 +152,7 @@ def members_filtered(
     """Return the members that match all expressions. These are in RE2 syntax and must match the whole value."""
     from serfmp.client.members import make_members
 
-    return Request("members-filtered", dict(tags or {}), status, name, make=make_members)
+    return CommandCall("members-filtered", dict(tags or {}), status, name, make=make_members)
 
 
 def join(addresses: Sequence[str], *, replay: bool = False, limit_s: float | None = SLOW_CALL_LIMIT_S) -> Call[int]:
@@ -160,7 +160,7 @@ def join(addresses: Sequence[str], *, replay: bool = False, limit_s: float | Non
 
     With `replay`, the agent also delivers earlier user events. Raise `JoinError` if no agent was reached.
     """
-    return Request("join", as_list(addresses), replay, make=int, limit_s=limit_s, error_type=JoinError)
+    return CommandCall("join", as_list(addresses), replay, make=int, limit_s=limit_s, error_type=JoinError)
 
 
 def event(name: str, payload: bytes = b"", *, coalesce: bool = True) -> Call[None]:
@@ -168,12 +168,12 @@ def event(name: str, payload: bytes = b"", *, coalesce: bool = True) -> Call[Non
 
     With `coalesce`, a node may deliver only the last of several events with this name that arrive within a short time.
     """
-    return Request("event", name, _checked(payload), coalesce)
+    return CommandCall("event", name, _checked(payload), coalesce)
 
 
 def leave(*, limit_s: float | None = SLOW_CALL_LIMIT_S) -> Call[None]:
     """Make the agent leave the cluster and stop."""
-    return Request("leave", limit_s=limit_s)
+    return CommandCall("leave", limit_s=limit_s)
 
 
 def force_leave(node: str, *, prune: bool = False) -> Call[None]:
@@ -181,19 +181,19 @@ def force_leave(node: str, *, prune: bool = False) -> Call[None]:
 
     An unknown name is not an error.
     """
-    return Request("force-leave", node, prune)
+    return CommandCall("force-leave", node, prune)
 
 
 def stats() -> Call[dict[str, dict[str, str]]]:
     """Return information about the agent, by section and name."""
-    return Request("stats", make=STATS.read)
+    return CommandCall("stats", make=STATS.read)
 
 
 def handlers() -> Call[tuple[Handler, ...]]:
     """Return the agent's event handlers with their last results. Only for serfmp agents."""
     from serfmp.client.records import make_handlers
 
-    return Request("handlers", make=make_handlers)
+    return CommandCall("handlers", make=make_handlers)
 
 
 def run_handler(name: str, event: str = "", payload: bytes = b"") -> Call[tuple[int, bool]]:
@@ -202,43 +202,43 @@ def run_handler(name: str, event: str = "", payload: bytes = b"") -> Call[tuple[
     Without `event`, the handler runs for its last event again, or for an example event if it has not run yet. Return
     the number of the invocation, and whether the last event was used. `handlers()` shows the result under that number.
     """
-    return Request("run-handler", name, event, _checked(payload))
+    return CommandCall("run-handler", name, event, _checked(payload))
 
 
 def bus() -> Call[tuple[str, str]]:
     """Return the ZeroMQ addresses of the agent's monitor bus, for `BusMonitor`. Only for serfmp agents."""
-    return Request("bus")
+    return CommandCall("bus")
 
 
 def uptime() -> Call[float]:
     """Return the seconds since the start of the agent. Only for serfmp agents."""
-    return Request("uptime", make=float)
+    return CommandCall("uptime", make=float)
 
 
 def config() -> Call[tuple[Setting, ...]]:
     """Return the agent's configuration without secrets. Only for serfmp agents."""
     from serfmp.client.records import Setting
 
-    return Request("config", make=lambda rows: tuple(Setting(key, value, origin) for key, origin, value in rows))
+    return CommandCall("config", make=lambda rows: tuple(Setting(key, value, origin) for key, origin, value in rows))
 
 
 def reload() -> Call[ReloadResult]:
     """Make the agent read its configuration files again. Only for serfmp agents."""
     from serfmp.client.records import ReloadResult
 
-    return Request("reload", make=lambda lines, ok: ReloadResult(ok, lines))
+    return CommandCall("reload", make=lambda lines, ok: ReloadResult(ok, lines))
 
 
 def why(node: str = "") -> Call[History]:
     """Return the observations that led to a node's state, by default the agent's own. Only for serfmp agents."""
     from serfmp.client.records import make_history
 
-    return Request("why", node, make=make_history)
+    return CommandCall("why", node, make=make_history)
 
 
 def tags(change: Mapping[str, str] | None = None, delete: Sequence[str] = ()) -> Call[None]:
     """Delete, then set tags of the agent's node. Returns when the change has been broadcast."""
-    return Request("tags", dict(change or {}), as_list(delete))
+    return CommandCall("tags", dict(change or {}), as_list(delete))
 
 
 def install_key(key: str) -> Call[KeyResult]:
@@ -265,14 +265,14 @@ def list_keys() -> Call[KeyResult]:
 def _keys(command: str, *values: Body) -> Call[KeyResult]:
     from serfmp.client.records import make_key_result
 
-    return Request(command, *values, make=make_key_result, error_type=KeysError)
+    return CommandCall(command, *values, make=make_key_result, error_type=KeysError)
 
 
 def coordinate(node: str) -> Call[Coordinate | None]:
     """Return the network coordinate of a node, or None if the agent does not know it."""
     from serfmp.client.records import make_coordinate
 
-    return Request("get-coordinate", node, make=make_coordinate)
+    return CommandCall("get-coordinate", node, make=make_coordinate)
 
 
 def respond(query: QueryEvent | int, payload: bytes, *, response_limit: int = 0) -> Call[None]:
@@ -282,27 +282,27 @@ def respond(query: QueryEvent | int, payload: bytes, *, response_limit: int = 0)
     does not fit into a packet.
     """
     values = (query if isinstance(query, int) else query.id), _checked(payload)
-    return Request("respond", *values, response_limit) if response_limit else Request("respond", *values)
+    return CommandCall("respond", *values, response_limit) if response_limit else CommandCall("respond", *values)
 
 
-def stream(filters: str = "*") -> Request[Stream, AsyncRecords[Event]]:
+def stream(filters: str = "*") -> CommandCall[Stream, AsyncRecords[Event]]:
     """Subscribe to events. Filters are `*`, `member-join`, `user`, `user:deploy` and so on, joined by commas."""
     from serfmp.client.records import read_event
 
-    return Request("stream", filters, make=read_event)
+    return CommandCall("stream", filters, make=read_event)
 
 
-def monitor(level: str = "INFO") -> Request[Monitor, AsyncRecords[str]]:
+def monitor(level: str = "INFO") -> CommandCall[Monitor, AsyncRecords[str]]:
     """Subscribe to the agent's log. `level` is the minimum level: trace, debug, info, warn or err.
 
     The agent first sends its most recent lines. A connection can have one such subscription.
     """
-    return Request("monitor", level, make=lambda record: LOG_RECORD.read(record)[0])
+    return CommandCall("monitor", level, make=lambda record: LOG_RECORD.read(record)[0])
 
 
 def stop(sequence: int) -> Call[None]:
     """End the subscription with this sequence number."""
-    return Request("stop", sequence)
+    return CommandCall("stop", sequence)
 
 
 def query(
@@ -315,7 +315,7 @@ def query(
     relay_factor: int = 0,
     timeout_s: float = 0.0,
     failures: bool = False,
-) -> Request[Query, AsyncQuery]:
+) -> CommandCall[Query, AsyncQuery]:
     """Send a query to all nodes, or to those with one of the names in `nodes` and with matching `tags`.
 
     The values of `tags` are RE2 expressions, which may match a part of the value. With `ack`, each node also confirms
@@ -326,7 +326,7 @@ def query(
     values = [as_list(nodes), dict(tags or {}), ack, relay_factor, int(timeout_s * 1e9), name, _checked(payload)]
     if failures:  # Serf does not have this field
         values.append(True)
-    return Request("query", *values, make=_read_query_answer)
+    return CommandCall("query", *values, make=_read_query_answer)
 
 
 def _read_query_answer(record: Decoded) -> QueryAnswer:
@@ -344,7 +344,7 @@ def services(name: str = "", *, passing: bool = False) -> Call[tuple[Instance, .
     from serfmp.client.members import make_members
     from serfmp.client.service_records import find_instances, tag_filter
 
-    return Request(
+    return CommandCall(
         "members-filtered",
         tag_filter(name),
         "",
@@ -358,12 +358,12 @@ def service_report(name: str = "") -> Call[ServiceReport]:
     """Return what `services` returns, with the checks and drains of the agent's node. Only for serfmp agents."""
     from serfmp.client.service_records import make_service_report
 
-    return Request("services", name, make=make_service_report)
+    return CommandCall("services", name, make=make_service_report)
 
 
 def drain(reason: str = "", service: str = "") -> Call[None]:
     """Announce all services of the agent's node as down, or only this one, until `undrain`. Only for serfmp agents."""
-    return Request("drain-service", reason, service) if service else Request("drain", reason)
+    return CommandCall("drain-service", reason, service) if service else CommandCall("drain", reason)
 
 
 def undrain(service: str = "") -> Call[None]:
@@ -371,7 +371,7 @@ def undrain(service: str = "") -> Call[None]:
 
     With `service`, end only the drains of that service alone.
     """
-    return Request("undrain-service", service) if service else Request("undrain")
+    return CommandCall("undrain-service", service) if service else CommandCall("undrain")
 
 
 def set_value(key: str, value: bytes, *, wait_s: float = 0.0, applied: bool = False) -> Call[ValueWrite]:
@@ -396,7 +396,7 @@ def _write(command: str, wait_s: float, *values: Body, applied: bool) -> Call[Va
 
     if applied and not wait_s:
         raise ValueError("applied needs wait_s, the time to wait for the handlers")
-    return _waiting(Request(command, *values, wait_s, user_at_host(), applied, make=make_write), wait_s)
+    return _waiting(CommandCall(command, *values, wait_s, user_at_host(), applied, make=make_write), wait_s)
 
 
 def _waiting(request: Call[T], wait_s: float) -> Call[T]:
@@ -412,7 +412,7 @@ def value_status(key: str, *, wait_s: float = 5.0, until: str = "answered") -> C
     """
     from serfmp.client.value_records import make_status
 
-    return _waiting(Request("value-status", key, wait_s, until, make=make_status), wait_s)
+    return _waiting(CommandCall("value-status", key, wait_s, until, make=make_status), wait_s)
 
 
 def get_value(key: str) -> Call[ValueEntry | None]:
@@ -422,7 +422,7 @@ def get_value(key: str) -> Call[ValueEntry | None]:
     """
     from serfmp.client.value_records import make_entries
 
-    return Request("value-get", key, make=lambda rows: next(iter(make_entries(rows)), None))
+    return CommandCall("value-get", key, make=lambda rows: next(iter(make_entries(rows)), None))
 
 
 def list_values(prefix: str = "", *, deleted: bool = False) -> Call[tuple[ValueEntry, ...]]:
@@ -432,10 +432,10 @@ def list_values(prefix: str = "", *, deleted: bool = False) -> Call[tuple[ValueE
     """
     from serfmp.client.value_records import make_entries
 
-    return Request("value-list", prefix, deleted, make=make_entries)
+    return CommandCall("value-list", prefix, deleted, make=make_entries)
 
 
-def watch_values(prefix: str = "") -> Request[ValueWatch, AsyncRecords[ValueEntry]]:
+def watch_values(prefix: str = "") -> CommandCall[ValueWatch, AsyncRecords[ValueEntry]]:
     """Subscribe to the retained values whose keys begin with `prefix`. Needs an agent with `orchestration`.
 
     The present entries arrive first, then changes. The `value` of a deleted key is None. A program that reads slowly
@@ -443,4 +443,4 @@ def watch_values(prefix: str = "") -> Request[ValueWatch, AsyncRecords[ValueEntr
     """
     from serfmp.client.value_records import read_entry
 
-    return Request("value-watch", prefix, make=read_entry)
+    return CommandCall("value-watch", prefix, make=read_entry)

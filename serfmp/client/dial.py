@@ -8,10 +8,10 @@ from __future__ import annotations
 
 import _socket
 
-from serfmp.address_text import TLS_SCHEME, for_lookup, port_number, split_host_port, unix_path
 from serfmp.client.errors import ConnectError
 from serfmp.errors import UserError, system_error_text
 from serfmp.light_typing import TYPE_CHECKING
+from serfmp.text.addresses import TLS_SCHEME, for_lookup, port_number, split_host_port, unix_path
 from serfmp.wire.address import join_host_port
 
 if TYPE_CHECKING:

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING
+
 from serfmp.errors import RemoteError
-from serfmp.light_typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from serfmp.client.records import KeyResult

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from serfmp.light_typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
+
 from serfmp.wire.address import to_text
 
 if TYPE_CHECKING:

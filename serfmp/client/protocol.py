@@ -7,16 +7,16 @@ subscriptions arrive between answers, and have the sequence numbers of their req
 from __future__ import annotations
 
 from collections import deque
+from typing import TYPE_CHECKING, Generic, ParamSpec, TypeVar, overload
 
 import msgpack
 
-from serfmp.address_text import TLS_SCHEME
 from serfmp.client import calls
-from serfmp.client.calls import LIMIT_OF_CLIENT, Expected, Request
+from serfmp.client.calls import LIMIT_OF_CLIENT, CommandCall, Expected
 from serfmp.client.errors import ClientError, ConnectionLostError, ProtocolError
 from serfmp.errors import RemoteError
-from serfmp.light_typing import TYPE_CHECKING, Generic, ParamSpec, TypeVar, overload
 from serfmp.model.rpc_commands import COMMANDS, HEADER, REQUEST_HEADER
+from serfmp.text.addresses import TLS_SCHEME
 
 if TYPE_CHECKING:
     import ssl
@@ -49,7 +49,7 @@ T_co = TypeVar("T_co", covariant=True)
 class Records(Expected, Generic[T_co]):
     """A subscription, with a queue of the records that the program has not read yet."""
 
-    def __init__(self, client: BaseClient, request: Request[object, object]) -> None:
+    def __init__(self, client: BaseClient, request: CommandCall[object, object]) -> None:
         self.sequence = request.sequence
         self._client = client
         self._request = request
@@ -97,7 +97,7 @@ class Records(Expected, Generic[T_co]):
 class Method(Generic[P, S, A]):
     """A method of both clients, with the parameters and the docstring of a function in `calls`."""
 
-    def __init__(self, make_request: Callable[P, Request[S, A]]) -> None:
+    def __init__(self, make_request: Callable[P, CommandCall[S, A]]) -> None:
         self._make_request = make_request
 
     @overload
@@ -139,7 +139,7 @@ class BaseClient:
         self._uses_tls = address.startswith(TLS_SCHEME) or (tls is not None and not address.startswith("unix:"))
         self._has_received = False
         self._last_sequence = -1
-        self._requests: dict[int, Request[object, object]] = {}
+        self._requests: dict[int, CommandCall[object, object]] = {}
         """Requests that have not been answered."""
         self._header: tuple[int, str] | None = None
         """Sequence number and error of a message whose body has not arrived."""
@@ -180,7 +180,7 @@ class BaseClient:
     value_status = Method(calls.value_status)
     watch_values = Method(calls.watch_values)
 
-    def _begin(self, request: Request[object, object]) -> bytes:
+    def _begin(self, request: CommandCall[object, object]) -> bytes:
         """Register a request and return its bytes. Raise `lost` if the connection has ended."""
         if self.lost is not None:
             raise self.lost

@@ -10,7 +10,6 @@ from dataclasses import dataclass
 from typing import Any, TypeAlias, TypeVar
 
 from serfmp.client.members import Member, make_members
-from serfmp.model.history import Evidence, History
 from serfmp.model.rpc_commands import (
     EVIDENCE,
     HANDLER_RESULT,
@@ -20,6 +19,7 @@ from serfmp.model.rpc_commands import (
     USER_EVENT,
 )
 from serfmp.model.rpc_types import Fields
+from serfmp.text.observations import Evidence, History
 from serfmp.wire.coordinate import Coordinate
 from serfmp.wire.msgpack_raw import Decoded
 

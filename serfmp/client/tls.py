@@ -15,10 +15,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from serfmp.address_text import TLS_SCHEME, split_host_port
 from serfmp.client.dial import DIAL_TIMEOUT_S, dial_socket
 from serfmp.client.errors import ClientError, ConnectError, ConnectionLostError
 from serfmp.errors import UserError, system_error_text
+from serfmp.text.addresses import TLS_SCHEME, split_host_port
 
 _NO_TLS: Final = (
     "the agent does not seem to use TLS: omit -rpc-tls, or set rpc_tls_cert for the agent; an agent with too many "

@@ -10,10 +10,10 @@ import re
 import socket
 from typing import Final
 
-from serfmp.address_text import MissingPortError, for_lookup, port_number, split_host_port
 from serfmp.config.interfaces import ANY_HOSTS
 from serfmp.config.settings import DEFAULT_PORT, SettingError, setting_errors
 from serfmp.errors import UserError, missing_package
+from serfmp.text.addresses import MissingPortError, for_lookup, port_number, split_host_port
 from serfmp.wire.address import from_text, join_host_port, to_text
 
 _HOST: Final = re.compile(r"([\w-]{1,63}\.)*[\w-]{0,63}|[0-9A-Fa-f:.]*:[0-9A-Fa-f:.]*(%\S+)?")

@@ -15,10 +15,10 @@ from typing import TYPE_CHECKING, Final
 
 from msgspec import structs
 
-from serfmp.address_text import TLS_SCHEME
 from serfmp.config import addresses
 from serfmp.config.abilities import check_limits, check_system
 from serfmp.config.features import build_features, check_features
+from serfmp.config.handlers import parse_handlers
 from serfmp.config.interfaces import ANY_HOSTS, interface_address, require_interface
 from serfmp.config.keyring import decode_key, read_keyring_file
 from serfmp.config.settings import DEFAULT_PORT, SETTINGS, AgentConfig, Setting, SettingError, setting_errors
@@ -33,9 +33,9 @@ from serfmp.model.core_config import (
     USER_EVENT_SIZE_CAP,
     is_valid_name,
 )
-from serfmp.model.handler_specs import parse_handlers
 from serfmp.system.children import CAN_FORK
 from serfmp.system.files import find_name_fault, named_group, runtime_base
+from serfmp.text.addresses import TLS_SCHEME
 from serfmp.wire.address import SRV_SCHEME, Networks
 from serfmp.wire.crypto import Keyring
 from serfmp.wire.messages import NAME_MAX

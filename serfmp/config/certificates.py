@@ -35,8 +35,8 @@ from serfmp.bound import Bound
 from serfmp.config.settings import SettingError
 from serfmp.config.text_files import TextFileError, decode_text, read_bytes
 from serfmp.errors import system_error_text
-from serfmp.plurals import counted
 from serfmp.system import files, memory
+from serfmp.text.plurals import counted
 
 FILE_LIMIT: Final[Annotated[int, Bound("the file is rejected")]] = 1024 * 1024
 """Maximum number of bytes of a certificate or key file."""

@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Final
 
 from serfmp.config import addresses
 from serfmp.config.settings import AgentConfig, SettingError, setting_errors
-from serfmp.digest import short_digest
 from serfmp.system.files import state_base
+from serfmp.text.digests import short_digest
 from serfmp.wire.address import join_host_port
 
 if TYPE_CHECKING:

@@ -17,8 +17,8 @@ from typing import TYPE_CHECKING, Final
 
 from serfmp.config.settings import SETTINGS, Handlers, Tags, Texts, parse_entries
 from serfmp.config.text_files import TextFileError, decode_text, line_at, read_bytes
-from serfmp.durations import parse_duration
 from serfmp.errors import UserError, suggestion, system_error_text
+from serfmp.text.durations import parse_duration
 
 if TYPE_CHECKING:
     from serfmp.config.json_text import Json

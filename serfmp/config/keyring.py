@@ -16,8 +16,8 @@ from typing import Final
 
 from serfmp.config.text_files import TextFileError, read_json
 from serfmp.errors import UserError, system_error_text
-from serfmp.paths import open_file, replace_file
 from serfmp.system.files import CAN_REPLACE_OPEN, lock
+from serfmp.system.paths import open_file, replace_file
 from serfmp.wire.crypto import Keyring
 
 _BASE64: Final = rb"(?s)((?:D{4})*)(D{2}==|D{3}=)?(D*)(.*)".replace(b"D", rb"[A-Za-z0-9+/]")

@@ -20,13 +20,14 @@ from msgspec import structs
 from serfmp.bound import Bound
 from serfmp.config.abilities import check_limits
 from serfmp.config.features import check_value_handlers, python_calls
+from serfmp.config.handlers import HANDLERS_LIMIT, parse_object
 from serfmp.config.settings import AgentConfig
 from serfmp.errors import UserError, system_error_text
-from serfmp.model.handler_specs import HANDLERS_LIMIT, HandlerSpec, parse_object
-from serfmp.model.host_protocol import VERSION
+from serfmp.model.handler_specs import HandlerSpec
 from serfmp.system.children import INTERPRETER_VARIABLES, interpreter_command
 from serfmp.system.commands import own_environment
 from serfmp.system.scripts import Group, Spawner, open_channel
+from serfmp.wire.host_protocol import VERSION
 
 MODULES_LIMIT: Final[Annotated[int, Bound("the start or the reload fails", process="supervisor")]] = 64
 """Maximum number of modules with Python handlers."""

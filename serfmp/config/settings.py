@@ -436,7 +436,7 @@ def parse_entries(key: str, entries: Iterable[object]) -> "tuple[HandlerSpec, ..
         from serfmp.services.specs import parse_services
 
         return parse_services(entries)
-    from serfmp.model.handler_specs import parse_handlers
+    from serfmp.config.handlers import parse_handlers
 
     return parse_handlers(entries)
 

@@ -11,7 +11,7 @@ from typing import Final
 
 from serfmp.config.text_files import TextFileError, read_json
 from serfmp.errors import UserError, system_error_text
-from serfmp.paths import open_file
+from serfmp.system.paths import open_file
 
 _CUT_OFF: Final = "unexpected end of JSON input"
 """Serf has this error, so nothing is added to it."""

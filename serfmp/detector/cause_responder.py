@@ -9,8 +9,8 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
+from serfmp.detector import plain
 from serfmp.detector.guarded_request import pass_request
-from serfmp.model import plain
 from serfmp.model.check_status import CHECKS_PROCESS, Causes, CheckStatus, ShowChecks
 from serfmp.model.owned_tags import DRAINS_TABLE, Drain
 from serfmp.model.requests import RespondRequest

@@ -41,7 +41,7 @@ from serfmp.model.outlook import OUTLOOK_TABLE, REMEMBERED_TABLE
 from serfmp.model.owned_tags import DRAINS_TABLE
 from serfmp.model.requests import Request, RequestId
 from serfmp.model.values import VALUES_DOUBT_TABLE, VALUES_TABLE
-from serfmp.plurals import counted
+from serfmp.text.plurals import counted
 from serfmp.wire.messages import Message
 from serfmp.wire.msgpack_raw import Buffer
 from serfmp.wire.snapshot import SnapshotState

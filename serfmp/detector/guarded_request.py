@@ -9,7 +9,7 @@ from __future__ import annotations
 import traceback
 from typing import TYPE_CHECKING
 
-from serfmp.model import plain
+from serfmp.detector import plain
 
 if TYPE_CHECKING:
     from serfmp.detector.core import Core

@@ -47,7 +47,7 @@ import zmq
 
 from serfmp.bound import Bound
 from serfmp.detector.guarded_request import pass_request
-from serfmp.model.events import Event, HandlersChanged, MemberEvent, QueryReceived
+from serfmp.model.events import Event, HandlersChanged, MembersChanged, QueryReceived
 from serfmp.model.owned_tags import ORCHESTRATION_QUERIES
 from serfmp.process import frame_codec, frames
 from serfmp.process.endpoints import CHANNEL_HWM, make_socket
@@ -167,7 +167,7 @@ class Hub:
             if at_once:
                 consumer.next_events_at = 0.0
 
-    def answer(self, name: str, generation: int, frame: frames.Response | frames.QueryUpdate) -> None:
+    def answer(self, name: str, generation: int, frame: frames.AnswerFrame | frames.QueryUpdate) -> None:
         """Answer a request, or report on a query, unless the consumer has been restarted since."""
         consumer = self._consumers.get(name)
         if consumer is not None and consumer.generation == generation:
@@ -273,7 +273,7 @@ class Hub:
         consumer.last_examined = consumer.last_acknowledged
         consumer.in_flight.clear()
         consumer.before_events.clear()
-        consumer.after_events = [frame for frame in consumer.after_events if isinstance(frame, frames.Response)]
+        consumer.after_events = [frame for frame in consumer.after_events if isinstance(frame, frames.AnswerFrame)]
         consumer.check_outbox = True
         consumer.snapshot = self._take_snapshot(consumer.wants)
         if self._state is not None and consumer.wants.members:
@@ -320,7 +320,7 @@ class Hub:
                     in_flight.popleft()
                 self._core.acknowledge(consumer.name, consumer.last_acknowledged)
             case frames.FilterEvents(number, after, events, may_delay):
-                answer = frames.Response(number, None, "")
+                answer = frames.AnswerFrame(number, None, "")
                 if consumer.live and consumer.snapshot is None:
                     # At once, because the former filter is valid for the events so far, and later ones must not
                     # overtake.
@@ -332,10 +332,10 @@ class Hub:
                 consumer.filter, consumer.may_delay = frozenset(events), may_delay
                 consumer.last_filtered = max(consumer.last_filtered, after)
                 consumer.check_outbox = True
-            case frames.Request(number, _, body):
+            case frames.QuestionFrame(number, _, body):
                 key = consumer.name, consumer.generation, number
                 if error := pass_request(self._child, self._core, key, body):
-                    consumer.after_events.append(frames.Response(number, None, error))
+                    consumer.after_events.append(frames.AnswerFrame(number, None, error))
 
 
 def is_wanted(event: Event | HandlersChanged, patterns: frozenset[str], is_orchestrated: bool = False) -> bool:
@@ -352,7 +352,7 @@ def is_wanted(event: Event | HandlersChanged, patterns: frozenset[str], is_orche
     if not patterns:
         return False
     label = event.kind.label
-    return label in patterns or (not isinstance(event, MemberEvent) and f"{label}:{event.name}" in patterns)
+    return label in patterns or (not isinstance(event, MembersChanged) and f"{label}:{event.name}" in patterns)
 
 
 def _slices(rows: Iterable[T]) -> Iterator[tuple[bool, bool, list[T]]]:

@@ -35,14 +35,14 @@ from serfmp.detector.records import Recovered
 from serfmp.detector.stored_state import CHECKS_FILE, DRAINS_FILE, LISTS_FILE, VALUES_FILE
 from serfmp.errors import UserError
 from serfmp.model.core_config import CoreConfig
-from serfmp.model.events import MemberEvent, QueryReceived, UserEventReceived
+from serfmp.model.events import MembersChanged, QueryReceived, UserEventReceived
 from serfmp.model.owned_tags import ORCHESTRATION_QUERIES
-from serfmp.paths import replace_file
 from serfmp.process import frames
 from serfmp.process.background import BackgroundThread
 from serfmp.process.loop import EARLY_TIMERS
 from serfmp.process.resources import map_large_blocks
 from serfmp.process.table import Table
+from serfmp.system.paths import replace_file
 from serfmp.wire.address import is_public
 
 if TYPE_CHECKING:
@@ -109,16 +109,16 @@ class Detector:
         self._loop.after_input = self._after_input
         self._loop.next_deadline = self._next_deadline
         self._loop.call_every(STATE_PERIOD, self._report_state)
-        child.on(frames.Request, self._request)
+        child.on(frames.QuestionFrame, self._request)
         child.on(frames.Stop, self._stop)
         child.reporter.send = self._hub.send_report
         self._publish_state()
         if not saved and not child.config.keys and is_public(child.config.advertise_address):
             child.log("WARN", "memberlist", "Binding to public address without encryption!")
 
-    def _request(self, frame: frames.Request) -> None:
+    def _request(self, frame: frames.QuestionFrame) -> None:
         if error := pass_request(self._child, self._core, ("supervisor", 1, frame.number), frame.body):
-            self._child.send_control(frames.Response(frame.number, None, error))
+            self._child.send_control(frames.AnswerFrame(frame.number, None, error))
 
     def _stop(self, frame: frames.Stop) -> None:
         self._flush()
@@ -231,13 +231,13 @@ class Detector:
             case QueryReceived():
                 is_internal = self._child.config.orchestration and event.name.startswith(ORCHESTRATION_QUERIES)
                 self._child.log("DEBUG" if is_internal else "INFO", "agent", f"Received event: query: {event.name}")
-            case MemberEvent():
+            case MembersChanged():
                 self._child.log("INFO", "agent", f"Received event: {event.kind.label}")
         self._hub.publish_events()
 
     def _answer(self, effect: fx.Answer) -> None:
         role, generation, number = effect.request
-        response = frames.Response(number, effect.value, effect.error)
+        response = frames.AnswerFrame(number, effect.value, effect.error)
         if role == "supervisor":
             self._child.send_control(response)
         else:

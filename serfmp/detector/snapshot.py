@@ -25,9 +25,9 @@ from typing import TYPE_CHECKING, Annotated, Final
 from serfmp.bound import Bound
 from serfmp.errors import system_error_text
 from serfmp.model.members import Lifecycle, MemberStatus
-from serfmp.paths import containing_directory, is_own_file, open_file, replace_file
 from serfmp.process.background import BackgroundThread
 from serfmp.system import files
+from serfmp.system.paths import containing_directory, is_own_file, open_file, replace_file
 from serfmp.wire.address import join_host_port, to_text
 from serfmp.wire.snapshot import CLOCK_MAX, LEAVE, SnapshotState, replay, whole_lines
 

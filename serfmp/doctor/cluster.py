@@ -23,7 +23,7 @@ from serfmp.doctor.finding import SHOWN, Finding, Status, list_some
 from serfmp.doctor.gossip import FULL_PACKET
 from serfmp.doctor.start import check_encryption
 from serfmp.errors import UserError
-from serfmp.plurals import counted
+from serfmp.text.plurals import counted
 from serfmp.wire.address import join_host_port
 from serfmp.wire.crypto import Keyring
 from serfmp.wire.packet import PacketFormat

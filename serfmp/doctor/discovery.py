@@ -11,11 +11,11 @@ from collections.abc import Iterator
 from functools import partial
 from typing import Final
 
-from serfmp.address_text import split_host_port
 from serfmp.doctor.cluster import Subject, local_addresses
 from serfmp.doctor.finding import Finding, Status
 from serfmp.errors import system_error_text
 from serfmp.system.sockets import unix_socket
+from serfmp.text.addresses import split_host_port
 
 ANSWER_S: Final = 2.0
 """Seconds to wait for an answer."""

@@ -8,7 +8,7 @@ from typing import Final
 
 from msgspec import Struct
 
-from serfmp.plurals import counted
+from serfmp.text.plurals import counted
 
 SHOWN: Final = 5
 """Maximum number of nodes, services or files in the result of a check."""

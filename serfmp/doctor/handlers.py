@@ -13,13 +13,14 @@ from typing import TYPE_CHECKING, Any, Final
 
 from serfmp.agent.handler_warnings import SHOWN_NAME
 from serfmp.client import AgentError
+from serfmp.config.handlers import parse_handlers
 from serfmp.config.text_files import find_path_fault
 from serfmp.doctor.finding import Finding, Status
 from serfmp.errors import UserError
-from serfmp.events.peer_text import REMEDY, find_risk
-from serfmp.model.handler_specs import HandlerSpec, PythonCall, parse_handlers
-from serfmp.plurals import counted
+from serfmp.events.executors.peer_text import REMEDY, find_risk
+from serfmp.model.handler_specs import HandlerSpec, PythonCall
 from serfmp.system.commands import IS_SH, command_words, find_program, find_syntax_fault, own_environment
+from serfmp.text.plurals import counted
 
 if TYPE_CHECKING:
     from serfmp.client import Client, Handler

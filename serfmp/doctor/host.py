@@ -11,16 +11,16 @@ from typing import Any
 
 from serfmp.agent.runtime_directory import socket_room
 from serfmp.agent.sockets import UDP_RECEIVE_BUFFER
-from serfmp.digest import short_digest
 from serfmp.doctor.finding import Finding, Status
 from serfmp.doctor.handlers import check_handlers
 from serfmp.doctor.orchestration import check_state_dir
 from serfmp.errors import UserError, system_error_text
-from serfmp.paths import containing_directory
-from serfmp.plurals import counted
 from serfmp.process.resources import DESCRIPTORS
 from serfmp.system import files
 from serfmp.system.host import RECEIVE_BUFFER_FILE, hard_limit, is_clock_synchronized
+from serfmp.system.paths import containing_directory
+from serfmp.text.digests import short_digest
+from serfmp.text.plurals import counted
 
 
 def check_host(settings: Mapping[str, Any] | None) -> list[Finding]:

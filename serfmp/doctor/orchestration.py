@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING, Final
 from serfmp.doctor.finding import Finding, Status, list_some
 from serfmp.errors import UserError, system_error_text
 from serfmp.model.values import KEYS_LIMIT, MAP_LIMIT
-from serfmp.paths import containing_directory
-from serfmp.plurals import counted
 from serfmp.system.files import own_user
+from serfmp.system.paths import containing_directory
+from serfmp.text.plurals import counted
 
 if TYPE_CHECKING:
     from serfmp.client import Client

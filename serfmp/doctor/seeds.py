@@ -21,7 +21,7 @@ from serfmp.doctor.cluster import Subject, local_addresses, read_packet_format
 from serfmp.doctor.finding import Finding, Status, list_some
 from serfmp.errors import UserError
 from serfmp.io.gossip.resolver import resolve
-from serfmp.plurals import counted
+from serfmp.text.plurals import counted
 from serfmp.wire.address import SRV_SCHEME, join_host_port
 from serfmp.wire.crypto import Keyring
 from serfmp.wire.packet import PacketFormat

@@ -12,10 +12,10 @@ from functools import partial
 
 from serfmp.client import Member, ServiceReport
 from serfmp.doctor.finding import SHOWN, Finding, Status, list_some
-from serfmp.plurals import counted
 from serfmp.services.instances import Instance, ServiceState, invalid_tags
 from serfmp.services.outages import Outage, find_outages, services_before_leave
 from serfmp.services.texts import describe_check, describe_doubt, describe_drains
+from serfmp.text.plurals import counted
 
 
 def check_services(

@@ -19,7 +19,7 @@ from serfmp.detector.swim.push_pull import interval_factor
 from serfmp.doctor.finding import Finding, Status
 from serfmp.errors import UserError, system_error_text
 from serfmp.model.core_config import Profile
-from serfmp.paths import SOCKET_PATH_LIMIT
+from serfmp.system.paths import SOCKET_PATH_LIMIT
 from serfmp.system.sockets import unix_socket
 from serfmp.wire.address import join_host_port
 from serfmp.wire.stream import COMPRESS_UP_TO

@@ -22,9 +22,9 @@ import msgspec
 from msgspec import structs
 
 from serfmp.events.executors import Run, ShortageError, StartError
-from serfmp.events.invocation import Cause, Invocation, Tick
-from serfmp.events.results import Result
-from serfmp.events.runner import Runner
+from serfmp.events.handlers.invocation import Cause, Invocation, Tick
+from serfmp.events.handlers.results import Result
+from serfmp.events.handlers.runner import Runner
 from serfmp.model.check_status import CheckStatus
 from serfmp.model.requests import HealthRequest, HoldRequest
 from serfmp.process.child import Child

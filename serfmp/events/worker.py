@@ -20,27 +20,27 @@ import msgspec
 from msgspec import structs
 
 from serfmp.bound import Bound
-from serfmp.events.dispatcher import Dispatcher
-from serfmp.events.history import fit_rows
-from serfmp.events.ledger import NUMBER_STEP, Ledger
-from serfmp.events.query_answers import QueryAnswers
-from serfmp.events.runner import STOP_POLL, Runner
+from serfmp.events.handlers.dispatcher import Dispatcher
+from serfmp.events.handlers.history import fit_rows
+from serfmp.events.handlers.ledger import NUMBER_STEP, Ledger
+from serfmp.events.handlers.query_answers import QueryAnswers
+from serfmp.events.handlers.runner import STOP_POLL, Runner
 from serfmp.model.check_status import ShowChecks
-from serfmp.model.events import Event, EventKind, HandlersChanged, MemberEvent, QueryReceived, ValueChanged
+from serfmp.model.events import Event, EventKind, HandlersChanged, MembersChanged, QueryReceived, ValueChanged
 from serfmp.model.handler_runs import HandlerStatus, RunHandler, ShowHandlers, StartedRun
 from serfmp.model.handler_specs import MEMBER_KINDS, HandlerEvent, HandlerSpec
 from serfmp.model.values import VALUES_DOUBT_TABLE, VALUES_TABLE, ValueEntry, ValuesDoubt
-from serfmp.plurals import counted
 from serfmp.process import frames
 from serfmp.process.child import Child
 from serfmp.process.detector_channel import DetectorChannel
 from serfmp.process.table import Table
 from serfmp.process.table_copy import TableCopy, TableReceiver
+from serfmp.text.plurals import counted
 
 if TYPE_CHECKING:
     from serfmp.events.checks import Checks
-    from serfmp.events.jobs import Jobs
-    from serfmp.events.value_runs import ValueRuns
+    from serfmp.events.rollouts import Jobs
+    from serfmp.events.values.runs import ValueRuns
 
 ROLLOUT_QUERY: Final = "_serfmp_run"
 """`serfmp.rollout.messages.QUERY`, which only an agent with `orchestration` imports."""
@@ -104,16 +104,16 @@ class Worker:
         self._render_all()
         self._value_runs: ValueRuns | None = None
         if values:
-            from serfmp.events import value_runs
+            from serfmp.events.values import runs as value_runs
 
             self._value_runs = value_runs.ValueRuns(child, self._detector, self._dispatcher, values[0], doubt)
         self._checks: Checks | None = None
         self._configure_checks()
         self._jobs: Jobs | None = None
         if self._has_jobs and self._checks is not None:
-            from serfmp.events import jobs
+            from serfmp.events import rollouts
 
-            self._jobs = jobs.Jobs(child, self._detector, self._dispatcher, self._checks)
+            self._jobs = rollouts.Jobs(child, self._detector, self._dispatcher, self._checks)
         child.on(frames.Reconfigure, lambda _frame: self._configure_checks())
         child.on(frames.Stop, self._on_stop)
         child.respond_to(ShowChecks, lambda _question: self._checks.rows() if self._checks else [])
@@ -171,7 +171,7 @@ class Worker:
         return ["handlers", *sorted(patterns), *([f"query:{ROLLOUT_QUERY}"] if self._has_jobs else [])]
 
     def _keep_last_event(self, event: Event, specs: Iterable[HandlerSpec]) -> None:
-        is_kept = not isinstance(event, MemberEvent) or len(event.members) <= LAST_EVENT_MEMBERS
+        is_kept = not isinstance(event, MembersChanged) or len(event.members) <= LAST_EVENT_MEMBERS
         for spec in specs:
             self._last_events.pop(spec.identity, None)
             if is_kept:
@@ -182,9 +182,9 @@ class Worker:
     def _render_all(self) -> None:
         """Run the handlers that keep a file in step with the members: after a start, and after a reload."""
         for spec in self._ledger.handlers:
-            kinds = [kind for kind in MEMBER_KINDS if spec.template and spec.runs(MemberEvent(0, kind, ()))]
+            kinds = [kind for kind in MEMBER_KINDS if spec.template and spec.runs(MembersChanged(0, kind, ()))]
             if kinds or (spec.template and any(pattern.kind is EventKind.VALUE for pattern in spec.patterns)):
-                self._dispatcher.submit(spec, MemberEvent(0, kinds[0] if kinds else EventKind.MEMBER_UPDATE, ()))
+                self._dispatcher.submit(spec, MembersChanged(0, kinds[0] if kinds else EventKind.MEMBER_UPDATE, ()))
 
     def _compact_ledger(self) -> None:
         if self._table.compact_some():

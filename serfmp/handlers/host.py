@@ -1,4 +1,4 @@
-"""The process in which one Python handler runs, one call at a time (`serfmp.model.host_protocol`).
+"""The process in which one Python handler runs, one call at a time (`serfmp.wire.host_protocol`).
 
 Standard input is the socket to the worker, and both outputs are a pipe to it. The module is imported during the first
 call, so that the handler's timeout and output cover the import. SIGTERM raises `Interrupted` in a call, and ends an
@@ -30,9 +30,9 @@ from serfmp.handlers.arguments import (
     to_output,
 )
 from serfmp.handlers.loading import Code, describe_exception
-from serfmp.model.host_protocol import IMPORT_FAILED, IS_LAST, LENGTH, MAGIC, REPLY, VERSION, Call, Setup
 from serfmp.system.signal_mask import unblock_signal
 from serfmp.wire.address import to_text
+from serfmp.wire.host_protocol import IMPORT_FAILED, IS_LAST, LENGTH, MAGIC, REPLY, VERSION, Call, Setup
 
 if TYPE_CHECKING:
     import asyncio

@@ -17,8 +17,8 @@ from typing import TYPE_CHECKING
 from serfmp.handlers.decorators import check_function, find_mark
 from serfmp.handlers.host import UPGRADED, take_socket
 from serfmp.handlers.loading import Code, describe_exception
-from serfmp.model.host_protocol import VERSION
 from serfmp.system.children import end_with
+from serfmp.wire.host_protocol import VERSION
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator, Sequence

@@ -12,10 +12,11 @@ from collections.abc import Awaitable, Callable, Mapping
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, TypedDict, TypeVar
 
+from serfmp.config.handlers import parse_object
 from serfmp.errors import UserError
 from serfmp.handlers.arguments import Check, Event, Member, MemberEvent, Query, UserEvent, ValueChange, to_output
 from serfmp.handlers.decorators import find_mark
-from serfmp.model.handler_specs import Pattern, parse_object
+from serfmp.model.handler_specs import Pattern
 
 if TYPE_CHECKING:
     from typing import Unpack

@@ -31,7 +31,7 @@ class EventKind(IntEnum):
         return self.name.lower().replace("_", "-")
 
 
-class MemberEvent(msgspec.Struct, frozen=True, array_like=True, tag="member-event"):
+class MembersChanged(msgspec.Struct, frozen=True, array_like=True, tag="member-event"):
     """Members have joined, left, failed, changed their tags, or were removed."""
 
     sequence: int
@@ -75,7 +75,7 @@ class QueryReceived(msgspec.Struct, frozen=True, array_like=True, tag="query-eve
         return EventKind.QUERY
 
 
-Event = MemberEvent | UserEventReceived | QueryReceived
+Event = MembersChanged | UserEventReceived | QueryReceived
 
 
 class ValueChanged(msgspec.Struct, frozen=True, array_like=True, tag="value-event"):

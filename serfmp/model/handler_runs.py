@@ -6,7 +6,7 @@ from typing import Self
 import msgspec
 
 from serfmp.errors import UserError, suggestion
-from serfmp.model.events import EventKind, MemberEvent, QueryReceived, UserEventReceived, ValueChanged
+from serfmp.model.events import EventKind, MembersChanged, QueryReceived, UserEventReceived, ValueChanged
 from serfmp.model.handler_specs import HandlerEvent, HandlerSpec, parse_pattern
 from serfmp.model.members import Member
 from serfmp.model.questions import Question
@@ -118,7 +118,7 @@ def build_event(
         member = find_member(name)
         if member is None:
             raise UserError(f"The agent does not know a node '{name}'")
-        event = MemberEvent(0, pattern.kind, (member,))
+        event = MembersChanged(0, pattern.kind, (member,))
     if not spec.runs(event) and pattern not in spec.patterns:  # by hand, a handler for rollouts runs, too
         raise UserError(
             f"Handler '{spec.title}' does not run for '{text}', only for {', '.join(map(str, spec.patterns))}"

@@ -1,46 +1,20 @@
-"""Event handlers: which events they want, what they run and how. Parses both forms of the configuration.
+"""Event handlers: which events they want, what they run and how. `serfmp.config.handlers` reads them from files."""
 
-The string form is Serf's:
-
-    handler = script | filters "=" script          split at the first "="
-    filters = filter *( "," filter )               nothing before "=" means "*"
-    filter  = "*" | KIND | "user" | "query" | "user:" name | "query:" name | "value" | "value:" prefix
-            | "rollout:" name
-
-Nothing is trimmed, and names match exactly. The script runs once for each matching filter: `user,*=x` runs `x` twice.
-Retained values and rollouts are additions to Serf's grammar, and `*` does not match them.
-
-The object form has a list of filters, `on`, and a command, `run`, a template, `render`, or a function, `python`; the
-handler runs once per event, even if several filters match. `serfmp.model.run_policy` declares the other keys. An error
-message lists all mistakes, each with its place.
-"""
-
-import sys
-from collections import Counter
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Mapping
 from functools import cached_property
-from typing import Annotated, Final, Self
+from typing import Final, Self
 
 import msgspec
-from msgspec import structs
 
-from serfmp.bound import Bound
-from serfmp.digest import short_digest
-from serfmp.errors import UserError, suggestion
-from serfmp.model.events import Event, EventKind, MemberEvent, ValueChanged
-from serfmp.model.objects import Option, build, read_object, read_text, read_texts, readers
-from serfmp.model.run_policy import DEFAULT, DEFAULT_QUEUE, HOST_KEYS, Order, Overflow, QueuePolicy, RunPolicy
-from serfmp.model.template import build_template
+from serfmp.errors import UserError
+from serfmp.model.events import Event, EventKind, MembersChanged, ValueChanged
+from serfmp.model.run_policy import DEFAULT, DEFAULT_QUEUE, QueuePolicy, RunPolicy
+from serfmp.text.digests import short_digest
+from serfmp.text.objects import read_text, read_texts
 
-HANDLERS_LIMIT: Final[Annotated[int, Bound("the start or the reload fails", process="supervisor")]] = 1024
-"""Maximum number of handlers."""
+NO_COMMAND: Final = "what to run is missing: a shell line, or a list with a program and its arguments"
 
-HANDLERS_SIZE_LIMIT: Final[Annotated[int, Bound("the start or the reload fails", process="supervisor")]] = (
-    4 * 1024 * 1024
-)
-"""Maximum number of bytes of all handlers as JSON. The supervisor sends them to other processes in one frame."""
-
-_KINDS: Final = {kind.label: kind for kind in EventKind}
+KINDS: Final = {kind.label: kind for kind in EventKind}
 _NAMED: Final = frozenset({EventKind.USER, EventKind.QUERY, EventKind.VALUE})
 
 HandlerEvent = Event | ValueChanged
@@ -65,7 +39,7 @@ class Pattern(msgspec.Struct, frozen=True, omit_defaults=True):
             return True
         if self.kind is not event.kind or self.is_for_rollouts:
             return False
-        return isinstance(event, MemberEvent) or self.name in {"", event.name}
+        return isinstance(event, MembersChanged) or self.name in {"", event.name}
 
     def __str__(self) -> str:
         if self.is_for_rollouts:
@@ -75,7 +49,7 @@ class Pattern(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 MEMBER_KINDS: Final = tuple(kind for kind in EventKind if kind not in _NAMED)
-_MEMBER_EVENTS: Final = tuple(map(Pattern, MEMBER_KINDS))
+MEMBER_EVENTS: Final = tuple(map(Pattern, MEMBER_KINDS))
 """Default filters of handlers that render a file."""
 
 
@@ -173,7 +147,7 @@ class HandlerSpec(msgspec.Struct, frozen=True, omit_defaults=True, dict=True):
         """The name, or a digest of all fields. A reload that does not change the handler does not change it either."""
         if self.name:
             return self.name
-        digest = short_digest(_to_json(self.to_plain()).encode())
+        digest = short_digest(to_json(self.to_plain()).encode())
         return f"{digest}.{self.occurrence}" if self.occurrence else digest
 
     @cached_property
@@ -201,7 +175,7 @@ class HandlerSpec(msgspec.Struct, frozen=True, omit_defaults=True, dict=True):
 
     def renders_after(self, event: ValueChanged) -> bool:
         """Return whether it renders a file that a value may change. With the default filters, any value may."""
-        return bool(self.template) and (self.patterns == _MEMBER_EVENTS or bool(self.runs(event)))
+        return bool(self.template) and (self.patterns == MEMBER_EVENTS or bool(self.runs(event)))
 
     def withholds_secrets(self, *, from_all: bool) -> bool:
         """Return whether its scripts lack the variables that look like secrets. `from_all`: `withhold_secrets`."""
@@ -218,57 +192,6 @@ class HandlerSpec(msgspec.Struct, frozen=True, omit_defaults=True, dict=True):
         return msgspec.convert(plain, cls)
 
 
-def parse_handlers(entries: Iterable[object], where: str = "event_handlers") -> tuple[HandlerSpec, ...]:
-    """Return the handlers of these strings and objects, in order.
-
-    Raise `UserError` with all mistakes: Serf's message for a wrong filter in a string, otherwise with the place.
-    """
-    entries = list(entries)
-    if len(entries) > HANDLERS_LIMIT:
-        advice = "let one script serve several events"
-        raise UserError(f"{where}: {len(entries)} handlers are more than the maximum of {HANDLERS_LIMIT}; {advice}")
-    specs: list[HandlerSpec] = []
-    faults: list[str] = []
-    for number, entry in enumerate(entries):
-        place = "" if isinstance(entry, str) else f"{where}[{number}]"
-        try:
-            specs.append(parse_text(entry) if isinstance(entry, str) else parse_object(entry))
-        except UserError as error:
-            faults += [f"{place}{line}" for line in str(error).split("\n")]
-    names = Counter(spec.name for spec in specs if spec.name)
-    faults += [f"{where}: {count} handlers have the name '{name}'" for name, count in names.items() if count > 1]
-    size = sum(len(_to_json(spec.to_plain())) for spec in specs)
-    if size > HANDLERS_SIZE_LIMIT:
-        advice = "move long commands into script files"
-        faults.append(f"{where}: the handlers have {size} bytes, the maximum is {HANDLERS_SIZE_LIMIT}; {advice}")
-    if faults:
-        raise UserError("\n".join(faults))
-    seen: Counter[str] = Counter()
-    result = []
-    for spec in specs:
-        result.append(structs.replace(spec, occurrence=seen[spec.identity]) if spec.identity in seen else spec)
-        seen[spec.identity] += 1
-    return tuple(result)
-
-
-# --- strings ----------------------------------------------------------------------------------------------------------
-
-
-def parse_text(text: str) -> HandlerSpec:
-    """Return the handler of a string. Raise `UserError` with Serf's message."""
-    filters, separator, script = text.partition("=")
-    if not separator:
-        filters, script = "*", text
-    patterns = []
-    for found in (filters or "*").split(","):
-        pattern = parse_pattern(found, allows_values=True)
-        if pattern is None:
-            similar = suggestion(found.partition(":")[0], _KINDS)
-            raise UserError(f"Invalid event script: Event '{found}' invoking '{script}'{similar}")
-        patterns.append(pattern)
-    return HandlerSpec(tuple(patterns), Command(script))
-
-
 def parse_pattern(text: str, *, allows_values: bool = False) -> Pattern | None:
     """Return the filter that a string describes, or None if it is no filter. Only handlers have values and rollouts."""
     if text == "*":
@@ -276,63 +199,10 @@ def parse_pattern(text: str, *, allows_values: bool = False) -> Pattern | None:
     label, colon, name = text.partition(":")
     if label == "rollout" and name and allows_values:
         return Pattern(EventKind.QUERY, name, is_for_rollouts=True)
-    kind = _KINDS.get(label)
+    kind = KINDS.get(label)
     if kind is None or (colon and kind not in _NAMED) or (kind is EventKind.VALUE and not allows_values):
         return None
     return Pattern(kind, name)
-
-
-# --- objects ----------------------------------------------------------------------------------------------------------
-
-
-def parse_object(value: object) -> HandlerSpec:
-    """Return the handler of a configuration object. Raise `UserError` as `read_object` does."""
-    found = read_object(value, _CHECKS, find_faults=_find_faults)
-    head = build(_Head, found)
-    forms = ["object", str(found.get("order"))]
-    patterns, name = head.on or (Pattern(),), head.name
-    if head.render:
-        forms.append("render")
-        patterns, name = head.on or _MEMBER_EVENTS, name or f"render {head.render.destination}"
-    run, queue = build(RunPolicy, found, *forms), build(QueuePolicy, found, *forms)
-    return HandlerSpec(patterns, head.render or head.python or head.run, name, True, run, queue)
-
-
-def _find_faults(found: Mapping[str, object], given: Collection[str]) -> Iterator[str]:
-    """Yield a line for each pair of options that do not fit together."""
-    is_template, queue = "render" in given, build(QueuePolicy, found)
-    if queue.order is Order.AGENT and queue.concurrency != 1:
-        yield ".concurrency: with order 'agent' it is 1"
-    if queue.overflow is Overflow.COALESCE:
-        patterns = build(_Head, found).on if is_template or "on" in given else (Pattern(),)
-        if any(pattern.kind not in MEMBER_KINDS for pattern in patterns):
-            yield ".queue.policy: coalesce is for member events only; 'on' also lets others through"
-    if is_template and "run" in given:
-        yield ".render: a handler has either 'run' or 'render'"
-    if "python" in given:
-        yield from (f".python: a handler has either '{key}' or 'python'" for key in ("run", "render") if key in given)
-        if found.get("output.separate") is False:
-            yield ".output.separate: what a function prints is always separate from its response"
-    else:
-        yield from (f".{key}: only a handler with 'python' has this key" for key in HOST_KEYS if found.get(key))
-        if not is_template and "run" not in given:
-            yield f".run: {_NO_COMMAND}"
-
-
-def _patterns(value: object) -> tuple[Pattern, ...]:
-    texts = read_texts(value)
-    patterns = [parse_pattern(text, allows_values=True) for text in texts]
-    faults = [
-        f"[{number}]: '{text}' is no filter{suggestion(text.partition(':')[0], _KINDS)}; such as member-join, "
-        "user:deploy, query, *"
-        for number, (text, pattern) in enumerate(zip(texts, patterns, strict=True))
-        if pattern is None
-    ]
-    if not texts:
-        faults.append("the list is empty: the handler would never run")
-    if faults:
-        raise UserError("\n".join(faults))
-    return tuple(pattern for pattern in patterns if pattern is not None)
 
 
 def read_command(value: object) -> Command:
@@ -343,7 +213,7 @@ def read_command(value: object) -> Command:
             raise UserError("the list is empty or names no program")
         return Command(words)
     if not read_text(value).strip():
-        raise UserError(_NO_COMMAND)
+        raise UserError(NO_COMMAND)
     return Command(str(value))
 
 
@@ -355,28 +225,8 @@ def read_python(value: object) -> PythonCall:
     return PythonCall(module, function)
 
 
-def _to_json(value: object) -> str:
+def to_json(value: object) -> str:
+    """Return the same text for equal values."""
     import json  # an agent without handlers and files does not need it
 
     return json.dumps(value, sort_keys=True)
-
-
-def _render(value: object) -> Render:
-    template = build_template(value)
-    text = _to_json(value)
-    words = (sys.executable, "-P", "-m", "serfmp", "render", "-handler", f"-template={text}")
-    return Render(words, template.source, template.destination)
-
-
-class _Head(msgspec.Struct):
-    """The keys of a handler that say what it does, and for which events."""
-
-    name: Annotated[str, Option(read_text)] = ""
-    on: Annotated[tuple[Pattern, ...], Option(_patterns)] = ()
-    run: Annotated[Command, Option(read_command)] = Command("")
-    render: Annotated[Render | None, Option(_render)] = None
-    python: Annotated[PythonCall | None, Option(read_python)] = None
-
-
-_NO_COMMAND: Final = "what to run is missing: a shell line, or a list with a program and its arguments"
-_CHECKS: Final = readers(_Head, RunPolicy, QueuePolicy)

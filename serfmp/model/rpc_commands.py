@@ -13,7 +13,8 @@ Serf's structures, because some clients send lists; answers and records in alpha
 
 from __future__ import annotations
 
-from serfmp.light_typing import TYPE_CHECKING
+from typing import TYPE_CHECKING
+
 from serfmp.model.rpc_types import (
     ANY,
     BOOLEAN,

@@ -14,8 +14,8 @@ from __future__ import annotations
 
 from itertools import chain
 from operator import itemgetter
+from typing import TYPE_CHECKING, Generic, TypeVar
 
-from serfmp.light_typing import TYPE_CHECKING, Generic, TypeVar
 from serfmp.wire.msgpack_raw import Decoded, flag, integer, items, mapping, raw, real, text
 
 if TYPE_CHECKING:

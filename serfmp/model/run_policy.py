@@ -12,7 +12,8 @@ import msgspec
 
 from serfmp.bound import Bound
 from serfmp.errors import UserError
-from serfmp.model.objects import (
+from serfmp.model.requests import LONG_RESPONSE_LIMIT
+from serfmp.text.objects import (
     Option,
     build,
     choice,
@@ -25,9 +26,10 @@ from serfmp.model.objects import (
     size,
     whole,
 )
-from serfmp.model.requests import LONG_RESPONSE_LIMIT
 
-OUTPUT_LIMIT: Final[Annotated[int, Bound("the last bytes are kept; logged", memory="it * events.lanes:SLOTS")]] = 8192
+OUTPUT_LIMIT: Final[
+    Annotated[int, Bound("the last bytes are kept; logged", memory="it * events.handlers.lanes:SLOTS")]
+] = 8192
 """Maximum number of bytes of output kept of a script, unless its handler has an `output` limit."""
 
 QUEUE_LIMIT: Final[

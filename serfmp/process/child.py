@@ -155,7 +155,7 @@ class Child:
             del self._requests[next(iter(self._requests))]
         self._last_request += 1
         self._requests[self._last_request] = lambda value, error: callback(question.read_answer(value), error)
-        self._control.send(frames.Request(self._last_request, type(question).__name__, question, process))
+        self._control.send(frames.QuestionFrame(self._last_request, type(question).__name__, question, process))
 
     def ready(self) -> None:
         """Report to the supervisor that this process has started."""
@@ -171,9 +171,9 @@ class Child:
             case frames.Reconfigure(fields):
                 self.config = self.config.changed(fields)
                 self.log_sink.set_level(self.config.log_level)
-            case frames.Request() if frames.Request not in self._actions:
+            case frames.QuestionFrame() if frames.QuestionFrame not in self._actions:
                 self._respond(frame)
-            case frames.Response(number, value, error):
+            case frames.AnswerFrame(number, value, error):
                 callback = self._requests.pop(number, None)
                 if callback is not None:
                     callback(value, error)
@@ -181,9 +181,9 @@ class Child:
         if action is not None:
             action(frame)
 
-    def _respond(self, request: frames.Request) -> None:
+    def _respond(self, request: frames.QuestionFrame) -> None:
         def answer(value: Body, error: str) -> None:
-            self._control.send(frames.Response(request.number, value, error))
+            self._control.send(frames.AnswerFrame(request.number, value, error))
 
         responder = self._responders.get(request.kind)
         if responder is None:

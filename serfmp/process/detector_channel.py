@@ -83,7 +83,7 @@ class DetectorChannel:
         self.live = False
         """Whether the current detector has responded."""
         self._last_request = 0
-        self._requests: dict[int, tuple[frames.Request | frames.FilterEvents, Callback[Body]]] = {}
+        self._requests: dict[int, tuple[frames.QuestionFrame | frames.FilterEvents, Callback[Body]]] = {}
         self._subscribed: list[Callback[Body]] = []
         """Callbacks of filters that are part of the present subscription."""
         self._generation = 0
@@ -106,7 +106,7 @@ class DetectorChannel:
             callback(None, f"too many requests wait for the detector ({PENDING_LIMIT}); try again later")
             return 0
         self._last_request += 1
-        frame = frames.Request(self._last_request, type(request).__name__, request)
+        frame = frames.QuestionFrame(self._last_request, type(request).__name__, request)
         self._requests[frame.number] = frame, lambda value, error: callback(request.read_answer(value), error)
         if self.live:
             self._send(frame)
@@ -219,7 +219,7 @@ class DetectorChannel:
                         self._on_event(event)
             case frames.TableRows(table):
                 self._tables[table].update(frame)
-            case frames.Response(number, value, error):
+            case frames.AnswerFrame(number, value, error):
                 waiting = self._requests.pop(number, None)
                 if waiting is not None:
                     waiting[1](value, error)

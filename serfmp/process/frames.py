@@ -207,7 +207,7 @@ class Subscribe(Frame, frozen=True):
 
 
 class FilterEvents(Frame, frozen=True):
-    """Change which events the consumer wants, from the next event on. A `Response` with this number confirms it.
+    """Change which events the consumer wants, from the next event on. A `AnswerFrame` with this number confirms it.
 
     `after` is the number of the last event that the consumer has received.
     """
@@ -224,7 +224,7 @@ class Acknowledge(Frame, frozen=True):
     sequence: int
 
 
-class Request(Frame, frozen=True):
+class QuestionFrame(Frame, frozen=True):
     """Ask a process for something. The supervisor forwards requests between its children."""
 
     number: int
@@ -237,8 +237,8 @@ class Request(Frame, frozen=True):
     """Name of the process that must respond. Empty if the frame is sent to it directly."""
 
 
-class Response(Frame, frozen=True):
-    """The response to the `Request` of this number: a value, or the text of an error."""
+class AnswerFrame(Frame, frozen=True):
+    """The response to the `QuestionFrame` of this number: a value, or the text of an error."""
 
     number: int
     value: Body

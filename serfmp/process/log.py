@@ -23,11 +23,11 @@ from msgspec import Struct
 
 from serfmp.bound import Bound
 from serfmp.config.settings import LOG_LEVELS
-from serfmp.escaping import json_text, log_text
 from serfmp.process.frames import LogLine
 from serfmp.process.log_stream import MessageWriter
 from serfmp.process.packing import pack, unpack
 from serfmp.system.sockets import is_half_full
+from serfmp.text.escaping import json_text, log_text
 
 if TYPE_CHECKING:
     import socket

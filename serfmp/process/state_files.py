@@ -22,8 +22,8 @@ from typing import TYPE_CHECKING, Annotated, Final, TypeVar
 
 from serfmp.bound import Bound
 from serfmp.errors import UserError, system_error_text
-from serfmp.paths import containing_directory, exchange_file, is_own_file, open_file
 from serfmp.system import files
+from serfmp.system.paths import containing_directory, exchange_file, is_own_file, open_file
 
 if TYPE_CHECKING:
     from collections.abc import Callable

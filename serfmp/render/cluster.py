@@ -9,7 +9,7 @@ from contextlib import suppress
 from typing import Final
 
 from serfmp.client import AgentError, ClientError, UnsureError
-from serfmp.client.calls import Call, Request
+from serfmp.client.calls import Call, CommandCall
 from serfmp.client.members import Member, make_members
 from serfmp.client.watch import MemberWatch
 from serfmp.errors import UserError
@@ -126,7 +126,9 @@ class FollowedCluster:
         return self._watch.round_trip_s(name, self._own)
 
     def _read_kept(self) -> list[Node]:
-        request: Call[tuple[Member, ...]] = Request("members-filtered", {}, KEPT_STATUS, "", True, make=make_members)
+        request: Call[tuple[Member, ...]] = CommandCall(
+            "members-filtered", {}, KEPT_STATUS, "", True, make=make_members
+        )
         found = self._watch.ask(lambda client: client.do(request))
         return [Node(one.name, one.address, one.port, StatusText("alive"), TextMap(one.tags)) for one in found]
 

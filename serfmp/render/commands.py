@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Final
 
-from serfmp.model.template import AGENT_NICE, LOAD_ID
+from serfmp.config.template import AGENT_NICE, LOAD_ID
 from serfmp.render.plan import ShellCommand
 from serfmp.system.scripts import start_detached, take_exit
 

@@ -1,4 +1,4 @@
-"""A file that the renderer writes, with the same care as the agent writes its own (`serfmp.paths`).
+"""A file that the renderer writes, with the same care as the agent writes its own (`serfmp.system.paths`).
 
 `.NAME.lock` beside the file belongs to one renderer at a time, and contains the file's `Memory` as JSON. In the first
 format it was empty, or had the word `reload` while one was owed. `.NAME.new` exists while the check runs. If the
@@ -19,13 +19,13 @@ from typing import Final
 
 import msgspec
 
+from serfmp.config.template import Template
 from serfmp.config.text_files import read_bytes
-from serfmp.digest import short_digest
 from serfmp.errors import UserError
-from serfmp.model.template import Template
-from serfmp.paths import containing_directory, open_file, replace_file, write_at
 from serfmp.render.plan import Memory
 from serfmp.system.files import NONBLOCK, find_group, find_name_fault, find_user, lock, own_user, set_rights
+from serfmp.system.paths import containing_directory, open_file, replace_file, write_at
+from serfmp.text.digests import short_digest
 
 SIZE_LIMIT: Final = 256 * 1024 * 1024
 """Maximum size of a destination and of its memory, in bytes."""

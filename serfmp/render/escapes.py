@@ -21,7 +21,7 @@ from typing import Final
 from msgspec import Struct, structs
 
 from serfmp.errors import UserError
-from serfmp.model.labels import label_digest, zone_label
+from serfmp.text.labels import label_digest, zone_label
 
 ADDRESSES_CACHED: Final = 16384
 """Maximum number of addresses that are remembered as valid: checking one takes 10 µs."""

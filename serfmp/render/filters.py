@@ -9,9 +9,9 @@ from typing import Final
 import msgspec
 
 from serfmp.errors import UserError, suggestion
-from serfmp.model.labels import second_label, zone_label
 from serfmp.render.escapes import haproxy_name, is_ip
 from serfmp.services.instances import NAME_RULE, ServiceState, is_service_name, read_instances
+from serfmp.text.labels import second_label, zone_label
 
 STATUSES: Final = ("alive", "leaving", "left", "failed", "none")
 

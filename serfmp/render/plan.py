@@ -20,9 +20,9 @@ from typing import Final, NamedTuple, Protocol
 import msgspec
 from msgspec.structs import replace
 
+from serfmp.config.template import RETRY_LIMIT, Template
 from serfmp.errors import UserError
-from serfmp.model.template import RETRY_LIMIT, Template
-from serfmp.plurals import counted
+from serfmp.text.plurals import counted
 
 RETRY: Final = 1.0
 """Seconds until a failed attempt is repeated, doubled for each further one; also between two looks at a held group."""

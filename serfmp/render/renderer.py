@@ -22,9 +22,8 @@ from typing import Final
 from msgspec.structs import replace
 
 from serfmp.client import ClientError
+from serfmp.config.template import LOAD_ID, Template
 from serfmp.errors import UserError
-from serfmp.model.template import LOAD_ID, Template
-from serfmp.plurals import counted
 from serfmp.render.cluster import FollowedCluster, describe_changes
 from serfmp.render.commands import RunningCommand, collect_exits
 from serfmp.render.destination import Destination, LockedError
@@ -33,6 +32,7 @@ from serfmp.render.templates import Source
 from serfmp.system import reload_signal
 from serfmp.system.files import find_rights_fault
 from serfmp.system.sockets import socket_pair
+from serfmp.text.plurals import counted
 
 LOCK_WAIT: Final = 60.0
 """Seconds for which a single run waits for another renderer of the same file."""

@@ -16,10 +16,10 @@ from typing import Any, Final
 
 import msgspec
 
+from serfmp.config.template import CHECKS, Template, build_template
 from serfmp.config.text_files import read_text
 from serfmp.config.toml_lines import toml_lines
 from serfmp.errors import UserError
-from serfmp.model.template import CHECKS, Template, build_template
 
 SHARED: Final = ("wait", "splay", "join_timeout")
 

@@ -9,7 +9,6 @@ from typing import Annotated, Final, TypeVar
 
 from serfmp.bound import Bound
 from serfmp.errors import UserError, suggestion
-from serfmp.filters import Filter, FilterError
 from serfmp.model.owned_tags import has_orchestration
 from serfmp.rollout.cluster import Candidate, services_of
 from serfmp.rollout.messages import (
@@ -30,6 +29,7 @@ from serfmp.rollout.messages import (
 )
 from serfmp.rollout.texts import names
 from serfmp.services.instances import ServiceState
+from serfmp.text.filters import Filter, FilterError
 
 ABSENT_LIMIT: Final[Annotated[int, Bound("the others are not named")]] = 256
 """Maximum number of members that have left or failed which the plan of a rollout names."""

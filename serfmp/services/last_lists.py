@@ -19,7 +19,7 @@ from typing import Final
 
 from serfmp.model.members import Member
 from serfmp.model.outlook import Doubt, Outlook, Remembered
-from serfmp.plurals import counted
+from serfmp.text.plurals import counted
 
 FRESH_TIME: Final = 6.0
 """Seconds after a restart in which missing members are in all answers. Their agents may be restarting, too."""

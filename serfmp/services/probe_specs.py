@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from serfmp.bound import Bound
 from serfmp.errors import UserError
 from serfmp.model.handler_specs import DEFAULT_STATUSES, SocketProbe, Tls
-from serfmp.model.objects import Option, build, describe, read_flag, read_text, read_whole
+from serfmp.text.objects import Option, build, describe, read_flag, read_text, read_whole
 
 HEADERS_LIMIT: Final[Annotated[int, Bound("the start or the reload fails", process="supervisor")]] = 16 * 1024
 """Maximum number of characters of the headers of a check."""

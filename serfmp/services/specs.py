@@ -16,10 +16,10 @@ from msgspec.structs import replace
 from serfmp.bound import Bound
 from serfmp.errors import UserError
 from serfmp.model.handler_specs import Command, HandlerSpec, PythonCall, read_command, read_python
-from serfmp.model.objects import Option, build, describe, read_object, read_seconds, read_text, readers, whole
 from serfmp.model.run_policy import HOST_KEYS, RunPolicy
 from serfmp.services.instances import NAME_RULE, is_service_name
 from serfmp.services.probe_specs import HttpKeys, ProbeKeys, build_probe, find_http_faults
+from serfmp.text.objects import Option, build, describe, read_object, read_seconds, read_text, readers, whole
 
 CHECKS_LIMIT: Final[Annotated[int, Bound("the start or the reload fails", process="supervisor")]] = 16
 """Maximum number of checks of a service."""

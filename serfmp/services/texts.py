@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-from serfmp.light_typing import TYPE_CHECKING
+from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
     from serfmp.model.check_status import CheckStatus
     from serfmp.model.owned_tags import Drain
-    from serfmp.model.service_rows import CheckRow, DrainRow, InstanceRow
     from serfmp.services.instances import Instance
+    from serfmp.services.rows import CheckRow, DrainRow, InstanceRow
 
 NO_CAUSE = "its node has no failing check for it and no drain; the state has just changed, or its tag was set by hand"
 

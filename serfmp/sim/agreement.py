@@ -13,7 +13,7 @@ from serfmp.detector.swim.suspicion import SuspicionWindow
 from serfmp.model.core_config import Profile
 from serfmp.model.members import Lifecycle, MemberStatus
 from serfmp.sim.cluster import Cluster
-from serfmp.sim.host import Host
+from serfmp.sim.host import SimulatedHost
 from serfmp.sim.invariants import BrokenError
 
 LEFTOVER_LIMIT: Final = 64
@@ -35,12 +35,12 @@ class Agreement:
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
-        self._senders: dict[int, Host] = {}
+        self._senders: dict[int, SimulatedHost] = {}
         """Senders of the user events by number."""
         self._replaced_at: dict[str, int] = {}
         """Number of user events that had been sent when the agent of a host was last replaced."""
 
-    def next_event(self, host: Host) -> int:
+    def next_event(self, host: SimulatedHost) -> int:
         """Return the number of the next user event, which `host` sends: its payload must be this number."""
         number = len(self._senders)
         self._senders[number] = host
@@ -74,7 +74,7 @@ class Agreement:
             if pending:
                 raise BrokenError(f"Leftovers: at {host.name}: events about {pending} are not published")
 
-    def _missing(self, host: Host) -> set[bytes]:
+    def _missing(self, host: SimulatedHost) -> set[bytes]:
         """Return the user events that a host should have and does not."""
         expected = {
             str(number).encode()

@@ -17,7 +17,7 @@ from serfmp.model.events import EventKind
 from serfmp.model.members import MemberStatus
 from serfmp.model.requests import TagsRequest
 from serfmp.sim.cluster import Cluster
-from serfmp.sim.host import Host
+from serfmp.sim.host import SimulatedHost
 from serfmp.sim.invariants import BrokenError, Invariants
 from serfmp.sim.network import Conditions
 from serfmp.wire.messages import Suspect
@@ -105,7 +105,7 @@ class CalmRun:
     def _expect_no_suspects(self) -> None:
         self._expect("no node is suspected", lambda: not self._cluster.has_suspects(), REFUTATION_LIMIT)
 
-    def _expect_status(self, host: Host, status: MemberStatus, seconds: float) -> None:
+    def _expect_status(self, host: SimulatedHost, status: MemberStatus, seconds: float) -> None:
         self._expect(
             f"all show {host.name} as {status.label}", lambda: self._cluster.all_show(host.name, status), seconds
         )
@@ -120,34 +120,34 @@ class CalmRun:
 
     # --- incidents after which all nodes are alive --------------------------------------------------------------------
 
-    def _wait(self, _host: Host, _other: Host) -> None:
+    def _wait(self, _host: SimulatedHost, _other: SimulatedHost) -> None:
         self._cluster.run(QUIET)
         self._expect_no_suspects()
 
-    def _accuse(self, host: Host, accuser: Host) -> None:
+    def _accuse(self, host: SimulatedHost, accuser: SimulatedHost) -> None:
         incarnation = host.running_core.swim.local.incarnation
         self._cluster.forge(accuser, Suspect(incarnation, host.name, "unknown"))
         self._expect_no_suspects()
 
-    def _forge_closed_port(self, host: Host, other: Host) -> None:
+    def _forge_closed_port(self, host: SimulatedHost, other: SimulatedHost) -> None:
         self._cluster.report_closed_port(other, host)
         self._expect_no_failed_probe()
 
-    def _change_tags(self, host: Host, _other: Host) -> None:
+    def _change_tags(self, host: SimulatedHost, _other: SimulatedHost) -> None:
         self._cluster.request(host, TagsRequest({"changed": str(self._rng.random())}, ()))
         self._cluster.run(0.1)
         self._expect_same_record(host)
 
-    def _restart_gossip(self, host: Host, other: Host) -> None:
+    def _restart_gossip(self, host: SimulatedHost, other: SimulatedHost) -> None:
         """Change tags while no packet can be sent: the message must wait."""
         self._cluster.restart_gossip(host, GOSSIP_RESTART)
         self._change_tags(host, other)
 
-    def _move(self, host: Host, _other: Host) -> None:
+    def _move(self, host: SimulatedHost, _other: SimulatedHost) -> None:
         self._cluster.move(host)
         self._expect_same_record(host)
 
-    def _expect_same_record(self, host: Host) -> None:
+    def _expect_same_record(self, host: SimulatedHost) -> None:
         """Expect that all nodes know the tags and the address that this one has now.
 
         Even without packet loss, gossip misses one node in a hundred cases, because it chooses its targets at random.
@@ -163,24 +163,24 @@ class CalmRun:
             self._expect(f"all nodes but one {what}", lambda: count_unaware() <= 1, SPREAD_LIMIT)
         self._expect(f"all {what}", lambda: not count_unaware(), EXCHANGE_LIMIT)
 
-    def _start_rival(self, host: Host, other: Host) -> None:
+    def _start_rival(self, host: SimulatedHost, other: SimulatedHost) -> None:
         """Start a second node with the name of this one, which must keep it."""
         rival = self._cluster.add_rival(host.name)
         self._cluster.join(rival, other)
         self._expect(f"the second {host.name} has ended", lambda: rival.core is None, VOTE_LIMIT)
         self._expect_same_record(host)
 
-    def _cut_pair(self, host: Host, other: Host) -> None:
+    def _cut_pair(self, host: SimulatedHost, other: SimulatedHost) -> None:
         """Helpers must save two nodes that cannot reach each other."""
         self._cluster.network.partition([host.name], [other.name])
         self._expect_no_failed_probe()
 
-    def _refuse_pair(self, host: Host, other: Host) -> None:
+    def _refuse_pair(self, host: SimulatedHost, other: SimulatedHost) -> None:
         """Let a firewall refuse what one node sends to another one. That is no evidence of a crash."""
         self._cluster.network.refuse([host.name], [other.name])
         self._expect_no_failed_probe()
 
-    def _allow_only_streams(self, host: Host, _other: Host) -> None:
+    def _allow_only_streams(self, host: SimulatedHost, _other: SimulatedHost) -> None:
         """Pings by TCP must save a node whose UDP packets are lost, unless TCP also waits for lost packets."""
         network, others = self._cluster.network, self._cluster.hosts.keys() - {host.name}
         network.cut([host.name], others, streams=False)
@@ -205,7 +205,7 @@ class CalmRun:
         lines = [f"Suspect {host.name} has failed, no acks received" for host in running]
         return sum(log.endswith(line) for host in running for log in host.logs for line in lines)
 
-    def _mute(self, host: Host) -> None:
+    def _mute(self, host: SimulatedHost) -> None:
         """Let no member hear one node: it must not declare others failed, and must be back soon afterwards."""
         before = len(host.member_events(EventKind.MEMBER_FAILED))
         self._cluster.network.cut([host.name], self._cluster.hosts.keys() - {host.name})
@@ -217,27 +217,27 @@ class CalmRun:
 
     # --- incidents that end a node ------------------------------------------------------------------------------------
 
-    def _leave(self, host: Host, _other: Host) -> None:
+    def _leave(self, host: SimulatedHost, _other: SimulatedHost) -> None:
         request = self._cluster.leave(host)
         self._expect(f"{host.name} has left", lambda: request in host.answers, 2 * SPREAD_LIMIT)
         self._cluster.crash(host)
         self._expect_status(host, MemberStatus.LEFT, SPREAD_LIMIT)
 
-    def _crash_agent(self, host: Host, _other: Host) -> None:
+    def _crash_agent(self, host: SimulatedHost, _other: SimulatedHost) -> None:
         self._cluster.crash(host)
         self._expect_status(host, MemberStatus.FAILED, CRASH_LIMIT)
 
-    def _lose_host(self, host: Host, _other: Host) -> None:
+    def _lose_host(self, host: SimulatedHost, _other: SimulatedHost) -> None:
         self._cluster.crash(host, silent=True)
         self._expect_failed(host)
 
-    def _inherit_address(self, host: Host, other: Host) -> None:
+    def _inherit_address(self, host: SimulatedHost, other: SimulatedHost) -> None:
         """Give the address of a crashed node to another one, which must not answer pings in its place."""
         self._cluster.crash(host)
         self._cluster.move(other, host.config.address)
         self._expect_failed(host)
         self._expect_same_record(other)
 
-    def _expect_failed(self, host: Host) -> None:
+    def _expect_failed(self, host: SimulatedHost) -> None:
         shortest = SuspicionWindow.for_cluster(self._nodes, LAN).shortest
         self._expect_status(host, MemberStatus.FAILED, shortest + PROBE_LIMIT)

@@ -22,15 +22,15 @@ from msgspec import structs
 from serfmp.detector.effects import AnswerStream, CloseStream, Effect, Endpoint, Log, OpenStream, Resolve, SendPacket
 from serfmp.detector.records import Changes
 from serfmp.detector.swim.node_table import NodeState
-from serfmp.model.acks import ack_for
 from serfmp.model.core_config import LAN, CoreConfig, Departures, Profile
 from serfmp.model.events import Event
 from serfmp.model.members import MemberStatus
 from serfmp.model.owned_tags import OfferedService
 from serfmp.model.requests import AddressRequest, EventRequest, JoinRequest, LeaveRequest, Request
-from serfmp.sim.host import Host, Input
+from serfmp.sim.host import Input, SimulatedHost
 from serfmp.sim.network import Conditions, Network, Rule, Scheduler
 from serfmp.sim.observable import ObservableCore
+from serfmp.wire.acks import ack_for
 from serfmp.wire.address import from_text
 from serfmp.wire.messages import Message, decode_packet_message
 from serfmp.wire.serf_messages import in_lamport_order
@@ -65,9 +65,9 @@ class Overrides(TypedDict, total=False):
 class _Stream(NamedTuple):
     """An open stream: the host and core that opened it, the target, the token, and whether a reply is read."""
 
-    host: Host
+    host: SimulatedHost
     core: ObservableCore
-    target: Host
+    target: SimulatedHost
     token: int
     wants_reply: bool
 
@@ -88,18 +88,18 @@ class Cluster:
         self.profile = profile
         self.scheduler = Scheduler()
         self.network = Network(Random(f"network {seed}"), conditions or Conditions(), self.scheduler)
-        self.hosts: dict[str, Host] = {}
+        self.hosts: dict[str, SimulatedHost] = {}
         self.counters: Counter[str] = Counter()
         """Numbers of `packets` and `streams` of all hosts, of streams that got `connections`, and of `user streams`."""
-        self.on_log: Callable[[Host, Log], None] | None = None
+        self.on_log: Callable[[SimulatedHost, Log], None] | None = None
         """Called for each log line."""
-        self.on_event: Callable[[Host, str, Event], None] | None = None
+        self.on_event: Callable[[SimulatedHost, str, Event], None] | None = None
         """Called for each event that a consumer gets."""
         self._invariants = invariants
         self._config = config
         self._addresses = 0
         """Number of addresses in use."""
-        self._by_endpoint: dict[Endpoint, Host] = {}
+        self._by_endpoint: dict[Endpoint, SimulatedHost] = {}
         self._digest = hashlib.blake2b(digest_size=8)
         self._streams: dict[int, _Stream] = {}
         self._last_stream = 0
@@ -116,7 +116,7 @@ class Cluster:
         return self._digest.hexdigest()
 
     @property
-    def running(self) -> list[Host]:
+    def running(self) -> list[SimulatedHost]:
         """Hosts whose agent runs."""
         return [host for host in self.hosts.values() if host.core is not None]
 
@@ -139,19 +139,19 @@ class Cluster:
 
     # --- hosts --------------------------------------------------------------------------------------------------------
 
-    def add(self, name: str, **config: Unpack[Overrides]) -> Host:
+    def add(self, name: str, **config: Unpack[Overrides]) -> SimulatedHost:
         """Start a new host."""
         host = self.hosts[name] = self.add_rival(name, **config)
         return host
 
-    def add_joined(self, count: int) -> list[Host]:
+    def add_joined(self, count: int) -> list[SimulatedHost]:
         """Start several hosts, which join the first one. Return them all."""
         hosts = [self.add(f"n{number}") for number in range(count)]
         for host in hosts[1:]:
             self.join(host, hosts[0])
         return hosts
 
-    def add_rival(self, name: str, **config: Unpack[Overrides]) -> Host:
+    def add_rival(self, name: str, **config: Unpack[Overrides]) -> SimulatedHost:
         """Start a host that is not listed in `hosts`: its agent has the name of another one."""
         default = CoreConfig(name, self._next_address(), PORT, profile=self.profile)
         host = self._create_host(structs.replace(default, **self._config | config))
@@ -159,14 +159,14 @@ class Cluster:
         host.start()
         return host
 
-    def _create_host(self, config: CoreConfig) -> Host:
-        return Host(config.node, config, self)
+    def _create_host(self, config: CoreConfig) -> SimulatedHost:
+        return SimulatedHost(config.node, config, self)
 
     def _next_address(self) -> bytes:
         self._addresses += 1
         return nth_address(self._addresses - 1)
 
-    def move(self, host: Host, address: bytes = b"") -> None:
+    def move(self, host: SimulatedHost, address: bytes = b"") -> None:
         """Give a host another address, by default a new one. Its agent, if it runs, announces that.
 
         The agent of a suspended host notices it when the host continues.
@@ -177,31 +177,31 @@ class Cluster:
         if host.core is not None:
             self.request(host, AddressRequest(host.config.address), recipient=host.core)
 
-    def crash(self, host: Host, silent: bool = False) -> None:
+    def crash(self, host: SimulatedHost, silent: bool = False) -> None:
         """End the agent. `silent`: the whole host is lost."""
         self._end_streams(host, silent)
         host.stop()
         host.silent = silent
 
-    def kill(self, host: Host) -> None:
+    def kill(self, host: SimulatedHost) -> None:
         """Check what the next detector would find, then kill the detector between two loop iterations."""
         if self._invariants is not None:
             self._invariants.check_saved_state(host)
         host.restart_detector()
 
-    def replace_agent(self, host: Host) -> None:
+    def replace_agent(self, host: SimulatedHost) -> None:
         """Start a new agent, without saved state, and with new consumers."""
         if self._invariants is not None:
             self._invariants.agent_replaced(host)
         host.start_afresh()
 
-    def restart_gossip(self, host: Host, seconds: float = 0.0) -> None:
+    def restart_gossip(self, host: SimulatedHost, seconds: float = 0.0) -> None:
         """Kill the gossip process; a new one starts after so many seconds. Streams of both directions are lost."""
         self._streams = {number: stream for number, stream in self._streams.items() if stream.host is not host}
         self._end_streams(host, silent=False)
         host.lose_gossip(seconds)
 
-    def acknowledge(self, host: Host) -> None:
+    def acknowledge(self, host: SimulatedHost) -> None:
         """Acknowledge all events that the consumers of a host got."""
         for consumer, sequence in host.delivered.items():
             host.running_core.acknowledge(consumer, sequence)
@@ -210,11 +210,11 @@ class Cluster:
     # --- requests -----------------------------------------------------------------------------------------------------
 
     def request(
-        self, host: Host, request: Request, number: int | None = None, recipient: ObservableCore | None = None
+        self, host: SimulatedHost, request: Request, number: int | None = None, recipient: ObservableCore | None = None
     ) -> int:
         """Send a request to a core. Return its number, under which `host.answers` will contain the answer.
 
-        `recipient`: see `Host.handle_input`.
+        `recipient`: see `SimulatedHost.handle_input`.
         """
         if number is None:
             host.requests += 1
@@ -223,25 +223,25 @@ class Cluster:
         host.handle_input(lambda core: core.request(request_id, request, host.now), recipient)
         return number
 
-    def join(self, host: Host, *others: Host, replay: bool = True) -> int:
+    def join(self, host: SimulatedHost, *others: SimulatedHost, replay: bool = True) -> int:
         """Join other hosts by address."""
         return self.request(host, JoinRequest(tuple(f"{other.endpoint[0]}:{PORT}" for other in others), replay))
 
     def send_event(
-        self, host: Host, name: str, payload: bytes = b"", number: int | None = None, coalesce: bool = False
+        self, host: SimulatedHost, name: str, payload: bytes = b"", number: int | None = None, coalesce: bool = False
     ) -> int:
         """Send a user event."""
         return self.request(host, EventRequest(name, payload, coalesce), number)
 
-    def leave(self, host: Host) -> int:
+    def leave(self, host: SimulatedHost) -> int:
         """Request a graceful leave."""
         return self.request(host, LeaveRequest())
 
-    def forge(self, host: Host, message: Message) -> None:
+    def forge(self, host: SimulatedHost, message: Message) -> None:
         """Hand a forged message to a core."""
         host.handle_input(lambda core: core.receive(message, ("127.255.255.254", PORT), host.now, timed=False))
 
-    def report_closed_port(self, host: Host, target: Host) -> None:
+    def report_closed_port(self, host: SimulatedHost, target: SimulatedHost) -> None:
         """Report to a core, with or without reason, that the host of another agent refuses its packets."""
         host.receive(lambda core: core.port_unreachable(target.endpoint, host.now))
 
@@ -267,13 +267,13 @@ class Cluster:
 
     # --- for the hosts ------------------------------------------------------------------------------------------------
 
-    def state_saved(self, host: Host, changes: Changes) -> None:
+    def state_saved(self, host: SimulatedHost, changes: Changes) -> None:
         """Observe the saved changes of a batch."""
         self._changes += 1
         if self._invariants is not None:
             self._invariants.check_changes(host, changes)
 
-    def event_delivered(self, host: Host, consumer: str, event: Event) -> None:
+    def event_delivered(self, host: SimulatedHost, consumer: str, event: Event) -> None:
         """Observe an event that a consumer did not have."""
         self._changes += 1
         if self._invariants is not None:
@@ -281,7 +281,7 @@ class Cluster:
         if self.on_event is not None:
             self.on_event(host, consumer, event)
 
-    def batch_ended(self, host: Host, effects: list[Effect]) -> None:
+    def batch_ended(self, host: SimulatedHost, effects: list[Effect]) -> None:
         """Observe the effects of a batch, after they were carried out."""
         digest = self._digest
         digest.update(pack("<d", self.now) + host.name.encode())
@@ -298,7 +298,7 @@ class Cluster:
         if self._invariants is not None:
             self._invariants.check_batch(host, effects)
 
-    def perform(self, host: Host, effect: Effect) -> None:
+    def perform(self, host: SimulatedHost, effect: Effect) -> None:
         """Carry out an effect that concerns others: packets, streams, names."""
         match effect:
             case SendPacket():
@@ -312,7 +312,7 @@ class Cluster:
             case Resolve(token, name, _):
                 self._resolve(host, token, name)
 
-    def _resolve(self, host: Host, token: int, name: str) -> None:
+    def _resolve(self, host: SimulatedHost, token: int, name: str) -> None:
         found = self.hosts.get(name)
         addresses = () if found is None else (found.endpoint[0],)
         error = "" if addresses else f"lookup {name}: no such host"
@@ -324,7 +324,7 @@ class Cluster:
 
     # --- UDP ----------------------------------------------------------------------------------------------------------
 
-    def _send(self, host: Host, packet: SendPacket) -> None:
+    def _send(self, host: SimulatedHost, packet: SendPacket) -> None:
         self.counters["packets"] += 1
         target = self._by_endpoint.get(packet.destination)
         if target is None:
@@ -336,7 +336,7 @@ class Cluster:
             elif self.network.packet_delays(target.name, host.name):
                 self.scheduler.after(2 * delay, lambda: self.report_closed_port(host, target))
 
-    def _arrive(self, target: Host, delay: float, parts: tuple[bytes, ...], source: Endpoint) -> None:
+    def _arrive(self, target: SimulatedHost, delay: float, parts: tuple[bytes, ...], source: Endpoint) -> None:
         arrival = self.now + delay
 
         def hand_in(core: ObservableCore) -> None:
@@ -353,7 +353,7 @@ class Cluster:
 
     # --- TCP ----------------------------------------------------------------------------------------------------------
 
-    def _open(self, host: Host, effect: OpenStream) -> None:
+    def _open(self, host: SimulatedHost, effect: OpenStream) -> None:
         self.counters["streams"] += 1
         self.counters["user streams"] += not effect.reply
         core, network = host.running_core, self.network
@@ -399,7 +399,7 @@ class Cluster:
                 lambda: host.receive(lambda core: core.stream_replied(token, reply, error, host.now), core),
             )
 
-    def _end_streams(self, host: Host, silent: bool) -> None:
+    def _end_streams(self, host: SimulatedHost, silent: bool) -> None:
         """End the streams to a host. Its peers notice that unless the host is lost."""
         for number in [number for number, stream in self._streams.items() if stream.target is host]:
             if silent:
@@ -413,6 +413,6 @@ def nth_address(number: int) -> bytes:
     return from_text(f"127.0.{number // 250}.{number % 250 + 1}")
 
 
-def _has_crashed(host: Host) -> bool:
+def _has_crashed(host: SimulatedHost) -> bool:
     """Return whether a host runs without an agent, so that it refuses packets and connections."""
     return host.core is None and not host.silent

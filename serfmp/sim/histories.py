@@ -21,7 +21,7 @@ from serfmp.model.events import Event, QueryReceived
 from serfmp.model.requests import ForceLeaveRequest, JoinRequest, QueryRequest, RespondRequest, TagsRequest
 from serfmp.sim.agreement import Agreement, agreement_limit
 from serfmp.sim.cluster import Cluster
-from serfmp.sim.host import Host
+from serfmp.sim.host import SimulatedHost
 from serfmp.sim.invariants import BrokenError, Invariants
 from serfmp.sim.network import Conditions
 from serfmp.sim.query_invariants import QueryFilter
@@ -108,13 +108,13 @@ class History:
             self._cluster.on_log = self._print_log
         self._faults = rng.randint(*FAULTS)
         self._agreement = Agreement(self._cluster)
-        self._rivals: list[Host] = []
+        self._rivals: list[SimulatedHost] = []
 
     def _print(self, text: str) -> None:
         if self._on_line is not None:
             self._on_line(f"{self._cluster.now:10.3f}  {text}")
 
-    def _print_log(self, host: Host, line: Log) -> None:
+    def _print_log(self, host: SimulatedHost, line: Log) -> None:
         if line.level != "DEBUG":
             self._print(f"    {host.name:4} {line.level:4} {line.text}")
 
@@ -175,31 +175,31 @@ class History:
         victim = self._rng.choice(self._cluster.running)
         getattr(self, f"_{fault}")(victim)
 
-    def _choose_some(self) -> list[Host]:
+    def _choose_some(self) -> list[SimulatedHost]:
         """Return a random part of all hosts, neither none nor all."""
         hosts = list(self._cluster.hosts.values())
         return self._rng.sample(hosts, self._rng.randrange(1, len(hosts)))
 
-    def _kill(self, victim: Host) -> None:
+    def _kill(self, victim: SimulatedHost) -> None:
         self._print(f"the detector of {victim.name} is killed")
         self._cluster.kill(victim)
 
-    def _kill_before_effects(self, victim: Host) -> None:
+    def _kill_before_effects(self, victim: SimulatedHost) -> None:
         victim.crash_after_batches = self._rng.randrange(1, 6)
         self._print(f"the detector of {victim.name} is killed after {victim.crash_after_batches} batches")
 
-    def _crash(self, victim: Host) -> None:
+    def _crash(self, victim: SimulatedHost) -> None:
         if len(self._cluster.running) > 2:
             silent = self._rng.random() < 0.5
             self._print(f"{'host' if silent else 'agent'} {victim.name} crashes")
             self._cluster.crash(victim, silent)
 
-    def _restart(self, _victim: Host) -> None:
+    def _restart(self, _victim: SimulatedHost) -> None:
         gone = [host for host in self._cluster.hosts.values() if host.core is None]
         if gone:
             self._replace_agent(self._rng.choice(gone))
 
-    def _replace_agent(self, host: Host) -> None:
+    def _replace_agent(self, host: SimulatedHost) -> None:
         seeds = self._rng.sample(self._cluster.running, min(2, len(self._cluster.running)))
         by_name = self._rng.random() < 0.3
         self._print(f"a new agent starts on {host.name} and joins {' and '.join(seed.name for seed in seeds)}")
@@ -211,7 +211,7 @@ class History:
         else:
             self._cluster.join(host, *seeds)
 
-    def _leave(self, victim: Host) -> None:
+    def _leave(self, victim: SimulatedHost) -> None:
         running = [host for host in self._cluster.running if not host.lifecycles]
         if len(running) > 2 and victim in running:
             seconds = self._rng.choice((0.5, 5.0, 10.0))
@@ -225,30 +225,30 @@ class History:
 
             self._cluster.scheduler.after(seconds, stop)
 
-    def _pause(self, victim: Host) -> None:
+    def _pause(self, victim: SimulatedHost) -> None:
         if not victim.suspended:
             seconds = self._rng.choice((0.1, 0.4, 1.0, 3.0, 8.0, 30.0)) * self._unit
             self._print(f"the detector of {victim.name} is stopped for {seconds:.1f} s")
             victim.pause(seconds)
 
-    def _suspend(self, victim: Host) -> None:
+    def _suspend(self, victim: SimulatedHost) -> None:
         if victim.connected and not victim.paused:
             seconds = self._rng.choice((1.0, 8.0, 60.0)) * self._unit
             self._print(f"host {victim.name} is suspended for {seconds:.1f} s")
             victim.suspend(seconds)
 
-    def _gossip(self, victim: Host) -> None:
+    def _gossip(self, victim: SimulatedHost) -> None:
         seconds = self._rng.choice((0.05, 0.3, 1.0, 3.0)) * self._unit
         self._print(f"the gossip process of {victim.name} is killed, and starts after {seconds:.1f} s")
         self._cluster.restart_gossip(victim, seconds)
 
-    def _partition(self, _victim: Host) -> None:
+    def _partition(self, _victim: SimulatedHost) -> None:
         side = {host.name for host in self._choose_some()}
         other = self._cluster.hosts.keys() - side
         self._print(f"the network is divided: {' '.join(sorted(side))}")
         self._cluster.network.partition(side, sorted(other))
 
-    def _one_way(self, victim: Host) -> None:
+    def _one_way(self, victim: SimulatedHost) -> None:
         others = {host.name for host in self._choose_some()} - {victim.name}
         loss, streams = self._rng.choice((0.5, 0.8, 1.0)), self._rng.random() < 0.5
         receives = self._rng.random() < 0.5
@@ -257,39 +257,39 @@ class History:
         sources, targets = (others, {victim.name}) if receives else ({victim.name}, others)
         self._cluster.network.cut(sources, targets, loss, streams)
 
-    def _only_streams(self, victim: Host) -> None:
+    def _only_streams(self, victim: SimulatedHost) -> None:
         others = self._cluster.hosts.keys() - {victim.name}
         self._print(f"{victim.name} can use only TCP")
         self._cluster.network.cut({victim.name}, others, streams=False)
         self._cluster.network.cut(others, {victim.name}, streams=False)
 
-    def _refuse(self, victim: Host) -> None:
+    def _refuse(self, victim: SimulatedHost) -> None:
         others = {host.name for host in self._choose_some()} - {victim.name}
         self._print(f"a firewall refuses what {victim.name} sends to {' '.join(sorted(others))}")
         self._cluster.network.refuse({victim.name}, others)
 
-    def _move(self, victim: Host) -> None:
+    def _move(self, victim: SimulatedHost) -> None:
         self._cluster.move(victim)
         self._print(f"{victim.name} gets the address {victim.endpoint[0]}")
 
-    def _rival(self, victim: Host) -> None:
+    def _rival(self, victim: SimulatedHost) -> None:
         """Start a second agent with the name of this one. The members vote which of them must end."""
         rival = self._cluster.add_rival(victim.name)
         self._print(f"another {victim.name} starts at {rival.endpoint[0]}")
         self._rivals.append(rival)
         self._cluster.join(rival, self._rng.choice(self._cluster.running))
 
-    def _heal(self, _victim: Host) -> None:
+    def _heal(self, _victim: SimulatedHost) -> None:
         self._print("the network heals")
         self._cluster.network.heal()
 
-    def _accuse(self, victim: Host) -> None:
+    def _accuse(self, victim: SimulatedHost) -> None:
         record = victim.running_core.swim.table.get(victim.name)
         incarnation = (record.incarnation if record is not None else 0) + self._rng.randrange(3)
         sender = self._rng.choice((victim.name, "n0", "unknown"))
         self._forge(self._rng.choice((Suspect, Dead))(incarnation, victim.name, sender))
 
-    def _intent(self, victim: Host) -> None:
+    def _intent(self, victim: SimulatedHost) -> None:
         kind = self._rng.choice((LeaveIntent, LeaveIntent, JoinIntent))
         ltime = victim.running_core.serf.clock.time + self._rng.randrange(-3, 4) % 1000
         self._forge(User(encode_serf(kind(ltime, victim.name))))
@@ -300,48 +300,48 @@ class History:
         for host in targets:
             self._cluster.forge(host, message)
 
-    def _closed_port(self, victim: Host) -> None:
+    def _closed_port(self, victim: SimulatedHost) -> None:
         targets = self._choose_some()
         self._print(f"{' '.join(sorted(host.name for host in targets))} get forged reports of a closed port")
         for host in targets:
             self._cluster.report_closed_port(host, victim)
 
-    def _remove(self, victim: Host) -> None:
+    def _remove(self, victim: SimulatedHost) -> None:
         host, prune = self._rng.choice(list(self._cluster.hosts.values())), self._rng.random() < 0.3
         self._print(f"{victim.name} removes {host.name}{' completely' if prune else ''}")
         self._cluster.request(victim, ForceLeaveRequest(host.name, prune))
 
-    def _tags(self, victim: Host) -> None:
+    def _tags(self, victim: SimulatedHost) -> None:
         value = str(self._rng.randrange(100))
         self._print(f"{victim.name} changes its tag to {value}")
         self._cluster.request(victim, TagsRequest({"tag": value}, ()))
 
-    def _event(self, victim: Host) -> None:
+    def _event(self, victim: SimulatedHost) -> None:
         for host in [victim, *self._rng.sample(self._cluster.running, 1)]:
             number = self._agreement.next_event(host)
             self._print(f"{host.name} sends event {number}")
             self._cluster.send_event(host, "e", str(number).encode())
 
-    def _coalesced_events(self, victim: Host) -> None:
+    def _coalesced_events(self, victim: SimulatedHost) -> None:
         for host in [victim, *self._rng.sample(self._cluster.running, 1)]:
             self._print(f"{host.name} sends two events that may be coalesced")
             for _ in range(2):
                 self._cluster.send_event(host, "c", str(self._rng.randrange(10)).encode(), coalesce=True)
 
-    def _acknowledge(self, victim: Host) -> None:
+    def _acknowledge(self, victim: SimulatedHost) -> None:
         if not victim.paused:
             self._cluster.acknowledge(victim)
 
     # --- queries ------------------------------------------------------------------------------------------------------
 
-    def _query(self, victim: Host) -> None:
+    def _query(self, victim: SimulatedHost) -> None:
         rng = self._rng
         names = tuple(sorted(host.name for host in self._choose_some())) if rng.random() < 0.5 else ()
         timeout = rng.choice(QUERY_TIMES) * 10 * self.profile.gossip_interval
         self._send_query(victim, names, rng.random() < 0.6, rng.choice((0, 0, 1, 2)), timeout)
 
     def _send_query(
-        self, host: Host, nodes: tuple[str, ...], ack: bool, relays: int, timeout: float, name: str = ""
+        self, host: SimulatedHost, nodes: tuple[str, ...], ack: bool, relays: int, timeout: float, name: str = ""
     ) -> int:
         self._queries += 1
         name = name or f"q{self._queries}"
@@ -350,7 +350,7 @@ class History:
         self._invariants.queries.announce(name, QueryFilter(frozenset(nodes) if nodes else None, ack))
         return self._cluster.request(host, QueryRequest(name, b"", nodes, {}, ack, relays, timeout))
 
-    def _respond_to_query(self, host: Host, consumer: str, event: Event) -> None:
+    def _respond_to_query(self, host: SimulatedHost, consumer: str, event: Event) -> None:
         """Respond as a handler does: soon, late, twice, or never."""
         if consumer != "worker-0" or not isinstance(event, QueryReceived):
             return

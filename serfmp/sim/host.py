@@ -38,7 +38,7 @@ from serfmp.detector.effects import (
 from serfmp.detector.records import Changes, Recovered
 from serfmp.errors import InternalError
 from serfmp.model.core_config import CONSUMERS, CoreConfig
-from serfmp.model.events import Event, EventKind, HandlersChanged, MemberEvent, UserEventReceived
+from serfmp.model.events import Event, EventKind, HandlersChanged, MembersChanged, UserEventReceived
 from serfmp.model.members import Lifecycle, MemberStatus
 from serfmp.sim.observable import ObservableCore, apply_changes
 from serfmp.wire.address import to_text
@@ -72,7 +72,7 @@ Input = Callable[["ObservableCore"], None]
 """Hands something to a core."""
 
 
-class Host:
+class SimulatedHost:
     """A host with an agent. `core` is None while the agent does not run."""
 
     def __init__(self, name: str, config: CoreConfig, cluster: Cluster) -> None:
@@ -436,7 +436,7 @@ class Host:
         return [
             member.name
             for event in self.events[consumer]
-            if isinstance(event, MemberEvent) and event.kind is kind
+            if isinstance(event, MembersChanged) and event.kind is kind
             for member in event.members
         ]
 

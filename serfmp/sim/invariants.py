@@ -21,9 +21,9 @@ from serfmp.detector.swim.node_table import NodeState
 from serfmp.detector.swim.suspicion import Suspicion
 from serfmp.errors import InternalError
 from serfmp.model.core_config import CONSUMERS
-from serfmp.model.events import Event, EventKind, MemberEvent, QueryReceived, UserEventReceived
+from serfmp.model.events import Event, EventKind, MembersChanged, QueryReceived, UserEventReceived
 from serfmp.model.members import MemberStatus
-from serfmp.sim.host import Host
+from serfmp.sim.host import SimulatedHost
 from serfmp.sim.observable import ObservableCore
 from serfmp.sim.query_invariants import QueryInvariants
 from serfmp.wire.messages import Alive, MessageType, decode_packet_message
@@ -102,23 +102,23 @@ class Invariants:
     """The observer of a run."""
 
     def __init__(self) -> None:
-        self._observed: defaultdict[Host, _Observed] = defaultdict(_Observed)
+        self._observed: defaultdict[SimulatedHost, _Observed] = defaultdict(_Observed)
         self._incarnations: dict[str, int] = {}
         """Highest incarnation that each node has had."""
         self.queries = QueryInvariants(self._fail)
         self.checks = 0
         """Number of checked batches."""
 
-    def _fail(self, host: Host, rule: str, text: str) -> None:
+    def _fail(self, host: SimulatedHost, rule: str, text: str) -> None:
         raise BrokenError(f"{rule}: at {host.name}, {host.cluster.now:.4f} s: {text}")
 
-    def agent_replaced(self, host: Host) -> None:
+    def agent_replaced(self, host: SimulatedHost) -> None:
         """Forget what was observed of the last agent."""
         self._observed.pop(host, None)
 
     # --- saved state --------------------------------------------------------------------------------------------------
 
-    def check_changes(self, host: Host, changes: Changes) -> None:
+    def check_changes(self, host: SimulatedHost, changes: Changes) -> None:
         """Check the saved changes of a batch."""
         observed = self._observed[host]
         for key, value in changes.items():
@@ -137,7 +137,7 @@ class Invariants:
                     self._check_clocks(host, observed, convert(value, tuple[int, int, int]))
         observed.minimum = max(observed.minimum, int(str(changes.get("event_minimum", 0))))
 
-    def _check_node(self, host: Host, observed: _Observed, node: SavedNode) -> None:
+    def _check_node(self, host: SimulatedHost, observed: _Observed, node: SavedNode) -> None:
         name, address, port, incarnation, state = node.name, node.address, node.port, node.incarnation, node.state
         rank = min(state, NodeState.DEAD)
         before = observed.nodes.get(name)
@@ -151,19 +151,19 @@ class Invariants:
         observed.nodes[name] = (address, port, incarnation, rank)
         observed.changed.append(name)
 
-    def _check_member(self, host: Host, observed: _Observed, row: SerfMember) -> None:
+    def _check_member(self, host: SimulatedHost, observed: _Observed, row: SerfMember) -> None:
         name, ltime = row.name, row.status_ltime
         if 0 < ltime < observed.ltimes.get(name, 0):  # 0: removed and added again in one batch
             text = f"the status time of {name} fell from {observed.ltimes[name]} to {ltime}"
             self._fail(host, "Status times", text)
         observed.ltimes[name] = ltime
 
-    def _check_clocks(self, host: Host, observed: _Observed, values: tuple[int, int, int]) -> None:
+    def _check_clocks(self, host: SimulatedHost, observed: _Observed, values: tuple[int, int, int]) -> None:
         if any(new < old for new, old in zip(values, observed.clocks, strict=True)):
             self._fail(host, "Clocks", f"they went back from {observed.clocks} to {values}")
         observed.clocks = values
 
-    def _check_user_event(self, host: Host, observed: _Observed, event: KnownEvent) -> None:
+    def _check_user_event(self, host: SimulatedHost, observed: _Observed, event: KnownEvent) -> None:
         ltime, name = event.ltime, event.name
         if ltime < observed.minimum:
             self._fail(host, "Old events", f"{name} of time {ltime} was delivered, the minimum is {observed.minimum}")
@@ -174,14 +174,14 @@ class Invariants:
 
     # --- events -------------------------------------------------------------------------------------------------------
 
-    def check_event(self, host: Host, consumer: str, event: Event) -> None:
+    def check_event(self, host: SimulatedHost, consumer: str, event: Event) -> None:
         """Check an event that a consumer got."""
         observed = self._observed[host]
         if event.sequence != observed.sequences[consumer] + 1:
             text = f"{consumer} got event {event.sequence} after {observed.sequences[consumer]}"
             self._fail(host, "Exactly once", text)
         observed.sequences[consumer] = event.sequence
-        if isinstance(event, MemberEvent):
+        if isinstance(event, MembersChanged):
             for member in event.members:
                 last = observed.kinds[consumer].get(member.name)
                 allowed = NEXT_COALESCED if host.config.coalesce_period else NEXT_EVENTS
@@ -194,13 +194,15 @@ class Invariants:
         else:
             self._check_delivery(host, observed, consumer, event)
 
-    def _check_delivery(self, host: Host, observed: _Observed, consumer: str, event: UserEventReceived) -> None:
+    def _check_delivery(
+        self, host: SimulatedHost, observed: _Observed, consumer: str, event: UserEventReceived
+    ) -> None:
         key = (event.ltime, event.name, event.payload)
         if key in observed.delivered[consumer]:
             self._fail(host, "User events", f"{consumer} got {event.name} of time {event.ltime} twice")
         observed.delivered[consumer].add(key)
 
-    def _check_query(self, host: Host, observed: _Observed, consumer: str, event: QueryReceived) -> None:
+    def _check_query(self, host: SimulatedHost, observed: _Observed, consumer: str, event: QueryReceived) -> None:
         key = (event.ltime, "", event.id.to_bytes(4))
         if key in observed.delivered[consumer]:
             self._fail(host, "Queries", f"{consumer} got query {event.name} of time {event.ltime} twice")
@@ -209,7 +211,7 @@ class Invariants:
 
     # --- batches ------------------------------------------------------------------------------------------------------
 
-    def check_batch(self, host: Host, effects: list[Effect]) -> None:
+    def check_batch(self, host: SimulatedHost, effects: list[Effect]) -> None:
         """Check the state of a core, and the effects of a batch, after they were carried out."""
         self.checks += 1
         self.queries.batch_ended(host, effects, host.now)
@@ -238,7 +240,7 @@ class Invariants:
                 self._check_suspicion(host, core, observed, name)
             observed.changed = []
 
-    def _check_own_state(self, host: Host, core: ObservableCore, observed: _Observed) -> None:
+    def _check_own_state(self, host: SimulatedHost, core: ObservableCore, observed: _Observed) -> None:
         own, left = core.swim.table.get(host.name), core.swim.local.left
         if own is None or own.state is not (NodeState.LEFT if left else NodeState.ALIVE):
             self._fail(host, "Own state", f"the own record is {own.state.name if own is not None else 'gone'}")
@@ -248,7 +250,7 @@ class Invariants:
             elif core.swim.local.incarnation != observed.left_with:
                 self._fail(host, "Leaving", "it has a new incarnation after it had left")
 
-    def _check_packet(self, host: Host, packet: SendPacket, had_left: bool) -> None:
+    def _check_packet(self, host: SimulatedHost, packet: SendPacket, had_left: bool) -> None:
         parts = packet.parts
         size = sum(map(len, parts)) + (CHECKSUM_OVERHEAD if packet.checksum else 0)
         if len(parts) > 1:
@@ -264,7 +266,7 @@ class Invariants:
                 if isinstance(message, Alive) and message.node == host.name and had_left:
                     self._fail(host, "Leaving", "it sends that it is alive after it has left")
 
-    def _check_suspicion(self, host: Host, core: ObservableCore, observed: _Observed, name: str) -> None:
+    def _check_suspicion(self, host: SimulatedHost, core: ObservableCore, observed: _Observed, name: str) -> None:
         record = core.swim.table.get(name)
         suspicion = record.suspicion if record is not None else None
         if (suspicion is not None) is not (record is not None and record.state is NodeState.SUSPECT):
@@ -276,7 +278,7 @@ class Invariants:
                 self._fail(host, "Suspicion", f"the suspicion of {name} has no timer")
             observed.suspicions[name] = suspicion
 
-    def _check_declaration(self, host: Host, observed: _Observed, name: str) -> None:
+    def _check_declaration(self, host: SimulatedHost, observed: _Observed, name: str) -> None:
         """Check a member that was declared failed: it had its time to refute, and could not be reached."""
         suspicion = observed.suspicions.get(name)
         if suspicion is None:
@@ -295,7 +297,7 @@ class Invariants:
 
     # --- complete checks ----------------------------------------------------------------------------------------------
 
-    def audit(self, host: Host) -> None:
+    def audit(self, host: SimulatedHost) -> None:
         """Check all members of one host, between two loop iterations."""
         core = host.running_core
         observed, table, members = self._observed[host], core.swim.table, core.serf.members
@@ -322,7 +324,7 @@ class Invariants:
         if outstanding > limit:
             self._fail(host, "Leftovers", f"{outstanding} acks are outstanding")
 
-    def check_saved_state(self, host: Host) -> None:
+    def check_saved_state(self, host: SimulatedHost) -> None:
         """Check that a new detector would find the state of this one."""
         if host.core is None or host.paused:
             return
@@ -343,7 +345,7 @@ class Invariants:
                 self._fail(host, "Saved state", f"{rule}: the core has {inside}, the saved state {outside}")
 
 
-def _could_reach(host: Host, name: str) -> bool:
+def _could_reach(host: SimulatedHost, name: str) -> bool:
     """Return whether a host could reach another one, which ran, for so long that it must not declare it failed."""
     other = host.cluster.hosts.get(name)
     if other is None or other.core is None or other.lifecycles or not (_knows(host, other) and _knows(other, host)):
@@ -354,7 +356,7 @@ def _could_reach(host: Host, name: str) -> bool:
     return network.are_linked(host.name, name) and host.cluster.now - calm_since > calm
 
 
-def _knows(host: Host, other: Host) -> bool:
+def _knows(host: SimulatedHost, other: SimulatedHost) -> bool:
     """Return whether a host has the address of another one, not that of a rival: refutations are sent there."""
     record = host.running_core.swim.table.get(other.name)
     return record is not None and record.endpoint == other.endpoint

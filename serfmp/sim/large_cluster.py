@@ -45,7 +45,7 @@ from serfmp.model.owned_tags import OfferedService
 from serfmp.services.announcing import derive_tags
 from serfmp.services.instances import DRAIN_TAG
 from serfmp.sim.cluster import PORT, Cluster, nth_address
-from serfmp.sim.host import Host
+from serfmp.sim.host import SimulatedHost
 from serfmp.sim.network import Conditions, Rule
 from serfmp.sim.observable import ObservableCore
 from serfmp.wire.messages import MessageType
@@ -107,7 +107,7 @@ def formed_nodes(size: int) -> list[SavedNode]:
     ]
 
 
-class LeanHost(Host):
+class LeanHost(SimulatedHost):
     """A host that keeps nothing but its core. With `nodes`, it has been their peer for `age` seconds."""
 
     cluster: LargeCluster
@@ -171,7 +171,7 @@ class LargeCluster(Cluster):
         self.known_at: dict[Hashable, float] = {}
         """Time at which the last member learned each expected fact."""
         self._unaware: dict[Hashable, set[str]] = {}
-        self._user_events: dict[Host, set[bytes]] = {}
+        self._user_events: dict[SimulatedHost, set[bytes]] = {}
         self._nodes = [] if by_joins else formed_nodes(size)
         first, *others = (self.add(member_name(number)) for number in range(size))
         self._nodes = []
@@ -188,7 +188,7 @@ class LargeCluster(Cluster):
         if not self.is_whole():
             raise InternalError(f"a cluster of {size} members did not form with seed {seed}")
 
-    def _create_host(self, config: CoreConfig) -> Host:
+    def _create_host(self, config: CoreConfig) -> SimulatedHost:
         return LeanHost(config, self, self._nodes, self.exchange_interval * len(self.hosts) / (len(self._nodes) or 1))
 
     def settle(self) -> None:
@@ -214,7 +214,7 @@ class LargeCluster(Cluster):
         unaware, self._unaware = self._unaware, {}
         return math.inf if unaware else self.now - begun
 
-    def observe(self, host: Host, effect: Effect) -> None:
+    def observe(self, host: SimulatedHost, effect: Effect) -> None:
         """Note what a host has learned."""
         match effect:
             case MemberChanged(member):
@@ -226,7 +226,7 @@ class LargeCluster(Cluster):
             case QueryProgress(kind="ack", node=node):
                 self._learn(self.hosts[node], ACKED)
 
-    def _learn(self, host: Host, fact: Hashable) -> None:
+    def _learn(self, host: SimulatedHost, fact: Hashable) -> None:
         unaware = self._unaware.get(fact)
         if unaware is not None:
             unaware.discard(host.name)
@@ -236,12 +236,12 @@ class LargeCluster(Cluster):
 
     # --- traffic ------------------------------------------------------------------------------------------------------
 
-    def _send(self, host: Host, packet: SendPacket) -> None:
+    def _send(self, host: SimulatedHost, packet: SendPacket) -> None:
         for datagram in seal_packet(packet.parts, packet.checksum, _PACKETS):
             self.counters["packet bytes"] += HEADERS + len(datagram)
         super()._send(host, packet)
 
-    def _arrive(self, target: Host, delay: float, parts: tuple[bytes, ...], source: Endpoint) -> None:
+    def _arrive(self, target: SimulatedHost, delay: float, parts: tuple[bytes, ...], source: Endpoint) -> None:
         known, arrive = self._user_events.setdefault(target, set()), super()._arrive
 
         def drop_copies() -> None:
@@ -255,7 +255,7 @@ class LargeCluster(Cluster):
         else:
             arrive(target, delay, parts, source)
 
-    def _open(self, host: Host, effect: OpenStream) -> None:
+    def _open(self, host: SimulatedHost, effect: OpenStream) -> None:
         connections = self.counters["connections"]
         super()._open(host, effect)
         if self.counters["connections"] > connections:

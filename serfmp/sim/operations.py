@@ -11,7 +11,7 @@ from functools import partial
 from itertools import product
 from typing import Final
 
-from serfmp.sim.host import Host
+from serfmp.sim.host import SimulatedHost
 from serfmp.sim.network import Conditions, Rule
 from serfmp.sim.trial import SEEDS, Trial
 
@@ -25,11 +25,11 @@ BATCHES: Final = 6
 Operation = Callable[[Trial], None]
 
 
-def _names(hosts: Iterable[Host]) -> list[str]:
+def _names(hosts: Iterable[SimulatedHost]) -> list[str]:
     return [host.name for host in hosts]
 
 
-def _batches(trial: Trial) -> list[list[Host]]:
+def _batches(trial: Trial) -> list[list[SimulatedHost]]:
     size = -(-len(trial.members) // BATCHES)
     return [trial.members[start : start + size] for start in range(0, len(trial.members), size)]
 
@@ -152,7 +152,7 @@ def duplicate_name(trial: Trial, *, is_translated: bool) -> None:
     trial.join(rival, trial.members[0])
 
 
-def _translate_sources(hosts: Sequence[Host]) -> None:
+def _translate_sources(hosts: Sequence[SimulatedHost]) -> None:
     for number, host in enumerate(hosts):
         host.source = f"127.1.{number // 250}.{number % 250 + 1}"
 

@@ -14,14 +14,14 @@ from typing import Final
 from serfmp.detector.effects import Effect, QueryProgress, SendPacket
 from serfmp.detector.serf.received_queries import ACK
 from serfmp.model.events import QueryReceived
-from serfmp.sim.host import Host
+from serfmp.sim.host import SimulatedHost
 from serfmp.wire.messages import MessageType
 from serfmp.wire.serf_messages import QueryResponse, Relay, SerfType, decode_serf
 
 USER_BYTE: Final = int(MessageType.USER)
 ANSWER_BYTES: Final = frozenset({int(SerfType.QUERY_RESPONSE), int(SerfType.RELAY)})
 
-Fail = Callable[[Host, str, str], None]
+Fail = Callable[[SimulatedHost, str, str], None]
 """Raises an error about a host, an invariant and a text."""
 
 
@@ -53,17 +53,17 @@ class QueryInvariants:
         self._fail = fail
         self._filters: dict[str, QueryFilter] = {}
         self._names: dict[tuple[int, int], str] = {}
-        self._deadlines: dict[tuple[Host, int, int, int], float] = {}
-        self._answered: dict[tuple[Host, int, int, int, bool], int] = {}
+        self._deadlines: dict[tuple[SimulatedHost, int, int, int], float] = {}
+        self._answered: dict[tuple[SimulatedHost, int, int, int, bool], int] = {}
         """Number of the batch in which a node sent an ack (True) or a response, by node, life, Lamport time and ID."""
-        self._progress: dict[tuple[Host, int, int, int], _Progress] = {}
+        self._progress: dict[tuple[SimulatedHost, int, int, int], _Progress] = {}
         self._batch = 0
 
     def announce(self, name: str, query_filter: QueryFilter) -> None:
         """Expect a query of this name."""
         self._filters[name] = query_filter
 
-    def query_delivered(self, host: Host, event: QueryReceived) -> None:
+    def query_delivered(self, host: SimulatedHost, event: QueryReceived) -> None:
         """Check a query that a consumer got."""
         query_filter = self._filters.get(event.name)
         if query_filter is None:
@@ -73,7 +73,7 @@ class QueryInvariants:
         self._names[event.ltime, event.id] = event.name
         self._deadlines[host, host.life, event.ltime, event.id] = event.deadline
 
-    def batch_ended(self, host: Host, effects: list[Effect], now: float) -> None:
+    def batch_ended(self, host: SimulatedHost, effects: list[Effect], now: float) -> None:
         """Check the answers that a host sent or received in a batch."""
         self._batch += 1
         for effect in effects:
@@ -84,7 +84,7 @@ class QueryInvariants:
                     if part[0] == USER_BYTE and len(part) > 1 and part[1] in ANSWER_BYTES:
                         self._check_sent(host, part[1:], now)
 
-    def _check_progress(self, host: Host, effect: QueryProgress) -> None:
+    def _check_progress(self, host: SimulatedHost, effect: QueryProgress) -> None:
         number = effect.request[2]
         progress = self._progress.setdefault((host, host.life, host.generation, number), _Progress())
         if progress.done:
@@ -97,7 +97,7 @@ class QueryInvariants:
             self._fail(host, "Queries", f"a second {effect.kind} of {effect.node} to query {number}")
         nodes.add(effect.node)
 
-    def _check_sent(self, host: Host, message: bytes, now: float) -> None:
+    def _check_sent(self, host: SimulatedHost, message: bytes, now: float) -> None:
         answer = decode_serf(message)
         if isinstance(answer, Relay):
             answer = decode_serf(answer.inner)
@@ -114,7 +114,7 @@ class QueryInvariants:
         if is_ack and name is not None and not (self._filters[name].ack and self._filters[name].accepts(host.name)):
             self._fail(host, "Queries", f"an ack to query {name}, which wants none of it")
 
-    def answers(self, host: Host, request: int) -> tuple[set[str], set[str]]:
+    def answers(self, host: SimulatedHost, request: int) -> tuple[set[str], set[str]]:
         """Return the nodes that acknowledged and answered a query, as the present detector of the asker knows."""
         progress = self._progress.get((host, host.life, host.generation, request), _Progress())
         return set(progress.acks), set(progress.responses)

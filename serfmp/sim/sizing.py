@@ -19,7 +19,7 @@ from serfmp.model.members import MemberStatus
 from serfmp.model.requests import AwaitValueRequest, DrainRequest, Plain, QueryRequest, SetValueRequest
 from serfmp.model.values import VALUE_LIMIT
 from serfmp.services.instances import DRAIN_TAG
-from serfmp.sim.host import Host
+from serfmp.sim.host import SimulatedHost
 from serfmp.sim.large_cluster import ACKED, LONGEST, LargeCluster, member_name
 
 PAYLOAD: Final = 100
@@ -62,7 +62,7 @@ class Sizing:
         step()
         self.figures["false failures"] = [self.cluster.counters["false failures"]]
 
-    def _choose(self) -> Host:
+    def _choose(self) -> SimulatedHost:
         return self._rng.choice(self.cluster.running)
 
     def _expect_key(self) -> str:
@@ -108,7 +108,7 @@ class Sizing:
         with self._count_traffic("lost zone"):
             self._fail("lost zone", self.cluster.running[::ZONES], silent=True)
 
-    def _fail(self, figure: str, hosts: list[Host], *, silent: bool) -> None:
+    def _fail(self, figure: str, hosts: list[SimulatedHost], *, silent: bool) -> None:
         for host in hosts:
             self.cluster.crash(host, silent)
         self.cluster.expect(*((host.name, MemberStatus.FAILED) for host in hosts))
@@ -161,12 +161,12 @@ class Sizing:
             self.cluster.run(1 / BURST)
         self.figures["burst"].append(1 + self.cluster.wait())
 
-    def _write(self, host: Host, size: int) -> tuple[str, int]:
+    def _write(self, host: SimulatedHost, size: int) -> tuple[str, int]:
         """Return the key of a new value, and the number of its request."""
         key = self._expect_key()
         return key, self.cluster.request(host, SetValueRequest(key, self._rng.randbytes(size)))
 
-    def _wait_for_answer(self, host: Host, request: int) -> Plain:
+    def _wait_for_answer(self, host: SimulatedHost, request: int) -> Plain:
         end = self.cluster.now + 2 * LONGEST
         while request not in host.answers and self.cluster.scheduler.step(end):
             pass

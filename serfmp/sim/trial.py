@@ -25,11 +25,11 @@ from serfmp.detector.effects import Effect
 from serfmp.detector.snapshot import snapshot_lines
 from serfmp.errors import InternalError
 from serfmp.model.core_config import Profile
-from serfmp.model.events import Event, EventKind, MemberEvent
+from serfmp.model.events import Event, EventKind, MembersChanged
 from serfmp.model.members import MemberStatus
 from serfmp.model.requests import JoinRequest, TagsRequest
 from serfmp.sim.cluster import PORT, Cluster, Overrides
-from serfmp.sim.host import Host
+from serfmp.sim.host import SimulatedHost
 from serfmp.wire.snapshot import SnapshotState
 
 WATCHED: Final = 30
@@ -71,7 +71,7 @@ class Trial(Cluster):
         super().__init__(seed, profile, **config)
         self.rng = Random(f"trial {seed}")
         self.members = [self.add(NAMES[seed % len(NAMES)](number, size, self.rng)) for number in range(size)]
-        self.rivals: list[Host] = []
+        self.rivals: list[SimulatedHost] = []
         """Agents that must shut down, because another one has their name."""
         self._stopped: dict[str, MemberStatus] = {}
         """The right status of each member that does not run."""
@@ -84,12 +84,12 @@ class Trial(Cluster):
             raise InternalError(f"a cluster of {size} members did not form with seed {seed}")
         self.wait(self.rng.uniform(10, 20))
 
-    def batch_ended(self, host: Host, effects: list[Effect]) -> None:
+    def batch_ended(self, host: SimulatedHost, effects: list[Effect]) -> None:
         """Skip the digest, which takes a third of the time."""
 
-    def event_delivered(self, _host: Host, _consumer: str, event: Event) -> None:
+    def event_delivered(self, _host: SimulatedHost, _consumer: str, event: Event) -> None:
         """Record false failures."""
-        if isinstance(event, MemberEvent) and event.kind is EventKind.MEMBER_FAILED:
+        if isinstance(event, MembersChanged) and event.kind is EventKind.MEMBER_FAILED:
             names = {member.name for member in event.members}
             self._falsely_failed |= names - self._excused
 
@@ -99,20 +99,20 @@ class Trial(Cluster):
         """Let time pass."""
         self.run(periods * self.profile.probe_interval)
 
-    def pick(self, share: float = 0.0) -> list[Host]:
+    def pick(self, share: float = 0.0) -> list[SimulatedHost]:
         """Return this share of the members at random, and at least one. The first seed is never among them."""
         return self.rng.sample(self.members[1:], max(1, int(share * len(self.members))))
 
-    def others(self, hosts: Iterable[Host]) -> list[Host]:
+    def others(self, hosts: Iterable[SimulatedHost]) -> list[SimulatedHost]:
         """Return all members but these."""
         excluded = set(hosts)
         return [host for host in self.members if host not in excluded]
 
-    def excuse(self, hosts: Iterable[Host]) -> None:
+    def excuse(self, hosts: Iterable[SimulatedHost]) -> None:
         """Accept that these members are reported as failed."""
         self._excused |= {host.name for host in hosts}
 
-    def stop(self, hosts: Iterable[Host], silent: bool = False) -> None:
+    def stop(self, hosts: Iterable[SimulatedHost], silent: bool = False) -> None:
         """End agents without a leave. `silent`: their hosts are lost."""
         for host in hosts:
             state = host.snapshot = host.snapshot or SnapshotState()
@@ -122,7 +122,7 @@ class Trial(Cluster):
             self._excused.add(host.name)
             self.crash(host, silent)
 
-    def drain(self, hosts: list[Host]) -> None:
+    def drain(self, hosts: list[SimulatedHost]) -> None:
         """Let agents leave, and end them when all have done so."""
         requests = [(host, self.leave(host)) for host in hosts]
         while any(number not in host.answers for host, number in requests):
@@ -131,7 +131,7 @@ class Trial(Cluster):
         self.stop(hosts)
         self._excused -= {host.name for host in hosts}
 
-    def start(self, hosts: Iterable[Host], snapshot: bool = False) -> None:
+    def start(self, hosts: Iterable[SimulatedHost], snapshot: bool = False) -> None:
         """Start agents again: with their snapshots, or else with `-retry-join` to the seeds."""
         for host in hosts:
             del self._stopped[host.name]
@@ -152,12 +152,12 @@ class Trial(Cluster):
         self.members.append(self.add(name))
         self.join(self.members[-1], self.members[0])
 
-    def change_tags(self, host: Host) -> None:
+    def change_tags(self, host: SimulatedHost) -> None:
         """Change a tag of a member, as a drain does."""
         self._changed_tags.add(host.name)
         self.request(host, TagsRequest({"changed": str(self.now)}, ()))
 
-    def _retry_join(self, host: Host, life: int) -> None:
+    def _retry_join(self, host: SimulatedHost, life: int) -> None:
         number = self.request(host, JoinRequest(self.seeds, replay=False, needs_others=True))
 
         def check() -> None:
@@ -170,7 +170,7 @@ class Trial(Cluster):
 
         self.scheduler.after(RETRY_JOIN * self.profile.probe_interval, check)
 
-    def relocate(self, hosts: Iterable[Host]) -> None:
+    def relocate(self, hosts: Iterable[SimulatedHost]) -> None:
         """Give stopped members new addresses. Nothing answers at the old ones."""
         for host in hosts:
             old = host.config.address

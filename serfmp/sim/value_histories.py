@@ -27,15 +27,15 @@ import msgspec
 
 from serfmp.detector.effects import Answer, Effect, Log, RowChanged
 from serfmp.detector.stored_state import VALUES_FILE
-from serfmp.detector.values.value_map import read_entry
 from serfmp.detector.values.writes import WRITE_RATE, read_values_file
 from serfmp.model.requests import AwaitValueRequest, HandledValuesRequest, SetValueRequest
 from serfmp.model.value_status import Goal, ValueState, ValueStatus
 from serfmp.model.values import VALUES_DOUBT_TABLE, VALUES_TABLE, ValueEntry, ValuesDoubt
 from serfmp.sim.cluster import Cluster
-from serfmp.sim.host import Host
+from serfmp.sim.host import SimulatedHost
 from serfmp.sim.invariants import BrokenError
 from serfmp.sim.network import Conditions
+from serfmp.values.value_map import read_entry
 
 AGREEMENT: Final = 60.0
 """Maximum seconds until all maps are equal: six periodic digests of each member."""
@@ -62,18 +62,18 @@ class ValueHistory(Cluster):
 
     def __init__(self, seed: int) -> None:
         self._rng = rng = Random(f"values {seed}")
-        self._written: dict[tuple[Host, int], _Written] = {}
-        self._acknowledged: dict[tuple[Host, int], ValueEntry] = {}
-        self._awaited: dict[tuple[Host, int], tuple[ValueEntry, int, int]] = {}
+        self._written: dict[tuple[SimulatedHost, int], _Written] = {}
+        self._acknowledged: dict[tuple[SimulatedHost, int], ValueEntry] = {}
+        self._awaited: dict[tuple[SimulatedHost, int], tuple[ValueEntry, int, int]] = {}
         """The write of each wait, the life of its host, and how many members with values that knew."""
         self._handled: dict[tuple[str, str], set[int]] = {}
         """The versions that were reported as applied, by host and key."""
-        self._last_write: dict[tuple[Host, int], int] = {}
+        self._last_write: dict[tuple[SimulatedHost, int], int] = {}
         """Number of the last request for a write, by host and its life."""
-        self._ranks: dict[tuple[Host, int, str], tuple[int, bytes]] = {}
-        self._versions: dict[tuple[Host, int, str], set[int]] = {}
+        self._ranks: dict[tuple[SimulatedHost, int, str], tuple[int, bytes]] = {}
+        self._versions: dict[tuple[SimulatedHost, int, str], set[int]] = {}
         """The versions that a key has had, by host and its life."""
-        self._owed: dict[Host, set[str]] = {}
+        self._owed: dict[SimulatedHost, set[str]] = {}
         """The keys that each newcomer must have when it is sure."""
         loss = rng.choice((0.0, 0.05, 0.3))
         super().__init__(seed, conditions=Conditions(loss=loss, duplicate=0.05, straggle=0.05, latest=2.0))
@@ -85,7 +85,7 @@ class ValueHistory(Cluster):
 
     def play(self) -> float:
         """Run the history. Return the seconds from the reunion to the agreement."""
-        actions: dict[Callable[[Host], None], float] = {
+        actions: dict[Callable[[SimulatedHost], None], float] = {
             self._write: 12,
             self._write_twice: 2,
             self._write_burst: 0.5,
@@ -158,7 +158,7 @@ class ValueHistory(Cluster):
 
     # --- actions ------------------------------------------------------------------------------------------------------
 
-    def _write(self, host: Host, key: str = "") -> None:
+    def _write(self, host: SimulatedHost, key: str = "") -> None:
         key = key or self._rng.choice("abcd")
         size = self._rng.choice((0, 0, 8, 8, 8, 3000))
         request = SetValueRequest(key, self._rng.randbytes(size) if size else None, f"user@{host.name}")
@@ -167,17 +167,17 @@ class ValueHistory(Cluster):
         self._written[host, host.requests] = _Written(request, 0 if known is None else known.version)
         self._last_write[host, host.life] = self.request(host, request, host.requests)
 
-    def _write_twice(self, host: Host) -> None:
+    def _write_twice(self, host: SimulatedHost) -> None:
         """Write one key on two hosts at the same moment, which often gives equal versions."""
         key = self._rng.choice("abcd")
         self._write(host, key)
         self._write(self._rng.choice(self.tagged), key)
 
-    def _write_burst(self, host: Host) -> None:
+    def _write_burst(self, host: SimulatedHost) -> None:
         for _ in range(WRITE_RATE + 2):
             self._write(host)
 
-    def _await(self, host: Host) -> None:
+    def _await(self, host: SimulatedHost) -> None:
         self._write(host)
         number = host.requests
         self.run_until(lambda: (host, number) in self._acknowledged, 0.2)
@@ -187,14 +187,14 @@ class ValueHistory(Cluster):
             goal = self._rng.choice(list(Goal))
             self.request(host, AwaitValueRequest(entry.key, entry.version, 1.0, goal), host.requests)
 
-    def _handle(self, host: Host) -> None:
+    def _handle(self, host: SimulatedHost) -> None:
         """Report all present entries as applied, as the worker does."""
         entries = _entries(host).values()
         for entry in entries:
             self._handled.setdefault((host.name, entry.key), set()).add(entry.version)
         self.request(host, HandledValuesRequest({one.key: (one.digest, ValueState.APPLIED, "") for one in entries}))
 
-    def _await_cut_off(self, host: Host) -> None:
+    def _await_cut_off(self, host: SimulatedHost) -> None:
         """Wait for a write on a host for which all others have failed."""
         self.network.partition({host.name}, self.hosts.keys() - {host.name})
         self.run_until(lambda: not host.running_core.serf.members.others_alive(), REUNION)
@@ -203,7 +203,7 @@ class ValueHistory(Cluster):
         self.network.heal()
         self.join(host, self._plain)
 
-    def _kill_detector(self, host: Host) -> None:
+    def _kill_detector(self, host: SimulatedHost) -> None:
         """Kill the detector, and repeat the last write as a consumer does whose answer was lost."""
         if host.paused:  # the request may still wait in its input
             return
@@ -211,25 +211,25 @@ class ValueHistory(Cluster):
         if number := self._last_write.get((host, host.life)):
             self.request(host, self._written[host, number].request, number)
 
-    def _restart(self, host: Host) -> None:
+    def _restart(self, host: SimulatedHost) -> None:
         self.crash(host)
         self.replace_agent(host)
         self.join(host, self._plain)
 
-    def _restart_all(self, _host: Host) -> None:
+    def _restart_all(self, _host: SimulatedHost) -> None:
         for host in self.tagged:
             self._restart(host)
 
-    def _cut_off(self, host: Host) -> None:
+    def _cut_off(self, host: SimulatedHost) -> None:
         side = {host.name, self._rng.choice(self.tagged).name}
         self.network.partition(side, self.hosts.keys() - side)
 
-    def _break_disk(self, host: Host) -> None:
+    def _break_disk(self, host: SimulatedHost) -> None:
         host.disk_fails_until = self.now + 3 * self._rng.random()
 
     # --- observing ----------------------------------------------------------------------------------------------------
 
-    def batch_ended(self, host: Host, effects: list[Effect]) -> None:
+    def batch_ended(self, host: SimulatedHost, effects: list[Effect]) -> None:
         """Check the effects of a batch."""
         if host in self._owed and _is_sure(host) and (lacking := self._owed[host] - _entries(host).keys()):
             self._fail("Evidence", f"{host.name} is sure, but lacks {sorted(lacking)}")
@@ -252,7 +252,7 @@ class ValueHistory(Cluster):
                 case Log(_, _, text) if "unknown type" in text:
                     self._fail("Silence", f"{host.name} logged: {text}")
 
-    def _check_write(self, host: Host, number: int, version: int) -> None:
+    def _check_write(self, host: SimulatedHost, number: int, version: int) -> None:
         request, known = self._written[host, number]
         entry = read_entry((request.key, version, host.name, request.value, request.by), version)
         if self._acknowledged.setdefault((host, number), entry) != entry:
@@ -263,7 +263,7 @@ class ValueHistory(Cluster):
         if version <= known:
             self._fail("Order", f"{host.name} knew version {known} of {request.key}, and wrote {version}")
 
-    def _check_wait(self, host: Host, number: int, status: ValueStatus) -> None:
+    def _check_wait(self, host: SimulatedHost, number: int, status: ValueStatus) -> None:
         entry, life, known = self._awaited[host, number]
         for member in status.members:
             if member.is_stored:
@@ -275,19 +275,19 @@ class ValueHistory(Cluster):
         if not (status.missing or status.doubt) and life == host.life and 2 * confirmed <= known:
             self._fail("Majority", f"a wait of {host.name} has succeeded on {confirmed} of {known} members")
 
-    def _check_disk(self, host: Host, entry: ValueEntry) -> None:
+    def _check_disk(self, host: SimulatedHost, entry: ValueEntry) -> None:
         stored = read_values_file(host.files[VALUES_FILE]) if VALUES_FILE in host.files else []
         if not any(other.key == entry.key and other.version >= entry.version for other in stored):
             self._fail("Confirmation", f"{host.name} has not stored version {entry.version} of {entry.key}")
 
 
-def _entries(host: Host) -> dict[str, ValueEntry]:
+def _entries(host: SimulatedHost) -> dict[str, ValueEntry]:
     return {key: row for key, row in host.running_core.table(VALUES_TABLE).items() if isinstance(row, ValueEntry)}
 
 
-def _is_sure(host: Host) -> bool:
+def _is_sure(host: SimulatedHost) -> bool:
     return host.running_core.table(VALUES_DOUBT_TABLE)[""] == ValuesDoubt()
 
 
-def _knows(host: Host, other: Host) -> bool:
+def _knows(host: SimulatedHost, other: SimulatedHost) -> bool:
     return host.running_core.serf.members.get(other.name) is not None

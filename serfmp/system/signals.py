@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
 
-class Request(Enum):
+class Intent(Enum):
     """What a signal asks for. The configuration may let `LEAVE` stop, and `STOP` leave."""
 
     LEAVE = auto()
@@ -25,19 +25,19 @@ class Request(Enum):
     """A child has exited."""
 
 
-_REQUESTS: Final[dict[int, Request | None]] = {signal.SIGINT: Request.LEAVE, signal.SIGTERM: Request.STOP}
+_REQUESTS: Final[dict[int, Intent | None]] = {signal.SIGINT: Intent.LEAVE, signal.SIGTERM: Intent.STOP}
 if sys.platform == "win32":
-    _REQUESTS[signal.SIGBREAK] = Request.LEAVE
+    _REQUESTS[signal.SIGBREAK] = Intent.LEAVE
 else:
     # SIGUSR2 and SIGALRM do nothing, as in Serf. Without a handler they would end the agent.
-    _REQUESTS.update({signal.SIGHUP: Request.RELOAD, signal.SIGUSR1: Request.METRICS, signal.SIGCHLD: Request.COLLECT})
+    _REQUESTS.update({signal.SIGHUP: Intent.RELOAD, signal.SIGUSR1: Intent.METRICS, signal.SIGCHLD: Intent.COLLECT})
     _REQUESTS.update({signal.SIGUSR2: None, signal.SIGALRM: None})
 
 
 class Receiver:
     """A descriptor that is readable when signals have arrived. A process can have only one."""
 
-    def __init__(self, on_request: Callable[[Request], None]) -> None:
+    def __init__(self, on_request: Callable[[Intent], None]) -> None:
         import socket
 
         self._on_request = on_request
@@ -70,7 +70,7 @@ def leave_to_supervisor() -> None:
     """In a child: ignore the signals that terminals and `systemctl kill` send to all processes, and unblock all."""
     signal.set_wakeup_fd(-1)
     for number, request in _REQUESTS.items():
-        signal.signal(number, signal.SIG_DFL if request is Request.COLLECT else _ignore)
+        signal.signal(number, signal.SIG_DFL if request is Intent.COLLECT else _ignore)
         if sys.platform != "win32":
             signal.siginterrupt(number, False)
     if sys.platform != "win32":

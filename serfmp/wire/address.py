@@ -8,8 +8,9 @@ and passed on as received. Text is only for connecting and for output; both form
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING
+
 from serfmp.errors import UserError
-from serfmp.light_typing import TYPE_CHECKING
 from serfmp.wire.errors import WireError
 
 if TYPE_CHECKING:

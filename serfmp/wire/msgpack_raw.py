@@ -9,10 +9,11 @@ A length in the data never reserves memory: arrays are limited before they are c
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING
+
 from msgpack import BufferFull, ExtraData, Packer, Unpacker, UnpackException, unpackb
 
 from serfmp.errors import UserError
-from serfmp.light_typing import TYPE_CHECKING
 from serfmp.wire.errors import WireError
 
 if TYPE_CHECKING:

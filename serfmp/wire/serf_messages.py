@@ -79,7 +79,7 @@ class UserEvent(msgspec.Struct, frozen=True):
     coalesce: bool
 
 
-class Query(msgspec.Struct, frozen=True):
+class QueryMessage(msgspec.Struct, frozen=True):
     """A question to the nodes that match its filters. They respond to `address` and `port` within `timeout_ns`."""
 
     ltime: int
@@ -142,7 +142,15 @@ class KeyResponse(msgspec.Struct, frozen=True):
 
 
 SerfMessage = (
-    LeaveIntent | JoinIntent | UserEvent | Query | QueryResponse | Relay | ConflictResponse | KeyRequest | KeyResponse
+    LeaveIntent
+    | JoinIntent
+    | UserEvent
+    | QueryMessage
+    | QueryResponse
+    | Relay
+    | ConflictResponse
+    | KeyRequest
+    | KeyResponse
 )
 
 
@@ -187,7 +195,7 @@ _BODIES: Final[dict[type, tuple[bytes, Callable[[Any], Record | None]]]] = {
             b"Payload": message.payload or None,
         },
     ),
-    Query: (
+    QueryMessage: (
         b"\x04",
         lambda message: {
             b"Addr": message.address,
@@ -279,7 +287,7 @@ _READERS: Final[dict[int, Callable[[Get], SerfMessage]]] = {
     SerfType.USER_EVENT: lambda get: UserEvent(
         ltime(get(b"LTime")), text(get(b"Name")), raw(get(b"Payload")), flag(get(b"CC"))
     ),
-    SerfType.QUERY: lambda get: Query(
+    SerfType.QUERY: lambda get: QueryMessage(
         ltime=ltime(get(b"LTime")),
         id=u32(get(b"ID")),
         address=address(get(b"Addr")),

@@ -30,7 +30,7 @@ def test_only_the_generation_that_has_asked_gets_the_answer() -> None:
     process, loop = Process("mdns", 0, 0, {}), Loop()
     with connect(process, loop) as first:
         process.answer_to(1)("in time", "")
-        assert receive_blocking(first) == frames.Response(1, "in time", "")
+        assert receive_blocking(first) == frames.AnswerFrame(1, "in time", "")
         answer = process.answer_to(2)
         with connect(process, loop) as second:
             answer("late", "")
@@ -53,6 +53,6 @@ def test_a_detector_that_is_starting_gets_each_request_once() -> None:
         assert request.body == ["join", ["a"], False, False]
         with pytest.raises(BlockingIOError):
             receive_blocking(child)
-        table._on_frame(detector, frames.Response(request.number, 1, ""))
+        table._on_frame(detector, frames.AnswerFrame(request.number, 1, ""))
         assert answers == [(1, "")]
         detector.control.close()  # type: ignore[union-attr]

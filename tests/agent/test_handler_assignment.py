@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from serfmp.agent.handler_assignment import HandlerAssignment
-from serfmp.model.handler_specs import parse_handlers
+from serfmp.config.handlers import parse_handlers
 
 
 def assign(assignment: HandlerAssignment, *handlers: Any) -> dict[str, list[str]]:

@@ -19,7 +19,7 @@ import pytest
 from serfmp.cli.main import main
 from serfmp.client import Client
 from serfmp.wire.messages import Alive, User, encode
-from serfmp.wire.serf_messages import Query, UserEvent, encode_serf
+from serfmp.wire.serf_messages import QueryMessage, UserEvent, encode_serf
 from serfmp.wire.tags import encode_tags
 from tests.harness import Launcher, LoopbackAllocator, eventually
 from tests.harness.addresses import Endpoint
@@ -68,7 +68,7 @@ def hostile_packets(address: Endpoint) -> Iterator[bytes]:
         yield encode(Alive(1, name, socket.inet_aton(address.host), 9, meta, bytes((1, 5, 2, 2, 5, 5))))
     payload = LINES.encode(errors="surrogateescape")
     yield encode(User(encode_serf(UserEvent(5, LINES, payload, False))))
-    yield encode(User(encode_serf(Query(5, 7, b"\x7f\0\0\1", 9, LINES, (), 0, 0, 10**9, LINES, payload))))
+    yield encode(User(encode_serf(QueryMessage(5, 7, b"\x7f\0\0\1", 9, LINES, (), 0, 0, 10**9, LINES, payload))))
 
 
 class Terminal(io.TextIOWrapper):

@@ -14,10 +14,10 @@ import pytest
 
 from serfmp.agent.runtime_directory import RuntimeDirectory, lock_snapshot
 from serfmp.config.settings import AgentConfig
-from serfmp.digest import short_digest
 from serfmp.errors import UserError
-from serfmp.paths import SOCKET_PATH_LIMIT
 from serfmp.system.files import runtime_base
+from serfmp.system.paths import SOCKET_PATH_LIMIT
+from serfmp.text.digests import short_digest
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -11,8 +11,8 @@ from hypothesis import strategies as st
 
 from serfmp.cli.flags import FlagError, Options, command, duration, flag, integer, repeated, switch
 from serfmp.cli.output import go_json, table
-from serfmp.durations import parse_duration
 from serfmp.errors import UserError
+from serfmp.text.durations import parse_duration
 
 
 class Flags(Options):

@@ -20,7 +20,7 @@ from hypothesis import strategies as st
 from rich.cells import cell_len
 
 from serfmp.cli.formats import WHOLE, csv_text, fit, table_text
-from serfmp.escaping import json_text
+from serfmp.text.escaping import json_text
 from tests.cli.recorded import Outcome, Stage
 from tests.harness import Agent
 

@@ -18,10 +18,10 @@ import pytest
 from rich.console import Console
 
 from serfmp.cli.output import with_text
-from serfmp.cli.top_events import summary
-from serfmp.cli.top_polling import PolledState
-from serfmp.cli.top_state import TopState
-from serfmp.cli.top_view import NO_BUS, make_view
+from serfmp.cli.top.events import summary
+from serfmp.cli.top.polling import PolledState
+from serfmp.cli.top.state import TopState
+from serfmp.cli.top.view import NO_BUS, make_view
 from serfmp.client import BusMessage, Client, Gap
 from tests.harness import Agent, Launcher, eventually
 

@@ -6,9 +6,9 @@ import pytest
 
 from serfmp.cli.value_batches import plan
 from serfmp.cli.value_files import read_value_file
-from serfmp.detector.values.value_map import ValueMap
 from serfmp.errors import UserError
 from serfmp.model.values import KEYS_LIMIT, MAP_LIMIT, VALUE_LIMIT
+from serfmp.values.value_map import ValueMap
 
 
 @pytest.fixture

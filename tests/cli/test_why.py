@@ -11,7 +11,7 @@ import pytest
 
 from serfmp.client import Client, Evidence, History
 from serfmp.detector.swim.evidence import Sign
-from serfmp.model.observations import cause, sentence
+from serfmp.text.observations import cause, sentence
 from tests.harness import Agent, Launcher, eventually, needs_serf
 from tests.harness.commands import SERFMP, run_command
 

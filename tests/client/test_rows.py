@@ -13,7 +13,7 @@ from serfmp.client import CheckStatus, Client, Drain, Instance, Member
 from serfmp.client.member_rows import MemberRow
 from serfmp.model.rpc_commands import CHECK, DRAIN, INSTANCE, MEMBER
 from serfmp.model.rpc_types import list_of
-from serfmp.model.service_rows import CheckRow, DrainRow, InstanceRow
+from serfmp.services.rows import CheckRow, DrainRow, InstanceRow
 from serfmp.wire.errors import WireError
 
 SEEDED = settings(derandomize=True, deadline=None, max_examples=200)

@@ -7,10 +7,10 @@ from typing import Any
 
 import pytest
 
+from serfmp.config.handlers import HANDLERS_LIMIT, HANDLERS_SIZE_LIMIT
 from serfmp.config.settings import SETTINGS, AgentConfig
 from serfmp.config.source import ConfigSource
 from serfmp.errors import UserError
-from serfmp.model.handler_specs import HANDLERS_LIMIT, HANDLERS_SIZE_LIMIT
 from serfmp.process.packing import pack, unpack
 
 

@@ -10,7 +10,7 @@ from serfmp.detector.effects import Answer, Effect, Endpoint, OpenStream, Publis
 from serfmp.detector.records import Changes, Recovered
 from serfmp.detector.swim.node_table import NodeRecord
 from serfmp.model.core_config import CoreConfig
-from serfmp.model.events import Event, EventKind, HandlersChanged, MemberEvent
+from serfmp.model.events import Event, EventKind, HandlersChanged, MembersChanged
 from serfmp.sim.observable import apply_changes
 from serfmp.wire.messages import (
     Ack,
@@ -160,7 +160,7 @@ class Rig:
         return [
             event.kind
             for event in self.events()
-            if isinstance(event, MemberEvent) and any(member.name == name for member in event.members)
+            if isinstance(event, MembersChanged) and any(member.name == name for member in event.members)
         ]
 
     def answers(self) -> list[Answer]:

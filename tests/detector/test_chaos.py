@@ -8,10 +8,10 @@ import pytest
 
 from serfmp.detector.swim.node_table import NodeState
 from serfmp.model.core_config import CONSUMERS
-from serfmp.model.events import EventKind, MemberEvent
+from serfmp.model.events import EventKind, MembersChanged
 from serfmp.model.members import MemberStatus
 from serfmp.sim.cluster import Cluster
-from serfmp.sim.host import Host
+from serfmp.sim.host import SimulatedHost
 from serfmp.sim.network import Conditions
 
 JOIN, LEAVE, FAILED = EventKind.MEMBER_JOIN, EventKind.MEMBER_LEAVE, EventKind.MEMBER_FAILED
@@ -25,18 +25,18 @@ FOLLOWS = {
 """Events about a member that may follow each event about it."""
 
 
-def check_stories(host: Host) -> None:
+def check_stories(host: SimulatedHost) -> None:
     """Check the order of the events about each member."""
     for consumer in CONSUMERS:
         last: dict[str, EventKind] = {}
         for event in host.events[consumer]:
-            if isinstance(event, MemberEvent):
+            if isinstance(event, MembersChanged):
                 for member in event.members:
                     assert event.kind in FOLLOWS[last.get(member.name)], f"{host.name} about {member.name}"
                     last[member.name] = event.kind
 
 
-def check_table(host: Host) -> None:
+def check_table(host: SimulatedHost) -> None:
     """Check the invariants of a node (docs/protocol/swim.md, Safety invariants)."""
     core = host.core
     assert core is not None

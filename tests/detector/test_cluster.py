@@ -11,13 +11,13 @@ from serfmp.model.core_config import LAN, LOCAL, WAN, Profile
 from serfmp.model.events import EventKind
 from serfmp.model.members import Lifecycle, MemberStatus
 from serfmp.sim.cluster import Cluster
-from serfmp.sim.host import Host
+from serfmp.sim.host import SimulatedHost
 from serfmp.sim.network import Conditions
 
 ALIVE, LEFT, FAILED = MemberStatus.ALIVE, MemberStatus.LEFT, MemberStatus.FAILED
 
 
-def joined(cluster: Cluster, count: int) -> list[Host]:
+def joined(cluster: Cluster, count: int) -> list[SimulatedHost]:
     """Add nodes that know each other to a cluster, and return them."""
     hosts = [cluster.add(f"n{number}") for number in range(count)]
     for host in hosts[1:]:
@@ -27,13 +27,13 @@ def joined(cluster: Cluster, count: int) -> list[Host]:
     return hosts
 
 
-def agree(observer: Host, hosts: list[Host], status: MemberStatus) -> bool:
+def agree(observer: SimulatedHost, hosts: list[SimulatedHost], status: MemberStatus) -> bool:
     """Whether the observer shows all these hosts with this status."""
     statuses = observer.statuses()
     return all(statuses.get(host.name) is status for host in hosts)
 
 
-def nobody_was_accused(hosts: list[Host]) -> bool:
+def nobody_was_accused(hosts: list[SimulatedHost]) -> bool:
     return not any("Marking" in line or "Suspect " in line for host in hosts for line in host.logs)
 
 

@@ -9,10 +9,10 @@ from serfmp.model.core_config import LOCAL
 from serfmp.model.events import EventKind
 from serfmp.model.members import MemberStatus
 from serfmp.sim.cluster import Cluster
-from serfmp.sim.host import Host
+from serfmp.sim.host import SimulatedHost
 from serfmp.wire.messages import User
 from serfmp.wire.msgpack_raw import LTIME_MAX
-from serfmp.wire.serf_messages import JoinIntent, LeaveIntent, Query, SerfMessage, UserEvent, encode_serf
+from serfmp.wire.serf_messages import JoinIntent, LeaveIntent, QueryMessage, SerfMessage, UserEvent, encode_serf
 from tests.detector.test_cluster import agree, joined
 
 ALIVE, FAILED = MemberStatus.ALIVE, MemberStatus.FAILED
@@ -23,18 +23,18 @@ def lies(ltime: int, victim: str) -> list[SerfMessage]:
     address = bytes((127, 255, 255, 254))
     return [
         UserEvent(ltime, "lie", b"", coalesce=False),
-        Query(ltime, 1, address, 7946, "stranger", (), 0, 0, 10**9, "lie", b""),
+        QueryMessage(ltime, 1, address, 7946, "stranger", (), 0, 0, 10**9, "lie", b""),
         JoinIntent(ltime - 1, victim),
         LeaveIntent(ltime, victim),
     ]
 
 
-def tell(cluster: Cluster, host: Host, messages: list[SerfMessage]) -> None:
+def tell(cluster: Cluster, host: SimulatedHost, messages: list[SerfMessage]) -> None:
     for message in messages:
         cluster.forge(host, User(encode_serf(message)))
 
 
-def check_events(cluster: Cluster, hosts: list[Host]) -> None:
+def check_events(cluster: Cluster, hosts: list[SimulatedHost]) -> None:
     """Let each host send equal events; check that all hosts get each of them."""
     before = [len(host.user_events()) for host in hosts]
     for host in hosts * 2:

@@ -7,24 +7,24 @@ import pytest
 from serfmp.model.events import QueryReceived
 from serfmp.model.requests import QueryRequest
 from serfmp.sim.cluster import PORT, Cluster
-from serfmp.sim.host import Host
+from serfmp.sim.host import SimulatedHost
 from serfmp.wire.snapshot import SnapshotState
 from tests.detector.test_cluster import joined
 
 LATE = 5000
 
 
-def make_late(host: Host) -> None:
+def make_late(host: SimulatedHost) -> None:
     serf = host.running_core.serf
     for clock in (serf.clock, serf.events.clock, serf.received_queries.clock):
         clock.witness(LATE)
 
 
-def queries(host: Host) -> list[str]:
+def queries(host: SimulatedHost) -> list[str]:
     return [event.name for event in host.events["rpc"] if isinstance(event, QueryReceived)]
 
 
-def add_cluster(cluster: Cluster, prefix: str, count: int) -> list[Host]:
+def add_cluster(cluster: Cluster, prefix: str, count: int) -> list[SimulatedHost]:
     hosts = [cluster.add(f"{prefix}{number}") for number in range(count)]
     for host in hosts[1:]:
         cluster.join(host, hosts[0])
@@ -32,7 +32,7 @@ def add_cluster(cluster: Cluster, prefix: str, count: int) -> list[Host]:
     return hosts
 
 
-def check_hears(cluster: Cluster, sender: Host, hosts: list[Host]) -> None:
+def check_hears(cluster: Cluster, sender: SimulatedHost, hosts: list[SimulatedHost]) -> None:
     """Check that all hosts get an event and a query of the sender."""
     cluster.send_event(sender, "deploy")
     cluster.request(sender, QueryRequest("status", b"", (), {}, ack=False, relay_factor=0, timeout=5.0))

@@ -4,10 +4,10 @@ import random
 from types import SimpleNamespace
 from typing import Any
 
+from serfmp.detector import plain
 from serfmp.detector.core import Core
 from serfmp.detector.effects import Answer
 from serfmp.detector.guarded_request import pass_request
-from serfmp.model import plain
 from serfmp.model.core_config import CoreConfig
 from serfmp.model.requests import TagsRequest
 from serfmp.process.loop import Loop

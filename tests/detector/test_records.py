@@ -11,12 +11,12 @@ from serfmp.model.requests import EventRequest, LeaveRequest, QueryRequest
 from serfmp.process import table
 from serfmp.process.table import Table
 from serfmp.sim.observable import apply_changes
-from serfmp.wire.serf_messages import INTERNAL, JoinIntent, LeaveIntent, Query, UserEvent
+from serfmp.wire.serf_messages import INTERNAL, JoinIntent, LeaveIntent, QueryMessage, UserEvent
 from tests.detector.rig import OWN, Rig
 
 
-def query(ltime: int, name: str, timeout_ns: int = 1) -> Query:
-    return Query(ltime, 77, bytes((127, 0, 0, 9)), 1, "q", (), 0, 0, timeout_ns, name, b"")
+def query(ltime: int, name: str, timeout_ns: int = 1) -> QueryMessage:
+    return QueryMessage(ltime, 77, bytes((127, 0, 0, 9)), 1, "q", (), 0, 0, timeout_ns, name, b"")
 
 
 def eventful() -> Rig:

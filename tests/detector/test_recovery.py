@@ -12,27 +12,27 @@ from serfmp.detector.effects import SendPacket
 from serfmp.detector.serf.user_events import OWN_REPEAT_PERIOD
 from serfmp.detector.swim.swim import RESYNC_PARTNERS
 from serfmp.model.core_config import CONSUMERS
-from serfmp.model.events import EventKind, MemberEvent, UserEventReceived
+from serfmp.model.events import EventKind, MembersChanged, UserEventReceived
 from serfmp.model.members import Lifecycle, MemberStatus
 from serfmp.model.requests import EventRequest
 from serfmp.sim.cluster import Cluster
-from serfmp.sim.host import Host
+from serfmp.sim.host import SimulatedHost
 from serfmp.wire.messages import Alive, decode_packet_message
 from tests.detector.rig import OWN, Rig
 
 ALIVE = MemberStatus.ALIVE
 
 
-def own_incarnation(host: Host) -> int:
+def own_incarnation(host: SimulatedHost) -> int:
     assert host.core is not None
     return host.core._swim.local.incarnation
 
 
-def everybody_alive(hosts: list[Host]) -> bool:
+def everybody_alive(hosts: list[SimulatedHost]) -> bool:
     return all(list(host.statuses().values()) == [ALIVE] * len(hosts) for host in hosts)
 
 
-def start(seed: int, count: int) -> tuple[Cluster, list[Host]]:
+def start(seed: int, count: int) -> tuple[Cluster, list[SimulatedHost]]:
     cluster = Cluster(seed)
     hosts = [cluster.add(f"n{number}") for number in range(count)]
     for host in hosts[1:]:
@@ -41,7 +41,7 @@ def start(seed: int, count: int) -> tuple[Cluster, list[Host]]:
     return cluster, hosts
 
 
-def check_consumers(host: Host, expected: list[tuple[str, bytes]], members: list[str]) -> None:
+def check_consumers(host: SimulatedHost, expected: list[tuple[str, bytes]], members: list[str]) -> None:
     """Each consumer got each event once, in one order, and each member joined once and did nothing else."""
     for consumer in CONSUMERS:
         events = host.events[consumer]
@@ -49,7 +49,10 @@ def check_consumers(host: Host, expected: list[tuple[str, bytes]], members: list
         users = [(event.name, event.payload) for event in events if isinstance(event, UserEventReceived)]
         assert sorted(users) == sorted(expected)
         kinds = [
-            (event.kind, member.name) for event in events if isinstance(event, MemberEvent) for member in event.members
+            (event.kind, member.name)
+            for event in events
+            if isinstance(event, MembersChanged)
+            for member in event.members
         ]
         assert sorted(kinds) == sorted((EventKind.MEMBER_JOIN, name) for name in members)
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from serfmp.events.invocation import Cause, Invocation
+from serfmp.events.handlers.invocation import Cause, Invocation
 from serfmp.model.handler_specs import Command, HandlerSpec
 from serfmp.model.run_policy import DEFAULT, DEFAULT_QUEUE, QueuePolicy, RunPolicy
 

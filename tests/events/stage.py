@@ -15,10 +15,10 @@ from msgspec import structs
 
 from serfmp.agent.child_process import Process, ProcessState
 from serfmp.agent.handler_assignment import HandlerAssignment
+from serfmp.config.handlers import parse_handlers
 from serfmp.config.settings import AgentConfig
-from serfmp.model import plain
+from serfmp.detector import plain
 from serfmp.model.events import Event, HandlersChanged, UserEventReceived
-from serfmp.model.handler_specs import parse_handlers
 from serfmp.process import frames, heartbeat, table
 from serfmp.process.loop import Loop
 from serfmp.process.resources import DESCRIPTORS
@@ -196,7 +196,7 @@ class Stage:
     def _on_request(self, id: RequestId, request: Request) -> None:
         kind, *fields = plain.to_plain(request)
         self.requests.append((kind, fields))
-        self._hub.answer(id[0], id[1], frames.Response(id[2], None, ""))
+        self._hub.answer(id[0], id[1], frames.AnswerFrame(id[2], None, ""))
 
     def _on_frame(self, process: Process, frame: Any) -> None:
         if isinstance(frame, frames.Ready):

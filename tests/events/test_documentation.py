@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
+from serfmp.config.handlers import parse_handlers
 from serfmp.errors import UserError
 from serfmp.model import run_policy
-from serfmp.model.handler_specs import parse_handlers
 
 TEXT = (Path(__file__).parents[2] / "docs/handlers.md").read_text(encoding="utf-8")
 EXAMPLES = [

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from serfmp.events.environment_file import read_variables
-from serfmp.model.events import EventKind, MemberEvent, QueryReceived
+from serfmp.events.executors.environment_file import read_variables
+from serfmp.model.events import EventKind, MembersChanged, QueryReceived
 from serfmp.model.members import Member, MemberStatus
 from tests.events.stage import Stage, stage_config
 from tests.harness.files import lines
@@ -19,9 +19,9 @@ def stage_with(*handlers: dict[str, Any] | str, **changes: Any) -> Stage:
     return Stage(stage_config(*handlers, **changes))  # type: ignore[arg-type]
 
 
-def joined(sequence: int, name: str) -> MemberEvent:
+def joined(sequence: int, name: str) -> MembersChanged:
     row = Member(name, bytes((127, 0, 0, 1)), 7946, {}, MemberStatus.ALIVE, (1, 5, 2, 2, 5, 5))
-    return MemberEvent(sequence, EventKind.MEMBER_JOIN, (row,))
+    return MembersChanged(sequence, EventKind.MEMBER_JOIN, (row,))
 
 
 def nodes_in(file: Path) -> list[str]:
@@ -158,7 +158,7 @@ def test_while_an_environment_file_cannot_be_read_only_its_handler_waits(
         eventually(thawed.exists, 60, "the disk works")
         return read_variables(name)
 
-    monkeypatch.setattr("serfmp.events.dispatcher.read_variables", read_from_frozen_disk)
+    monkeypatch.setattr("serfmp.events.handlers.dispatcher.read_variables", read_from_frozen_disk)
     waiting = {"on": ["user"], "run": f"echo $SERF_USER_EVENT $VALUE >> {seen}", "env_file": str(path)}
     stage = stage_with(waiting, "user=echo other $SERF_USER_EVENT", workers=1)
     try:

@@ -11,8 +11,8 @@ from typing import Any
 
 import pytest
 
-from serfmp.events.ledger import Ledger
-from serfmp.model.events import EventKind, MemberEvent, UserEventReceived
+from serfmp.events.handlers.ledger import Ledger
+from serfmp.model.events import EventKind, MembersChanged, UserEventReceived
 from serfmp.model.members import Member, MemberStatus
 from serfmp.model.run_policy import QUEUE_LIMIT
 from serfmp.system import BACK_END
@@ -46,7 +46,7 @@ def test_a_script_gets_the_same_environment_and_input_as_from_serf(stage: Any, t
             on.publish(UserEventReceived(sequence, ltime, name, payload, coalesce=False))
         else:
             kind = EventKind[run["event"].upper().replace("-", "_")]
-            on.publish(MemberEvent(sequence, kind, tuple(map(member, run["stdin"].splitlines()))))
+            on.publish(MembersChanged(sequence, kind, tuple(map(member, run["stdin"].splitlines()))))
     on.until(lambda: len(list(tmp_path.glob("[0-9]*"))) == len(runs), "every event was handled")
     for number, run in enumerate(runs, 1):
         environment, stdin = dumped(tmp_path / str(number))
@@ -73,7 +73,7 @@ def test_the_same_handlers_run_as_with_serf(stage: Any, tmp_path: Path) -> None:
     target = tmp_path / "f.txt"
     on = stage(stage_config(*(text.replace("f.txt", str(target)) for text in recorded["handlers"])))
     filt = Member("filt", bytes([127, 0, 0, 1]), 7946, {}, MemberStatus.ALIVE, VERSIONS)
-    on.publish(MemberEvent(1, EventKind.MEMBER_JOIN, (filt,)))
+    on.publish(MembersChanged(1, EventKind.MEMBER_JOIN, (filt,)))
     on.user_events("deploy", "a", "x:y")
     on.until(lambda: len(lines(target)) == len(ran), "all handlers ran")
     for handler in {line.split()[0] for line in ran}:
@@ -127,7 +127,7 @@ def test_a_script_need_not_read_its_input(stage: Any, tmp_path: Path) -> None:
         for n in range(2000)
     )
     on = stage(stage_config("exec 0<&-; sleep .2; echo closed", "echo ignored", "wc -c"))
-    on.publish(MemberEvent(1, EventKind.MEMBER_JOIN, members))
+    on.publish(MembersChanged(1, EventKind.MEMBER_JOIN, members))
     on.until(lambda: len(on.logged("script output")) == 3, "all ended")
     size = sum(len(f"n{n}\t127.0.0.1\t\tt={'x' * 400}\n") for n in range(2000))
     assert on.logged(f"script output: {size}\n")

@@ -13,11 +13,11 @@ from typing import TYPE_CHECKING
 import pytest
 
 from serfmp.errors import UserError
-from serfmp.events.environment import AgentEnvironment
-from serfmp.events.environment_file import FILE_LIMIT, read_variables
 from serfmp.events.executors import script as scripts
+from serfmp.events.executors.environment import AgentEnvironment
+from serfmp.events.executors.environment_file import FILE_LIMIT, read_variables
 from serfmp.events.executors.script import Script
-from serfmp.events.results import Result
+from serfmp.events.handlers.results import Result
 from serfmp.model.run_policy import DEFAULT, OUTPUT_LIMIT, Limits, RunPolicy
 from serfmp.process.loop import Loop
 from serfmp.system.scripts import Output, Spawner

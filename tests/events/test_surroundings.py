@@ -8,11 +8,11 @@ from typing import Any
 
 import pytest
 
-from serfmp.events.environment import withheld_names
-from serfmp.events.history import ROWS_SIZE_LIMIT, fit_rows
+from serfmp.config.handlers import parse_handlers
+from serfmp.events.executors.environment import withheld_names
+from serfmp.events.handlers.history import ROWS_SIZE_LIMIT, fit_rows
 from serfmp.model.events import UserEventReceived
 from serfmp.model.handler_runs import HandlerStatus
-from serfmp.model.handler_specs import parse_handlers
 from serfmp.process import table
 from serfmp.process.packing import pack
 from tests.events.stage import Stage, stage_config

@@ -6,9 +6,10 @@ import shutil
 import pytest
 
 from serfmp.client import AgentError, Client
-from serfmp.events.script_input import script_input
+from serfmp.config.handlers import parse_handlers
+from serfmp.events.executors.script_input import script_input
 from serfmp.model.events import UserEventReceived, ValueChanged
-from serfmp.model.handler_specs import parse_handlers, parse_pattern
+from serfmp.model.handler_specs import parse_pattern
 from serfmp.model.values import ValueEntry
 from serfmp.process.packing import pack, unpack
 from serfmp.process.state_files import read_state, write_state

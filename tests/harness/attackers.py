@@ -19,7 +19,7 @@ import msgpack
 
 from serfmp.wire.messages import Alive, MessageType, User, encode
 from serfmp.wire.msgpack_raw import pack
-from serfmp.wire.serf_messages import Query, encode_serf
+from serfmp.wire.serf_messages import QueryMessage, encode_serf
 from tests.harness.addresses import Endpoint
 
 MIB: Final = 1 << 20
@@ -116,7 +116,7 @@ def costly_filters(target: Target, until: float) -> None:
     address = socket.inet_aton("127.250.250.250")
 
     def packet(number: int) -> bytes:
-        query = Query(number, number, address, 7946, "stranger", (costly,) * 40, 0, 0, 10**10, "costly", b"")
+        query = QueryMessage(number, number, address, 7946, "stranger", (costly,) * 40, 0, 0, 10**10, "costly", b"")
         return encode(User(encode_serf(query)))
 
     _flood(target.gossip, (packet(number) for number in range(1, 41)), until)

@@ -5,8 +5,8 @@ from __future__ import annotations
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, cast
 
+from serfmp.detector import plain
 from serfmp.detector.hub import Hub
-from serfmp.model import plain
 from serfmp.process import frames
 
 if TYPE_CHECKING:
@@ -27,7 +27,7 @@ class CoreState:
         self.tables: dict[str, dict[str, Any]] = {}
         self.events: list[Event | HandlersChanged] = []
         self.acknowledged: dict[str, int] = {}
-        self.requests: list[tuple[RequestId, frames.Request]] = []
+        self.requests: list[tuple[RequestId, frames.QuestionFrame]] = []
 
     def subscribe(self, consumer: str, after: int) -> int:
         """Return the last event that the consumer has acknowledged."""
@@ -52,7 +52,7 @@ class CoreState:
 
     def request(self, id: RequestId, request: Request, _now: float) -> None:
         """Record a request as the frame that contained it."""
-        self.requests.append((id, frames.Request(id[2], "core", plain.to_plain(request))))
+        self.requests.append((id, frames.QuestionFrame(id[2], "core", plain.to_plain(request))))
 
 
 def start_hub(side: Any, state: CoreState) -> Hub:

@@ -14,10 +14,10 @@ import pytest
 
 from serfmp.cli.main import main
 from serfmp.config.settings import AgentConfig
+from serfmp.detector import plain
 from serfmp.io import mdns
 from serfmp.io.mdns_link import GROUPS, PORT
 from serfmp.io.mdns_messages import Service
-from serfmp.model import plain
 from serfmp.process import frames
 from serfmp.system.children import CAN_FORK
 from serfmp.system.interfaces import join_group
@@ -97,12 +97,12 @@ class Finder(Role):
 
     def asked(self) -> list[int]:
         """Return the ports that the process has asked the detector to join."""
-        requests = [plain.from_plain(frame.body) for frame in self.frames if isinstance(frame, frames.Request)]
+        requests = [plain.from_plain(frame.body) for frame in self.frames if isinstance(frame, frames.QuestionFrame)]
         return [int(address.removeprefix("127.0.0.1:")) for request in requests for address in request.addresses]
 
     def finish_join(self, number: int, error: str = "") -> None:
         self.until(lambda: len(self.asked()) == number, f"join {number} has begun")
-        self.process.send(frames.Response(number, None if error else 1, error))
+        self.process.send(frames.AnswerFrame(number, None if error else 1, error))
 
     def wait_polls(self, count: int) -> None:
         expected = self.questions + count

@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Any, cast
 import pytest
 import zmq
 
+from serfmp.detector import plain
 from serfmp.detector.hub import EVENT_WINDOW, ROWS_PER_SLICE
-from serfmp.model import plain
 from serfmp.model.events import Event, HandlersChanged, UserEventReceived
 from serfmp.model.members import Member, MemberStatus
 from serfmp.model.requests import EventRequest, JoinRequest
@@ -188,7 +188,7 @@ def test_events_are_sent_together_unless_an_answer_follows_or_the_detector_stops
     now += EVENT_INTERVAL
     delivered(3)
     assert waits()
-    pair.hub.answer("rpc", 1, frames.Response(77, None, ""))
+    pair.hub.answer("rpc", 1, frames.AnswerFrame(77, None, ""))
     delivered(4)
     turn()
     assert pair.hub._consumers["rpc"].events_timer is None, "no timer is left for events that were sent"
@@ -212,7 +212,7 @@ def test_a_response_follows_the_events_that_its_request_caused(pair: Pair) -> No
         return bool(answers)
 
     pair.publish(1)
-    pair.hub.answer(name, generation, frames.Response(number, 3, ""))
+    pair.hub.answer(name, generation, frames.AnswerFrame(number, 3, ""))
     pair.until(answered)
     assert answers == [(3, "")]
     assert seen_before == [1]
@@ -239,17 +239,17 @@ def test_a_request_without_response_is_sent_to_the_next_detector_with_its_number
     pair.restart_detector()
     pair.until(lambda: len(requests) == 2)
     assert requests[0] == requests[1]
-    pair.hub.answer("rpc", 1, frames.Response(requests[1][0][2], None, "done"))
+    pair.hub.answer("rpc", 1, frames.AnswerFrame(requests[1][0][2], None, "done"))
     pair.until(lambda: answers)
     assert answers == ["done"]
 
 
 def test_responses_for_an_earlier_generation_of_the_consumer_are_dropped(pair: Pair) -> None:
     pair.until(lambda: pair.link.live)
-    pair.hub.answer("rpc", 7, frames.Response(1, "for another", ""))
+    pair.hub.answer("rpc", 7, frames.AnswerFrame(1, "for another", ""))
     pair.publish(1)
     pair.until(lambda: pair.delivered)
-    assert not any(isinstance(frame, frames.Response) for frame in pair.frames)
+    assert not any(isinstance(frame, frames.AnswerFrame) for frame in pair.frames)
 
 
 @pytest.mark.parametrize("seed", range(6))

@@ -12,8 +12,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from serfmp.detector import plain
 from serfmp.errors import InternalError
-from serfmp.model import plain
 from serfmp.model.questions import ReloadConfig, Reloaded
 from serfmp.model.requests import Request
 from serfmp.process import frame_codec, frames
@@ -82,9 +82,11 @@ def test_invalid_bytes_raise_an_internal_error(body: bytes) -> None:
 
 @given(values_of(Request))
 def test_requests_to_the_core_survive_the_bus(request_: Request) -> None:
-    assert plain.from_plain(frame_codec.decode(frame_codec.encode(frames.Request(1, "", request_))).body) == request_
+    assert (
+        plain.from_plain(frame_codec.decode(frame_codec.encode(frames.QuestionFrame(1, "", request_))).body) == request_
+    )
 
 
 def test_an_answer_arrives_with_the_type_that_its_question_declares() -> None:
-    response = frame_codec.decode(frame_codec.encode(frames.Response(1, Reloaded(True, ["x"]), "")))
+    response = frame_codec.decode(frame_codec.encode(frames.AnswerFrame(1, Reloaded(True, ["x"]), "")))
     assert ReloadConfig().read_answer(response.value).lines == ["x"]

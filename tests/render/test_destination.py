@@ -5,8 +5,8 @@ import subprocess
 
 import pytest
 
+from serfmp.config.template import Template
 from serfmp.errors import UserError
-from serfmp.model.template import Template
 from serfmp.render.destination import Destination, LockedError
 from serfmp.render.plan import Memory, View, change, draft
 from serfmp.system.posix.commands import with_argument

@@ -6,8 +6,8 @@ from random import Random
 
 import pytest
 
+from serfmp.config.template import RETRY_LIMIT, Template
 from serfmp.errors import UserError
-from serfmp.model.template import RETRY_LIMIT, Template
 from serfmp.render.plan import HeldError, Memory, Schedule, View, change, draft, require_evidence
 
 

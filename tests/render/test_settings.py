@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 
+from serfmp.config.template import Template, parse_wait
 from serfmp.errors import UserError
-from serfmp.model.template import Template, parse_wait
 from serfmp.render.settings import parse_template, read_templates
 
 

@@ -40,7 +40,7 @@ from serfmp.rollout.records import RECORDS_LIMIT
 from serfmp.rollout.steps import QUERY_RATE, ask
 from serfmp.sim.network import Conditions, Network, Scheduler
 from serfmp.sim.rollout_hosts import RolloutWorld, SimulatedCommand, SimulatedTagged, SimulatedTarget
-from serfmp.wire.serf_messages import NodeFilter, Query, TagFilter, encode_filter, encode_serf
+from serfmp.wire.serf_messages import NodeFilter, QueryMessage, TagFilter, encode_filter, encode_serf
 
 RESPONSE_LIMIT = 64 * 1024
 
@@ -134,7 +134,9 @@ def test_a_large_rollout_keeps_to_the_size_and_the_rate_of_queries():
     assert all(later[0] - first[0] >= 1 for first, later in zip(sent, sent[QUERY_RATE:], strict=False))
     for _, query in sent:
         filters = encode_filter(NodeFilter(query.nodes)), encode_filter(TagFilter("serfmp", "."))
-        message = Query(2**40, 2**31, bytes(16), 7946, command.name, filters, 0, 0, 2**50, query.name, query.payload)
+        message = QueryMessage(
+            2**40, 2**31, bytes(16), 7946, command.name, filters, 0, 0, 2**50, query.name, query.payload
+        )
         assert len(encode_serf(message)) <= 1024
 
 

@@ -8,13 +8,13 @@ from serfmp.detector.swim.node_table import NodeState
 from serfmp.model.members import MemberStatus
 from serfmp.model.requests import JoinRequest
 from serfmp.sim.cluster import Cluster
-from serfmp.sim.host import Host
+from serfmp.sim.host import SimulatedHost
 from serfmp.sim.invariants import Invariants
 from serfmp.sim.network import Conditions
 from serfmp.wire.messages import Suspect
 
 
-def pair(seed: int = 1) -> tuple[Cluster, Host, Host]:
+def pair(seed: int = 1) -> tuple[Cluster, SimulatedHost, SimulatedHost]:
     cluster = Cluster(seed)
     one, other = cluster.add("one"), cluster.add("other")
     cluster.join(one, other)

@@ -11,7 +11,7 @@ from serfmp.detector.swim.local_node import INCARNATION_COUNT
 from serfmp.model.members import MemberStatus
 from serfmp.sim.cluster import PORT, Cluster
 from serfmp.sim.comparison import SERF_RULES
-from serfmp.sim.host import Host
+from serfmp.sim.host import SimulatedHost
 from serfmp.wire.messages import Alive, Dead, Message, Suspect
 
 VERSIONS = bytes((1, 5, 2, 2, 5, 5))
@@ -19,7 +19,7 @@ ELSEWHERE = bytes((127, 66, 0, 1))
 NODES = 12
 
 
-def joined(seed: int, nodes: int = NODES) -> tuple[Cluster, Host, list[Host]]:
+def joined(seed: int, nodes: int = NODES) -> tuple[Cluster, SimulatedHost, list[SimulatedHost]]:
     """Return a cluster that has run for a minute, one of its hosts, and the others."""
     cluster = Cluster(seed)
     victim, *others = cluster.add_joined(nodes)
@@ -28,7 +28,7 @@ def joined(seed: int, nodes: int = NODES) -> tuple[Cluster, Host, list[Host]]:
     return cluster, victim, others
 
 
-def agree(others: list[Host], victim: Host) -> bool:
+def agree(others: list[SimulatedHost], victim: SimulatedHost) -> bool:
     """Whether all others show the victim alive at its address."""
     for host in others:
         record = host.running_core.swim.table.get(victim.name)

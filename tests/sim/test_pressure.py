@@ -7,7 +7,7 @@ import pytest
 from serfmp.model.core_config import LAN
 from serfmp.model.members import MemberStatus
 from serfmp.sim.cluster import Cluster
-from serfmp.sim.host import Host
+from serfmp.sim.host import SimulatedHost
 
 HOSTS = 12
 MINUTES = 3
@@ -15,7 +15,7 @@ SLOW_S = 1.6
 """Maximum seconds by which the starved host sends packets late: longer than a probe round."""
 
 
-def cluster_of(seed: int) -> tuple[Cluster, list[Host]]:
+def cluster_of(seed: int) -> tuple[Cluster, list[SimulatedHost]]:
     cluster = Cluster(seed, LAN)
     hosts = cluster.add_joined(HOSTS)
     assert cluster.run_until(cluster.is_whole, 30)
@@ -23,12 +23,12 @@ def cluster_of(seed: int) -> tuple[Cluster, list[Host]]:
     return cluster, hosts
 
 
-def accusations(host: Host) -> int:
+def accusations(host: SimulatedHost) -> int:
     """Count the members that this host suspected."""
     return sum("has failed, no acks received" in line for line in host.logs)
 
 
-def starved(seed: int, level: int) -> tuple[int, list[Host]]:
+def starved(seed: int, level: int) -> tuple[int, list[SimulatedHost]]:
     cluster, hosts = cluster_of(seed)
     cluster.network.slow["n0"] = SLOW_S
     # Without TCP, whose answers would prevent the suspicions.
@@ -63,7 +63,7 @@ def test_a_crash_is_detected_though_a_node_is_under_pressure(level: int) -> None
     assert cluster.now - begun < 25
 
 
-def suspended(seed: int, seconds: float) -> tuple[int, Cluster, list[Host]]:
+def suspended(seed: int, seconds: float) -> tuple[int, Cluster, list[SimulatedHost]]:
     """Suspend a host twice during a probe. Return how many members it accused afterwards."""
     cluster, hosts = cluster_of(seed)
     host = hosts[0]

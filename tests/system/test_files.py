@@ -1,4 +1,4 @@
-"""The contract of `serfmp.system.files` and `serfmp.paths`, on each back end."""
+"""The contract of `serfmp.system.files` and `serfmp.system.paths`, on each back end."""
 
 from __future__ import annotations
 
@@ -12,15 +12,15 @@ from pathlib import Path
 
 import pytest
 
-from serfmp.paths import exchange_file, open_file, replace_file
 from serfmp.system import files
+from serfmp.system.paths import exchange_file, open_file, replace_file
 
 NOT_TEXT = b"a\nb\r\n\x1a\x00\xff"
 """Bytes that the text mode of Windows would change."""
 
 HOLD_LOCK = """
 import os, sys
-from serfmp.paths import open_file
+from serfmp.system.paths import open_file
 from serfmp.system import files
 descriptor = open_file(sys.argv[1], os.O_RDWR)
 getattr(files, sys.argv[2])(descriptor)

@@ -12,8 +12,8 @@ from serfmp.agent.runtime_directory import RuntimeDirectory
 from serfmp.config.build import build_config
 from serfmp.config.keyring import read_keyring_file, update_keyring_file
 from serfmp.config.settings import AgentConfig, SettingError
+from serfmp.config.template import Template
 from serfmp.detector.snapshot import SnapshotFile
-from serfmp.model.template import Template
 from serfmp.process.state_files import DamagedFileError, read_state, write_state
 from serfmp.render.destination import Destination, LockedError
 from serfmp.render.plan import Memory

@@ -26,7 +26,7 @@ from serfmp.wire.serf_messages import (
     KeyResponse,
     LeaveIntent,
     NodeFilter,
-    Query,
+    QueryMessage,
     QueryResponse,
     Relay,
     TagFilter,
@@ -68,7 +68,7 @@ serf_messages = st.one_of(
     st.builds(JoinIntent, ltimes, names),
     st.builds(UserEvent, ltimes, names, payloads, st.booleans()),
     st.builds(
-        Query,
+        QueryMessage,
         ltimes,
         u32,
         addresses,

@@ -15,7 +15,7 @@ from serfmp.wire.errors import WireError
 from serfmp.wire.messages import Ack, Alive, User, decode_packet_message, encode
 from serfmp.wire.packet import Opened, PacketFormat, open_packet
 from serfmp.wire.push_pull import PushPullReader
-from serfmp.wire.serf_messages import Query, decode_filter, decode_serf, encode_serf
+from serfmp.wire.serf_messages import QueryMessage, decode_filter, decode_serf, encode_serf
 from serfmp.wire.serf_state import PushPullState, encode_push_pull_state
 from serfmp.wire.stream import StreamReader, decode_stream_message, seal_stream
 from serfmp.wire.tags import decode_tags
@@ -48,7 +48,7 @@ def test_any_message_is_rejected_or_the_same_after_encoding_it_again(data: bytes
             decode_tags(message.meta)
         elif isinstance(message, User):
             serf = decode_serf(message.payload)
-            if isinstance(serf, Query):
+            if isinstance(serf, QueryMessage):
                 for one in serf.filters:
                     decode_filter(one)
 
@@ -57,7 +57,7 @@ def test_any_message_is_rejected_or_the_same_after_encoding_it_again(data: bytes
 def test_any_serf_message_is_rejected_or_the_same_after_encoding_it_again(data: bytes) -> None:
     with contextlib.suppress(WireError):
         message = decode_serf(data)
-        if not isinstance(message, Query) or all(message.filters):
+        if not isinstance(message, QueryMessage) or all(message.filters):
             assert decode_serf(encode_serf(message)) == message
 
 

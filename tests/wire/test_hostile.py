@@ -9,7 +9,7 @@ from serfmp.wire.errors import WireError
 from serfmp.wire.messages import Ack, Alive, ErrorReply, Message, User, decode_packet_message
 from serfmp.wire.packet import Opened, open_packet
 from serfmp.wire.push_pull import PushPullReader
-from serfmp.wire.serf_messages import Query, SerfMessage, TagFilter, decode_filter, decode_serf
+from serfmp.wire.serf_messages import QueryMessage, SerfMessage, TagFilter, decode_filter, decode_serf
 from serfmp.wire.stream import StreamReader, decode_stream_message
 from serfmp.wire.tags import decode_tags
 from tests.wire import vectors
@@ -141,7 +141,7 @@ def test_a_member_with_invalid_tags_has_none() -> None:
 @pytest.mark.parametrize(("name", "empty"), [("serf-empty-filter", True), ("serf-unknown-filter", False)])
 def test_a_query_with_an_invalid_filter_is_decoded(name: str, empty: bool) -> None:
     query = serf_message(name)
-    assert isinstance(query, Query)
+    assert isinstance(query, QueryMessage)
     (data,) = query.filters
     assert (data == b"") == empty
     with pytest.raises(WireError):
@@ -151,13 +151,13 @@ def test_a_query_with_an_invalid_filter_is_decoded(name: str, empty: bool) -> No
 @pytest.mark.parametrize("name", ["serf-bad-regex", "serf-regex-backtracking"])
 def test_expressions_are_not_checked_by_the_codec(name: str) -> None:
     query = serf_message(name)
-    assert isinstance(query, Query)
+    assert isinstance(query, QueryMessage)
     assert isinstance(decode_filter(query.filters[0]), TagFilter)
 
 
 def test_a_key_query_without_payload_is_decoded() -> None:
     query = serf_message("serf-install-key-empty")
-    assert isinstance(query, Query)
+    assert isinstance(query, QueryMessage)
     assert query.payload == b""
 
 

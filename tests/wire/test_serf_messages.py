@@ -11,7 +11,7 @@ from serfmp.wire.serf_messages import (
     KeyRequest,
     LeaveIntent,
     NodeFilter,
-    Query,
+    QueryMessage,
     Relay,
     TagFilter,
     UserEvent,
@@ -61,7 +61,7 @@ def test_empty_payloads_are_nil_but_empty_keys_are_not() -> None:
 
 
 def test_no_filters_are_nil() -> None:
-    assert b"\xa7Filters\xc0" in encode_serf(Query(1, 2, bytes(4), 7946, "a", (), 0, 0, 10**9, "q", b""))
+    assert b"\xa7Filters\xc0" in encode_serf(QueryMessage(1, 2, bytes(4), 7946, "a", (), 0, 0, 10**9, "q", b""))
 
 
 def test_the_response_about_an_unknown_member_is_nil() -> None:
@@ -83,7 +83,7 @@ def test_a_relay_without_an_address_is_rejected(address: bytes) -> None:
 
 @pytest.mark.parametrize("length", [0, 3, 5, 17])
 def test_a_query_without_an_address_is_rejected(length: int) -> None:
-    asked = Query(1, 2, bytes(length), 7946, "a", (), 1, 0, 10**9, "q", b"")
+    asked = QueryMessage(1, 2, bytes(length), 7946, "a", (), 1, 0, 10**9, "q", b"")
     with pytest.raises(WireError, match=f"an address has {length} bytes"):
         decode_serf(encode_serf(asked))
 

@@ -11,7 +11,7 @@ from serfmp.wire.packet import Opened, PacketFormat, open_packet, seal_packet
 from serfmp.wire.push_pull import PushPullReader, encode_push_pull
 from serfmp.wire.serf_messages import (
     ConflictResponse,
-    Query,
+    QueryMessage,
     QueryResponse,
     Relay,
     decode_filter,
@@ -61,10 +61,10 @@ def check_serf(payload: bytes, wanted: Json, exact: bool) -> None:
     assert message == vectors.serf_message(wanted, inner)
     if isinstance(message, Relay):
         check_serf(inner, wanted["inner"], exact)
-    if isinstance(message, Query):
+    if isinstance(message, QueryMessage):
         assert list(map(decode_filter, message.filters)) == vectors.filters(wanted)
         assert tuple(map(encode_filter, vectors.filters(wanted))) == message.filters
-    if isinstance(message, (Query, QueryResponse)) and "payload" in wanted:
+    if isinstance(message, (QueryMessage, QueryResponse)) and "payload" in wanted:
         check_serf(message.payload, wanted["payload"], exact)
     # The order of tags, which a conflict response contains, is random.
     if exact and not isinstance(message, ConflictResponse):

@@ -18,7 +18,7 @@ from serfmp.wire.serf_messages import (
     KeyResponse,
     LeaveIntent,
     NodeFilter,
-    Query,
+    QueryMessage,
     QueryResponse,
     Relay,
     SerfMessage,
@@ -174,7 +174,7 @@ def serf_message(decoded: Json, inner: bytes = b"") -> SerfMessage:
         case "userEvent":
             return UserEvent(body["LTime"], body["Name"], _bytes(body["Payload"]), body["CC"])
         case "query":
-            return Query(
+            return QueryMessage(
                 ltime=body["LTime"],
                 id=body["ID"],
                 address=_bytes(body["Addr"]),

@@ -22,7 +22,6 @@ from typing import TYPE_CHECKING, Annotated, Final
 from serfmp.agent.logs.syslog import SyslogConnection
 from serfmp.bound import Bound
 from serfmp.errors import UserError, system_error_text
-from serfmp.paths import containing_directory, open_file
 from serfmp.process import frame_codec, frames
 from serfmp.process.background import BackgroundThread
 from serfmp.process.frames import LogLine
@@ -30,6 +29,7 @@ from serfmp.process.log import line_format
 from serfmp.process.log_stream import MessageReader
 from serfmp.system.files import NONBLOCK
 from serfmp.system.output import make_blocking
+from serfmp.system.paths import containing_directory, open_file
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence

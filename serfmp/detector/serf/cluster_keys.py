@@ -29,7 +29,15 @@ from serfmp.detector.swim.context import Context
 from serfmp.errors import RemoteError, UserError
 from serfmp.model.requests import KeysRequest, Plain, QueryRequest, RequestId
 from serfmp.wire.crypto import KEY_LENGTHS
-from serfmp.wire.serf_messages import INTERNAL, KeyRequest, KeyResponse, Query, QueryResponse, decode_serf, encode_serf
+from serfmp.wire.serf_messages import (
+    INTERNAL,
+    KeyRequest,
+    KeyResponse,
+    QueryMessage,
+    QueryResponse,
+    decode_serf,
+    encode_serf,
+)
 
 ROOM_PER_KEY: Final = 25
 """Minimum size of a key in a response, in bytes."""
@@ -64,7 +72,7 @@ class KeyRing:
 
     # --- changing -----------------------------------------------------------------------------------------------------
 
-    def _change(self, operation: str, query: Query, respond: Respond) -> None:
+    def _change(self, operation: str, query: QueryMessage, respond: Respond) -> None:
         self._context.log("INFO", "serf", f"Received {operation}-key query")
         try:
             key = _read_key(query.payload)
@@ -136,7 +144,7 @@ class KeyRing:
 
     # --- listing ------------------------------------------------------------------------------------------------------
 
-    def _list(self, query: Query, respond: Respond) -> None:
+    def _list(self, query: QueryMessage, respond: Respond) -> None:
         self._context.log("INFO", "serf", "Received list-keys query")
         if not self.keys:
             self._send(respond, KeyResponse(False, "Keyring is empty (encryption not enabled)"))

@@ -26,7 +26,7 @@ from serfmp.detector.swim.node_table import NodeRecord
 from serfmp.errors import RemoteError, UserError
 from serfmp.model.requests import QueryRequest
 from serfmp.wire.address import MAPPED_PREFIX, V4_LENGTH, to_text
-from serfmp.wire.serf_messages import INTERNAL, ConflictResponse, Query, decode_serf, encode_serf
+from serfmp.wire.serf_messages import INTERNAL, ConflictResponse, QueryMessage, decode_serf, encode_serf
 
 NAME: Final = "conflict"
 PAUSE: Final = 5.0
@@ -144,7 +144,7 @@ class Conflicts:
 
     # --- answering ----------------------------------------------------------------------------------------------------
 
-    def answer(self, query: Query, respond: Respond) -> None:
+    def answer(self, query: QueryMessage, respond: Respond) -> None:
         """Respond to the question of another node which member has a name."""
         name = query.payload.decode("utf-8", "surrogateescape")
         context = self._context
@@ -156,7 +156,7 @@ class Conflicts:
         elif self._delayed < DELAYED_VOTES:
             self._vote_when_certain(name, query, respond)
 
-    def _vote_when_certain(self, name: str, query: Query, respond: Respond) -> None:
+    def _vote_when_certain(self, name: str, query: QueryMessage, respond: Respond) -> None:
         """Vote as soon as the member has the address of the asker, or answers a ping at another one."""
         context = self._context
         latest = context.now + min(query.timeout_ns / 1e9, LONGEST_DELAY)

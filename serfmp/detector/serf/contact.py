@@ -14,6 +14,7 @@ from typing import Final
 
 from msgspec import structs
 
+from serfmp.detector import plain
 from serfmp.detector.effects import RowChanged
 from serfmp.detector.records import Recovered, SerfMember
 from serfmp.detector.serf.layer import Serf
@@ -23,12 +24,11 @@ from serfmp.detector.swim.context import Context
 from serfmp.detector.swim.swim import Swim
 from serfmp.detector.swim.timers import NO_TIMER
 from serfmp.errors import UserError
-from serfmp.model import plain
 from serfmp.model.members import Lifecycle, MemberStatus
 from serfmp.model.outlook import OUTLOOK_TABLE, REMEMBERED_TABLE, Doubt, Outlook, Remembered
-from serfmp.plurals import counted
 from serfmp.services.instances import ENCODED_PREFIX
 from serfmp.services.last_lists import LastLists
+from serfmp.text.plurals import counted
 from serfmp.wire.msgpack_raw import flag, integer, items, pack, raw, read_value, real, text
 from serfmp.wire.tags import encode_tags
 

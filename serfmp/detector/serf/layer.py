@@ -41,7 +41,7 @@ from serfmp.wire.serf_messages import (
     PING,
     JoinIntent,
     LeaveIntent,
-    Query,
+    QueryMessage,
     QueryResponse,
     Relay,
     SerfMessage,
@@ -211,7 +211,7 @@ class Serf:
             case UserEvent():
                 if accepts(self.events.clock, message.ltime, payload) and self.events.receive(message, payload):
                     self._log_new("messageUserEventType", message.name)
-            case Query(ltime):
+            case QueryMessage(ltime):
                 queries, spreads = self.received_queries, is_passed_on(message)
                 if accepts(queries.clock, ltime, payload, spreads) and queries.receive(message, payload):
                     self._log_new("messageQueryType", message.name)

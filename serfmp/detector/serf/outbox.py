@@ -12,13 +12,13 @@ from collections import deque
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import islice
 
+from serfmp.detector import plain
 from serfmp.detector.effects import Publish
 from serfmp.detector.records import KnownEvent, Recovered, SerfMember
 from serfmp.detector.swim.context import TOKEN_SHIFT, Context
-from serfmp.model import plain
-from serfmp.model.events import Event, EventKind, HandlersChanged, MemberEvent, QueryReceived, UserEventReceived
+from serfmp.model.events import Event, EventKind, HandlersChanged, MembersChanged, QueryReceived, UserEventReceived
 from serfmp.model.questions import Body
-from serfmp.wire.serf_messages import Query
+from serfmp.wire.serf_messages import QueryMessage
 
 
 class Outbox:
@@ -44,13 +44,13 @@ class Outbox:
 
     def member_event(self, kind: EventKind, rows: Iterable[SerfMember]) -> None:
         """Publish an event about these members, as they are after it."""
-        self._publish(MemberEvent(self.sequence + 1, kind, tuple(row.view() for row in rows)))
+        self._publish(MembersChanged(self.sequence + 1, kind, tuple(row.view() for row in rows)))
 
     def user_event(self, event: KnownEvent) -> None:
         """Publish a user event."""
         self._publish(UserEventReceived(self.sequence + 1, event.ltime, event.name, event.payload, event.coalesce))
 
-    def query_event(self, query: Query, deadline: float) -> None:
+    def query_event(self, query: QueryMessage, deadline: float) -> None:
         """Publish a query, which can be answered until `deadline`."""
         self._publish(
             QueryReceived(

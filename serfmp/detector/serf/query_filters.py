@@ -16,7 +16,7 @@ from typing import Annotated, Final, NamedTuple
 from serfmp.bound import Bound
 from serfmp.detector.swim.context import Context
 from serfmp.errors import RemoteError
-from serfmp.filters import Filter, FilterError, free_unused
+from serfmp.text.filters import Filter, FilterError, free_unused
 from serfmp.wire.serf_messages import NodeFilter, decode_filter
 
 FILTERS: Final = 64

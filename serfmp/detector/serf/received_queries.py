@@ -36,7 +36,7 @@ from serfmp.model.members import MemberStatus
 from serfmp.model.requests import LONG_RESPONSE_LIMIT
 from serfmp.wire.address import to_text
 from serfmp.wire.messages import User, encode
-from serfmp.wire.serf_messages import INTERNAL, PING, Query, QueryResponse, Relay, encode_serf
+from serfmp.wire.serf_messages import INTERNAL, PING, QueryMessage, QueryResponse, Relay, encode_serf
 
 ACK: Final = 1
 """Flag of a query that requests acks, and of an ack."""
@@ -59,12 +59,12 @@ Respond = Callable[[bytes], None]
 """Sends the response to an internal query. Raises `UserError` if this fails."""
 
 
-def crashes_peers(query: Query) -> bool:
+def crashes_peers(query: QueryMessage) -> bool:
     """Return whether a query would crash agents of Serf."""
     return not all(query.filters) or (query.name in KEY_QUERIES and not query.payload)
 
 
-def is_passed_on(query: Query) -> bool:
+def is_passed_on(query: QueryMessage) -> bool:
     """Return whether a new query is gossiped to other nodes."""
     return not query.flags & NO_BROADCAST and not crashes_peers(query)
 
@@ -122,14 +122,14 @@ class ReceivedQueries:
         self._causes_since = 0.0
         self._relayed = 0
         self._relayed_since = 0.0
-        self.handlers: dict[str, Callable[[Query, Respond], None]] = {"ping": lambda _query, _respond: None}
+        self.handlers: dict[str, Callable[[QueryMessage, Respond], None]] = {"ping": lambda _query, _respond: None}
         """Handlers of internal queries, by name without prefix. They may respond later, until the deadline."""
         self.collect: Callable[[QueryResponse], None] = lambda _response: None
         """Handles responses to queries of the local node."""
 
     # --- receiving ----------------------------------------------------------------------------------------------------
 
-    def receive(self, query: Query, encoded: bytes) -> bool:
+    def receive(self, query: QueryMessage, encoded: bytes) -> bool:
         """Handle a query of any node; `encoded` is the received message. Return whether it is new."""
         context = self._context
         if not self.ring.add(KnownQuery(query.ltime, query.id), query.name):
@@ -169,7 +169,7 @@ class ReceivedQueries:
         if self._checks_expiry:
             self._context.after(EXPIRY_CHECK, self._drop_expired)
 
-    def _deliver(self, query: Query, deadline: float) -> None:
+    def _deliver(self, query: QueryMessage, deadline: float) -> None:
         opened = OpenQuery(
             query.ltime,
             query.id,

@@ -13,7 +13,7 @@ from serfmp.detector.effects import Endpoint
 from serfmp.detector.serf.layer import Serf
 from serfmp.detector.swim.context import Context
 from serfmp.detector.swim.join import Attempt, normalize_address
-from serfmp.escaping import visible
+from serfmp.text.escaping import visible
 
 ERROR_LIMIT: Final[Annotated[int, Bound("the rest is cut off")]] = 512
 """Maximum number of characters of the reason why the seeds could not be joined."""

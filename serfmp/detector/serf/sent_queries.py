@@ -26,7 +26,7 @@ from serfmp.detector.swim.context import Context
 from serfmp.detector.swim.timers import CoreTimer
 from serfmp.errors import UserError
 from serfmp.model.requests import Plain, QueryRequest, RequestId
-from serfmp.wire.serf_messages import NodeFilter, Query, QueryResponse, TagFilter, encode_filter, encode_serf
+from serfmp.wire.serf_messages import NodeFilter, QueryMessage, QueryResponse, TagFilter, encode_filter, encode_serf
 
 QUERY_PROTOCOL: Final = 4
 """Lowest Serf protocol with which a node can send queries."""
@@ -81,7 +81,7 @@ class SentQueries:
             context.count("serfmp.query.limit")
             raise UserError(f"too many queries run ({config.query_limit}); try again when one has ended")
         timeout = request.timeout if request.timeout > 0 else self._default_timeout()
-        query = Query(
+        query = QueryMessage(
             ltime=clock.time,
             id=context.rng.getrandbits(QUERY_ID_BITS),
             address=config.address,

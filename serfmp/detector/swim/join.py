@@ -24,7 +24,7 @@ from serfmp.detector.swim.context import Context
 from serfmp.detector.swim.push_pull import PushPull
 from serfmp.detector.swim.timers import NO_TIMER
 from serfmp.errors import UserError
-from serfmp.escaping import visible
+from serfmp.text.escaping import visible
 from serfmp.wire.address import SRV_SCHEME, from_text, join_host_port, to_text
 
 PORT_LIMIT: Final = 1 << 16

@@ -13,8 +13,8 @@ from typing import Annotated, Final
 
 from serfmp.bound import Bound
 from serfmp.detector.swim.context import Context
-from serfmp.detector.values.value_map import ValueMap
 from serfmp.model.values import CLOCK_TOLERANCE, ValueEntry, describe_lead
+from serfmp.values.value_map import ValueMap
 
 LOG_INTERVAL: Final = 60.0
 """Minimum seconds between two warnings of one kind."""

@@ -19,12 +19,12 @@ from serfmp.bound import Bound
 from serfmp.detector.effects import Answer
 from serfmp.detector.swim.context import Context
 from serfmp.detector.values.peers import ValuePeers
-from serfmp.detector.values.value_map import ValueMap
 from serfmp.detector.values.writes import ValueWrites
 from serfmp.errors import UserError
 from serfmp.model.requests import AwaitValueRequest, HandledValuesRequest, RequestId
 from serfmp.model.value_status import Goal, MemberValue, ValueState, ValueStatus
 from serfmp.model.values import check_key
+from serfmp.values.value_map import ValueMap
 from serfmp.wire.value_messages import ValuesCheck, ValuesConfirm, ValuesStatus
 
 WAITS_LIMIT: Final[Annotated[int, Bound("the request is refused")]] = 16

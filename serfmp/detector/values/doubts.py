@@ -24,9 +24,9 @@ from serfmp.detector.swim.context import Context
 from serfmp.detector.swim.timers import NO_TIMER
 from serfmp.detector.values.exchange import ValueExchange
 from serfmp.detector.values.peers import ValuePeers
-from serfmp.detector.values.value_map import WRITER_LIMIT, ValueMap
 from serfmp.model.outlook import Doubt
 from serfmp.model.values import VALUES_DOUBT_TABLE, ValuesDoubt
+from serfmp.values.value_map import WRITER_LIMIT, ValueMap
 from serfmp.wire.value_messages import Standing, ValuesDigest, ValuesHave, Write, hash_write
 
 PROBE_INTERVAL: Final = 2.0

@@ -23,7 +23,7 @@ from serfmp.detector.swim.context import Context, Ticker
 from serfmp.detector.swim.gossip import Gossip
 from serfmp.detector.swim.timers import NO_TIMER
 from serfmp.detector.values.peers import ValuePeers
-from serfmp.detector.values.value_map import ValueMap, as_write, in_parts, sum_hashes
+from serfmp.values.value_map import ValueMap, as_write, in_parts, sum_hashes
 from serfmp.wire.messages import User, encode
 from serfmp.wire.msgpack_raw import pack
 from serfmp.wire.value_messages import Standing, ValuesDigest, ValuesEntries, ValuesHave, Write, encode_values

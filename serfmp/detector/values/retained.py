@@ -25,12 +25,12 @@ from serfmp.detector.values.confirmations import Confirmations
 from serfmp.detector.values.doubts import Doubts
 from serfmp.detector.values.exchange import ValueExchange
 from serfmp.detector.values.peers import ValuePeers
-from serfmp.detector.values.value_map import ValueMap, read_entry
 from serfmp.detector.values.writes import ValueWrites, is_partial_file, read_values_file
 from serfmp.errors import RemoteError, UserError
 from serfmp.model.outlook import Doubt
 from serfmp.model.requests import AwaitValueRequest, HandledValuesRequest, RequestId, SetValueRequest
 from serfmp.model.values import VALUES_TABLE, ValueEntry, ValuesDoubt
+from serfmp.values.value_map import ValueMap, read_entry
 from serfmp.wire import value_messages as wire
 
 REFUSED_LOG_INTERVAL: Final = 60.0

@@ -20,11 +20,11 @@ from serfmp.detector.effects import Answer
 from serfmp.detector.stored_state import VALUES_FILE, StoredState
 from serfmp.detector.swim.context import Context
 from serfmp.detector.swim.timers import NO_TIMER
-from serfmp.detector.values.value_map import ValueMap, as_entry, in_parts
 from serfmp.errors import UserError
 from serfmp.model.requests import RequestId, SetValueRequest
 from serfmp.model.values import ValueEntry
-from serfmp.plurals import counted
+from serfmp.text.plurals import counted
+from serfmp.values.value_map import ValueMap, as_entry, in_parts
 from serfmp.wire.msgpack_raw import items, pack, raw, read_value
 from serfmp.wire.value_messages import Standing, ValuesDigest, ValuesEntries, decode_values, encode_values
 

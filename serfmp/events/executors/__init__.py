@@ -7,8 +7,8 @@ from collections.abc import Callable, Collection
 from typing import Protocol
 
 from serfmp.errors import SerfmpError
-from serfmp.events.invocation import Invocation
-from serfmp.events.results import Result
+from serfmp.events.handlers.invocation import Invocation
+from serfmp.events.handlers.results import Result
 from serfmp.model.handler_specs import HandlerSpec
 
 

@@ -17,8 +17,8 @@ from serfmp.bound import Bound
 from serfmp.errors import system_error_text
 from serfmp.events.executors import StartError
 from serfmp.events.executors.probe_targets import Target, Targets
-from serfmp.events.invocation import Invocation, Tick
-from serfmp.events.results import TAIL, Result
+from serfmp.events.handlers.invocation import Invocation, Tick
+from serfmp.events.handlers.results import TAIL, Result
 from serfmp.model.handler_specs import HandlerSpec, SocketProbe
 from serfmp.process.loop import READ, WRITE, Loop, Timer
 from serfmp.services.responses import Response

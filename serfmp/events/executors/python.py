@@ -24,11 +24,15 @@ from serfmp.bound import Bound
 from serfmp.events.executors import StartError
 from serfmp.events.executors.children import Children
 from serfmp.events.executors.script import ScriptExecutor, rpc_address, start_error
-from serfmp.events.invocation import Invocation, Tick
-from serfmp.events.results import Result
-from serfmp.model.events import MemberEvent, QueryReceived, ValueChanged
+from serfmp.events.handlers.invocation import Invocation, Tick
+from serfmp.events.handlers.results import Result
+from serfmp.model.events import MembersChanged, QueryReceived, ValueChanged
 from serfmp.model.handler_specs import HandlerSpec, PythonCall
-from serfmp.model.host_protocol import (
+from serfmp.process.loop import READ, WRITE, Loop, Timer
+from serfmp.system.children import INTERPRETER_VARIABLES, interpreter_command
+from serfmp.system.script_types import READ_SIZE
+from serfmp.system.scripts import Group, Output, open_channel
+from serfmp.wire.host_protocol import (
     IMPORT_FAILED,
     IS_LAST,
     LENGTH,
@@ -39,10 +43,6 @@ from serfmp.model.host_protocol import (
     MemberRow,
     Setup,
 )
-from serfmp.process.loop import READ, WRITE, Loop, Timer
-from serfmp.system.children import INTERPRETER_VARIABLES, interpreter_command
-from serfmp.system.script_types import READ_SIZE
-from serfmp.system.scripts import Group, Output, open_channel
 
 if TYPE_CHECKING:
     from serfmp.config.settings import AgentConfig
@@ -65,7 +65,7 @@ class PythonExecutor:
         self._child = child
         self._children = children
         self._scripts = scripts
-        self._idle: list[Host] = []
+        self._idle: list[HostProcess] = []
         """The one that was used last is the last."""
         self._import_after: dict[HandlerSpec, float] = {}
 
@@ -97,13 +97,13 @@ class PythonExecutor:
         self._idle = [host for host in self._idle if host.is_usable]
         self._import_after = {spec: at for spec, at in self._import_after.items() if at > now}
 
-    def _take_idle(self, spec: HandlerSpec) -> Host | None:
+    def _take_idle(self, spec: HandlerSpec) -> HostProcess | None:
         for index in reversed(range(len(self._idle))):
             if self._idle[index].spec == spec:
                 return self._idle.pop(index)
         return None
 
-    def _release(self, host: Host, flags: int) -> None:
+    def _release(self, host: HostProcess, flags: int) -> None:
         if flags & IMPORT_FAILED:
             self._import_after[host.spec] = time.monotonic() + IMPORT_PAUSE
         if flags & IS_LAST or host.runs == host.spec.run.max_runs:
@@ -113,7 +113,7 @@ class PythonExecutor:
         if len(self._idle) > IDLE_HOSTS:
             self._idle.pop(0).retire()
 
-    def _start_host(self, spec: HandlerSpec, variables: dict[bytes, bytes] | None, message: bytes) -> Host:
+    def _start_host(self, spec: HandlerSpec, variables: dict[bytes, bytes] | None, message: bytes) -> HostProcess:
         child, policy, action = self._child, spec.run, spec.action
         if not isinstance(action, PythonCall):
             raise StartError("the handler is no Python function")
@@ -131,7 +131,7 @@ class PythonExecutor:
 
         child.loop.call_before_wait(spawner.restore_oom_score)
         try:
-            host = Host(child.loop, spec, config.load_id, variables, spawn)
+            host = HostProcess(child.loop, spec, config.load_id, variables, spawn)
         except OSError as error:
             raise start_error(error) from None
         self._children.watch(host.group, host.on_exit)
@@ -156,7 +156,7 @@ class PythonExecutor:
 class PythonRun:
     """One call in a host."""
 
-    def __init__(self, host: Host, on_end: Callable[[Result, int], None], log: Callable[[str], None]) -> None:
+    def __init__(self, host: HostProcess, on_end: Callable[[Result, int], None], log: Callable[[str], None]) -> None:
         self.pid = host.group.pid
         self.on_end = on_end
         self._host = host
@@ -175,7 +175,7 @@ class PythonRun:
         )
 
 
-class Host:
+class HostProcess:
     """The worker's side of a host. `spawn(channel, pipe)` starts the process. The constructor raises `OSError`."""
 
     def __init__(
@@ -341,7 +341,7 @@ def _make_call(invocation: Invocation, config: AgentConfig) -> Call:
     event, cause = invocation.event, invocation.cause
     fields: dict[str, object] = {"node": config.node, "tags": dict(config.tags), "attempt": invocation.attempt + 1}
     rows: list[MemberRow] = []
-    if isinstance(event, MemberEvent):
+    if isinstance(event, MembersChanged):
         rows = [(m.name, m.address, m.port, dict(m.tags), m.status.label, m.versions) for m in event.members]
     elif isinstance(event, Tick):
         fields.update(service=event.service, address=event.address, port=event.port)

@@ -14,17 +14,17 @@ from typing import Final
 from msgspec.structs import replace
 
 from serfmp.config.settings import AgentConfig
+from serfmp.config.template import AGENT_NICE, LOAD_ID
 from serfmp.errors import system_error_text
-from serfmp.events.environment import AgentEnvironment
 from serfmp.events.executors import ShortageError, StartError
 from serfmp.events.executors.children import Children
-from serfmp.events.invocation import Invocation
-from serfmp.events.peer_text import find_refusal
-from serfmp.events.results import Result
-from serfmp.events.script_input import script_input
-from serfmp.events.windows_scripts import explain_failure
+from serfmp.events.executors.environment import AgentEnvironment
+from serfmp.events.executors.peer_text import find_refusal
+from serfmp.events.executors.script_input import script_input
+from serfmp.events.executors.windows_scripts import explain_failure
+from serfmp.events.handlers.invocation import Invocation
+from serfmp.events.handlers.results import Result
 from serfmp.model.handler_specs import HandlerSpec
-from serfmp.model.template import AGENT_NICE, LOAD_ID
 from serfmp.process.child import Child
 from serfmp.process.loop import Loop, Timer
 from serfmp.process.resources import describe_shortage

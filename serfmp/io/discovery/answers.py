@@ -11,10 +11,10 @@ import msgspec
 
 from serfmp.bound import Bound
 from serfmp.errors import RemoteError, suggestion
-from serfmp.escaping import json_text, visible
 from serfmp.io.discovery.catalog import Catalog
 from serfmp.io.http_messages import HttpResponse
 from serfmp.model.outlook import Doubt
+from serfmp.text.escaping import json_text, visible
 
 CACHE_LIMIT: Final[Annotated[int, Bound("the cache is emptied", memory="it")]] = 16 * 1024 * 1024
 """Maximum bytes of HTTP bodies that are kept for further clients."""

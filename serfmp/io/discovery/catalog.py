@@ -22,12 +22,12 @@ from typing import Final
 
 from msgspec import Struct, field, structs
 
-from serfmp.model.labels import second_label, zone_label
 from serfmp.model.members import Member, MemberStatus
 from serfmp.model.outlook import Doubt, Outlook, Remembered
 from serfmp.model.values import ValuesDoubt
 from serfmp.services.answers import may_deny, stands_in
 from serfmp.services.instances import Instance, ServiceState, ordinary_tags, read_instances
+from serfmp.text.labels import second_label, zone_label
 from serfmp.wire.address import MAPPED_PREFIX, V4_LENGTH, V6_LENGTH, to_text
 
 _SHARED_TAGS: Final = 512
@@ -37,7 +37,7 @@ _PRIME: Final = 2**128 - 159
 _FACTOR: Final = 0x9E3779B97F4A7C15F39CC0605CEDC835
 
 
-class Host(Struct, eq=False):
+class CatalogNode(Struct, eq=False):
     """A member in the catalog."""
 
     member: Member
@@ -61,7 +61,7 @@ class Listing(Struct, eq=False):
     """An instance in the catalog."""
 
     instance: Instance
-    host: Host
+    host: CatalogNode
     order: int
     """Its place in the fixed order of this agent. Agents have different orders, so their truncated answers differ."""
     remembered: Remembered | None = None
@@ -111,16 +111,16 @@ class Catalog:
         self.outlook = Outlook(Doubt.JOINING, "the agent is starting", knows_members=False, knows_names=False)
         self.kept: Counter[str] = Counter()
         """The services whose answer has remembered instances, with their number."""
-        self.remembered_by_label: dict[str, Host] = {}
-        self._remembered: dict[str, Host] = {}
-        self.hosts: dict[str, Host] = {}
+        self.remembered_by_label: dict[str, CatalogNode] = {}
+        self._remembered: dict[str, CatalogNode] = {}
+        self.hosts: dict[str, CatalogNode] = {}
         self.services: dict[str, ListedService] = {}
-        self.by_label: dict[str, Host] = {}
-        self.by_address: dict[bytes, list[Host]] = {}
+        self.by_label: dict[str, CatalogNode] = {}
+        self.by_address: dict[bytes, list[CatalogNode]] = {}
         """Members that are alive. Several agents can run on one address."""
         self.round_trips: dict[str, float] = {}
         """Estimated seconds to other nodes with services, as far as they are known."""
-        self.on_host: list[Callable[[str, Host | None], None]] = []
+        self.on_host: list[Callable[[str, CatalogNode | None], None]] = []
         """Called with the name of each member that has changed, and None if it was removed."""
         self.on_listing: list[Callable[[str, str, Listing | None], None]] = []
         """Called with service and node of each listing that has changed, and None if it was removed."""
@@ -215,7 +215,7 @@ class Catalog:
             callback(name, new)
         self._update_listings(name, old, new)
 
-    def _update_listings(self, name: str, old: Host | None, new: Host | None) -> None:
+    def _update_listings(self, name: str, old: CatalogNode | None, new: CatalogNode | None) -> None:
         if new is not None and new.address:
             instances = _instances(new)
             new.services = tuple(instance.service for instance in instances)
@@ -270,14 +270,14 @@ class Catalog:
 
     # --- labels -------------------------------------------------------------------------------------------------------
 
-    def _remove_living(self, host: Host) -> None:
+    def _remove_living(self, host: CatalogNode) -> None:
         del self.by_label[host.label]
         self.by_address[host.address].remove(host)
         if not self.by_address[host.address]:
             del self.by_address[host.address]
         self._displaced.get(zone_label(host.member.name), set()).discard(host.member.name)
 
-    def _claim(self, host: Host, label: str) -> None:
+    def _claim(self, host: CatalogNode, label: str) -> None:
         """Give a label to a member. If two want it, it goes to the one with that name, or else to the first by name."""
         relabeled = [host]
         while (holder := self.by_label.get(label)) is not None:
@@ -326,17 +326,17 @@ def _put(listings: dict[str, Listing], node: str, listing: Listing | None) -> Li
     return old
 
 
-def _instances(host: Host) -> list[Instance]:
+def _instances(host: CatalogNode) -> list[Instance]:
     return read_instances(host.member.name, host.address_text, host.member.status.label, host.member.tags)
 
 
-def _make_host(member: Member) -> Host:
+def _make_host(member: Member) -> CatalogNode:
     address = member.address.removeprefix(MAPPED_PREFIX) if len(member.address) == V6_LENGTH else member.address
     shared = structs.replace(member, tags=_share(tuple(sorted(member.tags.items()))))
-    return Host(shared, address if len(address) in {V4_LENGTH, V6_LENGTH} else b"")
+    return CatalogNode(shared, address if len(address) in {V4_LENGTH, V6_LENGTH} else b"")
 
 
-def _describe(host: Host) -> tuple[str, dict[str, str]]:
+def _describe(host: CatalogNode) -> tuple[str, dict[str, str]]:
     """Return what the views of a listing show of its member, beside the instance."""
     return host.label, ordinary_tags(host.member.tags)
 

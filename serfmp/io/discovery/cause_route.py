@@ -8,12 +8,12 @@ from typing import TYPE_CHECKING, Annotated, Final
 from msgspec import structs
 
 from serfmp.bound import Bound
-from serfmp.escaping import visible
 from serfmp.io.discovery.answers import QueryOptions, RequestError
 from serfmp.io.discovery.shared_results import Deliver, SharedResults
 from serfmp.model.requests import CausesRequest
 from serfmp.services.instances import NAME_RULE, is_service_name
 from serfmp.services.texts import describe_check, describe_drains, nodes_to_ask
+from serfmp.text.escaping import visible
 
 if TYPE_CHECKING:
     from serfmp.io.discovery.catalog import Catalog

@@ -14,9 +14,7 @@ from typing import Annotated, Final
 
 import serfmp
 from serfmp.bound import Bound
-from serfmp.durations import parse_duration
 from serfmp.errors import UserError
-from serfmp.escaping import visible
 from serfmp.io.discovery.answers import (
     NO_SNIFFING,
     BodyCache,
@@ -30,10 +28,12 @@ from serfmp.io.discovery.answers import (
     require_names,
     to_json,
 )
-from serfmp.io.discovery.catalog import Catalog, Host, Listing, list_views, scatter
+from serfmp.io.discovery.catalog import Catalog, CatalogNode, Listing, list_views, scatter
 from serfmp.io.http_messages import HttpRequest, HttpResponse, Wait
 from serfmp.model.members import MemberStatus
 from serfmp.services.instances import ordinary_tags
+from serfmp.text.durations import parse_duration
+from serfmp.text.escaping import visible
 
 WAIT_LIMIT: Final[Annotated[float, Bound("the client gets the unchanged answer")]] = 600.0
 """Maximum seconds of a blocking query."""
@@ -214,7 +214,7 @@ def _status(listing: Listing) -> str:
     return "passing" if listing.is_passing else "critical"
 
 
-def _node_fields(host: Host, tags_key: str) -> dict[str, str | dict[str, str]]:
+def _node_fields(host: CatalogNode, tags_key: str) -> dict[str, str | dict[str, str]]:
     name, address = host.member.name, host.address_text
     return {
         "ID": _node_id(name),
@@ -226,7 +226,7 @@ def _node_fields(host: Host, tags_key: str) -> dict[str, str | dict[str, str]]:
     }
 
 
-def _node_json(host: Host) -> bytes:
+def _node_json(host: CatalogNode) -> bytes:
     if not host.consul_json:
         host.consul_json = to_json(_node_fields(host, "Meta"))
     return host.consul_json

@@ -10,12 +10,12 @@ from binascii import b2a_base64
 from collections.abc import Callable
 from typing import Final
 
-from serfmp.escaping import visible
 from serfmp.io.discovery.answers import BodyCache, RequestError, json_response, require_known, to_json
 from serfmp.io.discovery.catalog import Catalog
 from serfmp.io.discovery.consul import ConsulQuery
 from serfmp.io.http_messages import HttpRequest, HttpResponse, Wait
 from serfmp.model.values import ValuesDoubt
+from serfmp.text.escaping import visible
 
 _TOPIC: Final = "kv"
 _MISSING: Final = HttpResponse(404, b"")

@@ -24,7 +24,7 @@ from typing import Annotated, Final
 
 from serfmp.bound import Bound
 from serfmp.io.discovery import dns_messages as dns
-from serfmp.io.discovery.catalog import Catalog, Host, Listing, list_views
+from serfmp.io.discovery.catalog import Catalog, CatalogNode, Listing, list_views
 from serfmp.io.discovery.dns_messages import ASKED_NAME, AUTHORITATIVE, ECHOED, HEADER, RESPONSE, DnsQuestion
 from serfmp.services.answers import may_deny
 
@@ -249,12 +249,12 @@ class Zone:
         names = sorted(map(self._name_of, hosts)) if kind == dns.PTR else []
         return RecordSet([dns.encode_record(ASKED_NAME, dns.PTR, self._ttl, name) for name in names])
 
-    def _name_of(self, host: Host) -> bytes:
+    def _name_of(self, host: CatalogNode) -> bytes:
         return dns.encode_label(host.label) + self._nodes
 
     # --- records ------------------------------------------------------------------------------------------------------
 
-    def _node_records(self, host: Host, kind: int) -> RecordSet:
+    def _node_records(self, host: CatalogNode, kind: int) -> RecordSet:
         if kind == _ADDRESS_TYPES[len(host.address)]:
             return RecordSet([dns.encode_record(ASKED_NAME, kind, self._ttl, host.address)])
         if kind == dns.TXT and self._shows_tags:

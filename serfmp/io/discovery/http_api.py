@@ -16,7 +16,6 @@ from typing import Annotated, Final, TypeAlias
 from urllib.parse import unquote
 
 from serfmp.bound import Bound
-from serfmp.escaping import visible
 from serfmp.io.discovery.answers import NO_SNIFFING, BodyCache, RequestError
 from serfmp.io.discovery.catalog import Catalog
 from serfmp.io.discovery.cause_route import CauseRoute
@@ -33,6 +32,7 @@ from serfmp.io.http_server import HttpServer
 from serfmp.model.values import NEEDS_ORCHESTRATION, ValueEntry
 from serfmp.process.child import Child
 from serfmp.process.detector_channel import DetectorChannel
+from serfmp.text.escaping import visible
 
 CLIENT_LIMIT: Final[
     Annotated[

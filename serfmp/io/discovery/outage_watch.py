@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from serfmp.io.discovery.answers import to_json
-from serfmp.io.discovery.catalog import Catalog, Host, Listing
+from serfmp.io.discovery.catalog import Catalog, CatalogNode, Listing
 from serfmp.services.outages import find_outages, services_before_leave
 
 
@@ -38,7 +38,7 @@ class OutageWatch:
         before = self._event
         return b"" if self.current() == before else self._event
 
-    def _on_host(self, name: str, host: Host | None) -> None:
+    def _on_host(self, name: str, host: CatalogNode | None) -> None:
         self._is_stale |= self._departed.pop(name, None) is not None
         if host is not None and (services := services_before_leave(host.member.status.label, host.member.tags)):
             self._departed[name], self._is_stale = services, True

@@ -179,8 +179,7 @@ class PageRoutes:
         ask()
 
     def _collect_history(self, node: str, deliver: Deliver) -> None:
-        from serfmp.model.history import Evidence, History
-        from serfmp.model.observations import cause, sentence
+        from serfmp.text.observations import Evidence, History, cause, sentence
 
         def receive(rows: list[dict[str, Body]] | None, error: str) -> None:
             host = self._catalog.hosts.get(node)

@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 from serfmp.bound import Bound
 from serfmp.errors import RemoteError, UserError
-from serfmp.escaping import visible
 from serfmp.io.discovery.answers import RequestError
 from serfmp.io.discovery.shared_results import Deliver, SharedResults
 from serfmp.model.members import MemberStatus
@@ -23,6 +22,7 @@ from serfmp.rollout import inquiries
 from serfmp.rollout.messages import ID_PATTERN, RunState, unpack_plan
 from serfmp.rollout.progress import RolloutProgress, RolloutStatus, RolloutSummary
 from serfmp.rollout.steps import TICK, Procedure, RolloutDriver, RolloutQuery
+from serfmp.text.escaping import visible
 
 if TYPE_CHECKING:
     from serfmp.io.discovery.catalog import Catalog

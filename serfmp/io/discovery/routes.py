@@ -16,7 +16,6 @@ from msgspec import structs
 
 from serfmp.bound import Bound
 from serfmp.errors import UserError
-from serfmp.escaping import visible
 from serfmp.io.discovery.answers import (
     NO_SNIFFING,
     BodyCache,
@@ -30,10 +29,11 @@ from serfmp.io.discovery.answers import (
     require_names,
     to_json,
 )
-from serfmp.io.discovery.catalog import Catalog, Host, Listing, list_views
+from serfmp.io.discovery.catalog import Catalog, CatalogNode, Listing, list_views
 from serfmp.io.discovery.timeline import Timeline, TimelineEntry
 from serfmp.io.http_messages import HttpRequest, HttpResponse, HttpStream
 from serfmp.services.instances import NAME_RULE, is_service_name, ordinary_tags
+from serfmp.text.escaping import visible
 from serfmp.wire.address import join_host_port
 
 FILTER_LIMIT: Final[Annotated[int, Bound("the answer is 400")]] = 8
@@ -158,7 +158,7 @@ class ChangeFeed:
         if entry is not None and self._has_readers():
             self._events.append(_event(b"timeline", to_json(structs.asdict(entry))))
 
-    def _on_host(self, name: str, host: Host | None) -> None:
+    def _on_host(self, name: str, host: CatalogNode | None) -> None:
         if not self._has_readers():
             return
         if host is None:
@@ -179,12 +179,12 @@ def _doubt_json(catalog: Catalog) -> bytes:
     return to_json({"doubt": catalog.outlook.reason, "kept": sorted(catalog.kept)})
 
 
-def _member_json(host: Host) -> bytes:
+def _member_json(host: CatalogNode) -> bytes:
     host.json = host.json or _encode_member(host)
     return host.json
 
 
-def _encode_member(host: Host) -> bytes:
+def _encode_member(host: CatalogNode) -> bytes:
     """Return a member as `serfmp members -format=json` prints it."""
     member = host.member
     low, high, current = member.versions[3:]
@@ -235,7 +235,7 @@ def _check_name(name: str) -> str | None:
     return name or None
 
 
-def _tag_filter(options: QueryOptions) -> Callable[[Host], bool]:
+def _tag_filter(options: QueryOptions) -> Callable[[CatalogNode], bool]:
     """Return a function that says whether a member matches all `tag` options. A missing tag counts as empty."""
     texts = options.texts("tag")
     if len(texts) > FILTER_LIMIT:
@@ -255,7 +255,7 @@ def _matcher(expression: str) -> Callable[[str], bool]:
     """Return a function that says whether a whole text matches. Without an expression, all do."""
     if not expression:
         return lambda _text: True
-    from serfmp.filters import free_unused, member_filter  # RE2 takes 2 MB, and most clients do not filter
+    from serfmp.text.filters import free_unused, member_filter  # RE2 takes 2 MB, and most clients do not filter
 
     try:
         matches = member_filter(expression).matches

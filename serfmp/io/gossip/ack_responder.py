@@ -20,10 +20,10 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import Final
 
-from serfmp.model.acks import ack_for
 from serfmp.process.frames import AckPayload
 from serfmp.process.heartbeat import RUNNING_ITERATIONS, STALE_AFTER, HeartbeatPage
 from serfmp.process.loop import Loop
+from serfmp.wire.acks import ack_for
 from serfmp.wire.messages import MessageType
 
 _PING: Final = int(MessageType.PING)

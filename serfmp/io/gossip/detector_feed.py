@@ -20,11 +20,11 @@ import zmq
 from msgspec import structs
 
 from serfmp.bound import Bound
-from serfmp.plurals import counted
 from serfmp.process import frame_codec, frames
 from serfmp.process.child import Child
 from serfmp.process.endpoints import PACKET_HWM, make_socket
 from serfmp.process.loop import ZmqSocket
+from serfmp.text.plurals import counted
 from serfmp.wire.msgpack_raw import Buffer
 
 WINDOW_FRAMES: Final[

@@ -17,10 +17,10 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from serfmp.address_text import for_lookup
 from serfmp.config.addresses import require_dns, resolve_all
 from serfmp.errors import UserError
 from serfmp.system.sockets import HOSTS_FILE, lookup_error_text
+from serfmp.text.addresses import for_lookup
 from serfmp.wire.address import SRV_SCHEME, join_host_port
 
 if TYPE_CHECKING:

@@ -14,7 +14,6 @@ from collections.abc import Callable, Iterator
 from typing import Annotated, Final
 
 import serfmp
-from serfmp.address_text import split_host_port
 from serfmp.bound import Bound
 from serfmp.io.monitor import prometheus
 from serfmp.io.monitor.metric_sinks import StatsdSink, StatsiteSink
@@ -29,6 +28,7 @@ from serfmp.process.child import Child
 from serfmp.process.packing import unpack
 from serfmp.process.replica import Row
 from serfmp.services.instances import ServiceState, read_instances
+from serfmp.text.addresses import split_host_port
 
 STALE: Final = 5.0
 """Seconds without a heartbeat of the detector after which the agent is not healthy."""

@@ -14,10 +14,10 @@ from typing import Annotated, Final
 import msgspec
 
 from serfmp.bound import Bound
-from serfmp.escaping import visible
 from serfmp.model.questions import Body
 from serfmp.process.frames import Report
 from serfmp.process.metrics import NAME_LIMIT, OVERFLOW, Sample
+from serfmp.text.escaping import visible
 
 SERVICE: Final = "serf-agent"
 """Prefix of all names in the formats of Serf."""

@@ -23,7 +23,7 @@ from serfmp.io.monitor.monitor_bus import MonitorBus
 from serfmp.io.monitor.process_usage import ProcessStatus, ProcessUsage
 from serfmp.io.rpc.agent_copy import AgentCopy
 from serfmp.io.rpc.subscriptions import LogReceiver
-from serfmp.model.events import Event, MemberEvent, QueryReceived
+from serfmp.model.events import Event, MembersChanged, QueryReceived
 from serfmp.model.members import Member
 from serfmp.model.questions import Body
 from serfmp.process import frames
@@ -141,7 +141,7 @@ class MonitorState:
 
     def handle_event(self, event: Event) -> None:
         """Publish an event of the cluster."""
-        if isinstance(event, MemberEvent):
+        if isinstance(event, MembersChanged):
             members = [describe_member(member) for member in event.members]
             topic = event.kind.label.replace("-", ".", 1)
             self._publish(topic, {"sequence": event.sequence, "members": members})

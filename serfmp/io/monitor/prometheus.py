@@ -12,9 +12,9 @@ import re
 from collections.abc import Iterable, Mapping
 from typing import Final
 
-from serfmp.escaping import distinct_lines
 from serfmp.io.monitor.metrics_store import MetricsStore
 from serfmp.process.metrics import BOUNDS, Sample
+from serfmp.text.escaping import distinct_lines
 
 CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
 

@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Final
 
 from serfmp.config.keyring import decode_key
 from serfmp.errors import UserError
-from serfmp.escaping import visible
 from serfmp.io.rpc.client_queries import ClientQueries
 from serfmp.io.rpc.command_group import DETECTOR_TIMEOUT, CommandGroup, fail_without_body
 from serfmp.io.rpc.encoding import evidence_map
@@ -27,7 +26,8 @@ from serfmp.model.requests import (
     WhyRequest,
 )
 from serfmp.model.rpc_commands import COORDINATE
-from serfmp.plurals import counted
+from serfmp.text.escaping import visible
+from serfmp.text.plurals import counted
 from serfmp.wire.serf_messages import INTERNAL, PING
 
 if TYPE_CHECKING:

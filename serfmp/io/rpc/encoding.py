@@ -10,7 +10,7 @@ from typing import Final
 
 import msgpack
 
-from serfmp.model.events import MemberEvent, QueryReceived, UserEventReceived
+from serfmp.model.events import MembersChanged, QueryReceived, UserEventReceived
 from serfmp.model.questions import Body
 from serfmp.model.rpc_commands import (
     COMMANDS,
@@ -45,10 +45,10 @@ def encode_with_rows(body: Mapping[str, Body], key: str, rows: Sequence[bytes]) 
     return b"".join((head, _array_packer.pack_array_header(len(rows)), *rows))
 
 
-def encode_event(event: MemberEvent | UserEventReceived) -> bytes:
+def encode_event(event: MembersChanged | UserEventReceived) -> bytes:
     """Encode the record of an event."""
     label = event.kind.label
-    if isinstance(event, MemberEvent):
+    if isinstance(event, MembersChanged):
         return pack(MEMBER_EVENT.write(label, [member_map(member) for member in event.members]))
     return pack(USER_EVENT.write(event.coalesce, label, event.ltime, event.name, event.payload or None))
 

@@ -5,12 +5,12 @@ from __future__ import annotations
 from functools import cache
 from typing import TYPE_CHECKING
 
-from serfmp.filters import member_filter
 from serfmp.io.rpc.encoding import encode_with_rows
 from serfmp.model.members import Member, MemberStatus
 from serfmp.model.rpc_commands import member_map
 from serfmp.process.packing import pack, unpack
 from serfmp.services.instances import KEPT_STATUS
+from serfmp.text.filters import member_filter
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

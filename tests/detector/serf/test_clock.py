@@ -9,7 +9,7 @@ from serfmp.detector.serf.clock import HALF, LEAP, STEP, LamportClock
 from serfmp.detector.serf.received_queries import NO_BROADCAST
 from serfmp.model.events import UserEventReceived
 from serfmp.wire.push_pull import encode_push_pull
-from serfmp.wire.serf_messages import Query, UserEvent
+from serfmp.wire.serf_messages import QueryMessage, UserEvent
 from serfmp.wire.serf_state import EventSlot, PushPullState, encode_push_pull_state
 from serfmp.wire.snapshot import CLOCK_MAX
 from tests.detector.rig import PORT, Rig
@@ -113,10 +113,10 @@ def test_a_message_that_does_not_spread_does_not_move_a_clock_far() -> None:
     rig = Rig()
     address = bytes((127, 0, 0, 9))
     rig.serf(UserEvent(2**40, "e", bytes(2000), coalesce=False))
-    rig.serf(Query(2**40, 1, address, PORT, "x", (), NO_BROADCAST, 0, 10**9, "q", b""))
+    rig.serf(QueryMessage(2**40, 1, address, PORT, "x", (), NO_BROADCAST, 0, 10**9, "q", b""))
     assert rig.core._serf.clocks[1:] == (1, 1)
     rig.serf(UserEvent(512, "e", bytes(2000), coalesce=False))
-    rig.serf(Query(512, 1, address, PORT, "x", (), NO_BROADCAST, 0, 10**9, "q", b""))
+    rig.serf(QueryMessage(512, 1, address, PORT, "x", (), NO_BROADCAST, 0, 10**9, "q", b""))
     assert rig.core._serf.clocks[1:] == (513, 513)
 
 

@@ -10,7 +10,7 @@ import pytest
 from serfmp.detector.effects import KeysChanged, Log, StoreKeys
 from serfmp.model.requests import KeysRequest
 from serfmp.wire.messages import User
-from serfmp.wire.serf_messages import KeyRequest, KeyResponse, Query, QueryResponse, decode_serf, encode_serf
+from serfmp.wire.serf_messages import KeyRequest, KeyResponse, QueryMessage, QueryResponse, decode_serf, encode_serf
 from tests.detector.rig import PORT, Rig
 
 OLD, NEW, OTHER = (bytes((number,)) * 32 for number in (1, 2, 3))
@@ -25,7 +25,9 @@ def asked(rig: Rig, operation: str, key: bytes = b"", id: int = 7) -> KeyRespons
     """Return the response of the node to a key query, or None."""
     name = "_serf_list-keys" if operation == "list" else f"_serf_{operation}-key"
     rig.take()
-    rig.serf(Query(id, id, bytes((127, 0, 0, 9)), PORT, "asker", (), 0, 0, 10**10, name, encode_serf(KeyRequest(key))))
+    rig.serf(
+        QueryMessage(id, id, bytes((127, 0, 0, 9)), PORT, "asker", (), 0, 0, 10**10, name, encode_serf(KeyRequest(key)))
+    )
     return take_response(rig)
 
 

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from serfmp.detector.effects import Count
 from serfmp.detector.records import Recovered
 from serfmp.detector.serf.coalescing import EVENT_BYTES, MEMBERS_LIMIT, ROW_OVERHEAD, USER_EVENTS_LIMIT
-from serfmp.model.events import Event, EventKind, MemberEvent, UserEventReceived
+from serfmp.model.events import Event, EventKind, MembersChanged, UserEventReceived
 from serfmp.model.members import MemberStatus
 from serfmp.model.requests import EventRequest, LeaveRequest
 from serfmp.wire.serf_messages import JoinIntent, LeaveIntent, UserEvent
@@ -45,7 +45,7 @@ def member_events(events: list[Event]) -> list[tuple[str, list[str]]]:
     return [
         (event.kind.label, [member.name for member in event.members])
         for event in events
-        if isinstance(event, MemberEvent)
+        if isinstance(event, MembersChanged)
     ]
 
 
@@ -80,7 +80,7 @@ def test_a_join_and_an_update_are_both_published_with_the_latest_tags() -> None:
     cluster.pass_time(QUIET)
     events = cluster.events()
     assert member_events(events) == [("member-join", ["x"]), ("member-update", ["x"])]
-    assert [event.members[0].tags for event in events if isinstance(event, MemberEvent)] == [{"role": "web"}] * 2
+    assert [event.members[0].tags for event in events if isinstance(event, MembersChanged)] == [{"role": "web"}] * 2
 
 
 def test_an_update_is_published_once() -> None:
@@ -154,7 +154,7 @@ def test_a_large_batch_is_published_in_events_of_limited_size() -> None:
     for name in names:
         cluster.alive(name, meta=meta)
     cluster.pass_time(LONGEST)
-    events = [event for event in cluster.events() if isinstance(event, MemberEvent)]
+    events = [event for event in cluster.events() if isinstance(event, MembersChanged)]
     assert [member.name for event in events for member in event.members] == names
     assert len(events) > 1
     for event in events:
@@ -270,7 +270,7 @@ class Picture:
         """Apply an event, which must change something."""
         assert event.sequence > self.last
         self.last = event.sequence
-        if not isinstance(event, MemberEvent):
+        if not isinstance(event, MembersChanged):
             return
         for member in event.members:
             known = self.members.get(member.name)

@@ -8,7 +8,7 @@ from serfmp.detector.effects import LifecycleChanged
 from serfmp.detector.serf.conflicts import LONGEST_DELAY, LONGEST_PAUSE, PAUSE, PING_INTERVAL
 from serfmp.model.members import Lifecycle
 from serfmp.wire.messages import Ack, Ping, User
-from serfmp.wire.serf_messages import ConflictResponse, Query, QueryResponse, decode_serf, encode_serf
+from serfmp.wire.serf_messages import ConflictResponse, QueryMessage, QueryResponse, decode_serf, encode_serf
 from tests.detector.rig import OWN, OWN_ADDRESS, PORT, STRANGER, Rig, address_of
 
 LOWER, HIGHER = bytes((127, 0, 0, 0)), bytes((127, 0, 0, 200))
@@ -188,7 +188,9 @@ def test_no_vote_is_started_if_it_is_disabled() -> None:
 def asked_for(rig: Rig, name: str, *, answers_pings: bool = True) -> list[ConflictResponse]:
     """Return the votes of the node on this name. `answers_pings`: whether all members answer pings."""
     rig.take()
-    question = Query(9, 9, bytes((127, 0, 0, 9)), PORT, "asker", (), 0, 0, 10**10, "_serf_conflict", name.encode())
+    question = QueryMessage(
+        9, 9, bytes((127, 0, 0, 9)), PORT, "asker", (), 0, 0, 10**10, "_serf_conflict", name.encode()
+    )
     rig.serf(question)
     responses = []
     for _ in range(round(LONGEST_DELAY / 0.1) + 2):

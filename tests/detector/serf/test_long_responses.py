@@ -5,7 +5,7 @@ import pytest
 from serfmp.detector.effects import QueryProgress
 from serfmp.model.requests import LONG_RESPONSE_LIMIT, QueryRequest, RespondRequest
 from serfmp.sim.cluster import Cluster
-from serfmp.wire.serf_messages import Query
+from serfmp.wire.serf_messages import QueryMessage
 from tests.detector.rig import Rig, address_of
 
 
@@ -38,6 +38,6 @@ def test_a_response_arrives_up_to_its_limit(responder, size, limit, error):
 def test_a_long_response_goes_only_to_the_address_of_a_member(node, port):
     rig = Rig()
     rig.alive("x")
-    rig.serf(Query(1, 2, address_of("x"), port, node, (), 0, 0, 10**10, "q", b""))
+    rig.serf(QueryMessage(1, 2, address_of("x"), port, node, (), 0, 0, 10**10, "q", b""))
     rig.core.request(("test", 1, 1), RespondRequest(1, 2, bytes(2000), 2000), rig.now)
     assert "only to known members" in rig.answers()[0].error

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from serfmp.detector.effects import Count, MemberChanged, MemberForgotten, Publish
-from serfmp.model.events import EventKind, MemberEvent
+from serfmp.model.events import EventKind, MembersChanged
 from serfmp.model.members import Member, MemberStatus
 from serfmp.wire.messages import User
 from serfmp.wire.serf_messages import JoinIntent, LeaveIntent, encode_serf
@@ -181,7 +181,9 @@ def test_a_member_is_pruned_as_soon_as_it_is_gone(gone: bool) -> None:
     effects = rig.take()
     assert MemberForgotten("x") in effects
     kinds = [
-        effect.event.kind for effect in effects if isinstance(effect, Publish) and isinstance(effect.event, MemberEvent)
+        effect.event.kind
+        for effect in effects
+        if isinstance(effect, Publish) and isinstance(effect.event, MembersChanged)
     ]
     assert kinds[-1] is EventKind.MEMBER_REAP
     assert [member.name for member in rig.core.members()] == [OWN]
@@ -196,7 +198,7 @@ def test_replicas_get_a_member_before_the_event_about_it() -> None:
     expected = Member("x", rig.node().address, 7946, {"role": "web"}, ALIVE, (1, 5, 2, 2, 5, 5))
     assert shown[0].member == expected
     assert isinstance(shown[1], Publish)
-    assert shown[1].event == MemberEvent(2, JOIN, (expected,))
+    assert shown[1].event == MembersChanged(2, JOIN, (expected,))
 
 
 def test_replicas_get_leaving_members_without_an_event() -> None:

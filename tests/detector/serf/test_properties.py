@@ -18,7 +18,7 @@ from serfmp.sim.cluster import Cluster
 from serfmp.sim.network import Conditions
 from serfmp.wire.errors import WireError
 from serfmp.wire.messages import User, decode_packet_message
-from serfmp.wire.serf_messages import JoinIntent, LeaveIntent, Query, UserEvent, encode_serf
+from serfmp.wire.serf_messages import JoinIntent, LeaveIntent, QueryMessage, UserEvent, encode_serf
 from serfmp.wire.serf_state import EventSlot, PushPullState, encode_push_pull_state
 from serfmp.wire.snapshot import SnapshotState
 from tests.detector.rig import OWN, Rig
@@ -249,7 +249,7 @@ def test_no_bytes_raise_an_exception_in_the_core(packets: list[bytes], serf: boo
 )
 def test_no_query_raises_an_exception_in_the_core(**fields: Any) -> None:
     rig = Rig()
-    query = Query(
+    query = QueryMessage(
         fields["ltime"],
         fields["id"],
         bytes((127, 0, 0, 9)),

@@ -10,7 +10,7 @@ from serfmp.detector.effects import Count, QueryProgress, SendPacket
 from serfmp.detector.serf.received_queries import ACK, NO_BROADCAST
 from serfmp.model.requests import QueryRequest
 from serfmp.wire.messages import User
-from serfmp.wire.serf_messages import JoinIntent, Query, encode_serf
+from serfmp.wire.serf_messages import JoinIntent, QueryMessage, encode_serf
 from tests.detector.rig import STRANGER, Rig
 
 PLAIN: dict[str, Any] = {
@@ -40,7 +40,7 @@ def passed_on(rig: Rig) -> list[bytes]:
 
 def test_a_query_is_passed_on_once_byte_for_byte() -> None:
     rig = Rig()
-    message = encode_serf(Query(**PLAIN))
+    message = encode_serf(QueryMessage(**PLAIN))
     rig.receive(User(message))
     assert passed_on(rig) == [b"\x08" + message]
     rig.receive(User(message))
@@ -62,13 +62,13 @@ def test_a_query_is_passed_on_once_byte_for_byte() -> None:
 )
 def test_queries_are_passed_on_unless_this_is_harmful(changes: dict[str, Any], wanted: bool) -> None:
     rig = Rig()
-    rig.serf(Query(**{**PLAIN, **changes}))
+    rig.serf(QueryMessage(**{**PLAIN, **changes}))
     assert bool(passed_on(rig)) is wanted
 
 
 def test_a_query_with_an_empty_filter_is_not_passed_on() -> None:
     rig = Rig()
-    message = encode_serf(Query(**{**PLAIN, "filters": (b"\x00",)}))
+    message = encode_serf(QueryMessage(**{**PLAIN, "filters": (b"\x00",)}))
     rig.receive(User(message.replace(b"\xa7Filters\x91\xa1\x00", b"\xa7Filters\x91\xa0")))
     assert passed_on(rig) == []
     assert any("serfmp.query.harmful" in str(effect) for effect in rig.take())
@@ -76,11 +76,11 @@ def test_a_query_with_an_empty_filter_is_not_passed_on() -> None:
 
 def test_old_queries_are_dropped() -> None:
     rig = Rig()
-    rig.serf(Query(**{**PLAIN, "ltime": 1000}))
+    rig.serf(QueryMessage(**{**PLAIN, "ltime": 1000}))
     passed_on(rig)
-    rig.serf(Query(**{**PLAIN, "ltime": 488}))
+    rig.serf(QueryMessage(**{**PLAIN, "ltime": 488}))
     assert passed_on(rig) == []
-    rig.serf(Query(**{**PLAIN, "ltime": 489}))
+    rig.serf(QueryMessage(**{**PLAIN, "ltime": 489}))
     assert len(passed_on(rig)) == 1
 
 
@@ -101,7 +101,7 @@ def test_relayed_copies_are_limited_per_second() -> None:
     rig.take()
 
     def count_copies(ltime: int) -> int:
-        rig.serf(Query(**{**PLAIN, "ltime": ltime, "relay_factor": 4}))
+        rig.serf(QueryMessage(**{**PLAIN, "ltime": ltime, "relay_factor": 4}))
         return sum(isinstance(effect, SendPacket) for effect in rig.take()) - 1
 
     assert [count_copies(ltime) for ltime in range(1, 5)] == [4, 4, 0, 0]
@@ -110,8 +110,8 @@ def test_relayed_copies_are_limited_per_second() -> None:
     assert count_copies(5) == 4
 
 
-@pytest.mark.parametrize("message", [Query(**{**PLAIN, "payload": bytes(3000)}), JoinIntent(1, "x" * 3000)])
-def test_messages_too_large_for_gossip_are_rejected(message: Query | JoinIntent) -> None:
+@pytest.mark.parametrize("message", [QueryMessage(**{**PLAIN, "payload": bytes(3000)}), JoinIntent(1, "x" * 3000)])
+def test_messages_too_large_for_gossip_are_rejected(message: QueryMessage | JoinIntent) -> None:
     rig = Rig()
     rig.take()
     rig.serf(message)

@@ -8,7 +8,7 @@ from serfmp.detector.effects import Answer, QueryProgress
 from serfmp.detector.serf.received_queries import ACK, FAILURES
 from serfmp.model.requests import FailureRequest, QueryRequest, Request, RespondRequest
 from serfmp.wire.messages import User
-from serfmp.wire.serf_messages import Query, QueryResponse, decode_serf
+from serfmp.wire.serf_messages import QueryMessage, QueryResponse, decode_serf
 from tests.detector.rig import Rig
 
 ASKER = bytes((127, 0, 0, 9))
@@ -17,7 +17,7 @@ ASKER = bytes((127, 0, 0, 9))
 def asked_rig(flags: int) -> Rig:
     """Return a core that has received a query with these flags."""
     rig = Rig()
-    rig.serf(Query(1, 7, ASKER, 7946, "asker", (), flags, 0, 10**9, "load", b""))
+    rig.serf(QueryMessage(1, 7, ASKER, 7946, "asker", (), flags, 0, 10**9, "load", b""))
     rig.take()
     return rig
 

@@ -8,7 +8,7 @@ from serfmp.detector.effects import Count, Log
 from serfmp.detector.serf.layer import GOSSIP_LIMIT
 from serfmp.detector.serf.query_filters import FILTERS
 from serfmp.model.events import QueryReceived
-from serfmp.wire.serf_messages import Filter, NodeFilter, Query, TagFilter, encode_filter
+from serfmp.wire.serf_messages import Filter, NodeFilter, QueryMessage, TagFilter, encode_filter
 from tests.detector.rig import OWN, PORT, Rig
 
 COSTLY = "(?:a?){400}(?:a?){400}b{300}$|"
@@ -28,7 +28,7 @@ class Asker:
         self.number += 1
         encoded = tuple(map(encode_filter, filters))
         address = bytes((127, 0, 0, 9))
-        self.rig.serf(Query(self.number, 1, address, PORT, "x", encoded, 0, 0, 10**9, "q", b""))
+        self.rig.serf(QueryMessage(self.number, 1, address, PORT, "x", encoded, 0, 0, 10**9, "q", b""))
         return any(isinstance(event, QueryReceived) for event in self.rig.events())
 
 

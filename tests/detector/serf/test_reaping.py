@@ -19,7 +19,7 @@ from serfmp.model.events import EventKind
 from serfmp.model.members import MemberStatus
 from serfmp.model.requests import ForceLeaveRequest, LeaveRequest
 from serfmp.sim.cluster import PORT, Cluster
-from serfmp.sim.host import Host
+from serfmp.sim.host import SimulatedHost
 from serfmp.wire.address import to_text
 from serfmp.wire.serf_messages import UserEvent
 from serfmp.wire.snapshot import SnapshotState
@@ -152,7 +152,7 @@ def test_many_members_are_reaped_in_steps() -> None:
     assert names(rig) == {"own"}
 
 
-def agreed(hosts: list[Host]) -> bool:
+def agreed(hosts: list[SimulatedHost]) -> bool:
     wanted = {host.name: ALIVE for host in hosts}
     return all(host.statuses() == wanted for host in hosts)
 

@@ -6,7 +6,7 @@ from msgspec import structs
 from serfmp.model.members import MemberStatus
 from serfmp.model.requests import ForceLeaveRequest, JoinRequest
 from serfmp.sim.cluster import Cluster, nth_address
-from serfmp.sim.host import Host
+from serfmp.sim.host import SimulatedHost
 from serfmp.wire.address import to_text
 from serfmp.wire.snapshot import LEAVE, SnapshotState, replay
 
@@ -15,7 +15,7 @@ def address(number: int) -> str:
     return to_text(nth_address(number))
 
 
-def form(*seeds: tuple[str, ...], seed: int = 1) -> tuple[Cluster, list[Host]]:
+def form(*seeds: tuple[str, ...], seed: int = 1) -> tuple[Cluster, list[SimulatedHost]]:
     cluster = Cluster(seed)
     hosts = [cluster.add(f"n{number}", seeds=each) for number, each in enumerate(seeds)]
     for host in hosts[1:]:
@@ -25,7 +25,7 @@ def form(*seeds: tuple[str, ...], seed: int = 1) -> tuple[Cluster, list[Host]]:
     return cluster, hosts
 
 
-def leave(cluster: Cluster, *hosts: Host) -> None:
+def leave(cluster: Cluster, *hosts: SimulatedHost) -> None:
     for host in hosts:
         cluster.leave(host)
     cluster.run(4)
@@ -33,7 +33,7 @@ def leave(cluster: Cluster, *hosts: Host) -> None:
         cluster.crash(host)
 
 
-def start(cluster: Cluster, host: Host, *seeds: str) -> None:
+def start(cluster: Cluster, host: SimulatedHost, *seeds: str) -> None:
     """Start an agent as `-retry-join` does, without its later attempts."""
     host.configure(structs.replace(host.config, seeds=seeds))
     cluster.replace_agent(host)
@@ -41,7 +41,7 @@ def start(cluster: Cluster, host: Host, *seeds: str) -> None:
         cluster.request(host, JoinRequest(seeds, replay=False, needs_others=True))
 
 
-def after_leave(hosts: list[Host]) -> SnapshotState:
+def after_leave(hosts: list[SimulatedHost]) -> SnapshotState:
     lines = [*(f"alive: {host.name} {host.endpoint[0]}:7946" for host in hosts), LEAVE]
     return replay(replay(lines)[0].lines())[0]
 

@@ -4,10 +4,10 @@ from serfmp.model.events import EventKind
 from serfmp.model.members import MemberStatus
 from serfmp.model.requests import ForceLeaveRequest
 from serfmp.sim.cluster import Cluster
-from serfmp.sim.host import Host
+from serfmp.sim.host import SimulatedHost
 
 
-def after_a_failure() -> tuple[Cluster, Host, Host, Host]:
+def after_a_failure() -> tuple[Cluster, SimulatedHost, SimulatedHost, SimulatedHost]:
     cluster = Cluster(1, reconnect_timeout=200.0)
     first, lost = cluster.add("first"), cluster.add("lost", tags={"role": "web"})
     cluster.join(lost, first)

@@ -9,7 +9,7 @@ import pytest
 from serfmp.detector.effects import SendPacket
 from serfmp.detector.swim.admission import NEWCOMERS
 from serfmp.detector.swim.node_table import NodeState
-from serfmp.model.events import EventKind, MemberEvent
+from serfmp.model.events import EventKind, MembersChanged
 from serfmp.wire.address import to_text
 from serfmp.wire.messages import Ack, Alive, Ping, PushPullNode, decode_packet_message
 from serfmp.wire.push_pull import encode_push_pull
@@ -76,7 +76,7 @@ def test_a_new_node_that_answers_replaces_the_last_unverified_one() -> None:
     assert "real" in names(rig)
     assert f"invented{LIMIT - 2}" not in names(rig)
     assert len(names(rig)) == LIMIT
-    published = [(event.kind, event.members[0].name) for event in rig.events() if isinstance(event, MemberEvent)]
+    published = [(event.kind, event.members[0].name) for event in rig.events() if isinstance(event, MembersChanged)]
     assert published == [(EventKind.MEMBER_REAP, f"invented{LIMIT - 2}"), (EventKind.MEMBER_JOIN, "real")]
 
 

@@ -13,7 +13,7 @@ from serfmp.detector.swim.gossip import EVENTS_BURST
 from serfmp.model.core_config import LOCAL
 from serfmp.model.requests import EventRequest
 from serfmp.wire.messages import Ack, Ping, User
-from serfmp.wire.serf_messages import Query, UserEvent, encode_serf
+from serfmp.wire.serf_messages import QueryMessage, UserEvent, encode_serf
 from tests.detector.rig import OWN, OWN_ADDRESS, PORT, Rig
 
 
@@ -40,7 +40,7 @@ def send_event(rig: Rig, name: str, payload: bytes = b"", ltime: int = 1) -> Non
 
 
 def send_query(rig: Rig, ltime: int) -> None:
-    rig.serf(Query(ltime, 7, OWN_ADDRESS, PORT, "asker", (), 0, 0, 10**9, "load", b""))
+    rig.serf(QueryMessage(ltime, 7, OWN_ADDRESS, PORT, "asker", (), 0, 0, 10**9, "load", b""))
 
 
 def test_a_new_message_is_sent_to_several_nodes_at_once() -> None:
@@ -55,7 +55,7 @@ def test_a_new_message_is_sent_to_several_nodes_at_once() -> None:
 def test_events_and_queries_are_not_returned_at_once_to_the_node_that_sent_them() -> None:
     for message in (
         UserEvent(1, "deploy", b"", coalesce=False),
-        Query(1, 7, OWN_ADDRESS, PORT, "asker", (), 0, 0, 10**9, "load", b""),
+        QueryMessage(1, 7, OWN_ADDRESS, PORT, "asker", (), 0, 0, 10**9, "load", b""),
     ):
         rig = rig_with(3)
         rig.pass_time(0.011)  # the flush that was planned for the nodes

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
 from serfmp.detector.swim.node_table import NodeState
-from serfmp.model.events import EventKind, MemberEvent
+from serfmp.model.events import EventKind, MembersChanged
 from serfmp.wire.messages import Suspect
 from tests.detector.rig import OWN, OWN_ADDRESS, Rig, address_of
 
@@ -146,7 +146,7 @@ class MembershipMachine(RuleBasedStateMachine):
         published = [
             (event.kind, member.name)
             for event in self.rig.events()
-            if isinstance(event, MemberEvent)
+            if isinstance(event, MembersChanged)
             for member in event.members
         ]
         expected, self.events = self.events, []

@@ -3,7 +3,6 @@
 import pytest
 
 from serfmp.detector.effects import SendPacket
-from serfmp.detector.values.value_map import PART_ENTRIES, TOMBSTONES_LIMIT
 from serfmp.detector.values.writes import QUEUED_LIMIT, WRITE_RATE
 from serfmp.doctor.finding import Status
 from serfmp.doctor.orchestration import check_values
@@ -12,6 +11,7 @@ from serfmp.model.value_status import Goal
 from serfmp.model.values import NEEDS_ORCHESTRATION, VALUE_LIMIT
 from serfmp.sim.cluster import Cluster
 from serfmp.sim.invariants import Invariants
+from serfmp.values.value_map import PART_ENTRIES, TOMBSTONES_LIMIT
 from serfmp.wire.messages import User
 from serfmp.wire.value_messages import ValuesEntries, encode_values
 

@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING
 import pytest
 
 from serfmp.config.settings import AgentConfig
-from serfmp.model.acks import ack_for
 from serfmp.process import frames
 from serfmp.process.heartbeat import RUNNING_ITERATIONS, STALE_AFTER, HeartbeatPage
+from serfmp.wire.acks import ack_for
 from serfmp.wire.coordinate import Coordinate, encode_ack_payload
 from serfmp.wire.crypto import Keyring
 from serfmp.wire.messages import Ack, Alive, Dead, Ping, Suspect, User, encode

@@ -12,7 +12,7 @@ import msgpack
 from serfmp.agent.logs.log_feed import LogFeed
 from serfmp.agent.logs.log_hub import LogHub
 from serfmp.config.settings import AgentConfig
-from serfmp.model import plain
+from serfmp.detector import plain
 from serfmp.model.events import UserEventReceived
 from serfmp.model.members import Member, MemberStatus
 from serfmp.process import frames
@@ -45,16 +45,16 @@ def member(name: str, port: int = 7946, **tags: str) -> Member:
 class State(CoreState):
     """Requests wait in `pending` until the test answers them, or are answered at once by `on_ask`."""
 
-    def __init__(self, members: tuple[Member, ...], on_ask: Callable[[frames.Request], None]) -> None:
+    def __init__(self, members: tuple[Member, ...], on_ask: Callable[[frames.QuestionFrame], None]) -> None:
         super().__init__(*members)
-        self.pending: list[tuple[int, frames.Request]] = []
+        self.pending: list[tuple[int, frames.QuestionFrame]] = []
         self._on_ask = on_ask
 
     def table(self, _name: str) -> dict[str, Any]:
         return {}
 
     def request(self, id: RequestId, request: Request, _now: float) -> None:
-        ask = frames.Request(id[2], "core", plain.to_plain(request))
+        ask = frames.QuestionFrame(id[2], "core", plain.to_plain(request))
         self.pending.append((id[1], ask))
         self._on_ask(ask)
 
@@ -119,7 +119,7 @@ class RpcStage(Role):
         self.start_detector()
         self.announce("detector", self.detector_generation)
 
-    def _on_ask(self, ask: frames.Request) -> None:
+    def _on_ask(self, ask: frames.QuestionFrame) -> None:
         kind = ask.body[0]
         if kind in self.answers:
             self.answer(*self.answers[kind])
@@ -128,7 +128,7 @@ class RpcStage(Role):
         """Answer the oldest request."""
         generation, ask = self.state.pending.pop(0)
         assert self.hub is not None
-        self.hub.answer("rpc", generation, frames.Response(ask.number, value, error))
+        self.hub.answer("rpc", generation, frames.AnswerFrame(ask.number, value, error))
 
     def publish(self, *names: str, payload: bytes = b"p") -> None:
         """Publish user events."""

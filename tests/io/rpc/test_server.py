@@ -19,7 +19,7 @@ from serfmp.io.rpc.command_group import CommandGroup
 from serfmp.io.rpc.request_reader import VALUE_LIMIT
 from serfmp.io.rpc.subscriptions import QUEUE_LIMIT
 from serfmp.io.rpc.value_commands import ValueCommands
-from serfmp.model.events import EventKind, MemberEvent
+from serfmp.model.events import EventKind, MembersChanged
 from serfmp.model.members import MemberStatus
 from serfmp.model.rpc_commands import COMMANDS
 from tests.io.rpc.stage import RpcStage, kernel_memory_is_small, member
@@ -151,8 +151,8 @@ def test_an_empty_payload_is_nil_and_a_member_event_is_one_record(stage: RpcStag
     client.ask("stream", {"Type": "user,member-leave"}, sequence=1)
     stage.publish("e", payload=b"")
     assert client.take(2)[1]["Payload"] is None
-    stage.state.events.append(MemberEvent(2, EventKind.MEMBER_LEAVE, (member("b"), member("c"))))
-    stage.state.events.append(MemberEvent(3, EventKind.MEMBER_JOIN, (member("d"),)))
+    stage.state.events.append(MembersChanged(2, EventKind.MEMBER_LEAVE, (member("b"), member("c"))))
+    stage.state.events.append(MembersChanged(3, EventKind.MEMBER_JOIN, (member("d"),)))
     stage.pump()
     body = client.take(2)[1]
     assert (body["Event"], names(body)) == ("member-leave", ["b", "c"])

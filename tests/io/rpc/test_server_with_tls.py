@@ -49,8 +49,10 @@ def reconfigure(stage: RpcStage, certificates: Certificates) -> None:
     fields = {"rpc_tls_identity": certificates.identity, "rpc_tls_authorities": certificates.authorities}
     stage.config = stage.config.changed(fields)
     stage.process.send(frames.Reconfigure(fields))
-    stage.process.send(frames.Request(1, "unknown"))
-    stage.until(lambda: any(isinstance(frame, frames.Response) for frame in stage.frames), "the next frame is handled")
+    stage.process.send(frames.QuestionFrame(1, "unknown"))
+    stage.until(
+        lambda: any(isinstance(frame, frames.AnswerFrame) for frame in stage.frames), "the next frame is handled"
+    )
     stage.frames.clear()
 
 

@@ -3,9 +3,9 @@
 import pytest
 
 from serfmp.io.rpc.subscriptions import QUEUE_LIMIT, EventStream, RecordQueue, parse_filters
-from serfmp.model.events import Event, EventKind, MemberEvent, UserEventReceived
+from serfmp.model.events import Event, EventKind, MembersChanged, UserEventReceived
 
-JOIN = MemberEvent(1, EventKind.MEMBER_JOIN, ())
+JOIN = MembersChanged(1, EventKind.MEMBER_JOIN, ())
 DEPLOY = UserEventReceived(2, 1, "deploy", b"", coalesce=False)
 
 

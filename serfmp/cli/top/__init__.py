@@ -1,0 +1,166 @@
+"""`serfmp top`: a live view of an agent, from its monitor bus, or from RPC if it has none. See docs/top.md."""
+
+from __future__ import annotations
+
+import io
+import re
+import sys
+import time
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Final
+
+from serfmp.cli.connection import RpcOptions, connected, explained, require_format
+from serfmp.cli.flags import command, flag, switch
+from serfmp.cli.output import go_json, say, with_text, write
+from serfmp.client import AgentError, UnsupportedError
+from serfmp.errors import UserError
+from serfmp.system import terminal
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from rich.console import Console
+
+    from serfmp.cli.top.polling import PolledState
+    from serfmp.cli.top.state import TopState
+    from serfmp.client import BusMonitor
+
+SORTS: Final = ("name", "status", "rtt", "age")
+
+REDRAW_PERIOD_S: Final = 0.25
+"""Minimum seconds between two redraws."""
+
+COLLECTING_TIME_S: Final = 1.3
+"""Minimum seconds to wait before a single view is printed, because some values arrive once per second."""
+
+REPORTS_TIME_S: Final = 5.0
+"""Maximum seconds to wait for the metrics of all processes. They take up to two, unless a process is stuck."""
+
+WIDTH: Final = 120
+"""Width of the view if the output is not a terminal."""
+
+_KEYS: Final = {
+    "\x1b[A": "up",
+    "\x1b[B": "down",
+    "\x1b": "escape",
+    "\n": "enter",
+    "\r": "enter",
+    "\x7f": "delete",
+    "\b": "delete",
+}
+
+
+class _TopOptions(RpcOptions):
+    filter = flag("filter=text", "Show only members whose name or tags contain this text.")
+    format = flag("format=text", "text (default) or json, which implies -once.", "text", choices=("text", "json"))
+    once = switch("once", "Print the view once, then exit.")
+    sort = flag(
+        "sort=status",
+        "Order of members: status (failed ones first), name, rtt or age. JSON is by name by default.",
+        choices=SORTS,
+    )
+    svg = flag("svg=path", "Write the view to this SVG file, then exit.")
+
+
+@command("top [options]", _TopOptions, examples=["serfmp top -sort=rtt", "serfmp top -once"])
+def run(options: _TopOptions, _words: list[str]) -> None:
+    """Show a live view of an agent: members with round-trip times, services, the last events, probes, queues,
+    handlers, and processes with CPU time and memory. Press ? for the keys, q to quit.
+    """
+    require_format(options.format, ("text", "json"))
+    sort = options.sort or ("name" if options.format == "json" else "status")
+    if sort not in SORTS:
+        raise UserError(f"Invalid -sort: {sort}; use one of {', '.join(SORTS)}")
+    from serfmp.cli.top.state import TopState
+
+    is_single = options.once or options.svg or options.format == "json"
+    try:
+        with _open_source(options) as monitor:
+            state = TopState(monitor, sort, options.filter)
+            if is_single and state.has_bus:
+                _collect(state)
+            if options.format == "json":
+                say(go_json(with_text(state.to_map())))
+            elif is_single:
+                _draw_once(state, options.svg)
+            elif terminal.is_terminal(sys.stdin) and terminal.is_terminal(sys.stdout):
+                _live(state)
+            else:
+                raise UserError("The output is not a terminal: use -once, -format=json or -svg")
+    except OSError as error:
+        raise UserError(f"Error writing the view: {error.strerror}") from error
+
+
+@contextmanager
+def _open_source(options: _TopOptions) -> Iterator[BusMonitor | PolledState]:
+    """Yield a monitor of the bus, or the state from RPC if the system of the agent or of this command has no bus."""
+    import zmq
+
+    from serfmp.cli.top.polling import PolledState
+    from serfmp.client.bus_monitor import BusMonitor
+
+    with connected(options) as client, explained("Error querying agent"):
+        try:
+            addresses = client.bus()
+        except UnsupportedError:
+            raise
+        except AgentError:
+            addresses = None
+        if addresses is None or not zmq.has("ipc"):
+            yield PolledState(client)
+            return
+    with explained("Error reading the monitor bus"), BusMonitor(*addresses) as monitor:
+        yield monitor
+
+
+def _collect(state: TopState) -> None:
+    """Wait for current values. The first snapshot can lack metrics, which are rarely reported without a monitor."""
+    began = time.monotonic()
+    while (left := began + (COLLECTING_TIME_S if state.has_all_reports else REPORTS_TIME_S) - time.monotonic()) > 0:
+        state.take(state.monitor.next(left))
+
+
+def _draw_once(state: TopState, svg: str) -> None:
+    """Print the view, or write it to the file `svg`."""
+    from rich.console import Console
+
+    from serfmp.cli.top.view import make_view
+
+    if not svg:
+        console = _console()
+        with console.capture() as drawn:
+            console.print(make_view(state))
+        write(drawn.get())
+        return
+    console = Console(width=WIDTH, record=True, file=io.StringIO(), force_terminal=True)
+    console.print(make_view(state))
+    console.save_svg(svg, title="serfmp top")
+
+
+def _console() -> Console:
+    from rich.console import Console
+
+    terminal.enable_escapes(sys.stdout)
+    if terminal.is_terminal(sys.stdout):
+        return Console()
+    return Console(width=WIDTH, legacy_windows=False)
+
+
+def _live(state: TopState) -> None:
+    from rich.live import Live
+
+    from serfmp.cli.top.view import make_view
+
+    console = _console()
+    drawn_at = 0.0
+    with terminal.Keyboard() as keyboard, Live(console=console, screen=True, auto_refresh=False) as live:
+        while (text := keyboard.read()) is not None and all(map(state.press, _split_keys(text))):
+            state.take(state.monitor.next(REDRAW_PERIOD_S))
+            now = time.monotonic()
+            if now - drawn_at >= REDRAW_PERIOD_S:
+                drawn_at = now
+                live.update(make_view(state, height=console.height), refresh=True)
+
+
+def _split_keys(text: str) -> list[str]:
+    return [_KEYS.get(key, key) for key in re.findall(r"\x1b\[[AB]|.", text, re.DOTALL)]

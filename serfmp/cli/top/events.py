@@ -1,0 +1,82 @@
+"""Describes the messages of the monitor bus in words, for `serfmp top`."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from serfmp.client import Evidence
+from serfmp.text.observations import sentence
+
+if TYPE_CHECKING:
+    from serfmp.cli.top.rows import ShownEvent
+
+NAMES_SHOWN: Final = 3
+"""Maximum number of members that an event names."""
+
+_MEMBER_VERBS: Final = {
+    "join": "joined",
+    "leave": "left",
+    "failed": "failed",
+    "update": "changed tags or address",
+    "reap": "dropped out of the member list",
+    "gone": "dropped out of the member list",
+}
+
+_NOTABLE_FINDINGS: Final = frozenset(
+    {"suspected", "refuted", "accused", "stalled", "pressed", "stream-answered", "check-answered", "probe-unsendable"}
+)
+
+
+def is_notable(item: ShownEvent) -> bool:
+    """Return whether the overview shows an event. The steps of probes and successful runs would displace all others."""
+    family, _, rest = item["topic"].partition(".")
+    if family == "suspicion":
+        return rest in _NOTABLE_FINDINGS
+    return bool(item["body"]["error"]) if family == "handler" else item["topic"] != "member.gone"
+
+
+def is_about(item: ShownEvent, node: str) -> bool:
+    """Return whether an event concerns a member."""
+    family = item["topic"].partition(".")[0]
+    if family == "member":
+        return node in _member_names(item)
+    return bool(family in {"suspicion", "service"} and item["body"]["node"] == node)
+
+
+def summary(item: ShownEvent) -> str:
+    """Return an event in words, beginning with its subject."""
+    body = item["body"]
+    family, _, rest = item["topic"].partition(".")
+    match family:
+        case "member":
+            names = _member_names(item)
+            more = f" and {len(names) - NAMES_SHOWN} more" if len(names) > NAMES_SHOWN else ""
+            return f"{', '.join(names[:NAMES_SHOWN])}{more} {_MEMBER_VERBS.get(rest, rest)}"
+        case "user" | "query":
+            payload = body["payload"]
+            text = payload.decode("utf-8", "replace") if isinstance(payload, bytes) else str(payload)
+            subject = f"event {rest}" if family == "user" else f"query {rest} from {body['source']}"
+            return f"{subject}: {text}" if text else subject
+        case "suspicion":
+            return f"{body['node']}: {sentence(Evidence(item['time'], rest, body['by'], '', 0, 0.0, body['facts']))}"
+        case "handler":
+            result = f"failed ({body['error']})" if body["error"] else "succeeded"
+            return f"handler for {body['event']} {result} after {body['seconds']:.2f} s: {body['handler']}"
+        case "service":
+            return f"service {body['service']} on {body['node']} is {body['state'] or 'gone'}"
+        case "check":
+            return f"check of {body['service']} {'passes' if body['is_passing'] else 'fails: ' + body['error']}"
+        case "value":
+            return f"value {body['key']} {rest} by {body['writer']}"
+        case "rollout":
+            error = f": {body['error']}" if body["error"] else ""
+            return f"rollout {body['id']} of {body['name']} is {body['state']} here{error}"
+        case "process":
+            reason = f": {body['reason']}" if body.get("reason") else ""
+            return f"process {body['name']} (pid {body['pid']}) {rest}{reason}"
+    return item["topic"]
+
+
+def _member_names(item: ShownEvent) -> list[str]:
+    body = item["body"]
+    return [row["name"] for row in body["members"]] if "members" in body else [body["name"]]

@@ -1,0 +1,231 @@
+"""The state of `serfmp top`: order, filter, selected member, last events and probes. It draws nothing."""
+
+from __future__ import annotations
+
+import time
+from collections import Counter, defaultdict, deque
+from typing import TYPE_CHECKING, Final, TypeVar
+
+from msgspec import Struct, convert, structs
+
+from serfmp.cli.top.polling import PolledState
+from serfmp.cli.top.rows import ShownEvent, ShownHandler, ShownMember, ShownProcess, ShownService
+from serfmp.client.bus_monitor import BusMessage
+from serfmp.model.check_status import CheckStatus
+from serfmp.model.owned_tags import Drain
+from serfmp.services.instances import ServiceState, read_instances
+from serfmp.services.texts import describe_checks, describe_drains
+from serfmp.wire.address import join_host_port
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from serfmp.cli.output import Plain
+    from serfmp.client.bus_monitor import BusMonitor, Gap
+
+_Row = TypeVar("_Row", bound=Struct)
+
+RECENT: Final = 200
+"""Number of events kept."""
+
+PROBES: Final = 500
+"""Number of probes kept for the round-trip times."""
+
+_SORT_KEYS: Final = {"n": "name", "s": "status", "r": "rtt", "a": "age"}
+_STATUS_ORDER: Final = {"failed": 0, "leaving": 1, "alive": 2, "left": 3}
+_QUIET: Final = frozenset({"bus", "metric", "log", "probe"})
+"""Families of topics that are not shown as events."""
+
+_TABLES: Final = frozenset(
+    {"member.row", "member.table", "handler.table", "process.table", "check.table", "drain.table"}
+)
+"""Topics with new state instead of an event."""
+
+_LATENESS: Final = "serfmp.loop.late_ms."
+"""Prefix of the gauge that each report of metrics contains. The name of the process follows."""
+
+
+def _read(kind: type[_Row], row: Mapping[str, object]) -> _Row:
+    """Return a struct of the model for a map of the bus, without the keys that later agents have added."""
+    return kind(**{field.name: row[field.name] for field in structs.fields(kind) if field.name in row})
+
+
+class TopState:
+    """Changed by keys and by messages of the monitor bus."""
+
+    def __init__(self, monitor: BusMonitor | PolledState, sort: str = "name", text: str = "") -> None:
+        self.monitor = monitor
+        self.has_bus = not isinstance(monitor, PolledState)
+        """Whether events, probes, queues and processes are known."""
+        self.sort = sort
+        self.filter = text
+        self.typing = False
+        """Whether the user is typing the filter."""
+        self.help = False
+        """Whether the keys are shown instead of the view."""
+        self.selected = ""
+        """Name of the selected member."""
+        self.has_details = False
+        """Whether the details of the selected member are shown."""
+        self.recent: deque[ShownEvent] = deque(maxlen=RECENT)
+        self.probes: deque[tuple[str, bool, float]] = deque(maxlen=PROBES)
+        """Topic, whether the time is a round trip, and the time in seconds."""
+        self.frozen: list[ShownMember] | None = None
+        """The members that a pause shows."""
+        self._reported_gauges: set[str] = set()
+
+    @property
+    def has_all_reports(self) -> bool:
+        """Whether each running process has reported its metrics since this program started."""
+        return all(_LATENESS + row.name in self._reported_gauges for row in self.processes() if row.pid)
+
+    def members(self) -> list[ShownMember]:
+        """Return all members, or those of the moment of a pause."""
+        return convert(list(self.monitor.members.values()), list[ShownMember]) if self.frozen is None else self.frozen
+
+    def handlers(self) -> list[ShownHandler]:
+        """Return the agent's handlers."""
+        return convert(self.monitor.handlers, list[ShownHandler])
+
+    def processes(self) -> list[ShownProcess]:
+        """Return the agent's processes."""
+        return convert(self.monitor.processes, list[ShownProcess])
+
+    def services(self) -> list[ShownService]:
+        """Return the services of all members, by name."""
+        counts: defaultdict[str, Counter[ServiceState]] = defaultdict(Counter)
+        for row in self.members():
+            for instance in read_instances(row.name, row.address, row.status, row.tags):
+                counts[instance.service][instance.state] += 1
+        rows = [_read(CheckStatus, row) for row in self.monitor.checks]
+        checks = {row.service: describe_checks([one for one in rows if one.service == row.service]) for row in rows}
+        return [
+            ShownService(name, check=checks.get(name, ""), **{state.value: found[state] for state in ServiceState})
+            for name, found in sorted(counts.items())
+        ]
+
+    def drains(self) -> str:
+        """Return who has drained the agent's node and why; an empty text without a drain."""
+        return describe_drains(_read(Drain, row) for row in self.monitor.drains)
+
+    def lateness_ms(self) -> dict[str, float]:
+        """Return the lateness of each process's loop in the last second."""
+        gauges = self.monitor.gauges.items()
+        return {name.removeprefix(_LATENESS): value for name, value in gauges if name.startswith(_LATENESS)}
+
+    def take(self, item: BusMessage | Gap | None) -> None:
+        """Process what the monitor returned."""
+        if not isinstance(item, BusMessage):
+            return
+        family = item.topic.partition(".")[0]
+        if family == "probe":
+            self.probes.append((item.topic, bool(item.body["timed"]), float(item.body["seconds"])))
+        elif item.topic == "metric.values":
+            self._reported_gauges.update(name for name in item.body["gauges"] if name.startswith(_LATENESS))
+        if self.frozen is None and family not in _QUIET and item.topic not in _TABLES:
+            self.recent.append({"topic": item.topic, "time": item.time, "ltime": item.ltime, "body": dict(item.body)})
+
+    def press(self, key: str) -> bool:
+        """Process a key. Return False to quit."""
+        if self.typing:
+            self._type(key)
+            return True
+        match key:
+            case "q":
+                return False
+            case "p" | " ":
+                self.frozen = self.members() if self.frozen is None else None
+            case "?" | "h":
+                self.help = not self.help
+            case "/":
+                self.typing, self.filter = True, ""
+            case "n" | "s" | "r" | "a":
+                self.sort = _SORT_KEYS[key]
+            case "up" | "down" | "k" | "j":
+                names = [row.name for row in self.rows()]
+                place = names.index(self.selected) if self.selected in names else -1
+                step = 1 if key in {"down", "j"} else -1
+                self.selected = names[max(0, min(len(names) - 1, place + step))] if names else ""
+            case "enter" if self.selected:
+                self.has_details = not self.has_details
+            case "escape":
+                self.has_details = self.help = False
+        return True
+
+    def _type(self, key: str) -> None:
+        if key in {"enter", "escape"}:
+            self.typing = False
+            if key == "escape":
+                self.filter = ""
+        elif key == "delete":
+            self.filter = self.filter[:-1]
+        elif len(key) == 1 and key.isprintable():
+            self.filter += key
+
+    def rows(self) -> list[ShownMember]:
+        """Return the members to show, in order."""
+        found = [
+            row
+            for row in self.members()
+            if self.filter in row.name or any(self.filter in f"{key}={value}" for key, value in row.tags.items())
+        ]
+        keys = {
+            "name": lambda row: row.name,
+            "status": lambda row: (_STATUS_ORDER.get(row.status, 9), row.name),
+            "rtt": lambda row: (-(row.round_trip or -1.0), row.name),
+            "age": lambda row: (-(row.since or 0.0), row.name),
+        }
+        return sorted(found, key=keys[self.sort])
+
+    def latency(self) -> dict[str, float | int]:
+        """Return the number of probes, the number of those without a direct ack, and round-trip times in seconds."""
+        trips = sorted(seconds for _, timed, seconds in self.probes if timed)
+        missed = sum(topic != "probe.acked" for topic, _, _ in self.probes)
+        figures: dict[str, float | int] = {"probes": len(self.probes), "missed": missed}
+        if trips:
+            figures |= {"p50": trips[len(trips) // 2], "p99": trips[int(len(trips) * 0.99)], "max": trips[-1]}
+        return figures
+
+    def health_score(self) -> int:
+        """Return the agent's health score. The metric exists only after its first change."""
+        score = self.monitor.gauges.get("memberlist.health.score")
+        return int(score if score is not None else self.monitor.table.get("stats", {}).get("health_score", 0))
+
+    def to_map(self) -> Plain:
+        """Return everything that the view shows, for JSON."""
+        now, monitor = time.time(), self.monitor
+        return {
+            "node": monitor.table.get("node", ""),
+            "time": now,
+            "lifecycle": monitor.table.get("lifecycle", ""),
+            "health_score": self.health_score(),
+            "members": [
+                {
+                    "name": row.name,
+                    "address": join_host_port(row.address, row.port),
+                    "status": row.status,
+                    "tags": row.tags,
+                    "round_trip": row.round_trip,
+                    "incarnation": row.probe.incarnation if row.probe else None,
+                    "age": row.age(now),
+                }
+                for row in self.rows()
+            ],
+            "probes": self.latency(),
+            "lateness_ms": self.lateness_ms(),
+            "queues": monitor.queues,
+            "handlers": monitor.handlers,
+            "processes": monitor.processes,
+            "recent": [{**item} for item in self.events()],
+            "services": [structs.asdict(service) for service in self.services()],
+            "checks": monitor.checks,
+            "drains": monitor.drains,
+        }
+
+    def events(self) -> list[ShownEvent]:
+        """Return the last events, the latest last, including those before this program started."""
+        # Processes report in batches, so a message can be older than events of the snapshot, or be in a later one.
+        seen = {(item["topic"], item["time"]) for item in self.recent}
+        snapshot = [item for item in self.monitor.table.get("recent", ()) if item["topic"] not in _TABLES]
+        before = [item for item in snapshot if (item["topic"], item["time"]) not in seen]
+        return sorted([*before, *self.recent], key=lambda item: item["time"])

@@ -1,0 +1,177 @@
+"""Reads the event handlers of the configuration, in both forms.
+
+The string form is Serf's:
+
+    handler = script | filters "=" script          split at the first "="
+    filters = filter *( "," filter )               nothing before "=" means "*"
+    filter  = "*" | KIND | "user" | "query" | "user:" name | "query:" name | "value" | "value:" prefix
+            | "rollout:" name
+
+Nothing is trimmed, and names match exactly. The script runs once for each matching filter: `user,*=x` runs `x` twice.
+Retained values and rollouts are additions to Serf's grammar, and `*` does not match them.
+
+The object form has a list of filters, `on`, and a command, `run`, a template, `render`, or a function, `python`; the
+handler runs once per event, even if several filters match. `serfmp.model.run_policy` declares the other keys. An error
+message lists all mistakes, each with its place.
+"""
+
+import sys
+from collections import Counter
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from typing import Annotated, Final
+
+import msgspec
+from msgspec import structs
+
+from serfmp.bound import Bound
+from serfmp.config.template import build_template
+from serfmp.errors import UserError, suggestion
+from serfmp.model.handler_specs import (
+    KINDS,
+    MEMBER_EVENTS,
+    MEMBER_KINDS,
+    NO_COMMAND,
+    Command,
+    HandlerSpec,
+    Pattern,
+    PythonCall,
+    Render,
+    parse_pattern,
+    read_command,
+    read_python,
+    to_json,
+)
+from serfmp.model.run_policy import HOST_KEYS, Order, Overflow, QueuePolicy, RunPolicy
+from serfmp.text.objects import Option, build, read_object, read_text, read_texts, readers
+
+HANDLERS_LIMIT: Final[Annotated[int, Bound("the start or the reload fails", process="supervisor")]] = 1024
+"""Maximum number of handlers."""
+
+HANDLERS_SIZE_LIMIT: Final[Annotated[int, Bound("the start or the reload fails", process="supervisor")]] = (
+    4 * 1024 * 1024
+)
+"""Maximum number of bytes of all handlers as JSON. The supervisor sends them to other processes in one frame."""
+
+
+def parse_handlers(entries: Iterable[object], where: str = "event_handlers") -> tuple[HandlerSpec, ...]:
+    """Return the handlers of these strings and objects, in order.
+
+    Raise `UserError` with all mistakes: Serf's message for a wrong filter in a string, otherwise with the place.
+    """
+    entries = list(entries)
+    if len(entries) > HANDLERS_LIMIT:
+        advice = "let one script serve several events"
+        raise UserError(f"{where}: {len(entries)} handlers are more than the maximum of {HANDLERS_LIMIT}; {advice}")
+    specs: list[HandlerSpec] = []
+    faults: list[str] = []
+    for number, entry in enumerate(entries):
+        place = "" if isinstance(entry, str) else f"{where}[{number}]"
+        try:
+            specs.append(parse_text(entry) if isinstance(entry, str) else parse_object(entry))
+        except UserError as error:
+            faults += [f"{place}{line}" for line in str(error).split("\n")]
+    names = Counter(spec.name for spec in specs if spec.name)
+    faults += [f"{where}: {count} handlers have the name '{name}'" for name, count in names.items() if count > 1]
+    size = sum(len(to_json(spec.to_plain())) for spec in specs)
+    if size > HANDLERS_SIZE_LIMIT:
+        advice = "move long commands into script files"
+        faults.append(f"{where}: the handlers have {size} bytes, the maximum is {HANDLERS_SIZE_LIMIT}; {advice}")
+    if faults:
+        raise UserError("\n".join(faults))
+    seen: Counter[str] = Counter()
+    result = []
+    for spec in specs:
+        result.append(structs.replace(spec, occurrence=seen[spec.identity]) if spec.identity in seen else spec)
+        seen[spec.identity] += 1
+    return tuple(result)
+
+
+# --- strings ----------------------------------------------------------------------------------------------------------
+
+
+def parse_text(text: str) -> HandlerSpec:
+    """Return the handler of a string. Raise `UserError` with Serf's message."""
+    filters, separator, script = text.partition("=")
+    if not separator:
+        filters, script = "*", text
+    patterns = []
+    for found in (filters or "*").split(","):
+        pattern = parse_pattern(found, allows_values=True)
+        if pattern is None:
+            similar = suggestion(found.partition(":")[0], KINDS)
+            raise UserError(f"Invalid event script: Event '{found}' invoking '{script}'{similar}")
+        patterns.append(pattern)
+    return HandlerSpec(tuple(patterns), Command(script))
+
+
+# --- objects ----------------------------------------------------------------------------------------------------------
+
+
+def parse_object(value: object) -> HandlerSpec:
+    """Return the handler of a configuration object. Raise `UserError` as `read_object` does."""
+    found = read_object(value, _CHECKS, find_faults=_find_faults)
+    head = build(_Head, found)
+    forms = ["object", str(found.get("order"))]
+    patterns, name = head.on or (Pattern(),), head.name
+    if head.render:
+        forms.append("render")
+        patterns, name = head.on or MEMBER_EVENTS, name or f"render {head.render.destination}"
+    run, queue = build(RunPolicy, found, *forms), build(QueuePolicy, found, *forms)
+    return HandlerSpec(patterns, head.render or head.python or head.run, name, True, run, queue)
+
+
+def _find_faults(found: Mapping[str, object], given: Collection[str]) -> Iterator[str]:
+    """Yield a line for each pair of options that do not fit together."""
+    is_template, queue = "render" in given, build(QueuePolicy, found)
+    if queue.order is Order.AGENT and queue.concurrency != 1:
+        yield ".concurrency: with order 'agent' it is 1"
+    if queue.overflow is Overflow.COALESCE:
+        patterns = build(_Head, found).on if is_template or "on" in given else (Pattern(),)
+        if any(pattern.kind not in MEMBER_KINDS for pattern in patterns):
+            yield ".queue.policy: coalesce is for member events only; 'on' also lets others through"
+    if is_template and "run" in given:
+        yield ".render: a handler has either 'run' or 'render'"
+    if "python" in given:
+        yield from (f".python: a handler has either '{key}' or 'python'" for key in ("run", "render") if key in given)
+        if found.get("output.separate") is False:
+            yield ".output.separate: what a function prints is always separate from its response"
+    else:
+        yield from (f".{key}: only a handler with 'python' has this key" for key in HOST_KEYS if found.get(key))
+        if not is_template and "run" not in given:
+            yield f".run: {NO_COMMAND}"
+
+
+def _patterns(value: object) -> tuple[Pattern, ...]:
+    texts = read_texts(value)
+    patterns = [parse_pattern(text, allows_values=True) for text in texts]
+    faults = [
+        f"[{number}]: '{text}' is no filter{suggestion(text.partition(':')[0], KINDS)}; such as member-join, "
+        "user:deploy, query, *"
+        for number, (text, pattern) in enumerate(zip(texts, patterns, strict=True))
+        if pattern is None
+    ]
+    if not texts:
+        faults.append("the list is empty: the handler would never run")
+    if faults:
+        raise UserError("\n".join(faults))
+    return tuple(pattern for pattern in patterns if pattern is not None)
+
+
+def _render(value: object) -> Render:
+    template = build_template(value)
+    text = to_json(value)
+    words = (sys.executable, "-P", "-m", "serfmp", "render", "-handler", f"-template={text}")
+    return Render(words, template.source, template.destination)
+
+
+class _Head(msgspec.Struct):
+    """The keys of a handler that say what it does, and for which events."""
+
+    name: Annotated[str, Option(read_text)] = ""
+    on: Annotated[tuple[Pattern, ...], Option(_patterns)] = ()
+    run: Annotated[Command, Option(read_command)] = Command("")
+    render: Annotated[Render | None, Option(_render)] = None
+    python: Annotated[PythonCall | None, Option(read_python)] = None
+
+
+_CHECKS: Final = readers(_Head, RunPolicy, QueuePolicy)

@@ -1,0 +1,91 @@
+"""A template and the file that is made from it, for `serfmp render` and for handlers (docs/render.md)."""
+
+import re
+from collections.abc import Mapping
+from typing import Annotated, Final
+
+import msgspec
+
+from serfmp.errors import UserError
+from serfmp.text.durations import parse_duration
+from serfmp.text.objects import (
+    Option,
+    build,
+    describe,
+    read_flag,
+    read_object,
+    read_seconds,
+    read_text,
+    readers,
+    whole,
+)
+
+WAIT: Final = (0.25, 5.0)
+"""Default quiet time after a change: minimum and maximum, in seconds."""
+
+LOAD_ID: Final = "SERFMP_LOAD_ID"
+AGENT_NICE: Final = "SERFMP_AGENT_NICE"
+"""Variables with which the agent starts a renderer: `AgentConfig.load_id`, and its own nice value."""
+
+RETRY_LIMIT: Final = 60.0
+"""Maximum seconds between two attempts to bring a file up to date."""
+
+
+def parse_wait(text: str) -> tuple[float, float]:
+    """Return minimum and maximum of `MIN` or `MIN:MAX`. Raise `UserError`."""
+    first, colon, second = text.partition(":")
+    minimum = parse_duration(first)
+    maximum = parse_duration(second) if colon else max(4 * minimum, WAIT[1])
+    if minimum < 0 or maximum < 0:
+        raise UserError("the quiet time is negative")
+    if maximum < minimum:
+        raise UserError(f"the maximum quiet time {second} is shorter than the minimum {first}")
+    return minimum, maximum
+
+
+def _mode(value: object) -> int:
+    if isinstance(value, str) and re.fullmatch("0?[0-7]{3}", value):
+        return int(value, 8)
+    raise UserError(f"{describe(value)} is not a mode; write it as a string, such as '0640'")
+
+
+def _wait(value: object) -> tuple[float, float]:
+    if not isinstance(value, str):
+        raise UserError(f"a string such as '250ms:5s' is expected, not {describe(value)}")
+    return parse_wait(value)
+
+
+class Template(msgspec.Struct, frozen=True):
+    """One file to keep up to date. Times in seconds."""
+
+    source: Annotated[str, Option(read_text)]
+    """Path of the template."""
+    destination: Annotated[str, Option(read_text)]
+    mode: Annotated[int | None, Option(_mode)] = None
+    """Permissions of the file; None: those of the present file, or 0644."""
+    owner: Annotated[str, Option(read_text)] = ""
+    """`USER`, `USER:GROUP` or `:GROUP`; empty: those of the present file."""
+    check: Annotated[str, Option(read_text)] = ""
+    """Shell command that gets the path of the new file as its last argument. If it fails, the old file stays."""
+    reload: Annotated[str, Option(read_text)] = ""
+    """Shell command that runs after the file was replaced. If it fails, the old file is restored."""
+    check_timeout: Annotated[float, Option(read_seconds)] = 30.0
+    reload_timeout: Annotated[float, Option(read_seconds)] = 60.0
+    wait: Annotated[tuple[float, float], Option(_wait)] = WAIT
+    """Quiet time after a change of members: minimum and maximum."""
+    splay: Annotated[float, Option(read_seconds)] = 0.0
+    """Maximum random delay, so that not all hosts reload a service at the same time."""
+    backup: Annotated[bool, Option(read_flag)] = False
+    """Whether the previous file is kept as `DESTINATION.bak`."""
+    min_members: Annotated[int, Option(whole(0, 1 << 20))] = 0
+    """Number of alive members, including the agent, below which the file stays as it is."""
+    join_timeout: Annotated[float, Option(read_seconds)] = 600.0
+    """Maximum time for which the file stays as it is while the agent has not joined its cluster."""
+
+
+CHECKS: Final = readers(Template)
+
+
+def build_template(values: object, defaults: Mapping[str, object] | None = None) -> Template:
+    """Return the template of a map from JSON or TOML. Raise `UserError` as `read_object` does."""
+    return build(Template, {**(defaults or {}), **read_object(values, CHECKS, required=("source", "destination"))})

@@ -1,0 +1,92 @@
+"""Reads the `env_file` of a handler: the format of systemd's `EnvironmentFile=`, and `export` before a name.
+
+People also write such files for a shell or for other programs, which read some lines differently. Such a line keeps
+systemd's meaning and gets a warning, as does each line that is ignored. Warnings never quote values.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterator
+from typing import Annotated, Final
+
+from serfmp.bound import Bound
+from serfmp.config.text_files import line_at, read_text
+
+FILE_LIMIT: Final[Annotated[int, Bound("the run fails", memory="it * events.handlers.lanes:SLOTS")]] = 64 * 1024
+"""Maximum number of bytes of an `env_file`."""
+
+WARNINGS_LIMIT: Final[Annotated[int, Bound("the others are counted")]] = 20
+"""Maximum number of warnings about an `env_file`."""
+
+_LINE: Final = (
+    r"^[ \t]*+(?:(?P<export>export[ \t]+)?(?P<name>[A-Za-z_][A-Za-z0-9_]*)[ \t]*=[ \t]*"
+    r"""(?:'(?P<single>[^']*)'|"(?P<double>(?:[^"\\]|\\.)*)"|(?P<plain>(?:[ \t\r]*(?:[^\\ \t\r\n]|\\(?:.|\Z)))*))"""
+    r"[ \t\r]*$|[^#;\n][^\n]*)"
+)
+"""An assignment with its value in single quotes, in double quotes or without quotes; or another line but a comment.
+
+A value without quotes always matches, so each line is read only once, whatever a file contains."""
+
+_EXPANSION: Final = r"(?<!\\)\$[A-Z_{(]"
+
+_DOUBTS: Final = (
+    (
+        "^[\"'\u2018\u2019\u201c\u201d\u201e]",
+        "keeps its quotation marks",
+        "put straight ones around the whole value, with nothing after them",
+    ),
+    (r"(?:^|[ \t])#", "includes the text from '#' on", "move a comment to a line of its own, or quote the value"),
+    (r"\\\n[ \t]*\w+=", "includes the next line", "remove the backslash at the end, or quote the value"),
+    (r"(?<!\\)\\\w", "loses a backslash", "put the value in single quotes"),
+)
+"""Signs that a value without quotes is not what its author meant, each with the effect and the remedy."""
+
+
+def read_variables(path: str, warn: Callable[[str], None] = lambda _text: None) -> dict[bytes, bytes]:
+    """Return the variables of an environment file. With `-` before the path, the file may be missing.
+
+    Blocks while the disk does. Raise `OSError` or `TextFileError` if the file cannot be used.
+    """
+    is_optional, path = path.startswith("-"), path.removeprefix("-")
+    try:
+        text = read_text(path, warn, FILE_LIMIT, regular_only=True, keep_bytes=True)
+    except FileNotFoundError:
+        if is_optional:
+            return {}
+        raise
+    text = text.replace("\r\n" if "\n" in text else "\r", "\n")
+    variables: dict[bytes, bytes] = {}
+    doubts = list(_assign(text, variables))
+    for position, effect, remedy in doubts[:WARNINGS_LIMIT]:
+        warn(f"{path}: {effect} (line {line_at(text, position)}); {remedy}")
+    if rest := doubts[WARNINGS_LIMIT:]:
+        warn(f"{path}: further warnings are left out: {len(rest)} (from line {line_at(text, rest[0][0])} on)")
+    return variables
+
+
+def _assign(text: str, variables: dict[bytes, bytes]) -> Iterator[tuple[int, str, str]]:
+    """Add the variables of a text to `variables`. Yield position, effect and remedy for each warning."""
+    for line in re.finditer(_LINE, text, re.MULTILINE | re.DOTALL):
+        at, name, double, plain = line.start(), line["name"], line["double"], line["plain"] or ""
+        if name is None:
+            if line[0].strip():
+                yield at, "a line is ignored", "write NAME=VALUE with a name of letters, digits and _, or begin with #"
+            continue
+        if re.search(_EXPANSION, double or plain):
+            remedy = "write the whole value, in single quotes if it contains $"
+            if line["export"]:
+                # The line is meant for a shell. Taken literally, `export PATH=$PATH:/opt/bin` would break every script.
+                yield at, f"{name} is not set, because only a shell could expand its value", remedy
+                continue
+            yield at, f"$ is not expanded in the value of {name}", remedy
+        for sign, effect, remedy in _DOUBTS:
+            if re.search(sign, plain):
+                yield at, f"the value of {name} {effect}", remedy
+                break
+        if line["export"] and re.search(r"[ \t]\w+=", plain):
+            yield at, f"the value of {name} is the whole rest of the line", "write one variable in each line"
+        if name.encode() in variables:
+            yield at, f"{name} is given twice, and only the last value counts", "remove one of them"
+        value = re.sub(r'\\(?:\n|([\\"`$]))', r"\1", double) if double else re.sub(r"\\(?:\n|(.))", r"\1", plain)
+        variables[name.encode()] = (line["single"] or value).encode(errors="surrogateescape")

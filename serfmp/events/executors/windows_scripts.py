@@ -1,0 +1,51 @@
+"""Explains the failure of a script that was saved on Windows, for which the shell says only "not found".
+
+The explanation becomes part of the reason of the failure, which askers of queries see. So it names no path.
+"""
+
+from __future__ import annotations
+
+import codecs
+import os
+import re
+from typing import Final
+
+from serfmp.events.handlers.results import Result
+from serfmp.model.handler_specs import HandlerSpec
+from serfmp.system.commands import find_program, own_environment
+
+_LINE_ENDS: Final = "the script has Windows line ends, CR LF; save it with LF"
+_MARK: Final = "the script begins with a byte order mark; save it as UTF-8 without one"
+
+_START_FAILURES: Final = frozenset({2, 126, 127})
+"""Exit codes of a shell that cannot parse, execute or find a program."""
+
+_COMPLAINT: Final = rb"\r: (?:command )?not found|\r: invalid option|Illegal \w+:? .*\r|\$'.*\\r'|\\r\W+: No such file"
+"""What dash, bash and env print about a word that ends in CR."""
+
+_PROGRAM: Final = r"""\s*(?:(?:exec|\w+=\S*)\s+)*["']?([^\s"';&|<>]*)"""
+
+_FIRST_LINE_SIZE: Final = 256
+
+
+def explain_failure(spec: HandlerSpec, result: Result) -> str:
+    """Return what is wrong with the file of a script that has exited with an error; empty if nothing is known."""
+    if codecs.BOM_UTF8 + b"#!" in result.tail:
+        return _MARK
+    if re.search(_COMPLAINT, result.tail):
+        return _LINE_ENDS
+    line = _first_line(spec) if result.code in _START_FAILURES else b""
+    if line.startswith((codecs.BOM_UTF8, codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
+        return _MARK
+    return _LINE_ENDS if line.startswith(b"#!") and line.endswith(b"\r\n") else ""
+
+
+def _first_line(spec: HandlerSpec) -> bytes:
+    """Return the first line of a handler's program. The kernel has just read it, so this does not wait for a disk."""
+    program = re.findall(_PROGRAM, spec.command)[0] if isinstance(spec.command, str) else spec.command[0]
+    try:
+        path = find_program(program, own_environment().get(b"PATH", b""), spec.run.directory)
+        with open(os.path.join(spec.run.directory, path), "rb") as file:  # noqa: PTH118, PTH123  as `find_program`
+            return file.readline(_FIRST_LINE_SIZE)
+    except (OSError, ValueError):
+        return b""

@@ -1,0 +1,296 @@
+"""Takes the invocations of a worker from their submission to their last attempt.
+
+An invocation is recorded in the ledger, waits in its lane, and is started by the runner. Its cause decides who gets the
+result: the asker of a query, the part that has submitted a job, or only the log and `serfmp handlers`.
+
+If the host is short of descriptors, processes or memory, all invocations wait until a run can be started again.
+"""
+
+from collections import deque
+from collections.abc import Iterable, Sequence
+from functools import partial
+from typing import Annotated, Final
+
+from msgspec import structs
+
+from serfmp.bound import Bound
+from serfmp.events.executors import ShortageError, StartError
+from serfmp.events.executors.environment_file import read_variables
+from serfmp.events.handlers.history import DropLog, Histories
+from serfmp.events.handlers.invocation import Invocation, Job, create_cause
+from serfmp.events.handlers.lanes import SLOTS, Lanes
+from serfmp.events.handlers.ledger import Ledger
+from serfmp.events.handlers.query_answers import QueryAnswers
+from serfmp.events.handlers.results import Result, log_lines
+from serfmp.events.handlers.retries import Retries
+from serfmp.events.handlers.runner import Runner
+from serfmp.model.events import Event, MembersChanged
+from serfmp.model.handler_specs import HandlerEvent, HandlerSpec
+from serfmp.model.run_policy import UNTIL_DONE, Overflow
+from serfmp.process.background import BackgroundThread
+from serfmp.process.child import Child
+
+INPUT_LIMIT: Final[Annotated[int, Bound("the event is not handled; logged", "serfmp.events.too_large")]] = (
+    2 * 1024 * 1024
+)
+"""Maximum number of bytes of input of an invocation."""
+
+STARTS_PER_ITERATION: Final = 4
+"""Runs started per loop iteration: 3 ms of work."""
+
+RETRY_MIN: Final = 0.05
+RETRY_MAX: Final = 1.0
+"""Seconds until the next attempt after a start has failed because of a shortage. They double with each attempt."""
+
+CANCELLED: Final = "cancelled before its start"
+
+_DROPPED: Final = "dropped, because too many runs of the handler wait"
+
+
+class Dispatcher:
+    """The unfinished invocations of a worker. The constructor continues with those in the ledger."""
+
+    def __init__(self, child: Child, ledger: Ledger, runner: Runner, answers: QueryAnswers) -> None:
+        self._child = child
+        self._loop = child.loop
+        self._counters = child.metrics.counters
+        self._ledger = ledger
+        self._runner = runner
+        self._answers = answers
+        self.lanes = Lanes()
+        self.histories = Histories()
+        self.drop_log = DropLog(self._loop, partial(self._log, "WARN"), ledger.size_limit)
+        self._input_limit = min(INPUT_LIMIT, ledger.size_limit // 6)
+        """Less than `INPUT_LIMIT` only if a limit of file size makes the ledger small."""
+        self._retries = Retries(self._loop, ledger, self.lanes)
+        self._files = BackgroundThread(self._loop, "environment files", SLOTS)
+        """Reads the `env_file` of handlers, so that a frozen disk delays no handler without one."""
+        self._prepared: deque[Invocation] = deque()
+        """Invocations in flight whose `env_file` has been read. Later ones of their groups wait until they start."""
+        self._cancelled: set[int] = set()
+        self._shortage_delay = 0.0
+        """Seconds between attempts to start a run during a shortage; 0 without one."""
+        self._next_attempt = 0.0
+        self._recover()
+        self._loop.before_wait.append(self._start_runs)
+
+    @property
+    def handlers(self) -> tuple[HandlerSpec, ...]:
+        """The handlers of this worker."""
+        return self._ledger.handlers
+
+    def change_handlers(self, sequence: int, specs: Iterable[HandlerSpec]) -> None:
+        """Replace the handlers for the events after the one with this number."""
+        self._ledger.change_handlers(sequence, specs)
+        self._retries.drop_outdated()
+        self._make_room()
+
+    def deliver(self, event: Event, specs: Sequence[HandlerSpec]) -> None:
+        """Record an event of the detector, and queue an invocation of each of these handlers."""
+        for invocation in self._record(event, specs, is_delivered=True):
+            self._queue(invocation, coalesce=isinstance(event, MembersChanged))
+        self._make_room()
+
+    def submit(self, spec: HandlerSpec, cause: HandlerEvent | Job) -> int | None:
+        """Queue a run whose output answers no query. Return the number of the invocation; None if it was refused.
+
+        A job is never refused: if its queue is full, it ends with an error in the next iteration of the loop.
+        """
+        for invocation in self._record(cause, [spec], is_delivered=False):
+            self._queue(invocation, coalesce=False)
+            self._make_room()
+            if isinstance(cause, Job) or invocation.number in self._ledger.invocations:
+                return invocation.number
+        return None
+
+    def cancel(self, number: int, reason: str) -> None:
+        """Stop the run of an invocation, and begin no further attempt. `reason` follows its name in the log."""
+        self.withhold(number)
+        if (invocation := self._ledger.invocations.get(number)) and (run := self._runner.find(number)):
+            run.stop(invocation.spec.run.grace, reason)
+
+    def withhold(self, number: int) -> None:
+        """Begin no further attempt of an invocation. Unless one is running, it ends with the error `CANCELLED`."""
+        if (invocation := self._ledger.invocations.get(number)) is not None:
+            self._cancelled = {number, *self._cancelled.intersection(self._ledger.invocations)}
+            self._retries.hasten(invocation)
+
+    def progress(self, number: int) -> Result:
+        """Return the output of an invocation until now; none unless it runs."""
+        run = self._runner.find(number)
+        return run.progress() if run else Result()
+
+    # --- queuing ------------------------------------------------------------------------------------------------------
+
+    def _recover(self) -> None:
+        interrupted = self._ledger.interrupted
+        for invocation in interrupted:
+            self._counters["serfmp.events.cut_short"] += 1
+            self._log(
+                "WARN",
+                f"Script '{invocation.spec.title}' was cut short, because the process that ran it died; "
+                f"event '{invocation.cause.kind}' is not handled again",
+            )
+        # After the log lines, which would otherwise be missing if this process is killed as well.
+        self._ledger.finish(interrupted)
+        for invocation in interrupted:
+            self._answers.on_failure(invocation, b"cut short")
+        for invocation in list(self._ledger.invocations.values()):
+            if not invocation.cause.packed:  # a job, whose submitter has died
+                self._ledger.finish([invocation])
+            elif invocation.retry_at > self._loop.clock():
+                self._retries.adopt(invocation)
+            else:
+                self._drop(self.lanes.push(invocation))
+
+    def _record(
+        self, source: HandlerEvent | Job, specs: Sequence[HandlerSpec], *, is_delivered: bool
+    ) -> list[Invocation]:
+        cause = create_cause(source, responds=is_delivered)
+        if specs and (size := len(cause.packed)) > self._input_limit:
+            self._counters["serfmp.events.too_large"] += 1
+            limit = self._input_limit
+            self._log("WARN", f"Event '{cause.kind}' has {size} bytes of input, more than {limit}; it is not handled")
+            specs = ()
+        event = source.event if isinstance(source, Job) else source
+        return self._ledger.add(event, cause, specs, event.sequence if is_delivered else -1)
+
+    def _queue(self, invocation: Invocation, *, coalesce: bool) -> None:
+        if coalesce and invocation.spec.queue.overflow is Overflow.COALESCE:
+            last = self.lanes.last_queued(invocation)
+            if (
+                last is not None
+                and (last.spec, last.cause.label, last.cause.job) == (invocation.spec, invocation.cause.label, None)
+                and last.size + invocation.size <= self._input_limit
+            ):
+                self.lanes.grow(last, invocation.size)
+                self._ledger.merge(last, invocation)
+                self._counters["serfmp.events.coalesced"] += 1
+                return
+        self._drop(self.lanes.push(invocation))
+        if invocation.spec.template:
+            self._retries.drop_outdated()
+
+    def _make_room(self) -> None:
+        """Drop queued invocations while the ledger is full.
+
+        The limits of the queues do not count invocations in flight, nor the handlers of earlier configurations.
+        """
+        while self._ledger.is_full and (oldest := self.lanes.drop_from_largest()) is not None:
+            self._drop([oldest])
+
+    def _drop(self, dropped: list[Invocation]) -> None:
+        self._ledger.finish(dropped)
+        for invocation in dropped:
+            self._counters["serfmp.events.dropped"] += 1
+            self.drop_log.count(invocation.spec)
+            self.histories.of(invocation.spec).dropped += 1
+            self._answers.on_failure(invocation, _DROPPED.encode())
+            if job := invocation.cause.job:
+                self._loop.call_soon(partial(job.on_end, Result(error=_DROPPED)))
+
+    # --- running ------------------------------------------------------------------------------------------------------
+
+    def _start_runs(self) -> None:
+        if self._runner.is_stopping or self._loop.clock() < self._next_attempt:
+            return
+        for _ in range(STARTS_PER_ITERATION):
+            invocation = self._next_invocation()
+            if invocation is None:
+                return
+            self._ledger.begin(invocation)
+            try:
+                self._runner.start(invocation, partial(self._on_result, invocation))
+            except ShortageError as error:
+                self._wait_for_host(invocation, error)
+                return
+            except StartError as error:
+                self._on_result(invocation, Result(error=str(error)))
+                continue
+            if self._shortage_delay:
+                self._shortage_delay = 0.0
+                self._log("WARN", "Scripts can be started again")
+            # Starting a script takes about as long as a short one runs: others may have ended.
+            self._runner.children.collect()
+        self._loop.skip_wait()  # there may be more to start
+
+    def _wait_for_host(self, invocation: Invocation, error: ShortageError) -> None:
+        self._ledger.cancel(invocation)
+        self.lanes.requeue(invocation)
+        if not self._shortage_delay:
+            self._log("WARN", f"No script can be started: {error}; the queued ones wait until it is possible")
+        self._shortage_delay = min(max(RETRY_MIN, 2 * self._shortage_delay), RETRY_MAX)
+        self._next_attempt = self._loop.clock() + self._shortage_delay
+        self._loop.call_at(self._next_attempt, self._loop.skip_wait)
+
+    def _next_invocation(self) -> Invocation | None:
+        now = self._loop.clock()
+        while (invocation := self._next_prepared() or self.lanes.next()) is not None:
+            file = invocation.spec.run.environment_file
+            if 0.0 < invocation.cause.deadline < now:
+                self._counters["serfmp.queries.late"] += 1
+                self.drop_log.count(invocation.spec, is_expired=True)
+                self._ledger.finish([invocation])
+                self.lanes.finish(invocation)
+            elif invocation.number in self._cancelled:
+                self._on_result(invocation, Result(error=CANCELLED))
+            elif file and invocation.variables is None:
+                self.lanes.set_paused(invocation, True)
+                warnings: list[str] = []
+                read = partial(read_variables, file, warnings.append)
+                self._files.submit(read, partial(self._on_variables, invocation, warnings))
+            else:
+                return invocation
+        return None
+
+    def _next_prepared(self) -> Invocation | None:
+        if not self._prepared:
+            return None
+        self.lanes.set_paused(self._prepared[0], False)
+        return self._prepared.popleft()
+
+    def _on_variables(
+        self, invocation: Invocation, warnings: list[str], variables: dict[bytes, bytes] | None, error: str
+    ) -> None:
+        """Let an invocation start, now that the `env_file` of its handler has been read."""
+        history = self.histories.of(invocation.spec)
+        if warnings != history.file_warnings:
+            history.file_warnings = warnings
+            for warning in warnings:
+                self._log("WARN", f"env_file {warning}")
+        if variables is None:
+            path = invocation.spec.run.environment_file.removeprefix("-")
+            self.lanes.set_paused(invocation, False)
+            self._on_result(invocation, Result(error=f"env_file {path}: {error.removeprefix(f'{path}: ')}"))
+        else:
+            invocation.variables = variables
+            self._prepared.append(invocation)
+
+    def _on_result(self, invocation: Invocation, result: Result) -> None:
+        spec, cause = invocation.spec, invocation.cause
+        run = self.histories.add(invocation, result)
+        self._child.metrics.sample(f"agent.invoke.{spec.title}", result.seconds * 1000)
+        if self._child.is_monitored:
+            body = structs.asdict(run) | {"event": cause.kind, "handler": spec.title}
+            del body["at"], body["output"]
+            self._child.reporter.publish("handler.ended", body)
+        is_last = self._runner.is_stopping or invocation.number in self._cancelled
+        pause = self._retries.schedule(invocation) if run.error and not is_last else None
+        if pause is None:
+            self._ledger.finish([invocation])
+            self.lanes.finish(invocation)
+            self._counters["serfmp.events.failed" if run.error else "serfmp.events.finished"] += 1
+        for level, text in log_lines(spec, cause.kind, result, wants_tail=bool(cause.job and cause.job.output_limit)):
+            self._log(level, text)
+        if pause is not None:
+            self._counters["serfmp.events.retried"] += 1
+            retries = spec.queue.retries
+            left = "" if retries == UNTIL_DONE else f" (tries left: {retries - invocation.attempt + 1})"
+            self._log("INFO", f"Script '{spec.title}' is tried again in {pause:g} s{left}")
+        elif cause.job:
+            cause.job.on_end(result)
+        else:
+            self._answers.on_result(invocation, result)
+
+    def _log(self, level: str, text: str) -> None:
+        self._child.log(level, "agent", text)

@@ -1,0 +1,135 @@
+"""What a worker remembers of its handlers, for `serfmp handlers` and for the log. It is lost with the process."""
+
+import time
+from collections import Counter, OrderedDict, deque
+from collections.abc import Callable, Iterable
+from typing import Annotated, Final
+
+import msgspec
+
+from serfmp.bound import Bound
+from serfmp.events.handlers.invocation import Invocation
+from serfmp.events.handlers.lanes import QUEUED_BYTES_LIMIT, Lanes
+from serfmp.events.handlers.results import Result
+from serfmp.model.handler_runs import EndedRun, HandlerStatus
+from serfmp.model.handler_specs import HandlerSpec
+from serfmp.model.run_policy import Overflow
+from serfmp.process.loop import Loop
+from serfmp.process.packing import pack
+from serfmp.text.plurals import counted
+
+RESULTS: Final = 10
+"""Results kept of each handler."""
+
+HANDLERS: Final[Annotated[int, Bound("the oldest is forgotten", memory="it * RESULTS * 2560")]] = 1024
+"""Maximum number of handlers whose last runs `serfmp handlers` shows."""
+
+ROWS_SIZE_LIMIT: Final[Annotated[int, Bound("only the last result and the beginning of commands are shown")]] = (
+    2 * 1024 * 1024
+)
+"""Maximum number of bytes of the answer to `serfmp handlers`. The connection to the supervisor ends at 8 MiB."""
+
+DROP_REPORT_PERIOD: Final = 1.0
+"""Seconds over which dropped invocations are counted for one log line."""
+
+_SHORT_COMMAND: Final = 200
+
+
+class HandlerHistory(msgspec.Struct):
+    """The counters and the last results of a handler."""
+
+    ended: int = 0
+    failed: int = 0
+    dropped: int = 0
+    last: deque[EndedRun] = msgspec.field(default_factory=lambda: deque(maxlen=RESULTS))
+    file_warnings: list[str] = []
+    """Warnings about its `env_file` at the last run. They are logged again only if they change."""
+
+
+class Histories:
+    """The history of each handler."""
+
+    def __init__(self) -> None:
+        self._histories: OrderedDict[str, HandlerHistory] = OrderedDict()
+
+    def add(self, invocation: Invocation, result: Result) -> EndedRun:
+        """Count and keep a result, and return it as users see it."""
+        ending = (result.code, result.signal, result.reason, result.seconds, result.total_size)
+        run = EndedRun(invocation.number, invocation.attempt, *ending, time.time(), invocation.cause.label, result.tail)
+        history = self.of(invocation.spec)
+        history.ended += 1
+        history.failed += bool(run.error)
+        history.last.append(run)
+        return run
+
+    def rows(self, specs: Iterable[HandlerSpec], lanes: Lanes) -> list[HandlerStatus]:
+        """Return the status of each handler, without its current runs."""
+        rows = []
+        for spec in specs:
+            row, history = HandlerStatus.of(spec), self._histories.get(spec.identity) or HandlerHistory()
+            events, queries = (lanes.counts(f"{kind} {spec.identity}") for kind in ("event", "query"))
+            row.queued, row.running = events[0] + queries[0], events[1] + queries[1]
+            row.ended, row.failed, row.dropped, row.last = (
+                history.ended,
+                history.failed,
+                history.dropped,
+                [*history.last],
+            )
+            rows.append(row)
+        return rows
+
+    def of(self, spec: HandlerSpec) -> HandlerHistory:
+        """Return the history of a handler."""
+        history = self._histories.get(spec.identity)
+        if history is None:
+            if len(self._histories) >= HANDLERS:
+                self._histories.popitem(last=False)
+            history = self._histories[spec.identity] = HandlerHistory()
+        return history
+
+
+def fit_rows(rows: list[HandlerStatus]) -> list[HandlerStatus]:
+    """Return the rows of handlers; if they are too large, with only the last result and the beginning of commands."""
+    if len(pack(rows)) > ROWS_SIZE_LIMIT:
+        for row in rows:
+            row.last = row.last[-1:]
+            if len(command := row.command) > _SHORT_COMMAND:
+                row.command = f"{command[:_SHORT_COMMAND]}…"
+                row.name = row.command if row.name == command else row.name
+    return rows
+
+
+class DropLog:
+    """Logs the invocations that never run, in one line for each handler and period."""
+
+    def __init__(self, loop: Loop, warn: Callable[[str], None], ledger_limit: int) -> None:
+        self._loop = loop
+        self._warn = warn
+        self._ledger_limit = ledger_limit
+        self._dropped: Counter[tuple[str, Overflow, int]] = Counter()
+        """By handler, queue policy and limit."""
+        self._expired: Counter[str] = Counter()
+        """Queries whose deadline passed in the queue, by handler."""
+
+    def count(self, spec: HandlerSpec, *, is_expired: bool = False) -> None:
+        """Count an invocation for the next line."""
+        if not (self._dropped or self._expired):
+            self._loop.call_later(DROP_REPORT_PERIOD, self.flush)
+        if is_expired:
+            self._expired[spec.title] += 1
+        else:
+            self._dropped[spec.title, spec.queue.overflow, spec.queue.limit] += 1
+
+    def flush(self) -> None:
+        """Write the lines now."""
+        for (title, overflow, limit), number in self._dropped.items():
+            which = "newest were refused" if overflow is Overflow.DROP_NEWEST else "oldest that waited were dropped"
+            self._warn(
+                f"Script '{title}' is too slow for its events: the {number} {which} "
+                f"(limits: {counted(limit, 'event')} of a handler, {QUEUED_BYTES_LIMIT} bytes in all, "
+                f"{self._ledger_limit} with those that run)"
+            )
+        for title, number in self._expired.items():
+            self._warn(f"Queries that timed out before the script '{title}' could start: {number}")
+        self._dropped.clear()
+        self._expired.clear()

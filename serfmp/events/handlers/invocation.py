@@ -1,0 +1,150 @@
+"""The invocations of handlers: what has caused them, and the order in which they run."""
+
+from collections.abc import Callable, Mapping
+from typing import Final
+
+import msgspec
+
+from serfmp.events.handlers.results import Result
+from serfmp.model.events import MembersChanged, QueryReceived
+from serfmp.model.handler_specs import HandlerEvent, HandlerSpec
+from serfmp.model.run_policy import Order
+from serfmp.process.packing import pack, unpack
+
+_OVERHEAD: Final = 160
+"""Approximate size in bytes of an invocation without its event."""
+
+
+class Job(msgspec.Struct, frozen=True):
+    """A run that a part of the worker asks for. That part gets the result, and no query does.
+
+    The successor of a killed worker neither starts nor reports a job.
+    """
+
+    event: HandlerEvent
+    on_end: Callable[[Result], None]
+    """Called after the last attempt, or with an error if the job was dropped from a full queue."""
+    variables: Mapping[str, str] = {}
+    """Further environment variables."""
+    output_limit: int = 0
+    """Bytes of output to keep, if that is more than the handler does."""
+    merges_output: bool = False
+    """Whether a script's standard error goes into its output, in their order, even with `output.separate`."""
+
+
+class Tick(msgspec.Struct, frozen=True):
+    """The cause of a run of a health check: the service, and the address at which other members use it."""
+
+    service: str
+    address: str
+    port: int
+
+
+class _Packed(msgspec.Struct, array_like=True):
+    """A struct around the event, because `msgspec.convert` caches how to convert a type only for structs."""
+
+    event: HandlerEvent
+
+
+class Cause(msgspec.Struct):
+    """The event, the job or the tick of invocations. All handlers of an event share it."""
+
+    label: str
+    """Kind and name of the event, such as `member-join` or `user:deploy`."""
+    packed: bytes = b""
+    """The encoded event, which takes a tenth of the memory of its objects. Empty for a job."""
+    deadline: float = 0.0
+    """Time of the monotonic clock after which no run starts for the query; 0: no deadline."""
+    query: tuple[int, int] | None = None
+    """Lamport time and ID of the query that the output answers."""
+    job: Job | None = None
+    tick: Tick | None = None
+    number: int = 0
+    """Its key in the ledger."""
+    users: int = 0
+    """Number of its unfinished invocations."""
+
+    @property
+    def kind(self) -> str:
+        """Kind of the event, such as `member-join` or `user`."""
+        return self.label.partition(":")[0]
+
+
+class Invocation(msgspec.Struct):
+    """One event for one handler, until the last attempt has ended."""
+
+    number: int
+    """Unique for the life of the agent. Later invocations of the same worker have higher numbers."""
+    spec: HandlerSpec
+    """The handler as it was when the event came."""
+    lane: str
+    """Order key: see `serfmp.events.handlers.lanes`."""
+    group: str
+    causes: list[Cause]
+    """One cause, or several member events of one kind with the queue policy `coalesce`."""
+    size: int
+    """Approximate size in bytes."""
+    attempt: int = 0
+    """Number of earlier attempts."""
+    retry_at: float = 0.0
+    """Time of the monotonic clock before which it must not run again."""
+    variables: dict[bytes, bytes] | None = None
+    """Variables of the handler's `env_file` for the next run; None until they have been read."""
+
+    @property
+    def cause(self) -> Cause:
+        """The first cause."""
+        return self.causes[0]
+
+    @property
+    def event(self) -> HandlerEvent | Tick:
+        """The event, decoded at each use. Coalesced events become one that has all their members."""
+        if self.cause.job is not None:
+            return self.cause.job.event
+        if self.cause.tick is not None:
+            return self.cause.tick
+        events = [msgspec.convert([unpack(one.packed)], _Packed, builtin_types=(bytes,)).event for one in self.causes]
+        first = events[0]
+        if len(events) == 1 or not isinstance(first, MembersChanged):
+            return first
+        members = [member for event in events if isinstance(event, MembersChanged) for member in event.members]
+        return MembersChanged(first.sequence, first.kind, tuple(members))
+
+    @property
+    def output_limit(self) -> int:
+        """Bytes of output to keep."""
+        policy, job = self.spec.run, self.cause.job
+        # One byte more, so that a response that is too long is refused, and not sent without its beginning.
+        for_response = policy.response_limit + 1 if policy.response_limit and self.cause.query else 0
+        return max(policy.output_limit, for_response, job.output_limit if job else 0)
+
+
+def create_cause(source: HandlerEvent | Job, *, responds: bool = False) -> Cause:
+    """Return the cause of an event or a job. `responds`: whether the output is the response, if it is a query."""
+    event = source.event if isinstance(source, Job) else source
+    label = event.kind.label if isinstance(event, MembersChanged) else f"{event.kind.label}:{event.name}"
+    if isinstance(source, Job):
+        return Cause(label, job=source)
+    cause = Cause(label, pack(event))
+    if responds and isinstance(event, QueryReceived):
+        cause.deadline, cause.query = event.deadline, (event.ltime, event.id)
+    return cause
+
+
+def create_invocation(number: int, spec: HandlerSpec, event: HandlerEvent, cause: Cause) -> Invocation:
+    """Return the invocation of a handler for an event. Queries have lanes and groups of their own."""
+    is_query = isinstance(event, QueryReceived)
+    group = f"{'query' if is_query else 'event'} {spec.identity}"
+    match spec.queue.order:
+        case Order.HANDLER:
+            lane = group
+        case Order.AGENT:
+            lane = "query" if is_query else "agent"
+        case Order.EVENT:
+            lane = f"{group} {cause.label}"
+        case Order.NODE:
+            name = event.members[0].name if isinstance(event, MembersChanged) and len(event.members) == 1 else ""
+            lane = f"{group} {name}"
+        case _:
+            lane = f"{group} {number}"
+    return Invocation(number, spec, lane, group, [cause], _OVERHEAD + len(lane) + len(cause.packed))

@@ -1,0 +1,259 @@
+"""The queues of a worker process, and which invocation starts next. No I/O.
+
+Terms:
+
+* A *lane* is the queue of all invocations with the same order key. They start in order, and run one at a time. Only a
+  handler with order `handler` can run more of its lane at once: as many as its `concurrency`.
+* A *group* is all invocations of one handler for events, or all for queries. Its concurrency and queue limits apply
+  across lanes. Queries have lanes of their own, so they never wait behind events.
+* Each running script uses one *slot* of the worker. Some slots are reserved for groups of which nothing runs, so that
+  hung scripts of other handlers cannot delay them.
+* An invocation is *in flight* from `next` until `finish` or `requeue`. Only queued ones are ever dropped.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict, deque
+from typing import Annotated, Final
+
+import msgspec
+
+from serfmp.bound import Bound
+from serfmp.events.handlers.invocation import Invocation
+from serfmp.model.run_policy import Order, Overflow, QueuePolicy
+
+SLOTS: Final[Annotated[int, Bound("the others stay queued", memory="it * events.handlers.dispatcher:INPUT_LIMIT")]] = (
+    320
+)
+"""Maximum number of running scripts. They use two or three descriptors each, of the usual 1024."""
+
+RESERVED_SLOTS: Final = 64
+"""Slots for groups of which nothing runs."""
+
+QUEUED_BYTES_LIMIT: Final[
+    Annotated[int, Bound("the oldest of the longest queue is dropped; logged", "serfmp.events.dropped", "it * 2")]
+] = 24 * 1024 * 1024
+"""Maximum number of bytes of all queued invocations."""
+
+
+class _Group(msgspec.Struct, eq=False):
+    """Invocations of one handler, for events or for queries."""
+
+    key: str
+    policy: QueuePolicy
+    queued: OrderedDict[int, _Lane] = msgspec.field(default_factory=OrderedDict)
+    """The lane of each queued invocation, by invocation number, oldest first."""
+    ready: OrderedDict[_Lane, None] = msgspec.field(default_factory=OrderedDict)
+    """Lanes whose next invocation is of this group and may run beside those in flight."""
+    in_flight: int = 0
+    queued_bytes: int = 0
+    is_paused: bool = False
+
+
+class _Lane(msgspec.Struct, eq=False):
+    key: str
+    concurrency: int = 1
+    """Maximum number of invocations in flight."""
+    queued: deque[Invocation] = msgspec.field(default_factory=deque)
+    in_flight: int = 0
+    ready_in: _Group | None = None
+    """The group that has the lane in `ready`."""
+
+
+class Lanes:
+    """The queues of all handlers of a worker. See the module docstring for the terms."""
+
+    def __init__(self) -> None:
+        self._groups: dict[str, _Group] = {}
+        self._lanes: dict[str, _Lane] = {}
+        self._startable: OrderedDict[_Group, None] = OrderedDict()
+        """Groups that have a ready lane and are below their concurrency, in the order of their turns."""
+        self._used_slots = 0
+        self._awaiting_retry: set[int] = set()
+        """Numbers of the invocations in flight that use no slot."""
+        self._queued_bytes = 0
+        self._largest: deque[_Group] = deque()
+        """Groups that lose an invocation next, each if it still has more than `_floor` bytes."""
+        self._floor = 0
+
+    @property
+    def queued(self) -> int:
+        """Number of queued invocations."""
+        return sum(len(group.queued) for group in self._groups.values())
+
+    @property
+    def in_flight(self) -> int:
+        """Number of invocations in flight, including those that wait for a retry."""
+        return self._used_slots + len(self._awaiting_retry)
+
+    def counts(self, group: str) -> tuple[int, int]:
+        """Return how many invocations of a group are queued and in flight."""
+        found = self._groups.get(group)
+        return (0, 0) if found is None else (len(found.queued), found.in_flight)
+
+    def push(self, invocation: Invocation) -> list[Invocation]:
+        """Queue an invocation. Return the invocations dropped to stay within the limits, oldest first."""
+        lane, group = self._lane_and_group(invocation)
+        policy = group.policy
+        if len(group.queued) >= policy.limit and policy.overflow is Overflow.DROP_NEWEST:
+            self._update(lane, group)
+            return [invocation]
+        lane.queued.append(invocation)
+        group.queued[invocation.number] = lane
+        self._add_bytes(group, invocation.size)
+        self._update(lane, group)
+        dropped = []
+        while len(group.queued) > policy.limit:
+            dropped.append(self._drop_oldest(group))
+        while self._queued_bytes > QUEUED_BYTES_LIMIT and (oldest := self.drop_from_largest()) is not None:
+            dropped.append(oldest)
+        return dropped
+
+    def drop_from_largest(self) -> Invocation | None:
+        """Drop the oldest queued invocation of the group with the most bytes, and return it; None if none is queued.
+
+        Groups that differ by less than one invocation take turns. Otherwise an event for a thousand handlers with full
+        queues would cause a thousand searches.
+        """
+        while self._largest:
+            group = self._largest.popleft()
+            if group.queued and group.queued_bytes > self._floor:
+                return self._drop_oldest(group)
+        groups = [group for group in self._groups.values() if group.queued]
+        if not groups:
+            return None
+        largest = max(groups, key=lambda group: group.queued_bytes)
+        dropped = self._drop_oldest(largest)
+        self._floor = largest.queued_bytes
+        self._largest.extend(group for group in groups if group.queued_bytes > self._floor)
+        return dropped
+
+    def last_queued(self, invocation: Invocation) -> Invocation | None:
+        """Return the last queued invocation in the lane of this one."""
+        lane = self._lanes.get(invocation.lane)
+        return lane.queued[-1] if lane is not None and lane.queued else None
+
+    def grow(self, invocation: Invocation, size: int) -> None:
+        """Record that a queued invocation has become larger."""
+        self._add_bytes(self._groups[invocation.group], size)
+
+    def next(self) -> Invocation | None:
+        """Return the next invocation to run, or None if none may start. Handlers take turns, and so do their lanes."""
+        group = self._choose_group()
+        if group is None:
+            return None
+        lane, _ = group.ready.popitem(last=False)
+        lane.ready_in = None
+        invocation = self._remove(lane, 0)
+        lane.in_flight += 1
+        group.in_flight += 1
+        self._used_slots += 1
+        self._startable.move_to_end(group)
+        self._update(lane, group)
+        return invocation
+
+    def finish(self, invocation: Invocation) -> None:
+        """Remove an invocation that has ended or must not run, so that its lane continues."""
+        lane, group = self._lanes[invocation.lane], self._groups[invocation.group]
+        lane.in_flight -= 1
+        group.in_flight -= 1
+        if invocation.number in self._awaiting_retry:
+            self._awaiting_retry.remove(invocation.number)
+        else:
+            self._used_slots -= 1
+        self._update(lane, group)
+
+    def set_paused(self, invocation: Invocation, is_paused: bool) -> None:
+        """Stop or continue to return the group of an invocation in flight from `next`, so that none overtakes it."""
+        group = self._groups[invocation.group]
+        group.is_paused = is_paused
+        self._update_group(group)
+
+    def hold_for_retry(self, invocation: Invocation) -> None:
+        """Free the slot of a failed invocation, but keep its place in the lane until `requeue`."""
+        self._used_slots -= 1
+        self._awaiting_retry.add(invocation.number)
+
+    def adopt(self, invocation: Invocation) -> None:
+        """Keep a place until `requeue` for an invocation that failed before the worker was restarted."""
+        lane, group = self._lane_and_group(invocation)
+        lane.in_flight += 1
+        group.in_flight += 1
+        self._awaiting_retry.add(invocation.number)
+        self._update(lane, group)
+
+    def requeue(self, invocation: Invocation) -> None:
+        """Move an invocation from in flight to the head of its lane."""
+        lane, group = self._lanes[invocation.lane], self._groups[invocation.group]
+        lane.queued.appendleft(invocation)
+        group.queued[invocation.number] = lane
+        group.queued.move_to_end(invocation.number, last=False)
+        self._add_bytes(group, invocation.size)
+        self.finish(invocation)
+
+    # --- internals ----------------------------------------------------------------------------------------------------
+
+    def _choose_group(self) -> _Group | None:
+        if self._used_slots < SLOTS - RESERVED_SLOTS:
+            return next(iter(self._startable), None)
+        if self._used_slots < SLOTS:
+            return next((group for group in self._startable if not group.in_flight), None)
+        return None
+
+    def _lane_and_group(self, invocation: Invocation) -> tuple[_Lane, _Group]:
+        """Return the lane and the group of an invocation. Create them if needed, and apply its policy to both."""
+        policy = invocation.spec.queue
+        group = self._groups.get(invocation.group)
+        if group is None:
+            group = self._groups[invocation.group] = _Group(invocation.group, policy)
+        lane = self._lanes.get(invocation.lane)
+        if lane is None:
+            lane = self._lanes[invocation.lane] = _Lane(invocation.lane)
+        group.policy = policy
+        lane.concurrency = policy.concurrency if policy.order is Order.HANDLER else 1
+        return lane, group
+
+    def _drop_oldest(self, group: _Group) -> Invocation:
+        number, lane = next(iter(group.queued.items()))
+        # It is the first of its lane, unless several handlers share the lane.
+        invocation = self._remove(lane, next(i for i, one in enumerate(lane.queued) if one.number == number))
+        self._update(lane, group)
+        return invocation
+
+    def _remove(self, lane: _Lane, index: int) -> Invocation:
+        invocation = lane.queued[index]
+        del lane.queued[index]
+        group = self._groups[invocation.group]
+        del group.queued[invocation.number]
+        self._add_bytes(group, -invocation.size)
+        return invocation
+
+    def _update(self, lane: _Lane, group: _Group) -> None:
+        """Let `next` find a lane and a group, or not, after one of them has changed."""
+        can_start = lane.queued and lane.in_flight < lane.concurrency
+        ready_in = self._groups[lane.queued[0].group] if can_start else None
+        previous = lane.ready_in
+        if previous is not ready_in:
+            lane.ready_in = ready_in
+            if previous is not None:
+                del previous.ready[lane]
+                self._update_group(previous)
+            if ready_in is not None:
+                ready_in.ready[lane] = None
+                self._update_group(ready_in)
+        self._update_group(group)
+        # Unused lanes must go: with order keys per node or event, their number would grow without limit.
+        if not (lane.queued or lane.in_flight):
+            self._lanes.pop(lane.key, None)
+
+    def _update_group(self, group: _Group) -> None:
+        if group.ready and not group.is_paused and group.in_flight < group.policy.concurrency:
+            self._startable.setdefault(group)
+        else:
+            self._startable.pop(group, None)
+        if not (group.queued or group.in_flight):
+            self._groups.pop(group.key, None)
+
+    def _add_bytes(self, group: _Group, change: int) -> None:
+        group.queued_bytes += change
+        self._queued_bytes += change

@@ -1,0 +1,233 @@
+"""The unfinished invocations of a worker, in shared memory: what a killed worker leaves to its successor.
+
+The ledger contains an event with all its invocations before the detector gets the acknowledgement, so `kill -9` loses
+no event and repeats none. An invocation has *begun* from right before its script starts until right after the worker
+has seen the end. A successor never repeats invocations that had begun: half of their work may be done.
+
+Each invocation keeps its handler as it was when the event came. A reload changes what follows, never what is queued.
+A handler is stored once, for as long as it is configured or has an invocation. So is an event.
+
+The ledger counts its bytes. The worker drops queued invocations while it `is_full`, so that the next write always fits.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from typing import Final
+
+import msgspec
+
+from serfmp.events.handlers.invocation import Cause, Invocation, create_invocation
+from serfmp.model.handler_specs import HandlerEvent, HandlerSpec
+from serfmp.model.questions import Body
+from serfmp.process.packing import pack, unpack
+from serfmp.process.table import Table
+
+NUMBER_STEP: Final = 64
+"""Difference between the numbers of successive invocations: each worker has numbers of its own."""
+
+FULL_SHARE: Final = 0.75
+"""Share of a bank of the table above which the ledger is full. The rest takes the next event and outdated records."""
+
+_RECORD_SIZE: Final = 96
+"""Upper bound of the bytes that a handler, a cause or an invocation takes in the table beside its texts."""
+
+# Keys of the table. An invocation has its number as key.
+_POSITION: Final = "position"
+"""Number of the last event, and the next invocation number."""
+_HANDLERS: Final = "handlers"
+"""Numbers of the configured handlers."""
+_HANDLER: Final = "handler"
+_CAUSE: Final = "cause"
+_BEGUN: Final = "begun"
+
+_Changes = list[tuple[Body, Body]]
+
+
+class _StoredHandler(msgspec.Struct):
+    number: int
+    size: int
+    users: int = 0
+    """Number of its invocations, and of its entries in `Ledger.handlers`."""
+
+
+class Ledger:
+    """The ledger of one worker. The constructor reads what an earlier generation has left.
+
+    If there is nothing, the ledger begins with the invocation number `first` and these handlers.
+    """
+
+    def __init__(self, table: Table, first: int, handlers: Iterable[HandlerSpec]) -> None:
+        self._table = table
+        self.last_event = -1
+        """Sequence number of the last event in the ledger; -1 if there has been none."""
+        self._next = first
+        self.handlers: tuple[HandlerSpec, ...] = ()
+        """The handlers for the events after `last_event`."""
+        self.invocations: dict[int, Invocation] = {}
+        """Unfinished invocations by number, oldest first."""
+        self.interrupted: list[Invocation] = []
+        """Invocations that an earlier generation had begun and not finished."""
+        self._stored: dict[HandlerSpec, _StoredHandler] = {}
+        self._last_handler = 0
+        self._size = 0
+        self.size_limit = int(table.capacity * FULL_SHARE)
+        """Bytes above which the ledger is full."""
+        if not self._load():
+            self.change_handlers(-1, handlers)
+
+    @property
+    def is_full(self) -> bool:
+        """Whether invocations must be dropped before more is added."""
+        return self._size > self.size_limit
+
+    def add(self, event: HandlerEvent, cause: Cause, specs: Sequence[HandlerSpec], sequence: int) -> list[Invocation]:
+        """Record an invocation of each of these handlers, and that all events up to `sequence` are in the ledger."""
+        cause.number, cause.users = self._next, len(specs)
+        created = []
+        for spec in specs:
+            created.append(create_invocation(self._next, spec, event, cause))
+            self._next += NUMBER_STEP
+        self.last_event = max(self.last_event, sequence)
+        changes: _Changes = [(_POSITION, (self.last_event, self._next))]
+        if created:
+            self._size += _cause_size(cause)
+            changes.append(((_CAUSE, cause.number), (cause.label, cause.packed, cause.deadline, cause.query)))
+        for invocation in created:
+            self._register(invocation, changes)
+            changes.append((invocation.number, self._content(invocation)))
+        self._table.write(changes)
+        return created
+
+    def merge(self, into: Invocation, other: Invocation) -> None:
+        """Add the event of a new invocation to a queued one, which replaces both."""
+        into.causes += other.causes
+        into.size += other.size
+        self._table.write([(into.number, self._content(into)), *self._unregister(other)])
+
+    def begin(self, invocation: Invocation) -> None:
+        """Record that a script is about to start."""
+        self._table.write([((_BEGUN, invocation.number), True)])
+
+    def cancel(self, invocation: Invocation) -> None:
+        """Record that a script has not been started after all."""
+        self._table.write([((_BEGUN, invocation.number), None)])
+
+    def retry(self, invocation: Invocation, at: float) -> None:
+        """Record that an invocation has failed and is to run again at this time."""
+        invocation.attempt += 1
+        invocation.retry_at = at
+        self._table.write([(invocation.number, self._content(invocation)), ((_BEGUN, invocation.number), None)])
+
+    def finish(self, invocations: Iterable[Invocation]) -> None:
+        """Remove invocations that have ended or will never run."""
+        # One at a time, because the records of very many removals might not fit.
+        for invocation in invocations:
+            changes = self._unregister(invocation)
+            for cause in invocation.causes:
+                cause.users -= 1
+                if not cause.users:
+                    self._size -= _cause_size(cause)
+                    changes.append(((_CAUSE, cause.number), None))
+            self._table.write(changes)
+
+    def change_handlers(self, sequence: int, handlers: Iterable[HandlerSpec]) -> None:
+        """Record the handlers for the events after the one with this number."""
+        old, self.handlers = self.handlers, tuple(handlers)
+        self.last_event = max(self.last_event, sequence)
+        changes: _Changes = [(_POSITION, (self.last_event, self._next))]
+        numbers = [self._use(spec, changes) for spec in self.handlers]
+        for spec in old:
+            self._release(spec, changes)
+        self._table.write([*changes, (_HANDLERS, numbers)])
+
+    # --- internals ----------------------------------------------------------------------------------------------------
+
+    def _load(self) -> bool:
+        """Read the table. Return False if it is empty."""
+        content = dict(self._table.items())
+        if not content:
+            return False
+        self.last_event, self._next = content.pop(_POSITION)
+        current = content.pop(_HANDLERS)
+        specs: dict[int, HandlerSpec] = {}
+        causes: dict[int, Cause] = {}
+        begun = set()
+        for key, value in content.items():
+            match key:
+                case (kind, number) if kind == _HANDLER:
+                    specs[number] = HandlerSpec.from_plain(unpack(value))
+                    self._stored[specs[number]] = _StoredHandler(number, _RECORD_SIZE + len(value))
+                case (kind, number) if kind == _CAUSE:
+                    causes[number] = Cause(*value)
+                    causes[number].number = number
+                case (_, number):
+                    begun.add(number)
+        self._last_handler = max(specs, default=0)
+        self._size = sum(one.size for one in self._stored.values()) + sum(map(_cause_size, causes.values()))
+        self.handlers = tuple(specs[number] for number in current)
+        for spec in self.handlers:
+            self._use(spec, [])
+        for number, value in sorted((key, value) for key, value in content.items() if isinstance(key, int)):
+            handler, lane, group, numbers, *rest = value
+            invocation = Invocation(number, specs[handler], lane, group, [causes[one] for one in numbers], *rest)
+            for cause in invocation.causes:
+                cause.users += 1
+            self._register(invocation, [])
+            if number in begun:
+                self.interrupted.append(invocation)
+        return True
+
+    def _content(self, invocation: Invocation) -> Body:
+        return (
+            self._stored[invocation.spec].number,
+            invocation.lane,
+            invocation.group,
+            [cause.number for cause in invocation.causes],
+            invocation.size,
+            invocation.attempt,
+            invocation.retry_at,
+        )
+
+    def _use(self, spec: HandlerSpec, changes: _Changes) -> int:
+        """Count a user of a handler, and return its number. For the first user, add its record to `changes`."""
+        stored = self._stored.get(spec)
+        if stored is None:
+            packed = pack(spec.to_plain())
+            self._last_handler += 1
+            stored = self._stored[spec] = _StoredHandler(self._last_handler, _RECORD_SIZE + len(packed))
+            self._size += stored.size
+            changes.append(((_HANDLER, stored.number), packed))
+        stored.users += 1
+        return stored.number
+
+    def _release(self, spec: HandlerSpec, changes: _Changes) -> None:
+        """Undo `_use`. After the last user, add the removal of the record to `changes`."""
+        stored = self._stored[spec]
+        stored.users -= 1
+        if not stored.users:
+            del self._stored[spec]
+            self._size -= stored.size
+            changes.append(((_HANDLER, stored.number), None))
+
+    def _register(self, invocation: Invocation, changes: _Changes) -> None:
+        self.invocations[invocation.number] = invocation
+        self._size += _record_size(invocation)
+        self._use(invocation.spec, changes)
+
+    def _unregister(self, invocation: Invocation) -> _Changes:
+        """Forget an invocation, but not its causes. Return the changes of the table."""
+        changes: _Changes = [(invocation.number, None), ((_BEGUN, invocation.number), None)]
+        del self.invocations[invocation.number]
+        self._size -= _record_size(invocation)
+        self._release(invocation.spec, changes)
+        return changes
+
+
+def _cause_size(cause: Cause) -> int:
+    return _RECORD_SIZE + 4 * len(cause.label) + len(cause.packed)
+
+
+def _record_size(invocation: Invocation) -> int:
+    names = invocation.lane + invocation.group
+    return _RECORD_SIZE + (len(names) if names.isascii() else len(pack(names)))

@@ -1,0 +1,77 @@
+"""Runs that have failed, and wait for their next attempt while they keep their place in the lane.
+
+A handler that renders a file is repeated until it succeeds. Its retry is dropped when that has no purpose: a later run
+of the handler is queued, which does the same at once, or a reload has removed the handler.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from serfmp.config.template import RETRY_LIMIT
+from serfmp.model.run_policy import BACKOFF_LIMIT, RETRIES_MAX
+
+if TYPE_CHECKING:
+    from serfmp.events.handlers.invocation import Invocation
+    from serfmp.events.handlers.lanes import Lanes
+    from serfmp.events.handlers.ledger import Ledger
+    from serfmp.process.loop import Loop, Timer
+
+
+class Retries:
+    """The invocations of a worker that wait for a retry."""
+
+    def __init__(self, loop: Loop, ledger: Ledger, lanes: Lanes) -> None:
+        self._loop = loop
+        self._ledger = ledger
+        self._lanes = lanes
+        self._timers: dict[int, Timer] = {}
+        """By the number of the invocation."""
+
+    def schedule(self, invocation: Invocation) -> float | None:
+        """Plan the next attempt of a failed invocation. Return the seconds until then, or None if there is none."""
+        policy = invocation.spec.queue
+        if invocation.attempt >= policy.retries or self._is_outdated(invocation):
+            return None
+        longest = RETRY_LIMIT if invocation.spec.template else BACKOFF_LIMIT
+        pause: float = min(policy.backoff * 2 ** min(invocation.attempt, RETRIES_MAX), longest)
+        at = self._loop.clock() + pause
+        if 0.0 < invocation.cause.deadline < at:
+            return None
+        self._ledger.retry(invocation, at)
+        self._lanes.hold_for_retry(invocation)
+        self._requeue_at(at, invocation)
+        return pause
+
+    def adopt(self, invocation: Invocation) -> None:
+        """Continue to wait for a retry that an earlier worker has planned."""
+        self._lanes.adopt(invocation)
+        self._requeue_at(invocation.retry_at, invocation)
+
+    def hasten(self, invocation: Invocation) -> None:
+        """End the wait of an invocation for its next attempt, if it waits."""
+        if timer := self._timers.pop(invocation.number, None):
+            timer.cancel()
+            self._lanes.requeue(invocation)
+
+    def drop_outdated(self) -> None:
+        """Drop the retries that have no purpose."""
+        for invocation in [self._ledger.invocations[number] for number in self._timers]:
+            if self._is_outdated(invocation):
+                self._timers.pop(invocation.number).cancel()
+                self._ledger.finish([invocation])
+                self._lanes.finish(invocation)
+
+    def _requeue_at(self, at: float, invocation: Invocation) -> None:
+        def requeue() -> None:
+            del self._timers[invocation.number]
+            self._lanes.requeue(invocation)
+
+        self._timers[invocation.number] = self._loop.call_at(at, requeue)
+
+    def _is_outdated(self, invocation: Invocation) -> bool:
+        spec = invocation.spec
+        if not spec.template:
+            return False
+        following = self._lanes.last_queued(invocation)
+        return spec not in self._ledger.handlers or (following is not None and following.spec == spec)

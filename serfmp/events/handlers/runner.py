@@ -1,0 +1,233 @@
+"""Starts runs with the executor of their action, and watches them until they end.
+
+A handler that hangs is easily overlooked, because nothing fails. So the log has a line when a run has lasted for each
+of `REMINDERS`, and when the hung runs use all slots that are not reserved.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Callable, Collection, Iterable
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from serfmp.events.executors import Executor, Run
+from serfmp.events.executors.children import Children
+from serfmp.events.executors.script import ScriptExecutor
+from serfmp.events.handlers.invocation import Invocation
+from serfmp.events.handlers.lanes import RESERVED_SLOTS, SLOTS
+from serfmp.events.handlers.results import Result
+from serfmp.model.handler_runs import CurrentRun
+from serfmp.model.handler_specs import Action, HandlerSpec, PythonCall, SocketProbe
+from serfmp.process.child import Child
+from serfmp.process.loop import Timer
+from serfmp.system.orphans import claim_scripts
+from serfmp.system.scripts import Group
+from serfmp.text.plurals import counted
+
+CHECK_PERIOD: Final = 1.0
+"""Seconds between checks of background processes and of long runs."""
+
+TERM_TIME: Final = 2.0
+"""Seconds between SIGTERM and SIGKILL when the agent stops."""
+
+KILL_TIME: Final = 1.0
+"""Seconds after SIGKILL after which the worker exits, even if a process hangs in the kernel."""
+
+STOP_POLL: Final = 0.02
+"""Seconds between checks whether the worker can exit."""
+
+SLOW_RUN: Final = 1.0
+"""Seconds after which the log calls a script slow, as Serf does."""
+
+REMINDERS: Final = (60.0, 300.0, 900.0)
+"""Seconds after which the log reminds of a run."""
+
+REMINDER_PERIOD: Final = 10.0
+"""Seconds between two checks for reminders. Runs of one handler that are due in the same check share a line."""
+
+NAMES_SHOWN: Final = 3
+"""Maximum number of handlers that the line about used slots names."""
+
+NAME_SHOWN: Final = 200
+"""Maximum characters of a handler's name in these lines: the name of a handler without one is its command."""
+
+
+class WatchedRun(msgspec.Struct):
+    """A run that has not ended."""
+
+    invocation: Invocation
+    run: Run
+    started_at: float
+    timers: list[Timer] = []
+    timed_out: bool = False
+
+
+class Runner:
+    """The runs of one worker process."""
+
+    def __init__(self, child: Child) -> None:
+        self._child = child
+        self._loop = child.loop
+        claim_scripts()
+        self.children = Children(self._loop, child.start.open_files)
+        self._scripts = ScriptExecutor(child, self.children)
+        self._executors: dict[type[Action], Executor] = {}
+        self._running: dict[int, WatchedRun] = {}
+        """By the number of the invocation, oldest first."""
+        self._retained: Collection[HandlerSpec] = ()
+        self.is_stopping = False
+        self._watch = RunWatch(SLOTS - RESERVED_SLOTS, self._log)
+        self._loop.call_every(CHECK_PERIOD, self._check)
+
+    def start(self, invocation: Invocation, on_end: Callable[[Result], None]) -> Run:
+        """Start a run as `Executor.start` does, and stop it at the timeout of its handler."""
+        spec = invocation.spec
+
+        def end(result: Result) -> None:
+            del self._running[invocation.number]
+            for timer in watched.timers:
+                timer.cancel()
+            on_end(replace(result, timed_out=True) if watched.timed_out else result)
+
+        def time_out() -> None:
+            watched.timed_out = True
+            watched.run.stop(spec.run.grace, f"exceeds its time limit of {spec.run.timeout:g} s")
+
+        def warn() -> None:
+            self._log(f"Script '{spec.title}' slow, execution exceeding {SLOW_RUN:g}s")
+
+        run = self._executor(type(spec.action)).start(invocation, end)
+        watched = self._running[invocation.number] = WatchedRun(invocation, run, self._loop.clock())
+        if invocation.cause.tick is None:
+            watched.timers.append(self._loop.call_later(SLOW_RUN, warn))
+        if spec.run.timeout:
+            watched.timers.append(self._loop.call_later(spec.run.timeout, time_out))
+        return run
+
+    def find(self, number: int) -> Run | None:
+        """Return the run of an invocation, if it has one at this moment."""
+        return self._running[number].run if number in self._running else None
+
+    def retain(self, specs: Collection[HandlerSpec]) -> None:
+        """Let the executors release what they keep for other handlers than these."""
+        self._retained = () if self.is_stopping else specs
+        for executor in self._executors.values():
+            executor.retain(self._retained)
+
+    def rows(self) -> dict[str, list[CurrentRun]]:
+        """Return the runs that have not ended, by the identity of their handler."""
+        rows: defaultdict[str, list[CurrentRun]] = defaultdict(list)
+        for watched in self._handler_runs():
+            invocation, result = watched.invocation, watched.run.progress()
+            ltime = 0 if invocation.cause.kind.startswith("member-") else getattr(invocation.event, "ltime", 0)
+            row = CurrentRun(
+                invocation.cause.label, ltime, watched.run.pid, result.seconds, result.tail, result.total_size
+            )
+            rows[invocation.spec.identity].append(row)
+        return rows
+
+    def stop(self, grace: float, on_stopped: Callable[[], None]) -> None:
+        """End all runs and process groups that are left after `grace` seconds.
+
+        A second call without grace, when the supervisor has died, takes effect at once.
+        """
+        if not self.is_stopping:
+            self.is_stopping = True
+            self._wait_for_runs(on_stopped)
+            self._loop.call_later(grace + TERM_TIME + KILL_TIME, on_stopped)
+        elif grace:
+            return
+        self._loop.call_later(grace, self._stop_runs)
+
+    def _executor(self, kind: type[Action]) -> Executor:
+        """Return the executor of an action. Its module is imported with the first run."""
+        if kind not in self._executors:
+            if kind is SocketProbe:
+                from serfmp.events.executors.probe import ProbeExecutor
+
+                self._executors[kind] = ProbeExecutor(self._loop)
+            elif kind is PythonCall:
+                from serfmp.events.executors.python import PythonExecutor
+
+                self._executors[kind] = PythonExecutor(self._child, self.children, self._scripts)
+            else:
+                self._executors[kind] = self._scripts
+        return self._executors[kind]
+
+    def _handler_runs(self) -> list[WatchedRun]:
+        return [watched for watched in self._running.values() if watched.invocation.cause.tick is None]
+
+    def _check(self) -> None:
+        self.children.count_groups()
+        self.retain(self._retained)
+        self._watch.check(self._handler_runs(), self._loop.clock())
+
+    def _stop_runs(self) -> None:
+        self.children.stop_background(Group.terminate)
+        self._loop.call_later(TERM_TIME, lambda: self.children.stop_background(Group.kill))
+        for watched in list(self._running.values()):
+            watched.run.stop(TERM_TIME, "still runs while the agent stops")
+
+    def _wait_for_runs(self, on_stopped: Callable[[], None]) -> None:
+        self.retain(())
+        if self.children.count_groups() or self._running:
+            self._loop.call_later(STOP_POLL, lambda: self._wait_for_runs(on_stopped))
+        else:
+            on_stopped()
+
+    def _log(self, text: str) -> None:
+        self._child.log("WARN", "agent", text)
+
+
+class RunWatch:
+    """Logs runs that last long, and when they use all `slots`."""
+
+    def __init__(self, slots: int, log: Callable[[str], None]) -> None:
+        self._slots = slots
+        self._log = log
+        self._checked_at = 0.0
+        """When reminders were last due."""
+        self._was_full = False
+        self._reported = False
+        """Whether the log says that all slots are used."""
+
+    def check(self, scripts: Iterable[WatchedRun], now: float) -> None:
+        """Log what is due."""
+        running = list(scripts)
+        if now - self._checked_at >= REMINDER_PERIOD:
+            self._remind(running, now)
+            self._checked_at = now
+        is_full = len(running) >= self._slots
+        # A burst of short runs also uses all slots, but not in two checks in a row.
+        if is_full and self._was_full and not self._reported:
+            self._reported = True
+            self._report_full(running, now)
+        elif len(running) <= self._slots // 2:
+            self._reported = False
+        self._was_full = is_full
+
+    def _remind(self, running: Iterable[WatchedRun], now: float) -> None:
+        due: dict[tuple[str, float], list[WatchedRun]] = {}
+        for script in running:
+            for after in REMINDERS:
+                if self._checked_at < script.started_at + after <= now:
+                    due.setdefault((script.invocation.spec.title, after), []).append(script)
+        for (name, after), scripts in due.items():
+            others = f" and {counted(len(scripts) - 1, 'more run')}" if len(scripts) > 1 else ""
+            self._log(
+                f"Script '{name[:NAME_SHOWN]}' still runs after {after / 60:g} min: pid {scripts[0].run.pid}, "
+                f"event '{scripts[0].invocation.cause.label}'{others}; see: serfmp handlers -verbose"
+            )
+
+    def _report_full(self, running: Iterable[WatchedRun], now: float) -> None:
+        counts = Counter(script.invocation.spec.title for script in running)
+        longest = max(now - script.started_at for script in running)
+        names = ", ".join(f"'{name[:NAME_SHOWN]}' ({count})" for name, count in counts.most_common(NAMES_SHOWN))
+        self._log(
+            f"All {self._slots} places for scripts are taken, the longest for {longest:.0f} s: handlers that already "
+            f"run wait until a script ends. Most are of {names}. End them (serfmp handlers -verbose shows their pids), "
+            "and set 'timeout' for these handlers"
+        )

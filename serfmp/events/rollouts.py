@@ -1,0 +1,312 @@
+"""Connects the node's side of rollouts (`serfmp.rollout.node`) to a worker: queries, handlers, checks, drain and disk.
+
+Each rollout has a file `rollout-ID` in `state_dir`. Requests wait until all files have been read. If one cannot be
+read, the node refuses every request, because it does not know what it has run; the next request tries again.
+"""
+
+from __future__ import annotations
+
+import re
+import time
+from collections import deque
+from collections.abc import Callable, Collection, Mapping
+from typing import Annotated, Final, Protocol
+
+from serfmp.bound import Bound
+from serfmp.errors import RemoteError, UserError, suggestion
+from serfmp.events.handlers.dispatcher import CANCELLED, Dispatcher
+from serfmp.events.handlers.invocation import Job
+from serfmp.events.handlers.results import Result
+from serfmp.model.events import EventKind, QueryReceived
+from serfmp.model.handler_specs import HandlerSpec
+from serfmp.model.requests import DrainRequest, RespondRequest
+from serfmp.process.child import Child
+from serfmp.process.detector_channel import DetectorChannel
+from serfmp.process.state_files import StateFile, list_state_files
+from serfmp.rollout.messages import (
+    FAILURES,
+    FINISHED,
+    ID_PATTERN,
+    OUTPUT_LIMIT,
+    ClaimRun,
+    NodeStatus,
+    Reply,
+    RolloutTask,
+    RunState,
+    decode,
+    decode_request,
+    encode,
+)
+from serfmp.rollout.node import RolloutNode
+from serfmp.rollout.records import RunRecord
+from serfmp.rollout.runs import RunEnd
+from serfmp.system.host import boot_id
+
+FILE_PREFIX: Final = "rollout-"
+FILE_VERSION: Final = 1
+
+RESPONSE_LIMIT: Final = 64 * 1024
+
+EARLY_LIMIT: Final[Annotated[int, Bound("the oldest is dropped; its driver repeats it")]] = 64
+"""Maximum number of requests of rollouts that wait until the records have been read."""
+
+_SHUTDOWN_CODES: Final = frozenset({128 + 1, 128 + 9, 128 + 15, 0x40010004, 0xC000013A})
+"""Exit codes of a shell whose command was ended by a shutdown (SIGHUP, SIGKILL, SIGTERM), and those of Windows."""
+
+
+class HealthGate(Protocol):
+    """The health checks, as a rollout needs them."""
+
+    def run_now(self, services: Collection[str], /) -> None:
+        """Run the checks of these services at once."""
+
+    def hurry(self, services: Collection[str], every: float, /) -> None:
+        """Run those checks of these services that have not begun within `every` seconds."""
+
+    def failing(self) -> Mapping[str, str]:
+        """Return the services that their checks have set down, each with the reason."""
+
+    def unverified(self, since: float, /) -> Mapping[str, str]:
+        """Return the services with a check that has not passed often enough since this time, each with the reason."""
+
+
+class Jobs:
+    """The rollouts of this agent."""
+
+    def __init__(self, child: Child, detector: DetectorChannel, dispatcher: Dispatcher, checks: HealthGate) -> None:
+        self._child = child
+        self._detector = detector
+        self._counters = child.metrics.counters
+        self._host = _WorkerHost(child, detector, dispatcher, checks)
+        self._files = _RecordFiles(child)
+        self._node: RolloutNode | None = None
+        self._early: deque[QueryReceived] = deque(maxlen=EARLY_LIMIT)
+        self._is_loading = False
+        self._is_stopping = False
+        child.reporter.before_metrics.append(self._report)
+        self._load()
+
+    @property
+    def is_saving(self) -> bool:
+        """Whether a record is on its way to the disk. A stopping worker waits for it."""
+        return self._node is not None and self._node.records.is_saving
+
+    def stop(self) -> None:
+        """Begin no further run, because the agent stops."""
+        self._is_stopping = True
+        if self._node is not None:
+            self._node.runs.is_stopping = True
+
+    def on_query(self, query: QueryReceived) -> None:
+        """Handle a request of a driver."""
+        if self._node is None:
+            self._early.append(query)
+            self._load()
+            return
+        # A request that has waited for a restarted worker may be from a driver that has given up since.
+        if query.deadline < self._child.loop.clock():
+            return
+        try:
+            request = decode_request(query.payload)
+
+            def respond(reply: Reply) -> None:
+                if reply.error and isinstance(request, ClaimRun):
+                    self._counters["serfmp.rollouts.refused"] += 1
+                    self._child.log("INFO", "agent", f"Rollout {request.id} is refused: this node {reply.error}")
+                self._respond(query, reply)
+
+            self._node.handle(request, respond)
+        except RemoteError as error:
+            self._counters["serfmp.rollouts.invalid"] += 1
+            self._respond(query, Reply(f"got an {str(error)[:200]}"))
+
+    def _respond(self, query: QueryReceived, reply: Reply) -> None:
+        def on_answer(_value: None, error: str) -> None:
+            if error:
+                self._child.log("DEBUG", "agent", f"Failed to respond to a rollout of {query.source_node}: {error}")
+
+        self._detector.ask(RespondRequest(query.ltime, query.id, encode(reply), RESPONSE_LIMIT), on_answer)
+
+    def _load(self) -> None:
+        if not self._is_loading and not self._is_stopping:
+            self._is_loading = True
+            self._files.load(self._on_loaded)
+
+    def _on_loaded(self, records: list[RunRecord], error: str) -> None:
+        self._is_loading = False
+        if not error and not self._is_stopping:
+            self._node = RolloutNode(self._host, self._files, records)
+        early = list(self._early)
+        self._early.clear()
+        for query in early:
+            if self._node is None:
+                self._respond(query, Reply(f"cannot read its records: {error or 'the agent stops'}"))
+            else:
+                self.on_query(query)
+
+    def _report(self) -> None:
+        records = self._node.records.stored.values() if self._node else ()
+        self._child.metrics.gauge("serfmp.rollouts.held", sum(record.is_open for record in records))
+
+
+class _RecordFiles:
+    """The `RecordDisk` in `state_dir`."""
+
+    def __init__(self, child: Child) -> None:
+        self._child = child
+        self._files: dict[str, StateFile] = {}
+
+    def load(self, done: Callable[[list[RunRecord], str], None]) -> None:
+        """Read all records, one after another. Call `done(records, error)`."""
+        records: list[RunRecord] = []
+
+        def on_names(names: list[str] | None, error: str) -> None:
+            if error:
+                done([], error)
+            else:
+                ids = (name.removeprefix(FILE_PREFIX) for name in names or ())
+                load_next([rollout for rollout in ids if re.match(ID_PATTERN, rollout)])
+
+        def load_next(ids: list[str]) -> None:
+            if ids:
+                self._file(ids[0]).load(lambda content, error: on_content(ids, content, error))
+            else:
+                done(records, "")
+
+        def on_content(ids: list[str], content: bytes | None, error: str) -> None:
+            try:
+                if content is not None:
+                    records.append(decode(content, RunRecord))
+                elif self._file(ids[0]).was_damaged:
+                    records.append(RunRecord(ids[0], is_lost=True))
+                    self.save(records[-1], lambda _error: None)
+            except RemoteError as fault:
+                error = f"{self._file(ids[0]).path}: {fault}; remove the file"
+            if error:
+                done([], error)
+            else:
+                load_next(ids[1:])
+
+        list_state_files(self._child, FILE_PREFIX, on_names)
+
+    def save(self, record: RunRecord, done: Callable[[str], None]) -> None:
+        """See `RecordDisk`."""
+        self._file(record.id).save(encode(record), lambda error: self._child.loop.call_soon(lambda: done(error)))
+
+    def remove(self, rollout: str) -> None:
+        """See `RecordDisk`."""
+        self._file(rollout).remove(lambda _error: None)
+        del self._files[rollout]
+
+    def _file(self, rollout: str) -> StateFile:
+        if rollout not in self._files:
+            self._files[rollout] = StateFile(self._child, FILE_PREFIX + rollout, FILE_VERSION)
+        return self._files[rollout]
+
+
+class _WorkerHost:
+    """The `RunHost` of an agent."""
+
+    def __init__(self, child: Child, detector: DetectorChannel, dispatcher: Dispatcher, checks: HealthGate) -> None:
+        self._child = child
+        self._detector = detector
+        self._dispatcher = dispatcher
+        self._checks = checks
+        self.name = child.config.node
+        self.boot = boot_id()
+        self.agent = f"{self.boot} {child.start.agent_started_at}"
+        self._invocations: dict[str, int | None] = {}
+        """The numbers of the handlers that have not ended, by the ID of the rollout."""
+
+    def now(self) -> float:
+        return self._child.loop.clock()
+
+    def wall_time(self) -> float:
+        return time.time()
+
+    def call_later(self, seconds: float, callback: Callable[[], None]) -> None:
+        self._child.loop.call_later(seconds, callback)
+
+    def check_handler(self, name: str) -> None:
+        self._find_handler(name)
+
+    def _find_handler(self, name: str) -> HandlerSpec:
+        """Return the handler that names the query. One for all queries would make a mistyped rollout succeed."""
+        named = {
+            spec: {pattern.name for pattern in spec.patterns if pattern.kind is EventKind.QUERY}
+            for spec in self._dispatcher.handlers
+        }
+        found = [spec for spec, names in named.items() if name in names]
+        if not found:
+            similar = suggestion(name, set[str]().union(*named.values()))
+            raise UserError(f"has no handler with the filter query:{name}{similar}")
+        if len(found) > 1:
+            raise UserError(f"has {len(found)} handlers with the filter query:{name}; a rollout needs exactly one")
+        return found[0]
+
+    def run(self, task: RolloutTask, on_end: Callable[[RunEnd], None]) -> None:
+        def on_result(result: Result) -> None:
+            del self._invocations[task.id]
+            is_killed = not result.timed_out and (bool(result.signal) or result.code in _SHUTDOWN_CODES)
+            on_end(RunEnd(result.reason, result.code, _merge(result), is_killed, result.error == CANCELLED))
+
+        try:
+            spec = self._find_handler(task.name)
+        except UserError as error:
+            end = RunEnd(f"after a reload, the node {error}")
+            self._child.loop.call_soon(lambda: on_end(end))
+            return
+        event = QueryReceived(0, 0, 0, task.name, task.payload, task.origin, 0.0)
+        job = Job(event, on_result, {"SERF_ROLLOUT_ID": task.id}, OUTPUT_LIMIT, merges_output=True)
+        self._invocations[task.id] = self._dispatcher.submit(spec, job)
+
+    def kill(self, task: RolloutTask) -> None:
+        if (number := self._invocations.get(task.id)) is not None:
+            self._dispatcher.cancel(number, f"belongs to rollout {task.id}, which is aborted with -kill")
+
+    def withhold(self, task: RolloutTask) -> None:
+        if (number := self._invocations.get(task.id)) is not None:
+            self._dispatcher.withhold(number)
+
+    def output(self, task: RolloutTask) -> bytes:
+        number = self._invocations.get(task.id)
+        return b"" if number is None else _merge(self._dispatcher.progress(number))
+
+    def drain(self, task: RolloutTask, is_drained: bool, done: Callable[[str], None]) -> None:
+        request = DrainRequest(is_drained, f"rollout {task.id}", f"rollout {task.name}", task.service)
+        self._detector.ask(request, lambda _value, error: done(error))
+
+    def services(self) -> list[str]:
+        return [service.name for service in self._child.config.services]
+
+    def begin_gate(self, services: Collection[str]) -> None:
+        self._checks.run_now(services)
+
+    def hurry(self, services: Collection[str], every: float) -> None:
+        self._checks.hurry(services, every)
+
+    def failing(self) -> Mapping[str, str]:
+        return self._checks.failing()
+
+    def unverified(self, since: float) -> Mapping[str, str]:
+        return self._checks.unverified(since)
+
+    def on_state(self, task: RolloutTask, status: NodeStatus) -> None:
+        state, child = status.state, self._child
+        error = status.detail if state in FAILURES else ""
+        if status.version == 1 or state in FINISHED:
+            child.metrics.counters[f"serfmp.rollouts.{state if state in FINISHED else 'started'}"] += 1
+        by = f" by {task.author}" if task.author else ""
+        word = "withdrawn before its handler" if state is RunState.WAITING else state
+        text = f"Rollout {task.id} of '{task.name}' from {task.origin}{by}: {word}"
+        if error and task.drain and not status.verified:
+            error += "; the node stays drained until 'serfmp undrain' or a successful rollout of the same name"
+        child.log("WARN" if error else "INFO", "agent", f"{text}: {error}" if error else text)
+        child.reporter.publish(
+            "rollout.changed", {"id": task.id, "name": task.name, "state": str(state), "error": error}
+        )
+
+
+def _merge(result: Result) -> bytes:
+    """Return the output of a run in its order. Only a Python function has two parts: it prints, and then returns."""
+    return result.errors + result.output

@@ -1,0 +1,84 @@
+"""Addresses as text: `host:port`, `unix:///path`, and `tls://host:port` for clients of the RPC server.
+
+An IPv6 address has brackets before a port. Ports can be names of services. Errors have the wording of Serf's runtime,
+because scripts look for it.
+"""
+
+from __future__ import annotations
+
+import _socket
+from typing import TYPE_CHECKING
+
+from serfmp.errors import UserError
+
+if TYPE_CHECKING:
+    from typing import Final
+
+TLS_SCHEME: Final = "tls://"
+"""For clients of the RPC server."""
+
+_LONGEST_LABEL: Final = 63
+
+
+class MissingPortError(UserError):
+    """The address has no port. Callers with a default port can add it."""
+
+
+def split_host_port(text: str) -> tuple[str, str]:
+    """Return host, without brackets, and port. Raise `MissingPortError` if only the port is missing."""
+    if text.startswith("["):
+        host, bracket, rest = text[1:].partition("]")
+        if not bracket:
+            raise UserError(f"address {text}: missing ']' in address")
+        if not rest:
+            raise MissingPortError(f"address {text}: missing port in address")
+        if not rest.startswith(":"):
+            raise UserError(f"address {text}: missing port in address")
+        port = rest[1:]
+        if ":" in port:
+            raise UserError(f"address {text}: too many colons in address")
+    else:
+        host, colon, port = text.rpartition(":")
+        if not colon:
+            raise MissingPortError(f"address {text}: missing port in address" if text else "missing address")
+        if ":" in host:
+            raise UserError(f"address {text}: too many colons in address")
+    for bracket in "[]":
+        if bracket in host + port:
+            raise UserError(f"address {text}: unexpected '{bracket}' in address")
+    return host, port
+
+
+def for_lookup(host: str) -> bytes | str:
+    """Return a host for `getaddrinfo`: as bytes if possible, because for a text Python imports tables of alphabets.
+
+    A name with an empty or too long label stays text, for which `getaddrinfo` raises UnicodeError and asks no server.
+    """
+    labels = host.removesuffix(".").split(".") if host else ()
+    return host.encode() if host.isascii() and all(0 < len(label) <= _LONGEST_LABEL for label in labels) else host
+
+
+def port_number(text: str) -> int:
+    """Return a TCP port given as a number or as the name of a service; 0 if empty. Raise `UserError`."""
+    digits = text.removeprefix("-").removeprefix("+")
+    if not digits.isascii() or not digits.isdecimal():
+        if not text:
+            return 0
+        try:
+            return _socket.getservbyname(text, "tcp")
+        except OSError:
+            raise UserError(f"address tcp/{text}: unknown port") from None
+    number = int(text)
+    if not 0 <= number <= 65535:
+        raise UserError(f"address {text}: invalid port")
+    return number
+
+
+def unix_path(address: str) -> str | None:
+    """Return the path of `unix:///path`, or None for any other address. Raise `UserError` for a relative path."""
+    if not address.startswith("unix:"):
+        return None
+    path = address.removeprefix("unix://")
+    if not path.startswith("/") or "\0" in path:
+        raise UserError(f"address {address}: a unix socket is written unix:///path, with an absolute path")
+    return path

@@ -1,0 +1,62 @@
+"""Durations as in Serf's flags and files: `300ms`, `1.5h`, `2h45m`, `-3s`, `0`.
+
+A duration is one or more decimal numbers, each with its unit, after an optional sign; only `0` needs no unit. Durations
+beyond 64 bits of nanoseconds are errors, because Serf could not read them.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from serfmp.errors import UserError
+
+if TYPE_CHECKING:
+    from typing import Final
+
+_NANOSECONDS: Final = {
+    "ns": 1,
+    "us": 1_000,
+    "µs": 1_000,  # U+00B5
+    "μs": 1_000,  # U+03BC
+    "ms": 1_000_000,
+    "s": 1_000_000_000,
+    "m": 60_000_000_000,
+    "h": 3_600_000_000_000,
+}
+_LIMIT: Final = 2**63
+_LENGTH_LIMIT: Final = 1000
+"""Maximum characters of a duration. Python refuses to convert numbers with some thousand digits."""
+_PART: Final = r"(?P<number>[0-9]+\.?[0-9]*|\.[0-9]+)(?P<unit>[^0-9.]*)"
+"""Not compiled here, because most commands read no duration."""
+
+
+def parse_duration(text: str) -> float:
+    """Return the duration in seconds. Raise `UserError` with Serf's wording."""
+    rest = text[1:] if text[:1] in {"+", "-"} else text
+    if rest == "0":
+        return 0.0
+    if not rest or len(rest) > _LENGTH_LIMIT:
+        raise UserError(f'time: invalid duration "{text}"')
+    import re
+
+    part_of = re.compile(_PART)
+    scale: int = 10 ** len(rest)  # the sum is exact, because no part has more decimal places
+    total = 0
+    position = 0
+    while position < len(rest):
+        part = part_of.match(rest, position)
+        if part is None:
+            raise UserError(f'time: invalid duration "{text}"')
+        unit = part["unit"]
+        if not unit:
+            raise UserError(f'time: missing unit in duration "{text}"')
+        if unit not in _NANOSECONDS:
+            units = "the units are ns, us, ms, s, m and h, and a day is 24h"
+            raise UserError(f'time: unknown unit "{unit}" in duration "{text}"; {units}')
+        whole, _, places = part["number"].partition(".")
+        total += int(whole + places) * _NANOSECONDS[unit] * scale // 10 ** len(places)
+        position = part.end()
+    if total >= _LIMIT * scale:
+        raise UserError(f'time: invalid duration "{text}"')
+    seconds = total / (1_000_000_000 * scale)
+    return -seconds if text.startswith("-") else seconds

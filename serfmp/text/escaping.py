@@ -1,0 +1,110 @@
+r"""Escapes characters in text from the network that a terminal obeys or a reader takes for the end of a line.
+
+Names, tags, events and payloads may hold any bytes. Escaped are control characters (C0, DEL, C1), line and paragraph
+separators, characters that reverse the direction of text, and bytes that are not UTF-8, which our texts carry as
+surrogates. All other Unicode stays as it is. The notation is that of Serf's quoted texts: `\n`, `\x1b`, `\u202e`;
+`\xff` is a byte that is not UTF-8. A backslash stays.
+
+Which function: `visible` for a name or value, `visible_lines` for a text that may have several lines, `log_text` for
+the log, `distinct_lines` for a key, `json_text` for programs, which need the exact value.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from re import Match
+    from typing import Final
+
+_SEPARATORS: Final = r"\u2028-\u202e\u2066-\u2069\ud800-\udfff"
+# Strings, because `re` is imported and compiles them when they are needed: most commands need none.
+_HIDDEN: Final = rf"[\x00-\x1f\x7f-\x9f{_SEPARATORS}]"
+_HIDDEN_IN_LINES: Final = rf"[\x00-\x08\x0b-\x1f\x7f-\x9f{_SEPARATORS}]"
+_HIDDEN_IN_JSON: Final = rf"[\x80-\x9f{_SEPARATORS}]"
+"""JSON itself escapes C0."""
+
+ESCAPES_LIMIT: Final = 1024
+"""Maximum escapes in a text. One with more is binary, and is printed as ASCII on one line, which is much faster."""
+
+_SHORT: Final = {
+    "\a": "\\a",
+    "\b": "\\b",
+    "\f": "\\f",
+    "\n": "\\n",
+    "\r": "\\r",
+    "\t": "\\t",
+    "\v": "\\v",
+}
+
+
+def visible(text: str) -> str:
+    """Return the text on one line, with hidden characters escaped."""
+    return text if text.isprintable() else _escape_all(_HIDDEN, text)
+
+
+def visible_lines(text: str) -> str:
+    """Return the text with hidden characters escaped, except tabs and line feeds."""
+    return text if text.isprintable() else _escape_all(_HIDDEN_IN_LINES, text)
+
+
+def distinct_lines(text: str) -> str:
+    r"""Return the text like `visible_lines`, but so that different texts stay different.
+
+    Backslashes are doubled where they would look like a part of an escape: the four characters `\xff` become `\\xff`.
+    """
+    if "\\" in text:
+        import re
+
+        text = re.sub(rf"(?<!\\)\\++(?=[abfrv]|x[0-9a-f]{{2}}|u[0-9a-f]{{4}}|{_HIDDEN_IN_LINES})", r"\g<0>\g<0>", text)
+    return visible_lines(text)
+
+
+def log_text(text: str) -> str:
+    r"""Return the text of a log record. Its second and further lines begin with `\t| `.
+
+    So no text can forge a record. Lines that begin with `\t* ` stay, because Serf lists errors so. Text that has been
+    through this function is not changed again.
+    """
+    text = text.rstrip("\n")
+    if text.isprintable():
+        return text
+    marked = visible_lines(text).replace("\n", "\n\t| ")
+    return marked.replace("\n\t| \t| ", "\n\t| ").replace("\n\t| \t* ", "\n\t* ")
+
+
+def json_text(value: object, indent: int | None = None) -> str:
+    """Return JSON with the exact value, but without raw hidden characters. Bytes that are not UTF-8 become U+FFFD."""
+    import json
+    import re
+
+    text = json.dumps(value, indent=indent, ensure_ascii=False)
+    return text if text.isprintable() else re.sub(_HIDDEN_IN_JSON, _escape_in_json, text)
+
+
+def escape(character: str) -> str:
+    """Return the escape of a character."""
+    code = ord(character)
+    if character in _SHORT:
+        return _SHORT[character]
+    if 0xDC80 <= code <= 0xDCFF:  # a byte that is not UTF-8
+        return f"\\x{code - 0xDC00:02x}"
+    if code < 0x80:
+        return f"\\x{code:02x}"
+    return f"\\u{code:04x}" if code <= 0xFFFF else f"\\U{code:08x}"
+
+
+def _escape_all(pattern: str, text: str) -> str:
+    import re
+
+    shown, count = re.subn(pattern, _escape_found, text, count=ESCAPES_LIMIT)
+    return shown if count < ESCAPES_LIMIT else text.encode("unicode_escape").decode("ascii")
+
+
+def _escape_found(found: Match[str]) -> str:
+    return escape(found[0])
+
+
+def _escape_in_json(found: Match[str]) -> str:
+    code = ord(found[0])
+    return "\ufffd" if 0xD800 <= code <= 0xDFFF else f"\\u{code:04x}"

@@ -1,0 +1,197 @@
+"""Reads objects of configuration files, whose mistakes are all reported at once, each with its place.
+
+A key is declared once, at the field of the struct that gets its value: `grace: Annotated[float, Option(read_seconds)]`.
+Modules with such structs must not import `annotations` from `__future__`.
+"""
+
+import re
+from collections.abc import Callable, Collection, Iterable, Mapping
+from enum import StrEnum
+from functools import cache, partial
+from typing import Final, TypeVar
+
+import msgspec
+
+from serfmp.errors import UserError, suggestion
+from serfmp.text.durations import parse_duration
+
+_HUGE: Final = 2**63
+
+Reader = Callable[[object], object]
+"""Returns the value to use for a value of a file, or raises `UserError`."""
+
+_FindFaults = Callable[[Mapping[str, object], Collection[str]], Iterable[str]]
+_StructT = TypeVar("_StructT", bound=msgspec.Struct)
+
+
+class Option(msgspec.Struct, frozen=True):
+    """Declares that a field is a key of a configuration object."""
+
+    read: Reader
+    key: str = ""
+    """By default the name of the field. `queue.limit` is the key `limit` in the object `queue`."""
+    defaults: Mapping[str, object] = {}
+    """Defaults that replace that of the field, by the name of a form of the object."""
+
+    __hash__ = object.__hash__
+
+
+@cache
+def _options(kind: type[msgspec.Struct]) -> dict[str, tuple[str, Option]]:
+    """Return the field and the option of each key."""
+    return {
+        option.key or field: (field, option)
+        for field, annotation in kind.__annotations__.items()
+        for option in getattr(annotation, "__metadata__", ())
+    }
+
+
+def readers(*kinds: type[msgspec.Struct]) -> dict[str, Reader]:
+    """Return the reader of each key of an object that has the options of these structs."""
+    found: dict[str, Reader] = {}
+    groups: dict[str, dict[str, Reader]] = {}
+    for key, (_, option) in (item for kind in kinds for item in _options(kind).items()):
+        outer, _, inner = key.partition(".")
+        if inner:
+            groups.setdefault(outer, {})[inner] = option.read
+        found[outer] = partial(read_object, checks=groups[outer]) if inner else option.read
+    return found
+
+
+def build(kind: type[_StructT], found: Mapping[str, object], *forms: str) -> _StructT:
+    """Return a struct with the values that `read_object` has found. Later `forms` replace the defaults of earlier."""
+    values: dict[str, object] = {}
+    for key, (field, option) in _options(kind).items():
+        values.update((field, option.defaults[form]) for form in forms if form in option.defaults)
+        if key in found:
+            values[field] = found[key]
+    return kind(**values)
+
+
+def read_object(
+    value: object,
+    checks: Mapping[str, Reader],
+    required: Iterable[str] = (),
+    find_faults: _FindFaults = lambda _found, _given: (),
+) -> dict[str, object]:
+    """Return the checked values of an object by key, such as `nice` or `queue.limit`. A null counts as a missing key.
+
+    Raise `UserError` with a line for each mistake. It begins with the path, such as `.limits.cpu: unknown key`.
+    `find_faults(found, given)` returns the lines of mistakes that concern several keys. `found` has the correct values,
+    and `given` all keys with a value.
+    """
+    if not isinstance(value, Mapping):
+        raise UserError(f": an object is expected, not {describe(value)}")
+    found: dict[str, object] = {}
+    faults = []
+    for key, item in value.items():
+        if key not in checks:
+            faults.append(f".{key}: unknown key{suggestion(key.lower(), checks)}; known are {', '.join(checks)}")
+            continue
+        try:
+            if item is not None:
+                read = checks[key](item)
+                found |= {f"{key}.{inner}": read[inner] for inner in read} if isinstance(read, dict) else {key: read}
+        except UserError as error:
+            # The lines of an inner object begin with a path.
+            lines = str(error).split("\n")
+            faults += [f".{key}{line if line.startswith(('.', ':', '[')) else f': {line}'}" for line in lines]
+    faults += [f": the key '{key}' is missing" for key in required if value.get(key) in (None, "")]
+    faults += find_faults(found, [key for key, item in value.items() if item is not None])
+    if faults:
+        raise UserError("\n".join(faults))
+    return found
+
+
+def describe(value: object) -> str:
+    """Return what a value of a configuration file is."""
+    if isinstance(value, str):
+        return f"'{value}'"
+    names = {bool: "a boolean", int: "a number", float: "a number", list: "a list", dict: "an object"}
+    return "null" if value is None else names.get(type(value), f"a {type(value).__name__}")
+
+
+def read_text(value: object) -> str:
+    """Return a text that the system takes as a path or a command. Raise `UserError`, as all of these functions do."""
+    if not isinstance(value, str):
+        raise UserError(f"a text is expected, not {describe(value)}")
+    if "\0" in value:
+        raise UserError("it holds a NUL byte")
+    return value
+
+
+def read_texts(value: object) -> tuple[str, ...]:
+    """Return a list of texts."""
+    if not isinstance(value, list):
+        raise UserError(f"a list of texts is expected, not {describe(value)}")
+    for item in value:
+        if not isinstance(item, str):
+            raise UserError(f"a list of texts is expected, but it contains {describe(item)}")
+    return tuple(map(read_text, value))
+
+
+def read_flag(value: object) -> bool:
+    """Return true or false."""
+    if not isinstance(value, bool):
+        raise UserError(f"true or false is expected, not {describe(value)}")
+    return value
+
+
+def read_whole(value: object, lowest: int, highest: int) -> int:
+    """Return a whole number in this range. Programs that write JSON may give it as `2.0`."""
+    number = _read_number(value, "a whole number")
+    if number != int(number):
+        raise UserError(f"a whole number is expected, not {number}")
+    if not lowest <= number <= highest:
+        raise UserError(f"{number} is not between {lowest} and {highest}")
+    return int(number)
+
+
+def read_seconds(value: object) -> float:
+    """Return the seconds of a duration or a number."""
+    expected = "a duration such as 30s, or a number of seconds,"
+    seconds = parse_duration(value) if isinstance(value, str) else _read_number(value, expected)
+    if seconds < 0:
+        raise UserError(f"{value} is negative")
+    return float(seconds)
+
+
+def whole(lowest: int, highest: int) -> Reader:
+    """Return a reader of whole numbers in this range."""
+    return lambda value: read_whole(value, lowest, highest)
+
+
+def size(highest: int) -> Reader:
+    """Return a reader of sizes, such as `64KiB` or a number of bytes."""
+
+    def read(value: object) -> int:
+        if not isinstance(value, str):
+            return read_whole(value, 0, highest)
+        parts = re.fullmatch(r"(\d{1,30}) *([KMG](?:iB)?)?", value, re.ASCII | re.IGNORECASE)
+        if parts is None:
+            raise UserError(f"'{value}' is no size; write bytes, or 64KiB, 512MiB, 2GiB")
+        number = int(parts[1]) << 10 * " KMG".index((parts[2] or " ")[0].upper())
+        if number > highest:
+            raise UserError(f"{number} bytes are more than {highest}")
+        return number
+
+    return read
+
+
+def choice(choices: type[StrEnum]) -> Reader:
+    """Return a reader of the values of an enum."""
+
+    def read(value: object) -> StrEnum:
+        if value not in [*choices]:
+            raise UserError(f"{describe(value)} is none of {', '.join(choices)}")
+        return choices(str(value))
+
+    return read
+
+
+def _read_number(value: object, expected: str) -> float:
+    if not isinstance(value, int | float) or isinstance(value, bool):
+        raise UserError(f"{expected} is expected, not {describe(value)}")
+    if not abs(value) < _HUGE:
+        raise UserError(f"{expected} is expected, not {'an infinite or huge number' if abs(value) > 0 else 'NaN'}")
+    return value

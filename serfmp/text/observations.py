@@ -1,0 +1,193 @@
+"""The observations of the failure detector, and their words for `serfmp why`, `serfmp top` and the page.
+
+`sentence` describes one observation. It ends with the agent's health score and its lateness if they made the
+observation less reliable. `cause` sums up the latest incident, and claims no more than its observations show.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Final
+
+from serfmp.text.escaping import visible
+from serfmp.text.plurals import counted
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Container, Sequence
+
+
+@dataclass(frozen=True, slots=True)
+class Evidence:
+    """An observation about the state of a node."""
+
+    at: float
+    """Seconds since the epoch."""
+    finding: str
+    by: str
+    """The node that made the observation."""
+    source: str
+    """Address of the node that reported the observation. Empty if the agent made the observation itself."""
+    score: int
+    """Health score of the agent at that time."""
+    late: float
+    """Seconds for which the agent's event loop was delayed at that time."""
+    facts: Mapping[str, Any]
+
+
+@dataclass(frozen=True, slots=True)
+class History:
+    """The observations that led to a node's state, the oldest first."""
+
+    node: str
+    status: str
+    now: float
+    """The agent's time when it answered, in seconds since the epoch."""
+    entries: tuple[Evidence, ...]
+
+
+RELATED_S: Final = 60.0
+"""Maximum seconds between a stall of the agent and an accusation that it explains."""
+
+_SIGNS_OF_LIFE: Final = {
+    "refuted": "it was suspected, and refuted that in time",
+    "alive": "it came back after it had failed or left",
+    "check-answered": "it was suspected, but answered a last ping",
+    "indirect-ack": "it missed a probe, but answered late or through another node",
+    "stream-answered": "it answered a probe only by TCP, so the network may drop UDP",
+}
+"""Findings that end an incident, with the summary of that incident."""
+
+
+def cause(history: History) -> str:
+    """Return the cause of a node's state as a clause. It is empty if the observations show none."""
+    entries = history.entries
+    if history.status == "leaving":
+        return "it announced that it leaves, or force-leave was used on it"
+    if not entries:
+        return ""
+    if history.status == "alive":
+        return visible(_cause_of_life(entries))
+    end = _last(entries, {"dead", "left"})
+    if end >= 0 and entries[end].finding == "left":
+        return "it announced that it leaves"
+    if history.status == "left":
+        return "force-leave was used on it, or it stopped before its leave was complete"
+    text = _cause_of_silence(entries[_last(entries[: max(end, 0)], _SIGNS_OF_LIFE) + 1 :])
+    return visible(f"it was removed after {text}" if text and history.status == "none" else text)
+
+
+def _last(entries: Sequence[Evidence], findings: Container[str]) -> int:
+    """Return the index of the last entry with one of these findings, or -1."""
+    return max((index for index, entry in enumerate(entries) if entry.finding in findings), default=-1)
+
+
+def _cause_of_life(entries: Sequence[Evidence]) -> str:
+    """Return what last happened to a node that is alive, which may be the agent's own."""
+    if (index := _last(entries, {"accused"})) >= 0:
+        accused = entries[index]
+        text = f"{accused.by} accused it, and it refuted that"
+        near = [entry for entry in entries if abs(entry.at - accused.at) <= RELATED_S]
+        stalls = [entry for entry in near if entry.finding == "stalled"]
+        delays = stalls or [entry for entry in near if entry.finding == "pressed" and entry.facts.get("level")]
+        if delays:
+            return f"{text}; {_plain_sentence(max(delays, key=lambda entry: entry.facts.get('lost', 0)))}"
+        return f"{text}; this agent noticed no delay of its own"
+    if _last(entries, {"suspected", "confirmed"}) > _last(entries, {"refuted", "alive", "check-answered"}):
+        return f"it is suspected, because {_cause_of_silence(entries[_last(entries, {'refuted', 'alive'}) + 1 :])}"
+    index = _last(entries, _SIGNS_OF_LIFE)
+    return _SIGNS_OF_LIFE[entries[index].finding] if index >= 0 else ""
+
+
+def _cause_of_silence(incident: Sequence[Evidence]) -> str:
+    """Return why a node is suspected or failed. The agent's own observations are preferred to those of others."""
+    found = {entry.finding: entry for entry in incident}
+    if "refused" in found:
+        return "its agent crashed or was killed (its host runs, but reports a closed UDP port and resets TCP)"
+    if "stream-failed" in found and str(found["stream-failed"].facts.get("error")).endswith("connection refused"):
+        return "it did not answer, and TCP to it was refused (its agent does not run, or a firewall rejects it)"
+    if "probe-unsendable" in found:
+        return f"this agent could not send probes to it ({found['probe-unsendable'].facts.get('error')})"
+    if "nacked" in found:
+        return "it answered neither this agent nor other nodes (its host is down, frozen or cut off)"
+    if "unanswered" in found:
+        if found["unanswered"].facts.get("expected"):
+            return "neither it nor the nodes that were asked to probe it answered (this agent may be cut off)"
+        return "it did not answer this agent (its host is down or frozen, or the network between them fails)"
+    accusers = [
+        entry.by
+        for entry in incident
+        if entry.finding in {"suspected", "confirmed", "dead"} and not entry.facts.get("merged")
+    ]
+    if "expired" in found and "dead" in found:
+        accusers.pop()  # this agent itself, which only waited for the refutation
+    if accusers:
+        return f"{accusers[0]} reported that it does not answer (serfmp why on {accusers[0]} may show more)"
+    return "another node reported in a state exchange that it does not answer" if "suspected" in found else ""
+
+
+def sentence(entry: Evidence) -> str:
+    """Return an observation as a sentence."""
+    notes = []
+    if entry.score:
+        notes.append(f"health score {entry.score}")
+    if entry.late:
+        notes.append(f"this agent was late by {entry.late:.1f} s")
+    return visible(_plain_sentence(entry) + (f" ({', '.join(notes)})" if notes else ""))
+
+
+def _plain_sentence(entry: Evidence) -> str:
+    facts: defaultdict[str, Any] = defaultdict(int, entry.facts, finding=entry.finding, by=entry.by)
+    facts["source"] = f", received from {entry.source}" if entry.source else ""
+    facts["helper_names"] = ", ".join(map(str, entry.facts.get("helpers", ())))
+    facts["wanted_confirmations"] = counted(facts["wanted"], "confirmation")
+    facts["expected_nodes"] = counted(facts["expected"], "other node")
+    template = _SENTENCES.get(entry.finding, "{finding}, by {by}{source}")
+    return (template if isinstance(template, str) else template(facts)).format_map(facts)
+
+
+_SENTENCES: Final[dict[str, str | Callable[[Mapping[str, Any]], str]]] = {
+    "probe-timed-out": "a probe was not answered within {waited:.2f} s",
+    "probe-unsendable": "a probe could not be sent: {error}",
+    "helpers-asked": lambda facts: (
+        ("asked {helper_names} to probe it" if facts["helpers"] else "no other node could be asked")
+        + (", and tried TCP" if facts["stream"] else "")
+    ),
+    "nacked": "another node got no answer from it either{source}",
+    "stream-failed": "TCP to it failed: {error}",
+    "refused": "its host runs, but reports a closed UDP port and resets TCP: it has {timeout:.1f} s to refute",
+    "stream-answered": "it answered by TCP, but not by UDP: it is alive, and the network drops UDP",
+    "indirect-ack": "an ack arrived after {after:.2f} s{source}",
+    "unanswered": lambda facts: (
+        "the probe round of {lasted:.1f} s ended without an ack"
+        + ("; {nacks} of {expected_nodes} reported no answer" if facts["expected"] else "")
+    ),
+    "suspected": lambda facts: (
+        ("a state exchange" if facts["merged"] else "{by}")
+        + " suspects it{source}; it has {shortest:.1f} s"
+        + (" after {wanted_confirmations}, {longest:.1f} s without" if facts["wanted"] else "")
+        + " to refute"
+    ),
+    "confirmed": "{by} suspects it too{source}: {confirmations} of {wanted_confirmations}, {left:.1f} s left",
+    "refuted": "it refuted with incarnation {incarnation}{source}",
+    "expired": lambda facts: (
+        "it did not refute for {lasted:.1f} s"
+        + (" ({confirmations} of {wanted_confirmations})" if facts["wanted"] else "")
+    ),
+    "check-answered": "the node answered a last ping, so this agent did not declare it failed",
+    "dead": "{by} declared it failed{source}",
+    "left": "it announced that it leaves{source}",
+    "alive": "it is back, with incarnation {incarnation}{source}",
+    "accused": "{by} called this node {of}{source}; it refuted at once",
+    "stalled": lambda facts: (
+        ("the host was suspended" if facts["suspended"] else "this agent was stopped or got no CPU time")
+        + " for {lost:.1f} s"
+    ),
+    "pressed": lambda facts: (
+        "the busy host makes this agent late by {late:.2f} s, which adds {level} to its health score"
+        if facts["level"]
+        else "this agent is on time again"
+    ),
+}
+"""Templates by finding, or functions that choose one by the facts."""

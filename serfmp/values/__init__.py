@@ -1,0 +1,1 @@
+"""The rules of retained values (docs/values.md). Pure."""
