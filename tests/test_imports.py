@@ -38,9 +38,10 @@ BELOW = {
     "model": {"wire"},
     "wire": {"text"},
     "system": {"text"},
-    "text": {"errors", "bound"},
+    "text": {"errors", "bound", "backoff"},
     "errors": set[str](),
     "bound": set[str](),
+    "backoff": set[str](),
 }
 """Each package with those right below it. It may import them and everything below them."""
 

@@ -13,6 +13,7 @@ from enum import Enum
 from typing import TYPE_CHECKING, Annotated, Final
 
 from serfmp.agent.roles import ROLES, Descriptors
+from serfmp.backoff import doubled
 from serfmp.bound import Bound
 from serfmp.process import child, frames
 from serfmp.process.control import ControlSocket
@@ -207,7 +208,7 @@ class Process:
         def check() -> None:
             self.collect()
             if self.running and self.control is control:
-                self._expect_exit(min(2 * delay, EXIT_POLL_LIMIT))
+                self._expect_exit(doubled(delay, EXIT_POLL_LIMIT))
 
         self._loop.call_later(delay, check)
 

@@ -15,6 +15,7 @@ import os
 import time
 from typing import TYPE_CHECKING, Annotated, Final
 
+from serfmp.backoff import doubled
 from serfmp.bound import Bound
 from serfmp.process.resources import EXIT_SHORTAGE
 from serfmp.system.children import KILLED_CODES
@@ -76,5 +77,4 @@ def restart_delay(process: Process) -> float:
     if process.quick_crashes <= 1:
         return 0.0
     limit = RESTART_DELAY_LIMIT if process.quick_crashes <= RESTART_BUDGET else LONG_DELAY_LIMIT
-    # The exponent is limited, because a process may fail for weeks.
-    return float(min(RESTART_DELAY * 2 ** min(process.quick_crashes - 2, 16), limit))
+    return doubled(RESTART_DELAY, limit, times=process.quick_crashes - 2)

@@ -345,6 +345,7 @@ def _changes(client: Client, prefix: str, known: dict[str, ValueEntry]) -> Itera
 
 
 def _connect_again(options: RpcOptions) -> Client:
+    from serfmp.backoff import doubled
     from serfmp.client.watch import RETRY_LIMIT_S, RETRY_S
 
     pause = RETRY_S
@@ -355,7 +356,7 @@ def _connect_again(options: RpcOptions) -> Client:
         except AgentError as error:  # for example, the token has changed
             raise UserError(f"Error connecting to Serf agent: {error}") from None
         except ClientError:
-            pause = min(2 * pause, RETRY_LIMIT_S)
+            pause = doubled(pause, RETRY_LIMIT_S)
 
 
 def _print_change(entry: ValueEntry, form: str) -> None:

@@ -15,6 +15,7 @@ import time
 from collections.abc import Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
 
+from serfmp.backoff import doubled
 from serfmp.client.errors import AgentError, ClientError, UnsupportedError
 from serfmp.system.terminal import LONGEST_WAIT_S
 
@@ -273,4 +274,4 @@ class MemberWatch:
         self.close()
         self.error, self._stream, self._value_watch, self._read_all = error, None, None, True
         self._retry_at = time.monotonic() + self._pause
-        self._pause = min(RETRY_LIMIT_S, 2 * self._pause)
+        self._pause = doubled(self._pause, RETRY_LIMIT_S)

@@ -20,6 +20,7 @@ from typing import Final, NamedTuple, Protocol
 import msgspec
 from msgspec.structs import replace
 
+from serfmp.backoff import doubled
 from serfmp.config.template import RETRY_LIMIT, Template
 from serfmp.errors import UserError
 from serfmp.text.plurals import counted
@@ -155,7 +156,8 @@ class Schedule:
         elif isinstance(error, HeldError):
             self._retry_at = now + RETRY
         else:
-            self._retry_at, self._pause = now + self._pause, min(2 * self._pause, RETRY_LIMIT)
+            self._retry_at = now + self._pause
+            self._pause = doubled(self._pause, RETRY_LIMIT)
 
 
 def draft(template: Template, file: File, render: Callable[[int], bytes], now: float) -> Draft:

@@ -12,6 +12,7 @@ A hold is meant for one bad instance among good ones. `serfmp.detector.serf.hold
 from collections import deque
 from typing import Final
 
+from serfmp.backoff import doubled
 from serfmp.services.specs import CheckTiming
 
 FLAP_WINDOW: Final = 600.0
@@ -90,7 +91,8 @@ class ServiceHealth:
         if self.is_passing or len(self._falls) <= 1:
             return 0.0
         longest = max((check.timing.hold for check in self.checks if not check.is_passing), default=0.0)
-        seconds = min(FIRST_HOLD * 2.0 ** (len(self._falls) - 2), longest)
+        # The first fall is not held, and the second for `FIRST_HOLD`.
+        seconds = doubled(FIRST_HOLD, longest, times=len(self._falls) - 2)
         return max(0.0, self._falls[-1] + seconds - now)
 
     def watches_others(self, now: float) -> bool:

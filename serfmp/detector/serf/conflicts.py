@@ -17,6 +17,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Annotated, Final
 
+from serfmp.backoff import doubled
 from serfmp.bound import Bound
 from serfmp.detector.serf.member_table import Members
 from serfmp.detector.serf.received_queries import Respond
@@ -131,7 +132,8 @@ class Conflicts:
         votes = [vote for node, vote in self._votes.items() if self._exists(node)]
         self._context.count("serfmp.conflict.refused_votes", len(self._votes) - len(votes))
         matching, responses = sum(votes), len(votes)
-        self._next_vote_at, self._pause = self._context.now + self._pause, min(2 * self._pause, LONGEST_PAUSE)
+        self._next_vote_at = self._context.now + self._pause
+        self._pause = doubled(self._pause, LONGEST_PAUSE)
         count = f"[{matching} / {responses}]"
         is_careful = self._context.departures.careful_votes
         if not responses and is_careful:

@@ -29,6 +29,7 @@ from typing import Annotated, Final
 
 import msgspec
 
+from serfmp.backoff import doubled
 from serfmp.bound import Bound
 from serfmp.detector.records import SerfMember
 from serfmp.detector.serf.layer import Serf
@@ -269,7 +270,7 @@ class Rejoining:
         self._missing = {name: address for name, address in self._missing.items() if self._is_missing(name)}
         if self._missing and context.now < self._until:
             context.after(self._pause, self._begin)
-            self._pause = min(2 * self._pause, LONGEST_PAUSE)
+            self._pause = doubled(self._pause, LONGEST_PAUSE)
 
     def _try(self, name: str, address: str) -> None:
         context, members = self._context, self._serf.members

@@ -13,6 +13,7 @@ from typing import Annotated, Final
 
 from msgspec import structs
 
+from serfmp.backoff import doubled
 from serfmp.bound import Bound
 from serfmp.events.executors import ShortageError, StartError
 from serfmp.events.executors.environment_file import read_variables
@@ -219,7 +220,7 @@ class Dispatcher:
         self.lanes.requeue(invocation)
         if not self._shortage_delay:
             self._log("WARN", f"No script can be started: {error}; the queued ones wait until it is possible")
-        self._shortage_delay = min(max(RETRY_MIN, 2 * self._shortage_delay), RETRY_MAX)
+        self._shortage_delay = doubled(self._shortage_delay, RETRY_MAX) if self._shortage_delay else RETRY_MIN
         self._next_attempt = self._loop.clock() + self._shortage_delay
         self._loop.call_at(self._next_attempt, self._loop.skip_wait)
 

@@ -8,8 +8,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from serfmp.backoff import doubled
 from serfmp.config.template import RETRY_LIMIT
-from serfmp.model.run_policy import BACKOFF_LIMIT, RETRIES_MAX
+from serfmp.model.run_policy import BACKOFF_LIMIT
 
 if TYPE_CHECKING:
     from serfmp.events.handlers.invocation import Invocation
@@ -34,7 +35,7 @@ class Retries:
         if invocation.attempt >= policy.retries or self._is_outdated(invocation):
             return None
         longest = RETRY_LIMIT if invocation.spec.template else BACKOFF_LIMIT
-        pause: float = min(policy.backoff * 2 ** min(invocation.attempt, RETRIES_MAX), longest)
+        pause = doubled(policy.backoff, longest, times=invocation.attempt)
         at = self._loop.clock() + pause
         if 0.0 < invocation.cause.deadline < at:
             return None

@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
+from serfmp.backoff import doubled
 from serfmp.events.handlers.invocation import Job
 from serfmp.events.handlers.query_answers import failure_report
 from serfmp.events.values.record import ValueRecord
@@ -176,7 +177,7 @@ class ValueRuns:
         key, handler = entry.key, self._handlers.get(identity)
         if handler is None:
             return
-        pause = min(2 * handler.pauses[key][0], LONGEST_PAUSE) if key in handler.pauses else FIRST_PAUSE
+        pause = doubled(handler.pauses[key][0], LONGEST_PAUSE) if key in handler.pauses else FIRST_PAUSE
         handler.end_pause(key)
         if result.reason and self._table.rows.get(key) == entry:
             timer = self._child.loop.call_later(pause, partial(self._queue, handler, key))

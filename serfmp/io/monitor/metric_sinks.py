@@ -19,6 +19,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from typing import Annotated, Final
 
+from serfmp.backoff import doubled
 from serfmp.bound import Bound
 from serfmp.io.monitor.metrics_store import SERVICE
 from serfmp.process.background import BackgroundThread
@@ -170,7 +171,7 @@ class StatsiteSink:
         if size is None:
             self._counters["serfmp.statsite.connections_lost"] += 1
             self._loop.call_later(self._pause, self._send)
-            self._pause = min(2 * self._pause, RETRY_LIMIT)
+            self._pause = doubled(self._pause, RETRY_LIMIT)
         else:
             del self._waiting[:size]
             self._pause = RETRY_FIRST
