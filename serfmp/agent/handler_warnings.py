@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from serfmp.errors import UserError, system_error_text
+from serfmp.text.plurals import first_few
 
 if TYPE_CHECKING:
     from serfmp.config.settings import AgentConfig
@@ -41,9 +42,7 @@ def describe_withheld(config: AgentConfig) -> list[str]:
     names = withheld_names(own_environment())
     if not names:
         return []
-    titles = ", ".join(f"'{spec.title[:SHOWN_NAME]}'" for spec in specs[:NAMED_HANDLERS])
-    if len(specs) > NAMED_HANDLERS:
-        titles += f" and {len(specs) - NAMED_HANDLERS} more"
+    titles = first_few([f"'{spec.title[:SHOWN_NAME]}'" for spec in specs], NAMED_HANDLERS)
     remedy = "list all variables that it needs in 'env', or set them in its 'env_file'"
     if not all(spec.is_object for spec in specs):
         remedy = f"turn off withhold_secrets, or write the handler as an object and {remedy}"

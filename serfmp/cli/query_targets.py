@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, NamedTuple
 
 from serfmp.errors import UserError, suggestion
+from serfmp.text.plurals import first_few
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -64,10 +65,9 @@ def _partial_matches(selected: Sequence[MemberRow], tags: Mapping[str, str]) -> 
         values = {member.tags.get(tag, "") for member in selected}
         others = sorted(value for value in values if whole is not None and not whole(value))
         if others:
-            shown = ", ".join(f"'{value}'" for value in others[:VALUES_SHOWN])
-            more = f" and {len(others) - VALUES_SHOWN} more" if len(others) > VALUES_SHOWN else ""
+            shown = first_few([f"'{value}'" for value in others], VALUES_SHOWN)
             yield (
-                f"-tag {tag}={expression} also selects {shown}{more}, because it may match a part of a value; "
+                f"-tag {tag}={expression} also selects {shown}, because it may match a part of a value; "
                 f"to match the whole value, write -tag '{tag}={anchored}'"
             )
 

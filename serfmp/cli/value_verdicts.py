@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final
 from serfmp.cli.output import complain, say, show, table
 from serfmp.model.value_status import Goal, MemberValue, ValueState, ValueStatus
 from serfmp.text.escaping import visible
-from serfmp.text.plurals import counted
+from serfmp.text.plurals import counted, first_few
 
 if TYPE_CHECKING:
     from serfmp.cli.output import Plain
@@ -67,8 +67,7 @@ def _grouped(verb: str, members: Iterable[MemberValue]) -> Iterator[str]:
     for member in members:
         groups.setdefault(member.detail, []).append(member.node)
     for detail, names in list(groups.items())[:NAMES_SHOWN]:
-        more = len(names) - NAMES_SHOWN
-        yield f"{verb} {', '.join(names[:NAMES_SHOWN])}{f' and {more} more' if more > 0 else ''}: {detail}"
+        yield f"{verb} {first_few(names, NAMES_SHOWN)}: {detail}"
     if len(groups) > NAMES_SHOWN:
         yield f"{verb} further members; serfmp value status KEY shows all"
 

@@ -8,7 +8,7 @@ from typing import Final
 
 from msgspec import Struct
 
-from serfmp.text.plurals import counted
+from serfmp.text.plurals import and_more, counted
 
 SHOWN: Final = 5
 """Maximum number of nodes, services or files in the result of a check."""
@@ -39,8 +39,7 @@ class Finding(Struct, frozen=True):
 def list_some(texts: Mapping[str, str]) -> str:
     """Return the first names with their texts, and the number of the others."""
     shown = [f"{name}: {text}" for name, text in sorted(texts.items())[:SHOWN]]
-    more = len(texts) - len(shown)
-    return "; ".join(shown) + (f"; and {more} more" if more else "")
+    return "; ".join(shown) + and_more(len(texts) - len(shown), "; ")
 
 
 def verdict(findings: Sequence[Finding]) -> str:

@@ -18,6 +18,7 @@ from serfmp.model.values import NEEDS_ORCHESTRATION
 from serfmp.render.filters import Node, StatusText, TextMap
 from serfmp.render.plan import HeldError, View
 from serfmp.services.instances import KEPT_STATUS
+from serfmp.text.plurals import first_few
 
 KEPT_POLL: Final = 1.0
 """Seconds between two looks at the kept lists of services, while there are any."""
@@ -151,8 +152,5 @@ def describe_changes(before: Mapping[str, str] | None, after: Mapping[str, str])
     for name in sorted({*before, *after}) if before is not None else ():
         if (status := after.get(name, "removed")) != (before or {}).get(name):
             names.setdefault("joined" if status == "alive" else status, []).append(name)
-    parts = []
-    for verb, found in names.items():
-        rest = len(found) - NAMES_SHOWN
-        parts.append(f"{verb}: {', '.join(found[:NAMES_SHOWN])}{f' and {rest} more' if rest > 0 else ''}")
+    parts = [f"{verb}: {first_few(found, NAMES_SHOWN)}" for verb, found in names.items()]
     return f" ({'; '.join(parts)})" if parts else ""

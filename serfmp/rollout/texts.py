@@ -6,15 +6,15 @@ from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from typing import Final
 
+from serfmp.text.plurals import first_few
+
 NAMES_SHOWN: Final = 8
 """Maximum number of nodes that one problem names."""
 
 
 def names(nodes: Iterable[str]) -> str:
     """Return names for a message, such as `a, b and 20 more`."""
-    ordered = sorted(nodes)
-    more = f" and {len(ordered) - NAMES_SHOWN} more" if len(ordered) > NAMES_SHOWN else ""
-    return ", ".join(ordered[:NAMES_SHOWN]) + more
+    return first_few(sorted(nodes), NAMES_SHOWN)
 
 
 def grouped(phrases: Mapping[str, str]) -> list[str]:

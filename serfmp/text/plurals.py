@@ -1,8 +1,20 @@
-"""Numbers with their nouns, for texts that people read."""
+"""Numbers with their nouns, and shortened lists, for texts that people read."""
 
 from __future__ import annotations
+
+from collections.abc import Sequence
 
 
 def counted(number: int, singular: str, plural: str = "") -> str:
     """Return `1 member` or `2 members`. `plural` is needed if it is more than an added s, as in `members have`."""
     return f"{number} {singular if number == 1 else plural or singular + 's'}"
+
+
+def first_few(texts: Sequence[str], limit: int) -> str:
+    """Return at most `limit` texts and the number of the others, such as `a, b and 20 more`."""
+    return ", ".join(texts[:limit]) + and_more(len(texts) - limit)
+
+
+def and_more(omitted: int, separator: str = " ") -> str:
+    """Return the end of a list that omits this many items, such as ` and 20 more`; empty if it omits none."""
+    return f"{separator}and {omitted} more" if omitted > 0 else ""

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Final
 
 from serfmp.client import Evidence
 from serfmp.text.observations import sentence
+from serfmp.text.plurals import first_few
 
 if TYPE_CHECKING:
     from serfmp.cli.top.rows import ShownEvent
@@ -49,9 +50,7 @@ def summary(item: ShownEvent) -> str:
     family, _, rest = item["topic"].partition(".")
     match family:
         case "member":
-            names = _member_names(item)
-            more = f" and {len(names) - NAMES_SHOWN} more" if len(names) > NAMES_SHOWN else ""
-            return f"{', '.join(names[:NAMES_SHOWN])}{more} {_MEMBER_VERBS.get(rest, rest)}"
+            return f"{first_few(_member_names(item), NAMES_SHOWN)} {_MEMBER_VERBS.get(rest, rest)}"
         case "user" | "query":
             payload = body["payload"]
             text = payload.decode("utf-8", "replace") if isinstance(payload, bytes) else str(payload)

@@ -14,6 +14,7 @@ from typing import Annotated, Final
 from serfmp.bound import Bound
 from serfmp.detector.swim.context import Context
 from serfmp.model.values import CLOCK_TOLERANCE, ValueEntry, describe_lead
+from serfmp.text.plurals import and_more
 from serfmp.values.value_map import ValueMap
 
 LOG_INTERVAL: Final = 60.0
@@ -66,8 +67,7 @@ class Anomalies:
         stats = {"values_revived": ", ".join(sorted(self._revived))} if self._revived else {}
         if self._future:
             furthest = self._describe(max(self._future.values(), key=self._lead))
-            others = len(self._future) - 1
-            stats["values_future"] = furthest + (f", and {others} more" if others else "")
+            stats["values_future"] = furthest + and_more(len(self._future) - 1, ", ")
         return stats
 
     def _describe(self, entry: ValueEntry) -> str:
