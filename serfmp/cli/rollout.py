@@ -15,6 +15,7 @@ from serfmp.cli.flags import Flag, UsageError, command, duration, flag, format_f
 from serfmp.cli.output import OutputError, complain, flush
 from serfmp.cli.rollout_view import ProgressView, print_list, print_outputs, print_plan, print_report
 from serfmp.client import ClientError
+from serfmp.client.protocol import is_serf
 from serfmp.client.rollouts import Rollouts
 from serfmp.errors import UserError
 from serfmp.rollout.messages import FAILURES
@@ -119,7 +120,7 @@ def run(options: _RolloutFlags, words: list[str]) -> int:
                 code = _follow(options, rollouts, view, begin)
         with rollouts.client, contextlib.suppress(ClientError, OutputError, KeyboardInterrupt):
             flush()
-            if code != EXIT_INTERRUPTED and rollouts.client.stats()["runtime"]["version"].startswith("go"):
+            if code != EXIT_INTERRUPTED and is_serf(rollouts.client.stats()):
                 rollouts.settle()
         return code
 

@@ -13,6 +13,7 @@ from serfmp.cli.flags import UsageError, command, format_flag, switch
 from serfmp.cli.output import complain, iso_time, say, show, table
 from serfmp.client import AgentError, ClientError, UnsupportedError
 from serfmp.client.calls import CommandCall
+from serfmp.client.protocol import is_serf
 from serfmp.errors import UserError, suggestion
 from serfmp.services.rows import CausesRow, InstanceRow, ReportRow
 from serfmp.services.texts import NO_CAUSE, describe_check, describe_doubt, describe_drains, nodes_to_ask
@@ -95,7 +96,7 @@ def _read_report(options: RpcOptions, name: str) -> ReportRow:
         with connected(options) as client:
             stats = client.stats()
             node = stats.get("agent", {}).get("name", "")
-            if not stats.get("runtime", {}).get("version", "").startswith("python"):
+            if is_serf(stats):
                 return _report_from_tags(client, node, name)  # Serf would log an unknown command
             try:
                 request: Call[ReportRow] = CommandCall("services", name, make=ReportRow)

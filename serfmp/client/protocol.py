@@ -20,7 +20,7 @@ from serfmp.text.addresses import TLS_SCHEME
 
 if TYPE_CHECKING:
     import ssl
-    from collections.abc import Callable, Coroutine
+    from collections.abc import Callable, Coroutine, Mapping
     from typing import Any, ClassVar, Final
 
     from serfmp.client.asyncio_client import AsyncClient
@@ -243,3 +243,11 @@ class BaseClient:
         from serfmp.client.tls import explain_end
 
         return explain_end(error, self._address, has_received=self._has_received)
+
+
+def is_serf(stats: Mapping[str, Mapping[str, str]]) -> bool:
+    """Return whether these statistics are those of the original Serf, or of any other agent than serfmp.
+
+    Ask before sending an extension: Serf logs an unknown command, and closes the connection.
+    """
+    return not stats.get("runtime", {}).get("version", "").startswith("python")

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
 
 from serfmp.backoff import doubled
 from serfmp.client.errors import AgentError, ClientError, UnsupportedError
+from serfmp.client.protocol import is_serf
 from serfmp.system.terminal import LONGEST_WAIT_S
 
 if TYPE_CHECKING:
@@ -187,8 +188,7 @@ class MemberWatch:
         """Subscribe to the values and read them. Return the error if the agent refuses that."""
         from serfmp.model.values import NEEDS_ORCHESTRATION
 
-        # Serf would close the connection after a command that it does not know.
-        if not client.stats().get("runtime", {}).get("version", "").startswith("python"):
+        if is_serf(client.stats()):
             return AgentError(NEEDS_ORCHESTRATION)
         try:
             self._value_watch = client.watch_values()

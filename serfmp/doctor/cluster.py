@@ -17,6 +17,7 @@ import psutil
 from msgspec import Struct
 
 from serfmp.client import Client, ClientError, KeysError, Member
+from serfmp.client.protocol import is_serf
 from serfmp.config.keyring import read_keyring_file
 from serfmp.doctor import gossip
 from serfmp.doctor.finding import SHOWN, Finding, Status, list_some
@@ -53,9 +54,7 @@ def query_agent(client: Client) -> Subject:
     own = next((member for member in members if member.name == node and member.address), None)
     if own is None:
         raise ClientError(f"the agent '{node}' is not in its own member list")
-    # Serf closes the connection after an unknown command.
-    is_serf = stats.get("runtime", {}).get("version", "").startswith("go")
-    settings = None if is_serf else {row.key: row.value for row in client.config()}
+    settings = None if is_serf(stats) else {row.key: row.value for row in client.config()}
     return Subject(own, members, stats.get("serf", {}).get("encrypted") == "true", settings)
 
 

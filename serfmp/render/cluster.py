@@ -11,6 +11,7 @@ from typing import Final
 from serfmp.client import AgentError, ClientError, UnsureError
 from serfmp.client.calls import Call, CommandCall
 from serfmp.client.members import Member, make_members
+from serfmp.client.protocol import is_serf
 from serfmp.client.watch import MemberWatch
 from serfmp.errors import UserError
 from serfmp.model.owned_tags import has_orchestration
@@ -79,7 +80,7 @@ class FollowedCluster:
         watch, stats = self._watch, self._watch.ask(lambda client: client.stats())
         serf, self._own = stats.get("serf", {}), stats.get("agent", {}).get("name", "")
         self._stats = serf
-        is_ours = stats.get("runtime", {}).get("version", "").startswith("python")
+        is_ours = not is_serf(stats)
         if self._connected_at[0] != watch.connections:
             uptime = watch.ask(lambda client: client.uptime()) if is_ours else 0.0
             self._connected_at = watch.connections, time.time() - uptime
@@ -91,7 +92,9 @@ class FollowedCluster:
         self._refresh(everything=is_old or bool(self.kept))
         self.kept = (self._read_kept() or before) if is_ours else []
         self._next_poll = time.monotonic() + KEPT_POLL if self.kept else math.inf
-        is_joining = "joining" in serf or "member_time" not in serf if is_ours else None
+        is_joining = None  # Serf does not say
+        if is_ours:
+            is_joining = "joining" in serf or "member_time" not in serf
         statuses = {name: str.__str__(node.status) for name, node in self._nodes.items()}
         view = View(
             time.time(),
