@@ -6,7 +6,6 @@ answer.
 
 from __future__ import annotations
 
-from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from serfmp.detector import plain
@@ -14,6 +13,7 @@ from serfmp.detector.guarded_request import pass_request
 from serfmp.model.check_status import CHECKS_PROCESS, Causes, CheckStatus, ShowChecks
 from serfmp.model.owned_tags import DRAINS_TABLE, Drain
 from serfmp.model.requests import RespondRequest
+from serfmp.process.timeouts import with_timeout
 from serfmp.services.causes import RESPONSE_LIMIT, Audience, disclose, encode_causes
 
 if TYPE_CHECKING:
@@ -41,17 +41,14 @@ class CauseResponder:
         self._waiting.append(query)
         if len(self._waiting) > 1:
             return
-        receive = partial(self._receive, self._waiting)
         if any(service.checks for service in self._child.config.services):
-            self._child.request(CHECKS_PROCESS, ShowChecks(), receive)
-            self._child.loop.call_later(CHECKS_TIMEOUT, partial(receive, None, ""))
+            on_answer = with_timeout(self._child.loop, CHECKS_TIMEOUT, self._receive, timeout_error="")
+            self._child.request(CHECKS_PROCESS, ShowChecks(), on_answer)
         else:
-            receive([], "")
+            self._receive([], "")
 
-    def _receive(self, queries: list[CausesWanted], checks: list[CheckStatus] | None, _error: str) -> None:
-        if queries is not self._waiting:
-            return
-        self._waiting = []
+    def _receive(self, checks: list[CheckStatus] | None, _error: str) -> None:
+        queries, self._waiting = self._waiting, []
         config = self._child.config
         error = f"its {CHECKS_PROCESS} does not respond; see its log" if checks is None else ""
         drains = [row for row in self._core.table(DRAINS_TABLE).values() if isinstance(row, Drain)]

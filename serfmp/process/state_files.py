@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Annotated, Final, TypeVar
 
 from serfmp.bound import Bound
 from serfmp.errors import UserError, system_error_text
+from serfmp.process.timeouts import with_timeout
 from serfmp.system import files
 from serfmp.system.paths import containing_directory, exchange_file, is_own_file, open_file
 
@@ -113,16 +114,8 @@ def list_state_files(child: Child, prefix: str, callback: Callback[list[str]]) -
 
 def _limit_wait(child: Child, failure: str, callback: Callback[T]) -> Callback[T]:
     """Return a function that calls `callback` once. After `DISK_TIMEOUT` it is called with an error."""
-    waiting = [callback]
-    timed_out = f"{failure}: the disk has not responded for {DISK_TIMEOUT:g} s"
-
-    def finish(value: T | None, error: str) -> None:
-        timer.cancel()
-        if waiting:
-            waiting.pop()(value, error)
-
-    timer = child.loop.call_later(DISK_TIMEOUT, lambda: finish(None, timed_out))
-    return finish
+    error = f"{failure}: the disk has not responded for {DISK_TIMEOUT:g} s"
+    return with_timeout(child.loop, DISK_TIMEOUT, callback, error)
 
 
 class StateFile:

@@ -23,6 +23,7 @@ from serfmp.io.http_messages import HttpRequest, HttpResponse, Wait
 from serfmp.model.check_status import CHECKS_PROCESS, CheckStatus, ShowChecks
 from serfmp.model.members import MemberStatus
 from serfmp.model.requests import CoordinateRequest, RoundTripsRequest, WhyRequest
+from serfmp.process.timeouts import with_timeout
 from serfmp.wire.address import join_host_port
 
 if TYPE_CHECKING:
@@ -192,18 +193,13 @@ class PageRoutes:
         self._detector.ask(WhyRequest(node), receive)
 
     def _collect_checks(self, _key: str, deliver: Deliver) -> None:
-        is_over = False
-
         def receive(checks: list[CheckStatus] | None, error: str) -> None:
-            nonlocal is_over
-            if not is_over:
-                is_over = True
-                deliver({"error": error, "checks": [structs.asdict(check) for check in checks or ()]}, LOCAL_PERIOD)
+            deliver({"error": error, "checks": [structs.asdict(check) for check in checks or ()]}, LOCAL_PERIOD)
 
         if any(service.checks for service in self._child.config.services):
-            self._child.request(CHECKS_PROCESS, ShowChecks(), receive)
             silence = f"{CHECKS_PROCESS} does not respond; see the agent's log"
-            self._child.loop.call_later(CHECKS_TIMEOUT, lambda: receive(None, silence))
+            on_answer = with_timeout(self._child.loop, CHECKS_TIMEOUT, receive, silence)
+            self._child.request(CHECKS_PROCESS, ShowChecks(), on_answer)
         else:
             receive([], "")
 

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Final
 from serfmp.errors import UserError
 from serfmp.io.rpc.encoding import encode_header
 from serfmp.model.rpc_commands import COMMANDS
+from serfmp.process.timeouts import with_timeout
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -76,16 +77,9 @@ class CommandGroup:
 
         `callback(value, error)` is called once, after `timeout` seconds with an error.
         """
-        waiting = [callback]
-
-        def respond(value: AnswerT | None, error: str) -> None:
-            if waiting:
-                timer.cancel()
-                self._guard(client, request, waiting.pop(), value, error)
-
+        respond = partial(self._guard, client, request, callback)
         error = f"the detector did not answer within {timeout:g} s"
-        timer = self._child.loop.call_later(timeout, lambda: respond(None, error))
-        return self._detector.ask(asked, respond)
+        return self._detector.ask(asked, with_timeout(self._child.loop, timeout, respond, error))
 
     def _log(self, level: str, text: str) -> None:
         self._child.log(level, "agent", text)
@@ -109,28 +103,25 @@ class CommandGroup:
         missing = set(processes)
 
         def finish() -> None:
-            missing.clear()
-            timer.cancel()
             if values or not failure:
                 self._guard(client, request, callback, values)
             else:
                 client.answer(request, errors[0] if errors else failure)
 
         def receive(process: str, value: AnswerT | None, error: str) -> None:
-            if process in missing:
-                missing.remove(process)
-                if value is not None:
-                    values.append(value)
-                elif error and process == "supervisor":
-                    errors.append(error)
-                if not missing:
-                    finish()
+            missing.remove(process)
+            if value is not None:
+                values.append(value)
+            elif error and process == "supervisor":
+                errors.append(error)
+            if not missing:
+                finish()
 
-        timer = self._child.loop.call_later(timeout, finish)
         if not processes:
             finish()
         for process in processes:
-            self._child.request(process, question, partial(receive, process))
+            on_answer = with_timeout(self._child.loop, timeout, partial(receive, process), timeout_error="")
+            self._child.request(process, question, on_answer)
 
 
 def fail_without_body(client: Connection, request: ClientRequest, error: str) -> None:
