@@ -9,7 +9,8 @@ import re
 from pathlib import Path
 from typing import Final
 
-from serfmp.config.settings import SETTINGS, Handlers, Setting, Tags, Texts
+from serfmp.config.declarations import Setting
+from serfmp.config.settings import SETTINGS, Handlers, Tags, Texts
 
 PAGE: Final = Path(__file__).resolve().parent.parent / "docs" / "configuration.md"
 TABLE: Final = re.compile(r"(?<=<!-- Written by scripts/settings_table.py -->\n\n).*?\n(?=\n)", re.DOTALL)

@@ -11,6 +11,8 @@ from functools import cache
 from graphlib import CycleError, TopologicalSorter
 from pathlib import Path
 
+from serfmp.agent.pinned_code import NOT_IN_AGENTS
+
 PACKAGE = Path(__file__).resolve().parent.parent / "serfmp"
 MODULES = {
     ".".join(path.relative_to(PACKAGE.parent).with_suffix("").parts).removesuffix(".__init__"): path
@@ -46,7 +48,12 @@ BELOW = {
 """Each package with those right below it. It may import them and everything below them."""
 
 MAY_HAVE_CIRCLES = {"serfmp.client", "serfmp.sim"}
-"""Packages whose modules may name each other's types: a client and its subscriptions, a cluster and its nodes."""
+"""Packages whose modules may name each other's types: a client and its subscriptions, a cluster and its nodes.
+
+Each may have one circle.
+"""
+
+LINES_LIMIT = 450
 
 PURE = {
     "serfmp.model",
@@ -185,6 +192,46 @@ def test_no_modules_import_each_other_in_a_circle() -> None:
         TopologicalSorter(graph).prepare()
     except CycleError as error:
         raise AssertionError(" -> ".join(error.args[1])) from None
+
+
+def find_reachable(module: str) -> set[str]:
+    """Return the modules that a module imports, directly or through others."""
+    reached: set[str] = set()
+    waiting = [module]
+    while waiting:
+        new = import_graph()[waiting.pop()] - reached
+        reached |= new
+        waiting += new
+    return reached
+
+
+def test_the_packages_that_may_have_circles_have_one_each() -> None:
+    reachable = {module: find_reachable(module) for module in MODULES if is_within(module, MAY_HAVE_CIRCLES)}
+    circles = {
+        frozenset(other for other in reached if module in reachable.get(other, ()))
+        for module, reached in reachable.items()
+        if module in reached
+    }
+    assert sorted(f"serfmp.{package_of(min(circle))}" for circle in circles) == sorted(MAY_HAVE_CIRCLES)
+
+
+def test_no_module_is_too_long() -> None:
+    lengths = {module: len(path.read_text().splitlines()) for module, path in MODULES.items()}
+    assert {module: length for module, length in lengths.items() if length > LINES_LIMIT} == {}
+
+
+def test_the_architecture_shows_each_package_above_those_that_it_may_import() -> None:
+    page = (PACKAGE.parent / "docs/architecture.md").read_text()
+    lines = page.partition("## Packages")[2].split("```")[1].splitlines()[1:]
+    # Descriptions begin in column 38.
+    floors = {name: floor for floor, line in enumerate(lines) for name in line[:38].split()}
+    assert floors.keys() == BELOW.keys() - {"serfmp", "__main__"}
+    assert [(upper, lower) for upper in floors for lower in BELOW[upper] if floors[lower] < floors[upper]] == []
+
+
+def test_the_supervisor_keeps_the_code_of_exactly_the_packages_that_it_may_import() -> None:
+    above = {package for package in BELOW if not is_allowed("agent", package)} - {"__main__"}
+    assert {name for name in NOT_IN_AGENTS if "." not in name} == above
 
 
 def test_pure_modules_import_only_what_is_pure() -> None:

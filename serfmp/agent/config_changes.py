@@ -11,7 +11,8 @@ from serfmp.wire.address import join_host_port
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
 
-    from serfmp.config.settings import AgentConfig, Setting
+    from serfmp.config.declarations import Setting
+    from serfmp.config.settings import AgentConfig
     from serfmp.model.handler_specs import HandlerSpec
     from serfmp.model.questions import Body
 

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 _PACKAGE: Final = Path(__file__).absolute().parent.parent
 
-_NOT_IN_AGENTS: Final = frozenset({"cli", "client", "doctor", "handlers", "render", "sim", "system.windows"})
+NOT_IN_AGENTS: Final = frozenset({"cli", "client", "doctor", "handlers", "render", "sim", "system.windows"})
 """Packages that forked processes do not import."""
 
 _OF_ORCHESTRATION: Final = frozenset({"rollout", "values", "detector.values", "events.values"})
@@ -32,7 +32,7 @@ _OF_ORCHESTRATION: Final = frozenset({"rollout", "values", "detector.values", "e
 def pin_code(config: AgentConfig) -> None:
     """Let later imports of the agent's modules use the files as they are now."""
     # No reload switches these features on.
-    unused = _NOT_IN_AGENTS if config.orchestration else _NOT_IN_AGENTS | _OF_ORCHESTRATION
+    unused = NOT_IN_AGENTS if config.orchestration else NOT_IN_AGENTS | _OF_ORCHESTRATION
     if not (config.dns_addr or config.http_addr):
         unused |= {"io.discovery"}
     sources: dict[str, _KeptSource] = {}

@@ -12,16 +12,8 @@ from typing import TYPE_CHECKING, Any, Final
 from serfmp.cli.flags import Flag, Options, command, flag, integer, parse_tags, repeated, switch
 from serfmp.cli.output import complain, say
 from serfmp.cli.title import show_command_line
-from serfmp.config.settings import (
-    DEFAULT_RPC_ADDRESS,
-    SETTINGS,
-    Handlers,
-    Setting,
-    SettingError,
-    Tags,
-    Texts,
-    setting_errors,
-)
+from serfmp.config.declarations import Setting, SettingError, setting_errors
+from serfmp.config.settings import DEFAULT_RPC_ADDRESS, SETTINGS, Handlers, Tags, Texts
 from serfmp.errors import UserError
 from serfmp.text.durations import parse_duration
 from serfmp.text.escaping import visible

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final
 
 from msgspec import structs
 
-from serfmp.config.settings import SettingError
+from serfmp.config.declarations import SettingError
 from serfmp.errors import UserError
 from serfmp.model.handler_specs import HandlerSpec, Render, SocketProbe
 from serfmp.model.run_policy import NO_LIMITS

@@ -10,8 +10,9 @@ import re
 import socket
 from typing import Final
 
+from serfmp.config.declarations import SettingError, setting_errors
 from serfmp.config.interfaces import ANY_HOSTS
-from serfmp.config.settings import DEFAULT_PORT, SettingError, setting_errors
+from serfmp.config.settings import DEFAULT_PORT
 from serfmp.errors import UserError, missing_package
 from serfmp.text.addresses import MissingPortError, for_lookup, port_number, split_host_port
 from serfmp.wire.address import from_text, join_host_port, to_text

@@ -32,7 +32,7 @@ from cryptography.hazmat.primitives.serialization import (
 )
 
 from serfmp.bound import Bound
-from serfmp.config.settings import SettingError
+from serfmp.config.declarations import SettingError
 from serfmp.config.text_files import TextFileError, decode_text, read_bytes
 from serfmp.errors import system_error_text
 from serfmp.system import files, memory

@@ -12,7 +12,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from serfmp.config import addresses
-from serfmp.config.settings import AgentConfig, SettingError, setting_errors
+from serfmp.config.declarations import SettingError, setting_errors
+from serfmp.config.settings import AgentConfig
 from serfmp.system.files import state_base
 from serfmp.text.digests import short_digest
 from serfmp.wire.address import join_host_port

@@ -10,18 +10,14 @@ the other processes as a plain map.
 
 # No `from __future__ import annotations`: SETTINGS needs the evaluated annotations.
 
-from collections.abc import Iterable, Iterator, Mapping
-from contextlib import contextmanager
-from math import inf
+from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Annotated, Any, Final, Self, get_args
 
 from msgspec import Struct, convert, structs
 
-from serfmp.errors import UserError
+from serfmp.config.declarations import Setting
 
 if TYPE_CHECKING:
-    import builtins
-
     from serfmp.model.handler_specs import HandlerSpec
     from serfmp.model.questions import Body
     from serfmp.services.specs import ServiceSpec
@@ -51,41 +47,10 @@ Handlers = tuple[str | Mapping[str, object], ...]
 """Handlers or services in the order in which they were given: texts, as for their flags, and objects."""
 
 
-class Setting(Struct, frozen=True):
-    """What users can set, and how."""
-
-    help: str
-    """Help of the flag, and description in docs/configuration.md."""
-    flag: str = ""
-    """Name of the flag without its dash. A flag for a boolean that is true by default sets it to false."""
-    value: str = ""
-    """What the help shows as the flag's value. Empty: the default."""
-    unit: str = ""
-    """Unit of a number. Durations are given with theirs, as in `1m30s`."""
-    choices: tuple[str, ...] = ()
-    minimum: float = -inf
-    maximum: float = inf
-    error: str = ""
-    """Serf's error for a value that is not among `choices`, with `{}` for the value. Empty: the usual one."""
-    replaces_by_zero: bool = False
-    """Whether zero and false replace an earlier value. In Serf, no such value ever does."""
-    reload: bool = False
-    """Whether a reload applies a new value. Other settings need a restart."""
-    secret: bool = False
-    """Whether the value is never shown."""
-    in_serf: bool = True
-    """Whether Serf has the key, too."""
-    key: str = ""
-    """Key in configuration files. Empty: the name of the field."""
-    field: str = ""
-    """Name of the field; set by `SETTINGS`, as are the type and the default."""
-    type: "builtins.type" = str
-    default: "Body" = None
-
-
 def _timing(description: str, maximum: float) -> Setting:
     """Return a setting that replaces the value of the profile with the same name."""
-    return Setting(f"{description} 0: as in the profile.", minimum=0 * maximum, maximum=maximum, in_serf=False)
+    zero = type(maximum)(0)  # errors show the minimum, which is 0 for a count and 0.0 for a duration
+    return Setting(f"{description} 0: as in the profile.", minimum=zero, maximum=maximum, in_serf=False)
 
 
 class AgentConfig(Struct, frozen=True):
@@ -414,6 +379,17 @@ class AgentConfig(Struct, frozen=True):
         return structs.replace(self, **values)
 
 
+def parse_entries(key: str, entries: Iterable[object]) -> "tuple[HandlerSpec, ...] | tuple[ServiceSpec, ...]":
+    """Return the parsed value of a setting of the type `Handlers`. Raise `UserError` with all mistakes."""
+    if key == "services":
+        from serfmp.services.specs import parse_services
+
+        return parse_services(entries)
+    from serfmp.config.handlers import parse_handlers
+
+    return parse_handlers(entries)
+
+
 def _declared() -> dict[str, Setting]:
     defaults = AgentConfig("")
     found = {}
@@ -428,33 +404,3 @@ def _declared() -> dict[str, Setting]:
 
 SETTINGS: Final[Mapping[str, Setting]] = _declared()
 """All settings by their keys in configuration files, sorted."""
-
-
-def parse_entries(key: str, entries: Iterable[object]) -> "tuple[HandlerSpec, ...] | tuple[ServiceSpec, ...]":
-    """Return the parsed value of a setting of the type `Handlers`. Raise `UserError` with all mistakes."""
-    if key == "services":
-        from serfmp.services.specs import parse_services
-
-        return parse_services(entries)
-    from serfmp.config.handlers import parse_handlers
-
-    return parse_handlers(entries)
-
-
-class SettingError(UserError):
-    """The value of this setting cannot be used."""
-
-    def __init__(self, key: str, text: str) -> None:
-        super().__init__(text)
-        self.key = key
-
-
-@contextmanager
-def setting_errors(key: str, prefix: str = "") -> Iterator[None]:
-    """Let errors in this block name the setting, so that its file and line can be shown."""
-    try:
-        yield
-    except SettingError:
-        raise
-    except UserError as error:
-        raise SettingError(key, f"{prefix}{error}") from error

@@ -10,8 +10,9 @@ from __future__ import annotations
 import os
 from typing import TYPE_CHECKING, Any, Final
 
+from serfmp.config.declarations import SettingError
 from serfmp.config.files import FileError, find_files, line_of, read_file
-from serfmp.config.settings import SETTINGS, AgentConfig, Handlers, SettingError, Tags, Texts
+from serfmp.config.settings import SETTINGS, AgentConfig, Handlers, Tags, Texts
 from serfmp.errors import UserError
 from serfmp.wire.address import join_host_port
 

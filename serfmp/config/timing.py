@@ -7,7 +7,8 @@ from typing import Final
 
 from msgspec import structs
 
-from serfmp.config.settings import AgentConfig, SettingError
+from serfmp.config.declarations import SettingError
+from serfmp.config.settings import AgentConfig
 from serfmp.model.core_config import PROFILES, Profile
 
 TUNED: Final = tuple(name for name in Profile.__struct_fields__ if name in AgentConfig.__struct_fields__)

@@ -17,7 +17,8 @@ import pytest
 
 from serfmp.cli.main import main
 from serfmp.config.certificates import FILE_LIMIT, days_left, describe, read_certificates, server_context
-from serfmp.config.settings import AgentConfig, SettingError
+from serfmp.config.declarations import SettingError
+from serfmp.config.settings import AgentConfig
 from serfmp.doctor import host
 from serfmp.doctor.finding import Status
 from tests.harness.certificates import Authority

@@ -7,7 +7,8 @@ from typing import Any
 import pytest
 
 from scripts.settings_table import PAGE, updated_page
-from serfmp.config.settings import SETTINGS, AgentConfig, Handlers, Setting, Tags, Texts
+from serfmp.config.declarations import Setting
+from serfmp.config.settings import SETTINGS, AgentConfig, Handlers, Tags, Texts
 from serfmp.config.source import GivenSettings
 
 

@@ -6,7 +6,8 @@ from typing import Any
 
 import pytest
 
-from serfmp.config.settings import AgentConfig, SettingError
+from serfmp.config.declarations import SettingError
+from serfmp.config.settings import AgentConfig
 from serfmp.config.timing import TUNED, detection_times, timing_profile
 from serfmp.model.core_config import LAN, WAN
 

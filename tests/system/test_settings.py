@@ -10,8 +10,9 @@ import pytest
 
 from serfmp.agent.runtime_directory import RuntimeDirectory
 from serfmp.config.build import build_config
+from serfmp.config.declarations import SettingError
 from serfmp.config.keyring import read_keyring_file, update_keyring_file
-from serfmp.config.settings import AgentConfig, SettingError
+from serfmp.config.settings import AgentConfig
 from serfmp.config.template import Template
 from serfmp.detector.snapshot import SnapshotFile
 from serfmp.process.state_files import DamagedFileError, read_state, write_state

@@ -1,0 +1,66 @@
+"""How a setting of `serfmp.config.settings` is declared, and how an error names the setting that has caused it."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from math import inf
+from typing import TYPE_CHECKING
+
+from msgspec import Struct
+
+from serfmp.errors import UserError
+
+if TYPE_CHECKING:
+    import builtins
+
+    from serfmp.model.questions import Body
+
+
+class Setting(Struct, frozen=True):
+    """What users can set, and how."""
+
+    help: str
+    """Help of the flag, and description in docs/configuration.md."""
+    flag: str = ""
+    """Name of the flag without its dash. A flag for a boolean that is true by default sets it to false."""
+    value: str = ""
+    """What the help shows as the flag's value. Empty: the default."""
+    unit: str = ""
+    """Unit of a number. Durations are given with theirs, as in `1m30s`."""
+    choices: tuple[str, ...] = ()
+    minimum: float = -inf
+    maximum: float = inf
+    error: str = ""
+    """Serf's error for a value that is not among `choices`, with `{}` for the value. Empty: the usual one."""
+    replaces_by_zero: bool = False
+    """Whether zero and false replace an earlier value. In Serf, no such value ever does."""
+    reload: bool = False
+    """Whether a reload applies a new value. Other settings need a restart."""
+    secret: bool = False
+    """Whether the value is never shown."""
+    in_serf: bool = True
+    """Whether Serf has the key, too."""
+    key: str = ""
+    """Key in configuration files. Empty: the name of the field."""
+    field: str = ""
+    """Name of the field; set by `SETTINGS`, as are the type and the default."""
+    type: "builtins.type" = str
+    default: "Body" = None
+
+
+class SettingError(UserError):
+    """The value of this setting cannot be used."""
+
+    def __init__(self, key: str, text: str) -> None:
+        super().__init__(text)
+        self.key = key
+
+
+@contextmanager
+def setting_errors(key: str, prefix: str = "") -> Iterator[None]:
+    """Let errors in this block name the setting, so that its file and line can be shown."""
+    try:
+        yield
+    except SettingError:
+        raise
+    except UserError as error:
+        raise SettingError(key, f"{prefix}{error}") from error
