@@ -76,7 +76,9 @@ class CheckSpec(msgspec.Struct, frozen=True):
         action = self.handler.action
         if isinstance(action, PythonCall):
             return f"python {action.text}"
-        return f"run {action.text}" if isinstance(action, Command) else action.text
+        if isinstance(action, Command):
+            return f"run {action.text}"
+        return action.text
 
 
 class ServiceSpec(msgspec.Struct, frozen=True):

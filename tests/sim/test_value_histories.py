@@ -82,7 +82,8 @@ def test_a_thousand_histories_hold_their_invariants():
 @pytest.mark.parametrize("rule", RULES)
 def test_a_history_notices_a_rule_that_is_removed(rule, monkeypatch):
     name, class_name, text, replacement, invariant = RULES[rule]
-    module = importlib.import_module(f"serfmp.detector.values.{name}")
+    package = "serfmp.values" if name == "value_map" else "serfmp.detector.values"
+    module = importlib.import_module(f"{package}.{name}")
     source = Path(module.__file__).read_text()
     assert source.count(text) == 1
     changed = {"__name__": module.__name__}

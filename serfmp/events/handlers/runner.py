@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable
-from typing import Final
+from typing import Final, assert_never
 
 import msgspec
 from msgspec.structs import replace
@@ -20,7 +20,7 @@ from serfmp.events.handlers.invocation import Invocation
 from serfmp.events.handlers.lanes import RESERVED_SLOTS, SLOTS
 from serfmp.events.handlers.results import Result
 from serfmp.model.handler_runs import CurrentRun
-from serfmp.model.handler_specs import Action, HandlerSpec, PythonCall, SocketProbe
+from serfmp.model.handler_specs import Action, Command, HandlerSpec, PythonCall, SocketProbe
 from serfmp.process.child import Child
 from serfmp.process.loop import Timer
 from serfmp.system.orphans import claim_scripts
@@ -99,7 +99,7 @@ class Runner:
         def warn() -> None:
             self._log(f"Script '{spec.title}' slow, execution exceeding {SLOW_RUN:g}s")
 
-        run = self._executor(type(spec.action)).start(invocation, end)
+        run = self._executor(spec.action).start(invocation, end)
         watched = self._running[invocation.number] = WatchedRun(invocation, run, self._loop.clock())
         if invocation.cause.tick is None:
             watched.timers.append(self._loop.call_later(SLOW_RUN, warn))
@@ -142,20 +142,27 @@ class Runner:
             return
         self._loop.call_later(grace, self._stop_runs)
 
-    def _executor(self, kind: type[Action]) -> Executor:
-        """Return the executor of an action. Its module is imported with the first run."""
+    def _executor(self, action: Action) -> Executor:
+        kind = type(action)
         if kind not in self._executors:
-            if kind is SocketProbe:
+            self._executors[kind] = self._make_executor(action)
+        return self._executors[kind]
+
+    def _make_executor(self, action: Action) -> Executor:
+        """Return the executor for this kind of action. Its module is imported only now, with the first run."""
+        match action:
+            case Command():  # `Render` is one, too
+                return self._scripts
+            case SocketProbe():
                 from serfmp.events.executors.probe import ProbeExecutor
 
-                self._executors[kind] = ProbeExecutor(self._loop)
-            elif kind is PythonCall:
+                return ProbeExecutor(self._loop)
+            case PythonCall():
                 from serfmp.events.executors.python import PythonExecutor
 
-                self._executors[kind] = PythonExecutor(self._child, self.children, self._scripts)
-            else:
-                self._executors[kind] = self._scripts
-        return self._executors[kind]
+                return PythonExecutor(self._child, self.children, self._scripts)
+            case _:
+                assert_never(action)  # mypy reports here a kind of action that has no executor
 
     def _handler_runs(self) -> list[WatchedRun]:
         return [watched for watched in self._running.values() if watched.invocation.cause.tick is None]
