@@ -25,7 +25,7 @@ from scripts.bench.table import Table
 from scripts.sizing_plot import draw
 from serfmp.detector.swim.broadcast_queue import TransmitQueue
 from serfmp.detector.swim.push_pull import interval_factor
-from serfmp.detector.values.confirmations import CHECKS_PER_ROUND
+from serfmp.detector.values.confirmations import ASKED_PER_ROUND
 from serfmp.model.core_config import CoreConfig
 from serfmp.sim.large_cluster import LargeCluster
 from serfmp.sim.sizing import BURST, EVENT_RATE, Figures, Sizing
@@ -113,7 +113,7 @@ def calculate(simulated: Mapping[int, Figures], size: int) -> dict[str, float]:
 
     growth, copies = size / largest, count_copies(size) / count_copies(largest)
     figures = {name: extend_line(name) for name in TIMES}
-    figures["confirmed value"] = math.ceil(size / CHECKS_PER_ROUND) * profile.gossip_interval
+    figures["confirmed value"] = math.ceil(size / ASKED_PER_ROUND) * profile.gossip_interval
     figures |= {name: base[name] for name in ("idle packets", "idle packet bytes")}
     figures["idle stream bytes"] = base["idle stream bytes"] * growth * interval_factor(largest) / interval_factor(size)
     figures |= {name: base[name] * copies for name in ("load packets", "load packet bytes")}

@@ -20,10 +20,10 @@ if TYPE_CHECKING:
 
     from serfmp.process.loop import Loop
 
-CHECK_INTERVAL: Final = 1.0
+POLL_INTERVAL: Final = 1.0
 """Seconds between two checks. Each takes some 10 µs."""
 
-CHECKS_MISSED: Final = 2
+POLLS_MISSED: Final = 2
 """Checks in a row that must miss the address: a renewed lease may remove and add it again."""
 
 
@@ -49,16 +49,16 @@ class AddressWatch:
         if advertise is not None:
             self._interface = next((own.interface for own in private_addresses() if own.address == address), "")
         if advertise is not None or has_address(address):
-            loop.call_every(CHECK_INTERVAL, self._check)
+            loop.call_every(POLL_INTERVAL, self._poll)
 
-    def _check(self) -> None:
+    def _poll(self) -> None:
         if has_address(self._address):
-            if self._missed >= CHECKS_MISSED:
+            if self._missed >= POLLS_MISSED:
                 self._log("INFO", f"The host has the advertised address {to_text(self._address)} again")
             self._missed = 0
             return
         self._missed += 1
-        if self._missed < CHECKS_MISSED:
+        if self._missed < POLLS_MISSED:
             return
         lost = f"The host no longer has the advertised address {to_text(self._address)}"
         new = self._find_other()
@@ -66,7 +66,7 @@ class AddressWatch:
             self._log("WARN", f"{lost}; advertising {to_text(new)} instead")
             self._address, self._missed = new, 0
             self._advertise(new)
-        elif self._missed == CHECKS_MISSED:
+        elif self._missed == POLLS_MISSED:
             advice = "restart the agent with a present one"
             if self._advertise is not None:
                 advice = f"waiting for another {'IPv4' if _is_ipv4(self._address) else 'IPv6'} address"

@@ -19,7 +19,7 @@ from serfmp.agent.handler_assignment import HandlerAssignment
 from serfmp.agent.pinned_code import pin_code
 from serfmp.agent.report_relay import ReportRelay
 from serfmp.agent.roles import ROLES, Descriptors, Role
-from serfmp.agent.watchdog import CHECK_INTERVAL, CHECK_OFFSET, OWN_LATENESS, Watchdog
+from serfmp.agent.watchdog import OWN_LATENESS, POLL_INTERVAL, POLL_OFFSET, Watchdog
 from serfmp.errors import UserError
 from serfmp.model.requests import HandlersRequest, RestartRequest
 from serfmp.process import frame_codec, frames, heartbeat, table
@@ -119,7 +119,7 @@ class ProcessTable:
         self._runtime = runtime
         self._page_descriptor = heartbeat.create()
         self._page = heartbeat.HeartbeatPage(self._page_descriptor)
-        self._loop.phase = self._page.phase + CHECK_OFFSET
+        self._loop.phase = self._page.phase + POLL_OFFSET
         self.watchdog = Watchdog(self._page, self._log)
         self._relay = ReportRelay(self._loop, self._page, self._processes, self._log_hub)
         if warning := table.size_warning():
@@ -133,7 +133,7 @@ class ProcessTable:
         for process in self._processes:
             self._start(process)
         self._loop.on_poll = self._note_lateness
-        self._check()
+        self._poll()
 
     def change_handlers(self, on_changed: Callable[[], None]) -> None:
         """Publish the assigned handlers, start the new workers, and call `on_changed()`."""
@@ -328,7 +328,7 @@ class ProcessTable:
         if self._loop.lateness > OWN_LATENESS:
             self._own_lateness += self._loop.lateness
 
-    def _check(self) -> None:
+    def _poll(self) -> None:
         """Check the processes and the runtime directory, and schedule the next check."""
         if self.is_stopping:
             return
@@ -337,7 +337,7 @@ class ProcessTable:
         self._own_lateness = 0.0
         self._guard.check()
         self._restore_runtime()
-        self._loop.call_at(min(now + interval, self._loop.next_multiple(CHECK_INTERVAL)), self._check)
+        self._loop.call_at(min(now + interval, self._loop.next_multiple(POLL_INTERVAL)), self._poll)
 
     def _restore_runtime(self) -> None:
         """Create the runtime directory again if it was removed, for example at a logout of the agent's user.

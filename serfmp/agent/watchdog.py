@@ -37,10 +37,10 @@ START_LIMIT: Final = 20.0 if CAN_FORK else 60.0
 Without fork they all load their modules at once, perhaps while the host boots and a virus scanner reads each file.
 """
 
-CHECK_INTERVAL: Final = 1.0
+POLL_INTERVAL: Final = 1.0
 """Seconds between two checks while no process is late."""
 
-CHECK_OFFSET: Final = 0.05
+POLL_OFFSET: Final = 0.05
 """Seconds from the periodic iterations of the other processes to a check."""
 
 CLOSE_INTERVAL: Final = 0.25
@@ -105,7 +105,7 @@ class Watchdog:
             # The process tree may have been stopped since the last check, not only since a wait should have ended.
             lost = max(lateness, now - (now if self._checked_at is None else self._checked_at) - CLOSE_INTERVAL)
         self._checked_at = now
-        interval = CHECK_INTERVAL
+        interval = POLL_INTERVAL
         for process in processes:
             if not process.running:
                 self._observations.pop(process.name, None)

@@ -146,7 +146,7 @@ def configure(source: ConfigSource, warn: Callable[[str], None], *, starts: bool
     """
     from serfmp.agent.handler_warnings import describe_environment_files, describe_withheld
     from serfmp.agent.sockets import rpc_path
-    from serfmp.config.build import check_config, read_secondary_files
+    from serfmp.config.build import read_secondary_files, validate_config
     from serfmp.config.features import python_calls
 
     def check(config: AgentConfig, is_valid: bool) -> AgentConfig:
@@ -160,7 +160,7 @@ def configure(source: ConfigSource, warn: Callable[[str], None], *, starts: bool
             failed = "Starting Serf agent...\n==> Failed to setup the Serf agent: "
             config = read_secondary_files(config, source.latest.warn)
             failed = "Starting Serf agent...\n==> Failed to start the Serf agent: Error creating Serf: "
-            check_config(config)
+            validate_config(config)
         except SettingError as error:
             raise SettingError(error.key, f"{failed if is_start else ''}{error}") from None
         return config
@@ -194,10 +194,10 @@ def _check_log_outputs(config: AgentConfig, *, create_file: bool) -> None:
         with setting_errors("syslog_socket" if config.syslog_socket else "enable_syslog"):
             find_daemon(config.syslog_socket)
     if config.log_file:
-        from serfmp.agent.logs.logger import check_log_file
+        from serfmp.agent.logs.logger import validate_log_file
 
         with setting_errors("log_file"):
-            check_log_file(config.log_file, create=create_file)
+            validate_log_file(config.log_file, create=create_file)
 
 
 def _print_configuration(source: ConfigSource, form: str) -> None:
@@ -208,25 +208,25 @@ def _print_configuration(source: ConfigSource, form: str) -> None:
     from serfmp.cli.config import print_settings
     from serfmp.config.timing import TUNED
     from serfmp.doctor.finding import Status
-    from serfmp.doctor.handlers import check_programs
-    from serfmp.doctor.host import check_runtime_dir
-    from serfmp.doctor.orchestration import check_state_dir
-    from serfmp.doctor.start import check_start, check_timing
+    from serfmp.doctor.handlers import diagnose_programs
+    from serfmp.doctor.host import diagnose_runtime_dir
+    from serfmp.doctor.orchestration import diagnose_state_dir
+    from serfmp.doctor.start import diagnose_start, diagnose_timing
 
     if form not in {"text", "json"}:
         raise UserError(f"Invalid format: {form}")
     warn = complain if form == "json" else say
     config = configure(source, warn, starts=False)
-    handlers = check_programs(config.handlers, ".")
+    handlers = diagnose_programs(config.handlers, ".")
     for finding in [
-        *check_start(config),
-        check_runtime_dir(config.runtime_dir),
-        *check_state_dir(config.state_dir),
+        *diagnose_start(config),
+        diagnose_runtime_dir(config.runtime_dir),
+        *diagnose_state_dir(config.state_dir),
         *handlers,
     ]:
         if finding.status in {Status.WARNING, Status.ERROR}:
             warn(f"==> Warning: {finding.check}: {visible(finding.seen)}; {visible(finding.advice)}")
     if any(getattr(config, name) for name in TUNED):
-        timing = check_timing(config)
+        timing = diagnose_timing(config)
         warn(f"==> {timing.check}: {timing.seen}")
     print_settings(source.rows(config), form)

@@ -18,15 +18,15 @@ from serfmp.cli.flags import command, flag, format_flag, integer, repeated
 from serfmp.cli.output import say, show
 from serfmp.client import Client, ClientError
 from serfmp.config.source import ConfigSource, read_files
-from serfmp.doctor.cluster import Subject, check_cluster, query_agent
-from serfmp.doctor.discovery import check_discovery
+from serfmp.doctor.cluster import Subject, diagnose_cluster, query_agent
+from serfmp.doctor.discovery import diagnose_discovery
 from serfmp.doctor.finding import Finding, Status, verdict
-from serfmp.doctor.handlers import check_all_runs
-from serfmp.doctor.host import check_host
-from serfmp.doctor.orchestration import check_rollouts, check_values
-from serfmp.doctor.seeds import check_configured_seeds, check_seeds
-from serfmp.doctor.services import check_own_services, check_service_tags, check_services
-from serfmp.doctor.start import check_start
+from serfmp.doctor.handlers import diagnose_all_runs
+from serfmp.doctor.host import diagnose_host
+from serfmp.doctor.orchestration import diagnose_rollouts, diagnose_values
+from serfmp.doctor.seeds import diagnose_configured_seeds, diagnose_seeds
+from serfmp.doctor.services import diagnose_own_services, diagnose_service_tags, diagnose_services
+from serfmp.doctor.start import diagnose_start
 from serfmp.errors import UserError
 from serfmp.text.escaping import visible
 from serfmp.text.plurals import counted
@@ -62,12 +62,12 @@ def run(options: _DoctorOptions, _words: list[str]) -> int:
             subject = query_agent(client)
             findings = [found(Status.OK, f"'{subject.own.name}' with {counted(len(subject.members), 'member')}")]
             join_error = client.stats().get("serf", {}).get("join_error", "")
-            findings += check_seeds(subject, join_error, options.keyring_file, options.label)
-            findings += check_cluster(subject, client, options.peers, options.keyring_file, options.label)
+            findings += diagnose_seeds(subject, join_error, options.keyring_file, options.label)
+            findings += diagnose_cluster(subject, client, options.peers, options.keyring_file, options.label)
             findings = _add_services(findings, subject, client)
             settings = subject.settings
             if settings is not None:
-                findings += check_all_runs(client)
+                findings += diagnose_all_runs(client)
                 findings += _check_features(subject, client, options)
     except (UserError, ClientError) as error:
         advice = "check that an agent is running, -rpc-addr, and whether it requires -rpc-auth or -rpc-tls"
@@ -80,7 +80,7 @@ def run(options: _DoctorOptions, _words: list[str]) -> int:
             if given.errors:
                 tried = f"read the configuration in {', '.join(options.config_file)}"
                 findings.append(Finding("configuration", tried, Status.ERROR, given.error_text()))
-    findings += check_host(settings)
+    findings += diagnose_host(settings)
     if options.format == "text":
         _print(findings)
     else:
@@ -93,13 +93,13 @@ def run(options: _DoctorOptions, _words: list[str]) -> int:
 
 def _add_services(findings: Sequence[Finding], subject: Subject, client: Client) -> list[Finding]:
     """Return the findings with those about services. An outage comes first, because it is what users notice."""
-    details = list(check_service_tags(subject.members))
+    details = list(diagnose_service_tags(subject.members))
     if "services" in (subject.settings or {}):  # older agents close the connection after the request
         report = client.service_report()
-        services = list(check_services(subject.members, report.instances, report.doubt, report.kept))
-        details += check_own_services(report)
+        services = list(diagnose_services(subject.members, report.instances, report.doubt, report.kept))
+        details += diagnose_own_services(report)
     else:
-        services = list(check_services(subject.members, client.services()))
+        services = list(diagnose_services(subject.members, client.services()))
     if any(finding.status is Status.ERROR for finding in services):
         return [*services, *findings, *details]
     return [*findings, *services, *details]
@@ -108,10 +108,10 @@ def _add_services(findings: Sequence[Finding], subject: Subject, client: Client)
 def _check_features(subject: Subject, client: Client, options: RpcOptions) -> Iterator[Finding]:
     """Yield the findings about those of DNS, HTTP and orchestration that a serfmp agent has."""
     settings = subject.settings or {}
-    yield from check_discovery(subject, options.rpc_addr, options.rpc_auth)
+    yield from diagnose_discovery(subject, options.rpc_addr, options.rpc_auth)
     if settings.get("orchestration"):
-        yield from check_values(client.stats().get("serf", {}))
-        yield from check_rollouts(client)
+        yield from diagnose_values(client.stats().get("serf", {}))
+        yield from diagnose_rollouts(client)
 
 
 def _check_files(paths: Sequence[str]) -> tuple[list[Finding], Mapping[str, Any] | None]:
@@ -126,11 +126,11 @@ def _check_files(paths: Sequence[str]) -> tuple[list[Finding], Mapping[str, Any]
         return [found(Status.ERROR, str(error), "an agent does not start with it")], None
     if not paths:
         advice = "set -config-file; the following checks use the defaults"
-        return [found(Status.SKIPPED, "no file is given", advice), *check_start(config)], None
+        return [found(Status.SKIPPED, "no file is given", advice), *diagnose_start(config)], None
     advice = "; ".join(text.removeprefix("==> ").removeprefix("Warning: ") for text in warnings)
     status = Status.WARNING if warnings else Status.OK
     settings = {key: value for key, value, _ in source.rows(config)}
-    return [found(status, "it is valid", advice), *check_start(config), *check_configured_seeds(config)], settings
+    return [found(status, "it is valid", advice), *diagnose_start(config), *diagnose_configured_seeds(config)], settings
 
 
 def _print(findings: Sequence[Finding]) -> None:

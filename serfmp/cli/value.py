@@ -196,10 +196,10 @@ def _wait(options: _ValueOptions) -> Wait:
 
 def _change(options: _ValueOptions, operation: str, arguments: list[str]) -> int:
     from serfmp.cli import value_changes
-    from serfmp.model.values import check_key
+    from serfmp.model.values import validate_key
 
     key, wait = arguments[0], _wait(options)
-    check_key(key)
+    validate_key(key)
     value = _read_value(arguments[1]) if operation == "set" else None
     with connected(options) as client:
         if operation == "status":
@@ -273,9 +273,9 @@ def _get(options: _ValueOptions, key: str) -> None:
                 keys = [other.key for other in client.list_values()]
                 raise UserError(f"The agent has no value {key}{suggestion(key, keys)}")
     except UserError:
-        from serfmp.model.values import check_key  # only here, because the import takes longer than the request
+        from serfmp.model.values import validate_key  # only here, because the import takes longer than the request
 
-        check_key(key)
+        validate_key(key)
         raise
     entry = found[0]
     text = _text(entry)

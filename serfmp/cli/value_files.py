@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from serfmp.config.json_text import Json, parse_json
 from serfmp.config.text_files import TextFileError, decode_text, read_bytes, read_stream
 from serfmp.errors import UserError
-from serfmp.model.values import VALUE_LIMIT, check_key
+from serfmp.model.values import VALUE_LIMIT, validate_key
 
 if TYPE_CHECKING:
     from serfmp.cli.output import Plain
@@ -61,7 +61,7 @@ def read_value_file(
         prefix, pairs = _read_pairs(content, lambda text: warn(f"{path}: {text}"), is_consul, selects)
         values: dict[str, bytes] = {}
         for key, value in pairs:
-            check_key(key)
+            validate_key(key)
             if len(value) > VALUE_LIMIT:
                 raise UserError(f"the value of {key} has {len(value)} bytes; the maximum is {VALUE_LIMIT}")
             if values.setdefault(key, value) != value:

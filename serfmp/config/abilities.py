@@ -33,7 +33,7 @@ _NEEDS: Final[Mapping[str, tuple[bool, str | tuple[str, ...], str]]] = {
 """By key: whether the system has an ability, how the values begin that need it, and its name with the remedy."""
 
 
-def check_system(given: Mapping[str, Body]) -> None:
+def validate_system(given: Mapping[str, Body]) -> None:
     """Raise `UserError` if no agent can run here, or `SettingError` for the first setting that cannot be served."""
     if REFUSAL:
         raise UserError(REFUSAL)
@@ -42,7 +42,7 @@ def check_system(given: Mapping[str, Body]) -> None:
             raise SettingError(key, f"Invalid {key}: this system has no {missing}")
 
 
-def check_limits(specs: Iterable[HandlerSpec]) -> None:
+def validate_limits(specs: Iterable[HandlerSpec]) -> None:
     """Raise `UserError` for a handler or check with a limit, an owner, a mode or a `tls_ca` that is unusable here."""
     for spec in specs:
         if spec.run.limits != NO_LIMITS:

@@ -1,6 +1,6 @@
 """Checks the given settings, and makes the configuration of an agent from them.
 
-First `build_config`, then `read_secondary_files`, then `check_config`. Errors are found in the order of Serf's start
+First `build_config`, then `read_secondary_files`, then `validate_config`. Errors are found in the order of Serf's start
 (docs/protocol/agent.md, Start-up order) and have its wording where Serf has the setting.
 """
 
@@ -16,9 +16,9 @@ from typing import TYPE_CHECKING, Final
 from msgspec import structs
 
 from serfmp.config import addresses
-from serfmp.config.abilities import check_limits, check_system
+from serfmp.config.abilities import validate_limits, validate_system
 from serfmp.config.declarations import Setting, SettingError, setting_errors
-from serfmp.config.features import build_features, check_features
+from serfmp.config.features import build_features, validate_features
 from serfmp.config.handlers import parse_handlers
 from serfmp.config.interfaces import ANY_HOSTS, interface_address, require_interface
 from serfmp.config.keyring import decode_key, read_keyring_file
@@ -60,13 +60,13 @@ Warn = Callable[[str], None]
 
 def build_config(given: Mapping[str, Body], warn: Warn) -> AgentConfig:
     """Return the configuration that these values of settings define, by key. Raise `UserError`."""
-    check_system(given)
+    validate_system(given)
     values = {SETTINGS[key].field: value for key, value in given.items()}
     config = AgentConfig("").changed(values)
     changes: dict[str, Body] = {"node": _node_name(config.node), "role": ""}
     with setting_errors("event_handlers"):
         changes["handlers"] = handlers = parse_handlers(config.event_handlers)
-        check_limits(handlers)
+        validate_limits(handlers)
     if not CAN_FORK:
         changes["start_method"] = "exec"
     for key in sorted(given):
@@ -88,7 +88,7 @@ def build_config(given: Mapping[str, Body], warn: Warn) -> AgentConfig:
         if getattr(config, key) < 1:
             warn(f"==> Warning: '{name}' is too low. Setting to 1s")
             changes[key] = 1.0
-    _check_mdns(config)
+    _validate_mdns(config)
     if config.rejoin_after_leave and not config.snapshot_path:
         warn("==> Warning: 'RejoinAfterLeave' enabled without snapshot file")
     changes["rpc_tls_identity"], authorities = _read_certificates(config, warn)
@@ -103,7 +103,7 @@ def build_config(given: Mapping[str, Body], warn: Warn) -> AgentConfig:
     changes["syslog_facility"] = config.syslog_facility.upper()
     for key in sorted(given):
         setting = SETTINGS[key]
-        _check_range(setting, changes.get(setting.field, getattr(config, setting.field)))
+        _validate_range(setting, changes.get(setting.field, getattr(config, setting.field)))
     changes |= _gossip_addresses(config, warn)
     if config.encrypt_key:
         with setting_errors("encrypt_key", "Invalid encryption key: "):
@@ -144,7 +144,7 @@ def _node_name(name: str) -> str:
     return name
 
 
-def _check_mdns(config: AgentConfig) -> None:
+def _validate_mdns(config: AgentConfig) -> None:
     if config.mdns_interface and not config.discover:
         raise SettingError("mdns.interface", "mDNS interface specified without enabling mDNS discovery")
     if config.mdns_interface:
@@ -178,7 +178,7 @@ def _read_certificates(config: AgentConfig, warn: Warn) -> tuple[bytes, bytes]:
     return found.identity, found.authorities
 
 
-def _check_range(setting: Setting, value: Body) -> None:
+def _validate_range(setting: Setting, value: Body) -> None:
     """Raise `SettingError` if the value is not among the choices or outside the range of its setting."""
     name = setting.key.replace("_", " ")
     if setting.choices and value not in setting.choices:
@@ -224,7 +224,7 @@ def read_secondary_files(config: AgentConfig, warn: Warn = lambda _text: None) -
     return config
 
 
-def check_config(config: AgentConfig) -> None:
+def validate_config(config: AgentConfig) -> None:
     """Raise `UserError` for a configuration with which gossip or a join would fail."""
     for key, targets in (("start_join", config.start_join), ("retry_join", config.retry_join)):
         if any(target.startswith(SRV_SCHEME) for target in targets):
@@ -247,4 +247,4 @@ def check_config(config: AgentConfig) -> None:
     if config.user_event_size_limit > USER_EVENT_SIZE_CAP:
         text = f"user event size limit exceeds limit of {USER_EVENT_SIZE_CAP} bytes"
         raise SettingError("user_event_size_limit", text)
-    check_features(config)
+    validate_features(config)

@@ -63,7 +63,7 @@ class Certificates(NamedTuple):
 def read_certificates(cert: str, key: str, ca: str, warn: Callable[[str], None]) -> Certificates:
     """Return the content of these files. Raise `SettingError`. `warn` is called with warnings."""
     chain = _certificates(CERT_KEY, cert)
-    _check_dates(cert, chain[0], warn)
+    _validate_dates(cert, chain[0], warn)
     key_file = _read(KEY_KEY, key)
     private = _private_key(key, key_file)
     if _public_bytes(private) != _public_bytes(chain[0]):
@@ -155,7 +155,7 @@ def _pem(certificates: list[x509.Certificate]) -> bytes:
     return b"".join(certificate.public_bytes(Encoding.PEM) for certificate in certificates)
 
 
-def _check_dates(path: str, certificate: x509.Certificate, warn: Callable[[str], None]) -> None:
+def _validate_dates(path: str, certificate: x509.Certificate, warn: Callable[[str], None]) -> None:
     now, start, end = datetime.now(UTC), certificate.not_valid_before_utc, certificate.not_valid_after_utc
     if now > end:
         text = f"the certificate in '{path}' has expired on {end:%Y-%m-%d %H:%M} UTC: renew it"

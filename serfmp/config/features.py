@@ -40,13 +40,13 @@ def build_features(config: AgentConfig) -> dict[str, Body]:
     """Return the checked and derived fields. Raise `SettingError`."""
     services: tuple[ServiceSpec, ...] = ()
     if config.service_entries:
-        from serfmp.config.abilities import check_limits
+        from serfmp.config.abilities import validate_limits
         from serfmp.services.specs import parse_services
 
         with setting_errors("services"):
             services = parse_services(config.service_entries)
-            check_limits(check.handler for service in services for check in service.checks)
-    check_value_handlers(config)
+            validate_limits(check.handler for service in services for check in service.checks)
+    validate_value_handlers(config)
     if config.dns_ttl % 1:
         raise SettingError("dns_ttl", f"Invalid dns ttl: {config.dns_ttl:g}s. It must be whole seconds")
     return {
@@ -58,7 +58,7 @@ def build_features(config: AgentConfig) -> dict[str, Body]:
     }
 
 
-def check_value_handlers(config: AgentConfig) -> None:
+def validate_value_handlers(config: AgentConfig) -> None:
     """Raise `SettingError` for a handler of retained values or rollouts in an agent that has none."""
     for spec in () if config.orchestration else config.handlers:
         for prefix, feature in (("value", "retained values"), ("rollout", "rollouts")):
@@ -127,7 +127,7 @@ def _state_dir(config: AgentConfig) -> str:
     return path and str(Path(os.path.expanduser(path)).absolute())  # noqa: PTH111  Path.expanduser() may raise
 
 
-def check_features(config: AgentConfig) -> None:
+def validate_features(config: AgentConfig) -> None:
     """Raise `SettingError` for settings that do not fit together. `config` has the keys and tags of their files."""
     if config.orchestration and not config.keys and not ipaddress.ip_address(config.bind_host).is_loopback:
         raise SettingError(
@@ -136,15 +136,15 @@ def check_features(config: AgentConfig) -> None:
             "rollouts and forge values: create a key with serfmp keygen, and set -keyring-file",
         )
     with setting_errors("services" if config.services else "tags"):
-        check_tag_room(config, config.tags)
+        validate_tag_room(config, config.tags)
 
 
-def check_tag_room(config: AgentConfig, tags: Mapping[str, str]) -> None:
+def validate_tag_room(config: AgentConfig, tags: Mapping[str, str]) -> None:
     """Raise `UserError` unless these tags fit beside all that the agent may derive from its configuration."""
     if config.services or config.orchestration:
-        from serfmp.services.announcing import check_room
+        from serfmp.services.announcing import validate_room
 
-        check_room(tags, offered_services(config), config.orchestration, config.protocol)
+        validate_room(tags, offered_services(config), config.orchestration, config.protocol)
 
 
 def offered_services(config: AgentConfig) -> tuple[OfferedService, ...]:

@@ -109,7 +109,7 @@ def parse_text(text: str) -> HandlerSpec:
 
 def parse_object(value: object) -> HandlerSpec:
     """Return the handler of a configuration object. Raise `UserError` as `read_object` does."""
-    found = read_object(value, _CHECKS, find_faults=_find_faults)
+    found = read_object(value, _READERS, find_faults=_find_faults)
     head = build(_Head, found)
     forms = ["object", str(found.get("order"))]
     patterns, name = head.on or (Pattern(),), head.name
@@ -174,4 +174,4 @@ class _Head(msgspec.Struct):
     python: Annotated[PythonCall | None, Option(read_python)] = None
 
 
-_CHECKS: Final = readers(_Head, RunPolicy, QueuePolicy)
+_READERS: Final = readers(_Head, RunPolicy, QueuePolicy)

@@ -18,8 +18,8 @@ import msgspec
 from msgspec import structs
 
 from serfmp.bound import Bound
-from serfmp.config.abilities import check_limits
-from serfmp.config.features import check_value_handlers, python_calls
+from serfmp.config.abilities import validate_limits
+from serfmp.config.features import python_calls, validate_value_handlers
 from serfmp.config.handlers import HANDLERS_LIMIT, parse_object
 from serfmp.config.settings import AgentConfig
 from serfmp.errors import UserError, system_error_text
@@ -131,7 +131,7 @@ class Inspection:
             raise UserError("\n".join(f"Invalid Python handler: {fault}" for fault in dict.fromkeys(faults)))
         code = {module: bytes.fromhex(report.code) for module, report in reports.items()}
         config = structs.replace(self._config, handlers=specs, python_code=code)
-        check_value_handlers(config)
+        validate_value_handlers(config)
         return config
 
     def _start(self, module: str, functions: list[str]) -> None:
@@ -186,7 +186,7 @@ class Inspection:
                 seen.add(key)
                 try:
                     spec = parse_object(entry)
-                    check_limits([spec])
+                    validate_limits([spec])
                 except UserError as error:
                     faults += [f"{found.place}: {line.lstrip('.')}" for line in str(error).split("\n")]
                     continue

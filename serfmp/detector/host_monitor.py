@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from serfmp.detector.core import Core
     from serfmp.process.child import Child
 
-CHECK_PERIOD: Final = 1.0
+POLL_PERIOD: Final = 1.0
 """Seconds between checks of the host."""
 
 LEVELS: Final = (0.1, 0.2, 0.4)
@@ -126,7 +126,7 @@ class HostMonitor:
         self._level = 0
         self._suspends = SuspendDetector()
         self.add_lateness = self._pressure.add_lateness
-        child.loop.call_every(CHECK_PERIOD, self._check)
+        child.loop.call_every(POLL_PERIOD, self._poll)
         child.reporter.before_metrics.append(self._set_gauges)
 
     def check_suspend(self, now: float) -> None:
@@ -138,7 +138,7 @@ class HostMonitor:
             self._child.log("WARN", "agent", text)
             self._core.suspended(now, seconds)
 
-    def _check(self) -> None:
+    def _poll(self) -> None:
         now, pressure = self._child.loop.clock(), self._pressure
         self.check_suspend(now)
         self._level = pressure.level(now)

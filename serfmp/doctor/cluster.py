@@ -22,7 +22,7 @@ from serfmp.config.keyring import read_keyring_file
 from serfmp.doctor import gossip
 from serfmp.doctor.finding import SHOWN, Finding, Status, list_some
 from serfmp.doctor.gossip import FULL_PACKET
-from serfmp.doctor.start import check_encryption
+from serfmp.doctor.start import diagnose_encryption
 from serfmp.errors import UserError
 from serfmp.text.plurals import counted
 from serfmp.wire.address import join_host_port
@@ -58,7 +58,7 @@ def query_agent(client: Client) -> Subject:
     return Subject(own, members, stats.get("serf", {}).get("encrypted") == "true", settings)
 
 
-def check_cluster(subject: Subject, client: Client, limit: int, keyring_file: str, label: str) -> list[Finding]:
+def diagnose_cluster(subject: Subject, client: Client, limit: int, keyring_file: str, label: str) -> list[Finding]:
     """Return the findings of all checks in this module, with at most `limit` peers.
 
     `keyring_file` and `label` replace those of the agent's configuration.
@@ -68,9 +68,9 @@ def check_cluster(subject: Subject, client: Client, limit: int, keyring_file: st
     except UserError as error:
         ports = [Finding("ports", "tried to exchange gossip", Status.SKIPPED, str(error))]
     else:
-        ports = _check_ports(subject, limit, packet_format)
-    addresses = [check_duplicate_addresses(subject), check_advertised_address(subject)]
-    return [*addresses, *ports, check_keys(subject, client)]
+        ports = _diagnose_ports(subject, limit, packet_format)
+    addresses = [diagnose_duplicate_addresses(subject), diagnose_advertised_address(subject)]
+    return [*addresses, *ports, diagnose_keys(subject, client)]
 
 
 def read_packet_format(subject: Subject, keyring_file: str, label: str) -> PacketFormat:
@@ -89,11 +89,11 @@ def _read_keyring(path: str) -> Keyring:
         raise UserError(f"gossip is encrypted, and the keyring file '{path}' cannot be read: {error}") from error
 
 
-def _check_ports(subject: Subject, limit: int, packet_format: PacketFormat) -> list[Finding]:
+def _diagnose_ports(subject: Subject, limit: int, packet_format: PacketFormat) -> list[Finding]:
     """Return whether agent and members can reach each other, and what the members know about the agent."""
     own = subject.own
     failed = [member for member in subject.members if member.status == "failed"]
-    findings = [_check_own_ports(own, packet_format), _check_failed_members(failed, limit, packet_format)]
+    findings = [_diagnose_own_ports(own, packet_format), _diagnose_failed_members(failed, limit, packet_format)]
     peers = subject.choose_peers(limit)
     if not peers:
         advice = f"{counted(len(failed), 'member')} failed; serfmp why NODE shows the reason"
@@ -108,16 +108,16 @@ def _check_ports(subject: Subject, limit: int, packet_format: PacketFormat) -> l
     reachable = [peer for peer in peers if not udp_errors[peer.name]]
     return [
         *findings,
-        _check_peers("udp", peers, udp_errors, "pinged {} by UDP", "allow UDP to the gossip port of these hosts"),
-        _check_peers("tcp", peers, tcp_errors, "requested the member list of {} by TCP", tcp_advice),
-        _check_peers(
+        _diagnose_peers("udp", peers, udp_errors, "pinged {} by UDP", "allow UDP to the gossip port of these hosts"),
+        _diagnose_peers("tcp", peers, tcp_errors, "requested the member list of {} by TCP", tcp_advice),
+        _diagnose_peers(
             "udp back",
             reachable,
             gossip.ping_through(reachable, own, packet_format),
             f"made {{}} ping this agent at {join_host_port(own.address, own.port)}",
             "allow UDP from these hosts to this agent's gossip port, and check that they can reach its address",
         ),
-        _check_peers(
+        _diagnose_peers(
             "mtu",
             reachable,
             gossip.ping(reachable, packet_format, size=FULL_PACKET),
@@ -125,11 +125,11 @@ def _check_ports(subject: Subject, limit: int, packet_format: PacketFormat) -> l
             "only short packets get through: increase the MTU of the tunnel or overlay network in between, or allow "
             "ICMP 'fragmentation needed'",
         ),
-        check_name(own, {name: answer for name, answer in lists.items() if not isinstance(answer, str)}),
+        diagnose_name(own, {name: answer for name, answer in lists.items() if not isinstance(answer, str)}),
     ]
 
 
-def _check_own_ports(own: Member, packet_format: PacketFormat) -> Finding:
+def _diagnose_own_ports(own: Member, packet_format: PacketFormat) -> Finding:
     """Return whether the agent answers at its advertised address."""
     address = join_host_port(own.address, own.port)
     found = partial(Finding, "own ports", f"pinged this agent at its advertised address {address} by UDP and TCP")
@@ -146,7 +146,7 @@ def _check_own_ports(own: Member, packet_format: PacketFormat) -> Finding:
     return found(Status.ERROR, "; ".join(errors), advice)
 
 
-def _check_failed_members(failed: Sequence[Member], limit: int, packet_format: PacketFormat) -> Finding:
+def _diagnose_failed_members(failed: Sequence[Member], limit: int, packet_format: PacketFormat) -> Finding:
     """Return whether members that the agent considers failed answer this program."""
     if not failed:
         return Finding("failed members", "searched for failed members", Status.OK, "there are none")
@@ -164,7 +164,7 @@ def _check_failed_members(failed: Sequence[Member], limit: int, packet_format: P
     return found(Status.WARNING, list_some(errors), advice)
 
 
-def _check_peers(check: str, peers: Sequence[Member], errors: Mapping[str, str], tried: str, advice: str) -> Finding:
+def _diagnose_peers(check: str, peers: Sequence[Member], errors: Mapping[str, str], tried: str, advice: str) -> Finding:
     """Return whether all peers answered. `errors` has an empty text for a peer that did."""
     found = partial(Finding, check, tried.format(f"{len(peers)} members" if len(peers) != 1 else peers[0].name))
     if not peers:
@@ -175,7 +175,7 @@ def _check_peers(check: str, peers: Sequence[Member], errors: Mapping[str, str],
     return found(Status.OK, "all answered" if len(peers) > 1 else "it answered")
 
 
-def check_duplicate_addresses(subject: Subject) -> Finding:
+def diagnose_duplicate_addresses(subject: Subject) -> Finding:
     """Return whether several members have the same address."""
     names: dict[tuple[str, int], list[str]] = defaultdict(list)
     for member in subject.members:
@@ -205,7 +205,7 @@ def local_addresses() -> set[str]:
     }
 
 
-def check_advertised_address(subject: Subject) -> Finding:
+def diagnose_advertised_address(subject: Subject) -> Finding:
     """Return whether other members can use the advertised address."""
     found = partial(Finding, "advertised address", "compared the advertised address with the interfaces of this host")
     own = subject.own
@@ -223,7 +223,7 @@ def check_advertised_address(subject: Subject) -> Finding:
     return found(Status.OK, join_host_port(own.address, own.port))
 
 
-def check_name(own: Member, member_lists: Mapping[str, Mapping[str, tuple[str, int]]]) -> Finding:
+def diagnose_name(own: Member, member_lists: Mapping[str, Mapping[str, tuple[str, int]]]) -> Finding:
     """Return whether other members know this agent's name under another address."""
     tried = f"searched for the name '{own.name}' in {counted(len(member_lists), 'member list')} of other nodes"
     found = partial(Finding, "name clash", tried)
@@ -247,10 +247,10 @@ def check_name(own: Member, member_lists: Mapping[str, Mapping[str, tuple[str, i
     return found(Status.OK, "all have it at this address")
 
 
-def check_keys(subject: Subject, client: Client) -> Finding:
+def diagnose_keys(subject: Subject, client: Client) -> Finding:
     """Return whether gossip is encrypted, and whether all members have the same keys."""
     if not subject.encrypted:
-        return check_encryption(subject.own.address, encrypted=False)
+        return diagnose_encryption(subject.own.address, encrypted=False)
     found = partial(Finding, "keys", "requested the keys of all members")
     try:
         result = client.list_keys()

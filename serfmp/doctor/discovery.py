@@ -29,7 +29,7 @@ _SEE_JOINS: Final = "the check of the seeds shows why it cannot join; without se
 _SEE_PROCESS: Final = "check the firewall of this host, and the process discovery in serfmp top"
 
 
-def check_discovery(subject: Subject, rpc_address: str, token: str) -> Iterator[Finding]:
+def diagnose_discovery(subject: Subject, rpc_address: str, token: str) -> Iterator[Finding]:
     """Yield whether the configured servers answer. `rpc_address` and `token` are those of the connection."""
     settings = subject.settings or {}
     for name in ("dns", "http"):
@@ -38,7 +38,7 @@ def check_discovery(subject: Subject, rpc_address: str, token: str) -> Iterator[
             seen = "the agent runs on another host"
             yield Finding(name, f"tried to ask {address}", Status.SKIPPED, seen, "run serfmp doctor there")
         elif address:
-            yield check_dns(address, settings["dns_domain"]) if name == "dns" else check_http(address, token)
+            yield diagnose_dns(address, settings["dns_domain"]) if name == "dns" else diagnose_http(address, token)
 
 
 def _is_here(rpc_address: str) -> bool:
@@ -51,7 +51,7 @@ def _is_here(rpc_address: str) -> bool:
         return host in {"", "localhost", socket.gethostname()}
 
 
-def check_dns(address: str, domain: str) -> Finding:
+def diagnose_dns(address: str, domain: str) -> Finding:
     """Return whether the DNS server answers by UDP and TCP."""
     found = partial(Finding, "dns", f"asked {address} for the SOA record of {domain} by UDP and TCP")
     codes, errors = set(), []
@@ -82,7 +82,7 @@ def _ask_dns(address: str, domain: str, kind: socket.SocketKind) -> int:
     return answer[3] & 0x0F
 
 
-def check_http(address: str, token: str) -> Finding:
+def diagnose_http(address: str, token: str) -> Finding:
     """Return whether the HTTP server answers."""
     found = partial(Finding, "http", f"requested /services from {address}")
     connection = http.client.HTTPConnection("localhost")

@@ -45,7 +45,7 @@ _SHELLS: Final = frozenset({"ash", "bash", "dash", "ksh", "sh", "zsh"})
 """Interpreters that take a CR or a byte order mark for part of a word."""
 
 
-def check_handlers(settings: Mapping[str, Any], directory: str = "") -> list[Finding]:
+def diagnose_handlers(settings: Mapping[str, Any], directory: str = "") -> list[Finding]:
     """Return whether the programs of the handlers can be run. `directory`: the agent's, empty if not known."""
     try:
         specs = parse_handlers(settings.get("event_handlers") or ())
@@ -55,14 +55,14 @@ def check_handlers(settings: Mapping[str, Any], directory: str = "") -> list[Fin
         Finding("handler", f"searched for the Python handlers in {module}", Status.SKIPPED, _NOT_IMPORTED)
         for module in settings.get("handlers") or ()
     ]
-    return modules + (check_programs(specs, directory) if specs or not modules else [])
+    return modules + (diagnose_programs(specs, directory) if specs or not modules else [])
 
 
-def check_programs(specs: Sequence[HandlerSpec], directory: str = "") -> list[Finding]:
-    """Return the result of `check_handlers` for parsed handlers."""
+def diagnose_programs(specs: Sequence[HandlerSpec], directory: str = "") -> list[Finding]:
+    """Return the result of `diagnose_handlers` for parsed handlers."""
     if not specs:
         return [Finding("handlers", "searched for handlers", Status.OK, "there are none")]
-    findings = [_check_program(spec, directory) for spec in specs]
+    findings = [_diagnose_program(spec, directory) for spec in specs]
     for spec in specs:
         if risk := find_risk(spec, directory):
             name = f"'{spec.title[:SHOWN_NAME]}'"
@@ -71,7 +71,7 @@ def check_programs(specs: Sequence[HandlerSpec], directory: str = "") -> list[Fi
     return findings
 
 
-def _check_program(spec: HandlerSpec, directory: str) -> Finding:
+def _diagnose_program(spec: HandlerSpec, directory: str) -> Finding:
     """Return whether the program of a handler exists and can be executed, and its script or template."""
     found = partial(Finding, "handler", f"searched for the program of the handler '{spec.title[:SHOWN_NAME]}'")
     if isinstance(spec.action, PythonCall):
@@ -149,20 +149,20 @@ def _read_start(script: Path) -> bytes:
     return b""
 
 
-def check_all_runs(client: Client) -> list[Finding]:
+def diagnose_all_runs(client: Client) -> list[Finding]:
     """Return a finding for each problem of a handler, or one for all if there is none."""
     try:
         handlers = client.handlers()
     except AgentError as error:
         return [Finding("handler runs", "requested the runs of handlers", Status.SKIPPED, str(error))]
-    findings = [finding for handler in handlers for finding in check_runs(handler)]
+    findings = [finding for handler in handlers for finding in diagnose_runs(handler)]
     if handlers and not findings:
         tried = f"checked the runs of {counted(len(handlers), 'handler')}"
         findings.append(Finding("handler runs", tried, Status.OK, "none hangs, and none failed last time"))
     return findings
 
 
-def check_runs(handler: Handler) -> Iterator[Finding]:
+def diagnose_runs(handler: Handler) -> Iterator[Finding]:
     """Yield the problems of a handler."""
     tried = f"checked the runs of the handler '{handler.name[:SHOWN_NAME]}'"
     # Long names are commands, which are not unique.

@@ -12,8 +12,8 @@ from typing import Any
 from serfmp.agent.runtime_directory import socket_room
 from serfmp.agent.sockets import UDP_RECEIVE_BUFFER
 from serfmp.doctor.finding import Finding, Status
-from serfmp.doctor.handlers import check_handlers
-from serfmp.doctor.orchestration import check_state_dir
+from serfmp.doctor.handlers import diagnose_handlers
+from serfmp.doctor.orchestration import diagnose_state_dir
 from serfmp.errors import UserError, system_error_text
 from serfmp.process.resources import DESCRIPTORS
 from serfmp.system import files
@@ -23,23 +23,23 @@ from serfmp.text.digests import short_digest
 from serfmp.text.plurals import counted
 
 
-def check_host(settings: Mapping[str, Any] | None) -> list[Finding]:
+def diagnose_host(settings: Mapping[str, Any] | None) -> list[Finding]:
     """Return the findings about host and handlers. `settings` has the agent's values by key if they are known."""
     runtime_dir = (settings or {}).get("runtime_dir") or ""
-    findings = [check_clock(), check_open_files(), check_udp_buffer(), check_runtime_dir(runtime_dir)]
+    findings = [diagnose_clock(), diagnose_open_files(), diagnose_udp_buffer(), diagnose_runtime_dir(runtime_dir)]
     if settings is None:
         advice = "start the agent, or name its configuration with -config-file"
         seen = "the configuration is not known"
         return [*findings, Finding("handlers", "searched for handlers", Status.SKIPPED, seen, advice)]
     return [
         *findings,
-        *check_state_dir(settings.get("state_dir") or ""),
-        *check_certificates(settings),
-        *check_handlers(settings),
+        *diagnose_state_dir(settings.get("state_dir") or ""),
+        *diagnose_certificates(settings),
+        *diagnose_handlers(settings),
     ]
 
 
-def check_certificates(settings: Mapping[str, Any]) -> list[Finding]:
+def diagnose_certificates(settings: Mapping[str, Any]) -> list[Finding]:
     """Return whether the certificate of the RPC server is valid, or nothing without one."""
     cert, key, ca = (settings.get(f"rpc_tls_{name}") or "" for name in ("cert", "key", "ca"))
     if not cert:
@@ -64,7 +64,7 @@ def check_certificates(settings: Mapping[str, Any]) -> list[Finding]:
     return [found(Status.WARNING if warnings else Status.OK, seen, advice)]
 
 
-def check_clock() -> Finding:
+def diagnose_clock() -> Finding:
     """Return whether the clock is synchronized, according to the kernel."""
     found = partial(Finding, "clock", "checked whether the clock is synchronized")
     is_synchronized = is_clock_synchronized()
@@ -76,7 +76,7 @@ def check_clock() -> Finding:
     return found(Status.OK, "it is")
 
 
-def check_open_files() -> Finding:
+def diagnose_open_files() -> Finding:
     """Return whether this user's processes can open enough files."""
     hard = hard_limit("open_files")
     found = partial(Finding, "open files", "checked the limit of open files of this user")
@@ -86,7 +86,7 @@ def check_open_files() -> Finding:
     return found(Status.OK, "unlimited" if hard is None else str(hard))
 
 
-def check_udp_buffer() -> Finding:
+def diagnose_udp_buffer() -> Finding:
     """Return whether the gossip socket can have a large receive buffer."""
     if not RECEIVE_BUFFER_FILE:
         return Finding("udp buffer", "checked its maximum size", Status.SKIPPED, "the system does not show it")
@@ -102,7 +102,7 @@ def check_udp_buffer() -> Finding:
     return found(Status.OK, f"{allowed} bytes")
 
 
-def check_runtime_dir(directory: str) -> Finding:
+def diagnose_runtime_dir(directory: str) -> Finding:
     """Return whether an agent can use the runtime directory: its length, owner and mode."""
     base = Path(directory or files.runtime_base()).absolute()
     found = partial(Finding, "runtime directory", f"checked the runtime directory {base}")

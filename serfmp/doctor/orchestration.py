@@ -28,7 +28,7 @@ FREE_BYTES: Final = 16 * 1024 * 1024
 """Free space in the state directory below which the doctor warns: a full map of values and the records of rollouts."""
 
 
-def check_values(stats: Mapping[str, str]) -> Iterator[Finding]:
+def diagnose_values(stats: Mapping[str, str]) -> Iterator[Finding]:
     """Yield whether the agent can store all values. `stats` is its section `serf`."""
     if "values" not in stats:
         return
@@ -56,7 +56,7 @@ def check_values(stats: Mapping[str, str]) -> Iterator[Finding]:
         yield found(Status.OK, f"{seen}; agents that agree have the digest {stats['values_digest']}")
 
 
-def check_rollouts(client: Client) -> Iterator[Finding]:
+def diagnose_rollouts(client: Client) -> Iterator[Finding]:
     """Yield the rollouts that block others. Raise `ClientError`."""
     from serfmp.client.rollouts import Rollouts
 
@@ -84,7 +84,7 @@ def _describe_held(summaries: Iterable[RolloutSummary]) -> Iterator[tuple[str, s
             yield seen, f"it blocks other rollouts of this name: {resume}"
 
 
-def check_state_dir(directory: str) -> Iterator[Finding]:
+def diagnose_state_dir(directory: str) -> Iterator[Finding]:
     """Yield whether an agent can keep its files in this directory; nothing without one."""
     if directory:
         found = partial(Finding, "state directory", f"checked the state directory {directory}")

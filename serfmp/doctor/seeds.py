@@ -64,7 +64,7 @@ class _Node(Struct, frozen=True):
         return port == self.port and (host == self.address or is_local)
 
 
-def check_seeds(subject: Subject, join_error: str, keyring_file: str, label: str) -> Iterator[Finding]:
+def diagnose_seeds(subject: Subject, join_error: str, keyring_file: str, label: str) -> Iterator[Finding]:
     """Yield whether a running agent reaches its seeds; nothing without seeds. `join_error` is the agent's own."""
     settings, own = subject.settings or {}, subject.own
     seeds = [*(settings.get("start_join") or ()), *(settings.get("retry_join") or ())]
@@ -98,7 +98,7 @@ def check_seeds(subject: Subject, join_error: str, keyring_file: str, label: str
         yield found(Status.OK, "all answered" if len(answers) > 1 else "it answered")
 
 
-def check_configured_seeds(config: AgentConfig) -> Iterator[Finding]:
+def diagnose_configured_seeds(config: AgentConfig) -> Iterator[Finding]:
     """Yield whether an agent with this configuration would reach its seeds; nothing without seeds."""
     packet_format = PacketFormat(Keyring(config.keys) if config.keys else None, config.label, compress=False)
     address = config.advertise_host or config.bind_host

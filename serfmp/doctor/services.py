@@ -18,7 +18,7 @@ from serfmp.services.texts import describe_check, describe_doubt, describe_drain
 from serfmp.text.plurals import counted
 
 
-def check_services(
+def diagnose_services(
     members: Sequence[Member], instances: Sequence[Instance], doubt: str = "", kept: Sequence[str] = ()
 ) -> Iterator[Finding]:
     """Yield whether each service has a passing instance. See `ServiceReport` for `doubt` and `kept`."""
@@ -58,7 +58,7 @@ def _advise(outages: Sequence[Outage]) -> str:
     return "; ".join(advice)
 
 
-def check_service_tags(members: Sequence[Member]) -> Iterator[Finding]:
+def diagnose_service_tags(members: Sequence[Member]) -> Iterator[Finding]:
     """Yield whether members have invalid tags for services."""
     invalid = {
         f"{key} of {member.name}": reason
@@ -71,7 +71,7 @@ def check_service_tags(members: Sequence[Member]) -> Iterator[Finding]:
         yield Finding("service tags", "read the tags of services", Status.WARNING, list_some(invalid), advice)
 
 
-def check_own_services(report: ServiceReport) -> Iterator[Finding]:
+def diagnose_own_services(report: ServiceReport) -> Iterator[Finding]:
     """Yield why services of the agent's node are down."""
     found = partial(Finding, "checks", "requested the results of this node's checks")
     if report.checks_error:

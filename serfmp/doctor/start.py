@@ -42,7 +42,7 @@ PLAIN_MEMBER_SIZE: Final = 120
 """The same in an exchange that is too long to be compressed."""
 
 
-def check_start(config: AgentConfig) -> list[Finding]:
+def diagnose_start(config: AgentConfig) -> list[Finding]:
     """Return whether ports and snapshot can be used and gossip is encrypted, and the effects of the timing."""
     gossip = join_host_port(config.bind_host, config.bind_port)
     # All ports are bound at the same time, because two settings can have the same one.
@@ -60,17 +60,17 @@ def check_start(config: AgentConfig) -> list[Finding]:
             "http": (config.http_addr, lambda address: bound.callback(listen_for_http(address).close)),
         }
         findings = [
-            _check_port(f"{name} port", address, bind, "-bind" if name == "gossip" else f"-{name}-addr")
+            _diagnose_port(f"{name} port", address, bind, "-bind" if name == "gossip" else f"-{name}-addr")
             for name, (address, bind) in binders.items()
             if address
         ]
     if config.snapshot_path:
-        findings.append(check_snapshot(config.snapshot_path))
+        findings.append(diagnose_snapshot(config.snapshot_path))
     host = config.advertise_host or config.bind_host
-    return [*findings, check_encryption(host, encrypted=bool(config.keys)), check_timing(config)]
+    return [*findings, diagnose_encryption(host, encrypted=bool(config.keys)), diagnose_timing(config)]
 
 
-def check_timing(config: AgentConfig) -> Finding:
+def diagnose_timing(config: AgentConfig) -> Finding:
     """Return how soon a lost host is detected with the configured timing, and what an idle agent sends."""
     profile = timing_profile(config)
     times = []
@@ -91,7 +91,7 @@ def idle_traffic(members: int, profile: Profile) -> float:
     return 2 * PACKET_SIZE / profile.probe_interval + exchanges * (EXCHANGE_SIZE + per_member * members)
 
 
-def check_snapshot(path: str) -> Finding:
+def diagnose_snapshot(path: str) -> Finding:
     """Return whether an agent of this user can write the snapshot."""
     file = Path(path).absolute()
     found = partial(Finding, "snapshot", f"checked whether {file} can be written")
@@ -108,7 +108,7 @@ def check_snapshot(path: str) -> Finding:
     return found(Status.OK, "it can")
 
 
-def _check_port(check: str, address: str, try_to_bind: Callable[[str], object], flag: str) -> Finding:
+def _diagnose_port(check: str, address: str, try_to_bind: Callable[[str], object], flag: str) -> Finding:
     found = partial(Finding, check, f"checked whether {address} is free")
     fault = ""
     if address.startswith("unix:"):
@@ -140,7 +140,7 @@ def _unix_fault(path: Path) -> str:
     return "" if error in {errno.ENOENT, errno.ECONNREFUSED} else IN_USE
 
 
-def check_encryption(host: str, *, encrypted: bool) -> Finding:
+def diagnose_encryption(host: str, *, encrypted: bool) -> Finding:
     """Return whether other hosts can read and forge gossip with this address."""
     found = partial(Finding, "keys", "checked whether gossip is encrypted")
     if encrypted:

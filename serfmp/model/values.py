@@ -73,7 +73,7 @@ class ValuesDoubt(msgspec.Struct, frozen=True, array_like=True):
         return bool(self.reason) and (is_empty or (is_list and self.is_partial))
 
 
-def check_key(key: str) -> None:
+def validate_key(key: str) -> None:
     """Raise `UserError` for an invalid key. A valid one is safe as a relative file name and in a URL."""
     if len(key) > KEY_LIMIT:
         raise UserError(f"the key has {len(key)} characters; the maximum is {KEY_LIMIT}")

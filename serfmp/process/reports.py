@@ -35,7 +35,7 @@ METRICS_PERIOD: Final = 1.0
 UNMONITORED_PERIOD: Final = 5.0
 """Seconds between reports without monitors."""
 
-MONITOR_CHECK_PERIOD: Final = 0.05
+MONITOR_POLL_PERIOD: Final = 0.05
 """Minimum seconds between checks for monitors."""
 
 MESSAGE_LIMIT: Final[
@@ -81,7 +81,7 @@ class Reporter:
         now = self._loop.polled_at
         if now < self._next_check and now < self._next_metrics:
             return
-        self._next_check = now + MONITOR_CHECK_PERIOD
+        self._next_check = now + MONITOR_POLL_PERIOD
         was_monitored, self._is_monitored = self._is_monitored, self._page.monitored_until > now
         if now >= self._next_metrics or (self._is_monitored and not was_monitored):
             self._next_metrics = self._loop.next_multiple(METRICS_PERIOD if self._is_monitored else UNMONITORED_PERIOD)

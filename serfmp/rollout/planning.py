@@ -75,7 +75,7 @@ def make_plan(
 
     Targets with a service that is down come first, and otherwise they are in the order of their names.
     """
-    _check_options(name, payload, options)
+    _validate_options(name, payload, options)
     nodes = [options.nodes] if isinstance(options.nodes, str) else list(options.nodes)
     skip = [options.skip] if isinstance(options.skip, str) else list(options.skip)
     chosen = _choose(members, nodes, options, skip)
@@ -222,7 +222,7 @@ def _compile(flag: str, expression: str) -> Filter:
         raise UserError(f"Invalid -{flag}: '{expression}' is no RE2 expression: {error}") from None
 
 
-def _check_options(name: str, payload: bytes, options: RolloutOptions) -> None:
+def _validate_options(name: str, payload: bytes, options: RolloutOptions) -> None:
     if not 0 < len(name.encode(errors="surrogateescape")) <= NAME_LIMIT or name.startswith(("_serf_", "_serfmp_")):
         raise UserError(f"Invalid name '{name}': it needs 1 to {NAME_LIMIT} bytes, and must not be an internal query")
     if len(payload) > PAYLOAD_LIMIT:

@@ -60,7 +60,7 @@ def owned_keys(services: Sequence[OfferedService], orchestration: bool) -> dict[
     return owned
 
 
-def check_room(
+def validate_room(
     tags: Mapping[str, str],
     services: Sequence[OfferedService],
     orchestration: bool,

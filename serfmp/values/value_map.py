@@ -21,7 +21,7 @@ from typing import Annotated, Final
 
 from serfmp.bound import Bound
 from serfmp.errors import UserError
-from serfmp.model.values import KEYS_LIMIT, MAP_LIMIT, VALUE_LIMIT, ValueEntry, check_key
+from serfmp.model.values import KEYS_LIMIT, MAP_LIMIT, VALUE_LIMIT, ValueEntry, validate_key
 from serfmp.wire.value_messages import Write, hash_write
 
 TOMBSTONES_LIMIT: Final[
@@ -50,7 +50,7 @@ PART_ENTRIES: Final = 256
 def read_entry(write: Write, clock: int) -> ValueEntry:
     """Return the entry for a write, with its hash. `clock` is in milliseconds. Raise `UserError` if it is invalid."""
     key, version, writer, value = write[:4]
-    check_key(key)
+    validate_key(key)
     if value is not None and len(value) > VALUE_LIMIT:
         raise UserError(f"the value of {key} has {len(value)} bytes; the maximum is {VALUE_LIMIT}")
     if len(writer) > WRITER_LIMIT:
@@ -127,7 +127,7 @@ class ValueMap:
         if value is None and len(self._tombstones) >= TOMBSTONES_LIMIT // 2:
             version = max(version, self._tombstones[-(TOMBSTONES_LIMIT // 2)][0] + 1)
         entry = read_entry((key, version, writer[:WRITER_LIMIT], value, by), clock)
-        self._check_room(entry, 1)
+        self._validate_room(entry, 1)
         return entry
 
     def is_news(self, entry: ValueEntry) -> bool:
@@ -141,7 +141,7 @@ class ValueMap:
     def merge(self, entry: ValueEntry) -> bool:
         """Add an entry of another member if it wins. Return whether it does. Raise `UserError` if it has no room."""
         if self.is_news(entry):
-            self._check_room(entry, MERGE_FACTOR)
+            self._validate_room(entry, MERGE_FACTOR)
         return self.put(entry)
 
     def put(self, entry: ValueEntry) -> bool:
@@ -157,7 +157,7 @@ class ValueMap:
             self._on_change(lowest, None)
         return True
 
-    def _check_room(self, entry: ValueEntry, factor: int) -> None:
+    def _validate_room(self, entry: ValueEntry, factor: int) -> None:
         """Raise `UserError` if an entry adds a key or bytes beyond the limits. A map that is too full can shrink."""
         known = self.entries.get(entry.key)
         is_added = entry.value is not None and (known is None or known.value is None)

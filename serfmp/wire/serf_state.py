@@ -180,7 +180,7 @@ def _elements(data: memoryview | None, limit: int) -> Iterator[memoryview]:
         return
     unpacker = open_unpacker(data)
     try:
-        for _ in range(_check_count(unpacker.read_array_header(), limit)):
+        for _ in range(_validate_count(unpacker.read_array_header(), limit)):
             start = unpacker.tell()
             unpacker.skip()
             yield data[start : unpacker.tell()]
@@ -194,7 +194,7 @@ def _slices(data: memoryview | None, limit: int, *, is_map: bool = False) -> Ite
         return
     unpacker = open_unpacker(data)
     try:
-        count = _check_count(unpacker.read_map_header() if is_map else unpacker.read_array_header(), limit)
+        count = _validate_count(unpacker.read_map_header() if is_map else unpacker.read_array_header(), limit)
         for start in range(0, count, SLICE):
             numbers = range(min(SLICE, count - start))
             if is_map:
@@ -205,7 +205,7 @@ def _slices(data: memoryview | None, limit: int, *, is_map: bool = False) -> Ite
         raise unparsable(error) from None
 
 
-def _check_count(count: int, limit: int) -> int:
+def _validate_count(count: int, limit: int) -> int:
     if count > limit:
         raise WireError(f"a list has {count} entries, the limit is {limit}")
     return count

@@ -64,8 +64,8 @@ class ValuesEntries(msgspec.Struct, frozen=True):
     entries: tuple[Write, ...]
 
 
-class ValuesCheck(msgspec.Struct, frozen=True):
-    """The question whether the receiver has stored this write of a key, or one that wins over it."""
+class ValuesStatusRequest(msgspec.Struct, frozen=True):
+    """The question whether the receiver has stored this write of a key, or one that wins over it (kind `check`)."""
 
     sender: str
     key: str
@@ -76,7 +76,7 @@ class ValuesCheck(msgspec.Struct, frozen=True):
 
 
 class ValuesConfirm(msgspec.Struct, frozen=True):
-    """The answer yes to a `ValuesCheck` with the same fields. There is no answer no."""
+    """The answer yes to a `ValuesStatusRequest` with the same fields. There is no answer no."""
 
     sender: str
     key: str
@@ -85,7 +85,7 @@ class ValuesConfirm(msgspec.Struct, frozen=True):
 
 
 class ValuesStatus(msgspec.Struct, frozen=True):
-    """The answer to a `ValuesCheck` with the same key, version and digest that wants one."""
+    """The answer to a `ValuesStatusRequest` with the same key, version and digest that wants one."""
 
     sender: str
     key: str
@@ -96,7 +96,7 @@ class ValuesStatus(msgspec.Struct, frozen=True):
     detail: str
 
 
-ValuesMessage = ValuesDigest | ValuesHave | ValuesEntries | ValuesCheck | ValuesConfirm | ValuesStatus
+ValuesMessage = ValuesDigest | ValuesHave | ValuesEntries | ValuesStatusRequest | ValuesConfirm | ValuesStatus
 
 
 def hash_write(write: Write) -> bytes:
@@ -117,7 +117,7 @@ def encode_values(message: ValuesMessage) -> bytes:
             body = {"Kind": "have", "Hashes": hashes, "Reply": is_reply}
         case ValuesEntries(_, entries):
             body = {"Kind": "entries", "Entries": entries}
-        case ValuesCheck(_, key, version, digest, wants_status):
+        case ValuesStatusRequest(_, key, version, digest, wants_status):
             body = {"Kind": "check", "Key": key, "Version": version, "Hash": digest, "Status": wants_status}
         case ValuesConfirm(_, key, version, digest):
             body = {"Kind": "confirm", "Key": key, "Version": version, "Hash": digest}
@@ -148,7 +148,7 @@ def decode_values(data: bytes) -> ValuesMessage | None:
             fields = sender, text(get(b"Key")), _version(get(b"Version")), raw(get(b"Hash"))
             if kind == "status":
                 return ValuesStatus(*fields, flag(get(b"Stored")), text(get(b"State")), text(get(b"Detail")))
-            return ValuesCheck(*fields, flag(get(b"Status"))) if kind == "check" else ValuesConfirm(*fields)
+            return ValuesStatusRequest(*fields, flag(get(b"Status"))) if kind == "check" else ValuesConfirm(*fields)
     return None
 
 

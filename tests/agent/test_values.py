@@ -10,7 +10,7 @@ from http.client import HTTPConnection
 import pytest
 
 from serfmp.client import Client, ClientError
-from serfmp.doctor.orchestration import check_values
+from serfmp.doctor.orchestration import diagnose_values
 from serfmp.model.values import VALUE_LIMIT
 from tests.harness import eventually, needs_serf
 from tests.harness.cluster import wait_alive
@@ -110,7 +110,7 @@ def test_no_interface_of_a_new_node_denies_a_key_before_its_join(launch, loopbac
     assert codes() == ([0, 2, 2, 1], [200, 503, 503, 503])
     assert not (tmp_path / "rules").exists()
     with Client(str(new.options.rpc)) as client:
-        assert "has not joined" in str(list(check_values(client.stats()["serf"])))
+        assert "has not joined" in str(list(diagnose_values(client.stats()["serf"])))
     new.join(first)
     wait_values(new, {"deny": b"10.0.0.1", "own": b"1"})
     assert codes() == ([0, 1, 0, 0], [200, 404, 200, 200])

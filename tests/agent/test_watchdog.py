@@ -16,9 +16,9 @@ from typing import TYPE_CHECKING, cast
 import pytest
 
 from serfmp.agent.watchdog import (
-    CHECK_INTERVAL,
-    CHECK_OFFSET,
     CLOSE_INTERVAL,
+    POLL_INTERVAL,
+    POLL_OFFSET,
     RAN_LIMIT,
     STACK_TIME,
     START_LIMIT,
@@ -119,11 +119,11 @@ def test_a_stuck_process_gets_abort_then_kill(idle_stage: Stage) -> None:
     assert idle_stage.process.signals == [signal.SIGABRT, signal.SIGKILL]
 
 
-@pytest.mark.parametrize("phase", [0.0, CHECK_OFFSET, 0.5, 0.99])
+@pytest.mark.parametrize("phase", [0.0, POLL_OFFSET, 0.5, 0.99])
 def test_a_stuck_process_is_found_as_soon_as_it_is_stale(idle_stage: Stage, phase: float) -> None:
     idle_stage.check(99.0 + phase)
     idle_stage.stamp(100.0, RUNNING_ITERATIONS)
-    now = 99.0 + phase + CHECK_INTERVAL
+    now = 99.0 + phase + POLL_INTERVAL
     while now < 110.0:
         interval = idle_stage.check(now)
         if idle_stage.process.signals:
@@ -145,8 +145,8 @@ def test_checks_are_rare_while_no_process_is_late(stage: Stage) -> None:
     intervals = set()
     for second in range(20):
         stage.stamp(100.0 + second, second)
-        intervals.add(stage.check(100.0 + second + CHECK_OFFSET))
-    assert intervals == {CHECK_INTERVAL}
+        intervals.add(stage.check(100.0 + second + POLL_OFFSET))
+    assert intervals == {POLL_INTERVAL}
 
 
 def test_a_running_loop_and_a_new_generation_are_spared(stage: Stage) -> None:

@@ -190,21 +190,21 @@ def test_the_doctor_checks_the_files_that_it_can_read(
     authority: Authority, good: tuple[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cert, key = good
-    assert host.check_certificates({}) == []
-    (found,) = host.check_certificates({"rpc_tls_cert": cert, "rpc_tls_key": key, "rpc_tls_ca": authority.ca})
+    assert host.diagnose_certificates({}) == []
+    (found,) = host.diagnose_certificates({"rpc_tls_cert": cert, "rpc_tls_key": key, "rpc_tls_ca": authority.ca})
     assert (found.check, found.status, found.seen) == ("rpc-tls", Status.OK, "valid for 29 more days")
-    (found,) = host.check_certificates({"rpc_tls_cert": cert, "rpc_tls_key": authority.issue("other")[1]})
+    (found,) = host.diagnose_certificates({"rpc_tls_cert": cert, "rpc_tls_key": authority.issue("other")[1]})
     assert found.status is Status.ERROR
     assert "does not belong to the certificate" in found.seen
     soon, soon_key = authority.issue("soon", ends=timedelta(days=2, hours=1))
-    (found,) = host.check_certificates({"rpc_tls_cert": soon, "rpc_tls_key": soon_key})
+    (found,) = host.diagnose_certificates({"rpc_tls_cert": soon, "rpc_tls_key": soon_key})
     assert (found.status, found.seen) == (Status.WARNING, "valid for 2 more days")
     assert "expires in 2 days" in found.advice
-    (found,) = host.check_certificates({"rpc_tls_cert": "relative.pem", "rpc_tls_key": key})
+    (found,) = host.diagnose_certificates({"rpc_tls_cert": "relative.pem", "rpc_tls_key": key})
     assert found.status is Status.SKIPPED
     may_read = os.access
     monkeypatch.setattr(os, "access", lambda path, mode: str(path) != key and may_read(path, mode))
-    (found,) = host.check_certificates({"rpc_tls_cert": cert, "rpc_tls_key": key})
+    (found,) = host.diagnose_certificates({"rpc_tls_cert": cert, "rpc_tls_key": key})
     assert (found.status, found.seen) == (
         Status.OK,
         f"valid for 29 more days; '{key}' was not checked, because this user cannot read it",

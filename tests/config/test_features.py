@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from serfmp.config.build import check_config
+from serfmp.config.build import validate_config
 from serfmp.config.source import ConfigSource
 from serfmp.errors import UserError
 
@@ -17,7 +17,7 @@ LOCAL = {"bind": "127.0.0.1", "orchestration": True, "state_dir": "/x"}
 def build(paths=(), **flags):
     source = ConfigSource(paths, flags)
     source.read()
-    return source.build(print, lambda config, _is_valid: check_config(config) or config)
+    return source.build(print, lambda config, _is_valid: validate_config(config) or config)
 
 
 @pytest.mark.parametrize(

@@ -157,24 +157,24 @@ def seen(finding: Finding) -> tuple[str, str]:
 
 def test_unusable_and_duplicate_addresses_are_errors() -> None:
     far = member("b", "192.0.2.9")
-    assert seen(cluster.check_advertised_address(subject(member("a", "127.0.0.1"), far)))[0] == "error"
-    assert seen(cluster.check_advertised_address(subject(member("a", "192.0.2.1"), far)))[0] == "warning"
-    assert seen(cluster.check_advertised_address(subject(member("a", "127.0.0.1")))) == ("ok", "127.0.0.1:7946")
+    assert seen(cluster.diagnose_advertised_address(subject(member("a", "127.0.0.1"), far)))[0] == "error"
+    assert seen(cluster.diagnose_advertised_address(subject(member("a", "192.0.2.1"), far)))[0] == "warning"
+    assert seen(cluster.diagnose_advertised_address(subject(member("a", "127.0.0.1")))) == ("ok", "127.0.0.1:7946")
     double = subject(member("a", "192.0.2.1"), member("b", "192.0.2.9"), member("c", "192.0.2.9"))
-    assert seen(cluster.check_duplicate_addresses(double)) == ("error", "b, c have 192.0.2.9:7946")
+    assert seen(cluster.diagnose_duplicate_addresses(double)) == ("error", "b, c have 192.0.2.9:7946")
     left = subject(member("a", "192.0.2.9"), member("b", "192.0.2.8"), member("c", "192.0.2.9", status="left"))
-    assert seen(cluster.check_duplicate_addresses(left))[0] == "ok"
+    assert seen(cluster.diagnose_duplicate_addresses(left))[0] == "ok"
     alone = subject(member("a", "192.0.2.9"))
-    assert seen(cluster.check_duplicate_addresses(alone)) == ("skipped", "there are no other members")
+    assert seen(cluster.diagnose_duplicate_addresses(alone)) == ("skipped", "there are no other members")
 
 
 def test_a_name_that_other_members_have_at_another_address_is_an_error() -> None:
     me = member("a", "192.0.2.1")
     right, wrong = {"a": ("192.0.2.1", 7946)}, {"a": ("192.0.2.7", 7946)}
-    assert seen(cluster.check_name(me, {"b": right})) == ("ok", "all have it at this address")
-    assert seen(cluster.check_name(me, {"b": right, "c": wrong})) == ("error", "c: has it at 192.0.2.7:7946")
-    assert seen(cluster.check_name(me, {"b": {}})) == ("warning", "not in the lists of b")
-    assert seen(cluster.check_name(me, {})) == ("skipped", "no member list can be read")
+    assert seen(cluster.diagnose_name(me, {"b": right})) == ("ok", "all have it at this address")
+    assert seen(cluster.diagnose_name(me, {"b": right, "c": wrong})) == ("error", "c: has it at 192.0.2.7:7946")
+    assert seen(cluster.diagnose_name(me, {"b": {}})) == ("warning", "not in the lists of b")
+    assert seen(cluster.diagnose_name(me, {})) == ("skipped", "no member list can be read")
 
 
 @pytest.mark.parametrize(
@@ -198,21 +198,24 @@ def test_the_words_of_a_command_are_known_unless_it_needs_a_shell(
 def test_a_handler_that_cannot_be_executed_is_an_error(tmp_path: Path) -> None:
     script = tmp_path / "x.sh"
     script.write_text("true\n")
-    found = handlers.check_handlers({"event_handlers": [str(script), "sh -c true", "./rel.sh"]})
+    found = handlers.diagnose_handlers({"event_handlers": [str(script), "sh -c true", "./rel.sh"]})
     assert [finding.status for finding in found] == [Status.ERROR, Status.OK, Status.SKIPPED]
     assert found[0].advice == f"chmod +x '{script}'"
-    assert handlers.check_handlers({"event_handlers": ["bogus=x"]})[0].status is Status.ERROR
+    assert handlers.diagnose_handlers({"event_handlers": ["bogus=x"]})[0].status is Status.ERROR
 
 
 def test_a_runtime_directory_that_is_too_long_or_open_to_others(tmp_path: Path) -> None:
-    assert seen(host.check_runtime_dir("/" + "x" * 90)) == ("error", "its path is 22 bytes too long for unix sockets")
+    assert seen(host.diagnose_runtime_dir("/" + "x" * 90)) == (
+        "error",
+        "its path is 22 bytes too long for unix sockets",
+    )
     with tempfile.TemporaryDirectory() as directory:
-        assert seen(host.check_runtime_dir(f"{directory}/x")) == ("ok", "it does not exist yet; an agent creates it")
-    assert seen(host.check_runtime_dir("/etc/passwd"))[0] == "error"
+        assert seen(host.diagnose_runtime_dir(f"{directory}/x")) == ("ok", "it does not exist yet; an agent creates it")
+    assert seen(host.diagnose_runtime_dir("/etc/passwd"))[0] == "error"
 
 
 def test_the_host_is_checked() -> None:
-    assert {finding.check for finding in host.check_host({})} == {*OF_THE_HOST, "handlers"}
+    assert {finding.check for finding in host.diagnose_host({})} == {*OF_THE_HOST, "handlers"}
 
 
 def test_a_handler_that_hangs_fails_or_drops_events_is_a_warning() -> None:
@@ -221,19 +224,19 @@ def test_a_handler_that_hangs_fails_or_drops_events_is_a_warning() -> None:
     handler = Handler(
         "deploy", ("user:a",), "x", 0, 0, 2, 1, 0, (replace(failed, error=""),), (replace(run, seconds=59.0),)
     )
-    assert list(handlers.check_runs(handler)) == []
+    assert list(handlers.diagnose_runs(handler)) == []
     for changes, text in (
         ({"runs": (run,), "queued": 2}, "1 for more than 60 s; the longest for 61 s, with pid 4711; 2 more are queued"),
         ({"last": (failed,)}, "the last one, for user:a, failed: exit status 3; 1 of 2 failed"),
         ({"dropped": 5}, "5 events were dropped, because too many runs were queued"),
     ):
-        (finding,) = handlers.check_runs(replace(handler, **changes))
+        (finding,) = handlers.diagnose_runs(replace(handler, **changes))
         assert seen(finding) == ("warning", text)
 
 
 def test_the_check_of_unknown_handlers_is_skipped() -> None:
-    assert host.check_host(None)[-1].status is Status.SKIPPED
-    assert host.check_host({"event_handlers": []})[-1].status is Status.OK
+    assert host.diagnose_host(None)[-1].status is Status.SKIPPED
+    assert host.diagnose_host({"event_handlers": []})[-1].status is Status.OK
 
 
 @pytest.mark.parametrize(
@@ -259,24 +262,24 @@ def test_a_handler_whose_program_script_or_interpreter_is_missing_is_found(
         file = tmp_path / f"{name}.sh"
         file.write_bytes(content.encode())
         file.chmod(0o644 if name == "plain" else 0o755)
-    (finding,) = handlers.check_handlers({"event_handlers": [command.format(tmp_path)]}, str(tmp_path))
+    (finding,) = handlers.diagnose_handlers({"event_handlers": [command.format(tmp_path)]}, str(tmp_path))
     assert seen(finding) == (status, text.format(tmp_path))
 
 
 def test_a_handler_whose_template_is_missing_is_found(tmp_path: Path) -> None:
     template = tmp_path / "x.j2"
     settings = {"event_handlers": [{"render": {"source": str(template), "destination": "x"}}]}
-    (finding,) = handlers.check_handlers(settings)
+    (finding,) = handlers.diagnose_handlers(settings)
     assert seen(finding) == ("error", f"{template} does not exist")
     template.touch()
-    assert handlers.check_handlers(settings)[0].status is Status.OK
+    assert handlers.diagnose_handlers(settings)[0].status is Status.OK
 
 
 @pytest.mark.parametrize(("kind", "check"), [("udp", "gossip port"), ("tcp", "gossip port"), ("rpc", "rpc port")])
 def test_a_port_that_another_program_has_is_found(loopback: LoopbackAllocator, kind: str, check: str) -> None:
     gossip, rpc = loopback.endpoint(), loopback.endpoint()
     config = AgentConfig("n", bind_host=gossip.host, bind_port=gossip.port, rpc_addr=str(rpc))
-    assert {finding.status for finding in start.check_start(config)} == {Status.OK}
+    assert {finding.status for finding in start.diagnose_start(config)} == {Status.OK}
     where = rpc if kind == "rpc" else gossip
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM if kind == "udp" else socket.SOCK_STREAM) as other:
         # A connection of an earlier test may be in TIME_WAIT there.
@@ -285,7 +288,7 @@ def test_a_port_that_another_program_has_is_found(loopback: LoopbackAllocator, k
         if kind != "udp":
             other.listen()
         wrong = {
-            finding.check: finding.seen for finding in start.check_start(config) if finding.status is not Status.OK
+            finding.check: finding.seen for finding in start.diagnose_start(config) if finding.status is not Status.OK
         }
     assert wrong == {check: f"cannot listen on {where}: address already in use"}
 
@@ -298,15 +301,15 @@ def test_a_unix_socket_is_in_use_only_while_a_process_listens(loopback: Loopback
         with socket.socket(socket.AF_UNIX) as other:
             other.bind(path)
             other.listen()
-            assert start.check_start(config)[1].seen == f"cannot listen on unix://{path}: address already in use"
-        assert start.check_start(config)[1].status is Status.OK
+            assert start.diagnose_start(config)[1].seen == f"cannot listen on unix://{path}: address already in use"
+        assert start.diagnose_start(config)[1].status is Status.OK
         assert Path(path).exists()
-    assert "missing or not writable" in start.check_start(config)[1].seen
+    assert "missing or not writable" in start.diagnose_start(config)[1].seen
 
 
 def test_an_address_that_the_host_does_not_have_is_no_port_in_use(loopback: LoopbackAllocator) -> None:
     rpc = str(loopback.endpoint())
-    found = start.check_start(AgentConfig("n", bind_host="192.0.2.1", bind_port=7946, rpc_addr=rpc))[0]
+    found = start.diagnose_start(AgentConfig("n", bind_host="192.0.2.1", bind_port=7946, rpc_addr=rpc))[0]
     assert found.seen == "cannot listen on 192.0.2.1:7946: cannot assign requested address"
     assert found.advice == "choose another address with -bind"
 
@@ -314,7 +317,7 @@ def test_an_address_that_the_host_does_not_have_is_no_port_in_use(loopback: Loop
 def test_a_port_that_two_settings_have_is_found(loopback: LoopbackAllocator) -> None:
     bind, rpc = loopback.endpoint(), str(loopback.endpoint())
     config = AgentConfig("n", bind_host=bind.host, bind_port=bind.port, rpc_addr=rpc, metrics_addr=rpc)
-    found = start.check_start(config)[2]
+    found = start.diagnose_start(config)[2]
     assert seen(found) == ("error", f"cannot listen on {rpc}: address already in use")
 
 
@@ -327,17 +330,17 @@ def test_a_snapshot_that_cannot_be_written_is_found(tmp_path: Path) -> None:
         (tmp_path, "error", f"{tmp_path} is a directory"),
         (file / "snapshot", "error", f"{file} is no directory"),
     ):
-        assert seen(start.check_snapshot(str(path))) == (status, text)
+        assert seen(start.diagnose_snapshot(str(path))) == (status, text)
 
 
 def test_unencrypted_gossip_is_a_warning_where_other_hosts_reach_it() -> None:
     for address, status in (("127.0.0.5", "ok"), ("::1", "ok"), ("0.0.0.0", "warning"), ("10.1.2.3", "warning")):
-        assert start.check_encryption(address, encrypted=False).status.value == status
-        assert start.check_encryption(address, encrypted=True).status is Status.OK
+        assert start.diagnose_encryption(address, encrypted=False).status.value == status
+        assert start.diagnose_encryption(address, encrypted=True).status is Status.OK
 
 
 def test_the_effects_of_the_timing_are_shown() -> None:
-    assert start.check_timing(AgentConfig("n", probe_interval=2.0)).seen == (
+    assert start.diagnose_timing(AgentConfig("n", probe_interval=2.0)).seen == (
         "a lost host is detected after 12 s (rarely 18 s) with 10 members, 20 s (rarely 26 s) with 100 members, "
         "28 s (rarely 34 s) with 1,000 members; an idle agent sends about 227, 206 and 1,494 bytes a second"
     )

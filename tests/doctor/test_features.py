@@ -8,7 +8,7 @@ import pytest
 from serfmp.cli.main import main
 from serfmp.doctor import discovery
 from serfmp.doctor.cluster import Subject
-from serfmp.doctor.orchestration import check_state_dir, check_values
+from serfmp.doctor.orchestration import diagnose_state_dir, diagnose_values
 from tests.harness.commands import run_command
 
 STATS = {"values": "3", "values_bytes": "10", "values_refused": "0", "values_digest": "00ff"}
@@ -25,13 +25,13 @@ STATS = {"values": "3", "values_bytes": "10", "values_refused": "0", "values_dig
     ],
 )
 def test_values_near_a_limit_refused_or_not_saved_are_reported(change, status, seen):
-    (finding,) = check_values(STATS | change)
+    (finding,) = diagnose_values(STATS | change)
     assert (finding.status.value, seen in finding.seen) == (status, True), finding
 
 
 def test_faults_of_the_state_directory_are_reported(tmp_path):
     def check(path):
-        (finding,) = check_state_dir(str(path))
+        (finding,) = diagnose_state_dir(str(path))
         return f"{finding.status.value}: {finding.seen}"
 
     state = tmp_path / "state"
@@ -49,13 +49,13 @@ def test_servers_that_refuse_connections_are_errors():
     with socket.socket() as closed:
         closed.bind(("127.0.0.1", 0))
         address = f"127.0.0.1:{closed.getsockname()[1]}"
-        assert discovery.check_dns(address, "serf").seen == "UDP: connection refused; TCP: connection refused"
-        assert discovery.check_http(address, "").seen == "connection refused"
+        assert discovery.diagnose_dns(address, "serf").seen == "UDP: connection refused; TCP: connection refused"
+        assert discovery.diagnose_http(address, "").seen == "connection refused"
 
 
 def test_the_servers_of_an_agent_on_another_host_are_not_asked():
     subject = Subject(None, (), False, {"dns_addr": "127.0.0.1:1", "dns_domain": "serf", "http_addr": "127.0.0.1:1"})
-    findings = discovery.check_discovery(subject, "tls://other.invalid:7373", "")
+    findings = discovery.diagnose_discovery(subject, "tls://other.invalid:7373", "")
     assert [(finding.check, finding.status.value) for finding in findings] == [("dns", "skipped"), ("http", "skipped")]
 
 

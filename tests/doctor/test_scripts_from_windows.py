@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from serfmp.doctor.finding import Status
-from serfmp.doctor.handlers import check_handlers
+from serfmp.doctor.handlers import diagnose_handlers
 
 
 @pytest.mark.parametrize(
@@ -31,6 +31,6 @@ def test_a_script_is_reported_only_if_its_interpreter_cannot_read_it(
 ) -> None:
     (tmp_path / "x").write_bytes(content)
     (tmp_path / "x").chmod(0o755)
-    (finding,) = check_handlers({"event_handlers": [command]}, str(tmp_path))
+    (finding,) = diagnose_handlers({"event_handlers": [command]}, str(tmp_path))
     assert finding.status is (Status.ERROR if fault else Status.OK)
     assert fault in finding.seen

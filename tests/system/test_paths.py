@@ -13,7 +13,7 @@ from typing import Final
 
 import pytest
 
-from serfmp.agent.logs.logger import check_log_file, open_log_file
+from serfmp.agent.logs.logger import open_log_file, validate_log_file
 from serfmp.agent.runtime_directory import RuntimeDirectory, lock_snapshot
 from serfmp.agent.sockets import UnixListener
 from serfmp.config.keyring import read_keyring_file
@@ -189,7 +189,7 @@ def listen(path: str) -> None:
 @pytest.mark.parametrize(
     "use",
     [
-        check_log_file,
+        validate_log_file,
         listen,
         lock_snapshot,
         open_log_file,

@@ -5,7 +5,7 @@ from random import Random
 import pytest
 
 from serfmp.errors import UserError
-from serfmp.model.values import KEYS_LIMIT, MAP_LIMIT, VALUE_LIMIT, check_key
+from serfmp.model.values import KEYS_LIMIT, MAP_LIMIT, VALUE_LIMIT, validate_key
 from serfmp.values import value_map
 from serfmp.values.value_map import TOMBSTONES_LIMIT, ValueMap, in_parts, read_entry
 
@@ -42,13 +42,13 @@ def test_merges_give_the_same_map_in_any_order(seed):
 
 @pytest.mark.parametrize("key", ["a", "app/config.json", "A_b-c/d:e@f+g/.h/..i", "x" * 128])
 def test_a_key_is_accepted(key):
-    check_key(key)
+    validate_key(key)
 
 
 @pytest.mark.parametrize("key", ["", "/a", "a/", "a//b", "..", "a/../b", "a/.", "-a", "a b", "a\n", "é", "x" * 129])
 def test_a_key_that_is_unsafe_as_a_file_name_is_refused(key):
     with pytest.raises(UserError, match="key"):
-        check_key(key)
+        validate_key(key)
 
 
 def test_an_entry_beyond_a_limit_is_invalid():

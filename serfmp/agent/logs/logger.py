@@ -41,7 +41,7 @@ QUEUE_CHARACTERS: Final[
 ] = 1024 * 1024
 """Maximum number of characters of log lines queued for the log file; as many for syslog."""
 
-PATH_CHECK_INTERVAL: Final = 1.0
+PATH_POLL_INTERVAL: Final = 1.0
 """Seconds between two checks whether the path still names the open log file."""
 
 END_INTERVAL: Final = 0.01
@@ -58,7 +58,7 @@ def open_log_file(path: str) -> int:
     return descriptor
 
 
-def check_log_file(path: str, *, create: bool = False) -> None:
+def validate_log_file(path: str, *, create: bool = False) -> None:
     """Raise `UserError` if the log file cannot be written. Without `create`, a missing file is not created."""
     place = Path(path)
     try:
@@ -103,7 +103,7 @@ class LogFile:
     def _close_old(self) -> None:
         """Close the file if its path names another one."""
         now = time.monotonic()
-        if self._descriptor is None or (not self.must_reopen and now - self._checked_at < PATH_CHECK_INTERVAL):
+        if self._descriptor is None or (not self.must_reopen and now - self._checked_at < PATH_POLL_INTERVAL):
             return
         self._checked_at = now
         own = os.fstat(self._descriptor)

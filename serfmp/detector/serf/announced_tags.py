@@ -35,7 +35,7 @@ from serfmp.detector.swim.timers import NO_TIMER
 from serfmp.errors import UserError, suggestion
 from serfmp.model.owned_tags import DRAINS_TABLE, KEY_SEPARATOR, Drain, OfferedService
 from serfmp.model.requests import DrainRequest, HealthRequest, RequestId
-from serfmp.services.announcing import check_room, derive_tags, drain_services, owned_keys
+from serfmp.services.announcing import derive_tags, drain_services, owned_keys, validate_room
 from serfmp.services.instances import DRAIN_TAG, TAG_PREFIX, ordinary_tags, read_instances
 from serfmp.wire.msgpack_raw import items, pack, read_value, real, text
 from serfmp.wire.tags import add_version, encode_tags
@@ -121,7 +121,7 @@ class AnnouncedTags:
 
     # --- changes by the operator --------------------------------------------------------------------------------------
 
-    def check(self, tags: Mapping[str, str], services: tuple[OfferedService, ...], touched: set[str]) -> None:
+    def validate(self, tags: Mapping[str, str], services: tuple[OfferedService, ...], touched: set[str]) -> None:
         """Raise `UserError` if a change does not fit, or if a key that it sets or deletes is that of an owned tag."""
         config = self._context.config
         owned = owned_keys(services, config.orchestration)
@@ -130,12 +130,12 @@ class AnnouncedTags:
         for key in sorted(touched & owned.keys()):
             if key in tags or key not in self.tags:
                 raise UserError(f"the agent sets the tag {key} itself; change it with {owned[key]}")
-        check_room(tags, services, config.orchestration, config.serf_protocol, is_drained=bool(self.drains))
+        validate_room(tags, services, config.orchestration, config.serf_protocol, is_drained=bool(self.drains))
 
     def change(
         self, tags: dict[str, str], services: tuple[OfferedService, ...], finished: Callable[[], None] | None
     ) -> None:
-        """Announce a checked change. `finished` is called when it was sent often enough."""
+        """Announce a validated change. `finished` is called when it was sent often enough."""
         if tags != self.tags:
             self._context.effects.append(TagsChanged(tags))
         former = derive_tags(self.tags, self.services, orchestration=False, passing=self._leases, is_drained=False)
@@ -233,7 +233,7 @@ class AnnouncedTags:
         if request.drain:
             if len(request.reason) > REASON_LIMIT:
                 raise UserError(f"the reason has {len(request.reason)} characters; the maximum is {REASON_LIMIT}")
-            check_room(self.tags, self.services, config.orchestration, config.serf_protocol, is_drained=True)
+            validate_room(self.tags, self.services, config.orchestration, config.serf_protocol, is_drained=True)
             new = Drain(request.owner, request.reason, context.wall_time(), request.service)
             present = self.drains.get(new.key, new)
             self._set_drain(new.key, replace(present, reason=request.reason or present.reason))

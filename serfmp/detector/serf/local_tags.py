@@ -75,7 +75,7 @@ class LocalTags:
             tags = {key: value for key, value in present.tags.items() if key not in request.delete} | dict(request.set)
             services = present.services if request.services is None else request.services
             try:
-                present.check(tags, services, {*request.set, *request.delete})
+                present.validate(tags, services, {*request.set, *request.delete})
             except UserError as error:
                 self._answer(change, str(error))
             else:

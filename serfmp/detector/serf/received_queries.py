@@ -46,7 +46,7 @@ FAILURES: Final = 64
 """Flag of a query that requests failures of handlers, and of such a failure. Serf ignores it."""
 KEY_QUERIES: Final = frozenset(INTERNAL + name for name in ("install-key", "use-key", "remove-key", "list-keys"))
 """Queries that crash agents of Serf if their payload is empty."""
-EXPIRY_CHECK: Final = 1.0
+EXPIRY_POLL: Final = 1.0
 """Seconds between removals of expired queries from the gossip queue. Without peers, the queue would keep them."""
 RELAY_PROTOCOL: Final = 5
 """Lowest gossip protocol of nodes that can relay."""
@@ -156,7 +156,7 @@ class ReceivedQueries:
         self._gossip.enqueue(self._queue, message, name, lambda: self._end_gossip(name), sender=sender)
         if not self._checks_expiry:
             self._checks_expiry = True
-            self._context.after(EXPIRY_CHECK, self._drop_expired)
+            self._context.after(EXPIRY_POLL, self._drop_expired)
 
     def _end_gossip(self, name: str) -> None:
         del self._deadlines[name]
@@ -167,7 +167,7 @@ class ReceivedQueries:
             self._queue.discard(name)
         self._checks_expiry = bool(self._deadlines)
         if self._checks_expiry:
-            self._context.after(EXPIRY_CHECK, self._drop_expired)
+            self._context.after(EXPIRY_POLL, self._drop_expired)
 
     def _deliver(self, query: QueryMessage, deadline: float) -> None:
         opened = OpenQuery(

@@ -1,8 +1,8 @@
 """Finds out where a write is stored and applied, for `-wait`, `-wait-applied` and `serfmp value status`.
 
-In each gossip interval the node sends a *check* to the peers that have not reached the goal. A peer answers with its
-*status*, which counts as stored only when its file has the write or one that wins over it. Checks carry no value and
-cause no transfer: in a large cluster, all peers would fetch the value from the writer at once.
+In each gossip interval the node sends a *status request* to the peers that have not reached the goal. A peer answers
+with its *status*, which counts as stored only when its file has the write or one that wins over it. The requests carry
+no value and cause no transfer: in a large cluster, all peers would fetch the value from the writer at once.
 
 Failed members count among the members, because an agent that is cut off sees all others as failed. A wait does not end
 before most members have the write, but it does not wait for failed ones beyond that.
@@ -23,9 +23,9 @@ from serfmp.detector.values.writes import ValueWrites
 from serfmp.errors import UserError
 from serfmp.model.requests import AwaitValueRequest, HandledValuesRequest, RequestId
 from serfmp.model.value_status import Goal, MemberValue, ValueState, ValueStatus
-from serfmp.model.values import check_key
+from serfmp.model.values import validate_key
 from serfmp.values.value_map import ValueMap
-from serfmp.wire.value_messages import ValuesCheck, ValuesConfirm, ValuesStatus
+from serfmp.wire.value_messages import ValuesConfirm, ValuesStatus, ValuesStatusRequest
 
 WAITS_LIMIT: Final[Annotated[int, Bound("the request is refused")]] = 16
 """Maximum number of writes for whose confirmations clients wait."""
@@ -33,17 +33,17 @@ WAITS_LIMIT: Final[Annotated[int, Bound("the request is refused")]] = 16
 DETAIL_LIMIT: Final[Annotated[int, Bound("the rest is cut off")]] = 640
 """Maximum number of bytes of the reason why a member has not stored or applied a write."""
 
-CHECKS_PER_ROUND: Final = 128
+ASKED_PER_ROUND: Final = 128
 """Maximum number of peers that are asked about one write in a gossip interval."""
 
 
 class _Wait(msgspec.Struct):
-    check: ValuesCheck
+    asked: ValuesStatusRequest
     goal: Goal
     deadline: float
     answers: dict[str, MemberValue] = msgspec.field(default_factory=dict)
     done: set[str] = msgspec.field(default_factory=set)
-    """Members that need no further check."""
+    """Members that need not be asked again."""
 
     def add(self, answer: MemberValue) -> None:
         """Record an answer, unless it is a late one from before the goal."""
@@ -55,7 +55,7 @@ class _Wait(msgspec.Struct):
 
 
 class Confirmations:
-    """The waiting requests, and the answers to the checks of peers.
+    """The waiting requests, and the answers to the status requests of peers.
 
     `find_unseen()` returns former members that the agent has not reached, and why it may not know its cluster.
     """
@@ -81,13 +81,13 @@ class Confirmations:
 
     def request(self, id: RequestId, request: AwaitValueRequest) -> None:
         """Begin to wait. Raise `UserError`."""
-        check_key(request.key)
+        validate_key(request.key)
         if len(self._waits) >= WAITS_LIMIT:
             raise UserError(f"{WAITS_LIMIT} clients wait for values already; the write spreads without waiting, too")
         known = self._values.entries.get(request.key)
         digest = known.digest if known is not None and known.version == request.version else b""
-        check = ValuesCheck(self._context.config.node, request.key, request.version, digest, wants_status=True)
-        self._waits[id] = _Wait(check, request.goal, self._context.now + request.timeout)
+        asked = ValuesStatusRequest(self._context.config.node, request.key, request.version, digest, wants_status=True)
+        self._waits[id] = _Wait(asked, request.goal, self._context.now + request.timeout)
         self._ask(id)
 
     def _ask(self, id: RequestId) -> None:
@@ -95,12 +95,12 @@ class Confirmations:
         if wait is None or self._try_to_end(id, wait):
             return
         open_names = [name for name in self._peers.names if name not in wait.done]
-        self._peers.send_packet(context.rng.sample(open_names, min(len(open_names), CHECKS_PER_ROUND)), wait.check)
+        self._peers.send_packet(context.rng.sample(open_names, min(len(open_names), ASKED_PER_ROUND)), wait.asked)
         context.timers.at(min(wait.deadline, context.now + context.profile.gossip_interval), lambda: self._ask(id))
 
     def _try_to_end(self, id: RequestId, wait: _Wait) -> bool:
         """Answer a request if it has reached its goal or its deadline. Return whether it has."""
-        own, is_late = self._examine(wait.check), self._context.now >= wait.deadline
+        own, is_late = self._examine(wait.asked), self._context.now >= wait.deadline
         wait.done.discard(own.node)
         wait.add(own)
         if not (is_late or wait.done.issuperset((own.node, *self._peers.names))):
@@ -123,7 +123,7 @@ class Confirmations:
         for name, answer in wait.answers.items():
             if name == own or (name in members and (answer.is_stored or members[name].state is not ValueState.DOWN)):
                 members[name] = answer
-        return ValueStatus(wait.check.version, tuple(members[name] for name in sorted(members)), doubt)
+        return ValueStatus(wait.asked.version, tuple(members[name] for name in sorted(members)), doubt)
 
     def receive_answer(self, message: ValuesConfirm | ValuesStatus) -> None:
         """Count an answer, and end the requests for which it is the last one."""
@@ -135,7 +135,7 @@ class Confirmations:
             answer = MemberValue(message.sender, True, ValueState.UNKNOWN, "its version of serfmp cannot say")
         write = message.key, message.version, message.digest
         for waiting, wait in list(self._waits.items()):
-            if write == (wait.check.key, wait.check.version, wait.check.digest):
+            if write == (wait.asked.key, wait.asked.version, wait.asked.digest):
                 wait.add(answer)
                 if len(wait.done) >= len(self._peers.names):
                     self._try_to_end(waiting, wait)
@@ -150,19 +150,19 @@ class Confirmations:
         """Drop the report about a key that has left the map."""
         self._handled.pop(key, None)
 
-    def receive_check(self, check: ValuesCheck) -> None:
-        """Answer the check of a peer."""
-        own = self._examine(check)
-        write = own.node, check.key, check.version, check.digest
-        if check.wants_status:
-            self._peers.send_packet([check.sender], ValuesStatus(*write, own.is_stored, own.state.value, own.detail))
+    def receive_status_request(self, asked: ValuesStatusRequest) -> None:
+        """Answer the status request of a peer."""
+        own = self._examine(asked)
+        write = own.node, asked.key, asked.version, asked.digest
+        if asked.wants_status:
+            self._peers.send_packet([asked.sender], ValuesStatus(*write, own.is_stored, own.state.value, own.detail))
         elif own.is_stored:
-            self._peers.send_packet([check.sender], ValuesConfirm(*write))
+            self._peers.send_packet([asked.sender], ValuesConfirm(*write))
 
-    def _examine(self, check: ValuesCheck) -> MemberValue:
+    def _examine(self, asked: ValuesStatusRequest) -> MemberValue:
         """Return the state of a write on this node."""
-        entry, stored = self._values.entries.get(check.key), self._writes.stored.get(check.key)
-        rank = check.version, check.digest
+        entry, stored = self._values.entries.get(asked.key), self._writes.stored.get(asked.key)
+        rank = asked.version, asked.digest
         is_stored = stored is not None and stored.rank >= rank
         if entry is None or entry.rank < rank:
             state, detail = (
@@ -171,10 +171,10 @@ class Confirmations:
             )
         elif not is_stored:
             state, detail = ValueState.LACKING, self._writes.file.error or "it is not on the disk yet"
-        elif entry.version > check.version or check.digest not in {b"", entry.digest}:
+        elif entry.version > asked.version or asked.digest not in {b"", entry.digest}:
             state, detail = ValueState.REPLACED, f"it has version {entry.version} by {entry.writer}"
         else:
-            digest, state, detail = self._handled.get(check.key, (b"", ValueState.PENDING, ""))
+            digest, state, detail = self._handled.get(asked.key, (b"", ValueState.PENDING, ""))
             if digest != entry.digest:
                 state, detail = ValueState.PENDING, "the worker has not reported on it yet"
         return MemberValue(self._context.config.node, is_stored, state, _cut(detail))

@@ -138,8 +138,8 @@ class RetainedValues:
             case wire.ValuesEntries():
                 self._merge(message.entries, message.sender)
                 self._doubts.note_entries(message.entries)
-            case wire.ValuesCheck():
-                self._confirmations.receive_check(message)
+            case wire.ValuesStatusRequest():
+                self._confirmations.receive_status_request(message)
             case wire.ValuesConfirm() | wire.ValuesStatus():
                 self._confirmations.receive_answer(message)
 

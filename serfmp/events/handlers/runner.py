@@ -27,7 +27,7 @@ from serfmp.system.orphans import claim_scripts
 from serfmp.system.scripts import Group
 from serfmp.text.plurals import counted
 
-CHECK_PERIOD: Final = 1.0
+POLL_PERIOD: Final = 1.0
 """Seconds between checks of background processes and of long runs."""
 
 TERM_TIME: Final = 2.0
@@ -80,7 +80,7 @@ class Runner:
         self._retained: Collection[HandlerSpec] = ()
         self.is_stopping = False
         self._watch = RunWatch(SLOTS - RESERVED_SLOTS, self._log)
-        self._loop.call_every(CHECK_PERIOD, self._check)
+        self._loop.call_every(POLL_PERIOD, self._poll)
 
     def start(self, invocation: Invocation, on_end: Callable[[Result], None]) -> Run:
         """Start a run as `Executor.start` does, and stop it at the timeout of its handler."""
@@ -167,7 +167,7 @@ class Runner:
     def _handler_runs(self) -> list[WatchedRun]:
         return [watched for watched in self._running.values() if watched.invocation.cause.tick is None]
 
-    def _check(self) -> None:
+    def _poll(self) -> None:
         self.children.count_groups()
         self.retain(self._retained)
         self._watch.check(self._handler_runs(), self._loop.clock())

@@ -10,7 +10,7 @@ wait until the agent is sure of its map and the handler has nothing else to do.
 
 A handler that renders a file reads all values itself, so it runs once for all changes of a moment and needs no record.
 
-The worker reports the state of each key to the detector, which answers the checks of writers with it.
+The worker reports the state of each key to the detector, which answers the status requests of writers with it.
 """
 
 from __future__ import annotations

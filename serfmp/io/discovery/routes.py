@@ -97,7 +97,7 @@ class OwnRoutes:
         return self._answer(name, f"prometheus/{name}{options.key('passing', 'tag')}", build)
 
     def _answer(self, name: str, key: str, build: Callable[[], bytes]) -> HttpResponse:
-        catalog, service = self._catalog, _check_name(name)
+        catalog, service = self._catalog, _validate_name(name)
         if service is None:
             require_names(catalog)
         body = require_evidence(catalog, service, self._bodies.get(key, build))
@@ -228,7 +228,7 @@ def _event(kind: bytes, data: bytes) -> bytes:
     return b"event: %s\ndata: %s\n\n" % (kind, data)
 
 
-def _check_name(name: str) -> str | None:
+def _validate_name(name: str) -> str | None:
     """Return the name of a service, or None for all services."""
     if name and not is_service_name(name):
         raise RequestError(400, f"'{visible(name)}' is not the name of a service, which has {NAME_RULE}.")

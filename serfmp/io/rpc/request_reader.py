@@ -142,13 +142,13 @@ class RequestReader:
         try:
             self._scanner.skip()
         except msgpack.OutOfData:
-            self._check_size(len(self._buffer))
+            self._validate_size(len(self._buffer))
             self.is_drained = True
             return False, None
         except (ValueError, msgpack.UnpackException) as error:
             raise WireError(f"invalid MessagePack: {error}") from None
         end = int(self._scanner.tell()) - self._scanner_start
-        self._check_size(end)
+        self._validate_size(end)
         data = self._buffer[self._start : end]
         self._size = len(data)
         self._start = end
@@ -160,7 +160,7 @@ class RequestReader:
         except (ValueError, TypeError, msgpack.UnpackException) as error:
             raise WireError(f"invalid MessagePack: {error}") from None
 
-    def _check_size(self, end: int) -> None:
+    def _validate_size(self, end: int) -> None:
         """Raise `WireError` if the next value, which ends here or later, is too long."""
         if end - self._start > self.limit:
             raise WireError(f"a request is longer than {self.limit} bytes")

@@ -85,7 +85,7 @@ ACCEPTS_PER_ITERATION: Final = 64
 EVENT_INTERVAL: Final = 0.005
 """Minimum seconds between messages of the detector that contain only events."""
 
-STREAM_CHECK_PERIOD: Final = 5.0
+STREAM_POLL_PERIOD: Final = 5.0
 """Seconds between checks whether a client has an event stream, and whether the log has a reader. If not, events and log
 lines may arrive a second late."""
 
@@ -144,7 +144,7 @@ class Server:
         """For new connections; None without TLS."""
         self._handshakes: Handshakes | None = None
         self._loop.before_wait.append(self._flush)
-        self._loop.call_every(STREAM_CHECK_PERIOD, self._check_streams)
+        self._loop.call_every(STREAM_POLL_PERIOD, self._poll_streams)
         child.on(frames.Reconfigure, self._load_certificates)
         child.on(frames.Stop, lambda stop: self._stop(stop.grace))
 
@@ -171,7 +171,7 @@ class Server:
         self._monitor_state.handle_event(event)
         self._detector.acknowledge(event.sequence)
 
-    def _check_streams(self) -> None:
+    def _poll_streams(self) -> None:
         if not any(client.streams for client in self._clients):
             self._commands.delay_events()
         if not self._monitor_state.is_connected and all(client.monitor is None for client in self._clients):

@@ -15,7 +15,7 @@ from serfmp.io.rpc.subscriptions import ChangeQueue
 from serfmp.model.requests import AwaitValueRequest, SetValueRequest
 from serfmp.model.rpc_commands import MEMBER_VALUE, UNSURE, VALUE, WAIT_LIMIT_S
 from serfmp.model.value_status import Goal, ValueStatus
-from serfmp.model.values import check_key
+from serfmp.model.values import validate_key
 from serfmp.process.packing import pack
 
 if TYPE_CHECKING:
@@ -83,7 +83,7 @@ class ValueCommands(CommandGroup):
     """The commands whose names begin with `value-`."""
 
     def _do_value_get(self, client: Connection, request: ClientRequest, key: str) -> None:
-        check_key(key)
+        validate_key(key)
 
         def read() -> list[ValueEntry]:
             entry = self._replica.values.get(key)
@@ -137,7 +137,7 @@ class ValueCommands(CommandGroup):
         by: str,
         applied: bool,
     ) -> None:
-        _check_wait(wait)
+        _validate_wait(wait)
 
         def on_written(version: int | None, error: str) -> None:
             def on_spread(status: ValueStatus | None, error: str) -> None:
@@ -160,8 +160,8 @@ class ValueCommands(CommandGroup):
         self._ask(client, request, SetValueRequest(key, value, by), DETECTOR_TIMEOUT, on_written)
 
     def _do_value_status(self, client: Connection, request: ClientRequest, key: str, wait: float, until: str) -> None:
-        check_key(key)
-        _check_wait(wait)
+        validate_key(key)
+        _validate_wait(wait)
         if until not in {"", *Goal}:
             raise UserError(f"cannot wait until {until!r}; the goals are {', '.join(Goal)}")
         entry, doubt = self._replica.values.get(key), self._replica.values_doubt
@@ -178,7 +178,7 @@ class ValueCommands(CommandGroup):
         self._ask(client, request, asked, DETECTOR_TIMEOUT + wait, on_status)
 
 
-def _check_wait(wait: float) -> None:
+def _validate_wait(wait: float) -> None:
     if not 0 <= wait <= WAIT_LIMIT_S:
         raise UserError(f"cannot wait {wait:g} s for the other members; the time must be 0 to {WAIT_LIMIT_S} s")
 

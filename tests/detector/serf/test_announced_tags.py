@@ -8,7 +8,7 @@ from serfmp.detector.serf.announced_tags import FIRST_RESULT_TIME
 from serfmp.errors import UserError
 from serfmp.model.owned_tags import OfferedService
 from serfmp.model.requests import DrainRequest, HealthRequest, TagsRequest
-from serfmp.services.announcing import check_room
+from serfmp.services.announcing import validate_room
 from serfmp.sim.cluster import Cluster
 from tests.detector.rig import Rig
 
@@ -125,7 +125,7 @@ def test_the_largest_tags_that_are_accepted_leave_room_for_a_drain():
     assert ask(rig, DrainRequest(drain=True)) == [""]
     assert len(rig.node("own").meta) == 512
     with pytest.raises(UserError, match=r"513 bytes.* svc.db 17,"):
-        check_room({"role": "a", "x": "x" * (size + 1)}, (WEB, DB), orchestration=False)
+        validate_room({"role": "a", "x": "x" * (size + 1)}, (WEB, DB), orchestration=False)
 
 
 def test_a_rollout_ends_only_its_own_drain_and_the_operator_all():

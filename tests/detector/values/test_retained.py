@@ -5,7 +5,7 @@ import pytest
 from serfmp.detector.effects import SendPacket
 from serfmp.detector.values.writes import QUEUED_LIMIT, WRITE_RATE
 from serfmp.doctor.finding import Status
-from serfmp.doctor.orchestration import check_values
+from serfmp.doctor.orchestration import diagnose_values
 from serfmp.model.requests import AwaitValueRequest, SetValueRequest
 from serfmp.model.value_status import Goal
 from serfmp.model.values import NEEDS_ORCHESTRATION, VALUE_LIMIT
@@ -141,7 +141,7 @@ def test_an_invalid_entry_or_one_of_a_stranger_is_not_merged(sender, write, refu
 
 
 def warnings(host):
-    found = [finding for finding in check_values(host.core.stats()) if finding.status is Status.WARNING]
+    found = [finding for finding in diagnose_values(host.core.stats()) if finding.status is Status.WARNING]
     return [line for line in host.logs if "WARN" in line], str(found) if found else ""
 
 
