@@ -212,6 +212,7 @@ def _print_configuration(source: ConfigSource, form: str) -> None:
     from serfmp.doctor.host import diagnose_runtime_dir
     from serfmp.doctor.orchestration import diagnose_state_dir
     from serfmp.doctor.start import diagnose_start, diagnose_timing
+    from serfmp.model.handler_specs import PythonCall
 
     if form not in {"text", "json"}:
         raise UserError(f"Invalid format: {form}")
@@ -229,4 +230,7 @@ def _print_configuration(source: ConfigSource, form: str) -> None:
     if any(getattr(config, name) for name in TUNED):
         timing = diagnose_timing(config)
         warn(f"==> {timing.check}: {timing.seen}")
+    for spec in config.handlers:
+        if isinstance(spec.action, PythonCall):
+            warn(visible(f"==> Python handler {spec.title}: {','.join(map(str, spec.patterns))}={spec.action.text}"))
     print_settings(source.rows(config), form)

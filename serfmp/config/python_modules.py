@@ -23,7 +23,7 @@ from serfmp.config.features import python_calls, validate_value_handlers
 from serfmp.config.handlers import HANDLERS_LIMIT, parse_object
 from serfmp.config.settings import AgentConfig
 from serfmp.errors import UserError, system_error_text
-from serfmp.model.handler_specs import HandlerSpec
+from serfmp.model.handler_specs import HandlerSpec, PythonCall
 from serfmp.system.children import INTERPRETER_VARIABLES, interpreter_command
 from serfmp.system.commands import own_environment
 from serfmp.system.scripts import Group, Spawner, open_channel
@@ -45,6 +45,16 @@ class _Found(msgspec.Struct):
     place: str
     entry: str
     """The handler object, as JSON."""
+    function: str
+    """How a host finds the function. A handler object can name only a variable of the module."""
+    origin: str
+    """The same for one function in all processes that import it."""
+    declared: str
+    """Filters and options, for comparisons."""
+    is_own: bool
+    """Whether the searched module has declared it, and not one that it imports."""
+    fault: str
+    """Why the function cannot be reached; empty if it can."""
 
 
 class _Report(msgspec.Struct):
@@ -174,28 +184,37 @@ class Inspection:
         """Return the decorated handlers, and add their mistakes to `faults`."""
         specs = []
         places = {spec.name: "event_handlers" for spec in self._config.handlers}
-        seen = set()
+        for module, found in self._choose(reports, faults):
+            try:
+                spec = parse_object(json.loads(found.entry))
+                validate_limits([spec])
+            except UserError as error:
+                faults += [f"{found.place}: {line.lstrip('.')}" for line in str(error).split("\n")]
+                continue
+            if spec.name in places:
+                other = places[spec.name]
+                faults.append(f"{found.place}: the name '{spec.name}' is also used in {other}; set name=")
+            places[spec.name] = found.place
+            specs.append(structs.replace(spec, action=PythonCall(module, found.function)))
+        return specs
+
+    def _choose(self, reports: dict[str, _Report], faults: list[str]) -> list[tuple[str, _Found]]:
+        """Return each marked function once, with the module that its hosts import. Several may have reported it."""
+        chosen: dict[str, tuple[str, _Found]] = {}
         for module in self._searched:
             if not (reports[module].handlers or reports[module].errors):
                 faults.append(f"{module}: it has no handler; decorate a function, for example with @user_event")
             for found in reports[module].handlers:
-                entry = json.loads(found.entry)
-                # A function that one module imports from another is one handler.
-                if (key := (found.place, str(entry["on"]), entry["name"])) in seen:
+                if found.fault:
+                    faults.append(f"{found.place}: {found.fault}")
                     continue
-                seen.add(key)
-                try:
-                    spec = parse_object(entry)
-                    validate_limits([spec])
-                except UserError as error:
-                    faults += [f"{found.place}: {line.lstrip('.')}" for line in str(error).split("\n")]
-                    continue
-                if spec.name in places:
-                    other = places[spec.name]
-                    faults.append(f"{found.place}: the name '{spec.name}' is also used in {other}; set name=")
-                places[spec.name] = found.place
-                specs.append(spec)
-        return specs
+                _, first = chosen.setdefault(found.origin, (module, found))
+                if first.declared != found.declared:
+                    advice = "decorate it in one module, and call it from a new handler in the other"
+                    faults.append(f"{found.place}: this function has other decorators in {first.place}; {advice}")
+                elif found.is_own and not first.is_own:
+                    chosen[found.origin] = module, found
+        return list(chosen.values())
 
 
 def _find_report(received: bytearray) -> bytearray:

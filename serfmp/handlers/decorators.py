@@ -10,14 +10,13 @@ import inspect
 import os
 import sys
 from collections.abc import Callable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Final, Generic, Literal, NamedTuple, Protocol, TypedDict, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Final, Generic, Literal, Protocol, TypedDict, TypeVar, overload
 
 from serfmp.handlers.arguments import Event, MemberEvent, Query, UserEvent, ValueChange
+from serfmp.handlers.marks import Mark, find_mark, set_mark
 
 if TYPE_CHECKING:
     from typing import Unpack
-
-_ATTRIBUTE: Final = "__serfmp_handler__"
 
 _EventT = TypeVar("_EventT", bound=Event)
 _ResultT = TypeVar("_ResultT")
@@ -45,26 +44,6 @@ class Options(TypedDict, total=False):
     queue: Mapping[str, int | str]
     max_runs: int
     max_memory: int | str
-
-
-class Mark(NamedTuple):
-    """What the decorators of a function have declared."""
-
-    filters: tuple[str, ...]
-    options: Mapping[str, object]
-    file: str
-    line: int
-
-    def to_object(self, name: str, reference: str) -> dict[str, object]:
-        """Return the handler as in a configuration file. `name` is its default name, `reference` its `python`."""
-        options = {key: _plain(option) for key, option in self.options.items()}
-        return {"name": name, **options, "on": list(self.filters), "python": reference}
-
-
-def find_mark(candidate: object) -> Mark | None:
-    """Return the mark of a handler, and None for any other object, without running code of that object."""
-    mark = inspect.getattr_static(candidate, _ATTRIBUTE, None)
-    return mark if isinstance(mark, Mark) else None
 
 
 def check_function(function: object) -> None:
@@ -140,16 +119,5 @@ def _mark(function: _FunctionT, filters: tuple[str, ...], options: Mapping[str, 
             raise TypeError(f"the decorators of this function give different values for '{key}'")
     user = sys._getframe(2)  # noqa: SLF001  the line of the decorator
     mark = Mark((*filters, *earlier.filters), {**earlier.options, **options}, user.f_code.co_filename, user.f_lineno)
-    setattr(function, _ATTRIBUTE, mark)
+    set_mark(function, mark)
     return function
-
-
-def _plain(option: object) -> object:
-    """Return an option with the types of JSON. Other objects become texts, which the check of the option shows."""
-    if isinstance(option, Mapping):
-        return {str(key): _plain(item) for key, item in option.items()}
-    if isinstance(option, list | tuple | set | frozenset):
-        return [_plain(item) for item in option]
-    if isinstance(option, os.PathLike):
-        return os.fsdecode(option)
-    return option if option is None or isinstance(option, str | int | float) else repr(option)

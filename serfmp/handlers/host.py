@@ -126,7 +126,8 @@ class _Host:
 
             allow_cpu_seconds(self._cpu_seconds)
         if self._function is None:
-            self._function = getattr(Code(self._module, self._code).load(), self._name)
+            code = Code(self._module, self._code)
+            self._function = code.find_function(code.load(), self._name)
             self._code = b""
             # After the import, in which the module may have configured logging itself.
             logging.basicConfig(level=logging.INFO, format="%(levelname)s %(name)s: %(message)s")

@@ -7,21 +7,21 @@ If the import crashes or hangs, `faulthandler` writes the place there instead. W
 
 from __future__ import annotations
 
-import ast
 import faulthandler
 import json
 import os
 import sys
 from typing import TYPE_CHECKING
 
-from serfmp.handlers.decorators import check_function, find_mark
+from serfmp.handlers.decorators import check_function
 from serfmp.handlers.host import UPGRADED, take_socket
 from serfmp.handlers.loading import Code, describe_exception
+from serfmp.handlers.mark_report import report_marks
 from serfmp.system.children import end_with
 from serfmp.wire.host_protocol import VERSION
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator, Sequence
+    from collections.abc import Sequence
     from types import ModuleType
 
 
@@ -48,14 +48,8 @@ def run(version: int) -> int:
 def _inspect(name: str, functions: Sequence[str]) -> dict[str, object]:
     code = Code(name)
     module = code.load()
-    marks = {key: mark for key, candidate in list(vars(module).items()) if (mark := find_mark(candidate))}
     errors = [error for function in functions if (error := _check(module, function))]
-    for path, text in code.sources.values():
-        errors += _find_replaced(path, text, [key for key, mark in marks.items() if mark.file == path])
-    handlers = [
-        {"place": f"{mark.file}:{mark.line}", "entry": json.dumps(mark.to_object(key, f"{name}:{key}"))}
-        for key, mark in marks.items()
-    ]
+    handlers = report_marks(name, module, code.declarations)
     return {"errors": errors, "handlers": handlers, "code": code.pack().hex()}
 
 
@@ -73,16 +67,6 @@ def _check(module: ModuleType, function: str) -> str:
         place = f"{code.co_filename}:{code.co_firstlineno}" if (code := getattr(found, "__code__", None)) else file
         return f"{place}: {function}: {error}"
     return ""
-
-
-def _find_replaced(path: str, text: bytes, names: Collection[str]) -> Iterator[str]:
-    """Yield an error for each decorated function that a later handler with the same name has replaced."""
-    lines: dict[str, int] = {}
-    for node in ast.parse(text).body if names else ():
-        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef) and node.decorator_list and node.name in names:
-            if node.name in lines:
-                yield f"{path}:{node.lineno}: '{node.name}' is also defined in line {lines[node.name]}; rename one"
-            lines[node.name] = node.lineno
 
 
 def _describe(error: BaseException, module: str) -> str:

@@ -16,12 +16,13 @@ import traceback
 import zlib
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from importlib.util import decode_source, find_spec, spec_from_file_location
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import TYPE_CHECKING, Annotated, Any, Final
 
 from serfmp.bound import Bound
+from serfmp.handlers.marks import UNNAMED, Declaration, find_handlers, recording
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Callable, Sequence
     from types import CodeType, ModuleType
 
 # ruff: noqa: PTH100, PTH109, PTH112, PTH118, PTH120, PTH123  pathlib would add 0.7 MB to each host
@@ -38,6 +39,8 @@ class Code:
     def __init__(self, module: str, kept: bytes = b"") -> None:
         self.sources: dict[str, tuple[str, bytes]] = {}
         """Path and text by the name of the module."""
+        self.declarations: list[Declaration] = []
+        """The functions that got a mark in `load`."""
         self._directory = ""
         """The directory whose files are the user's own, besides the package of the module."""
         self._room = 0 if kept else KEPT_TEXT
@@ -54,7 +57,18 @@ class Code:
     def load(self) -> ModuleType:
         """Import the module."""
         sys.meta_path.insert(sys.meta_path.index(PathFinder), self)
-        return importlib.import_module(self._name)
+        with recording() as self.declarations:
+            return importlib.import_module(self._name)
+
+    def find_function(self, module: ModuleType, name: str) -> Callable[[Any], object]:
+        """Return the function of a `PythonCall`. `module` is the result of `load`."""
+        if not name.startswith(UNNAMED):
+            function: Callable[[Any], object] = getattr(module, name)
+            return function
+        for handler in find_handlers(module, self.declarations):
+            if UNNAMED + handler.name == name:
+                return handler.function
+        raise LookupError(f"this import of {module.__name__} has not declared the handler '{name[1:]}'")
 
     def pack(self) -> bytes:
         """Return what a host needs to import the same code."""

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, TypedDict, TypeVar
 from serfmp.config.handlers import parse_object
 from serfmp.errors import UserError
 from serfmp.handlers.arguments import Check, Event, Member, MemberEvent, Query, UserEvent, ValueChange, to_output
-from serfmp.handlers.decorators import find_mark
+from serfmp.handlers.marks import find_mark
 from serfmp.model.handler_specs import Pattern
 
 if TYPE_CHECKING:

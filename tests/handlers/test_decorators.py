@@ -12,7 +12,7 @@ from serfmp.config.handlers import parse_handlers, parse_object
 from serfmp.errors import UserError
 from serfmp.handlers import member_failed, member_leave, on, query, testing, user_event, value
 from serfmp.handlers.arguments import CheckFailedError
-from serfmp.handlers.decorators import find_mark
+from serfmp.handlers.marks import find_mark
 from serfmp.services.specs import parse_services
 
 

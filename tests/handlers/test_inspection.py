@@ -2,6 +2,7 @@
 
 import contextlib
 import os
+from pathlib import Path
 
 import pytest
 
@@ -11,6 +12,9 @@ from serfmp.errors import UserError
 
 HEAD = "from serfmp.handlers import *\n"
 HANDLER = HEAD + "@user_event\ndef {}(event): pass\n"
+HIDE = "def hide(f): return lambda e: f(e)\n"
+WRAP = "import functools\ndef wrap(f): return functools.wraps(f)(lambda e: f(e))\n"
+FACTORY = HEAD + "def make():\n @query\n def made(e): pass\n return made\n"
 
 
 @pytest.fixture
@@ -61,7 +65,12 @@ def test_files_directories_packages_and_modules_are_searched(inspect):
         (HEAD + "@query(timeout='soon')\ndef a(e): pass", r"ops.py:2: timeout: "),
         (HEAD + "@query(retires=1)\ndef a(e): pass", r"ops.py:2: retires: unknown key \(did you mean retries"),
         (HEAD + "@query\ndef a(): pass", r"ops.py:2: TypeError: a handler must take one argument"),
-        (HEAD + "@query\ndef a(e): pass\n@user_event\ndef a(e): pass", r"ops.py:5: 'a' is also defined in line 3"),
+        (HEAD + "@query\ndef a(e): pass\n@user_event\ndef a(e): pass", r"ops.py:2: 'a' is also defined in .*:4"),
+        (HEAD + "@query\ndef a(e): pass\ndef a(e): pass", r"ops.py:2: 'a' cannot be reached: .* no handler"),
+        (HEAD + HIDE + "@hide\n@query\ndef a(e): pass", r"ops.py:4: 'a' cannot be reached: @hide hides it"),
+        (HEAD + HIDE + "@query\n@hide\n@user_event\ndef a(e): pass", r"ops.py:5: 'a' cannot be reached: @hide"),
+        (HEAD + HIDE + "def f():\n @hide\n @query\n def a(e): pass\nf()", r"ops.py:5: 'a' cannot be reached"),
+        (HEAD + "for x in 'ab':\n @query(x)\n def a(e): pass", r"ops.py:3: the name 'a' .* set name="),
         (HEAD + "@query\ndef a(e): pass\n@query(name='a')\ndef b(e): pass", r"ops.py:4: the name 'a' .*ops.py:2"),
         (HEAD + "@value\ndef a(e): pass", r"'a' is for retained values"),
     ],
@@ -86,3 +95,36 @@ def test_the_mistakes_of_all_modules_are_reported_at_once(inspect):
         )
     for text in ("missing.py: no such file", "rename the file", "(did you mean deploy?)", "ops.py:2: ping: a handler"):
         assert text in str(caught.value)
+
+
+@pytest.mark.parametrize(
+    ("files", "expected"),
+    [
+        ({"a": HANDLER.format("run") + "again = run"}, ["run user a.py:run"]),
+        ({"a": "from b import run as other", "b": HANDLER.format("run")}, ["run user b.py:run"]),
+        ({"a": "from _b import run as other", "_b": HANDLER.format("run")}, ["other user a.py:other"]),
+        ({"a": "import _c", "b": "import _c", "_c": HANDLER.format("run")}, ["run user a.py:@run"]),
+        (
+            {"a": HEAD + "for x in 'pq':\n @query(x, name=x)\n def f(e): pass"},
+            ["p query:p a.py:@p", "q query:q a.py:f"],
+        ),
+        (
+            {"a": "import _c\nx = _c.make()", "b": "import _c\ny = _c.make()", "_c": FACTORY},
+            ["x query a.py:x", "y query b.py:y"],
+        ),
+        ({"a": HEAD + WRAP + "@wrap\n@query\n@wrap\n@user_event\ndef f(e): pass"}, ["f query,user a.py:f"]),
+        ({"a": WRAP + HANDLER.format("f") + "g = query(wrap(f))"}, ["f user a.py:f", "g query a.py:g"]),
+    ],
+)
+def test_each_mark_is_one_handler(inspect, files, expected):
+    config = inspect({f"h/{name}.py": text for name, text in files.items()}, handlers=["h"])
+    assert [
+        f"{spec.name} {','.join(map(str, spec.patterns))} {Path(spec.action.module).name}:{spec.action.function}"
+        for spec in config.handlers
+    ] == expected
+
+
+def test_a_function_that_two_modules_decorate_is_refused(inspect):
+    files = {"h/a.py": HANDLER.format("run"), "h/b.py": HEAD + "import a\nquery(a.run)"}
+    with pytest.raises(UserError, match=r"b.py:3: this function has other decorators in .*a.py:2"):
+        inspect(files, handlers=["h"])

@@ -1,0 +1,157 @@
+"""Records what decorators declare while a module is imported, and finds the object to call for each handler.
+
+A decorator calls `set_mark`. Inside `recording`, each function that gets a mark becomes one `Declaration`, however many
+names it has afterwards. Outside of it nothing is kept, so tests and other programs can import handlers freely.
+
+Other decorators may wrap a marked function. With `functools.wraps` the wrapper has the same mark, so a name in the
+module leads to it, and the wrapper is called. A function without a name, as from a loop, is called directly.
+"""
+
+from __future__ import annotations
+
+import inspect
+import os
+import sys
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from types import ModuleType
+from typing import Any, Final, NamedTuple
+
+UNNAMED: Final = "@"
+"""Precedes the name of a handler in place of a function's name, if the searched module has no name for the function."""
+
+_ATTRIBUTE: Final = "__serfmp_handler__"
+
+
+class Mark(NamedTuple):
+    """What the decorators of a function have declared."""
+
+    filters: tuple[str, ...]
+    options: Mapping[str, object]
+    file: str
+    line: int
+    number: int | None = None
+    """Index of its `Declaration`; None outside `recording`."""
+
+    def to_object(self, name: str, reference: str) -> dict[str, object]:
+        """Return the handler as in a configuration file. `name` is its default name, `reference` its `python`."""
+        options = {key: _plain(option) for key, option in self.options.items()}
+        return {"name": name, **options, "on": list(self.filters), "python": reference}
+
+
+@dataclass(slots=True)
+class Declaration:
+    """A function that got a mark during an import."""
+
+    function: Callable[[Any], object]
+    mark: Mark
+    namespace: Mapping[str, Any]
+    """The variables of the module that was being imported. The decorator may stand in a function that it called."""
+    inherited: Mark | None
+    """The mark that the function had as the wrapper of another one."""
+
+    @property
+    def name(self) -> str:
+        """The function's own name."""
+        return getattr(self.function, "__name__", type(self.function).__name__)
+
+
+class Handler(NamedTuple):
+    """A declaration after the import."""
+
+    declaration: Declaration
+    mark: Mark
+    function: Callable[[Any], object]
+    """The marked function, or its outermost wrapper."""
+    variable: str
+    """The name that leads to `function`, in the searched module or in the declaring one; empty if there is none."""
+
+    @property
+    def name(self) -> str:
+        """The name of the handler."""
+        return str(self.mark.options.get("name") or self.variable or self.declaration.name)
+
+
+_recordings: Final[list[list[Declaration]]] = []
+
+
+@contextmanager
+def recording() -> Iterator[list[Declaration]]:
+    """Collect the functions that are marked within the block, in order."""
+    _recordings.append([])
+    try:
+        yield _recordings[-1]
+    finally:
+        _recordings.pop()
+
+
+def find_mark(candidate: object) -> Mark | None:
+    """Return the mark of a handler, and None for any other object, without running code of that object."""
+    mark = inspect.getattr_static(candidate, _ATTRIBUTE, None)
+    return mark if isinstance(mark, Mark) else None
+
+
+def set_mark(function: Callable[[Any], object], mark: Mark) -> None:
+    """Give a function its mark, which includes what its earlier mark has declared."""
+    if _recordings:
+        declarations, earlier = _recordings[-1], find_mark(function)
+        if earlier and earlier.number is not None and declarations[earlier.number].function is function:
+            mark = mark._replace(number=earlier.number)
+            declarations[earlier.number].mark = mark
+        else:
+            mark = mark._replace(number=len(declarations))
+            declarations.append(Declaration(function, mark, _importing_namespace(), earlier))
+    setattr(function, _ATTRIBUTE, mark)
+
+
+def find_handlers(module: ModuleType, declarations: Sequence[Declaration]) -> list[Handler]:
+    """Return the handlers that the import of a module has declared, in order."""
+    namespaces = {id(one.namespace): one.namespace for one in declarations}
+    marked = {key: _marked_variables(namespace) for key, namespace in namespaces.items()}
+    in_module = _marked_variables(vars(module))
+    wrapped = {one.inherited.number for one in declarations if one.inherited}
+    handlers: dict[int | None, Handler] = {}
+    for number, declaration in enumerate(declarations):
+        mark = declaration.mark
+        if declaration.inherited and declaration.inherited.number in handlers:
+            # The wrapped function is a handler too. With its filters here as well, one event would run it twice.
+            mark = mark._replace(filters=mark.filters[: -len(declaration.inherited.filters)])
+        variables = in_module.get(number) or marked[id(declaration.namespace)].get(number)
+        if variables:
+            variable = declaration.name if declaration.name in variables else next(iter(variables))
+            handlers[number] = Handler(declaration, mark, variables[variable], variable)
+        elif number not in wrapped:
+            handlers[number] = Handler(declaration, mark, declaration.function, "")
+    return list(handlers.values())
+
+
+def _marked_variables(namespace: Mapping[str, Any]) -> dict[int | None, dict[str, Any]]:
+    """Return the variables that have a mark, by the number of that mark."""
+    found: dict[int | None, dict[str, Any]] = {}
+    for variable, candidate in list(namespace.items()):
+        if mark := find_mark(candidate):
+            found.setdefault(mark.number, {})[variable] = candidate
+    return found
+
+
+def _importing_namespace() -> Mapping[str, Any]:
+    """Return the variables of the innermost module whose top level is running."""
+    frame = sys._getframe()  # noqa: SLF001
+    while frame.f_code.co_name != "<module>" and frame.f_back:
+        frame = frame.f_back
+    return frame.f_globals
+
+
+def _plain(option: object) -> object:
+    """Return an option with the types of JSON. Other objects become texts, which the check of the option shows."""
+    if isinstance(option, Mapping):
+        return {str(key): _plain(item) for key, item in option.items()}
+    if isinstance(option, set | frozenset):
+        # Sorted, because processes that import the same module must report the same options.
+        return sorted(map(_plain, option), key=str)
+    if isinstance(option, list | tuple):
+        return [_plain(item) for item in option]
+    if isinstance(option, os.PathLike):
+        return os.fsdecode(option)
+    return option if option is None or isinstance(option, str | int | float) else repr(option)
