@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Final
 
 from serfmp.cli.catalog import COMMANDS, load_command
-from serfmp.cli.flags import OptionsT, Subcommand
+from serfmp.cli.command import Command
 from serfmp.cli.help import rpc
 
 PAGE: Final = Path(__file__).resolve().parent.parent / "docs" / "commands.md"
@@ -36,7 +36,7 @@ def page() -> str:
     return "\n\n".join([INTRODUCTION, "\n".join(index), *sections, _section("Connection to the agent", rpc)]) + "\n"
 
 
-def _section(title: str, command: Subcommand[OptionsT]) -> str:
+def _section(title: str, command: Command) -> str:
     examples = "\n".join(["```text", f"Usage: serfmp {command.usage}", "", *command.examples, "```"])
     parts = [f"## {title}", *map(_escaped, command.paragraphs()), examples]
     rows = [f"| `{shown}` | {_escaped(text)} |" for shown, text in command.flag_texts()]

@@ -12,13 +12,9 @@ gc.disable()
 
 import os  # noqa: E402  see the docstring
 import sys  # noqa: E402
-from typing import TYPE_CHECKING  # noqa: E402
+from typing import NoReturn  # noqa: E402
 
-from serfmp.cli.main import main  # noqa: E402
 from serfmp.cli.title import hide_secrets, show_command_line  # noqa: E402
-
-if TYPE_CHECKING:
-    from typing import NoReturn
 
 
 def program() -> NoReturn:
@@ -27,6 +23,9 @@ def program() -> NoReturn:
         _prepare_signals()
     if hide_secrets(sys.argv) != sys.argv:
         show_command_line()
+    # Not earlier: during the import of click, signals would end an agent, and process lists would show secrets.
+    from serfmp.cli.main import main
+
     code = main()
     try:
         sys.stderr.flush()

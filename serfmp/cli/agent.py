@@ -7,9 +7,14 @@ in Serf. Words after the flags are ignored.
 from __future__ import annotations
 
 import gc
-from typing import TYPE_CHECKING, Any, Final
+from functools import partial
+from operator import attrgetter
+from typing import TYPE_CHECKING, Any
 
-from serfmp.cli.flags import Flag, Options, command, flag, integer, parse_tags, repeated, switch
+import click
+
+from serfmp.cli.command import Command
+from serfmp.cli.flags import PATH, boolean, format_flag, integer, offer, parse_tags, switch
 from serfmp.cli.output import complain, say
 from serfmp.cli.title import show_command_line
 from serfmp.config.declarations import Setting, SettingError, setting_errors
@@ -26,62 +31,60 @@ if TYPE_CHECKING:
     from serfmp.config.source import ConfigSource
 
 
-def _setting_flag(setting: Setting) -> Flag[bool | int | str | Texts]:
+def _setting_flag(setting: Setting) -> click.Option:
+    """Return the flag of a setting. Without a default: a flag that is not given must not override the files."""
+    flag = partial(click.Option, [f"-{setting.flag}"], help=setting.help)
     if setting.type is bool:
-        return switch(setting.flag, setting.help)
-    value = setting.value or (f"{setting.default:g}s" if setting.type is float else setting.default)
-    shown = f"{setting.flag} {value}" if setting.type == Tags else f"{setting.flag}={value}"
+        return flag(type=boolean)
+    shown = setting.value or (f"{setting.default:g}s" if setting.type is float else str(setting.default))
     if setting.type is int:
-        return integer(shown, setting.help)
-    if setting.type in {Texts, Handlers} or setting.type == Tags:
-        return repeated(shown, setting.help)
-    return flag(shown, setting.help, choices=[choice.lower() for choice in setting.choices])
+        return flag(metavar=shown, type=integer)
+    if setting.type == Tags:
+        return flag(metavar=f" {shown}", multiple=True)
+    is_repeated = setting.type in {Texts, Handlers}
+    if shown == "path":
+        return flag(metavar=shown, multiple=is_repeated, type=PATH)
+    choices = [choice.lower() for choice in setting.choices]
+    return flag(metavar=shown, multiple=is_repeated, shell_complete=offer(choices))
 
 
-_SETTING_FLAGS: Final = {key: _setting_flag(setting) for key, setting in SETTINGS.items() if setting.flag}
-
-
-class AgentOptions(Options):
-    """The flags of `agent`, with one for each setting that has one."""
-
-    check = switch(
-        "check",
-        "Print the merged configuration with the source of each value, and warnings, for example about ports in use, "
-        "then exit.",
-    )
-    config_file = repeated(
-        "config-file=path",
-        "JSON or TOML file, or a directory, whose .json and .toml files are read in alphabetical order. Can be "
-        "repeated; later values win.",
-        alias="config-dir",
-    )
-    format = flag("format=text", "Output format of -check: text or json.", "text", choices=("text", "json"))
-
-    @classmethod
-    def flags(cls) -> list[Flag[object]]:
-        """Return the flags, sorted by name."""
-        return sorted([*super().flags(), *_SETTING_FLAGS.values()], key=lambda found: found.name)
-
-
-@command(
-    "agent [options]",
-    AgentOptions,
-    flags_first=True,
+@click.command(
+    "agent",
+    cls=Command,
+    params=[_setting_flag(setting) for setting in SETTINGS.values() if setting.flag],
+    of_serf=True,
+    acts=True,
     prefix="==> ",
     examples=[
         "serfmp agent -node=web1 -join=10.0.0.5 -event-handler=user:deploy=./deploy.sh",
         "serfmp agent -config-file=/etc/serfmp.json -check",
     ],
 )
-def run(options: AgentOptions, _words: list[str]) -> int:
+@switch(
+    "-check",
+    help="Print the merged configuration with the source of each value, and warnings, for example about ports in use, "
+    "then exit.",
+)
+@click.option(
+    "-config-file",
+    "-config-dir",
+    "config_file",
+    metavar="path",
+    type=PATH,
+    multiple=True,
+    help="JSON or TOML file, or a directory, whose .json and .toml files are read in alphabetical order. Can be "
+    "repeated; later values win.",
+)
+@format_flag(("text", "json"), "Output format of -check: text or json.")
+def run(check: bool, config_file: tuple[str, ...], form: str, **flags: Any) -> int:
     """Start an agent and run it until it is interrupted or leaves the cluster. An agent is one node of a cluster."""
     from serfmp.config.source import ConfigSource
 
     # The supervisor enables it when all modules are loaded: they create no garbage.
     gc.disable()
-    source = ConfigSource(options.config_file, *_settings(options))
-    if options.check:
-        _print_configuration(source, options.format)
+    source = ConfigSource(config_file, *_settings(flags))
+    if check:
+        _print_configuration(source, form)
         return 0
     given = source.read()
     rpc = None if given.errors else _listen_early(given.values.get("rpc_addr", DEFAULT_RPC_ADDRESS))
@@ -97,6 +100,9 @@ def run(options: AgentOptions, _words: list[str]) -> int:
     return run_agent(config, source, rpc)
 
 
+run.params.sort(key=attrgetter("opts"))  # the order of the help
+
+
 def _listen_early(address: str) -> ListeningSocket | None:
     """Bind the RPC socket before the imports that take most of the start, so that clients wait and are not refused.
 
@@ -110,17 +116,16 @@ def _listen_early(address: str) -> ListeningSocket | None:
         return None
 
 
-def _settings(options: AgentOptions) -> tuple[dict[str, Any], list[UserError]]:
+def _settings(flags: dict[str, Any]) -> tuple[dict[str, Any], list[UserError]]:
     """Return the values of the given flags by the keys of their settings, and the errors of the invalid ones."""
     found: dict[str, Any] = {}
     errors: list[UserError] = []
-    for key, declared in _SETTING_FLAGS.items():
-        setting, texts = SETTINGS[key], options.texts.get(declared.name, ())
-        value = declared.value(texts)
+    for key, setting in SETTINGS.items():
+        value = flags.get(setting.flag.replace("-", "_"))  # as click names it
         if setting.type is bool:
             if value:
                 found[key] = not setting.default
-        elif texts and value != "":
+        elif value not in (None, "", ()):
             try:
                 with setting_errors(key):
                     found[key] = _parse(setting, value)

@@ -2,26 +2,28 @@
 
 from __future__ import annotations
 
-from serfmp.cli.connection import RpcOptions, connected, explained
-from serfmp.cli.flags import UsageError, command, switch
+import click
+
+from serfmp.cli.command import Command
+from serfmp.cli.connection import RpcOptions, connected, explained, rpc_options
+from serfmp.cli.flags import UsageError, switch
 from serfmp.cli.output import accept_interrupts, flush, say, table, with_text
 from serfmp.text.escaping import json_text
 
 
-class _BusOptions(RpcOptions):
-    follow = switch("follow", "Print messages until interrupted.")
-
-
-@command("bus [options] [topic ...]", _BusOptions, examples=["serfmp bus -follow member"])
-def run(options: _BusOptions, words: list[str]) -> None:
+@click.command("bus", cls=Command, usage="[options] [topic ...]", examples=["serfmp bus -follow member"])
+@switch("-follow", help="Print messages until interrupted.")
+@rpc_options
+@click.argument("words", nargs=-1)
+def run(rpc: RpcOptions, follow: bool, words: tuple[str, ...]) -> None:
     """Print the addresses of the agent's monitor bus, which publishes what happens in the agent. With -follow, print
     each message as a line of JSON: all messages, or those whose topic begins with one of the arguments.
     """
-    if words and not options.follow:
+    if words and not follow:
         raise UsageError("Topics need the flag -follow.")
-    with connected(options) as client, explained("Error querying agent"):
+    with connected(rpc) as client, explained("Error querying agent"):
         addresses = client.bus()
-    if not options.follow:
+    if not follow:
         say(table([["events", addresses[0]], ["snapshot", addresses[1]]]))
         return
     from serfmp.client.bus_monitor import BusMonitor, Gap

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+import importlib
+from typing import Final
 
-if TYPE_CHECKING:
-    from typing import Final
+import click
 
-    from serfmp.cli.flags import Options, Subcommand
+from serfmp.cli.command import Command
 
 COMMANDS: Final = {
     "agent": "Run an agent: one node of a cluster",
@@ -48,6 +48,21 @@ COMPLETION_VARIABLE: Final = "_SERFMP_COMPLETE"
 """Set by the script of `serfmp completion` when the shell wants to complete a command line."""
 
 
+class Catalog(click.Group):
+    """The group of all commands. It lists them without importing them."""
+
+    def list_commands(self, ctx: click.Context) -> list[str]:  # noqa: ARG002  click's name
+        """Return the names of the commands."""
+        return list(COMMANDS)
+
+    def get_command(self, ctx: click.Context, cmd_name: str) -> Command | None:  # noqa: ARG002  click's name
+        """Import and return a command, if there is one of this name."""
+        return load_command(cmd_name) if cmd_name in COMMANDS else None
+
+
+CATALOG: Final = Catalog("serfmp", add_help_option=False)
+
+
 def command_list() -> str:
     """Return the list of commands."""
     width = max(map(len, COMMANDS))
@@ -55,8 +70,7 @@ def command_list() -> str:
     return "\n".join(["Usage: serfmp [--version] [--help] <command> [<args>]", "", "Available commands are:", *rows])
 
 
-def load_command(name: str) -> Subcommand[Options]:
+def load_command(name: str) -> Command:
     """Import the module of a command, and return the command."""
-    # The built-in function, because `importlib` itself takes a millisecond to import.
-    command: Subcommand[Options] = __import__(f"serfmp.cli.{name.replace('-', '_')}", fromlist=["run"]).run
+    command: Command = importlib.import_module(f"serfmp.cli.{name.replace('-', '_')}").run
     return command

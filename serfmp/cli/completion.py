@@ -1,52 +1,36 @@
 """`serfmp completion`: prints a script with which the shell completes commands, flags, values and names.
 
 The script is click's. At each completion it runs `serfmp` with the command line in the environment, and `main` calls
-`complete`. Names of members, services and keys are requested from the agent that the `-rpc-…` flags name.
+`complete`. Flags and arguments declare their values with click's `shell_complete`. This module only finds the one that
+is being typed, because click would not know Serf's syntax, and would import all commands to list them.
 """
 
 from __future__ import annotations
 
-import re
-from contextlib import suppress
+from collections.abc import Sequence
 from glob import glob
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import click
-from click.shell_completion import CompletionItem, get_completion_class
+from click.shell_completion import CompletionItem, ShellComplete, get_completion_class
 
-from serfmp.cli.catalog import COMMANDS, COMPLETION_VARIABLE, load_command
-from serfmp.cli.flags import Options, Subcommand, UsageError, command
+from serfmp.cli.catalog import CATALOG, COMMANDS, COMPLETION_VARIABLE, load_command
+from serfmp.cli.command import Command, Group, arguments_of, describe
+from serfmp.cli.flags import UsageError, is_boolean, offer
 from serfmp.cli.output import say
-from serfmp.errors import SerfmpError, UserError
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Sequence
-
-    from click.shell_completion import ShellComplete
-
-    from serfmp.client import Client
+from serfmp.errors import UserError
 
 SHELLS: Final = ("bash", "zsh", "fish")
 
-WORDS: Final = {"completion": SHELLS, "config": ("show",), "help": (*COMMANDS, "rpc")}
-"""Words that commands expect."""
 
-MEMBER_COMMANDS: Final = frozenset({"force-leave", "rtt", "why"})
-"""Commands that expect names of members."""
-
-REQUEST_LIMIT_S: Final = 1.0
-"""Seconds to wait for names from the agent."""
-
-_SAFE_NAME: Final = r"[\w.][\w.:@+/-]*"
-"""Other names are not offered: bash would run the command in `$(reboot)` when it completes that name."""
-
-
-@command(
-    "completion bash|zsh|fish",
-    Options,
+@click.command(
+    "completion",
+    cls=Command,
+    usage="bash|zsh|fish",
     examples=['eval "$(serfmp completion bash)"', "serfmp completion fish | source"],
 )
-def run(_options: Options, words: list[str]) -> None:
+@click.argument("words", nargs=-1, shell_complete=offer(SHELLS))
+def run(words: tuple[str, ...]) -> None:
     """Print a script with which the shell completes commands, flags, members, services and keys. Load it as below, or
     save it where the shell looks for such scripts: /etc/bash_completion.d/serfmp, _serfmp in a directory of $fpath, or
     ~/.config/fish/completions/serfmp.fish.
@@ -78,10 +62,10 @@ def _protocol(shell: str) -> ShellComplete:
     found = get_completion_class(shell)
     if found is None:
         raise UserError(f"Unknown shell: {shell}")
-    return found(click.Command("serfmp"), {}, "serfmp", COMPLETION_VARIABLE)
+    return found(CATALOG, {}, "serfmp", COMPLETION_VARIABLE)
 
 
-def suggest(words: Sequence[str], typed: str, *, can_list_files: bool) -> Iterable[CompletionItem[str]]:
+def suggest(words: Sequence[str], typed: str, *, can_list_files: bool) -> list[CompletionItem[str]]:
     """Return the words that can take the place of `typed`, the beginning of the word after `words`.
 
     `can_list_files`: the shell itself can complete the path in `-flag=path`.
@@ -90,60 +74,47 @@ def suggest(words: Sequence[str], typed: str, *, can_list_files: bool) -> Iterab
         return [CompletionItem(name, help=COMMANDS[name]) for name in COMMANDS if name.startswith(typed)]
     if words[0] not in COMMANDS:
         return []
-    target = load_command(words[0])
-    flags = target.flags
-    name, equals, _value = typed.partition("=")
-    if typed.startswith("-") and equals:
-        option, prefix = flags.get(name.lstrip("-")), f"{name}="
-    elif typed.startswith("-"):
-        dashes = "--" if typed.startswith("--") else "-"
-        return [
-            CompletionItem(dashes + flag, help=option.help)
-            for flag, option in flags.items()
-            if (dashes + flag).startswith(typed)
-        ]
-    else:
-        option, prefix = flags.get(words[-1].lstrip("-")) if words[-1].startswith("-") else None, ""
-    if option is None or option.is_boolean:
-        values = _arguments(words[0], target, words[1:])
-    elif option.shown.endswith("=path"):
-        if can_list_files or not prefix:
-            return [CompletionItem(typed, type="file")]
-        values = glob(f"{typed.removeprefix(prefix)}*")  # noqa: PTH207  a path as typed
-    else:
-        known = words[1:] if prefix else words[1:-1]
-        values = _ask(target, known, _member_names) if option.name == "node" else option.choices
-    return [CompletionItem(prefix + value) for value in values if (prefix + value).startswith(typed)]
+    command, args = load_command(words[0]), list(words[1:])
+    name, equals, value = typed.partition("=")
+    if typed.startswith("-") and not equals:
+        return _flag_names(command, typed)
+    if typed.startswith("-"):
+        option = command.flags.get(name.lstrip("-"))
+        items = _values(command, args, option, value) if option else []
+        if items and items[0].type == "file":
+            if can_list_files:
+                return [CompletionItem(typed, type="file")]
+            items = [CompletionItem(path) for path in glob(f"{value}*")]  # noqa: PTH207  a path as typed
+        return [CompletionItem(f"{name}={item.value}") for item in items]
+    option = command.flags.get(args[-1].lstrip("-")) if args and args[-1].startswith("-") else None
+    if option is not None and not is_boolean(option):
+        return _values(command, args[:-1], option, typed)
+    return _words(command, args, typed)
 
 
-def _arguments(name: str, target: Subcommand[Options], words: Sequence[str]) -> Sequence[str]:
-    """Return the arguments that can follow `words` in a command."""
-    if name in MEMBER_COMMANDS:
-        return _ask(target, words, _member_names)
-    if name == "services":
-        return _ask(target, words, lambda client: (instance.service for instance in client.services()))
-    if name == "value":
-        from serfmp.cli.value import OPERATIONS
-
-        with suppress(UserError):
-            given = target.parse(words)[1]
-            if len(given) == 1 and given != ["import"]:
-                return _ask(target, words, lambda client: (entry.key for entry in client.list_values()))
-            return () if given else tuple(OPERATIONS)
-    return WORDS.get(name, ())
+def _flag_names(command: Command, typed: str) -> list[CompletionItem[str]]:
+    dashes = "--" if typed.startswith("--") else "-"
+    items = [CompletionItem(dashes + name, help=describe(option)) for name, option in command.flags.items()]
+    return [item for item in items if item.value.startswith(typed)]
 
 
-def _member_names(client: Client) -> Iterable[str]:
-    return (member.name for member in client.members())
+def _words(command: Command, args: list[str], typed: str) -> list[CompletionItem[str]]:
+    """Return the operations or the values of an argument that can follow `args`."""
+    words = command.split(args).words
+    target: click.Command | None = command
+    if isinstance(command, Group):
+        if not words:
+            return [CompletionItem(name) for name in command.operation_names() if name.startswith(typed)]
+        target, words = command.find_operation(words)
+    for position, argument in enumerate(arguments_of(target) if target else []):
+        if position == len(words) or argument.nargs == -1:
+            return _values(command, args, argument, typed)
+    return []
 
 
-def _ask(target: Subcommand[Options], words: Sequence[str], read: Callable[[Client], Iterable[str]]) -> Sequence[str]:
-    """Return the names that `read` gets from the agent; none after an error."""
-    from serfmp.cli.connection import RpcOptions, connected
-
-    try:
-        given, _words = target.parse(words)
-        with connected(RpcOptions({**given.texts, "rpc-timeout": [f"{REQUEST_LIMIT_S}s"]})) as client:
-            return sorted({name for name in read(client) if re.fullmatch(_SAFE_NAME, name)})
-    except SerfmpError:
-        return []
+def _values(command: Command, args: list[str], parameter: click.Parameter, typed: str) -> list[CompletionItem[str]]:
+    """Return what a flag or an argument offers. It gets the values of the flags in `args`, such as `-rpc-addr`."""
+    # Only the flags are read: the line is not finished, so its words may be too few.
+    reader = click.Command(command.name, params=list(dict.fromkeys(command.flags.values())), add_help_option=False)
+    context = reader.make_context(command.name, command.split(args).flags, resilient_parsing=True)
+    return [item for item in parameter.shell_complete(context, typed) if item.value.startswith(typed)]

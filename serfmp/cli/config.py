@@ -6,8 +6,11 @@ import json
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
-from serfmp.cli.connection import RpcOptions, connected, explained, require_format
-from serfmp.cli.flags import UsageError, command, format_flag
+import click
+
+from serfmp.cli.command import Group
+from serfmp.cli.connection import RpcOptions, connected, explained, require_format, rpc_options
+from serfmp.cli.flags import format_flag
 from serfmp.cli.output import go_json, say
 from serfmp.config.settings import SETTINGS
 from serfmp.text.escaping import visible
@@ -19,19 +22,19 @@ ALIGNED: Final = 40
 """Maximum length of a value that makes the column wider. Otherwise one long list would fill all lines with blanks."""
 
 
-class _ConfigOptions(RpcOptions):
-    format = format_flag(("text", "json"))
-
-
-@command("config show [options]", _ConfigOptions, examples=["serfmp config show"])
-def run(options: _ConfigOptions, words: list[str]) -> None:
+@click.group("config", cls=Group, usage="show [options]", examples=["serfmp config show"])
+def run() -> None:
     """Show the configuration of the running agent, with the source of each value."""
-    if words != ["show"]:
-        raise UsageError("Expected: serfmp config show")
-    require_format(options.format, ("text", "json"))
-    with connected(options) as client, explained("Error querying agent"):
+
+
+@run.command("show")
+@format_flag(("text", "json"))
+@rpc_options
+def _show(rpc: RpcOptions, form: str) -> None:
+    require_format(form, ("text", "json"))
+    with connected(rpc) as client, explained("Error querying agent"):
         settings = client.config()
-    print_settings([(setting.key, setting.value, setting.origin) for setting in settings], options.format)
+    print_settings([(setting.key, setting.value, setting.origin) for setting in settings], form)
 
 
 def print_settings(rows: Sequence[tuple[str, Plain, str]], form: str) -> None:

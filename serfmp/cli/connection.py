@@ -6,71 +6,121 @@ environment variables.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+import functools
+from collections.abc import Callable, Collection, Iterator
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from serfmp.cli.flags import FORMATS, Flag, Options, duration, flag, last_boolean
+import click
+
+from serfmp.cli.flags import FORMATS, PATH, boolean, duration
 from serfmp.client import Client, ClientError, DeadlineError
 from serfmp.client.dial import DEFAULT_ADDRESS
 from serfmp.errors import UserError
 from serfmp.text.addresses import TLS_SCHEME
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator
-    from typing import Final
-
     from serfmp.client import Query, QueryAnswer, Tls
 
 TIMEOUT_S: Final = 120.0
 """Default of `-rpc-timeout` in seconds. An agent answers even a join within 60 s."""
 
 
-class RpcOptions(Options):
-    """The flags that name the agent and secure the connection. `serfmp help rpc` lists them."""
+class RpcOptions(NamedTuple):
+    """The values of the flags that name the agent and secure the connection, without `-rpc-` in their names."""
 
-    rpc_addr = flag(
-        f"rpc-addr={DEFAULT_ADDRESS}",
-        "Address of the agent's RPC server: host:port, tls://host:port or unix:///path",
-        DEFAULT_ADDRESS,
-        env=True,
-    )
-    rpc_auth = flag('rpc-auth=""', "Token that the agent requires (its rpc_auth)", env=True)
-    rpc_timeout = duration(
-        "rpc-timeout=2m", "Maximum time to wait for each answer of the agent. 0: unlimited. Default: 2m.", TIMEOUT_S
-    )
-    rpc_tls = Flag[bool | None](
-        "rpc-tls", "Use TLS. An address tls://host:port and the flags below imply it", last_boolean, None, env=True
-    )
-    rpc_tls_ca = flag(
-        "rpc-tls-ca=path",
-        "PEM file of authorities that may sign the agent's certificate. Default: the system's",
-        env=True,
-    )
-    rpc_tls_cert = flag("rpc-tls-cert=path", "PEM certificate of this client, for agents that require one", env=True)
-    rpc_tls_key = flag("rpc-tls-key=path", "PEM private key of this certificate. Default: in the same file", env=True)
-    rpc_tls_server_name = flag(
-        "rpc-tls-server-name=name",
-        "Host name that the agent's certificate must have. Default: the host of -rpc-addr",
-        env=True,
-    )
-
-    @classmethod
-    def hidden(cls) -> list[Flag[object]]:
-        """Return the flags of this class, without those of a command."""
-        return RpcOptions.flags()
+    addr: str
+    auth: str
+    timeout: float
+    tls: bool | None
+    """None: as the address and the other flags imply."""
+    tls_ca: str
+    tls_cert: str
+    tls_key: str
+    tls_server_name: str
 
 
-class explained:  # noqa: N801  used like a function, as `contextlib.suppress` is
-    """A context that turns a `ClientError` into a `UserError` that begins with `action`."""
+_rpc_flag = functools.partial(click.option, hidden=True, default="")
 
-    def __init__(self, action: str) -> None:
-        self._action = action
+_RPC_FLAGS: Final = (
+    _rpc_flag(
+        "-rpc-addr",
+        metavar=DEFAULT_ADDRESS,
+        default=DEFAULT_ADDRESS,
+        envvar="SERF_RPC_ADDR",
+        help="Address of the agent's RPC server: host:port, tls://host:port or unix:///path",
+    ),
+    _rpc_flag("-rpc-auth", metavar='""', envvar="SERF_RPC_AUTH", help="Token that the agent requires (its rpc_auth)"),
+    _rpc_flag(
+        "-rpc-timeout",
+        metavar="2m",
+        type=duration,
+        default=TIMEOUT_S,
+        help="Maximum time to wait for each answer of the agent. 0: unlimited. Default: 2m.",
+    ),
+    _rpc_flag(
+        "-rpc-tls",
+        type=boolean,
+        default=None,
+        envvar="SERF_RPC_TLS",
+        help="Use TLS. An address tls://host:port and the flags below imply it",
+    ),
+    _rpc_flag(
+        "-rpc-tls-ca",
+        metavar="path",
+        type=PATH,
+        envvar="SERF_RPC_TLS_CA",
+        help="PEM file of authorities that may sign the agent's certificate. Default: the system's",
+    ),
+    _rpc_flag(
+        "-rpc-tls-cert",
+        metavar="path",
+        type=PATH,
+        envvar="SERF_RPC_TLS_CERT",
+        help="PEM certificate of this client, for agents that require one",
+    ),
+    _rpc_flag(
+        "-rpc-tls-key",
+        metavar="path",
+        type=PATH,
+        envvar="SERF_RPC_TLS_KEY",
+        help="PEM private key of this certificate. Default: in the same file",
+    ),
+    _rpc_flag(
+        "-rpc-tls-server-name",
+        metavar="name",
+        envvar="SERF_RPC_TLS_SERVER_NAME",
+        help="Host name that the agent's certificate must have. Default: the host of -rpc-addr",
+    ),
+)
+"""They are hidden, because `serfmp help rpc` describes them once for all commands."""
 
-    def __enter__(self) -> None:
-        pass
 
-    def __exit__(self, _type: object, error: BaseException | None, _traceback: object) -> None:
-        if isinstance(error, ClientError):
-            raise UserError(f"{self._action}: {error}") from error
+def rpc_options(run: Callable[..., int | None]) -> Callable[..., int | None]:
+    """Declare the flags for the connection. The function gets their values in one argument, `rpc`."""
+
+    @functools.wraps(run)  # also takes over the parameters that have been declared so far
+    def run_with_rpc(**values: Any) -> int | None:
+        rpc = take_rpc_options(values)
+        return run(rpc=rpc, **values)
+
+    for declare in reversed(_RPC_FLAGS):  # decorators apply from the bottom up
+        declare(run_with_rpc)
+    return run_with_rpc
+
+
+def take_rpc_options(values: dict[str, Any]) -> RpcOptions:
+    """Remove the values of the flags for the connection from those that click has read, and return them."""
+    return RpcOptions._make(values.pop(f"rpc_{field}") for field in RpcOptions._fields)
+
+
+@contextmanager
+def explained(action: str) -> Iterator[None]:
+    """Turn a `ClientError` into a `UserError` that begins with `action`."""
+    try:
+        yield
+    except ClientError as error:
+        raise UserError(f"{action}: {error}") from error
 
 
 def require_format(form: str, known: Collection[str] = FORMATS) -> None:
@@ -79,20 +129,20 @@ def require_format(form: str, known: Collection[str] = FORMATS) -> None:
         raise UserError(f"Invalid format: {form}")
 
 
-def limit_of(options: RpcOptions) -> float | None:
+def limit_of(rpc: RpcOptions) -> float | None:
     """Return the seconds to wait for an answer, or None for no limit. Raise `UserError` if they are negative."""
-    limit = options.rpc_timeout
+    limit = rpc.timeout
     if limit < 0:
         raise UserError(f"Invalid -rpc-timeout: {limit:g}s is negative; use 0 for no limit")
     return limit or None
 
 
-def tls_of(options: RpcOptions) -> Tls | None:
+def tls_of(rpc: RpcOptions) -> Tls | None:
     """Return the TLS settings, or None without TLS. Raise `UserError` if flags and address disagree."""
-    given = options.rpc_tls_ca, options.rpc_tls_cert, options.rpc_tls_key, options.rpc_tls_server_name
-    wanted = options.rpc_tls
-    if wanted is False and options.rpc_addr.startswith(TLS_SCHEME):
-        raise UserError(f"Invalid -rpc-tls: the address '{options.rpc_addr}' needs TLS; write host:port")
+    given = rpc.tls_ca, rpc.tls_cert, rpc.tls_key, rpc.tls_server_name
+    wanted = rpc.tls
+    if wanted is False and rpc.addr.startswith(TLS_SCHEME):
+        raise UserError(f"Invalid -rpc-tls: the address '{rpc.addr}' needs TLS; write host:port")
     if not (any(given) if wanted is None else wanted):
         return None
     from serfmp.client.tls import Tls
@@ -100,15 +150,15 @@ def tls_of(options: RpcOptions) -> Tls | None:
     return Tls(*given)
 
 
-def connect(options: RpcOptions) -> Client:
+def connect(rpc: RpcOptions) -> Client:
     """Connect to the agent that the flags name. Raise `ClientError` if that fails."""
-    return Client(options.rpc_addr, auth=options.rpc_auth, limit_s=limit_of(options), tls=tls_of(options))
+    return Client(rpc.addr, auth=rpc.auth, limit_s=limit_of(rpc), tls=tls_of(rpc))
 
 
-def connected(options: RpcOptions) -> Client:
+def connected(rpc: RpcOptions) -> Client:
     """Return a connection to the agent that the flags name, for `with`. Raise `UserError` if that fails."""
     with explained("Error connecting to Serf agent"):
-        return connect(options)
+        return connect(rpc)
 
 
 def answers(query: Query, limit_s: float | None) -> Iterator[QueryAnswer]:

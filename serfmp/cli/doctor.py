@@ -12,9 +12,12 @@ from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any, Final
 
+import click
+
 from serfmp.cli.agent import configure
-from serfmp.cli.connection import RpcOptions, connected, require_format
-from serfmp.cli.flags import command, flag, format_flag, integer, repeated
+from serfmp.cli.command import Command
+from serfmp.cli.connection import RpcOptions, connected, require_format, rpc_options
+from serfmp.cli.flags import PATH, format_flag, integer
 from serfmp.cli.output import say, show
 from serfmp.client import Client, ClientError
 from serfmp.config.source import ConfigSource, read_files
@@ -36,58 +39,68 @@ PEERS: Final = 16
 PEERS_MAX: Final = 1000
 
 
-class _DoctorOptions(RpcOptions):
-    config_file = repeated(
-        "config-file=path", "Configuration file to check if no serfmp agent is running. Can be repeated."
-    )
-    format = format_flag()
-    keyring_file = flag("keyring-file=path", "Keys of encrypted gossip. Default: the keyring file of the agent.")
-    label = flag("label=text", "Label of gossip. Default: the label of the agent.")
-    peers = integer("peers=16", f"Maximum number of members to check. Default: {PEERS}.", PEERS)
-
-
-@command("doctor [options]", _DoctorOptions, examples=["serfmp doctor", "serfmp doctor -config-file=/etc/serfmp.json"])
-def run(options: _DoctorOptions, _words: list[str]) -> int:
+@click.command("doctor", cls=Command, examples=["serfmp doctor", "serfmp doctor -config-file=/etc/serfmp.json"])
+@click.option(
+    "-config-file",
+    metavar="path",
+    type=PATH,
+    multiple=True,
+    help="Configuration file to check if no serfmp agent is running. Can be repeated.",
+)
+@format_flag()
+@click.option(
+    "-keyring-file",
+    metavar="path",
+    type=PATH,
+    default="",
+    help="Keys of encrypted gossip. Default: the keyring file of the agent.",
+)
+@click.option("-label", metavar="text", default="", help="Label of gossip. Default: the label of the agent.")
+@click.option(
+    "-peers", metavar="16", type=integer, default=PEERS, help=f"Maximum number of members to check. Default: {PEERS}."
+)
+@rpc_options
+def run(rpc: RpcOptions, config_file: tuple[str, ...], form: str, keyring_file: str, label: str, peers: int) -> int:
     """Find out why an agent cannot reach its cluster. With a running agent, check its seeds, ports in both directions
     by UDP and TCP, packet size, addresses, keys and names, and its services, DNS, HTTP, values and rollouts. Without
     one, check whether an agent can start and join with the given configuration files. Always check the host's clock,
     limits and directories, and the programs of handlers.
     """
-    require_format(options.format)
-    if not 1 <= options.peers <= PEERS_MAX:
-        raise UserError(f"Invalid number of peers: {options.peers}. It must be between 1 and {PEERS_MAX}")
-    found = partial(Finding, "rpc", f"connected to the agent at {options.rpc_addr}")
+    require_format(form)
+    if not 1 <= peers <= PEERS_MAX:
+        raise UserError(f"Invalid number of peers: {peers}. It must be between 1 and {PEERS_MAX}")
+    found = partial(Finding, "rpc", f"connected to the agent at {rpc.addr}")
     try:
-        with connected(options) as client:
+        with connected(rpc) as client:
             subject = query_agent(client)
             findings = [found(Status.OK, f"'{subject.own.name}' with {counted(len(subject.members), 'member')}")]
             join_error = client.stats().get("serf", {}).get("join_error", "")
-            findings += diagnose_seeds(subject, join_error, options.keyring_file, options.label)
-            findings += diagnose_cluster(subject, client, options.peers, options.keyring_file, options.label)
+            findings += diagnose_seeds(subject, join_error, keyring_file, label)
+            findings += diagnose_cluster(subject, client, peers, keyring_file, label)
             findings = _add_services(findings, subject, client)
             settings = subject.settings
             if settings is not None:
                 findings += diagnose_all_runs(client)
-                findings += _check_features(subject, client, options)
+                findings += _check_features(subject, client, rpc)
     except (UserError, ClientError) as error:
         advice = "check that an agent is running, -rpc-addr, and whether it requires -rpc-auth or -rpc-tls"
-        findings, settings = _check_files(options.config_file)
+        findings, settings = _check_files(config_file)
         findings = [found(Status.ERROR, str(error), advice), *findings]
     else:
-        if settings is None and options.config_file:
-            given = read_files(options.config_file)
+        if settings is None and config_file:
+            given = read_files(config_file)
             settings = given.values
             if given.errors:
-                tried = f"read the configuration in {', '.join(options.config_file)}"
+                tried = f"read the configuration in {', '.join(config_file)}"
                 findings.append(Finding("configuration", tried, Status.ERROR, given.error_text()))
     findings += diagnose_host(settings)
-    if options.format == "text":
+    if form == "text":
         _print(findings)
     else:
         columns = ("check", "status", "tried", "seen", "advice")
         rows = [(f.check, f.status.value, f.tried, f.seen, f.advice) for f in findings]
         maps = [dict(zip(columns, row, strict=True)) for row in rows]
-        show(options.format, {"findings": maps, "verdict": verdict(findings)}, columns, rows)
+        show(form, {"findings": maps, "verdict": verdict(findings)}, columns, rows)
     return 1 if any(finding.status is Status.ERROR for finding in findings) else 0
 
 
@@ -105,10 +118,10 @@ def _add_services(findings: Sequence[Finding], subject: Subject, client: Client)
     return [*findings, *services, *details]
 
 
-def _check_features(subject: Subject, client: Client, options: RpcOptions) -> Iterator[Finding]:
+def _check_features(subject: Subject, client: Client, rpc: RpcOptions) -> Iterator[Finding]:
     """Yield the findings about those of DNS, HTTP and orchestration that a serfmp agent has."""
     settings = subject.settings or {}
-    yield from diagnose_discovery(subject, options.rpc_addr, options.rpc_auth)
+    yield from diagnose_discovery(subject, rpc.addr, rpc.auth)
     if settings.get("orchestration"):
         yield from diagnose_values(client.stats().get("serf", {}))
         yield from diagnose_rollouts(client)

@@ -2,28 +2,32 @@
 
 from __future__ import annotations
 
-from serfmp.cli.connection import RpcOptions, connected, explained
-from serfmp.cli.flags import UsageError, command, flag
+import click
+
+from serfmp.cli.command import Command
+from serfmp.cli.connection import RpcOptions, connected, explained, rpc_options
+from serfmp.cli.flags import UsageError
 from serfmp.cli.output import complain, say
 from serfmp.text.escaping import visible
 
 
-class _DrainOptions(RpcOptions):
-    reason = flag("reason=text", "Why the node is drained. serfmp services and top show it on this node.")
-    service = flag("service=name", "Drain only this service.")
-
-
-@command("drain [options]", _DrainOptions, uses_stderr=True, examples=["serfmp drain -reason='kernel update'"])
-def run(options: _DrainOptions, _words: list[str]) -> None:
+@click.command("drain", cls=Command, acts=True, uses_stderr=True, examples=["serfmp drain -reason='kernel update'"])
+@click.option(
+    "-reason", metavar="text", default="", help="Why the node is drained. serfmp services and top show it on this node."
+)
+@click.option("-service", metavar="name", help="Drain only this service.")
+@rpc_options
+def run(rpc: RpcOptions, reason: str, service: str | None) -> None:
     """Announce all services of the agent's node as down, or one, until serfmp undrain. The services keep running, and
     the node stays a member. Clients stop using it when the change has reached them. The drain survives a restart of the
     agent if that has a state_dir.
     """
-    if "service" in options.texts and not options.service:
+    if service == "":
         raise UsageError("-service needs a name; without the flag, all services are drained.")
-    with connected(options) as client, explained("Error draining the node"):
-        client.drain(options.reason, options.service)
-        report = client.service_report(options.service)
+    service = service or ""
+    with connected(rpc) as client, explained("Error draining the node"):
+        client.drain(reason, service)
+        report = client.service_report(service)
         is_kept = any(setting.key == "state_dir" and setting.value for setting in client.config())
     names = ", ".join(found.service for found in report.instances if found.node == report.node)
     say(f"Drained {visible(report.node)}; {f'down until serfmp undrain: {names}' if names else 'it offers no service'}")

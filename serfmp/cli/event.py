@@ -6,8 +6,11 @@ import os
 import sys
 from typing import TYPE_CHECKING
 
-from serfmp.cli.connection import RpcOptions, connected, explained
-from serfmp.cli.flags import UsageError, command, flag, switch
+import click
+
+from serfmp.cli.command import Command
+from serfmp.cli.connection import RpcOptions, connected, explained, rpc_options
+from serfmp.cli.flags import PATH, UsageError, switch
 from serfmp.cli.output import say
 from serfmp.client import calls
 from serfmp.errors import UserError
@@ -20,36 +23,40 @@ if TYPE_CHECKING:
 PAYLOAD_LIMIT: Final = 64 * 1024
 """Maximum size of a payload file in bytes. No UDP packet holds more; below it, the agent reports its own limit."""
 
-PAYLOAD_FILE: Final = flag("payload-file=path", "Read the payload from a file; -: from standard input.")
+payload_file_flag = click.option(
+    "-payload-file", metavar="path", type=PATH, default="", help="Read the payload from a file; -: from standard input."
+)
 
 
-class _EventOptions(RpcOptions):
-    coalesce = switch(
-        "coalesce=true/false",
-        "Whether a node may deliver only the last of several events with this name that arrive within a short time. "
-        "Default: true.",
-        default=True,
-    )
-    payload_file = PAYLOAD_FILE
-
-
-@command(
-    "event [options] name [payload]",
-    _EventOptions,
-    flags_first=True,
+@click.command(
+    "event",
+    cls=Command,
+    usage="[options] name [payload]",
+    of_serf=True,
+    acts=True,
     examples=["serfmp event deploy v1.2.3", "serfmp event -payload-file=settings.json config"],
 )
-def run(options: _EventOptions, words: list[str]) -> None:
+@switch(
+    "-coalesce",
+    metavar="true/false",
+    default=True,
+    help="Whether a node may deliver only the last of several events with this name that arrive within a short time. "
+    "Default: true.",
+)
+@payload_file_flag
+@rpc_options
+@click.argument("words", nargs=-1)
+def run(rpc: RpcOptions, coalesce: bool, payload_file: str, words: tuple[str, ...]) -> None:
     """Send a user event to all nodes of the cluster. Their handlers for user events run."""
-    name, payload = name_and_payload(words, "An event name must be specified.", options.payload_file)
-    with connected(options) as client, explained("Error sending event"):
-        request = calls.event(name, payload, coalesce=options.coalesce)
+    name, payload = name_and_payload(words, "An event name must be specified.", payload_file)
+    with connected(rpc) as client, explained("Error sending event"):
+        request = calls.event(name, payload, coalesce=coalesce)
         request.values += (user_at_host(),)
         client.do(request)
-    say(f"Event '{visible(name)}' dispatched! Coalescing enabled: {'true' if options.coalesce else 'false'}")
+    say(f"Event '{visible(name)}' dispatched! Coalescing enabled: {'true' if coalesce else 'false'}")
 
 
-def name_and_payload(words: list[str], error: str, path: str = "") -> tuple[str, bytes]:
+def name_and_payload(words: tuple[str, ...], error: str, path: str = "") -> tuple[str, bytes]:
     """Return the arguments of an event or a query. `path` is the value of `-payload-file`.
 
     Raise `UsageError`, with `error` if there is no name, or `UserError` if the file cannot be used.

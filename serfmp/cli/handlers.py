@@ -12,8 +12,11 @@ import time
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Final
 
-from serfmp.cli.connection import RpcOptions, connected, explained, require_format
-from serfmp.cli.flags import UsageError, command, format_flag, switch
+import click
+
+from serfmp.cli.command import Group
+from serfmp.cli.connection import RpcOptions, connected, explained, require_format, rpc_options
+from serfmp.cli.flags import UsageError, format_flag, switch
 from serfmp.cli.output import OutputError, complain, flush, go_json, say, show, table, with_text
 from serfmp.client import Client, Handler, HandlerResult, HandlerRun
 from serfmp.errors import UserError
@@ -27,9 +30,6 @@ COLUMNS: Final = ("handler", "on", "queued", "running", "ended", "failed", "drop
 SHOWN: Final = 60
 """Maximum length of a name in the table."""
 
-RUN_WORDS: Final = range(2, 5)
-"""Numbers of arguments with which `run` is not the name of a handler."""
-
 POLL_S: Final = 0.1
 """Seconds between requests for the result of a run."""
 
@@ -37,48 +37,70 @@ BUSY_S: Final = 1.0
 """Seconds after which the user learns that earlier runs delay this one."""
 
 
-class _HandlersOptions(RpcOptions):
-    format = format_flag()
-    verbose = switch("verbose", "Also show the current and the last runs of all handlers.")
+_verbose_flag = switch("-verbose", help="Also show the current and the last runs of all handlers.")
 
 
-@command(
-    "handlers [options] [name | run name [event [payload]]]",
-    _HandlersOptions,
+@click.group(
+    "handlers",
+    cls=Group,
+    usage="[options] [name | run name [event [payload]]]",
     examples=["serfmp handlers deploy", "serfmp handlers run deploy user:deploy v1.2.3"],
 )
-def run(options: _HandlersOptions, words: list[str]) -> int:
+def run() -> None:
     """Show the agent's event handlers: numbers of queued, running and failed runs, and the last result. With a name,
     show only this handler, with its last runs. Handlers without a configured name are named after their command.
 
     With 'run', run a handler again and print the result: for its last event, or for an event such as user:deploy. For a
     member event, the payload is the name of the member. The exit code is 1 if the handler fails.
     """
-    if words[:1] == ["run"] and len(words) in RUN_WORDS:
-        return _run_again(options, *words[1:])
+
+
+@run.command("list", hidden=True)
+@format_flag()
+@_verbose_flag
+@rpc_options
+@click.argument("words", nargs=-1)
+def _list(rpc: RpcOptions, form: str, verbose: bool, words: tuple[str, ...]) -> int:
+    return _show_handlers(rpc, form, verbose, words)
+
+
+@run.command("run", acts=True)
+@format_flag()
+@_verbose_flag
+@rpc_options
+@click.argument("name", required=False)
+@click.argument("event", default="")
+@click.argument("payload", default="")
+def _run(rpc: RpcOptions, form: str, verbose: bool, name: str | None, event: str, payload: str) -> int:
+    if name is None:  # a handler may be called "run"
+        return _show_handlers(rpc, form, verbose, ("run",))
+    return _run_again(rpc, form, name, event, payload)
+
+
+def _show_handlers(rpc: RpcOptions, form: str, verbose: bool, words: tuple[str, ...]) -> int:
     if len(words) > 1:
         raise UsageError("Specify at most one handler.")
-    require_format(options.format)
-    with connected(options) as client, explained("Error querying agent"):
+    require_format(form)
+    with connected(rpc) as client, explained("Error querying agent"):
         handlers = client.handlers()
     if words:
         names = [handler.name for handler in handlers]
         handlers = tuple(handler for handler in handlers if words[0] in {handler.name, handler.text})
-        if not handlers and words == ["run"]:
+        if not handlers and words == ("run",):
             raise UsageError("The handler to run must be specified.")
         if not handlers:
             from serfmp.model.handler_runs import unknown_handler
 
             raise UserError(visible(unknown_handler(words[0], names)))
-    if options.format != "text":
+    if form != "text":
         maps = [_map(handler) for handler in handlers]
-        show(options.format, {"handlers": maps}, COLUMNS, [_cells(handler) for handler in handlers], maps)
+        show(form, {"handlers": maps}, COLUMNS, [_cells(handler) for handler in handlers], maps)
         return 0
     if not handlers:
         say("The agent has no handlers.")
         return 0
     say(table([COLUMNS, *(_row(handler) for handler in handlers)]))
-    for handler in handlers if words or options.verbose else ():
+    for handler in handlers if words or verbose else ():
         say(f"\n{visible(handler.name)}")
         for current in reversed(handler.runs):
             ltime = f" (Lamport time {current.ltime})" if current.ltime else ""
@@ -91,19 +113,19 @@ def run(options: _HandlersOptions, words: list[str]) -> int:
     return 0
 
 
-def _run_again(options: _HandlersOptions, name: str, event: str = "", payload: str = "") -> int:
+def _run_again(rpc: RpcOptions, form: str, name: str, event: str, payload: str) -> int:
     """Run a handler and print its result. Return the exit code."""
-    require_format(options.format, ("text", "json"))
-    with connected(options) as client, explained("Error running the handler"):
+    require_format(form, ("text", "json"))
+    with connected(rpc) as client, explained("Error running the handler"):
         asked_at = time.monotonic()
         number, is_last = client.run_handler(name, event, os.fsencode(payload))
-        if options.format == "text":
+        if form == "text":
             reason = visible(event) or ("its last event" if is_last else "an example event")
             say(f"Running '{visible(name)}' for {reason}")
             with contextlib.suppress(OutputError):  # the exit code is that of the run
                 flush()
         result = _wait_for_result(client, name, number, asked_at)
-    if options.format == "json":
+    if form == "json":
         say(go_json(_result_map(result)))
     else:
         _print_result(result)

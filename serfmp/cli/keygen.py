@@ -5,11 +5,13 @@ from __future__ import annotations
 import base64
 import secrets
 
-from serfmp.cli.flags import Options, command
+import click
+
+from serfmp.cli.command import Command
 from serfmp.cli.output import say
 
 
-@command("keygen", Options, flags_first=True, examples=["serfmp keygen"])
-def run(_options: Options, _words: list[str]) -> None:
+@click.command("keygen", cls=Command, usage="", of_serf=True, examples=["serfmp keygen"])
+def run() -> None:
     """Print a new key for gossip encryption: base64 of 32 random bytes."""
     say(base64.b64encode(secrets.token_bytes(32)).decode("ascii"))

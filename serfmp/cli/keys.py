@@ -5,8 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-from serfmp.cli.connection import RpcOptions, connected, require_format
-from serfmp.cli.flags import UsageError, command, flag, format_flag, switch
+import click
+
+from serfmp.cli.command import Command
+from serfmp.cli.connection import RpcOptions, connected, require_format, rpc_options
+from serfmp.cli.flags import UsageError, format_flag, switch
 from serfmp.cli.output import complain, say, show, table
 from serfmp.client import ClientError, KeyResult, KeysError
 from serfmp.errors import UserError
@@ -29,38 +32,46 @@ TEXTS: Final = {
 """What is printed before an operation, after it, and before the reason of a failure."""
 
 
-class _KeysOptions(RpcOptions):
-    force = switch("force", "With -remove: remove the key even if a node may still need it.")
-    format = format_flag()
-    install = flag("install=key", "Add this key to all nodes. They can decrypt with it from then on.")
-    list = switch("list", "Show all keys, and the number of nodes that have each.")
-    remove = flag("remove=key", "Remove this key from all nodes. The primary key cannot be removed.")
-    use = flag("use=key", "Make this key, which all nodes have, the primary one: they encrypt with it.")
-
-
-@command(
-    "keys [options]", _KeysOptions, flags_first=True, examples=["serfmp keys -list", 'serfmp keys -install="$NEW_KEY"']
+@click.command(
+    "keys", cls=Command, of_serf=True, acts=True, examples=["serfmp keys -list", 'serfmp keys -install="$NEW_KEY"']
 )
-def run(options: _KeysOptions, _words: list[str]) -> int:
+@switch("-force", help="With -remove: remove the key even if a node may still need it.")
+@format_flag()
+@click.option(
+    "-install", metavar="key", default="", help="Add this key to all nodes. They can decrypt with it from then on."
+)
+@switch("-list", "shows_list", help="Show all keys, and the number of nodes that have each.")
+@click.option(
+    "-remove", metavar="key", default="", help="Remove this key from all nodes. The primary key cannot be removed."
+)
+@click.option(
+    "-use",
+    metavar="key",
+    default="",
+    help="Make this key, which all nodes have, the primary one: they encrypt with it.",
+)
+@rpc_options
+def run(rpc: RpcOptions, force: bool, form: str, install: str, shows_list: bool, remove: str, use: str) -> int:
     """Manage the keys that encrypt gossip, on all living nodes at once. To change the key of a cluster, install the new
     key, use it, then remove the old one. Each step can be repeated.
     """
-    operations = [operation for operation in TEXTS if getattr(options, operation)]
+    given = {"list": shows_list, "install": install, "use": use, "remove": remove}
+    operations = [operation for operation, value in given.items() if value]
     if not operations:
         raise UsageError
     if len(operations) > 1:
         raise UserError("Only one of -install, -use, -remove, or -list allowed")
     (operation,) = operations
     begins, done, failure = TEXTS[operation]
-    require_format(options.format)
-    as_text = options.format == "text"
+    require_format(form)
+    as_text = form == "text"
     failed = ""
-    with connected(options) as client:
+    with connected(rpc) as client:
         calls: dict[str, Callable[[], KeyResult]] = {
             "list": client.list_keys,
-            "install": lambda: client.install_key(options.install),
-            "use": lambda: client.use_key(options.use),
-            "remove": lambda: client.remove_key(options.remove, force=options.force),
+            "install": lambda: client.install_key(install),
+            "use": lambda: client.use_key(use),
+            "remove": lambda: client.remove_key(remove, force=force),
         }
         if as_text:
             say(f"==> {begins}")
@@ -89,9 +100,9 @@ def run(options: _KeysOptions, _words: list[str]) -> int:
             shown["keys"] = dict(keys)
         if operation == "list" and not failed:
             rows = [(key, count, result.nodes) for key, count in keys]
-            show(options.format, shown, ("key", "holders", "nodes"), rows)
+            show(form, shown, ("key", "holders", "nodes"), rows)
         else:
-            show(options.format, shown, ("node", "message"), messages)
-        if failed and options.format != "json":
+            show(form, shown, ("node", "message"), messages)
+        if failed and form != "json":
             complain(f"{failure}: {visible(failed)}")
     return 1 if failed else 0

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
-from serfmp.cli.connection import RpcOptions, connected, explained, limit_of
-from serfmp.cli.flags import command
+import click
+
+from serfmp.cli.command import Command
+from serfmp.cli.connection import RpcOptions, connected, explained, limit_of, rpc_options
 from serfmp.cli.output import say
 
 
-@command("leave [options]", RpcOptions, flags_first=True, examples=["serfmp leave"])
-def run(options: RpcOptions, _words: list[str]) -> None:
+@click.command("leave", cls=Command, of_serf=True, acts=True, examples=["serfmp leave"])
+@rpc_options
+def run(rpc: RpcOptions) -> None:
     """Leave the cluster gracefully, then stop the agent."""
-    with connected(options) as client, explained("Error leaving"):
-        client.leave(limit_s=limit_of(options))
+    with connected(rpc) as client, explained("Error leaving"):
+        client.leave(limit_s=limit_of(rpc))
     say("Graceful leave complete")

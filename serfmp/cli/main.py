@@ -8,6 +8,8 @@
 - Unless a command names others, exit codes are 0 or 1: the result of the action, even if its output cannot be
   written. Only commands that do nothing but print fail on a full disk. A reader that closes the pipe is no error.
 - The module of a command is imported when the command runs, so that `serfmp members` does not load the agent.
+
+click's own `main` is not used: it has other exit codes, and on Windows it expands `*` and `~` in arguments.
 """
 
 from __future__ import annotations
@@ -15,38 +17,22 @@ from __future__ import annotations
 import gc
 import os
 import sys
-from typing import TYPE_CHECKING
+from typing import Final
 
-from serfmp.cli.catalog import COMMANDS, COMPLETION_VARIABLE, command_list, load_command
+import click
+
+from serfmp.cli.catalog import CATALOG, COMMANDS, COMPLETION_VARIABLE, command_list, load_command
+from serfmp.cli.command import Command
+from serfmp.cli.flags import FlagError, UsageError, is_flag
 from serfmp.cli.output import OutputError, complain, flush, open_streams, say
 from serfmp.errors import UserError, suggestion
 from serfmp.system import find_choice_fault
 from serfmp.text.escaping import visible, visible_lines
 
-if TYPE_CHECKING:
-    from typing import Final
-
-    from serfmp.cli.flags import Options, Subcommand
-
-ACTIONS: Final = frozenset(
-    {"agent", "event", "force-leave", "join", "keys", "leave", "query", "tags"}
-    | {"drain", "reload", "render", "rollout", "undrain"}
-)
-"""Commands that do more than print. Lost output does not change their exit code."""
-
-_ACTION_WORDS: Final = {"handlers": {"run"}, "value": {"set", "delete", "import"}}
-"""Commands that do more than print if their first argument is one of these."""
-
 EXIT_NO_COMMAND: Final = 127
 
 COLLECTION_THRESHOLD: Final = 200_000
 """Number of new objects after which the garbage collector runs. An answer with 10,000 members stays below it."""
-
-_OF_SERF: Final = frozenset(
-    {"agent", "event", "force-leave", "info", "join", "keygen", "keys", "leave", "members", "monitor", "query"}
-    | {"reachability", "rtt", "tags", "version"}
-)
-"""The commands that Serf has."""
 
 _VERSION_FLAGS: Final = frozenset({"-v", "--version"})
 _HELP_FLAGS: Final = frozenset({"-h", "-help", "--help"})
@@ -73,12 +59,7 @@ def main(argv: list[str] | None = None) -> int:
 
 def _is_action(words: list[str]) -> bool:
     name, _flags, rest = _find_command(words)
-    if name in _ACTION_WORDS:
-        try:
-            return not _ACTION_WORDS[name].isdisjoint(load_command(name).parse(rest)[1][:1])
-        except UserError:
-            return False
-    return name in ACTIONS
+    return name in COMMANDS and load_command(name).is_action(rest)
 
 
 def _dispatch(words: list[str]) -> int:
@@ -93,17 +74,18 @@ def _dispatch(words: list[str]) -> int:
     before = words[: words.index("--")] if "--" in words else words
     wants_help = any(word in _HELP_FLAGS for word in before)
     name, flags, rest = _find_command(words)
-    if not _VERSION_FLAGS.isdisjoint(words) and (name in _OF_SERF or name not in COMMANDS):
-        name, flags = "version", []
+    program = click.Context(CATALOG, info_name=CATALOG.name)
+    command = CATALOG.get_command(program, name)
+    if not _VERSION_FLAGS.isdisjoint(words) and (command is None or command.of_serf):
+        name, flags, command = "version", [], load_command("version")
     if wants_help and not name:
         say(command_list())
         return 0
-    if name not in COMMANDS:
+    if command is None:
         complain(command_list() + "\n")
         if name:
             complain(visible(f"Unknown command: {name}{suggestion(name, COMMANDS)}"))
         return EXIT_NO_COMMAND
-    command = load_command(name)
     if not gc.isenabled():
         # `__main__` has disabled the collector. It need not examine what imports created, which is never garbage.
         gc.freeze()
@@ -118,26 +100,22 @@ def _dispatch(words: list[str]) -> int:
         complain("the subcommand, please put them after the subcommand.\n")
         complain(command.short_help_text())
         return command.error_code
-    return _run(command, [] if name == "version" else rest)
+    return _run(program, command, [] if name == "version" else rest)
 
 
 def _find_command(words: list[str]) -> tuple[str, list[str], list[str]]:
     """Return the first word that is no flag, the flags before it except for help, and the words after it."""
     for number, word in enumerate(words):
-        if not word.startswith("-") or word == "-":
+        if not is_flag(word):
             return word, [flag for flag in words[:number] if flag not in _HELP_FLAGS], words[number + 1 :]
     return "", [], []
 
 
-def _run(command: Subcommand[Options], words: list[str]) -> int:
-    from serfmp.cli.flags import FlagError, UsageError
-
+def _run(program: click.Context, command: Command, words: list[str]) -> int:
     report = complain if command.uses_stderr else say
     try:
-        options, rest = command.parse(words)
-        for text in command.warnings(words, rest):
-            complain(visible(f"Warning: {text}"))
-        return command.run(options, rest) or 0
+        with command.make_context(command.name, words, parent=program) as context:
+            return command.invoke(context) or 0
     except FlagError as error:
         report(f"{command.prefix}{command.help_text()}\n")
         complain(visible_lines(str(error)))

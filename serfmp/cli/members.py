@@ -9,8 +9,11 @@ import time
 from operator import attrgetter
 from typing import TYPE_CHECKING
 
-from serfmp.cli.connection import RpcOptions, connect, connected, explained
-from serfmp.cli.flags import command, flag, format_flag, parse_tags, repeated, switch
+import click
+
+from serfmp.cli.command import Command
+from serfmp.cli.connection import RpcOptions, connect, connected, explained, rpc_options
+from serfmp.cli.flags import format_flag, offer, parse_tags, switch
 from serfmp.cli.output import accept_interrupts, complain, flush, iso_time, say, show, table
 from serfmp.client import ClientError
 from serfmp.client.calls import CommandCall
@@ -31,63 +34,68 @@ STATUSES: Final = ("alive", "leaving", "left", "failed")
 COLUMNS: Final = ("name", "address", "status", "tags", "protocol", "protocol_min", "protocol_max")
 
 
-class _MembersOptions(RpcOptions):
-    detailed = switch("detailed", "Also show protocol versions, and the version of each serfmp agent.")
-    format = format_flag()
-    name = flag("name=<regexp>", "Only members whose name matches.")
-    role = flag("role=<regexp>", "Deprecated: use -tag role=<regexp>.")
-    status = flag(
-        "status=<regexp>", "Only members whose status matches: alive, leaving, left, failed.", choices=STATUSES
-    )
-    tag = repeated(
-        "tag <key>=<regexp>", "Only members whose tag matches. A missing tag counts as empty. Can be repeated."
-    )
-    watch = switch(
-        "watch", "Print all members, then a line for each change (a JSON object with -format=json), until interrupted."
-    )
-
-
-@command(
-    "members [options]",
-    _MembersOptions,
-    flags_first=True,
+@click.command(
+    "members",
+    cls=Command,
+    of_serf=True,
     examples=["serfmp members -status=alive -tag role=web", "serfmp members -watch -format=json"],
 )
-def run(options: _MembersOptions, _words: list[str]) -> None:
+@switch("-detailed", help="Also show protocol versions, and the version of each serfmp agent.")
+@format_flag()
+@click.option("-name", metavar="<regexp>", default="", help="Only members whose name matches.")
+@click.option("-role", metavar="<regexp>", default="", help="Deprecated: use -tag role=<regexp>.")
+@click.option(
+    "-status",
+    metavar="<regexp>",
+    default="",
+    shell_complete=offer(STATUSES),
+    help="Only members whose status matches: alive, leaving, left, failed.",
+)
+@click.option(
+    "-tag",
+    metavar=" <key>=<regexp>",
+    multiple=True,
+    help="Only members whose tag matches. A missing tag counts as empty. Can be repeated.",
+)
+@switch(
+    "-watch",
+    help="Print all members, then a line for each change (a JSON object with -format=json), until interrupted.",
+)
+@rpc_options
+def run(
+    rpc: RpcOptions, detailed: bool, form: str, name: str, role: str, status: str, tag: tuple[str, ...], watch: bool
+) -> None:
     """List the members that the agent knows. Filters are RE2 expressions that must match the whole value. A member is
     shown if all filters match.
     """
-    tags = parse_tags(options.tag)
-    if options.role:
+    tags = parse_tags(tag)
+    if role:
         say("Deprecation warning: 'Role' has been replaced with 'Tags'")
-        tags["role"] = options.role
-    status = options.status
+        tags["role"] = role
     if status.isalpha() and status not in {*STATUSES, "none"}:
         raise UserError(f"Unknown status: {status}{suggestion(status.lower(), STATUSES)}")
-    if options.watch:
-        _watch(options, tags)
+    if watch:
+        _watch(rpc, name, status, tags, form, detailed)
         return
-    with connected(options) as client, explained("Error retrieving members"):
-        request: Call[list[MemberRow]] = CommandCall(
-            "members-filtered", tags, status, options.name, make=make_member_rows
-        )
+    with connected(rpc) as client, explained("Error retrieving members"):
+        request: Call[list[MemberRow]] = CommandCall("members-filtered", tags, status, name, make=make_member_rows)
         found = client.do(request)
-        versions = _read_versions(client) if options.detailed else {}
+        versions = _read_versions(client) if detailed else {}
     if status and not status.isalpha() and not found:
         from serfmp.text.filters import member_filter  # only here, because the import takes longer than the request
 
         if not any(map(member_filter(status).matches, (*STATUSES, "none"))):
             raise UserError(f"Unknown status: {status}")
     members = sorted(found, key=attrgetter("name"))
-    if options.format == "text":
-        rows = _rows(members, detailed=options.detailed)
+    if form == "text":
+        rows = _rows(members, detailed=detailed)
         if versions:
             texts = [f"Version: {visible(versions.get(member.name, 'unknown'))}" for member in members]
             rows = ((*row, text) for row, text in zip(rows, texts, strict=True))
         say(table(rows))
         return
     maps = [_map(member) | ({"version": versions.get(member.name)} if versions else {}) for member in members]
-    show(options.format, {"members": maps or None}, COLUMNS, [_cells(member) for member in members], maps)
+    show(form, {"members": maps or None}, COLUMNS, [_cells(member) for member in members], maps)
 
 
 def _read_versions(client: Client) -> dict[str, str]:
@@ -96,18 +104,18 @@ def _read_versions(client: Client) -> dict[str, str]:
     return client.do(request) if "version" in client.stats().get("agent", {}) else {}
 
 
-def _watch(options: _MembersOptions, tags: dict[str, str]) -> None:
+def _watch(rpc: RpcOptions, name: str, status: str, tags: dict[str, str], form: str, detailed: bool) -> None:
     """Print all members that match, then each change, until interrupted. Only the first connection must succeed."""
     import contextlib
 
     from serfmp.client.watch import MemberWatch
 
-    if options.format not in {"text", "json", "jsonl"}:
-        raise UserError(f"-watch has the formats text and json, not {options.format}")
-    matches = _selector(options.name, options.status, tags)
+    if form not in {"text", "json", "jsonl"}:
+        raise UserError(f"-watch has the formats text and json, not {form}")
+    matches = _selector(name, status, tags)
     accept_interrupts()
     is_lost = False
-    with contextlib.closing(MemberWatch(lambda: connect(options))) as watch:
+    with contextlib.closing(MemberWatch(lambda: connect(rpc))) as watch:
         with explained("Error connecting to Serf agent"):
             watch.connect()
         while True:
@@ -116,8 +124,8 @@ def _watch(options: _MembersOptions, tags: dict[str, str]) -> None:
                     member = change.after or change.before
                     if member is None or not matches(member):
                         continue
-                    if options.format == "text":
-                        row = [f"{change.kind:13}", *next(_rows([member], detailed=options.detailed))]
+                    if form == "text":
+                        row = [f"{change.kind:13}", *next(_rows([member], detailed=detailed))]
                         say("  ".join([time.strftime("%Y/%m/%d %H:%M:%S"), *row]))
                     else:
                         say(json_text({"time": iso_time(time.time()), "event": change.kind, "member": _map(member)}))

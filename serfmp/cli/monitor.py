@@ -10,8 +10,11 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Final
 
-from serfmp.cli.connection import RpcOptions, connected, explained
-from serfmp.cli.flags import command, flag
+import click
+
+from serfmp.cli.command import Command
+from serfmp.cli.connection import RpcOptions, connected, explained, rpc_options
+from serfmp.cli.flags import offer
 from serfmp.cli.output import accept_interrupts, flush, say
 from serfmp.client import ClientError, MemberEvent, UserEvent
 from serfmp.text.escaping import escape, log_text
@@ -25,24 +28,23 @@ _SHORT_MAX: Final = 127
 """Largest number that MessagePack encodes in one byte. Serf's client prints larger ones in hexadecimal."""
 
 
-class _MonitorOptions(RpcOptions):
-    log_level = flag(
-        "log-level=info",
-        "Minimum level to print: trace, debug, info, warn or err.",
-        "INFO",
-        choices=("trace", "debug", "info", "warn", "err"),
-    )
-
-
-@command("monitor [options]", _MonitorOptions, flags_first=True, examples=["serfmp monitor -log-level=debug"])
-def run(options: _MonitorOptions, _words: list[str]) -> int:
+@click.command("monitor", cls=Command, of_serf=True, examples=["serfmp monitor -log-level=debug"])
+@click.option(
+    "-log-level",
+    metavar="info",
+    default="INFO",
+    shell_complete=offer(("trace", "debug", "info", "warn", "err")),
+    help="Minimum level to print: trace, debug, info, warn or err.",
+)
+@rpc_options
+def run(rpc: RpcOptions, log_level: str) -> int:
     """Print the agent's log, beginning with its last lines, and the events that it receives, until interrupted."""
     accept_interrupts()
-    with connected(options) as client:
+    with connected(rpc) as client:
         with explained("Error starting stream"):
             stream = client.stream("*")
         with explained("Error starting monitor"):
-            monitor = client.monitor(options.log_level)
+            monitor = client.monitor(log_level)
         try:
             for item in client.either(stream, monitor):
                 say(log_text(item) if isinstance(item, str) else describe_event(item))

@@ -10,9 +10,13 @@ from __future__ import annotations
 import sys
 from typing import TYPE_CHECKING, NamedTuple
 
-from serfmp.cli.connection import RpcOptions, answers, connected, explained, limit_of, require_format
-from serfmp.cli.event import PAYLOAD_FILE, name_and_payload
-from serfmp.cli.flags import command, duration, flag, format_flag, integer, parse_tags, repeated, switch
+import click
+
+from serfmp.cli.command import Command
+from serfmp.cli.connection import RpcOptions, answers, connected, explained, limit_of, require_format, rpc_options
+from serfmp.cli.event import name_and_payload, payload_file_flag
+from serfmp.cli.flags import duration, format_flag, integer, parse_tags, switch
+from serfmp.cli.names import member_names
 from serfmp.cli.output import complain, say, show, try_flush, with_text
 from serfmp.cli.query_targets import Targets, find_targets
 from serfmp.client import ClientError, calls
@@ -48,54 +52,92 @@ class _Answer(NamedTuple):
     kind: str
 
 
-class _QueryOptions(RpcOptions):
-    expect = flag(
-        "expect=N|all",
-        "Exit with code 1 if fewer nodes respond: a number, or 'all' for every node that -node names, and without "
-        "-node for all living members that match.",
-    )
-    format = format_flag()
-    no_ack = switch("no-ack", "Do not request acks.")
-    node = repeated("node=name", "Send the query only to this node. Can be repeated.")
-    payload_file = PAYLOAD_FILE
-    relay_factor = integer("relay-factor=0", "Number of other nodes that also relay each response (0 to 255).")
-    tag = repeated(
-        "tag <key>=<regexp>",
-        "Send the query only to nodes whose tag matches. An RE2 expression, which may match a part of the value: "
-        "^web$ matches only web. Can be repeated.",
-    )
-    timeout = duration("timeout=15s", "Time to wait for responses. Default: depends on the size of the cluster.")
-    wait = switch("wait", "Wait for the timeout even if all nodes have responded.")
-
-
-@command(
-    "query [options] name [payload]", _QueryOptions, flags_first=True, examples=["serfmp query -tag role=web load"]
+@click.command(
+    "query",
+    cls=Command,
+    usage="[options] name [payload]",
+    of_serf=True,
+    acts=True,
+    examples=["serfmp query -tag role=web load"],
 )
-def run(options: _QueryOptions, words: list[str]) -> int:
+@click.option(
+    "-expect",
+    metavar="N|all",
+    default="",
+    help="Exit with code 1 if fewer nodes respond: a number, or 'all' for every node that -node names, and without "
+    "-node for all living members that match.",
+)
+@format_flag()
+@switch("-no-ack", help="Do not request acks.")
+@click.option(
+    "-node",
+    "nodes",
+    metavar="name",
+    multiple=True,
+    shell_complete=member_names,
+    help="Send the query only to this node. Can be repeated.",
+)
+@payload_file_flag
+@click.option(
+    "-relay-factor",
+    metavar="0",
+    type=integer,
+    default=0,
+    help="Number of other nodes that also relay each response (0 to 255).",
+)
+@click.option(
+    "-tag",
+    metavar=" <key>=<regexp>",
+    multiple=True,
+    help="Send the query only to nodes whose tag matches. An RE2 expression, which may match a part of the value: "
+    "^web$ matches only web. Can be repeated.",
+)
+@click.option(
+    "-timeout",
+    metavar="15s",
+    type=duration,
+    default=0.0,
+    help="Time to wait for responses. Default: depends on the size of the cluster.",
+)
+@switch("-wait", help="Wait for the timeout even if all nodes have responded.")
+@rpc_options
+@click.argument("words", nargs=-1)
+def run(
+    rpc: RpcOptions,
+    expect: str,
+    form: str,
+    no_ack: bool,
+    nodes: tuple[str, ...],
+    payload_file: str,
+    relay_factor: int,
+    tag: tuple[str, ...],
+    timeout: float,
+    wait: bool,
+    words: tuple[str, ...],
+) -> int:
     """Send a query to all nodes, or to those that match the filters, and print acks and responses. Ends when every
     living member has responded, at the latest after the timeout.
     """
-    name, payload = name_and_payload(words, "A query name must be specified.", options.payload_file)
-    if not 0 <= options.relay_factor <= RELAY_FACTOR_MAX:
+    name, payload = name_and_payload(words, "A query name must be specified.", payload_file)
+    if not 0 <= relay_factor <= RELAY_FACTOR_MAX:
         raise UserError(f"Relay factor must be between 0 and {RELAY_FACTOR_MAX}")
-    require_format(options.format)
-    form, expect = options.format, options.expect
+    require_format(form)
     if expect not in {"", "all"} and not expect.isdecimal():
         raise UserError(f"Invalid -expect: '{expect}' is neither a number nor 'all'")
-    tags = parse_tags(options.tag)
+    tags = parse_tags(tag)
     members: Call[list[MemberRow]] = calls.CommandCall("members", make=make_member_rows)
-    with connected(options) as client, explained("Error sending query"):
-        targets = find_targets(client.do(members), options.node, tags)
+    with connected(rpc) as client, explained("Error sending query"):
+        targets = find_targets(client.do(members), nodes, tags)
         for text in targets.warnings:
             complain(visible(f"Warning: {text}"))
         request = calls.query(
             name,
             payload,
-            nodes=options.node,
+            nodes=nodes,
             tags=tags,
-            ack=not options.no_ack,
-            relay_factor=options.relay_factor,
-            timeout_s=options.timeout,
+            ack=not no_ack,
+            relay_factor=relay_factor,
+            timeout_s=timeout,
             failures=True,
         )
         request.values += (user_at_host(),)
@@ -103,12 +145,12 @@ def run(options: _QueryOptions, words: list[str]) -> int:
         query = client.do(request)
         if form == "text":
             say(f"Query '{visible(name)}' dispatched")
-        limit_s = limit_of(options)
-        limit_s = None if limit_s is None else limit_s + options.timeout
-        received, lost = collect(query, None if options.wait else targets.living, form, limit_s)
+        limit_s = limit_of(rpc)
+        limit_s = None if limit_s is None else limit_s + timeout
+        received, lost = collect(query, None if wait else targets.living, form, limit_s)
     responses, failures = received["response"], received["failure"]
     if form == "text":
-        if not options.no_ack:
+        if not no_ack:
             say(f"Total Acks: {len(received['ack'])}")
         say(f"Total Responses: {len(responses)}")
         if failures:

@@ -5,8 +5,11 @@ from __future__ import annotations
 import time
 from typing import TYPE_CHECKING, Final
 
-from serfmp.cli.connection import RpcOptions, answers, connected, explained, limit_of, require_format
-from serfmp.cli.flags import command, format_flag, switch
+import click
+
+from serfmp.cli.command import Command
+from serfmp.cli.connection import RpcOptions, answers, connected, explained, limit_of, require_format, rpc_options
+from serfmp.cli.flags import format_flag, switch
 from serfmp.cli.output import say, show
 from serfmp.text.escaping import visible
 from serfmp.wire.serf_messages import PING
@@ -23,26 +26,24 @@ Troubleshooting tips:
 * Verify networking equipment is functional"""
 
 
-class _ReachabilityOptions(RpcOptions):
-    format = format_flag()
-    verbose = switch("verbose", "Print each ack and the duration.")
-
-
-@command("reachability [options]", _ReachabilityOptions, flags_first=True, examples=["serfmp reachability -verbose"])
-def run(options: _ReachabilityOptions, _words: list[str]) -> int:
+@click.command("reachability", cls=Command, of_serf=True, examples=["serfmp reachability -verbose"])
+@format_flag()
+@switch("-verbose", help="Print each ack and the duration.")
+@rpc_options
+def run(rpc: RpcOptions, form: str, verbose: bool) -> int:
     """Send a query to all nodes, and compare the acks with the list of living members."""
-    require_format(options.format)
+    require_format(form)
     try:
-        with connected(options) as client:
-            return _test(client, options)
+        with connected(rpc) as client:
+            return _test(client, rpc, form, verbose)
     except KeyboardInterrupt:
         say("Test interrupted")
         return 1
 
 
-def _test(client: Client, options: _ReachabilityOptions) -> int:
+def _test(client: Client, rpc: RpcOptions, form: str, verbose: bool) -> int:
     def report(text: str) -> None:
-        if options.format == "text":
+        if form == "text":
             say(text)
 
     with explained("Error getting members"):
@@ -53,16 +54,16 @@ def _test(client: Client, options: _ReachabilityOptions) -> int:
     began = last = time.monotonic()
     acks: dict[str, list[float]] = {}
     with explained("Error sending query"):
-        for answer in answers(client.query(PING, ack=True), limit_of(options)):
+        for answer in answers(client.query(PING, ack=True), limit_of(rpc)):
             if answer.kind != "ack":
                 continue
             if answer.node in acks:
                 report(f"Duplicate response from '{visible(answer.node)}'")
             last = time.monotonic()
             acks.setdefault(answer.node, []).append(last - began)
-            if options.verbose:
+            if verbose:
                 report(f"\tAck from '{visible(answer.node)}'")
-    if options.verbose:
+    if verbose:
         took = time.monotonic() - began
         report(f"Query time: {took:.2f} sec, time to last response: {last - began:.2f} sec")
     rows = []
@@ -73,12 +74,12 @@ def _test(client: Client, options: _ReachabilityOptions) -> int:
             outcome = "duplicate"
         rows.append((node, statuses.get(node, "none"), outcome, len(times), round(times[0], 3) if times else None))
     is_reached = all(outcome == "answered" for _, _, outcome, _, _ in rows)
-    if options.format == "text":
+    if form == "text":
         _explain({node: outcome for node, _, outcome, _, _ in rows}, has_copies=any(row[3] > 1 for row in rows))
     else:
         columns = ("node", "status", "outcome", "acks", "seconds")
         nodes = [dict(zip(columns, row, strict=True)) for row in rows]
-        show(options.format, {"members": len(statuses), "reached": is_reached, "nodes": nodes}, columns, rows)
+        show(form, {"members": len(statuses), "reached": is_reached, "nodes": nodes}, columns, rows)
     return 0 if is_reached else 1
 
 

@@ -6,29 +6,33 @@ import contextlib
 import os
 from pathlib import Path
 
-from serfmp.cli.connection import RpcOptions, connected, explained
-from serfmp.cli.flags import command, flag
+import click
+
+from serfmp.cli.command import Command
+from serfmp.cli.connection import RpcOptions, connected, explained, rpc_options
+from serfmp.cli.flags import PATH
 from serfmp.cli.output import say
 from serfmp.client import UnsupportedError
 from serfmp.errors import UserError, system_error_text
 from serfmp.text.escaping import visible_lines
 
 
-class _ReloadOptions(RpcOptions):
-    pid_file = flag(
-        "pid-file=path",
-        "Send SIGHUP to the agent with this agent.pid, a file in its runtime directory, instead of using RPC.",
-    )
-
-
-@command("reload [options]", _ReloadOptions, examples=["serfmp reload"])
-def run(options: _ReloadOptions, _words: list[str]) -> int:
+@click.command("reload", cls=Command, acts=True, examples=["serfmp reload"])
+@click.option(
+    "-pid-file",
+    metavar="path",
+    type=PATH,
+    default="",
+    help="Send SIGHUP to the agent with this agent.pid, a file in its runtime directory, instead of using RPC.",
+)
+@rpc_options
+def run(rpc: RpcOptions, pid_file: str) -> int:
     """Read the agent's configuration files again. Print the changes, and those that need a restart."""
-    if options.pid_file:
-        pid = _send_signal(options.pid_file)
+    if pid_file:
+        pid = _send_signal(pid_file)
         say(f"Sent SIGHUP to the agent (pid {pid}); its log has the changes")
         return 0
-    with connected(options) as client, explained("Error reloading"):
+    with connected(rpc) as client, explained("Error reloading"):
         try:
             result = client.reload()
         except UnsupportedError as error:

@@ -8,8 +8,11 @@ from contextlib import closing
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from serfmp.cli.connection import RpcOptions, connect, explained
-from serfmp.cli.flags import command, flag, repeated, switch
+import click
+
+from serfmp.cli.command import Command
+from serfmp.cli.connection import RpcOptions, connect, explained, rpc_options
+from serfmp.cli.flags import switch
 from serfmp.cli.output import complain, write
 from serfmp.client.watch import MemberWatch
 from serfmp.errors import UserError
@@ -24,53 +27,68 @@ HELD_CODE: Final = 3
 """Exit code if files stay as they are, because the agent may not know all members."""
 
 
-class _RenderOptions(RpcOptions):
-    template = repeated(
-        "template=src:dst[:cmd]", "A template, its file, and a command that reloads the service. Can be repeated."
-    )
-    config = flag("config=render.toml", "TOML file with a table [[template]] for each template.")
-    once = switch(
-        "once", "Render once, then exit: with code 3 if a file waits for the agent to join, 1 after an error."
-    )
-    handler = switch("handler", "The same after the quiet time. The agent starts its handlers so.")
-    dry_run = switch(
-        "dry-run", "Print what would change, as a diff, and exit: with code 0 if nothing would, 2 otherwise."
-    )
-    wait = flag(
-        "wait=min[:max]",
-        "Quiet time after a change: render when nothing has changed for min, at the latest after max. "
-        "Default: 250ms:5s.",
-    )
-    join_timeout = flag(
-        "join-timeout=10m", "Maximum time for which files stay as they are while the agent has not joined."
-    )
-
-
-@command(
-    "render [options]",
-    _RenderOptions,
+@click.command(
+    "render",
+    cls=Command,
+    acts=True,
     examples=[
         "serfmp render -template='zone.j2:/etc/nsd/example.zone:nsd-control reload'",
         "serfmp render -config=render.toml -dry-run",
     ],
 )
-def run(options: _RenderOptions, _words: list[str]) -> int:
+@click.option(
+    "-template",
+    metavar="src:dst[:cmd]",
+    multiple=True,
+    help="A template, its file, and a command that reloads the service. Can be repeated.",
+)
+@click.option(
+    "-config", metavar="render.toml", default="", help="TOML file with a table [[template]] for each template."
+)
+@switch("-once", help="Render once, then exit: with code 3 if a file waits for the agent to join, 1 after an error.")
+@switch("-handler", help="The same after the quiet time. The agent starts its handlers so.")
+@switch("-dry-run", help="Print what would change, as a diff, and exit: with code 0 if nothing would, 2 otherwise.")
+@click.option(
+    "-wait",
+    metavar="min[:max]",
+    default="",
+    help="Quiet time after a change: render when nothing has changed for min, at the latest after max. "
+    "Default: 250ms:5s.",
+)
+@click.option(
+    "-join-timeout",
+    metavar="10m",
+    default="",
+    help="Maximum time for which files stay as they are while the agent has not joined.",
+)
+@rpc_options
+def run(
+    rpc: RpcOptions,
+    template: tuple[str, ...],
+    config: str,
+    once: bool,
+    handler: bool,
+    dry_run: bool,
+    wait: str,
+    join_timeout: str,
+) -> int:
     """Write configuration files from Jinja templates and the members, services and values of the cluster, and reload
     the programs that read them. Runs until interrupted; SIGHUP reads templates and settings again.
     """
-    is_single = options.once or options.handler or options.dry_run
+    is_single = once or handler or dry_run
     if not is_single:
         reload_signal.hold()  # the renderer unblocks it
     from serfmp.render.cluster import FollowedCluster
     from serfmp.render.plan import HeldError, require_evidence
     from serfmp.render.renderer import Mode, Renderer
 
-    with closing(MemberWatch(lambda: connect(options))) as watch:
-        renderer = Renderer(partial(_read_templates, options), FollowedCluster(watch, _log), _log)
+    read_templates = partial(_read_templates, template, config, wait, join_timeout)
+    with closing(MemberWatch(lambda: connect(rpc))) as watch:
+        renderer = Renderer(read_templates, FollowedCluster(watch, _log), _log)
         if is_single:
             with explained("Error connecting to Serf agent"):
                 watch.connect()
-        if options.dry_run:
+        if dry_run:
             with explained("Error reading members"):
                 drafts = list(renderer.preview())
             try:
@@ -82,21 +100,21 @@ def run(options: _RenderOptions, _words: list[str]) -> int:
             diff = "".join(_diff(draft) for draft, _ in drafts)
             write(diff)
             return 2 if diff else 0
-        errors = renderer.run(Mode.HANDLER if options.handler else Mode.ONCE if is_single else Mode.FOLLOW)
+        errors = renderer.run(Mode.HANDLER if handler else Mode.ONCE if is_single else Mode.FOLLOW)
         return 0 if not errors else HELD_CODE if all(isinstance(error, HeldError) for error in errors) else 1
 
 
-def _read_templates(options: _RenderOptions) -> list[Template]:
+def _read_templates(texts: tuple[str, ...], config: str, wait: str, join_timeout: str) -> list[Template]:
     from msgspec.structs import replace
 
     from serfmp.config.template import CHECKS
     from serfmp.render.settings import parse_template, read_templates
 
-    found = [parse_template(text) for text in options.template]
-    found += read_templates(options.config, partial(_log, "WARN")) if options.config else []
+    found = [parse_template(text) for text in texts]
+    found += read_templates(config, partial(_log, "WARN")) if config else []
     if not found:
         raise UserError("Nothing to render: give -template or -config")
-    for name, text in (("wait", options.wait), ("join_timeout", options.join_timeout)):
+    for name, text in (("wait", wait), ("join_timeout", join_timeout)):
         if text:
             try:
                 value = CHECKS[name](text)

@@ -7,11 +7,16 @@ import shlex
 import signal
 from collections.abc import Callable, Iterator
 from functools import partial
-from typing import Final
+from typing import Any, Final, NamedTuple
 
-from serfmp.cli.connection import RpcOptions, connect, connected, explained, require_format
-from serfmp.cli.event import PAYLOAD_FILE, name_and_payload
-from serfmp.cli.flags import Flag, UsageError, command, duration, flag, format_flag, parse_tags, repeated, switch
+import click
+from click.core import ParameterSource
+
+from serfmp.cli.command import Command
+from serfmp.cli.connection import RpcOptions, connect, connected, explained, require_format, rpc_options
+from serfmp.cli.event import name_and_payload, payload_file_flag
+from serfmp.cli.flags import OptionalValue, UsageError, duration, format_flag, parse_tags, switch
+from serfmp.cli.names import member_names
 from serfmp.cli.output import OutputError, complain, flush
 from serfmp.cli.rollout_view import ProgressView, print_list, print_outputs, print_plan, print_report
 from serfmp.client import ClientError
@@ -40,45 +45,20 @@ ALL_NODES: Final = "all"
 _DEFAULTS: Final = RolloutOptions()
 
 
-class _RolloutFlags(RpcOptions):
-    node = repeated("node=<regexp>", "Run only on nodes whose whole name matches this RE2 expression. Can be repeated.")
-    tag = repeated("tag <key>=<regexp>", "Run only on nodes whose whole tag matches. Can be repeated.")
-    service = flag("service=name", "Run only on nodes with this service, and drain and check only it.")
-    skip = repeated("skip=name", "Leave out this node; with -resume, also ignore its failure. Can be repeated.")
-    parallel = flag("parallel=1", "Number of nodes that run at once, or a share such as 25%.", "1")
-    canary = flag("canary=0", "Number or share of nodes that must all succeed before any other starts.", "0")
-    soak = duration("soak=0s", "Time for which the canaries must stay healthy before any other node starts.")
-    pause = switch("pause", "Stop after the canaries; -resume goes on.")
-    max_failures = flag("max-failures=0", "Number or share of nodes that may fail before the rollout stops.", "0")
-    timeout = duration(
-        "timeout=10m", "Time to wait for a node's handler. It does not end the handler.", _DEFAULTS.timeout
-    )
-    drain = duration("drain=0s", "Drain each node, and wait this long before its handler runs. 0: no drain.")
-    gate = duration("gate=2m", "Time in which a node's checks must pass after its handler. 0: no gate.", _DEFAULTS.gate)
-    reboot = switch("reboot", "The handler reboots the host: a node succeeds only after its next boot.")
-    restart = switch("restart", "The handler restarts the agent: a node succeeds only when its next agent runs.")
-    force = switch("force", "Start a node even if it has the last passing instance of a service.")
-    replace = switch("replace", "Abort the open rollout of this name, and take its place: a rollback.")
-    payload_file = PAYLOAD_FILE
-    dry_run = switch("dry-run", "Print the plan, check that the nodes have the handler, and start nothing.")
-    list = switch("list", "List the rollouts that the nodes remember.")
-    show = flag("show=ID", "Show the state of each node in a rollout, by ID or name.")
-    output = Flag(
-        "output=name",
-        "Print the output of this node, with -show or after the run. Without a name, or with 'all': of each node.",
-        lambda texts: texts[-1] or ALL_NODES,
-        "",
-        bare=ALL_NODES,
-    )
-    resume = flag("resume=ID", "Continue a rollout, from any host. Its name may stand for the ID.")
-    abort = flag("abort=ID", "End a rollout, by ID or name. Only handlers that are running finish.")
-    kill = switch("kill", "With -abort or -replace: also end the running handlers.")
-    format = format_flag()
+class _Wishes(NamedTuple):
+    """The flags that decide what is printed after a run."""
+
+    output: str
+    """A node, `ALL_NODES`, or empty for no output."""
+    resume: str
+    skip: tuple[str, ...]
 
 
-@command(
-    "rollout [options] name [payload]",
-    _RolloutFlags,
+@click.command(
+    "rollout",
+    cls=Command,
+    usage="[options] name [payload]",
+    acts=True,
     examples=[
         "serfmp rollout deploy v1.2.3 -service=web -canary=1 -soak=1m -drain=5s",
         "serfmp rollout deploy v1.2.2 -service=web -drain=5s -replace",
@@ -89,35 +69,146 @@ class _RolloutFlags(RpcOptions):
     error_code=EXIT_NOT_STARTED,
     uses_stderr=True,
 )
-def run(options: _RolloutFlags, words: list[str]) -> int:
+@click.option(
+    "-node",
+    "nodes",
+    metavar="<regexp>",
+    multiple=True,
+    shell_complete=member_names,
+    help="Run only on nodes whose whole name matches this RE2 expression. Can be repeated.",
+)
+@click.option(
+    "-tag",
+    "tags",
+    metavar=" <key>=<regexp>",
+    multiple=True,
+    help="Run only on nodes whose whole tag matches. Can be repeated.",
+)
+@click.option(
+    "-service", metavar="name", default="", help="Run only on nodes with this service, and drain and check only it."
+)
+@click.option(
+    "-skip",
+    metavar="name",
+    multiple=True,
+    help="Leave out this node; with -resume, also ignore its failure. Can be repeated.",
+)
+@click.option("-parallel", metavar="1", default="1", help="Number of nodes that run at once, or a share such as 25%.")
+@click.option(
+    "-canary", metavar="0", default="0", help="Number or share of nodes that must all succeed before any other starts."
+)
+@click.option(
+    "-soak",
+    metavar="0s",
+    type=duration,
+    default=0.0,
+    help="Time for which the canaries must stay healthy before any other node starts.",
+)
+@switch("-pause", help="Stop after the canaries; -resume goes on.")
+@click.option(
+    "-max-failures", metavar="0", default="0", help="Number or share of nodes that may fail before the rollout stops."
+)
+@click.option(
+    "-timeout",
+    metavar="10m",
+    type=duration,
+    default=_DEFAULTS.timeout,
+    help="Time to wait for a node's handler. It does not end the handler.",
+)
+@click.option(
+    "-drain",
+    metavar="0s",
+    type=duration,
+    default=0.0,
+    help="Drain each node, and wait this long before its handler runs. 0: no drain.",
+)
+@click.option(
+    "-gate",
+    metavar="2m",
+    type=duration,
+    default=_DEFAULTS.gate,
+    help="Time in which a node's checks must pass after its handler. 0: no gate.",
+)
+@switch("-reboot", help="The handler reboots the host: a node succeeds only after its next boot.")
+@switch("-restart", help="The handler restarts the agent: a node succeeds only when its next agent runs.")
+@switch("-force", help="Start a node even if it has the last passing instance of a service.")
+@switch("-replace", help="Abort the open rollout of this name, and take its place: a rollback.")
+@payload_file_flag
+@switch("-dry-run", help="Print the plan, check that the nodes have the handler, and start nothing.")
+@switch("-list", "shows_list", help="List the rollouts that the nodes remember.")
+@click.option("-show", metavar="ID", default="", help="Show the state of each node in a rollout, by ID or name.")
+@click.option(
+    "-output",
+    cls=OptionalValue,
+    bare=ALL_NODES,
+    metavar="name",
+    help="Print the output of this node, with -show or after the run. Without a name, or with 'all': of each node.",
+)
+@click.option(
+    "-resume", metavar="ID", default="", help="Continue a rollout, from any host. Its name may stand for the ID."
+)
+@click.option(
+    "-abort", metavar="ID", default="", help="End a rollout, by ID or name. Only handlers that are running finish."
+)
+@switch("-kill", help="With -abort or -replace: also end the running handlers.")
+@format_flag()
+@rpc_options
+@click.argument("words", nargs=-1)
+def run(
+    rpc: RpcOptions,
+    words: tuple[str, ...],
+    form: str,
+    payload_file: str,
+    dry_run: bool,
+    replace: bool,
+    kill: bool,
+    shows_list: bool,
+    show: str,
+    output: str | None,
+    resume: str,
+    abort: str,
+    **planned: Any,  # the other flags have the names of the fields of `RolloutOptions`
+) -> int:
     """Run the handler for query:NAME on the matching nodes, a few at a time: first those that are out of service, then
     by name. The nodes keep the record, so any host can show or resume a rollout. Ctrl-C lets the running nodes finish.
 
     Exit code 0: all nodes are ok. 1: not all are. 2: nothing was started. 3: interrupted or paused.
     """
-    require_format(options.format)
-    mode = _find_mode(options, words)
+    require_format(form)
+    mode = _find_mode(words, form, shows_list=shows_list, kills_without_replace=kill and not replace)
     missing = "The name of a query must be specified."
-    name, payload = ("", b"") if mode else name_and_payload(words, missing, options.payload_file)
-    view = ProgressView(options.format)
-    with connected(options) as client, explained("Error querying agent"):
-        rollouts = Rollouts(client, on_progress=view.update, on_warning=view.warn, reconnect=lambda: connect(options))
+    name, payload = ("", b"") if mode else name_and_payload(words, missing, payload_file)
+    wishes = _Wishes("" if output is None else output or ALL_NODES, resume, planned["skip"])
+    view = ProgressView(form)
+    with connected(rpc) as client, explained("Error querying agent"):
+        rollouts = Rollouts(client, on_progress=view.update, on_warning=view.warn, reconnect=partial(connect, rpc))
+        code = 0
         if mode == "resume":
-            resume = partial(rollouts.resume, options.resume, options.skip, force=options.force)
-            code = _follow(options, rollouts, view, resume)
-        elif mode:
-            code = _inspect(options, rollouts, mode)
+            code = _follow(
+                wishes, rollouts, view, partial(rollouts.resume, resume, wishes.skip, force=planned["force"])
+            )
+        elif mode == "list":
+            print_list(form, rollouts.list())
+        elif mode == "abort":
+            report = rollouts.abort(abort, kill=kill)
+            print_report(form, report)
+            code = EXIT_NOT_OK if report.problems else 0
+        elif mode == "show" and wishes.output:
+            _print_output(rollouts, show, wishes.output)
+        elif mode == "show":
+            report = rollouts.show(show)
+            print_report(form, report, _advise(wishes, report))
+            code = _EXIT_CODES.get(report.outcome, EXIT_NOT_OK)
         else:
-            plan = rollouts.plan(name, payload, _read_options(options))
-            if options.output not in {"", ALL_NODES}:
-                require_known("output", [options.output], plan.targets, "target")
-            if options.dry_run:
-                problems = rollouts.check(plan, replace=options.replace)
-                print_plan(options.format, plan, problems)
+            plan = rollouts.plan(name, payload, _read_options(**planned))
+            if wishes.output not in {"", ALL_NODES}:
+                require_known("output", [wishes.output], plan.targets, "target")
+            if dry_run:
+                problems = rollouts.check(plan, replace=replace)
+                print_plan(form, plan, problems)
                 code = EXIT_NOT_STARTED if problems else 0
             else:
-                begin = partial(rollouts.run, plan, replace=options.replace, kill=options.kill)
-                code = _follow(options, rollouts, view, begin)
+                code = _follow(wishes, rollouts, view, partial(rollouts.run, plan, replace=replace, kill=kill))
         with rollouts.client, contextlib.suppress(ClientError, OutputError, KeyboardInterrupt):
             flush()
             if code != EXIT_INTERRUPTED and is_serf(rollouts.client.stats()):
@@ -125,17 +216,24 @@ def run(options: _RolloutFlags, words: list[str]) -> int:
         return code
 
 
-def _find_mode(options: _RolloutFlags, words: list[str]) -> str:
+def _given_flags() -> list[str]:
+    """Return the names of the flags on the command line, in their order, except those for the connection."""
+    context = click.get_current_context()
+    options = {option.name: option for option in context.command.params if isinstance(option, click.Option)}
+    given = [name for name in context.params if context.get_parameter_source(name) is ParameterSource.COMMANDLINE]
+    return [options[name].opts[0].removeprefix("-") for name in given if name in options and not options[name].hidden]
+
+
+def _find_mode(words: tuple[str, ...], form: str, *, shows_list: bool, kills_without_replace: bool) -> str:
     """Return the flag of `_MODES` that was given, or nothing for a new rollout. Raise `UsageError`."""
-    general = {one.name for one in RpcOptions.flags()} | {"format"}
-    given = [name for name in options.texts if name not in general and (name != "list" or options.list)]
+    given = [name for name in _given_flags() if name != "format" and (name != "list" or shows_list)]
     mode = next((name for name in given if name in _MODES), "")
-    if "output" in given and options.format != "text":
+    if "output" in given and form != "text":
         raise UsageError("-output prints the output as it is, and has no -format.")
     if not mode:
         if "output" in given and not words:
             raise UsageError("-output needs -show ID, or the name of a new rollout.")
-        if options.kill and not options.replace:
+        if kills_without_replace:
             raise UsageError("-kill needs -abort or -replace.")
     elif words:
         raise UsageError(f"-{mode} takes no name or payload.")
@@ -145,43 +243,11 @@ def _find_mode(options: _RolloutFlags, words: list[str]) -> str:
     return mode
 
 
-def _read_options(options: _RolloutFlags) -> RolloutOptions:
-    tags = parse_tags(options.tag)
-    if len(tags) < len(options.tag):
+def _read_options(tags: tuple[str, ...], **others: Any) -> RolloutOptions:
+    by_key = parse_tags(tags)
+    if len(by_key) < len(tags):
         raise UsageError("-tag has the same key twice. For one of several values, write -tag 'role=web|db'.")
-    return RolloutOptions(
-        nodes=options.node,
-        tags=tags,
-        skip=options.skip,
-        parallel=options.parallel,
-        canary=options.canary,
-        max_failures=options.max_failures,
-        timeout=options.timeout,
-        drain=options.drain,
-        gate=options.gate,
-        reboot=options.reboot,
-        service=options.service,
-        restart=options.restart,
-        soak=options.soak,
-        pause=options.pause,
-        force=options.force,
-    )
-
-
-def _inspect(options: _RolloutFlags, rollouts: Rollouts, mode: str) -> int:
-    if mode == "list":
-        print_list(options.format, rollouts.list())
-        return 0
-    if mode == "abort":
-        report = rollouts.abort(options.abort, kill=options.kill)
-        print_report(options.format, report)
-        return EXIT_NOT_OK if report.problems else 0
-    if "output" in options.texts:
-        _print_output(rollouts, options.show, options.output)
-        return 0
-    report = rollouts.show(options.show)
-    print_report(options.format, report, _advise(options, report))
-    return _EXIT_CODES.get(report.outcome, EXIT_NOT_OK)
+    return RolloutOptions(tags=by_key, **others)
 
 
 def _print_output(rollouts: Rollouts, rollout: str, node: str) -> None:
@@ -193,19 +259,19 @@ def _print_output(rollouts: Rollouts, rollout: str, node: str) -> None:
     print_outputs({node: outputs[node]} if node in outputs else outputs, is_labeled=node not in outputs)
 
 
-def _follow(options: _RolloutFlags, rollouts: Rollouts, view: ProgressView, drive: Callable[[], RolloutReport]) -> int:
+def _follow(wishes: _Wishes, rollouts: Rollouts, view: ProgressView, drive: Callable[[], RolloutReport]) -> int:
     try:
         with _stopped_by_signals(rollouts, view):
             report = drive()
     except KeyboardInterrupt:
         view.close()
         if view.last is not None:
-            complain(f"Running nodes go on. Continue with: {_command(options, view.last, 'resume', options.skip)}")
+            complain(f"Running nodes go on. Continue with: {_command(view.last, 'resume', wishes.skip)}")
         return EXIT_INTERRUPTED
-    view.finish(report, _advise(options, report))
-    if options.output and report.outcome is not RolloutOutcome.REFUSED:
+    view.finish(report, _advise(wishes, report))
+    if wishes.output and report.outcome is not RolloutOutcome.REFUSED:
         try:
-            _print_output(rollouts, report.plan.task.id, options.output)
+            _print_output(rollouts, report.plan.task.id, wishes.output)
         except (UserError, ClientError) as error:  # the exit code must not say that nothing was started
             complain(visible(f"Error reading the output: {error}"))
     if report.status is RolloutStatus.PAUSED and report.outcome is RolloutOutcome.UNFINISHED:
@@ -235,7 +301,7 @@ def _stopped_by_signals(rollouts: Rollouts, view: ProgressView) -> Iterator[None
             signal.signal(number, handler)
 
 
-def _advise(options: _RolloutFlags, report: RolloutReport) -> list[tuple[str, str]]:
+def _advise(wishes: _Wishes, report: RolloutReport) -> list[tuple[str, str]]:
     """Return what the operator can do next: each purpose with its command."""
     plan = report.plan
     if not plan.participants:
@@ -244,20 +310,23 @@ def _advise(options: _RolloutFlags, report: RolloutReport) -> list[tuple[str, st
     with_output = [name for name in failed if report.nodes[name].code is not None]
     advice = []
     if with_output:
-        advice.append(("See the output", f"{_command(options, report, 'show')} -output {shlex.quote(with_output[0])}"))
-    if report.is_ended or (report.outcome is RolloutOutcome.REFUSED and not options.resume):
+        advice.append(("See the output", f"{_command(report, 'show')} -output {shlex.quote(with_output[0])}"))
+    if report.is_ended or (report.outcome is RolloutOutcome.REFUSED and not wishes.resume):
         return advice
-    skip = options.skip if options.resume else ()
+    skip = wishes.skip if wishes.resume else ()
     blocking = [name for name in failed if name not in skip]
     is_canary = any(name in report.canaries for name in blocking)
-    abort = f"Give up, and free '{plan.task.name}' for another rollout", _command(options, report, "abort")
+    abort = f"Give up, and free '{plan.task.name}' for another rollout", _command(report, "abort")
     if report.outcome is RolloutOutcome.REFUSED and not blocking:
         return [*advice, abort]
     if is_canary or len(blocking) > plan.max_failures or report.outcome is RolloutOutcome.REFUSED:
-        return [*advice, abort, ("Continue in spite of this", _command(options, report, "resume", (*skip, *blocking)))]
-    return [*advice, ("Continue", _command(options, report, "resume", skip)), abort]
+        return [*advice, abort, ("Continue in spite of this", _command(report, "resume", (*skip, *blocking)))]
+    return [*advice, ("Continue", _command(report, "resume", skip)), abort]
 
 
-def _command(options: _RolloutFlags, report: RolloutReport, mode: str, skip: tuple[str, ...] = ()) -> str:
-    words = ["serfmp", "rollout", *(f"-rpc-addr={address}" for address in options.texts.get("rpc-addr", ())[-1:])]
+def _command(report: RolloutReport, mode: str, skip: tuple[str, ...] = ()) -> str:
+    words = ["serfmp", "rollout"]
+    context = click.get_current_context()
+    if context.get_parameter_source("rpc_addr") is not ParameterSource.DEFAULT:
+        words.append(f"-rpc-addr={context.params['rpc_addr']}")
     return shlex.join([*words, f"-{mode}", report.plan.task.id, *(f"-skip={name}" for name in skip)])

@@ -2,30 +2,33 @@
 
 from __future__ import annotations
 
-from serfmp.cli.connection import RpcOptions, connected, explained, require_format
-from serfmp.cli.flags import UsageError, command, format_flag
+import click
+
+from serfmp.cli.command import Command
+from serfmp.cli.connection import RpcOptions, connected, explained, require_format, rpc_options
+from serfmp.cli.flags import UsageError, format_flag
+from serfmp.cli.names import member_names
 from serfmp.cli.output import say, show
 from serfmp.errors import UserError
 from serfmp.text.escaping import visible
 from serfmp.wire.coordinate import distance_ns
 
 
-class _RttOptions(RpcOptions):
-    format = format_flag()
-
-
-@command("rtt [options] node1 [node2]", _RttOptions, flags_first=True, examples=["serfmp rtt web1 web2"])
-def run(options: _RttOptions, words: list[str]) -> None:
+@click.command("rtt", cls=Command, usage="[options] node1 [node2]", of_serf=True, examples=["serfmp rtt web1 web2"])
+@format_flag()
+@rpc_options
+@click.argument("words", nargs=-1, shell_complete=member_names)
+def run(rpc: RpcOptions, form: str, words: tuple[str, ...]) -> None:
     """Estimate the round-trip time between two nodes, by default between a node and the agent's own. It is computed
     from the network coordinates that agents learn from their probes; nothing is sent to the nodes.
     """
-    require_format(options.format)
-    with connected(options) as client:
+    require_format(form)
+    with connected(rpc) as client:
         if not 1 <= len(words) <= 2:
             raise UsageError("One or two node names must be specified")
         if len(words) == 1:
             with explained("Error querying agent"):
-                words = [*words, client.stats().get("agent", {}).get("name", "")]
+                words = (*words, client.stats().get("agent", {}).get("name", ""))
         coordinates = []
         for node in words:
             with explained("Error getting coordinates"):
@@ -37,8 +40,8 @@ def run(options: _RttOptions, words: list[str]) -> None:
     if len(coordinates[0].vec) != len(coordinates[1].vec):
         raise UserError(f"The coordinates of {visible(first)} and {visible(second)} have different dimensions")
     milliseconds = round(distance_ns(*coordinates) / 1e6, 3)
-    if options.format == "text":
+    if form == "text":
         say(f"Estimated {visible(first)} <-> {visible(second)} rtt: {milliseconds:.3f} ms")
     else:
         row: dict[str, str | float] = {"from": first, "to": second, "rtt_ms": milliseconds}
-        show(options.format, row, tuple(row), [tuple(row.values())])
+        show(form, row, tuple(row), [tuple(row.values())])

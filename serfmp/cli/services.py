@@ -8,8 +8,12 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from serfmp.cli.connection import RpcOptions, connected, explained, require_format
-from serfmp.cli.flags import UsageError, command, format_flag, switch
+import click
+
+from serfmp.cli.command import Command
+from serfmp.cli.connection import RpcOptions, connected, explained, require_format, rpc_options
+from serfmp.cli.flags import UsageError, format_flag, switch
+from serfmp.cli.names import service_names
 from serfmp.cli.output import complain, iso_time, say, show, table
 from serfmp.client import AgentError, ClientError, UnsupportedError
 from serfmp.client.calls import CommandCall
@@ -39,19 +43,19 @@ NAMED_NODES: Final = 256
 _CANNOT_ASK: Final = "this agent is Serf or an older serfmp, which cannot ask for it"
 
 
-class _ServicesOptions(RpcOptions):
-    format = format_flag()
-    near = switch("near", "Sort the instances of each service by their estimated round-trip time, and show it.")
-    passing = switch("passing", "Only instances that can be used, as in DNS answers.")
-
-
-@command(
-    "services [options] [name]",
-    _ServicesOptions,
+@click.command(
+    "services",
+    cls=Command,
+    usage="[options] [name]",
     uses_stderr=True,
     examples=["serfmp services", "serfmp services web -passing -near -format=json"],
 )
-def run(options: _ServicesOptions, words: list[str]) -> int:
+@format_flag()
+@switch("-near", help="Sort the instances of each service by their estimated round-trip time, and show it.")
+@switch("-passing", help="Only instances that can be used, as in DNS answers.")
+@rpc_options
+@click.argument("words", nargs=-1, shell_complete=service_names)
+def run(rpc: RpcOptions, form: str, near: bool, passing: bool, words: tuple[str, ...]) -> int:
     """List the instances of all services, or of one. Their state is passing, failing, draining, or unreachable if the
     node has failed. Those of the agent's own node have the last results of their checks. Other nodes are asked why
     theirs are failing or draining.
@@ -60,40 +64,40 @@ def run(options: _ServicesOptions, words: list[str]) -> int:
     """
     if len(words) > 1:
         raise UsageError("Specify at most one service.")
-    require_format(options.format)
+    require_format(form)
     name = words[0] if words else ""
-    if words == [""]:
+    if words == ("",):
         raise UserError("The name of the service is empty")
-    report = _read_report(options, name)
-    instances = [found for found in report.instances if found.state == "passing" or not options.passing]
+    report = _read_report(rpc, name)
+    instances = [found for found in report.instances if found.state == "passing" or not passing]
     trips: dict[str, float | None] = {}
-    if options.near:
-        with connected(options) as client, explained("Error getting coordinates"):
+    if near:
+        with connected(rpc) as client, explained("Error getting coordinates"):
             trips = _round_trips(client, report.node, {found.node for found in instances})
         instances.sort(key=lambda it: (it.service, it.node != report.node, trips[it.node] is None, trips[it.node]))
-    if instances or options.format != "text":
-        _print(instances, report.node, _read_causes(options, name, report, instances), trips, options)
+    if instances or form != "text":
+        _print(instances, report.node, _read_causes(rpc, name, report, instances), trips, form, near)
     elif not name and not report.doubt:
-        say(f"No member offers a {'passing ' if options.passing else ''}service.")
+        say(f"No member offers a {'passing ' if passing else ''}service.")
     if report.doubt:
         complain(visible(f"Warning: the list may be incomplete or old: {describe_doubt(report.doubt, report.kept)}"))
     if report.checks_error:
         complain(visible(f"Warning: the results of the agent's checks are missing: {report.checks_error}"))
     if report.doubt and not instances:
-        wanted = f"{'a passing' if options.passing else 'an'} instance of {name or 'any service'}"
+        wanted = f"{'a passing' if passing else 'an'} instance of {name or 'any service'}"
         raise UserError(f"It is not known whether a member offers {wanted}; serfmp doctor shows why")
     if name and not report.instances:
-        known = {found.service for found in _read_report(options, "").instances}
+        known = {found.service for found in _read_report(rpc, "").instances}
         raise UserError(f"No member offers the service {name}{suggestion(name, known)}")
     if name and not instances:
         raise UserError(f"No instance of {name} is passing; serfmp services {name} shows their states")
     return 0
 
 
-def _read_report(options: RpcOptions, name: str) -> ReportRow:
+def _read_report(rpc: RpcOptions, name: str) -> ReportRow:
     """Return the instances, and what the agent knows about its own, if it has checks at all."""
     with explained("Error retrieving services"):
-        with connected(options) as client:
+        with connected(rpc) as client:
             stats = client.stats()
             node = stats.get("agent", {}).get("name", "")
             if is_serf(stats):
@@ -103,12 +107,12 @@ def _read_report(options: RpcOptions, name: str) -> ReportRow:
                 return client.do(request)
             except UnsupportedError:
                 pass  # an older serfmp, which has closed the connection
-        with connected(options) as client:
+        with connected(rpc) as client:
             return _report_from_tags(client, node, name)
 
 
 def _read_causes(
-    options: RpcOptions, name: str, report: ReportRow, instances: Iterable[InstanceRow]
+    rpc: RpcOptions, name: str, report: ReportRow, instances: Iterable[InstanceRow]
 ) -> dict[str, CausesRow]:
     """Return the checks and drains of the agent's node, and of each node with an instance that is down."""
     nodes = nodes_to_ask(instances)
@@ -119,7 +123,7 @@ def _read_causes(
     reason = ""
     if others:
         try:
-            with connected(options) as client:
+            with connected(rpc) as client:
                 request: Call[ReportRow] = CommandCall("services", name, others[:NAMED_NODES], make=ReportRow)
                 answered = client.do(request).causes
         except (ClientError, UserError) as error:
@@ -162,7 +166,8 @@ def _print(
     own: str,
     causes: Mapping[str, CausesRow],
     trips: Mapping[str, float | None],
-    options: _ServicesOptions,
+    form: str,
+    near: bool,
 ) -> None:
     maps: list[Plain] = []
     rows: list[list[str | int | None]] = []
@@ -171,18 +176,18 @@ def _print(
         checks, drain, unknown = _explain(found, causes.get(found.node))
         trip = trips.get(found.node)
         cells: list[str | int] = [found.service, found.node, found.address, found.port, found.state]
-        fields: dict[str, Plain] = {**dict(zip(COLUMNS, cells, strict=True)), **({"rtt": trip} if options.near else {})}
+        fields: dict[str, Plain] = {**dict(zip(COLUMNS, cells, strict=True)), **({"rtt": trip} if near else {})}
         worst = min(checks, key=lambda check: (check.is_passing, not check.error), default=None)
         fields |= {"check": None if worst is None else _check_map(worst), "drain": drain or None}
         maps.append(fields | {"checks": [_check_map(check) for check in checks], "unknown": unknown or None})
         results = [f"{check.check}: {describe_check(check)}" for check in checks]
         notes = "; ".join(filter(None, [drain, *results, unknown and f"not known: {unknown}"]))
-        rows.append([*cells, *([None if trip is None else f"{trip * 1000:.1f} ms"] if options.near else []), notes])
+        rows.append([*cells, *([None if trip is None else f"{trip * 1000:.1f} ms"] if near else []), notes])
         title = found.service if found.node == own else f"{found.service} on {found.node}"
         outputs += [(f"{title} ({check.check})" if checks[1:] else title, check.output.strip()) for check in checks]
-    columns = (*COLUMNS, *(["rtt"] if options.near else []), "check")
-    if options.format != "text":
-        show(options.format, {"services": maps}, columns, rows, maps)
+    columns = (*COLUMNS, *(["rtt"] if near else []), "check")
+    if form != "text":
+        show(form, {"services": maps}, columns, rows, maps)
         return
     say(table([columns, *([visible(str(cell or "-")).replace("|", "¦") for cell in row] for row in rows)]))
     for title, output in outputs:

@@ -8,8 +8,12 @@ from __future__ import annotations
 import time
 from typing import Final
 
-from serfmp.cli.connection import RpcOptions, connected, explained, require_format
-from serfmp.cli.flags import UsageError, command, format_flag, switch
+import click
+
+from serfmp.cli.command import Command
+from serfmp.cli.connection import RpcOptions, connected, explained, require_format, rpc_options
+from serfmp.cli.flags import UsageError, format_flag, switch
+from serfmp.cli.names import member_names
 from serfmp.cli.output import iso_time, say, show
 from serfmp.text.escaping import visible
 from serfmp.text.observations import cause, sentence
@@ -17,24 +21,23 @@ from serfmp.text.observations import cause, sentence
 _STATES: Final = {"none": "is unknown to this agent", "left": "has left"}
 
 
-class _WhyOptions(RpcOptions):
-    format = format_flag()
-    self = switch("self", "Show why other nodes suspected the agent's own node.")
-
-
-@command("why [options] [node]", _WhyOptions, examples=["serfmp why web2"])
-def run(options: _WhyOptions, words: list[str]) -> int:
+@click.command("why", cls=Command, usage="[options] [node]", examples=["serfmp why web2"])
+@format_flag()
+@switch("-self", "of_self", help="Show why other nodes suspected the agent's own node.")
+@rpc_options
+@click.argument("words", nargs=-1, shell_complete=member_names)
+def run(rpc: RpcOptions, form: str, of_self: bool, words: tuple[str, ...]) -> int:
     """Show the cause of a node's state (alive, failed or left), then the observations that led to it: failed probes,
     suspicions and confirmations of other nodes, and the node's own messages. Without a name, or with -self: why other
     nodes suspected the agent's own node.
     """
-    if len(words) > 1 or (words and options.self):
+    if len(words) > 1 or (words and of_self):
         raise UsageError("Specify at most one node, and none with -self.")
-    require_format(options.format)
-    with connected(options) as client, explained("Error querying agent"):
+    require_format(form)
+    with connected(rpc) as client, explained("Error querying agent"):
         history = client.why(words[0] if words else "")
     reason = cause(history)
-    if options.format == "text":
+    if form == "text":
         state = _STATES.get(history.status, f"is {history.status}")
         say(f"{visible(history.node)} {state}{f': {reason}' if reason else ''}.")
         if not history.entries:
@@ -50,7 +53,7 @@ def run(options: _WhyOptions, words: list[str]) -> int:
             for row, entry in zip(rows, history.entries, strict=True)
         ]
         show(
-            options.format,
+            form,
             {"node": history.node, "status": history.status, "entries": entries, "cause": reason},
             ("time", *names, "sentence"),
             [[*row, sentence(entry)] for row, entry in zip(rows, history.entries, strict=True)],

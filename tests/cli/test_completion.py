@@ -39,6 +39,12 @@ def test_zsh_and_fish_get_whole_words(tmp_path: Path, monkeypatch: pytest.Monkey
     assert suggested("members", "--rpc-a") == ["--rpc-addr", "--rpc-auth"]
     assert suggested("agent", "-config-file=c") == ["-config-file=c.json"]
     assert suggested("agent", "-rpc-addr=127.0.0.1:1", "-node=") == []
+    assert suggested("value", "-format", "json", "s") == ["set", "status"]
+    assert suggested("value", "-wait", "de") == ["delete"]
+    assert suggested("value", "set", "key", "") == []
+    assert suggested("handlers", "") == ["run"]
+    assert suggested("config", "") == ["show"]
+    assert suggested("members", "-nope", "-status", "f") == ["failed"]
     assert suggested("unknown", "") == []
 
 

@@ -5,47 +5,52 @@ from __future__ import annotations
 import contextlib
 from typing import Any
 
+import click
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from serfmp.cli.flags import FlagError, Options, command, duration, flag, integer, repeated, switch
+from serfmp.cli.command import Command
+from serfmp.cli.flags import FlagError, OptionalValue, duration, integer, switch
 from serfmp.cli.output import go_json, table
 from serfmp.errors import UserError
 from serfmp.text.durations import parse_duration
 
 
-class Flags(Options):
-    x = flag("x", "Text.")
-    two_words = flag("two-words=d", "More text", "d", env=True)
-    yes = switch("yes", "Boolean.")
-    many = repeated("many <key>=<value>", "List.")
-    count = integer("count", "Number.", 3)
-    wait = duration("wait", "Duration.", 1.5)
-
-
-@command("c [options] word...", Flags, flags_first=True, examples=["c -x=1 word"])
-def run(_options, _words):
+@click.command("c", cls=Command, usage="[options] word...", flags_first=True, examples=["c -xy=1 word"])
+@click.option("-xy", default="", help="Text.")
+@click.option("-two-words", metavar="d", default="d", envvar="SERF_TWO_WORDS", help="More text")
+@switch("-yes", envvar="SERF_YES", help="Boolean")
+@click.option("-many", metavar=" <key>=<value>", multiple=True, help="List.")
+@click.option("-count", type=integer, default=3, help="Number.")
+@click.option("-wait", type=duration, default=1.5, help="Duration.")
+@click.option("-opt", cls=OptionalValue, bare="all", help="Optional.")
+@click.argument("words", nargs=-1)
+def run(**_values):
     """One sentence.
 
     Another paragraph.
     """
 
 
-DEFAULTS = {"x": "", "two_words": "d", "yes": False, "many": (), "count": 3, "wait": 1.5}
+DEFAULTS = {"xy": "", "two_words": "d", "yes": False, "many": (), "count": 3, "wait": 1.5, "opt": None}
+
+
+def parse(*args: str) -> dict[str, Any]:
+    return run.make_context("c", list(args)).params
 
 
 @pytest.mark.parametrize(
     ("line", "values", "words"),
     [
         ("", {}, []),
-        ("-x v w", {"x": "v"}, ["w"]),
-        ("-x=v", {"x": "v"}, []),
-        ("--x v", {"x": "v"}, []),
-        ("--x=v=w", {"x": "v=w"}, []),
-        ("-x=", {"x": ""}, []),
-        ("-x -yes", {"x": "-yes"}, []),
-        ("-x a -x b", {"x": "b"}, []),
+        ("-xy v w", {"xy": "v"}, ["w"]),
+        ("-xy=v", {"xy": "v"}, []),
+        ("--xy v", {"xy": "v"}, []),
+        ("--xy=v=w", {"xy": "v=w"}, []),
+        ("-xy=", {"xy": ""}, []),
+        ("-xy -yes", {"xy": "-yes"}, []),
+        ("-xy a -xy b", {"xy": "b"}, []),
         ("-two-words=v", {"two_words": "v"}, []),
         ("-yes", {"yes": True}, []),
         ("-yes=false -yes", {"yes": True}, []),
@@ -54,14 +59,25 @@ DEFAULTS = {"x": "", "two_words": "d", "yes": False, "many": (), "count": 3, "wa
         ("-many a -many=b", {"many": ("a", "b")}, []),
         ("-count 0x10", {"count": 16}, []),
         ("-wait 2m", {"wait": 120.0}, []),
-        ("w -x v", {}, ["w", "-x", "v"]),
-        ("-yes -- -x v", {"yes": True}, ["-x", "v"]),
-        ("-yes - -x v", {"yes": True}, ["-", "-x", "v"]),
+        ("-opt", {"opt": "all"}, []),
+        ("-opt -yes", {"opt": "all", "yes": True}, []),
+        ("-opt v w", {"opt": "v"}, ["w"]),
+        ("-opt=-v", {"opt": "-v"}, []),
+        ("-xy -- w", {"xy": "--"}, ["w"]),
+        ("-- -- w", {}, ["--", "w"]),
+        ("w -xy v", {}, ["w", "-xy", "v"]),
+        ("-yes -- -xy v", {"yes": True}, ["-xy", "v"]),
+        ("-yes - -xy v", {"yes": True}, ["-", "-xy", "v"]),
     ],
 )
 def test_flags(line: str, values: dict[str, object], words: list[str]) -> None:
-    options, rest = run.parse(line.split())
-    assert ({name: getattr(options, name) for name in DEFAULTS}, rest) == ({**DEFAULTS, **values}, words)
+    assert parse(*line.split()) == {**DEFAULTS, **values, "words": tuple(words)}
+
+
+@given(st.text(), st.lists(st.text()))
+def test_click_changes_no_value_and_no_word(value: str, words: list[str]) -> None:
+    for flag in (["-xy", value], [f"--xy={value}"]):
+        assert parse(*flag, "--", *words) == {**DEFAULTS, "xy": value, "words": tuple(words)}
 
 
 @pytest.mark.parametrize(
@@ -69,39 +85,47 @@ def test_flags(line: str, values: dict[str, object], words: list[str]) -> None:
     [
         ("-nope", "flag provided but not defined: -nope"),
         ("--nope=1", "flag provided but not defined: -nope"),
-        ("-x", "flag needs an argument: -x"),
+        ("-xy", "flag needs an argument: -xy"),
         ("---x", "bad flag syntax: ---x"),
         ("-=x", "bad flag syntax: -=x"),
         ("-yes=maybe", 'invalid boolean value "maybe" for -yes: parse error'),
         ("-yes=", 'invalid boolean value "" for -yes: parse error'),
         ("-count many", 'invalid value "many" for flag -count: parse error'),
+        ("-count many -count 1", 'invalid value "many" for flag -count: parse error'),
         ("-wait 5", 'invalid value "5" for flag -wait: parse error'),
         ("-wait 5 -nope", 'invalid value "5" for flag -wait: parse error\nflag provided but not defined: -nope'),
-        ("-nope 1 -x", "flag provided but not defined: -nope\nflag needs an argument: -x"),
-        ("-nope=1 word -x", "flag provided but not defined: -nope"),
-        ("-nope -- -x", "flag provided but not defined: -nope"),
+        ("-nope 1 -xy", "flag provided but not defined: -nope\nflag needs an argument: -xy"),
+        ("-nope=1 word -xy", "flag provided but not defined: -nope"),
+        ("-nope -- -xy", "flag provided but not defined: -nope"),
     ],
 )
 def test_all_invalid_flags_are_reported(line: str, text: str) -> None:
     with pytest.raises(FlagError) as failed:
-        run.parse(line.split())
+        parse(*line.split())
     assert str(failed.value) == text
 
 
 def test_the_environment_stands_between_flag_and_default(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("SERF_TWO_WORDS", "env")
-    assert run.parse([])[0].two_words == "env"
-    assert run.parse(["-two-words", "flag"])[0].two_words == "flag"
+    assert parse()["two_words"] == "env"
+    assert parse("-two-words", "flag")["two_words"] == "flag"
     monkeypatch.setenv("SERF_TWO_WORDS", "")
-    assert run.parse([])[0].two_words == "d"
+    assert parse()["two_words"] == "d"
+
+
+def test_an_invalid_variable_is_an_error_unless_a_flag_overrides_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("SERF_YES", "on")
+    with pytest.raises(FlagError, match='invalid boolean value "on" for -yes: parse error'):
+        parse()
+    assert parse("-yes=false")["yes"] is False
 
 
 def test_help_names_every_flag_in_lines_that_fit() -> None:
     lines = run.help_text().splitlines()
     assert lines[0] == "Usage: serfmp c [options] word..."
     shown = [line.split()[0] for line in lines if line.startswith("  -")]
-    assert shown == ["-x", "-two-words=d", "-yes", "-many", "-count", "-wait"]
-    assert "More text; also $SERF_TWO_WORDS." in lines[-5]
+    assert shown == ["-xy", "-two-words=d", "-yes", "-many", "-count", "-wait", "-opt"]
+    assert "More text; also $SERF_TWO_WORDS." in lines[-6]
     assert max(map(len, lines)) < 80
 
 

@@ -9,7 +9,7 @@ import sys
 import pytest
 
 from serfmp.cli.catalog import COMMANDS, load_command
-from serfmp.cli.flags import HELP_WIDTH
+from serfmp.cli.command import HELP_WIDTH
 from serfmp.cli.main import main
 from tests.harness.commands import SERFMP
 from tests.pages import ROOT
@@ -28,7 +28,8 @@ def test_each_command_has_examples_that_it_accepts(name: str) -> None:
     for example in load_command(name).examples:
         words = shlex.split(example.removeprefix('eval "$(').partition("|")[0].removesuffix(')"'))
         assert words[:2] == ["serfmp", name]
-        _, rest = load_command(name).parse(words[2:])
+        rest = load_command(name).split(words[2:]).words
+        load_command(name).make_context(name, words[2:])  # raises for a mistake
         assert not any(word.startswith("-") for word in rest if name != "config"), "a flag behind a word"
 
 

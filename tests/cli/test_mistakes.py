@@ -116,10 +116,8 @@ def test_commands_that_serf_does_not_have_accept_flags_anywhere(name: str) -> No
     command = load_command(name)
     flags = ["-rpc-addr=x"] if "rpc-addr" in command.flags else []
     for words in (["a", *flags, "b"], [*flags, "a", "b"], ["a", "b", *flags]):
-        options, rest = command.parse(words)
-        assert (getattr(options, "rpc_addr", "x"), rest) == ("x", ["a", "b"])
-        assert command.unread_flags(words, rest) == []
-    assert command.parse(["a", "--", "-b"])[1] == ["a", "-b"]
+        assert command.split(words) == (flags, ["a", "b"], [])
+    assert command.split(["a", "--", "-b"]).words == ["a", "-b"]
 
 
 @pytest.mark.parametrize("kind", ["serfmp", pytest.param("serf", marks=[pytest.mark.interop, needs_serf])])

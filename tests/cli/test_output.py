@@ -12,13 +12,18 @@ from typing import IO, Final
 
 import pytest
 
-from serfmp.cli.main import ACTIONS, COMMANDS
+from serfmp.cli.catalog import COMMANDS
 from tests.harness import Agent, Launcher, LoopbackAllocator, eventually
 
 ROOT: Final = Path(__file__).parents[2]
 DEADLINE_S: Final = 60
 
 KEY: Final = "HvY8ubRZMgafUOWvrOadwOckVa1wN3QWAo46FVKbVN8="
+
+ACTIONS: Final = {"agent", "drain", "event", "force-leave", "join", "keys", "query", "reload", "render", "rollout"} | {
+    "tags",
+    "undrain",
+}
 
 RUNS: Final[dict[str, tuple[tuple[str, ...], ...]]] = {
     "agent": (("-check",),),

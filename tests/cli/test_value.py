@@ -100,7 +100,7 @@ def test_values_are_listed_completed_and_deleted(agent, value, tmp_path, monkeyp
         ("set key x -format=xml", "Invalid format: xml"),
         ("get key -wait", "-wait is for set, delete"),
         ("get key -nope", "flag provided but not defined: -nope"),
-        ("set key x -dry-run", "-dry-run is for import and delete"),
+        ("set key x -dry-run", "-dry-run is for delete and import"),
         ("delete key -dry-run", "-dry-run is for import and delete -prefix"),
         ("delete -prefix=", "not empty"),
         ("delete key -prefix=a", "Expected: serfmp value delete -prefix"),

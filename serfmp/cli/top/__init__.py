@@ -9,8 +9,11 @@ import time
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Final
 
-from serfmp.cli.connection import RpcOptions, connected, explained, require_format
-from serfmp.cli.flags import command, flag, switch
+import click
+
+from serfmp.cli.command import Command
+from serfmp.cli.connection import RpcOptions, connected, explained, require_format, rpc_options
+from serfmp.cli.flags import PATH, format_flag, offer, switch
 from serfmp.cli.output import go_json, say, with_text, write
 from serfmp.client import AgentError, UnsupportedError
 from serfmp.errors import UserError
@@ -50,39 +53,41 @@ _KEYS: Final = {
 }
 
 
-class _TopOptions(RpcOptions):
-    filter = flag("filter=text", "Show only members whose name or tags contain this text.")
-    format = flag("format=text", "text (default) or json, which implies -once.", "text", choices=("text", "json"))
-    once = switch("once", "Print the view once, then exit.")
-    sort = flag(
-        "sort=status",
-        "Order of members: status (failed ones first), name, rtt or age. JSON is by name by default.",
-        choices=SORTS,
-    )
-    svg = flag("svg=path", "Write the view to this SVG file, then exit.")
-
-
-@command("top [options]", _TopOptions, examples=["serfmp top -sort=rtt", "serfmp top -once"])
-def run(options: _TopOptions, _words: list[str]) -> None:
+@click.command("top", cls=Command, examples=["serfmp top -sort=rtt", "serfmp top -once"])
+@click.option(
+    "-filter", "filter_text", metavar="text", default="", help="Show only members whose name or tags contain this text."
+)
+@format_flag(("text", "json"), "text (default) or json, which implies -once.")
+@switch("-once", help="Print the view once, then exit.")
+@click.option(
+    "-sort",
+    metavar="status",
+    default="",
+    shell_complete=offer(SORTS),
+    help="Order of members: status (failed ones first), name, rtt or age. JSON is by name by default.",
+)
+@click.option("-svg", metavar="path", type=PATH, default="", help="Write the view to this SVG file, then exit.")
+@rpc_options
+def run(rpc: RpcOptions, filter_text: str, form: str, once: bool, sort: str, svg: str) -> None:
     """Show a live view of an agent: members with round-trip times, services, the last events, probes, queues,
     handlers, and processes with CPU time and memory. Press ? for the keys, q to quit.
     """
-    require_format(options.format, ("text", "json"))
-    sort = options.sort or ("name" if options.format == "json" else "status")
+    require_format(form, ("text", "json"))
+    sort = sort or ("name" if form == "json" else "status")
     if sort not in SORTS:
         raise UserError(f"Invalid -sort: {sort}; use one of {', '.join(SORTS)}")
     from serfmp.cli.top.state import TopState
 
-    is_single = options.once or options.svg or options.format == "json"
+    is_single = once or svg or form == "json"
     try:
-        with _open_source(options) as monitor:
-            state = TopState(monitor, sort, options.filter)
+        with _open_source(rpc) as monitor:
+            state = TopState(monitor, sort, filter_text)
             if is_single and state.has_bus:
                 _collect(state)
-            if options.format == "json":
+            if form == "json":
                 say(go_json(with_text(state.to_map())))
             elif is_single:
-                _draw_once(state, options.svg)
+                _draw_once(state, svg)
             elif terminal.is_terminal(sys.stdin) and terminal.is_terminal(sys.stdout):
                 _live(state)
             else:
@@ -92,14 +97,14 @@ def run(options: _TopOptions, _words: list[str]) -> None:
 
 
 @contextmanager
-def _open_source(options: _TopOptions) -> Iterator[BusMonitor | PolledState]:
+def _open_source(rpc: RpcOptions) -> Iterator[BusMonitor | PolledState]:
     """Yield a monitor of the bus, or the state from RPC if the system of the agent or of this command has no bus."""
     import zmq
 
     from serfmp.cli.top.polling import PolledState
     from serfmp.client.bus_monitor import BusMonitor
 
-    with connected(options) as client, explained("Error querying agent"):
+    with connected(rpc) as client, explained("Error querying agent"):
         try:
             addresses = client.bus()
         except UnsupportedError:

@@ -1,0 +1,49 @@
+"""Completers that ask the agent which the `-rpc-…` flags on the line name. After an error they offer nothing."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+from contextlib import suppress
+from typing import Final
+
+import click
+
+from serfmp.cli.connection import connected, take_rpc_options
+from serfmp.client import Client
+from serfmp.errors import SerfmpError
+
+REQUEST_LIMIT_S: Final = 1.0
+"""Seconds to wait for names from the agent."""
+
+_SAFE_NAME: Final = r"[\w.][\w.:@+/-]*"
+"""Other names are not offered: bash would run the command in `$(reboot)` when it completes that name."""
+
+
+def member_names(context: click.Context, _parameter: click.Parameter, _typed: str) -> list[str]:
+    """Return the names of all members."""
+    with suppress(SerfmpError), _connected(context) as client:
+        return _safe(member.name for member in client.members())
+    return []
+
+
+def service_names(context: click.Context, _parameter: click.Parameter, _typed: str) -> list[str]:
+    """Return the names of all services."""
+    with suppress(SerfmpError), _connected(context) as client:
+        return _safe(instance.service for instance in client.services())
+    return []
+
+
+def value_keys(context: click.Context, _parameter: click.Parameter, _typed: str) -> list[str]:
+    """Return the keys of all retained values."""
+    with suppress(SerfmpError), _connected(context) as client:
+        return _safe(entry.key for entry in client.list_values())
+    return []
+
+
+def _connected(context: click.Context) -> Client:
+    return connected(take_rpc_options(dict(context.params))._replace(timeout=REQUEST_LIMIT_S))
+
+
+def _safe(names: Iterable[str]) -> list[str]:
+    return sorted({name for name in names if re.fullmatch(_SAFE_NAME, name)})
