@@ -7,6 +7,7 @@ in Serf. Words after the flags are ignored.
 from __future__ import annotations
 
 import gc
+from collections.abc import Callable
 from functools import partial
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any
@@ -24,8 +25,6 @@ from serfmp.text.durations import parse_duration
 from serfmp.text.escaping import visible
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
     from serfmp.agent.sockets import ListeningSocket
     from serfmp.config.settings import AgentConfig
     from serfmp.config.source import ConfigSource

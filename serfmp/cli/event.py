@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import sys
-from typing import TYPE_CHECKING
+from typing import Final
 
 import click
 
@@ -16,9 +16,6 @@ from serfmp.client import calls
 from serfmp.errors import UserError
 from serfmp.system.user import user_at_host
 from serfmp.text.escaping import visible
-
-if TYPE_CHECKING:
-    from typing import Final
 
 PAYLOAD_LIMIT: Final = 64 * 1024
 """Maximum size of a payload file in bytes. No UDP packet holds more; below it, the agent reports its own limit."""

@@ -5,9 +5,11 @@ An invalid format is reported after the request, and the warning about `-role` b
 
 from __future__ import annotations
 
+import contextlib
 import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from operator import attrgetter
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 import click
 
@@ -23,9 +25,6 @@ from serfmp.text.escaping import json_text, visible
 from serfmp.wire.address import join_host_port
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping, Sequence
-    from typing import Final
-
     from serfmp.cli.output import Plain
     from serfmp.client import Client, Member
     from serfmp.client.calls import Call
@@ -106,8 +105,6 @@ def _read_versions(client: Client) -> dict[str, str]:
 
 def _watch(rpc: RpcOptions, name: str, status: str, tags: dict[str, str], form: str, detailed: bool) -> None:
     """Print all members that match, then each change, until interrupted. Only the first connection must succeed."""
-    import contextlib
-
     from serfmp.client.watch import MemberWatch
 
     if form not in {"text", "json", "jsonl"}:

@@ -7,19 +7,18 @@ control characters, which the operator's terminal would obey.
 from __future__ import annotations
 
 import os
+import re
 import sys
 import time
+from collections.abc import Iterable, Sequence
 from itertools import chain, repeat, zip_longest
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from serfmp.errors import UserError
 from serfmp.system.terminal import is_closed_pipe
 from serfmp.text.escaping import json_text
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
-    from typing import Final
-
     from serfmp.cli.formats import Plain as Plain  # noqa: PLC0414  commands need it without that module
 
 _JSON_ESCAPE: Final = r"\\(u[0-9a-f]{4}|.)"
@@ -139,8 +138,6 @@ def table(rows: Iterable[Sequence[str]]) -> str:
 
 def go_json(value: Plain) -> str:
     """Return JSON as Serf writes it: indented, with `<`, `>` and `&` escaped, and U+FFFD for invalid UTF-8."""
-    import re
-
     text = re.sub(_JSON_ESCAPE, lambda found: _JSON_LONG.get(found[1], found[0]), json_text(value, indent=2))
     return re.sub("[<>&]", lambda found: f"\\u{ord(found[0]):04x}", text)
 

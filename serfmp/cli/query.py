@@ -8,7 +8,8 @@ the timeout, as Serf does.
 from __future__ import annotations
 
 import sys
-from typing import TYPE_CHECKING, NamedTuple
+from collections.abc import Collection
+from typing import TYPE_CHECKING, Final
 
 import click
 
@@ -20,20 +21,14 @@ from serfmp.cli.names import member_names
 from serfmp.cli.output import complain, say, show, try_flush, with_text
 from serfmp.cli.query_targets import Targets, find_targets
 from serfmp.client import ClientError, calls
-from serfmp.client.member_rows import MemberRow, make_member_rows
 from serfmp.errors import UserError
-from serfmp.model.rpc_commands import QUERY_RECORD
 from serfmp.system.user import user_at_host
 from serfmp.text.escaping import json_text, visible, visible_lines
 from serfmp.text.plurals import counted
 
 if TYPE_CHECKING:
-    from collections.abc import Collection
-    from typing import Final
-
     from serfmp.cli.output import Plain
     from serfmp.client import Query, QueryAnswer
-    from serfmp.client.calls import Call
 
 RELAY_FACTOR_MAX: Final = 255
 
@@ -42,14 +37,6 @@ _OWN_LINES: Final = (
     *(f"Total {kind}: " for kind in ("Acks", "Responses", "Failures")),
 )
 """Beginnings of the lines of this command. They are marked in a response, which could otherwise forge them."""
-
-
-class _Answer(NamedTuple):
-    """The fields of `QueryAnswer`, which would need the import of `dataclasses`."""
-
-    node: str
-    payload: bytes
-    kind: str
 
 
 @click.command(
@@ -125,9 +112,8 @@ def run(
     if expect not in {"", "all"} and not expect.isdecimal():
         raise UserError(f"Invalid -expect: '{expect}' is neither a number nor 'all'")
     tags = parse_tags(tag)
-    members: Call[list[MemberRow]] = calls.CommandCall("members", make=make_member_rows)
     with connected(rpc) as client, explained("Error sending query"):
-        targets = find_targets(client.do(members), nodes, tags)
+        targets = find_targets(client.members(), nodes, tags)
         for text in targets.warnings:
             complain(visible(f"Warning: {text}"))
         request = calls.query(
@@ -141,7 +127,6 @@ def run(
             failures=True,
         )
         request.values += (user_at_host(),)
-        request.make = lambda record: _Answer(*QUERY_RECORD.read(record))
         query = client.do(request)
         if form == "text":
             say(f"Query '{visible(name)}' dispatched")

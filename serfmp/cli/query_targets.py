@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, NamedTuple
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from serfmp.errors import UserError, suggestion
 from serfmp.text.plurals import first_few
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping, Sequence
-    from typing import Final
-
-    from serfmp.client.member_rows import MemberRow
+    from serfmp.client import Member
 
 VALUES_SHOWN: Final = 5
 """Maximum number of tag values in a warning."""
@@ -29,7 +27,7 @@ class Targets(NamedTuple):
     warnings: list[str]
 
 
-def find_targets(members: Sequence[MemberRow], nodes: Sequence[str], tags: Mapping[str, str]) -> Targets:
+def find_targets(members: Sequence[Member], nodes: Sequence[str], tags: Mapping[str, str]) -> Targets:
     """Return the targets of a query with these filters."""
     statuses = {member.name: member.status for member in members}
     selected = [member for member in members if member.status == "alive" and (not nodes or member.name in nodes)]
@@ -55,7 +53,7 @@ def _describe(status: str | None) -> str:
     return "is unknown to the agent" if status is None else _STATES.get(status, f"is {status}")
 
 
-def _partial_matches(selected: Sequence[MemberRow], tags: Mapping[str, str]) -> Iterator[str]:
+def _partial_matches(selected: Sequence[Member], tags: Mapping[str, str]) -> Iterator[str]:
     """Yield a warning for each expression that selects members by only a part of their value."""
     for tag, expression in tags.items():
         if expression.startswith("^") or expression.endswith("$"):

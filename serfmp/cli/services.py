@@ -6,7 +6,8 @@ their node. If instances of other nodes are failing or draining, a second reques
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Iterable, Mapping
+from typing import TYPE_CHECKING, Final
 
 import click
 
@@ -18,19 +19,17 @@ from serfmp.cli.output import complain, iso_time, say, show, table
 from serfmp.client import AgentError, ClientError, UnsupportedError
 from serfmp.client.calls import CommandCall
 from serfmp.client.protocol import is_serf
+from serfmp.client.service_records import ServiceReport, make_causes
 from serfmp.errors import UserError, suggestion
-from serfmp.services.rows import CausesRow, InstanceRow, ReportRow
+from serfmp.model.check_status import Causes, CheckStatus
+from serfmp.services.instances import Instance
 from serfmp.services.texts import NO_CAUSE, describe_check, describe_doubt, describe_drains, nodes_to_ask
 from serfmp.text.escaping import visible
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
-    from typing import Final
-
     from serfmp.cli.output import Plain
     from serfmp.client import Client
     from serfmp.client.calls import Call
-    from serfmp.services.rows import CheckRow
 
 COLUMNS: Final = ("service", "node", "address", "port", "state")
 
@@ -68,7 +67,7 @@ def run(rpc: RpcOptions, form: str, near: bool, passing: bool, words: tuple[str,
     name = words[0] if words else ""
     if words == ("",):
         raise UserError("The name of the service is empty")
-    report = _read_report(rpc, name)
+    report, is_from_tags = _read_report(rpc, name)
     instances = [found for found in report.instances if found.state == "passing" or not passing]
     trips: dict[str, float | None] = {}
     if near:
@@ -76,7 +75,8 @@ def run(rpc: RpcOptions, form: str, near: bool, passing: bool, words: tuple[str,
             trips = _round_trips(client, report.node, {found.node for found in instances})
         instances.sort(key=lambda it: (it.service, it.node != report.node, trips[it.node] is None, trips[it.node]))
     if instances or form != "text":
-        _print(instances, report.node, _read_causes(rpc, name, report, instances), trips, form, near)
+        causes = _read_causes(rpc, name, report, instances, can_ask=not is_from_tags)
+        _print(instances, report.node, causes, trips, form, near)
     elif not name and not report.doubt:
         say(f"No member offers a {'passing ' if passing else ''}service.")
     if report.doubt:
@@ -87,60 +87,50 @@ def run(rpc: RpcOptions, form: str, near: bool, passing: bool, words: tuple[str,
         wanted = f"{'a passing' if passing else 'an'} instance of {name or 'any service'}"
         raise UserError(f"It is not known whether a member offers {wanted}; serfmp doctor shows why")
     if name and not report.instances:
-        known = {found.service for found in _read_report(rpc, "").instances}
+        known = {found.service for found in _read_report(rpc, "")[0].instances}
         raise UserError(f"No member offers the service {name}{suggestion(name, known)}")
     if name and not instances:
         raise UserError(f"No instance of {name} is passing; serfmp services {name} shows their states")
     return 0
 
 
-def _read_report(rpc: RpcOptions, name: str) -> ReportRow:
-    """Return the instances, and what the agent knows about its own, if it has checks at all."""
+def _read_report(rpc: RpcOptions, name: str) -> tuple[ServiceReport, bool]:
+    """Return the instances with what the agent knows about its own, and whether it could only show members' tags."""
     with explained("Error retrieving services"):
         with connected(rpc) as client:
             stats = client.stats()
             node = stats.get("agent", {}).get("name", "")
             if is_serf(stats):
-                return _report_from_tags(client, node, name)  # Serf would log an unknown command
+                return ServiceReport(node, client.services(name), (), ()), True  # Serf would log an unknown command
             try:
-                request: Call[ReportRow] = CommandCall("services", name, make=ReportRow)
-                return client.do(request)
+                return client.service_report(name), False
             except UnsupportedError:
                 pass  # an older serfmp, which has closed the connection
         with connected(rpc) as client:
-            return _report_from_tags(client, node, name)
+            return ServiceReport(node, client.services(name), (), ()), True
 
 
 def _read_causes(
-    rpc: RpcOptions, name: str, report: ReportRow, instances: Iterable[InstanceRow]
-) -> dict[str, CausesRow]:
+    rpc: RpcOptions, name: str, report: ServiceReport, instances: Iterable[Instance], *, can_ask: bool
+) -> dict[str, Causes]:
     """Return the checks and drains of the agent's node, and of each node with an instance that is down."""
     nodes = nodes_to_ask(instances)
-    if report.is_from_tags:
-        return {node: CausesRow((), (), _CANNOT_ASK, node) for node in nodes}
-    found = [CausesRow(report.checks, report.drains, report.checks_error, report.node)]
+    if not can_ask:
+        return {node: Causes(node, error=_CANNOT_ASK) for node in nodes}
+    found = [Causes(report.node, list(report.checks), list(report.drains), report.checks_error)]
     others = [node for node in nodes if node != report.node]
     reason = ""
     if others:
         try:
             with connected(rpc) as client:
-                request: Call[ReportRow] = CommandCall("services", name, others[:NAMED_NODES], make=ReportRow)
-                answered = client.do(request).causes
+                request: Call[list[Causes]] = CommandCall("services", name, others[:NAMED_NODES], make=make_causes)
+                answered = client.do(request)
         except (ClientError, UserError) as error:
             reason = str(error)
         else:
             reason = f"only {len(answered)} of {len(others)} nodes were asked" if answered else _CANNOT_ASK
             found += answered
-    return {node: CausesRow((), (), reason, node) for node in others} | {causes.node: causes for causes in found}
-
-
-def _report_from_tags(client: Client, node: str, name: str) -> ReportRow:
-    found = client.services(name)
-    report = ReportRow(
-        [], "", [], node, "", [], [InstanceRow(it.address, it.node, it.port, it.service, it.state) for it in found]
-    )
-    report.is_from_tags = True
-    return report
+    return {node: Causes(node, error=reason) for node in others} | {causes.node: causes for causes in found}
 
 
 def _round_trips(client: Client, own: str, nodes: Iterable[str]) -> dict[str, float | None]:
@@ -162,9 +152,9 @@ def _round_trips(client: Client, own: str, nodes: Iterable[str]) -> dict[str, fl
 
 
 def _print(
-    instances: list[InstanceRow],
+    instances: list[Instance],
     own: str,
-    causes: Mapping[str, CausesRow],
+    causes: Mapping[str, Causes],
     trips: Mapping[str, float | None],
     form: str,
     near: bool,
@@ -175,7 +165,7 @@ def _print(
     for found in instances:
         checks, drain, unknown = _explain(found, causes.get(found.node))
         trip = trips.get(found.node)
-        cells: list[str | int] = [found.service, found.node, found.address, found.port, found.state]
+        cells: list[str | int] = [found.service, found.node, found.address, found.port, found.state.value]
         fields: dict[str, Plain] = {**dict(zip(COLUMNS, cells, strict=True)), **({"rtt": trip} if near else {})}
         worst = min(checks, key=lambda check: (check.is_passing, not check.error), default=None)
         fields |= {"check": None if worst is None else _check_map(worst), "drain": drain or None}
@@ -197,7 +187,7 @@ def _print(
                 say(f"    {visible(line.rstrip())}")
 
 
-def _explain(instance: InstanceRow, causes: CausesRow | None) -> tuple[list[CheckRow], str, str]:
+def _explain(instance: Instance, causes: Causes | None) -> tuple[list[CheckStatus], str, str]:
     """Return the checks of an instance, its drain, and why the cause of its state is not known."""
     if instance.state == "unreachable":
         return [], "", "its node has failed; see serfmp why"
@@ -210,6 +200,6 @@ def _explain(instance: InstanceRow, causes: CausesRow | None) -> tuple[list[Chec
     return checks, drain, causes.error or ("" if checks or drain else NO_CAUSE)
 
 
-def _check_map(check: CheckRow) -> Plain:
+def _check_map(check: CheckStatus) -> Plain:
     names = ("check", "is_passing", "successes", "failures", "held_for", "seconds", "error", "output")
     return {**{name: getattr(check, name) for name in names}, "at": iso_time(check.at) if check.at else None}

@@ -4,11 +4,8 @@ from __future__ import annotations
 
 import os
 import sys
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-    from typing import Final
+from collections.abc import Sequence
+from typing import Final
 
 SECRET_FLAGS: Final = frozenset({"encrypt", "rpc-auth", "install", "use", "remove"})
 """Flags of any command whose value is a key or a token."""

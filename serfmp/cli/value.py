@@ -9,8 +9,8 @@ import functools
 import os
 import sys
 import time
-from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Iterator, Mapping
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 
@@ -26,9 +26,6 @@ from serfmp.model.values import ValueEntry, validate_key
 from serfmp.text.escaping import json_text, visible, visible_lines
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
-    from typing import Final
-
     from serfmp.cli.output import Plain
     from serfmp.cli.value_changes import Wait
     from serfmp.client import Client

@@ -1,5 +1,11 @@
-"""Clients for agents: RPC, blocking and with asyncio, and the monitor bus. See docs/client.md."""
+"""Clients for agents: RPC, blocking and with asyncio, and the monitor bus. See docs/client.md.
 
+A name is imported when it is first used, because asyncio, ssl, ZeroMQ and msgspec each take about as long to import as
+a short command runs. So annotations in this package write such names as `serfmp.client.Name`: with an import only for
+type checkers, `typing.get_type_hints` would fail.
+"""
+
+import importlib
 from typing import TYPE_CHECKING
 
 from serfmp.client.errors import (
@@ -108,8 +114,10 @@ _MODULES = {
 
 
 def __getattr__(name: str) -> object:
-    """Import a name when it is first used, because most programs need only a few modules."""
+    """Import a name when it is first used."""
     if name in __all__:
         module = next((module for module, names in _MODULES.items() if name in names), "records")
-        return getattr(__import__(f"serfmp.client.{module}", fromlist=[name]), name)
+        return getattr(importlib.import_module(f"{__name__}.{module}"), name)
+    if name in {"records", "tls"}:  # annotations name types of these modules that are not exported
+        return importlib.import_module(f"{__name__}.{name}")
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

@@ -11,20 +11,17 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from typing import TYPE_CHECKING, ClassVar, Final, Self, TypeVar
+import socket
+import ssl
+from typing import ClassVar, Final, Self, TypeVar
 
 from serfmp.client import calls
 from serfmp.client.calls import CALL_LIMIT_S, CommandCall
-from serfmp.client.dial import DEFAULT_ADDRESS, DIAL_TIMEOUT_S, dial_socket
+from serfmp.client.dial import DEFAULT_ADDRESS, DIAL_TIMEOUT_S, dial
 from serfmp.client.errors import ClientError, ConnectError, ConnectionLostError, ProtocolError
 from serfmp.client.protocol import READ_SIZE, BaseClient, Records
 from serfmp.client.records import QueryAnswer
-
-if TYPE_CHECKING:
-    import socket
-    import ssl
-
-    from serfmp.client.tls import Tls
+from serfmp.client.tls import Tls, explain_failure, prepare
 
 TLS_SHUTDOWN_TIMEOUT_S: Final = 2.0
 """Seconds to wait for the agent's TLS `close_notify` when the client closes."""
@@ -185,8 +182,6 @@ class AsyncClient(BaseClient):
         """Connect to the agent. Raise `ConnectError`."""
         if not self._uses_tls:
             return await asyncio.open_connection(sock=await self._dial())
-        from serfmp.client.tls import Tls, explain_failure, prepare
-
         context, name = await asyncio.to_thread(prepare, self._address, self._tls or Tls())
         connection = await self._dial()
         try:
@@ -203,7 +198,7 @@ class AsyncClient(BaseClient):
 
     async def _dial(self) -> socket.socket:
         """Connect in a thread. The connection is closed if the task is cancelled meanwhile."""
-        dialing = asyncio.get_running_loop().run_in_executor(None, dial_socket, self._address)
+        dialing = asyncio.get_running_loop().run_in_executor(None, dial, self._address)
         try:
             return await asyncio.shield(dialing)
         except asyncio.CancelledError:

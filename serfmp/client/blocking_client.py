@@ -8,26 +8,19 @@ Records that arrive during a call are queued for their subscription. Between cal
 
 from __future__ import annotations
 
+import socket
 import time
 from collections import deque
-from typing import TYPE_CHECKING, TypeVar
+from collections.abc import Callable, Collection, Iterator
+from typing import Any, ClassVar, Final, NoReturn, Self, TypeVar
 
+import serfmp.client
 from serfmp.client import calls
 from serfmp.client.calls import CALL_LIMIT_S, CommandCall
 from serfmp.client.dial import DEFAULT_ADDRESS, DIAL_TIMEOUT_S, dial
 from serfmp.client.errors import ConnectionLostError, ProtocolError
 from serfmp.client.protocol import READ_SIZE, BaseClient, Records
 from serfmp.system.terminal import LONGEST_WAIT_S
-
-if TYPE_CHECKING:
-    import _socket
-    import ssl
-    from collections.abc import Callable, Collection, Iterator
-    from typing import Any, ClassVar, Final, NoReturn, Self
-
-    from serfmp.client.records import Event, QueryAnswer
-    from serfmp.client.tls import Tls
-    from serfmp.model.values import ValueEntry
 
 SHORTEST_WAIT_S: Final = 0.001
 """Minimum timeout of the socket in seconds. With 0 it would be non-blocking, and TLS would raise other errors."""
@@ -59,10 +52,10 @@ class _Records(Records[T]):
             self._client.do(calls.stop(self.sequence))
 
 
-class Stream(_Records["Event"]):
+class Stream(_Records["serfmp.client.Event"]):
     """A subscription to events. Iterating waits for the next one without a time limit."""
 
-    def next_event(self, limit_s: float | None) -> Event | None:
+    def next_event(self, limit_s: float | None) -> serfmp.client.Event | None:
         """Return the next event, or None after `limit_s` seconds or if the stream is closed.
 
         Raise `ConnectionLostError` when the connection has ended and all events have been taken.
@@ -78,18 +71,18 @@ class Monitor(_Records[str]):
         return self._next(limit_s)
 
 
-class Query(_Records["QueryAnswer"]):
+class Query(_Records["serfmp.client.QueryAnswer"]):
     """The answers to a query. Iterating ends when the query is done. Closing it does not end the query itself."""
 
-    def next_answer(self, limit_s: float | None) -> QueryAnswer | None:
+    def next_answer(self, limit_s: float | None) -> serfmp.client.QueryAnswer | None:
         """Return the next answer, or None if the query is done. See `Stream.next_event`."""
         return self._next(limit_s)
 
 
-class ValueWatch(_Records["ValueEntry"]):
+class ValueWatch(_Records["serfmp.client.ValueEntry"]):
     """A subscription to retained values. Iterating waits for the next entry without a time limit."""
 
-    def next_value(self, limit_s: float | None) -> ValueEntry | None:
+    def next_value(self, limit_s: float | None) -> serfmp.client.ValueEntry | None:
         """Return the next entry. See `Stream.next_event`."""
         return self._next(limit_s)
 
@@ -110,7 +103,7 @@ class Client(BaseClient):
         *,
         auth: str = "",
         limit_s: float | None = CALL_LIMIT_S,
-        tls: Tls | ssl.SSLContext | None = None,
+        tls: serfmp.client.tls.TlsSettings | None = None,
     ) -> None:
         super().__init__(address, limit_s, tls)
         self._socket = self._connect()
@@ -137,7 +130,7 @@ class Client(BaseClient):
         self.lost = self.lost or ConnectionLostError("client closed")
         self._socket.close()
 
-    def either(self, stream: Stream, monitor: Monitor) -> Iterator[Event | str]:
+    def either(self, stream: Stream, monitor: Monitor) -> Iterator[serfmp.client.Event | str]:
         """Iterate over the events and log lines of two subscriptions in the order of their arrival."""
         merged: deque[Any] = monitor.queue
         merged.extendleft(reversed(stream.queue))
@@ -196,7 +189,7 @@ class Client(BaseClient):
         self._socket.close()
         raise self.lost
 
-    def _connect(self) -> _socket.socket:
+    def _connect(self) -> socket.socket:
         if not self._uses_tls:
             return dial(self._address)
         from serfmp.client.tls import Tls, connect

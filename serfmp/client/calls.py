@@ -8,28 +8,16 @@ a short command should not load all of them.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import TYPE_CHECKING, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypeAlias, TypeVar
 
 import serfmp.client
 from serfmp.client.errors import AgentError, DeadlineError, JoinError, KeysError, UnsupportedError, UnsureError
 from serfmp.model.rpc_commands import COMMANDS, LOG_RECORD, QUERY_RECORD, RPC_VERSION, STATS, UNSURE, WAIT_LIMIT_S
+from serfmp.wire.msgpack_raw import Decoded
 
 if TYPE_CHECKING:
-    import asyncio
-    from typing import Any, Final, TypeAlias
-
-    from serfmp.client.asyncio_client import AsyncQuery, AsyncRecords
-    from serfmp.client.blocking_client import Monitor, Query, Stream, ValueWatch
     from serfmp.client.protocol import Records
-    from serfmp.client.records import Event, Handler, KeyResult, QueryAnswer, QueryEvent, ReloadResult, Setting
-    from serfmp.client.service_records import ServiceReport
-    from serfmp.client.value_records import ValueStatus, ValueWrite
     from serfmp.model.questions import Body
-    from serfmp.model.values import ValueEntry
-    from serfmp.services.instances import Instance
-    from serfmp.text.observations import History
-    from serfmp.wire.coordinate import Coordinate
-    from serfmp.wire.msgpack_raw import Decoded
 
 CALL_LIMIT_S: Final = 30.0
 """Default time limit of a call, in seconds."""
@@ -48,10 +36,23 @@ S_co = TypeVar("S_co", covariant=True)
 T = TypeVar("T")
 
 
+class Signal(Protocol):
+    """What the clients use of `asyncio.Event`. The blocking client does not import asyncio."""
+
+    def set(self) -> None:
+        """Wake all tasks that wait."""
+
+    def clear(self) -> None:
+        """Make tasks wait again."""
+
+    async def wait(self) -> bool:
+        """Wait until `set` is called."""
+
+
 class Expected:
     """Base class of the things that a client waits for: an answer, or the records of a subscription."""
 
-    changed: asyncio.Event | None = None
+    changed: Signal | None = None
     """Set by `wake`. `AsyncClient` creates it when a task has to wait."""
 
     def wake(self) -> None:
@@ -189,7 +190,7 @@ def stats() -> Call[dict[str, dict[str, str]]]:
     return CommandCall("stats", make=STATS.read)
 
 
-def handlers() -> Call[tuple[Handler, ...]]:
+def handlers() -> Call[tuple[serfmp.client.Handler, ...]]:
     """Return the agent's event handlers with their last results. Only for serfmp agents."""
     from serfmp.client.records import make_handlers
 
@@ -215,21 +216,21 @@ def uptime() -> Call[float]:
     return CommandCall("uptime", make=float)
 
 
-def config() -> Call[tuple[Setting, ...]]:
+def config() -> Call[tuple[serfmp.client.Setting, ...]]:
     """Return the agent's configuration without secrets. Only for serfmp agents."""
     from serfmp.client.records import Setting
 
     return CommandCall("config", make=lambda rows: tuple(Setting(key, value, origin) for key, origin, value in rows))
 
 
-def reload() -> Call[ReloadResult]:
+def reload() -> Call[serfmp.client.ReloadResult]:
     """Make the agent read its configuration files again. Only for serfmp agents."""
     from serfmp.client.records import ReloadResult
 
     return CommandCall("reload", make=lambda lines, ok: ReloadResult(ok, lines))
 
 
-def why(node: str = "") -> Call[History]:
+def why(node: str = "") -> Call[serfmp.client.History]:
     """Return the observations that led to a node's state, by default the agent's own. Only for serfmp agents."""
     from serfmp.client.records import make_history
 
@@ -241,41 +242,41 @@ def tags(change: Mapping[str, str] | None = None, delete: Sequence[str] = ()) ->
     return CommandCall("tags", dict(change or {}), as_list(delete))
 
 
-def install_key(key: str) -> Call[KeyResult]:
+def install_key(key: str) -> Call[serfmp.client.KeyResult]:
     """Add a key to all nodes. Raise `KeysError` if some nodes have not added it."""
     return _keys("install-key", key)
 
 
-def use_key(key: str) -> Call[KeyResult]:
+def use_key(key: str) -> Call[serfmp.client.KeyResult]:
     """Make an installed key the primary one on all nodes."""
     return _keys("use-key", key)
 
 
-def remove_key(key: str, *, force: bool = False) -> Call[KeyResult]:
+def remove_key(key: str, *, force: bool = False) -> Call[serfmp.client.KeyResult]:
     """Remove a key from all nodes. Fails if a living node may still need it, unless `force` is set."""
     # Serf does not have this field.
     return _keys("remove-key", key, True) if force else _keys("remove-key", key)
 
 
-def list_keys() -> Call[KeyResult]:
+def list_keys() -> Call[serfmp.client.KeyResult]:
     """Return the keys of all nodes."""
     return _keys("list-keys")
 
 
-def _keys(command: str, *values: Body) -> Call[KeyResult]:
+def _keys(command: str, *values: Body) -> Call[serfmp.client.KeyResult]:
     from serfmp.client.records import make_key_result
 
     return CommandCall(command, *values, make=make_key_result, error_type=KeysError)
 
 
-def coordinate(node: str) -> Call[Coordinate | None]:
+def coordinate(node: str) -> Call[serfmp.client.records.Coordinate | None]:
     """Return the network coordinate of a node, or None if the agent does not know it."""
     from serfmp.client.records import make_coordinate
 
     return CommandCall("get-coordinate", node, make=make_coordinate)
 
 
-def respond(query: QueryEvent | int, payload: bytes, *, response_limit: int = 0) -> Call[None]:
+def respond(query: serfmp.client.QueryEvent | int, payload: bytes, *, response_limit: int = 0) -> Call[None]:
     """Respond to a query that was received on this connection. `query` is the event or its ID.
 
     With `response_limit`, a serfmp agent accepts a payload of that many bytes, up to 65536, and sends it over TCP if it
@@ -285,14 +286,14 @@ def respond(query: QueryEvent | int, payload: bytes, *, response_limit: int = 0)
     return CommandCall("respond", *values, response_limit) if response_limit else CommandCall("respond", *values)
 
 
-def stream(filters: str = "*") -> CommandCall[Stream, AsyncRecords[Event]]:
+def stream(filters: str = "*") -> CommandCall[serfmp.client.Stream, serfmp.client.AsyncRecords[serfmp.client.Event]]:
     """Subscribe to events. Filters are `*`, `member-join`, `user`, `user:deploy` and so on, joined by commas."""
     from serfmp.client.records import read_event
 
     return CommandCall("stream", filters, make=read_event)
 
 
-def monitor(level: str = "INFO") -> CommandCall[Monitor, AsyncRecords[str]]:
+def monitor(level: str = "INFO") -> CommandCall[serfmp.client.Monitor, serfmp.client.AsyncRecords[str]]:
     """Subscribe to the agent's log. `level` is the minimum level: trace, debug, info, warn or err.
 
     The agent first sends its most recent lines. A connection can have one such subscription.
@@ -315,7 +316,7 @@ def query(
     relay_factor: int = 0,
     timeout_s: float = 0.0,
     failures: bool = False,
-) -> CommandCall[Query, AsyncQuery]:
+) -> CommandCall[serfmp.client.Query, serfmp.client.AsyncQuery]:
     """Send a query to all nodes, or to those with one of the names in `nodes` and with matching `tags`.
 
     The values of `tags` are RE2 expressions, which may match a part of the value. With `ack`, each node also confirms
@@ -329,14 +330,14 @@ def query(
     return CommandCall("query", *values, make=_read_query_answer)
 
 
-def _read_query_answer(record: Decoded) -> QueryAnswer:
+def _read_query_answer(record: Decoded) -> serfmp.client.QueryAnswer:
     from serfmp.client.records import QueryAnswer
 
     node, payload, kind = QUERY_RECORD.read(record)
     return QueryAnswer(kind, node, payload)
 
 
-def services(name: str = "", *, passing: bool = False) -> Call[tuple[Instance, ...]]:
+def services(name: str = "", *, passing: bool = False) -> Call[tuple[serfmp.client.Instance, ...]]:
     """Return the instances of a service, or of all services, sorted by service and node.
 
     With `passing`, return only the usable ones. They are read from the members' tags, so any agent can be asked.
@@ -354,7 +355,7 @@ def services(name: str = "", *, passing: bool = False) -> Call[tuple[Instance, .
     )
 
 
-def service_report(name: str = "") -> Call[ServiceReport]:
+def service_report(name: str = "") -> Call[serfmp.client.ServiceReport]:
     """Return what `services` returns, with the checks and drains of the agent's node. Only for serfmp agents."""
     from serfmp.client.service_records import make_service_report
 
@@ -374,7 +375,7 @@ def undrain(service: str = "") -> Call[None]:
     return CommandCall("undrain-service", service) if service else CommandCall("undrain")
 
 
-def set_value(key: str, value: bytes, *, wait_s: float = 0.0, applied: bool = False) -> Call[ValueWrite]:
+def set_value(key: str, value: bytes, *, wait_s: float = 0.0, applied: bool = False) -> Call[serfmp.client.ValueWrite]:
     """Write a retained value, and return when it is on the agent's disk. Needs an agent with `orchestration`.
 
     With `wait_s`, also wait that long for all living members with `orchestration` to have it, and with `applied` for
@@ -385,12 +386,12 @@ def set_value(key: str, value: bytes, *, wait_s: float = 0.0, applied: bool = Fa
     return _write("value-set", wait_s, key, _checked(value), applied=applied)
 
 
-def delete_value(key: str, *, wait_s: float = 0.0, applied: bool = False) -> Call[ValueWrite]:
+def delete_value(key: str, *, wait_s: float = 0.0, applied: bool = False) -> Call[serfmp.client.ValueWrite]:
     """Delete a retained value. An unknown key is no error, because other members may have it. See `set_value`."""
     return _write("value-delete", wait_s, key, applied=applied)
 
 
-def _write(command: str, wait_s: float, *values: Body, applied: bool) -> Call[ValueWrite]:
+def _write(command: str, wait_s: float, *values: Body, applied: bool) -> Call[serfmp.client.ValueWrite]:
     from serfmp.client.value_records import make_write
     from serfmp.system.user import user_at_host
 
@@ -405,7 +406,7 @@ def _waiting(request: Call[T], wait_s: float) -> Call[T]:
     return request
 
 
-def value_status(key: str, *, wait_s: float = 5.0, until: str = "answered") -> Call[ValueStatus]:
+def value_status(key: str, *, wait_s: float = 5.0, until: str = "answered") -> Call[serfmp.client.ValueStatus]:
     """Return where the agent's version of a key is stored and applied. Needs an agent with `orchestration`.
 
     Wait up to `wait_s` until each living member has `answered`, or has `stored` or `applied` the version.
@@ -415,7 +416,7 @@ def value_status(key: str, *, wait_s: float = 5.0, until: str = "answered") -> C
     return _waiting(CommandCall("value-status", key, wait_s, until, make=make_status), wait_s)
 
 
-def get_value(key: str) -> Call[ValueEntry | None]:
+def get_value(key: str) -> Call[serfmp.client.ValueEntry | None]:
     """Return the agent's entry for a key, or None if it has no value. Needs an agent with `orchestration`.
 
     Raise `UnsureError` instead of returning None while the agent has not compared its values with another member.
@@ -425,7 +426,7 @@ def get_value(key: str) -> Call[ValueEntry | None]:
     return CommandCall("value-get", key, make=lambda rows: next(iter(make_entries(rows)), None))
 
 
-def list_values(prefix: str = "", *, deleted: bool = False) -> Call[tuple[ValueEntry, ...]]:
+def list_values(prefix: str = "", *, deleted: bool = False) -> Call[tuple[serfmp.client.ValueEntry, ...]]:
     """Return the retained values whose keys begin with `prefix`, by key. For errors, see `get_value`.
 
     With `deleted`, also return the deleted keys that the agent remembers, with the value None (from version 0.3.0 on).
@@ -435,7 +436,9 @@ def list_values(prefix: str = "", *, deleted: bool = False) -> Call[tuple[ValueE
     return CommandCall("value-list", prefix, deleted, make=make_entries)
 
 
-def watch_values(prefix: str = "") -> CommandCall[ValueWatch, AsyncRecords[ValueEntry]]:
+def watch_values(
+    prefix: str = "",
+) -> CommandCall[serfmp.client.ValueWatch, serfmp.client.AsyncRecords[serfmp.client.ValueEntry]]:
     """Subscribe to the retained values whose keys begin with `prefix`. Needs an agent with `orchestration`.
 
     The present entries arrive first, then changes. The `value` of a deleted key is None. A program that reads slowly

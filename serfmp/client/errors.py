@@ -2,12 +2,8 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
+import serfmp.client
 from serfmp.errors import RemoteError
-
-if TYPE_CHECKING:
-    from serfmp.client.records import KeyResult
 
 
 class ClientError(RemoteError):
@@ -56,9 +52,9 @@ class JoinError(AgentError):
 class KeysError(AgentError):
     """A change or listing of the gossip keys has failed on some nodes. `result` has their errors."""
 
-    def __init__(self, text: str, result: KeyResult) -> None:
+    def __init__(self, text: str, result: serfmp.client.KeyResult) -> None:
         super().__init__(text)
         self.result = result
 
-    def __reduce__(self) -> tuple[type[KeysError], tuple[str, KeyResult], dict[str, object]]:
+    def __reduce__(self) -> tuple[type[KeysError], tuple[str, serfmp.client.KeyResult], dict[str, object]]:
         return type(self), (str(self), self.result), self.__dict__

@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, NamedTuple
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple, TypeAlias
 
 from serfmp.wire.address import to_text
 
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
-    from typing import TypeAlias
-
-MemberValues: TypeAlias = "tuple[bytes, int, int, int, str, int, int, int, int, str, Mapping[str, str]]"
+MemberValues: TypeAlias = tuple[bytes, int, int, int, str, int, int, int, int, str, Mapping[str, str]]
 """The values of `serfmp.model.rpc_commands.MEMBER`."""
 
 

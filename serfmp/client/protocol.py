@@ -6,27 +6,21 @@ subscriptions arrive between answers, and have the sequence numbers of their req
 
 from __future__ import annotations
 
+import functools
 from collections import deque
-from typing import TYPE_CHECKING, Generic, ParamSpec, TypeVar, overload
+from collections.abc import Callable, Coroutine, Mapping
+from typing import Any, ClassVar, Final, Generic, ParamSpec, TypeVar, overload
 
 import msgpack
 
+import serfmp.client
 from serfmp.client import calls
 from serfmp.client.calls import LIMIT_OF_CLIENT, CommandCall, Expected
 from serfmp.client.errors import ClientError, ConnectionLostError, ProtocolError
 from serfmp.errors import RemoteError
 from serfmp.model.rpc_commands import COMMANDS, HEADER, REQUEST_HEADER
 from serfmp.text.addresses import TLS_SCHEME
-
-if TYPE_CHECKING:
-    import ssl
-    from collections.abc import Callable, Coroutine, Mapping
-    from typing import Any, ClassVar, Final
-
-    from serfmp.client.asyncio_client import AsyncClient
-    from serfmp.client.blocking_client import Client
-    from serfmp.client.tls import Tls
-    from serfmp.wire.msgpack_raw import Decoded
+from serfmp.wire.msgpack_raw import Decoded
 
 READ_SIZE: Final = 256 * 1024
 """Maximum number of bytes that a client reads at once."""
@@ -72,7 +66,7 @@ class Records(Expected, Generic[T_co]):
         """Remove and return the oldest record, or None if there is none."""
         return self.queue.popleft() if self.queue else None
 
-    def add(self, body: Decoded) -> None:
+    def add(self, body: Any) -> None:
         """Add a received record."""
         record = self._request.make(body)
         if self._request.command == "query" and not record.node:
@@ -101,9 +95,11 @@ class Method(Generic[P, S, A]):
         self._make_request = make_request
 
     @overload
-    def __get__(self, client: Client, owner: type[BaseClient]) -> Callable[P, S]: ...
+    def __get__(self, client: serfmp.client.Client, owner: type[BaseClient]) -> Callable[P, S]: ...
     @overload
-    def __get__(self, client: AsyncClient, owner: type[BaseClient]) -> Callable[P, Coroutine[None, None, A]]: ...
+    def __get__(
+        self, client: serfmp.client.AsyncClient, owner: type[BaseClient]
+    ) -> Callable[P, Coroutine[None, None, A]]: ...
     def __get__(self, client: Any, owner: type[BaseClient]) -> Callable[P, object]:
         def method(*args: P.args, **kwargs: P.kwargs) -> object:
             return client.do(self._make_request(*args, **kwargs))
@@ -113,11 +109,7 @@ class Method(Generic[P, S, A]):
 
         # `unittest.mock` and decorators for retries treat the two differently.
         chosen: Callable[P, object] = coroutine_function if owner.is_async else method
-        # As `functools.wraps` does, which a plain command does not import.
-        for name in ("__module__", "__name__", "__qualname__", "__doc__", "__annotations__"):
-            setattr(chosen, name, getattr(self._make_request, name))
-        vars(chosen)["__wrapped__"] = self._make_request
-        return chosen
+        return functools.wraps(self._make_request)(chosen)
 
 
 class BaseClient:
@@ -128,7 +120,7 @@ class BaseClient:
     is_async: ClassVar[bool] = False
     """Whether the methods are coroutine functions."""
 
-    def __init__(self, address: str, limit_s: float | None, tls: Tls | ssl.SSLContext | None) -> None:
+    def __init__(self, address: str, limit_s: float | None, tls: serfmp.client.tls.TlsSettings | None) -> None:
         self.subscriptions: dict[int, Records[object]] = {}
         """Open subscriptions by the sequence numbers of their requests."""
         self.lost: ClientError | None = None

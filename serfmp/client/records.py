@@ -20,7 +20,7 @@ from serfmp.model.rpc_commands import (
 )
 from serfmp.model.rpc_types import Fields
 from serfmp.text.observations import Evidence, History
-from serfmp.wire.coordinate import Coordinate
+from serfmp.wire.coordinate import Coordinate as Coordinate  # noqa: PLC0414  for the annotation in `calls`
 from serfmp.wire.msgpack_raw import Decoded
 
 T = TypeVar("T")

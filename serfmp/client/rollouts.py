@@ -12,8 +12,9 @@ import re
 import secrets
 import time
 from collections.abc import Callable, Collection, Iterable, Sequence
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import Final, TypeVar
 
+from serfmp.client.blocking_client import Client, Query
 from serfmp.client.calls import as_list
 from serfmp.client.errors import ClientError
 from serfmp.errors import UserError
@@ -28,9 +29,6 @@ from serfmp.rollout.texts import grouped, names
 from serfmp.rollout.window import DOUBT_TIME
 from serfmp.services.instances import ServiceState as ServiceState  # noqa: PLC0414  programs import it from here
 from serfmp.system.user import user_at_host
-
-if TYPE_CHECKING:
-    from serfmp.client.blocking_client import Client, Query
 
 T = TypeVar("T")
 

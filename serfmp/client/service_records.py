@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
+from typing import Any
 
 from serfmp.client.errors import AgentError
 from serfmp.client.members import Member
 from serfmp.client.records import Rows, make_all
-from serfmp.model.check_status import CheckStatus
+from serfmp.model.check_status import Causes, CheckStatus
 from serfmp.model.owned_tags import Drain
 from serfmp.model.rpc_commands import CHECK, DRAIN
 from serfmp.services.instances import NAME_RULE, TAG_PREFIX, Instance, ServiceState, is_service_name, read_instances
@@ -73,3 +74,11 @@ def make_service_report(
     return ServiceReport(
         node, instances, make_all(CheckStatus, CHECK, checks), make_all(Drain, DRAIN, drains), checks_error, doubt, kept
     )
+
+
+def make_causes(*answer: Any) -> list[Causes]:
+    """Return the last field of the answer to `services`: what the nodes in the request have responded."""
+    return [
+        Causes(node, list(make_all(CheckStatus, CHECK, checks)), list(make_all(Drain, DRAIN, drains)), error)
+        for checks, drains, error, node in answer[-1]
+    ]

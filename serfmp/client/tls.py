@@ -13,9 +13,9 @@ from __future__ import annotations
 import ssl
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final
+from typing import Final, TypeAlias
 
-from serfmp.client.dial import DIAL_TIMEOUT_S, dial_socket
+from serfmp.client.dial import DIAL_TIMEOUT_S, dial
 from serfmp.client.errors import ClientError, ConnectError, ConnectionLostError
 from serfmp.errors import UserError, system_error_text
 from serfmp.text.addresses import TLS_SCHEME, split_host_port
@@ -63,6 +63,10 @@ class Tls:
     """File with its private key; empty: the same file."""
     server_name: str = ""
     """Host name or IP address that the agent's certificate must have; empty: the host of the address."""
+
+
+TlsSettings: TypeAlias = Tls | ssl.SSLContext
+"""What the clients accept as `tls`."""
 
 
 def _make_context(tls: Tls) -> ssl.SSLContext:
@@ -123,7 +127,7 @@ def prepare(address: str, tls: Tls | ssl.SSLContext) -> tuple[ssl.SSLContext, st
 def connect(address: str, tls: Tls | ssl.SSLContext) -> ssl.SSLSocket:
     """Connect with TLS. Raise `ConnectError`."""
     context, name = prepare(address, tls)
-    connection = dial_socket(address)
+    connection = dial(address)
     try:
         return context.wrap_socket(connection, server_hostname=name)
     except OSError as error:

@@ -2,27 +2,25 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
-
     from serfmp.model.check_status import CheckStatus
     from serfmp.model.owned_tags import Drain
     from serfmp.services.instances import Instance
-    from serfmp.services.rows import CheckRow, DrainRow, InstanceRow
 
 NO_CAUSE = "its node has no failing check for it and no drain; the state has just changed, or its tag was set by hand"
 
 
-def nodes_to_ask(instances: Iterable[Instance | InstanceRow]) -> list[str]:
+def nodes_to_ask(instances: Iterable[Instance]) -> list[str]:
     """Return the nodes that can say why their instances are down. Failing ones come first: not all are asked."""
     down = [instance for instance in instances if instance.state in {"failing", "draining"}]
     down.sort(key=lambda instance: instance.state != "failing")
     return list(dict.fromkeys(instance.node for instance in down))
 
 
-def describe_check(check: CheckStatus | CheckRow) -> str:
+def describe_check(check: CheckStatus) -> str:
     """Return the last result of a check, and why its service is still down if that result is good."""
     if not check.at:
         return "no result yet"
@@ -35,7 +33,7 @@ def describe_check(check: CheckStatus | CheckRow) -> str:
     return "ok, but not yet often enough in a row"
 
 
-def describe_checks(checks: Sequence[CheckStatus | CheckRow]) -> str:
+def describe_checks(checks: Sequence[CheckStatus]) -> str:
     """Return the results of the checks of one service in a line: `ok`, or those that are not, each with its name."""
     if len(checks) == 1:
         return describe_check(checks[0])
@@ -43,7 +41,7 @@ def describe_checks(checks: Sequence[CheckStatus | CheckRow]) -> str:
     return "; ".join(wrong) or ("ok" if checks else "")
 
 
-def describe_drains(drains: Iterable[Drain | DrainRow], service: str = "") -> str:
+def describe_drains(drains: Iterable[Drain], service: str = "") -> str:
     """Return who has drained the node, or one of its services, and why; an empty text without a drain."""
     return "; ".join(
         "drained"

@@ -1,35 +1,15 @@
-"""The light rows of the commands agree with the records of the client, and fast paths with the plain ones."""
-
-import dataclasses
-import typing
-from collections.abc import Sequence
+"""The fast paths for large answers agree with the plain ones."""
 
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from serfmp.cli.output import table
-from serfmp.client import CheckStatus, Client, Drain, Instance, Member
-from serfmp.client.member_rows import MemberRow
-from serfmp.model.rpc_commands import CHECK, DRAIN, INSTANCE, MEMBER
+from serfmp.model.rpc_commands import MEMBER
 from serfmp.model.rpc_types import list_of
-from serfmp.services.rows import CheckRow, DrainRow, InstanceRow
 from serfmp.wire.errors import WireError
 
 SEEDED = settings(derandomize=True, deadline=None, max_examples=200)
-
-
-def test_a_row_of_a_member_has_the_fields_of_the_record():
-    assert MemberRow._fields == tuple(field.name for field in dataclasses.fields(Member))
-
-
-@pytest.mark.parametrize(
-    ("row", "record", "fields"),
-    [(InstanceRow, Instance, INSTANCE), (CheckRow, CheckStatus, CHECK), (DrainRow, Drain, DRAIN)],
-)
-def test_a_row_of_services_has_the_fields_of_the_record_in_the_order_of_the_answer(row, record, fields):
-    assert row._fields == tuple(key.lower() for key in fields.keys)
-    assert set(row._fields) == set(record.__struct_fields__)
 
 
 ODD = st.sampled_from([None, True, 1, 1.5, "a", b"a", [], [1], {}, {"a": None}, {b"a": "b"}, {"a": b"b"}, {"a": 1}])
@@ -66,9 +46,3 @@ def test_a_table_pads_each_cell_but_the_last_of_its_row(rows):
 
     lines = ["  ".join([*map(pad, range(len(row) - 1), row), row[-1]]) for row in cells]
     assert table(rows) == "\n".join(lines).strip()
-
-
-def test_the_hints_of_the_methods_can_be_evaluated():
-    """Libraries that validate arguments do this."""
-    assert typing.get_type_hints(Client.join)["addresses"] == Sequence[str]
-    assert typing.get_type_hints(Client.members)["return"].__args__[0] == tuple[Member, ...]

@@ -6,6 +6,7 @@ import io
 import re
 import sys
 import time
+from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Final
 
@@ -20,8 +21,6 @@ from serfmp.errors import UserError
 from serfmp.system import terminal
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
-
     from rich.console import Console
 
     from serfmp.cli.top.polling import PolledState

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections import Counter, defaultdict, deque
+from collections.abc import Mapping
 from typing import TYPE_CHECKING, Final, TypeVar
 
 from msgspec import Struct, convert, structs
@@ -18,8 +19,6 @@ from serfmp.services.texts import describe_checks, describe_drains
 from serfmp.wire.address import join_host_port
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
-
     from serfmp.cli.output import Plain
     from serfmp.client.bus_monitor import BusMonitor, Gap
 

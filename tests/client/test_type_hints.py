@@ -1,0 +1,56 @@
+"""`typing.get_type_hints` works on everything that programs may use. Validators and documentation tools call it."""
+
+import importlib
+import inspect
+import subprocess
+import sys
+import typing
+from collections.abc import Sequence
+
+import pytest
+
+from serfmp.client import Client, Member
+
+MODULES = ("serfmp.client", "serfmp.client.rollouts", "serfmp.handlers", "serfmp.handlers.testing")
+
+
+def is_ours(thing):
+    return (inspect.isclass(thing) or inspect.isfunction(thing)) and thing.__module__.startswith("serfmp.")
+
+
+def public_objects(module):
+    """Yield the classes and functions of a module, and the methods and properties of the classes, with their names."""
+    for name in {*getattr(module, "__all__", ()), *dir(module)}:
+        thing = getattr(module, name)
+        if name.startswith("_") or not is_ours(thing):
+            continue
+        yield name, thing
+        for attribute, member in inspect.getmembers(thing) if inspect.isclass(thing) else ():
+            is_private = attribute.startswith("_") and not attribute.endswith("__")
+            function = member.fget if isinstance(member, property) else getattr(member, "__func__", member)
+            if is_ours(function) and not is_private:
+                yield f"{name}.{attribute}", function
+
+
+@pytest.mark.parametrize("module", MODULES)
+def test_the_hints_of_all_public_objects_can_be_evaluated(module):
+    objects = dict(public_objects(importlib.import_module(module)))
+    failures = {}
+    for name, thing in objects.items():
+        try:
+            typing.get_type_hints(thing)
+        except (NameError, AttributeError, TypeError) as error:
+            failures[name] = str(error)
+    assert len(objects) > 5
+    assert failures == {}
+
+
+@pytest.mark.parametrize("name", ["Client.__init__", "Client.coordinate"])
+def test_hints_import_the_modules_that_they_name(name):
+    program = f"import typing; from serfmp.client import Client; typing.get_type_hints({name})"
+    subprocess.run([sys.executable, "-c", program], check=True, timeout=60)
+
+
+def test_the_hints_of_a_method_are_those_of_its_call():
+    assert typing.get_type_hints(Client.join)["addresses"] == Sequence[str]
+    assert typing.get_type_hints(Client.members)["return"].__args__[0] == tuple[Member, ...]
