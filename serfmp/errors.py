@@ -8,9 +8,7 @@
 
 from __future__ import annotations
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterable
+from collections.abc import Iterable
 
 _WINSOCK_TEXTS: dict[int | None, str] = {
     10013: "permission denied",

@@ -170,13 +170,13 @@ def package_of(module: str) -> str:
 
 
 def is_allowed(importer: str, imported: str) -> bool:
-    if imported in {importer, "serfmp", "light_typing"}:
+    if imported in {importer, "serfmp"}:
         return True
     return any(imported == package or is_allowed(package, imported) for package in BELOW[importer])
 
 
 def test_packages_import_only_packages_below_them() -> None:
-    assert {package_of(module) for module in MODULES} - {"light_typing"} == BELOW.keys()
+    assert {package_of(module) for module in MODULES} == BELOW.keys()
     violations = {
         f"{module} -> {imported}"
         for module, all_imported in import_graph().items()

@@ -1,22 +1,17 @@
 """Connects to an agent: `host:port`, `tls://host:port` or `unix:///path`. TLS is added by `serfmp.client.tls`.
 
-Errors have Serf's wording, because scripts depend on it. `_socket` is the part of `socket` that is written in C;
-the rest takes several milliseconds to import.
+Errors have Serf's wording, because scripts depend on it.
 """
 
 from __future__ import annotations
 
-import _socket
+import socket
+from typing import Final
 
 from serfmp.client.errors import ConnectError
 from serfmp.errors import UserError, system_error_text
-from serfmp.light_typing import TYPE_CHECKING
 from serfmp.text.addresses import TLS_SCHEME, for_lookup, port_number, split_host_port, unix_path
 from serfmp.wire.address import join_host_port
-
-if TYPE_CHECKING:
-    import socket
-    from typing import Final
 
 DEFAULT_ADDRESS: Final = "127.0.0.1:7373"
 
@@ -27,23 +22,13 @@ _OWN_HOST: Final = {"": "localhost", "0.0.0.0": "127.0.0.1", "::": "::1"}
 """Addresses on which a server listens everywhere. Windows does not connect to them."""
 
 
-def dial_socket(address: str) -> socket.socket:
-    """Connect like `dial`, and return an object of the module `socket`, which TLS and asyncio need."""
-    import socket
-
-    bare = dial(address)
-    connection = socket.socket(bare.family, bare.type, bare.proto, bare.detach())
-    connection.settimeout(DIAL_TIMEOUT_S)
-    return connection
-
-
-def dial(address: str) -> _socket.socket:
+def dial(address: str) -> socket.socket:
     """Connect, trying all addresses of the host. Raise `ConnectError` with the first failure."""
     failures = []
     for family, target, shown in _resolve(address):
         connection = None
         try:
-            connection = _socket.socket(family, _socket.SOCK_STREAM)  # fails for IPv6 if the kernel does not have it
+            connection = socket.socket(family, socket.SOCK_STREAM)  # fails for IPv6 if the kernel does not have it
             connection.settimeout(DIAL_TIMEOUT_S)
             connection.connect(target)
         except OSError as error:
@@ -53,7 +38,7 @@ def dial(address: str) -> _socket.socket:
             failures.append(ConnectError(f"dial {shown}: {reason}"))
         else:
             if not isinstance(target, str):
-                connection.setsockopt(_socket.IPPROTO_TCP, _socket.TCP_NODELAY, 1)
+                connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             return connection
     raise failures[0]
 
@@ -63,7 +48,7 @@ def _resolve(address: str) -> list[tuple[int, str | tuple[object, ...], str]]:
     try:
         path = unix_path(address)
         if path is not None:
-            family = getattr(_socket, "AF_UNIX", None)
+            family = getattr(socket, "AF_UNIX", None)
             if family is None:
                 raise ConnectError(f"dial unix {path}: this system has no unix sockets; use an address host:port")
             return [(family, path, f"unix {path}")]
@@ -72,10 +57,10 @@ def _resolve(address: str) -> list[tuple[int, str | tuple[object, ...], str]]:
     except UserError as error:
         raise ConnectError(f"dial tcp: {error}") from error
     try:
-        found = _socket.getaddrinfo(for_lookup(_OWN_HOST.get(host, host)), port, type=_socket.SOCK_STREAM)
+        found = socket.getaddrinfo(for_lookup(_OWN_HOST.get(host, host)), port, type=socket.SOCK_STREAM)
     except (OSError, UnicodeError) as error:
         raise ConnectError(f"dial tcp: lookup {host}: no such host") from error
-    found.sort(key=lambda entry: entry[0] != _socket.AF_INET)
+    found.sort(key=lambda entry: entry[0] != socket.AF_INET)
     return [
         (family, target, f"tcp {join_host_port(host if host in _OWN_HOST else str(target[0]), port)}")
         for family, _, _, _, target in found

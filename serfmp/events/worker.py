@@ -29,6 +29,7 @@ from serfmp.model.check_status import ShowChecks
 from serfmp.model.events import Event, EventKind, HandlersChanged, MembersChanged, QueryReceived, ValueChanged
 from serfmp.model.handler_runs import HandlerStatus, RunHandler, ShowHandlers, StartedRun
 from serfmp.model.handler_specs import MEMBER_KINDS, HandlerEvent, HandlerSpec
+from serfmp.model.owned_tags import ROLLOUT_QUERY
 from serfmp.model.values import VALUES_DOUBT_TABLE, VALUES_TABLE, ValueEntry, ValuesDoubt
 from serfmp.process import frames
 from serfmp.process.child import Child
@@ -42,8 +43,6 @@ if TYPE_CHECKING:
     from serfmp.events.rollouts import Jobs
     from serfmp.events.values.runs import ValueRuns
 
-ROLLOUT_QUERY: Final = "_serfmp_run"
-"""`serfmp.rollout.messages.QUERY`, which only an agent with `orchestration` imports."""
 
 EVENTS_TIME: Final = 0.05
 """Seconds per loop iteration for queuing events. With many handlers, a burst would alarm the watchdog."""

@@ -2,15 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
 
+import serfmp.client
 from serfmp.client.members import Member as Member  # noqa: PLC0414  exported
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
-
-    from serfmp.client import Client
 
 
 class Interrupted(BaseException):
@@ -33,10 +29,10 @@ class Event:
     """Tags of the local node."""
     attempt: int
     """1 for the first run, 2 for the first retry."""
-    _connect: Callable[[], Client] = field(repr=False, compare=False)
+    _connect: Callable[[], serfmp.client.Client] = field(repr=False, compare=False)
 
     @property
-    def client(self) -> Client:
+    def client(self) -> serfmp.client.Client:
         """A client of the local agent. It connects at its first use in a run, and is closed when the run ends."""
         return self._connect()
 

@@ -10,13 +10,10 @@ import inspect
 import os
 import sys
 from collections.abc import Callable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Final, Generic, Literal, Protocol, TypedDict, TypeVar, overload
+from typing import Any, Final, Generic, Literal, Protocol, TypedDict, TypeVar, Unpack, overload
 
 from serfmp.handlers.arguments import Event, MemberEvent, Query, UserEvent, ValueChange
 from serfmp.handlers.marks import Mark, find_mark, set_mark
-
-if TYPE_CHECKING:
-    from typing import Unpack
 
 _EventT = TypeVar("_EventT", bound=Event)
 _ResultT = TypeVar("_ResultT")

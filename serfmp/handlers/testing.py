@@ -10,16 +10,13 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Any, TypedDict, TypeVar
+from typing import Any, TypedDict, TypeVar, Unpack
 
 from serfmp.config.handlers import parse_object
 from serfmp.errors import UserError
 from serfmp.handlers.arguments import Check, Event, Member, MemberEvent, Query, UserEvent, ValueChange, to_output
 from serfmp.handlers.marks import find_mark
 from serfmp.model.handler_specs import Pattern
-
-if TYPE_CHECKING:
-    from typing import Unpack
 
 __all__ = ["call", "check", "member", "member_event", "query", "user_event", "value"]
 

@@ -12,6 +12,7 @@ from typing import Annotated, Final
 from msgspec import Struct, field
 
 from serfmp.bound import Bound
+from serfmp.model.check_status import CHECKS_PROCESS
 from serfmp.model.owned_tags import OfferedService
 from serfmp.wire.crypto import OVERHEAD
 from serfmp.wire.packet import PacketFormat
@@ -22,7 +23,7 @@ SERF_PROTOCOL_MAX: Final = 5
 USER_EVENT_SIZE_CAP: Final = 9 * 1024
 """Maximum of the setting `user_event_size_limit`, in bytes."""
 
-CONSUMERS: Final = ("rpc", "worker-0")
+CONSUMERS: Final = ("rpc", CHECKS_PROCESS)
 """Default of `CoreConfig.consumers`."""
 NAME_RULE: Final = "only letters, digits, '-' and '.', at most 128"
 """Names of nodes that `validate_node_names` accepts."""

@@ -18,6 +18,9 @@ ORCHESTRATION_FILTER: Final = {ORCHESTRATION_TAG: f"^{ORCHESTRATION_VALUE}$"}
 ORCHESTRATION_QUERIES: Final = "_serfmp_"
 """Prefix of the queries that an agent with orchestration keeps from handlers and streams."""
 
+ROLLOUT_QUERY: Final = f"{ORCHESTRATION_QUERIES}run"
+"""The query that drives a rollout on its targets."""
+
 DRAINS_TABLE: Final = "drains"
 """Name of the detector's table with a `Drain` for each owner and service, by `Drain.key`."""
 

@@ -13,7 +13,7 @@ Serf's structures, because some clients send lists; answers and records in alpha
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Annotated, Final
 
 from serfmp.model.rpc_types import (
     ANY,
@@ -31,8 +31,6 @@ from serfmp.model.rpc_types import (
 from serfmp.wire.msgpack_raw import integer
 
 if TYPE_CHECKING:
-    from typing import Annotated, Final
-
     from serfmp.bound import Bound
     from serfmp.model.members import Member
     from serfmp.model.questions import Body

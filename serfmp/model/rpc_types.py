@@ -12,16 +12,14 @@ Anything else raises `WireError`. Text that is not UTF-8 has surrogate escapes.
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterable, Sequence
 from itertools import chain
 from operator import itemgetter
-from typing import TYPE_CHECKING, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 
 from serfmp.wire.msgpack_raw import Decoded, flag, integer, items, mapping, raw, real, text
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Sequence
-    from typing import Any, Final
-
     from serfmp.model.questions import Body
 
 T_co = TypeVar("T_co", covariant=True)

@@ -19,8 +19,9 @@ from msgspec import Meta
 
 from serfmp.bound import Bound
 from serfmp.errors import RemoteError
+from serfmp.model.owned_tags import ROLLOUT_QUERY
 
-QUERY: Final = "_serfmp_run"
+QUERY: Final = ROLLOUT_QUERY
 
 
 ID_PATTERN: Final = r"\A[0-9a-f]{8}\Z"

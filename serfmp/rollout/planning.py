@@ -9,7 +9,7 @@ from typing import Annotated, Final, TypeVar
 
 from serfmp.bound import Bound
 from serfmp.errors import UserError, suggestion
-from serfmp.model.owned_tags import has_orchestration
+from serfmp.model.owned_tags import ORCHESTRATION_QUERIES, has_orchestration
 from serfmp.rollout.cluster import Candidate, services_of
 from serfmp.rollout.messages import (
     HOST_LIMIT,
@@ -30,6 +30,7 @@ from serfmp.rollout.messages import (
 from serfmp.rollout.texts import names
 from serfmp.services.instances import ServiceState
 from serfmp.text.filters import Filter, FilterError
+from serfmp.wire.serf_messages import INTERNAL
 
 ABSENT_LIMIT: Final[Annotated[int, Bound("the others are not named")]] = 256
 """Maximum number of members that have left or failed which the plan of a rollout names."""
@@ -223,7 +224,8 @@ def _compile(flag: str, expression: str) -> Filter:
 
 
 def _validate_options(name: str, payload: bytes, options: RolloutOptions) -> None:
-    if not 0 < len(name.encode(errors="surrogateescape")) <= NAME_LIMIT or name.startswith(("_serf_", "_serfmp_")):
+    is_internal = name.startswith((INTERNAL, ORCHESTRATION_QUERIES))
+    if not 0 < len(name.encode(errors="surrogateescape")) <= NAME_LIMIT or is_internal:
         raise UserError(f"Invalid name '{name}': it needs 1 to {NAME_LIMIT} bytes, and must not be an internal query")
     if len(payload) > PAYLOAD_LIMIT:
         raise UserError(f"The payload has {len(payload)} bytes, more than {PAYLOAD_LIMIT}; send a version or a URL")

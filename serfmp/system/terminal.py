@@ -8,10 +8,7 @@ from __future__ import annotations
 import errno
 import os
 import sys
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from typing import Final, Self, TextIO
+from typing import Final, Self, TextIO
 
 LONGEST_WAIT_S: Final = 0.2 if sys.platform == "win32" else 86400.0
 """Maximum seconds of one wait for a socket. On Windows, Ctrl-C takes effect only after the wait."""

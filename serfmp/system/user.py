@@ -1,15 +1,15 @@
-"""Who runs this program. Commands send it to the agent, so this module imports nothing that takes time."""
+"""Who runs this program. Commands send it to the agent."""
 
 from __future__ import annotations
 
-import _socket
 import os
+import socket
 import sys
 
 
 def user_at_host() -> str:
     """Return `user@host`, such as `deploy@web1`. After sudo, the user is the one who called it."""
-    return f"{os.environ.get('SUDO_USER') or _user()}@{_socket.gethostname()}"
+    return f"{os.environ.get('SUDO_USER') or _user()}@{socket.gethostname()}"
 
 
 def _user() -> str:

@@ -6,13 +6,10 @@ because scripts look for it.
 
 from __future__ import annotations
 
-import _socket
-from typing import TYPE_CHECKING
+import socket
+from typing import Final
 
 from serfmp.errors import UserError
-
-if TYPE_CHECKING:
-    from typing import Final
 
 TLS_SCHEME: Final = "tls://"
 """For clients of the RPC server."""
@@ -65,7 +62,7 @@ def port_number(text: str) -> int:
         if not text:
             return 0
         try:
-            return _socket.getservbyname(text, "tcp")
+            return socket.getservbyname(text, "tcp")
         except OSError:
             raise UserError(f"address tcp/{text}: unknown port") from None
     number = int(text)

@@ -6,12 +6,10 @@ beyond 64 bits of nanoseconds are errors, because Serf could not read them.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+import re
+from typing import Final
 
 from serfmp.errors import UserError
-
-if TYPE_CHECKING:
-    from typing import Final
 
 _NANOSECONDS: Final = {
     "ns": 1,
@@ -26,8 +24,7 @@ _NANOSECONDS: Final = {
 _LIMIT: Final = 2**63
 _LENGTH_LIMIT: Final = 1000
 """Maximum characters of a duration. Python refuses to convert numbers with some thousand digits."""
-_PART: Final = r"(?P<number>[0-9]+\.?[0-9]*|\.[0-9]+)(?P<unit>[^0-9.]*)"
-"""Not compiled here, because most commands read no duration."""
+_PART: Final = re.compile(r"(?P<number>[0-9]+\.?[0-9]*|\.[0-9]+)(?P<unit>[^0-9.]*)")
 
 
 def parse_duration(text: str) -> float:
@@ -37,14 +34,11 @@ def parse_duration(text: str) -> float:
         return 0.0
     if not rest or len(rest) > _LENGTH_LIMIT:
         raise UserError(f'time: invalid duration "{text}"')
-    import re
-
-    part_of = re.compile(_PART)
     scale: int = 10 ** len(rest)  # the sum is exact, because no part has more decimal places
     total = 0
     position = 0
     while position < len(rest):
-        part = part_of.match(rest, position)
+        part = _PART.match(rest, position)
         if part is None:
             raise UserError(f'time: invalid duration "{text}"')
         unit = part["unit"]

@@ -11,14 +11,11 @@ the log, `distinct_lines` for a key, `json_text` for programs, which need the ex
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from re import Match
-    from typing import Final
+import re
+from typing import Final
 
 _SEPARATORS: Final = r"\u2028-\u202e\u2066-\u2069\ud800-\udfff"
-# Strings, because `re` is imported and compiles them when they are needed: most commands need none.
+# Strings, which `re` compiles when they are needed: most commands need none.
 _HIDDEN: Final = rf"[\x00-\x1f\x7f-\x9f{_SEPARATORS}]"
 _HIDDEN_IN_LINES: Final = rf"[\x00-\x08\x0b-\x1f\x7f-\x9f{_SEPARATORS}]"
 _HIDDEN_IN_JSON: Final = rf"[\x80-\x9f{_SEPARATORS}]"
@@ -54,8 +51,6 @@ def distinct_lines(text: str) -> str:
     Backslashes are doubled where they would look like a part of an escape: the four characters `\xff` become `\\xff`.
     """
     if "\\" in text:
-        import re
-
         text = re.sub(rf"(?<!\\)\\++(?=[abfrv]|x[0-9a-f]{{2}}|u[0-9a-f]{{4}}|{_HIDDEN_IN_LINES})", r"\g<0>\g<0>", text)
     return visible_lines(text)
 
@@ -76,7 +71,6 @@ def log_text(text: str) -> str:
 def json_text(value: object, indent: int | None = None) -> str:
     """Return JSON with the exact value, but without raw hidden characters. Bytes that are not UTF-8 become U+FFFD."""
     import json
-    import re
 
     text = json.dumps(value, indent=indent, ensure_ascii=False)
     return text if text.isprintable() else re.sub(_HIDDEN_IN_JSON, _escape_in_json, text)
@@ -95,16 +89,14 @@ def escape(character: str) -> str:
 
 
 def _escape_all(pattern: str, text: str) -> str:
-    import re
-
     shown, count = re.subn(pattern, _escape_found, text, count=ESCAPES_LIMIT)
     return shown if count < ESCAPES_LIMIT else text.encode("unicode_escape").decode("ascii")
 
 
-def _escape_found(found: Match[str]) -> str:
+def _escape_found(found: re.Match[str]) -> str:
     return escape(found[0])
 
 
-def _escape_in_json(found: Match[str]) -> str:
+def _escape_in_json(found: re.Match[str]) -> str:
     code = ord(found[0])
     return "\ufffd" if 0xD800 <= code <= 0xDFFF else f"\\u{code:04x}"

@@ -8,14 +8,12 @@ and passed on as received. Text is only for connecting and for output; both form
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Iterable
+from functools import lru_cache
+from typing import Final
 
 from serfmp.errors import UserError
 from serfmp.wire.errors import WireError
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-    from typing import Final
 
 V4_LENGTH: Final = 4
 V6_LENGTH: Final = 16
@@ -32,9 +30,6 @@ _CACHED: Final = 1024
 _DIGITS: Final = tuple(map(str, range(256)))
 """Looking a byte up is three times as fast as formatting it."""
 
-_texts: Final[dict[bytes, str]] = {}
-"""No `lru_cache`, because a plain command does not import `functools`."""
-
 
 def to_text(addr: bytes) -> str:
     """Return the text of a raw address. Raise `WireError` if it has neither 4 nor 16 bytes."""
@@ -42,14 +37,14 @@ def to_text(addr: bytes) -> str:
         raise WireError(f"an address has {len(addr)} bytes instead of 4 or 16")
     if len(addr) == V4_LENGTH or addr.startswith(MAPPED_PREFIX):
         return f"{_DIGITS[addr[-4]]}.{_DIGITS[addr[-3]]}.{_DIGITS[addr[-2]]}.{_DIGITS[addr[-1]]}"
-    text = _texts.get(addr)
-    if text is None:
-        from ipaddress import IPv6Address
+    return _v6_text(addr)
 
-        if len(_texts) >= _CACHED:
-            _texts.clear()
-        text = _texts[addr] = str(IPv6Address(addr))
-    return text
+
+@lru_cache(maxsize=_CACHED)
+def _v6_text(addr: bytes) -> str:
+    from ipaddress import IPv6Address
+
+    return str(IPv6Address(addr))
 
 
 def from_text(host: str) -> bytes:

@@ -9,7 +9,8 @@ A length in the data never reserves memory: arrays are limited before they are c
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Annotated, Final, TypeAlias
 
 from msgpack import BufferFull, ExtraData, Packer, Unpacker, UnpackException, unpackb
 
@@ -17,9 +18,7 @@ from serfmp.errors import UserError
 from serfmp.wire.errors import WireError
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
     from types import EllipsisType
-    from typing import Annotated, Final, TypeAlias
 
     from serfmp.bound import Bound
 

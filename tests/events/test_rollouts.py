@@ -8,8 +8,8 @@ import pytest
 
 from serfmp.client import Client
 from serfmp.client.rollouts import RolloutOptions, Rollouts
-from serfmp.events.worker import ROLLOUT_QUERY
-from serfmp.rollout.messages import QUERY, Reply, decode
+from serfmp.model.owned_tags import ROLLOUT_QUERY
+from serfmp.rollout.messages import Reply, decode
 from tests.harness.disks import small_disk
 from tests.harness.rollouts import Fleet, finish, kill_workers, states
 from tests.harness.waiting import eventually
@@ -139,7 +139,6 @@ def test_an_agent_without_handlers_answers_also_invalid_requests(fleet):
     assert roll(agent, b"").problems == ("a has no handler with the filter query:deploy",)
     with connect(agent) as client:
         answer = client.query(ROLLOUT_QUERY, b"\x92\xa5start\x07").next_answer(30)
-    assert ROLLOUT_QUERY == QUERY
     assert decode(answer.payload, Reply).error.startswith("got an invalid message")
 
 
