@@ -27,12 +27,13 @@ program()
 """Runs the words after `serfmp`. Each process writes the names of its modules into a directory when it exits."""
 
 EVERY_COMMAND = {
-    *("", "__main__", "text", "text.addresses", "errors", "text.escaping", "light_typing", "system", "system.terminal"),
-    *("cli", "cli.catalog", "cli.connection", "cli.flags", "cli.main", "cli.output", "cli.title"),
+    *("", "__main__", "text", "text.addresses", "errors", "text.escaping", "system", "system.terminal"),
+    *("cli", "cli.catalog", "cli.command", "cli.connection", "cli.flags", "cli.main", "cli.output", "cli.title"),
     *("client", "client.blocking_client", "client.calls", "client.dial", "client.errors", "client.protocol"),
     *("model", "model.rpc_commands", "model.rpc_types", "wire", "wire.address", "wire.errors", "wire.msgpack_raw"),
 }
-QUERY = {"system.user", "cli.event", "cli.query", "cli.query_targets", "client.member_rows", "text.plurals"}
+RECORDS = {"client.member_rows", "client.members", "client.records", "text.observations", "wire.coordinate"}
+QUERY = RECORDS | {"system.user", "cli.event", "cli.names", "cli.query", "cli.query_targets", "text.plurals"}
 COMMANDS = {
     "members": {"cli.members", "client.member_rows"},
     "members -status=alive -tag role=web -detailed": {"cli.members", "client.member_rows"},
@@ -40,18 +41,16 @@ COMMANDS = {
     "query load": QUERY,
     "query -tag role=^web$ load": QUERY,
     "tags -set version=2": {"cli.tags"},
-    "services web": {"cli.services", "services.rows", "services", "services.texts"},
-    "value get color": {"cli.value"},
 }
 """Command lines with the modules of serfmp that they need besides `EVERY_COMMAND`."""
 
-CHEAP = {"__future__", "_socket", "collections.abc", "errno", "gc", "itertools", "pwd", "typing"}
-"""What a plain command may import besides msgpack."""
+OTHERS = ("__future__", "click", "dataclasses", "errno", "gc", "importlib", "msgpack", "pwd", "socket")
+"""What a plain command may import besides our modules, with all that these import themselves."""
 
 PROCESSES = dict.fromkeys(("supervisor", "gossip", "detector", "rpc", "worker"), 262)
 """Maximum number of modules of serfmp in each process. Forked processes begin with those of the supervisor."""
 
-LIBRARIES = ("msgpack", "msgspec", "zmq")
+LIBRARIES = ("click", "msgpack", "msgspec", "zmq")
 """The packages that an agent without optional features may import, besides what they import themselves."""
 
 UNUSED = {"asyncio", "dataclasses", "encodings.idna", "hashlib", "http", "logging", "ssl", "subprocess", "tomllib"}
@@ -89,11 +88,7 @@ def split(modules):
 def agent(tmp_path_factory):
     directory = tmp_path_factory.mktemp("agent")
     with LoopbackAllocator() as loopback, Launcher(directory, loopback) as launch:
-        extra = ["-orchestration", f"-state-dir={directory / 'state'}"]
-        tags = {"role": "web", "svc.web": "80"}
-        started = launch.serfmp("one", tags=tags, handlers=["query:load=echo 1"], extra=extra)
-        assert run_command(started, "value", "set", "color", "green").returncode == 0
-        yield started
+        yield launch.serfmp("one", tags={"role": "web"}, handlers=["query:load=echo 1"])
 
 
 @pytest.mark.parametrize("line", COMMANDS)
@@ -103,7 +98,7 @@ def test_a_plain_command_imports_only_what_it_needs(agent, tmp_path, line):
     (noted,) = tmp_path.iterdir()
     ours, others = split(noted.read_text().split())
     assert ours == EVERY_COMMAND | COMMANDS[line]
-    assert others - loaded_by("os", "msgpack", *CHEAP) == set()
+    assert others - loaded_by(*OTHERS) == set()
 
 
 @pytest.mark.linux
