@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from serfmp.cli.command import Command
-from serfmp.cli.flags import PATH, boolean, format_flag, integer, offer, parse_tags, switch
+from serfmp.cli.flags import boolean, format_flag, integer, offer, offer_paths, parse_tags, switch
 from serfmp.cli.output import complain, say
 from serfmp.cli.title import show_command_line
 from serfmp.config.declarations import Setting, SettingError, setting_errors
@@ -42,7 +42,7 @@ def _setting_flag(setting: Setting) -> click.Option:
         return flag(metavar=f" {shown}", multiple=True)
     is_repeated = setting.type in {Texts, Handlers}
     if shown == "path":
-        return flag(metavar=shown, multiple=is_repeated, type=PATH)
+        return flag(metavar=shown, multiple=is_repeated, shell_complete=offer_paths)
     choices = [choice.lower() for choice in setting.choices]
     return flag(metavar=shown, multiple=is_repeated, shell_complete=offer(choices))
 
@@ -69,7 +69,7 @@ def _setting_flag(setting: Setting) -> click.Option:
     "-config-dir",
     "config_file",
     metavar="path",
-    type=PATH,
+    shell_complete=offer_paths,
     multiple=True,
     help="JSON or TOML file, or a directory, whose .json and .toml files are read in alphabetical order. Can be "
     "repeated; later values win.",

@@ -4,8 +4,6 @@ TLS is used with `-rpc-tls`, any of the other `-rpc-tls-…` flags, or an addres
 environment variables.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
@@ -13,14 +11,14 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import click
 
-from serfmp.cli.flags import FORMATS, PATH, boolean, duration
-from serfmp.client import Client, ClientError, DeadlineError
+from serfmp.cli.flags import FORMATS, boolean, duration, offer_paths
+from serfmp.client import Client, ClientError, DeadlineError, Query
 from serfmp.client.dial import DEFAULT_ADDRESS
 from serfmp.errors import UserError
 from serfmp.text.addresses import TLS_SCHEME
 
 if TYPE_CHECKING:
-    from serfmp.client import Query, QueryAnswer, Tls
+    from serfmp.client import QueryAnswer, Tls
 
 TIMEOUT_S: Final = 120.0
 """Default of `-rpc-timeout` in seconds. An agent answers even a join within 60 s."""
@@ -68,21 +66,21 @@ _RPC_FLAGS: Final = (
     _rpc_flag(
         "-rpc-tls-ca",
         metavar="path",
-        type=PATH,
+        shell_complete=offer_paths,
         envvar="SERF_RPC_TLS_CA",
         help="PEM file of authorities that may sign the agent's certificate. Default: the system's",
     ),
     _rpc_flag(
         "-rpc-tls-cert",
         metavar="path",
-        type=PATH,
+        shell_complete=offer_paths,
         envvar="SERF_RPC_TLS_CERT",
         help="PEM certificate of this client, for agents that require one",
     ),
     _rpc_flag(
         "-rpc-tls-key",
         metavar="path",
-        type=PATH,
+        shell_complete=offer_paths,
         envvar="SERF_RPC_TLS_KEY",
         help="PEM private key of this certificate. Default: in the same file",
     ),
@@ -137,7 +135,7 @@ def limit_of(rpc: RpcOptions) -> float | None:
     return limit or None
 
 
-def tls_of(rpc: RpcOptions) -> Tls | None:
+def tls_of(rpc: RpcOptions) -> "Tls | None":
     """Return the TLS settings, or None without TLS. Raise `UserError` if flags and address disagree."""
     given = rpc.tls_ca, rpc.tls_cert, rpc.tls_key, rpc.tls_server_name
     wanted = rpc.tls
@@ -161,7 +159,7 @@ def connected(rpc: RpcOptions) -> Client:
         return connect(rpc)
 
 
-def answers(query: Query, limit_s: float | None) -> Iterator[QueryAnswer]:
+def answers(query: Query, limit_s: float | None) -> Iterator["QueryAnswer"]:
     """Iterate over the answers to a query. Raise `DeadlineError` after `limit_s` seconds without one."""
     while (answer := query.next_answer(limit_s)) is not None:
         yield answer

@@ -17,7 +17,7 @@ import click
 from serfmp.cli.agent import configure
 from serfmp.cli.command import Command
 from serfmp.cli.connection import RpcOptions, connected, require_format, rpc_options
-from serfmp.cli.flags import PATH, format_flag, integer
+from serfmp.cli.flags import format_flag, integer, offer_paths
 from serfmp.cli.output import say, show
 from serfmp.client import Client, ClientError
 from serfmp.config.source import ConfigSource, read_files
@@ -43,7 +43,7 @@ PEERS_MAX: Final = 1000
 @click.option(
     "-config-file",
     metavar="path",
-    type=PATH,
+    shell_complete=offer_paths,
     multiple=True,
     help="Configuration file to check if no serfmp agent is running. Can be repeated.",
 )
@@ -51,7 +51,7 @@ PEERS_MAX: Final = 1000
 @click.option(
     "-keyring-file",
     metavar="path",
-    type=PATH,
+    shell_complete=offer_paths,
     default="",
     help="Keys of encrypted gossip. Default: the keyring file of the agent.",
 )

@@ -10,7 +10,7 @@ import click
 
 from serfmp.cli.command import Command
 from serfmp.cli.connection import RpcOptions, connected, explained, rpc_options
-from serfmp.cli.flags import PATH, UsageError, switch
+from serfmp.cli.flags import UsageError, offer_paths, switch
 from serfmp.cli.output import say
 from serfmp.client import calls
 from serfmp.errors import UserError
@@ -21,7 +21,11 @@ PAYLOAD_LIMIT: Final = 64 * 1024
 """Maximum size of a payload file in bytes. No UDP packet holds more; below it, the agent reports its own limit."""
 
 payload_file_flag = click.option(
-    "-payload-file", metavar="path", type=PATH, default="", help="Read the payload from a file; -: from standard input."
+    "-payload-file",
+    metavar="path",
+    shell_complete=offer_paths,
+    default="",
+    help="Read the payload from a file; -: from standard input.",
 )
 
 

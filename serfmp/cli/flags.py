@@ -8,8 +8,6 @@ click's parser would refuse `-x=false`, read `-abc` as three flags, and stop at 
 `split_line` does not replace it, but rewrites each flag as `-x=v`, which it reads in only one way.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
@@ -25,9 +23,6 @@ Completer: TypeAlias = Callable[[click.Context, click.Parameter, str], list[str]
 
 FORMATS: Final = ("text", "json", "jsonl", "csv", "table")
 """Values of `-format`."""
-
-PATH: Final = click.Path(readable=False)
-"""The type of a path, which the shell completes. It checks nothing: the command's error says what the file is for."""
 
 _TRUE: Final = frozenset({"1", "t", "T", "true", "TRUE", "True"})
 _FALSE: Final = frozenset({"0", "f", "F", "false", "FALSE", "False"})
@@ -99,6 +94,13 @@ def offer(choices: Iterable[str]) -> Completer:
         return list(choices)
 
     return complete
+
+
+def offer_paths(_context: click.Context, _parameter: click.Parameter, typed: str) -> list[Any]:
+    """Let the shell complete a path. `click.Path` would too, but it loads `locale`, which slows every command."""
+    from click.shell_completion import CompletionItem
+
+    return [CompletionItem(typed, type="file")]
 
 
 def parse_tags(texts: Iterable[str]) -> dict[str, str]:

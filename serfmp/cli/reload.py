@@ -10,7 +10,7 @@ import click
 
 from serfmp.cli.command import Command
 from serfmp.cli.connection import RpcOptions, connected, explained, rpc_options
-from serfmp.cli.flags import PATH
+from serfmp.cli.flags import offer_paths
 from serfmp.cli.output import say
 from serfmp.client import UnsupportedError
 from serfmp.errors import UserError, system_error_text
@@ -21,7 +21,7 @@ from serfmp.text.escaping import visible_lines
 @click.option(
     "-pid-file",
     metavar="path",
-    type=PATH,
+    shell_complete=offer_paths,
     default="",
     help="Send SIGHUP to the agent with this agent.pid, a file in its runtime directory, instead of using RPC.",
 )

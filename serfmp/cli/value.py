@@ -17,7 +17,7 @@ import click
 from serfmp.backoff import doubled
 from serfmp.cli.command import Group
 from serfmp.cli.connection import RpcOptions, connect, connected, explained, require_format, rpc_options
-from serfmp.cli.flags import FORMATS, PATH, UsageError, duration, format_flag, switch
+from serfmp.cli.flags import FORMATS, UsageError, duration, format_flag, offer_paths, switch
 from serfmp.cli.names import value_keys
 from serfmp.cli.output import accept_interrupts, complain, flush, iso_time, say, show, table, write
 from serfmp.client import AgentError, ClientError, UnsureError
@@ -259,7 +259,7 @@ def _export(rpc: RpcOptions, form: str, prefix: str) -> None:
 @_dry_run_flag
 @_wait_flags
 @_operation
-@click.argument("path", metavar="FILE", type=PATH)
+@click.argument("path", metavar="FILE", shell_complete=offer_paths)
 @click.argument("prefix", required=False)
 def _import(
     rpc: RpcOptions, form: str, path: str, prefix: str | None, prune: bool, dry_run: bool, **waiting: Any

@@ -1,6 +1,7 @@
-"""Members as named tuples, for the commands: the import of `dataclasses` would take as long as all the rest."""
+"""Members as named tuples, for `serfmp members`.
 
-from __future__ import annotations
+With `serfmp.client.Member`, a dataclass, that command would take 4 % more CPU time, and more in a large cluster.
+"""
 
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple, TypeAlias

@@ -14,7 +14,7 @@ import click
 
 from serfmp.cli.command import Command
 from serfmp.cli.connection import RpcOptions, connected, explained, require_format, rpc_options
-from serfmp.cli.flags import PATH, format_flag, offer, switch
+from serfmp.cli.flags import format_flag, offer, offer_paths, switch
 from serfmp.cli.output import go_json, say, with_text, write
 from serfmp.client import AgentError, UnsupportedError
 from serfmp.errors import UserError
@@ -65,7 +65,13 @@ _KEYS: Final = {
     shell_complete=offer(SORTS),
     help="Order of members: status (failed ones first), name, rtt or age. JSON is by name by default.",
 )
-@click.option("-svg", metavar="path", type=PATH, default="", help="Write the view to this SVG file, then exit.")
+@click.option(
+    "-svg",
+    metavar="path",
+    shell_complete=offer_paths,
+    default="",
+    help="Write the view to this SVG file, then exit.",
+)
 @rpc_options
 def run(rpc: RpcOptions, filter_text: str, form: str, once: bool, sort: str, svg: str) -> None:
     """Show a live view of an agent: members with round-trip times, services, the last events, probes, queues,
