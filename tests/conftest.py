@@ -2,6 +2,7 @@
 
 import os
 import shutil
+from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator
 from pathlib import Path
 
@@ -10,9 +11,11 @@ from hypothesis import HealthCheck, settings
 
 from serfmp.system import BACK_END
 from tests.harness import Launcher, LoopbackAllocator, Sniffer, can_sniff
+from tests.harness.tiers import ProcessGuard, is_quick
 
 # No deadline per example: the machines that run this are shared, and time is not what these tests are about.
 settings.register_profile("serfmp", deadline=None, suppress_health_check=[HealthCheck.too_slow])
+settings.register_profile("quick", settings.get_profile("serfmp"), max_examples=10)
 settings.load_profile("serfmp")
 
 
@@ -22,12 +25,37 @@ def pytest_configure() -> None:
         raise pytest.UsageError("CI=true, but the real serf is not on PATH. Install it (Debian: apt-get install serf)")
 
 
+@pytest.hookimpl(tryfirst=True)  # before -m selects by marks
+def pytest_collection_modifyitems(items: list[pytest.Function]) -> None:
+    """Give the mark `quick` to the tests of that tier."""
+    seeds: defaultdict[object, list[object]] = defaultdict(list)
+    for item in items:
+        seed = item.callspec.params.get("seed") if hasattr(item, "callspec") else None
+        if seed not in seeds[item.function]:
+            seeds[item.function].append(seed)
+        if is_quick(item, seeds[item.function].index(seed)):
+            item.add_marker(pytest.mark.quick)
+
+
 def pytest_runtest_setup(item: pytest.Item) -> None:
     """Skip tests that need root for other users, and those of the Linux back end on the others."""
     if item.get_closest_marker("linux") is not None and BACK_END != "linux":
         pytest.skip("only the Linux back end guarantees this")
     if item.get_closest_marker("root") is not None and os.geteuid() != 0:
         pytest.skip("needs root")
+
+
+@pytest.fixture(scope="session")
+def process_guard() -> ProcessGuard:
+    return ProcessGuard()
+
+
+@pytest.fixture(autouse=True)
+def no_process_in_the_quick_tier(request: pytest.FixtureRequest, process_guard: ProcessGuard) -> Iterator[None]:
+    """Fail a test of the quick tier that starts a process. The other back ends need processes where Linux does not."""
+    process_guard.is_armed = BACK_END == "linux" and request.node.get_closest_marker("quick") is not None
+    yield
+    process_guard.is_armed = False
 
 
 @pytest.fixture

@@ -52,6 +52,7 @@ def check_table(host: SimulatedHost) -> None:
 
 
 @pytest.mark.parametrize("seed", range(8))
+@pytest.mark.slow
 def test_events_make_sense_and_nodes_agree_after_any_history(seed: int) -> None:
     cluster = Cluster(seed, conditions=Conditions(loss=0.03))
     rng = random.Random(seed)

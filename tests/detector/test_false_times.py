@@ -64,6 +64,7 @@ def test_a_false_time_harms_neither_members_nor_newcomers(ltime: int) -> None:
     assert all(host.member_events(EventKind.MEMBER_LEAVE) == [] for host in hosts)
 
 
+@pytest.mark.slow
 def test_a_newcomer_finds_the_clock_that_many_lies_have_raised() -> None:
     cluster = Cluster(2, LOCAL)
     hosts = joined(cluster, 3)

@@ -56,6 +56,7 @@ def test_a_node_with_an_old_snapshot_silences_no_other(count: int, seed: int) ->
 @pytest.mark.parametrize("count", [2, 10])
 @pytest.mark.parametrize("late_joins", [False, True])
 @pytest.mark.parametrize("seed", [1, 2, 3, 10, 15, 26])
+@pytest.mark.slow
 def test_clusters_that_merge_hear_each_other_at_once(count: int, late_joins: bool, seed: int) -> None:
     cluster = Cluster(seed)
     late, early = add_cluster(cluster, "late", count), add_cluster(cluster, "early", count)

@@ -19,6 +19,7 @@ from serfmp.sim.cluster import Cluster
 from serfmp.sim.host import SimulatedHost
 from serfmp.wire.messages import Alive, decode_packet_message
 from tests.detector.rig import OWN, Rig
+from tests.harness.tiers import examples
 
 ALIVE = MemberStatus.ALIVE
 
@@ -83,7 +84,7 @@ def test_random_kills_of_detectors_lose_and_repeat_no_event(seed: int) -> None:
         assert not any("Marking" in line for line in host.logs)
 
 
-@settings(max_examples=40)
+@settings(max_examples=examples(40))
 @given(st.integers(0, 2**16), st.integers(1, 20))
 def test_effects_of_a_batch_are_made_up_for_if_the_detector_is_killed_before_them(seed: int, batches: int) -> None:
     cluster, hosts = start(seed, 3)

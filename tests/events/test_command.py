@@ -12,6 +12,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from serfmp.system.posix.commands import OF_SHELLS, find_program, find_recently, plain_words
+from tests.harness.tiers import examples
 
 
 @pytest.mark.parametrize(
@@ -60,7 +61,7 @@ def test_builtins_need_a_shell(word: str) -> None:
 
 
 @given(st.text("ab%@:=-+,./ \t_01 $'*~#!", min_size=1, max_size=20))
-@settings(max_examples=200, deadline=None)
+@settings(max_examples=examples(200), deadline=None)
 def test_a_shell_splits_a_line_into_the_same_words(line: str) -> None:
     words = plain_words(line)
     if words is not None:

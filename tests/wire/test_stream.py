@@ -111,6 +111,7 @@ def test_compression_inside_compression_is_rejected() -> None:
     assert str(refused(twice, PLAIN)) == "a stream contains a message of type 9"
 
 
+@pytest.mark.slow
 def test_feed_does_a_limited_amount_of_work() -> None:
     message = encode_push_pull(True, [], bytes(10_000_000))
     reader = StreamReader(PLAIN, inbound=True)
@@ -177,6 +178,7 @@ def step_often(reader: StreamReader, times: int) -> None:
     ],
     ids=["type", "length", "members"],
 )
+@pytest.mark.slow
 def test_decompression_stops_at_the_first_invalid_byte(content: bytes) -> None:
     reader = StreamReader(PLAIN, inbound=True)
     reader.add(compressed(content))

@@ -17,6 +17,7 @@ from serfmp.model.members import MemberStatus
 from serfmp.model.requests import EventRequest, LeaveRequest
 from serfmp.wire.serf_messages import JoinIntent, LeaveIntent, UserEvent
 from tests.detector.rig import OWN, Rig
+from tests.harness.tiers import examples
 
 LONGEST = 3.0
 QUIET = 1.0
@@ -324,7 +325,7 @@ def happens(cluster: Rig, step: str, name: str, number: int) -> None:
             cluster.serf(LeaveIntent(100 + number, name, prune=True))
 
 
-@settings(max_examples=100, deadline=None)
+@settings(max_examples=examples(100), deadline=None)
 @given(steps=STEPS)
 def test_the_events_describe_the_member_table(steps: list[tuple[str, str, float]]) -> None:
     cluster = rig()

@@ -58,6 +58,7 @@ class Site:
 @pytest.mark.parametrize("seed", range(5))
 @pytest.mark.parametrize("cut", CUTS)
 @pytest.mark.parametrize("tags", [(WEB | DB,), (WEB, DB), (WEB, WEB, WEB, DB, {})], ids=len)
+@pytest.mark.slow
 def test_no_service_is_empty_at_any_time_of_a_cut_and_of_its_end(tags, cut, seed):
     site = Site(seed, tags)
     before = site.answer("web")
@@ -118,6 +119,7 @@ def test_a_member_that_died_during_the_cut_is_dropped_soon_after_its_end():
     assert (site.answer("web"), site.answer("db"), site.outlook.doubt) == ({"n0"}, set(), Doubt.NONE)
 
 
+@pytest.mark.slow
 def test_a_restart_changes_no_answer_and_then_only_empty_services_keep_their_lists():
     site = Site(5, own=WEB)
     site.cut()
@@ -153,6 +155,7 @@ def test_a_node_that_has_left_and_has_nothing_to_join_remembers_nothing():
     assert site.outlook.doubt is Doubt.NONE
 
 
+@pytest.mark.slow
 def test_an_agent_whose_seeds_never_answer_stays_in_doubt():
     site = Site(8, (WEB,))
     site.cut()

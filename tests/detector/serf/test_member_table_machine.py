@@ -11,6 +11,7 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 from serfmp.model.members import MemberStatus
 from serfmp.wire.serf_messages import JoinIntent, LeaveIntent
 from tests.detector.rig import OWN, Rig
+from tests.harness.tiers import examples
 
 ALIVE, LEAVING, LEFT, FAILED = MemberStatus.ALIVE, MemberStatus.LEAVING, MemberStatus.LEFT, MemberStatus.FAILED
 
@@ -117,4 +118,4 @@ class MembersMachine(RuleBasedStateMachine):
 
 
 TestMembers = MembersMachine.TestCase
-TestMembers.settings = settings(max_examples=60, stateful_step_count=30)
+TestMembers.settings = settings(max_examples=examples(60), stateful_step_count=30)

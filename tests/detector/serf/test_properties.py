@@ -22,6 +22,7 @@ from serfmp.wire.serf_messages import JoinIntent, LeaveIntent, QueryMessage, Use
 from serfmp.wire.serf_state import EventSlot, PushPullState, encode_push_pull_state
 from serfmp.wire.snapshot import SnapshotState
 from tests.detector.rig import OWN, Rig
+from tests.harness.tiers import examples
 
 names = st.sampled_from(["x", "y", OWN])
 ltimes = st.integers(1, 40)
@@ -217,7 +218,7 @@ def test_requests_that_are_too_large_change_nothing(request_made: Request) -> No
 # --- robustness -------------------------------------------------------------------------------------------------------
 
 
-@settings(max_examples=300, suppress_health_check=[HealthCheck.too_slow], deadline=None)
+@settings(max_examples=examples(300), suppress_health_check=[HealthCheck.too_slow], deadline=None)
 @given(packets=st.lists(st.binary(min_size=1, max_size=80), max_size=20), serf=st.booleans())
 def test_no_bytes_raise_an_exception_in_the_core(packets: list[bytes], serf: bool) -> None:
     rig = Rig()

@@ -49,6 +49,7 @@ def after_leave(hosts: list[SimulatedHost]) -> SnapshotState:
 @pytest.mark.parametrize("seeds", [(address(2), address(3)), ("n2", "n3")], ids=["addresses", "names"])
 @pytest.mark.parametrize("staying", [1, 2])
 @pytest.mark.parametrize("down", [1, 60])
+@pytest.mark.slow
 def test_seeds_that_left_and_formed_a_cluster_are_found_and_handle_no_event_again(seeds, staying, down):
     cluster, hosts = form(seeds, seeds, (), ())
     cluster.send_event(hosts[0], "deploy")
@@ -110,6 +111,7 @@ def test_after_its_leave_an_agent_looks_for_former_members_only_if_it_still_has_
 @pytest.mark.parametrize("seeds", [(), (address(1),), ("n1",)], ids=["no seed", "address", "name"])
 @pytest.mark.parametrize("removal", ["leave", "force-leave", "prune"])
 @pytest.mark.parametrize("joins_others", [False, True])
+@pytest.mark.slow
 def test_a_member_that_was_removed_on_purpose_stays_out(seeds, removal, joins_others):
     cluster, (host, removed) = form(seeds, ())
     if removal == "leave":

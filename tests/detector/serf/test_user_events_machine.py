@@ -12,6 +12,7 @@ from serfmp.model.requests import EventRequest
 from serfmp.wire.serf_messages import UserEvent
 from serfmp.wire.serf_state import EventSlot, PushPullState, encode_push_pull_state
 from tests.detector.rig import Rig
+from tests.harness.tiers import examples
 
 WINDOW = 6
 
@@ -84,4 +85,4 @@ class UserEventsMachine(RuleBasedStateMachine):
 
 
 TestUserEvents = UserEventsMachine.TestCase
-TestUserEvents.settings = settings(max_examples=60, stateful_step_count=30)
+TestUserEvents.settings = settings(max_examples=examples(60), stateful_step_count=30)

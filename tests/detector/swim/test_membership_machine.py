@@ -12,6 +12,7 @@ from serfmp.detector.swim.node_table import NodeState
 from serfmp.model.events import EventKind, MembersChanged
 from serfmp.wire.messages import Suspect
 from tests.detector.rig import OWN, OWN_ADDRESS, Rig, address_of
+from tests.harness.tiers import examples
 
 ALIVE, SUSPECT, DEAD, LEFT = NodeState.ALIVE, NodeState.SUSPECT, NodeState.DEAD, NodeState.LEFT
 JOIN, UPDATE = EventKind.MEMBER_JOIN, EventKind.MEMBER_UPDATE
@@ -158,4 +159,4 @@ class MembershipMachine(RuleBasedStateMachine):
 
 
 TestMembership = MembershipMachine.TestCase
-TestMembership.settings = settings(max_examples=60, stateful_step_count=30)
+TestMembership.settings = settings(max_examples=examples(60), stateful_step_count=30)

@@ -9,6 +9,8 @@ from functools import partial
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, cast
 
+import pytest
+
 from serfmp.events.executors.children import EXITS_PER_ITERATION, Children
 from serfmp.events.handlers.runner import RunWatch, WatchedRun
 from serfmp.process.loop import Loop
@@ -61,6 +63,7 @@ def test_used_slots_are_logged_once_until_half_of_them_are_free() -> None:
     assert "'hung' (4)" in log[0]
 
 
+@pytest.mark.slow
 def test_hung_scripts_that_use_all_slots_are_logged_once_and_delay_no_other_handler(stage: Any, tmp_path: Path) -> None:
     hung = [{"on": ["user"], "run": ["sleep", "600"], "order": "none", "concurrency": 64} for _ in range(5)]
     on = stage(stage_config(*cast("list[str]", hung), f"user=echo $SERF_USER_EVENT >> {tmp_path}/quick", workers=1))

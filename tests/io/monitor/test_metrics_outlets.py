@@ -186,6 +186,7 @@ def test_statsd_gets_packets_with_complete_lines() -> None:
     assert not counters
 
 
+@pytest.mark.slow
 def test_statsite_gets_complete_lines_also_after_a_lost_connection(turning: Turning) -> None:
     place = socket.socket()
     place.bind(("127.0.0.1", 0))
@@ -228,6 +229,7 @@ def test_statsite_gets_complete_lines_also_after_a_lost_connection(turning: Turn
     place.close()
 
 
+@pytest.mark.slow
 def test_statsite_gets_the_next_report_after_it_has_closed_the_connection(turning: Turning) -> None:
     with socket.create_server(("127.0.0.1", 0)) as place:
         place.settimeout(DEADLINE_S)
@@ -290,6 +292,7 @@ def test_idle_clients_are_closed_for_new_ones(server: Callable[[bytes], bytes], 
         client.close()
 
 
+@pytest.mark.slow
 def test_a_client_that_sends_nothing_is_closed(
     server: Callable[[bytes], bytes], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -150,6 +150,7 @@ def test_a_snapshot_contains_the_number_of_the_last_message(stage: Stage) -> Non
     assert "ask for 'snapshot'" in stage.ask(b"everything")["error"]
 
 
+@pytest.mark.slow
 def test_monitors_that_do_not_read_lose_messages_and_delay_no_others(stage: Stage) -> None:
     stopped = [stage.subscriber("user.", hwm=1) for _ in range(3)]
     asker = stage.socket(zmq.DEALER)
