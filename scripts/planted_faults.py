@@ -1,25 +1,38 @@
-"""Plants faults in the protocol, one at a time, and shows which of them the tests and the simulator notice.
+"""Plants faults in a copy of the project, one at a time, and shows which test notices each.
 
-Each fault replaces a piece of source text in a copy of the project. Without arguments, the simulator must notice it: in
-calm runs and random histories. With `-tests`, the unit tests of the detector must. Exit code 1 if more faults survive
-than `-survivors` allows, or if the text of a fault no longer occurs in the source.
+    .venv/bin/python -m scripts.planted_faults [-reach near|quick|all|simulator] [-survivors N] [TEXT...]
 
-    .venv/bin/python -m scripts.planted_faults [-tests] [-survivors N] [NUMBER...]
+The faults are in `planted_faults.toml`. TEXT chooses those whose module or name contains it. The tests run in widening
+circles around the module, and the first failure ends the run. So only a fault that survives takes long.
+
+Exit code 1 if more faults survive than `-survivors` allows, or if the text of a fault is not in the source.
 """
 
 from __future__ import annotations
 
 import argparse
+import contextlib
+import os
+import re
 import shutil
 import subprocess
 import sys
 import tempfile
 import time
+import tomllib
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Final, NamedTuple
 
 ROOT: Final = Path(__file__).resolve().parents[1]
-SWIM: Final = "serfmp/detector/swim"
+LIST: Final = ROOT / "scripts/planted_faults.toml"
+
+REACHES: Final = {
+    "near": "the quick tests in the folder that mirrors the module",
+    "quick": "the quick tier",
+    "all": "all tests that scripts/test runs beside each other (default)",
+    "simulator": "calm runs and random histories, for the faults of the failure detector",
+}
 
 SIMULATE: Final = """
 from serfmp.sim.calm import CalmRun
@@ -30,163 +43,133 @@ for seed in range(16):
     History(seed).run()
 """
 
+# The test of the list fails for every planted fault, because its text is gone.
+PYTEST: Final = ("-m", "pytest", "-q", "-x", "--tb=no", "-rfE", "--ignore=tests/test_planted_faults.py")
+QUICK: Final = ("-m", "quick or smoke", "--hypothesis-profile=quick", "--hypothesis-seed=0", "--timeout=30")
+OTHERS: Final = ("-m", "not (quick or smoke or soak or quiet)")
+NO_TESTS_SELECTED: Final = 5
+"""An exit code of pytest."""
+
 
 class Fault(NamedTuple):
-    """A piece of source text that is replaced."""
+    """A piece of source text that is replaced. `module` is a path below `serfmp`, without `.py`."""
 
-    name: str
     module: str
+    name: str
     old: str
     new: str
 
-
-FAULTS: Final = (
-    Fault("no helper is asked", "probe", "context.profile.indirect_checks,", "0,"),
-    Fault("acks by TCP do not count", "probe", "probe.stream_answered = True", "probe.stream_answered = False"),
-    Fault(
-        "failed probes cause no suspicion",
-        "probe",
-        "self._membership.handle_suspect(Suspect(probe.incarnation, name, self._own))",
-        "pass",
-    ),
-    Fault("all suspects have one second", "probe", "            if self._has_crashed(probe):", "            if True:"),
-    Fault("all connections count as refused", "probe", "refused: bool = False", "refused: bool = True"),
-    Fault("probes do not change the score", "probe", "apply(probe.score_change)", "apply(0)"),
-    Fault(
-        "rounds have no end",
-        "probe",
-        "lambda: self._expire(probe), blames=True))\n        helpers",
-        "int))\n        helpers",
-    ),
-    Fault("the probe order ignores the clock", "node_table", "period % (len(ring) - 1)", "0"),
-    Fault("new nodes are not probed", "node_table", "self._list.append(record)\n", "pass\n"),
-    Fault("no node is ever isolated", "local_node", "ISOLATED_AFTER: Final = 2", "ISOLATED_AFTER: Final = 1 << 30"),
-    Fault("each failed probe isolates", "local_node", "ISOLATED_AFTER: Final = 2", "ISOLATED_AFTER: Final = 1"),
-    Fault("confirmations do not count", "suspicion", "+= bool(self.accusers)", "+= 0"),
-    Fault("no confirmation is needed", "suspicion", "return self.longest\n", "return self.shortest\n"),
-    Fault(
-        "suspicions are not broadcast",
-        "membership",
-        "self._gossip.broadcast(encode(message), record.name)  # S5",
-        "pass",
-    ),
-    Fault(
-        "deaths are not broadcast",
-        "membership",
-        "self._gossip.broadcast(encode(message), record.name, finished, urgent=own)",
-        "pass",
-    ),
-    Fault(
-        "alive messages are not passed on",
-        "membership",
-        "self._gossip.broadcast(encode(message), record.name, finished)\n            if was_gone",
-        "if was_gone",
-    ),
-    Fault(
-        "accusations are not refuted", "membership", "self._local.refute(message.incarnation, message.sender)", "pass"
-    ),
-    Fault(
-        "suspects get no reminder",
-        "suspicions",
-        "context.send(record.endpoint, encode(Suspect(record.incarnation, record.name, self._own)))",
-        "pass",
-    ),
-    Fault("there is no final check", "suspicions", "elif context.departures.final_check:", "elif False:"),
-    Fault(
-        "a leave counts as a failure",
-        "membership",
-        "NodeState.LEFT if message.node == message.sender else NodeState.DEAD",
-        "NodeState.DEAD",
-    ),
-    Fault("outdated accusations count", "membership", "if is_current and self._is_credible", "if self._is_credible"),
-    Fault("a push/pull confirms suspicions", "membership", "if not from_push_pull:", "if True:"),
-    Fault("a refutation leaves the suspicion", "membership", "record.forget_suspicion()  # A9", "pass"),
-    Fault(
-        "outdated nodes are not corrected", "membership", "            self._correct_sender(record)", "            pass"
-    ),
-    Fault(
-        "suspicions are lost at recovery",
-        "swim",
-        "self.membership.suspicions.start(record, context.config.node)",
-        "pass",
-    ),
-    Fault("refutations keep the incarnation", "local_node", "highest + 1 if", "highest if"),
-    Fault(
-        "refutations are not broadcast",
-        "local_node",
-        "self._gossip.broadcast(self.urgent_alive, self._name, urgent=True)",
-        "pass",
-    ),
-    Fault("messages are sent only once", "gossip", "self._retransmit(is_tick=True)", "pass"),
-    Fault("gossip stays paused", "gossip", "self._paused = False\n        self._sender", "self._sender"),
-    Fault("packets are too large", "gossip", "COMPOUND_HEADER: Final = 2", "COMPOUND_HEADER: Final = -90"),
-    Fault("broadcasts never finish", "broadcast_queue", "            item.finished()", "            pass"),
-    Fault(
-        "received state is not merged",
-        "push_pull",
-        "self._merge_entry(entry, source[0], reader.count, is_news=is_news)",
-        "pass",
-    ),
-    Fault("state is exchanged only at joins", "push_pull", "self._context.after(interval, self._tick)", "pass"),
-    Fault("helpers do not relay acks", "probe_responses", "send(Ack(request.sequence))", "send(Ack(0))"),
-    Fault(
-        "pings by TCP get no answer",
-        "probe_responses",
-        "AnswerStream(stream, encode(ack))",
-        "CloseStream(stream)",
-    ),
-    Fault(
-        "pings for others are answered",
-        "probe_responses",
-        "!= self._own:\n            self._refuse(ping.node, source)\n            return",
-        "is None:\n            return",
-    ),
-    Fault(
-        "accusations do not wait for the fence", "timers", "blame_until = min(blame_until, now)", "blame_until = now"
-    ),
-    Fault("a stop of the process is ignored", "swim", "context.timers.postpone_blame(postponed)", "pass"),
-    Fault("the loss of the gossip process is ignored", "swim", "self.gossip.pause()", "pass"),
-    Fault("tags are not updated", "membership", "record.describe(message.meta, message.versions)", "pass"),
-)
+    def source(self, project: Path) -> Path:
+        """Return the file of the module in a project."""
+        return project / "serfmp" / f"{self.module}.py"
 
 
-def is_noticed(fault: Fault, with_tests: bool) -> bool:
-    """Return whether a copy of the project with this fault fails."""
-    with tempfile.TemporaryDirectory(prefix="planted-") as folder:
-        copy = Path(folder)
-        for name in ("serfmp", "tests", "scripts") if with_tests else ("serfmp",):
-            shutil.copytree(ROOT / name, copy / name, ignore=shutil.ignore_patterns("__pycache__"))
-        shutil.copy(ROOT / "pyproject.toml", copy)
-        module = copy / SWIM / f"{fault.module}.py"
-        module.write_text(module.read_text().replace(fault.old, fault.new))
-        tests = ["-m", "pytest", "-q", "-x", "-p", "no:cacheprovider", "tests/detector/swim", "tests/detector/serf"]
-        command = [sys.executable, *(tests if with_tests else ["-c", SIMULATE])]
-        return subprocess.run(command, cwd=copy, capture_output=True, check=False).returncode != 0
+def read_faults() -> list[Fault]:
+    """Return the faults of the list."""
+    tables = tomllib.loads(LIST.read_text())
+    return [Fault(module, name, *texts) for module, table in tables.items() for name, texts in table.items()]
 
 
-def find_outdated() -> list[str]:
-    """Return the names of the faults whose text does not occur exactly once."""
-    return [fault.name for fault in FAULTS if (ROOT / SWIM / f"{fault.module}.py").read_text().count(fault.old) != 1]
+def find_circles(fault: Fault, copy: Path, reach: str) -> Iterator[list[str]]:
+    """Yield the arguments for each run of pytest, the nearest tests first."""
+    module = Path("tests", fault.module)
+    folder, mirror = str(module.parent), str(module.with_name(f"test_{module.name}.py"))
+    near = [path for path in (mirror, folder) if (copy / path).exists()]
+    for path in near:
+        yield [*QUICK, path]
+    if reach == "all":
+        for path in near:
+            yield [*OTHERS, path]
+    if reach != "near":
+        yield [*QUICK, "-n", "2", "--dist=worksteal"]
+    if reach == "all":
+        yield [*OTHERS, "-n", "6", "--dist=worksteal"]
+
+
+@contextlib.contextmanager
+def planted(fault: Fault, copy: Path) -> Iterator[None]:
+    """Let the copy have a fault inside the block."""
+    source = fault.source(copy)
+    original = source.read_text()
+
+    def write(text: str) -> None:
+        source.write_text(text)
+        # Python would miss a change of the same size within one second.
+        for bytecode in source.parent.glob(f"__pycache__/{source.stem}.*"):
+            bytecode.unlink()
+
+    write(original.replace(fault.old, fault.new))
+    try:
+        yield
+    finally:
+        write(original)
+
+
+def run_python(copy: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
+    """Run Python in the copy. It may store bytecode, which saves most of the time of each later run."""
+    environment = {name: value for name, value in os.environ.items() if name != "PYTHONDONTWRITEBYTECODE"}
+    environment["COLUMNS"] = "1"  # pytest then names a failed test without its message
+    command = [sys.executable, *arguments]
+    return subprocess.run(command, cwd=copy, env=environment, capture_output=True, text=True, check=False)
+
+
+def find_witness(fault: Fault, copy: Path, reach: str) -> str:
+    """Return the test that fails because of a fault; an empty text if the fault survives."""
+    if reach == "simulator":
+        with planted(fault, copy):
+            return "the simulator" if run_python(copy, "-c", SIMULATE).returncode else ""
+    for circle in find_circles(fault, copy, reach):
+        with planted(fault, copy):
+            done = run_python(copy, *PYTEST, *circle)
+        if done.returncode in {0, NO_TESTS_SELECTED}:
+            continue
+        failed = re.search(r"^(?:FAILED|ERROR) ([^\s\[]+)", done.stdout, re.MULTILINE)
+        if failed is None:
+            sys.exit(f"pytest did not run its tests:\n{done.stdout}{done.stderr}")
+        if run_python(copy, *PYTEST, *circle[:2], failed[1]).returncode:
+            sys.exit(f"{failed[1]} also fails without a fault; repair it first")
+        return failed[1]
+    return ""
+
+
+def parse_arguments() -> argparse.Namespace:
+    """Return the options, and the chosen `faults`."""
+    parser = argparse.ArgumentParser(prog="python -m scripts.planted_faults", description=__doc__.partition("\n")[0])
+    reaches = "; ".join(f"{name}: {text}" for name, text in REACHES.items())
+    parser.add_argument("-reach", choices=REACHES, default="all", help=reaches)
+    parser.add_argument("-survivors", type=int, default=0, help="faults that may survive (default: 0)")
+    parser.add_argument("texts", nargs="*", metavar="TEXT", help="a part of the module or name (default: all faults)")
+    options = parser.parse_args()
+    texts = options.texts or ["detector/swim/" if options.reach == "simulator" else ""]
+    options.faults = []
+    for text in texts:
+        found = [fault for fault in read_faults() if text in fault.module or text in fault.name]
+        if not found:
+            parser.error(f"no fault in {LIST.name} has {text!r} in its module or name")
+        options.faults += found
+    return options
 
 
 def main() -> int:
     """Plant the faults. Return the exit code."""
-    parser = argparse.ArgumentParser(prog="python -m scripts.planted_faults", description=__doc__.partition("\n")[0])
-    parser.add_argument("-tests", action="store_true", help="run the unit tests instead of the simulator")
-    parser.add_argument("-survivors", type=int, default=10, help="faults that may survive (default: 10)")
-    parser.add_argument("numbers", type=int, nargs="*", help="numbers of the faults (default: all)")
-    options = parser.parse_args()
-    if outdated := find_outdated():
+    options = parse_arguments()
+    faults: list[Fault] = options.faults
+    if outdated := [fault.name for fault in faults if fault.source(ROOT).read_text().count(fault.old) != 1]:
         print("not in the source, or more than once:", ", ".join(outdated))
         return 1
     survivors = 0
-    for number in options.numbers or range(len(FAULTS)):
-        begun = time.monotonic()
-        noticed = is_noticed(FAULTS[number], options.tests)
-        survivors += not noticed
-        verdict = "noticed" if noticed else "SURVIVES"
-        print(f"{number:3} {verdict:8} {time.monotonic() - begun:4.0f} s  {FAULTS[number].name}", flush=True)
-    print(f"{survivors} of {len(options.numbers or FAULTS)} faults survive")
+    with tempfile.TemporaryDirectory(prefix="planted-") as folder:
+        copy = Path(folder, "project")
+        skipped = shutil.ignore_patterns(".git", ".venv*", ".*_cache", ".hypothesis", "__pycache__")
+        shutil.copytree(ROOT, copy, ignore=skipped)
+        (copy / ".venv").symlink_to(sys.prefix)  # for the tests that run scripts/serfmp
+        for fault in faults:
+            begun = time.monotonic()
+            witness = find_witness(fault, copy, options.reach)
+            survivors += not witness
+            print(f"{'noticed' if witness else 'SURVIVES':8} {time.monotonic() - begun:4.0f} s", end="  ")
+            print(f"{fault.module}: {fault.name}" + (f"\n{'':17}{witness}" if witness else ""), flush=True)
+    print(f"{survivors} of {len(faults)} faults survive")
     return 1 if survivors > options.survivors else 0
 
 

@@ -81,8 +81,3 @@ def test_under_ci_a_missing_serf_fails_the_run(tmp_path: Path) -> None:
 def test_the_simulator_runs_a_seed() -> None:
     done = run("scripts/simulate", "-seed", "1", "-nodes", "3")
     assert (done.returncode, done.stderr, bool(done.stdout)) == (0, "", True)
-
-
-def test_the_simulator_notices_a_planted_fault() -> None:
-    done = run(sys.executable, "-m", "scripts.planted_faults", "-survivors", "0", "2")
-    assert (done.returncode, done.stdout.splitlines()[-1]) == (0, "0 of 1 faults survive")
