@@ -13,7 +13,7 @@ from serfmp.sim.host import SimulatedHost
 from serfmp.wire.messages import User
 from serfmp.wire.msgpack_raw import LTIME_MAX
 from serfmp.wire.serf_messages import JoinIntent, LeaveIntent, QueryMessage, SerfMessage, UserEvent, encode_serf
-from tests.detector.test_cluster import agree, joined
+from tests.detector.test_core import agree, joined
 
 ALIVE, FAILED = MemberStatus.ALIVE, MemberStatus.FAILED
 

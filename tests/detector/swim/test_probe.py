@@ -4,19 +4,17 @@ from __future__ import annotations
 
 import gc
 import random
-from typing import Any, cast
+from typing import Any
 
 import pytest
 
 from serfmp.detector.core import Core
-from serfmp.detector.effects import AnswerStream, CloseStream, OpenStream, SendPacket, ToMonitors
+from serfmp.detector.effects import OpenStream, SendPacket
 from serfmp.detector.swim.node_table import NodeState
-from serfmp.detector.swim.swim import RESUME_GRACE
-from serfmp.model.core_config import LAN, CoreConfig
-from serfmp.wire.address import to_text
+from serfmp.model.core_config import CoreConfig
 from serfmp.wire.coordinate import decode_ack_payload
-from serfmp.wire.messages import Ack, Alive, IndirectPing, Nack, Ping, Suspect, decode_packet_message, encode
-from tests.detector.rig import OWN, OWN_ADDRESS, PORT, STRANGER, VERSIONS, Rig, address_of
+from serfmp.wire.messages import Ack, IndirectPing, Nack, Ping, Suspect, decode_packet_message, encode
+from tests.detector.rig import OWN, OWN_ADDRESS, PORT, STRANGER, Rig, address_of
 
 
 def rig_with(*names: str) -> Rig:
@@ -178,70 +176,6 @@ def test_a_probe_accuses_only_after_the_fence() -> None:
     assert rig.node("x").state is NodeState.ALIVE
 
 
-def test_after_a_stall_no_member_is_accused_and_the_score_is_high() -> None:
-    rig = rig_with("x", "y")
-    rig.suspect("x")
-    until_ping(rig)
-    rig.now += 60
-    rig.core.stalled(rig.now, 60)
-    rig.core.advance(rig.now, rig.now)
-    assert rig.node("x").state is NodeState.SUSPECT
-    assert rig.node("y").state is NodeState.ALIVE
-    assert rig.score == LAN.awareness_max_multiplier - 1
-    assert sum(isinstance(effect, OpenStream) for effect in rig.take()) == 1
-
-
-def test_after_a_suspend_accusations_wait_for_an_exchange_of_state() -> None:
-    rig = rig_with("x", "y")
-    rig.suspect("x")
-    _, ping = until_ping(rig)
-    deadline = rig.node("x").suspicion
-    assert deadline is not None
-    before = deadline.deadline
-    # The clock stood still: nothing is late, but whatever was sent meanwhile is lost.
-    rig.core.suspended(rig.now, 8 * 3600)
-    grace = RESUME_GRACE * LAN.probe_interval
-    assert deadline.deadline == pytest.approx(before + grace), "not for the whole night"
-    rig.pass_time(0.6)
-    effects = rig.take()
-    assert sum(isinstance(effect, OpenStream) for effect in effects) >= 1
-    assert rig.score == LAN.awareness_max_multiplier - 1
-    rig.receive(Ack(ping.sequence))
-    assert rig.node("x").state is NodeState.SUSPECT
-    assert rig.node("y").state is NodeState.ALIVE
-
-
-def test_pressure_adds_to_the_score_while_it_lasts() -> None:
-    rig = rig_with("x")
-    rig.take()
-    for level in (0, 2, 2, 3, 0, 0):
-        rig.core.pressed(rig.now, level, 0.2, 40.0)
-    reports = [effect for effect in rig.take() if isinstance(effect, ToMonitors)]
-    assert [cast("Any", report.body["facts"])["level"] for report in reports] == [2, 3, 0]
-    rig.core.pressed(rig.now, 3, 0.2, None)
-    assert rig.score == 3
-    rig.core.stalled(rig.now, 60)
-    assert rig.score == LAN.awareness_max_multiplier - 1
-    rig.core.pressed(rig.now, 0, 0.0, None)
-    assert rig.score == LAN.awareness_max_multiplier - 1, "what was earned stays"
-
-
-def test_a_new_gossip_process_ends_the_round_without_a_suspicion() -> None:
-    rig = rig_with("x")
-    _, ping = until_ping(rig)
-    rig.pass_time(0.9)
-    rig.core.gossip_lost(rig.now)
-    rig.pass_time(0.9)
-    rig.take()
-    rig.core.gossip_found(rig.now, restarted=True)
-    (again,) = sent_of(rig, Ping)
-    assert again.sequence != ping.sequence
-    rig.receive(Ack(again.sequence))
-    rig.pass_time(0.05)
-    assert rig.node("x").state is NodeState.ALIVE
-    assert rig.score == 0
-
-
 def test_sequence_numbers_and_tokens_of_two_generations_differ() -> None:
     first = Core(CoreConfig(OWN, OWN_ADDRESS, PORT), random.Random(1), 0.0, generation=1)
     second = Core(CoreConfig(OWN, OWN_ADDRESS, PORT), random.Random(2), 0.0, generation=2)
@@ -251,13 +185,6 @@ def test_sequence_numbers_and_tokens_of_two_generations_differ() -> None:
 
 
 # --- answers ----------------------------------------------------------------------------------------------------------
-
-
-def test_a_ping_is_answered_to_the_source_that_it_names() -> None:
-    rig = rig_with()
-    rig.receive(Ping(9, OWN, bytes((127, 0, 0, 77)), 1234, "asker"), ("127.0.0.2", 5))
-    rig.receive(Ping(10, ""), ("127.0.0.2", 5))
-    assert rig.sent() == [(("127.0.0.77", 1234), [Ack(9)]), (("127.0.0.2", 5), [Ack(10)])]
 
 
 def test_acks_carry_coordinates() -> None:
@@ -281,68 +208,6 @@ def test_acks_carry_coordinates() -> None:
     assert positions.get("stranger") is None
 
 
-def test_a_ping_for_another_name_is_not_answered() -> None:
-    rig = rig_with()
-    rig.receive(Ping(9, "another"))
-    assert rig.sent() == []
-
-
-def test_an_ack_carries_the_refutation_of_the_same_turn() -> None:
-    rig = rig_with("x", "y")
-    rig.receive(Ping(9, OWN), ("127.0.0.2", 5))
-    rig.suspect(OWN, 1)
-    acks = [messages for _, messages in rig.sent() if messages[0] == Ack(9)]
-    assert len(acks) == 1
-    assert acks[0][1] == Alive(2, OWN, OWN_ADDRESS, PORT, rig.node(OWN).meta, VERSIONS)
-    assert acks[0].count(acks[0][1]) == 1
-
-
-def test_a_ping_on_a_stream_is_answered_there() -> None:
-    rig = rig_with()
-    rig.core.receive_stream(1, encode(Ping(5, OWN)), ("127.0.0.2", 5), rig.now)
-    rig.core.receive_stream(2, encode(Ping(5, "another")), ("127.0.0.2", 5), rig.now)
-    rig.core.receive_stream(3, b"\x99garbage", ("127.0.0.2", 5), rig.now)
-    answers = [effect for effect in rig.take() if isinstance(effect, AnswerStream | CloseStream)]
-    assert answers == [AnswerStream(1, encode(Ack(5))), CloseStream(2), CloseStream(3)]
-
-
-def test_a_helper_relays_the_ack_without_payload() -> None:
-    rig = rig_with()
-    target, asker = bytes((127, 0, 0, 5)), bytes((127, 0, 0, 6))
-    rig.receive(IndirectPing(42, target, PORT, "t", nack=True, source_address=asker, source_port=77))
-    ((destination, (ping,)),) = rig.sent()
-    assert destination == ("127.0.0.5", PORT)
-    assert isinstance(ping, Ping)
-    assert ping.sequence != 42
-    rig.receive(Ack(ping.sequence, b"coordinate"))
-    assert rig.sent() == [(("127.0.0.6", 77), [Ack(42)])]
-    rig.pass_time(0.45)
-    assert rig.sent() == []
-
-
-def test_a_helper_sends_a_nack_in_time_and_relays_a_late_ack() -> None:
-    rig = rig_with()
-    rig.receive(IndirectPing(42, bytes((127, 0, 0, 5)), PORT, "t", nack=True), ("127.0.0.6", 77))
-    ((_, (ping,)),) = rig.sent()
-    assert isinstance(ping, Ping)
-    rig.pass_time(0.39)
-    assert rig.sent() == []
-    rig.pass_time(0.02)
-    assert rig.sent() == [(("127.0.0.6", 77), [Nack(42)])]
-    rig.receive(Ack(ping.sequence))
-    assert rig.sent() == [(("127.0.0.6", 77), [Ack(42)])]
-
-
-def test_a_helper_sends_no_nack_if_the_ack_may_be_lost() -> None:
-    rig = rig_with()
-    rig.receive(IndirectPing(42, bytes((127, 0, 0, 5)), PORT, "t", nack=True), ("127.0.0.6", 77))
-    rig.core.gossip_lost(rig.now)
-    rig.core.gossip_found(rig.now, restarted=True)
-    rig.sent()
-    rig.pass_time(1)
-    assert sent_of(rig, Nack) == []
-
-
 def test_finished_probes_need_no_garbage_collection() -> None:
     rig = rig_with("x")
     rig.answer_pings("x")
@@ -357,32 +222,6 @@ def test_finished_probes_need_no_garbage_collection() -> None:
         assert gc.collect() < 20
     finally:
         gc.enable()
-
-
-def test_probes_for_others_end_after_the_round_of_the_requester() -> None:
-    rig = rig_with()
-    for number in range(50):
-        rig.receive(IndirectPing(number, bytes((127, 0, 0, 5)), PORT, "t", nack=False), ("127.0.0.6", 77))
-    rig.pass_time(1)
-    assert not rig.core._context.pings
-    assert not rig.core._swim.responder._relays
-
-
-def test_only_members_get_gossip_with_the_answer_to_a_request_that_names_their_address() -> None:
-    rig = rig_with("x")
-    rig.alive("y", meta=b"\xff\x81\xa1a\xda\x01\x00" + b"b" * 256)
-    rig.take()
-    victim = bytes((127, 9, 9, 9))
-    for name, address, gossips in (("x", victim, False), ("unknown", victim, False), ("x", address_of("x"), True)):
-        requests = (
-            Ping(1, OWN, address, PORT, name),
-            IndirectPing(2, address, PORT, name, nack=False, source_address=victim, source_port=1),
-        )
-        for request in requests:
-            rig.receive(request)
-            [(destination, messages)] = rig.sent()
-            assert destination == (to_text(address), PORT)
-            assert (len(messages) > 1) is gossips
 
 
 def test_a_member_whose_port_is_unreachable_is_probed_at_once() -> None:

@@ -9,7 +9,7 @@ from serfmp.model.requests import QueryRequest
 from serfmp.sim.cluster import PORT, Cluster
 from serfmp.sim.host import SimulatedHost
 from serfmp.wire.snapshot import SnapshotState
-from tests.detector.test_cluster import joined
+from tests.detector.test_core import joined
 
 LATE = 5000
 

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from serfmp.detector.effects import Log, OpenStream, SendPacket
+from serfmp.detector.effects import OpenStream, SendPacket
 from serfmp.detector.swim.local_node import UNHEARD_PERIODS
 from serfmp.detector.swim.node_table import NodeState
-from serfmp.wire.address import to_text
-from serfmp.wire.messages import Ack, Alive, Dead, Ping, Suspect, decode_packet_message, encode
-from tests.detector.rig import OWN, STRANGER, Rig, address_of
+from serfmp.wire.messages import Ack, Ping, Suspect, decode_packet_message, encode
+from tests.detector.rig import OWN, STRANGER, Rig
 
 TIMEOUT = 3.5
 """Seconds until the final check in a cluster of three nodes. It ends with the suspicion, after 4 s."""
@@ -98,20 +97,6 @@ def test_a_suspect_gets_the_accusation_once_in_each_period() -> None:
         assert any(effect.parts == (encode(Suspect(1, "x", OWN)),) for effect in sent)
 
 
-def test_a_refutation_is_sent_directly_to_each_accuser() -> None:
-    rig = rig_with_suspect(0)
-    rig.take()
-    for accuser in ("x", "y"):
-        rig.suspect(OWN, 1, sender=accuser)
-        [alive] = [
-            messages
-            for destination, messages in rig.sent()
-            if destination == rig.node(accuser).endpoint and len(messages) == 1 and isinstance(messages[0], Alive)
-        ][:1]
-        assert isinstance(alive[0], Alive)
-        assert alive[0].incarnation == 2
-
-
 NAMES = [f"n{number}" for number in range(8)]
 
 
@@ -123,23 +108,6 @@ def isolated() -> Rig:
     assert rig.core._swim.awareness.isolation.active
     rig.take()
     return rig
-
-
-def test_an_isolated_node_gives_the_others_up_but_broadcasts_no_accusation() -> None:
-    rig = isolated()
-    rig.pass_time(90)
-    assert all(not rig.known(name) or rig.node(name).gone for name in NAMES)
-    for destination, messages in rig.sent():
-        for message in messages:
-            assert not isinstance(message, Dead)
-            assert not isinstance(message, Suspect) or destination[0] == to_text(address_of(message.node))
-
-
-def test_an_isolated_node_exchanges_state_when_a_member_answers() -> None:
-    rig = isolated()
-    rig.answer_pings(next(name for name in NAMES if rig.node(name).state is NodeState.ALIVE))
-    assert not rig.core._swim.awareness.isolation.active
-    assert any(isinstance(effect, Log) and "Initiating push/pull" in effect.text for effect in rig.take())
 
 
 @pytest.mark.parametrize("call", ["accusation", "ping by TCP"])

@@ -1,0 +1,59 @@
+"""What SWIM does after a stall, a suspend and the loss of the gossip process."""
+
+import pytest
+
+from serfmp.detector.effects import OpenStream
+from serfmp.detector.swim.node_table import NodeState
+from serfmp.detector.swim.swim import RESUME_GRACE
+from serfmp.model.core_config import LAN
+from serfmp.wire.messages import Ack, Ping
+from tests.detector.swim.test_probe import rig_with, sent_of, until_ping
+
+
+def test_after_a_stall_no_member_is_accused_and_the_score_is_high() -> None:
+    rig = rig_with("x", "y")
+    rig.suspect("x")
+    until_ping(rig)
+    rig.now += 60
+    rig.core.stalled(rig.now, 60)
+    rig.core.advance(rig.now, rig.now)
+    assert rig.node("x").state is NodeState.SUSPECT
+    assert rig.node("y").state is NodeState.ALIVE
+    assert rig.score == LAN.awareness_max_multiplier - 1
+    assert sum(isinstance(effect, OpenStream) for effect in rig.take()) == 1
+
+
+def test_after_a_suspend_accusations_wait_for_an_exchange_of_state() -> None:
+    rig = rig_with("x", "y")
+    rig.suspect("x")
+    _, ping = until_ping(rig)
+    deadline = rig.node("x").suspicion
+    assert deadline is not None
+    before = deadline.deadline
+    # The clock stood still: nothing is late, but whatever was sent meanwhile is lost.
+    rig.core.suspended(rig.now, 8 * 3600)
+    grace = RESUME_GRACE * LAN.probe_interval
+    assert deadline.deadline == pytest.approx(before + grace), "not for the whole night"
+    rig.pass_time(0.6)
+    effects = rig.take()
+    assert sum(isinstance(effect, OpenStream) for effect in effects) >= 1
+    assert rig.score == LAN.awareness_max_multiplier - 1
+    rig.receive(Ack(ping.sequence))
+    assert rig.node("x").state is NodeState.SUSPECT
+    assert rig.node("y").state is NodeState.ALIVE
+
+
+def test_a_new_gossip_process_ends_the_round_without_a_suspicion() -> None:
+    rig = rig_with("x")
+    _, ping = until_ping(rig)
+    rig.pass_time(0.9)
+    rig.core.gossip_lost(rig.now)
+    rig.pass_time(0.9)
+    rig.take()
+    rig.core.gossip_found(rig.now, restarted=True)
+    (again,) = sent_of(rig, Ping)
+    assert again.sequence != ping.sequence
+    rig.receive(Ack(again.sequence))
+    rig.pass_time(0.05)
+    assert rig.node("x").state is NodeState.ALIVE
+    assert rig.score == 0

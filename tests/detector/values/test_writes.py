@@ -1,0 +1,25 @@
+"""Writes of local clients: their queue, their rate and the disk."""
+
+from serfmp.detector.values.writes import QUEUED_LIMIT, WRITE_RATE
+from serfmp.model.requests import SetValueRequest
+from tests.detector.values.test_retained import ask, start, values
+
+
+def test_a_write_that_the_disk_refuses_changes_nothing():
+    cluster, hosts = start(2)
+    ask(cluster, hosts[0], SetValueRequest("a", b"1"))
+    hosts[0].disk_fails_until = cluster.now + 1
+    assert "a was not changed" in ask(cluster, hosts[0], SetValueRequest("a", b"2")).error
+    cluster.run(30)
+    assert values(hosts[0]) == values(hosts[1]) == {"a": b"1"}
+
+
+def test_writes_above_the_rate_wait_in_order_until_the_queue_is_full():
+    cluster, (host,) = start(1)
+    numbers = [cluster.request(host, SetValueRequest("a", b"%d" % number)) for number in range(QUEUED_LIMIT + 1)]
+    assert "wait for their turn" in host.answers[numbers.pop()].error
+    cluster.run(1.05)
+    assert sum(number in host.answers for number in numbers) == 2 * WRITE_RATE
+    cluster.run(QUEUED_LIMIT / WRITE_RATE)
+    assert not any(host.answers[number].error for number in numbers)
+    assert values(host) == {"a": b"%d" % (QUEUED_LIMIT - 1)}

@@ -1,0 +1,59 @@
+"""What a driver concludes from the tags of the targets."""
+
+import math
+
+import pytest
+
+from serfmp.rollout.runs import RunEnd
+from tests.rollout.world import Operator, states
+
+
+def test_nodes_that_are_out_of_service_go_first_and_count_in_the_window():
+    operator = Operator("abcde")
+    operator.nodes["d"].healthy_at = math.inf
+    operator.nodes["d"].failing = lambda: {"web": "still broken"}
+    report = operator.roll(parallel=2, drain=1, gate=5, max_failures=1)
+    assert states(report) == "d:unhealthy a:ok b:ok c:ok e:ok"
+    assert max(down for _, down in operator.starts) == 2
+
+
+@pytest.mark.parametrize(
+    ("options", "outcome"),
+    [({"drain": 1}, "refused"), ({"service": "web"}, "refused"), ({}, "ok"), ({"drain": 1, "force": True}, "ok")],
+)
+def test_the_last_passing_instance_starts_only_by_force_or_without_drain_and_service(options, outcome):
+    operator = Operator("ab")
+    operator.nodes["b"].healthy_at = math.inf
+    report = operator.roll(nodes=["a"], **options)
+    assert (report.outcome, report.is_ended) == (outcome, True)
+    assert any("last passing instance of web, which is down on b" in text for text in report.problems) == (
+        outcome == "refused"
+    )
+
+
+@pytest.mark.parametrize("nodes", ["a", "abc"])
+def test_a_window_for_all_nodes_leaves_one_of_several_instances_in_service(nodes):
+    operator = Operator(nodes)
+    assert operator.roll(parallel="100%", drain=1).outcome == "ok"
+    assert max(down for _, down in operator.starts) == max(1, len(nodes) - 1)
+
+
+@pytest.mark.parametrize(("options", "started"), [({"canary": 1, "soak": 60}, "a"), ({"drain": 30}, "ab")])
+def test_a_release_that_crashes_after_its_gate_stops_the_rollout(options, started):
+    operator = Operator("abc")
+    progress = operator.begin(force=True, **options)
+    operator.wait(lambda: progress.stored["a"].state == "ok")
+    operator.world.truth(progress.plan.task.id, "a").falls_at = operator.world.scheduler.now + 10
+    report = operator.finish(progress)
+    assert (report.nodes["a"].detail, operator.started()) == ("failed after its gate: web: connection refused", started)
+    assert report.status == operator.listed() == "stopped"
+    assert operator.resume(report).outcome == "failed"
+
+
+def test_a_peer_whose_handler_has_failed_does_not_count_as_serving_whatever_its_tags_say():
+    operator = Operator("ab")
+    operator.nodes["a"].run = lambda _task, on_end: operator.nodes["a"].call_later(1, lambda: on_end(RunEnd("exit 1")))
+    report = operator.roll(service="web", max_failures=1)
+    assert states(report) == "a:failed b:waiting"
+    assert "b has the last passing instance of web, which may be down on a" in report.problems[0]
+    assert states(operator.resume(report)) == "a:failed b:ok"

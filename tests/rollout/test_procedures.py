@@ -1,0 +1,76 @@
+"""Beginning, resuming and replacing rollouts, and the dry run."""
+
+import math
+
+import pytest
+
+from serfmp.rollout import procedures
+from serfmp.rollout.messages import EndRun, StartRun, claims, pack_plan
+from serfmp.rollout.records import RECORDS_LIMIT
+from tests.rollout.world import Operator, break_for_good, plan_for, send, states
+
+
+@pytest.mark.parametrize("is_own", [True, False])
+def test_a_drain_that_outlasts_a_success_is_named_with_its_remedy(is_own):
+    operator = Operator("a")
+    node = operator.nodes["a"]
+    node.is_drained = True
+    if not is_own:
+        node.drain = lambda _task, _is_drained, done: node.call_later(0.01, lambda: done(""))
+    report = operator.roll(drain=1)
+    named = [text for text in report.warnings if "a still has web drained" in text and "serfmp undrain" in text]
+    assert (report.outcome, len(named)) == ("ok", 0 if is_own else 1)
+
+
+@pytest.mark.parametrize("replace", [False, True])
+@pytest.mark.parametrize("obstacle", ["", "last instance", "held", "ended elsewhere"])
+def test_a_dry_run_has_problems_if_the_real_run_is_refused(obstacle, replace):
+    operator = Operator("ab")
+    if obstacle == "last instance":
+        break_for_good(operator.nodes["a"])
+    elif obstacle:
+        held = operator.roll(canary=1, pause=True)
+        if obstacle == "ended elsewhere":
+            send(operator.world, EndRun(held.plan.task.id))
+    plan = plan_for(operator.world, 9, nodes=["b"], drain=1)
+    rehearsed = operator.finish(operator.launch(plan, procedures.rehearse, replace=replace))
+    real = operator.finish(operator.launch(plan, procedures.begin, replace=replace))
+    is_refused = obstacle == "last instance" or (obstacle == "held" and not replace)
+    assert (bool(rehearsed.problems), real.outcome == "refused") == (is_refused, is_refused)
+
+
+def test_a_finished_node_that_dies_before_the_end_is_no_success_in_any_command():
+    operator = Operator("ab")
+    progress = operator.begin()
+    operator.wait(lambda: operator.started() == "ab")
+    operator.nodes["a"].crash()
+    report = operator.finish(progress)
+    operator.nodes["a"].restart()
+    assert (report.outcome, report.status, operator.listed()) == ("failed", "ended", "ended")
+
+
+@pytest.mark.parametrize("skip", [(), ("a",)])
+def test_a_forgotten_rollout_is_never_resumed_and_does_not_block_the_next(skip):
+    operator = Operator("ab")
+    progress = operator.begin(canary=1, pause=True)
+    old = operator.finish(progress)
+    send(operator.world, EndRun(old.plan.task.id))
+    for number in range(100, 100 + RECORDS_LIMIT):
+        plan = plan_for(operator.world, number, nodes=["a"])
+        for request in (*claims(plan.task.id, pack_plan(plan)), StartRun(plan.task.id), EndRun(plan.task.id)):
+            send(operator.world, request)
+    operator.starts.clear()
+    assert (operator.resume(old, skip).outcome, operator.started()) == ("refused", "")
+    assert operator.roll().outcome == "ok"
+
+
+def test_a_rollback_replaces_a_rollout_that_waits_at_a_gate_and_ends_its_drain():
+    operator = Operator("ab")
+    node = operator.nodes["a"]
+    bad = operator.begin(drain=1, gate=2000, timeout=3000)
+    operator.wait(lambda: operator.world.truth(bad.plan.task.id, "a").is_in_handler)
+    node.healthy_at = math.inf
+    operator.wait(lambda: bad.stored["a"].state == "checking")
+    assert operator.roll().outcome == "refused"
+    assert (operator.roll(replace=True).outcome, node.is_drained) == ("ok", False)
+    assert states(bad.report()) == "a:interrupted b:skipped"

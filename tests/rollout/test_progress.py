@@ -1,0 +1,36 @@
+"""What a driver knows about a rollout, and the state that it reports."""
+
+import pytest
+
+from tests.rollout.world import Operator
+
+
+def test_a_rollout_is_running_during_its_soak_then_paused_and_ok_after_a_resume():
+    operator = Operator("abc")
+    progress = operator.begin(canary=1, soak=60, pause=True)
+    operator.wait(lambda: operator.world.scheduler.now > operator.world.truth("00000001", "a").passed_at + 30)
+    assert operator.listed() == "running"
+    report = operator.finish(progress)
+    assert (report.status, operator.listed(), operator.started()) == ("paused", "paused", "a")
+    assert (operator.resume(report).status, operator.listed()) == ("ok", "ok")
+
+
+def test_canaries_that_are_all_targets_are_not_ok_before_their_soak():
+    operator = Operator("a")
+    progress = operator.begin(canary=1, soak=60)
+    operator.wait(lambda: progress.stored["a"].state == "ok")
+    operator.command.is_interrupted = True
+    report = operator.finish(progress)
+    assert (report.outcome, operator.listed()) == ("interrupted", "stopped")
+    assert operator.resume(report).outcome == "ok"
+
+
+@pytest.mark.parametrize(("offers", "started"), [(("web", "db"), "ab"), ((), "ab"), (("db", "cache"), "a")])
+def test_a_canary_counts_only_if_it_proves_the_services_that_pass_elsewhere(offers, started):
+    operator = Operator("abcd")
+    operator.count_down = lambda _node: 0
+    operator.nodes["a"].offers = offers
+    operator.nodes["a"].failing = lambda: {name: "broken" for name in offers if name != "db"}
+    report = operator.roll(canary=1, pause=True, parallel="100%")
+    assert (operator.started(), report.status, operator.listed()) == (started, "paused", "paused")
+    assert operator.resume(report).outcome == "ok"

@@ -1,0 +1,46 @@
+"""A node's own run: drain, handler and health gate."""
+
+import math
+
+import pytest
+
+from tests.rollout.world import Operator, break_for_good, states
+
+
+def test_a_service_that_failed_before_is_named_but_not_one_that_the_last_release_broke():
+    operator = Operator("a")
+    node = operator.nodes["a"]
+    node.offers = ("web", "cache")
+    assert operator.roll(drain=1).nodes["a"].detail == "not verified, because it failed before the start: cache"
+    node.offers, node.unverified = ("web", "db"), lambda _since: node.failing()
+    node.failing = lambda: {"web": "broken"} if len(operator.starts) > 1 else {}
+    assert [states(operator.roll(drain=1, gate=5)) for _ in range(2)] == ["a:unhealthy"] * 2
+
+
+@pytest.mark.parametrize("options", [{"force": True}, {"max_failures": 1}])
+def test_a_failure_or_the_loss_of_the_last_peer_withdraws_a_drain_and_a_resume_drains_in_full(options):
+    operator = Operator("ab")
+    progress = operator.begin(drain=60, **options)
+    operator.wait(lambda: progress.stored["b"].state == "draining")
+    break_for_good(operator.nodes["a"])
+    report = operator.finish(progress)
+    run = operator.world.truth(report.plan.task.id, "b")
+    assert (states(report), run.handler_runs, run.is_drained) == ("a:unhealthy b:waiting", 0, False)
+    del operator.nodes["a"].failing
+    resumed_at = operator.world.scheduler.now
+    assert states(operator.resume(report, ["a"])) == "a:unhealthy b:ok"
+    assert run.handler_runs == 1
+    assert run.passed_at > resumed_at + 58
+
+
+@pytest.mark.parametrize("service", ["", "web"])
+@pytest.mark.parametrize("is_after_gate", [False, True])
+def test_a_service_that_vanishes_is_a_failure(service, is_after_gate):
+    operator = Operator("ab")
+    progress = operator.begin(service=service, canary=1, soak=30, gate=10)
+    run = operator.world.truth(progress.plan.task.id, "a")
+    operator.wait(lambda: run.passed_at < math.inf if is_after_gate else run.handler_runs)
+    operator.nodes["a"].offers = ()
+    report = operator.finish(progress)
+    assert states(report) == "a:unhealthy b:waiting"
+    assert "web: the node does not offer it any more" in report.nodes["a"].detail

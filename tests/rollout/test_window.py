@@ -1,0 +1,59 @@
+"""Which targets start when: canaries, the soak and the budget of failures."""
+
+import pytest
+
+from serfmp.rollout.cluster import ClusterView
+from tests.rollout.world import Operator, break_for_good, pass_time, states
+
+
+@pytest.mark.parametrize("has_left", [True, False])
+def test_a_target_that_is_gone_at_its_turn_is_one_failure_and_is_freed_when_it_returns(has_left):
+    operator = Operator("abc")
+    progress = operator.begin(max_failures=1, drain=10, force=True)
+    operator.wait(operator.started)
+    operator.nodes["b"].crash()
+    operator.nodes["b"].has_left = has_left
+    assert states(operator.finish(progress)) == "a:ok b:unknown c:ok"
+    operator.nodes["b"].restart()
+    assert operator.roll().outcome == "ok"
+
+
+def test_an_agent_in_doubt_starts_no_node():
+    operator = Operator("ab")
+    progress = operator.begin()
+    operator.command.view = lambda: ClusterView((), "the agent has not joined its cluster")
+    report = operator.finish(progress)
+    assert (report.outcome, operator.started()) == ("refused", "")
+    assert report.problems == ("no node starts while the agent has not joined its cluster",)
+
+
+def test_the_next_node_takes_the_place_of_a_skipped_canary_with_soak_and_pause():
+    operator = Operator("abc")
+    break_for_good(operator.nodes["c"])
+    report = operator.resume(operator.roll(canary=1, soak=60, pause=True, gate=5), ["c"])
+    assert (states(report), report.status, operator.listed()) == ("c:unhealthy a:ok b:waiting", "paused", "paused")
+    assert operator.world.scheduler.now > operator.world.truth(report.plan.task.id, "a").passed_at + 58
+    assert states(operator.resume(report, ["c"])) == "c:unhealthy a:ok b:ok"
+
+
+def test_a_soak_that_is_cut_short_is_stopped_and_is_repeated_before_the_pause():
+    operator = Operator("ab")
+    progress = operator.begin(canary=1, soak=600, pause=True)
+    operator.wait(lambda: progress.stored["a"].state == "ok")
+    pass_time(operator, 5)
+    operator.command.is_interrupted = True
+    report = operator.finish(progress)
+    assert report.status == operator.listed() == "stopped"
+    for status, soaks in [("paused", True), ("ok", False)]:
+        began = operator.world.scheduler.now
+        assert operator.resume(report).status == operator.listed() == status
+        assert (operator.world.scheduler.now > began + 580) == soaks
+
+
+def test_a_soak_does_not_end_while_a_canary_is_dead_but_not_yet_a_failed_member():
+    operator = Operator("ab")
+    progress = operator.begin(canary=1, soak=3)
+    operator.wait(lambda: progress.stored["a"].state == "ok")
+    pass_time(operator, 1)
+    operator.nodes["a"].crash()
+    assert (operator.finish(progress).problems, operator.started()) == (("the canary a has failed",), "a")

@@ -1,0 +1,108 @@
+"""Simulated nodes, and an operator who runs commands among them."""
+
+from random import Random
+
+from serfmp.rollout import inquiries, procedures
+from serfmp.rollout.messages import (
+    claims,
+    pack_plan,
+)
+from serfmp.rollout.planning import RolloutOptions, make_plan
+from serfmp.rollout.progress import RolloutProgress
+from serfmp.rollout.steps import ask
+from serfmp.sim.network import Conditions, Network, Scheduler
+from serfmp.sim.rollout_hosts import RolloutWorld, SimulatedCommand, SimulatedTagged, SimulatedTarget
+
+
+def make_world(tagged, untagged=()):
+    rng, scheduler = Random(1), Scheduler()
+    world = RolloutWorld(rng, scheduler, Network(rng, Conditions(), scheduler), lambda *_: None, 0.0)
+    world.nodes = {name: SimulatedTagged(world, name) for name in tagged}
+    world.nodes |= {name: SimulatedTarget(world, name) for name in untagged}
+    return world
+
+
+def plan_for(world, number, name="deploy", payload=b"", origin="a", **options):
+    return make_plan(f"{number:08x}", name, payload, RolloutOptions(**options), list(world.nodes.values()), origin, 0.0)
+
+
+def send(world, request):
+    """Return the reply of the node `a`, or None."""
+    replies = []
+    query = ask(request, [], lambda _node, reply: replies.append(reply))
+    world.nodes["a"].receive(query, lambda payload: query.on_answer("a", payload, False))
+    end = world.scheduler.now + 30
+    while world.scheduler.step(end):
+        pass
+    assert len(replies) <= 1
+    return replies[0] if replies else None
+
+
+def claim(world, plan):
+    return [send(world, part) for part in claims(plan.task.id, pack_plan(plan))][-1]
+
+
+class Operator:
+    """Runs commands in a world of tagged nodes. `starts` has each node with the number that were down or busy."""
+
+    def __init__(self, nodes):
+        self.world = make_world(nodes)
+        self.nodes = self.world.nodes
+        self.starts = []
+        self.world.on_start = lambda _rollout, node: self.starts.append((node, self.count_down(node)))
+        self._number = 0
+
+    def count_down(self, starting):
+        busy = {node for (_, node), run in self.world.runs.items() if run.is_busy}
+        return len({starting, *busy, *(name for name, node in self.nodes.items() if node.tags["svc.web"] != "80")})
+
+    def begin(self, replace=False, **options):
+        self._number += 1
+        return self.launch(plan_for(self.world, self._number, **options), procedures.begin, replace=replace)
+
+    def launch(self, plan, procedure, skip=(), **arguments):
+        self.command, progress = SimulatedCommand(self.world, "a"), RolloutProgress(plan, skip)
+        self.command.drive(procedure(progress, self.command, **arguments), lambda: None)
+        return progress
+
+    def wait(self, condition):
+        until = self.world.scheduler.now + 3000
+        while not condition():
+            assert self.world.scheduler.step(until)
+
+    def finish(self, progress):
+        self.wait(lambda: not self.command.is_up)
+        return progress.report()
+
+    def roll(self, **options):
+        return self.finish(self.begin(**options))
+
+    def resume(self, report, skip=()):
+        return self.finish(self.launch(report.plan, procedures.resume, skip))
+
+    def listed(self):
+        found, command = [], SimulatedCommand(self.world, "a")
+
+        def procedure():
+            found.extend((yield from inquiries.list_all(list(self.nodes)))[0])
+
+        command.drive(procedure(), lambda: None)
+        self.wait(lambda: not command.is_up)
+        return max(found, key=lambda summary: summary.task.id).status
+
+    def started(self):
+        return "".join(node for node, _ in self.starts)
+
+
+def states(report):
+    return " ".join(f"{node}:{status.state}" for node, status in report.nodes.items())
+
+
+def break_for_good(node):
+    node.failing = lambda: {"web": "broken"}
+
+
+def pass_time(operator, seconds):
+    until = operator.world.scheduler.now + seconds
+    while operator.world.scheduler.step(until):
+        pass
