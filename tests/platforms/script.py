@@ -18,6 +18,11 @@ match sys.argv[1:]:
         sys.exit(not Path(name).exists())
     case ["hang", name]:
         subprocess.run([sys.executable, "-I", "-S", __file__, "wait", name], check=False)
+    case ["daemon", name]:
+        flags = subprocess.CREATE_BREAKAWAY_FROM_JOB | subprocess.DETACHED_PROCESS if sys.platform == "win32" else 0
+        streams = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.DEVNULL)
+        command = [sys.executable, "-I", "-S", __file__, "wait", name]
+        subprocess.Popen(command, start_new_session=True, creationflags=flags, **streams)
     case ["wait", name]:
         Path(name).touch()
         threading.Event().wait(1000)

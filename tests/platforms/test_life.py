@@ -22,6 +22,7 @@ CHILD = ("serfmp: ", "serfmp.process.child")
 def start_pair(site, system, **settings):
     handlers = [
         {"on": ["query:echo"], "run": script(system, "echo")},
+        {"on": ["user:daemon"], "run": script(system, "daemon", "survives")},
         {"on": ["user:hang"], "run": script(system, "hang", "hangs"), "grace": "1s"},
     ]
     peer = site.serf("peer")
@@ -85,6 +86,23 @@ def test_ctrl_c_leaves_the_cluster_and_ends_all_processes(site, system):
     assert node.wait_exit(LIMIT_S) == 0
     wait_status(peer, node, "left")
     until(lambda: not any(map(processes.is_running, everything)), "all processes have ended")
+
+
+def test_a_daemon_of_a_handler_outlives_the_agent(site, system):
+    node, _peer = start_pair(site, system)
+    node.event("daemon")
+    until((node.options.directory / "survives").exists, "the daemon runs")
+    until(lambda: not find_processes(node, "script.py daemon"), "the handler has ended")
+    (daemon,) = find_processes(node, "survives")
+    try:
+        start_hanging_script(node)
+        others = find_processes(node, "hangs", *CHILD)
+        node.signal(signal.SIGINT)
+        node.wait_exit(LIMIT_S)
+        until(lambda: not any(map(processes.is_running, others)), "all other processes have ended")
+        assert processes.is_running(daemon)
+    finally:
+        processes.send([daemon], signal.SIGKILL)
 
 
 def test_a_second_agent_cannot_take_the_port_or_the_state_of_the_first(site, system):

@@ -1,4 +1,8 @@
-"""Job objects: sets of processes, which include all that these start later."""
+"""Job objects: sets of processes, which include all that these start later.
+
+The exception is a process that is started with `CREATE_BREAKAWAY_FROM_JOB`, as a daemon is. It leaves nested jobs only
+up to the first that forbids this, so all our jobs allow it.
+"""
 
 from __future__ import annotations
 
@@ -15,6 +19,7 @@ assert sys.platform == "win32"
 
 _BASIC_ACCOUNTING_INFORMATION: Final = 1
 _EXTENDED_LIMIT_INFORMATION: Final = 9
+_BREAKAWAY_OK: Final = 0x0800
 _KILL_ON_JOB_CLOSE: Final = 0x2000
 _SET_QUOTA_AND_TERMINATE: Final = 0x0101
 
@@ -39,9 +44,9 @@ class Job:
     def __init__(self, *, is_detached: bool = False) -> None:
         self._handle = _create(None, None)
         weakref.finalize(self, api.close_handle, self._handle).atexit = False
-        if not is_detached:
-            limits = _LIMITS.pack(0, 0, _KILL_ON_JOB_CLOSE, *[0] * 16)
-            _set(self._handle, _EXTENDED_LIMIT_INFORMATION, limits, len(limits))
+        flags = _BREAKAWAY_OK if is_detached else _BREAKAWAY_OK | _KILL_ON_JOB_CLOSE
+        limits = _LIMITS.pack(0, 0, flags, *[0] * 16)
+        _set(self._handle, _EXTENDED_LIMIT_INFORMATION, limits, len(limits))
 
     def assign(self, pid: int) -> None:
         """Add a process."""

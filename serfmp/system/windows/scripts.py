@@ -1,7 +1,7 @@
 """Starts the processes of scripts on Windows, each in a job object of its own.
 
-A process is created suspended, and runs once it is in its job. So all that it starts is in the job, too. The job kills
-its processes when its handle is closed, which Windows does when the worker dies.
+A process is created suspended, and runs once it is in its job. So all that it starts is in the job, too, unless it
+breaks away. The job kills its processes when its handle is closed, which Windows does when the worker dies.
 
 There are no signals: a script that must end is killed at once. It has a console of its own without a window, so that
 Ctrl-C and Ctrl-Break in the agent's console do not reach it. A thread waits for its exit.
