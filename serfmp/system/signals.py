@@ -1,6 +1,6 @@
 """Signals as requests to the supervisor. Its children ignore them.
 
-On Windows, Ctrl-C and Ctrl-Break request a leave, and no other request arrives.
+On Windows, Ctrl-C, Ctrl-Break and the closing of the console request a leave, and no other request arrives.
 """
 
 from __future__ import annotations
@@ -48,7 +48,11 @@ class Receiver:
         signal.set_wakeup_fd(self._writer.fileno(), warn_on_full_buffer=False)
         for number in _REQUESTS:
             signal.signal(number, _ignore)
-        if sys.platform != "win32":
+        if sys.platform == "win32":
+            from serfmp.system.windows.console import treat_close_as_break
+
+            treat_close_as_break()
+        else:
             signal.pthread_sigmask(signal.SIG_UNBLOCK, _REQUESTS)
 
     def fileno(self) -> int:

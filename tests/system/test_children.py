@@ -2,6 +2,7 @@
 
 import os
 import socket
+import subprocess
 import sys
 import threading
 import time
@@ -86,3 +87,44 @@ def test_a_fork_exits_with_the_result_of_its_function():
 def test_every_signal_has_a_name_or_its_number():
     assert children.signal_name(children.ABORT) == "SIGABRT"
     assert children.signal_name(999) == "999"
+
+
+PARENT_WITH_CONSOLE = """
+import ctypes, msvcrt, os, socket, time
+from serfmp.system import children
+
+console = os.open("CONOUT$", os.O_RDWR)
+os.dup2(console, 2)
+ours, theirs = socket.socketpair()
+children.start_interpreter("probe", theirs.fileno(), {theirs.fileno()})
+ours.settimeout(60)
+print(ours.recv(100).decode())
+
+screen, count = ctypes.create_unicode_buffer(81), ctypes.c_ulong()
+deadline = time.monotonic() + 60
+while "a traceback" not in screen.value and time.monotonic() < deadline:
+    handle = ctypes.c_void_p(msvcrt.get_osfhandle(console))
+    ctypes.windll.kernel32.ReadConsoleOutputCharacterW(handle, screen, 80, 0, ctypes.byref(count))
+print(screen.value.strip())
+"""
+
+CHILD_WITHOUT_CONSOLE = """
+import ctypes, os, socket
+from serfmp.system import children
+
+def run(number):
+    control = socket.socket(fileno=children.renumbered()[number])
+    os.write(2, b"a traceback")
+    control.sendall(b"has a console" if ctypes.windll.kernel32.GetConsoleCP() else b"has none")
+    return 0
+"""
+
+
+@pytest.mark.skipif(sys.platform != "win32", reason="only Windows ends all processes of a console")
+def test_a_child_does_not_share_the_console_but_its_errors_appear_there(tmp_path, monkeypatch):
+    (tmp_path / "probe.py").write_text(CHILD_WITHOUT_CONSOLE)
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
+    command = [sys.executable, "-c", PARENT_WITH_CONSOLE]
+    options = {"stdin": subprocess.DEVNULL, "creationflags": subprocess.CREATE_NO_WINDOW, "timeout": 3 * DEADLINE_S}
+    done = subprocess.run(command, capture_output=True, text=True, check=True, **options)
+    assert done.stdout.splitlines() == ["has none", "a traceback"]

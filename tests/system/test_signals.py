@@ -5,6 +5,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 REQUESTS = {
     "SIGINT": "LEAVE",
     "SIGBREAK": "LEAVE",
@@ -54,3 +56,18 @@ receive()()
 
 def test_a_child_ignores_the_signals_of_its_supervisor():
     assert output("read = receive(); signals.leave_to_supervisor(); raise_all(); read(); print('alive')") == ["alive"]
+
+
+@pytest.mark.skipif(sys.platform != "win32", reason="only Windows has this event")
+def test_closing_the_console_requests_a_leave_and_gives_it_time():
+    # Windows starts a thread with this function, and ends the process when it returns.
+    program = """
+import ctypes, threading
+receiver = signals.Receiver(lambda request: print(request.name))
+closing = threading.Thread(target=ctypes.windll.kernelbase.CtrlRoutine, args=[2], daemon=True)
+closing.start()
+select.select([receiver], [], [], 30)
+receiver.read()
+print(closing.is_alive())
+"""
+    assert output(program) == ["LEAVE", "True"]

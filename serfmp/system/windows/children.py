@@ -2,6 +2,9 @@
 
 Winsock duplicates a socket for a given process, which must exist by then. So the parent starts the child, and then
 writes the descriptions of the copies to its standard input.
+
+A child has no console. Otherwise Windows would end it when the console is closed, and the supervisor could not leave
+the cluster. So it cannot write to a console either, and the parent copies its standard error there.
 """
 
 from __future__ import annotations
@@ -14,7 +17,10 @@ import socket
 import subprocess
 import sys
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final
+from functools import partial
+from typing import IO, TYPE_CHECKING, Final
+
+from serfmp.system.windows import pipes
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping
@@ -63,7 +69,7 @@ class ChildProcess:
 
 
 def start_program(command: list[str], descriptors: Collection[int]) -> ChildProcess:
-    """Start an interpreter that calls `renumbered`. Its own process group keeps Ctrl-C from it."""
+    """Start an interpreter that calls `renumbered`."""
     handles = _winapi.CreatePipe(None, _PIPE_SIZE)
     reader, writer = (msvcrt.open_osfhandle(handle, os.O_NOINHERIT) for handle in handles)
     try:
@@ -71,10 +77,14 @@ def start_program(command: list[str], descriptors: Collection[int]) -> ChildProc
             command,
             stdin=reader,
             stdout=subprocess.DEVNULL,  # an interpreter cannot start while a write to its output blocks
+            stderr=subprocess.PIPE if os.isatty(2) else None,
+            bufsize=0,
             env={**os.environ, **INTERPRETER_VARIABLES},
-            creationflags=subprocess.CREATE_NEW_PROCESS_GROUP,
+            creationflags=subprocess.DETACHED_PROCESS,
         )
         try:
+            if process.stderr is not None:
+                pipes.start_thread(partial(_copy_errors, process.stderr))
             # Shared memory has negative numbers, and is opened by name.
             os.write(writer, marshal.dumps({each: _share(each, process.pid) for each in descriptors if each >= 0}))
         except OSError:
@@ -84,6 +94,13 @@ def start_program(command: list[str], descriptors: Collection[int]) -> ChildProc
         os.close(reader)
         os.close(writer)
     return ChildProcess(process)
+
+
+def _copy_errors(pipe: IO[bytes]) -> None:
+    with pipe:
+        while data := pipe.read(_PIPE_SIZE):
+            with suppress(OSError):  # the console is closed; reading goes on, so that the child never waits
+                os.write(2, data)
 
 
 def _share(descriptor: int, pid: int) -> bytes:
