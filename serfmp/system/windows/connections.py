@@ -1,0 +1,33 @@
+"""The option of Winsock with which a connection fails at the first refusal."""
+
+from __future__ import annotations
+
+import ctypes
+import struct
+import sys
+from ctypes import wintypes
+from typing import Final
+
+from serfmp.system.windows import api
+
+assert sys.platform == "win32"
+
+_SIO_TCP_INITIAL_RTO: Final = 0x98000011
+_UNSPECIFIED_RTT: Final = 0xFFFF
+_NO_SYN_RETRANSMISSIONS: Final = 0xFE
+
+_PARAMETERS: Final = struct.pack("HBx", _UNSPECIFIED_RTT, _NO_SYN_RETRANSMISSIONS)
+"""`TCP_INITIAL_RTO_PARAMETERS`."""
+
+_SOCKET: Final = ctypes.c_size_t
+_BUFFER: Final = (wintypes.LPVOID, wintypes.DWORD)
+_ARGUMENTS: Final = (_SOCKET, wintypes.DWORD, *_BUFFER, *_BUFFER, wintypes.LPDWORD, wintypes.LPVOID, wintypes.LPVOID)
+
+# `socket.ioctl` accepts only three other codes.
+_control: Final = api.declare("WSAIoctl", ctypes.c_int, *_ARGUMENTS, failure=None, library="ws2_32")
+
+
+def send_one_syn(descriptor: int) -> None:
+    """Let a TCP socket send its SYN only once. Do nothing before Windows 10 version 1709, which lacks the option."""
+    returned = ctypes.byref(wintypes.DWORD())
+    _control(descriptor, _SIO_TCP_INITIAL_RTO, _PARAMETERS, len(_PARAMETERS), None, 0, returned, None, None)
