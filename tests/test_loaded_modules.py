@@ -27,7 +27,8 @@ program()
 """Runs the words after `serfmp`. Each process writes the names of its modules into a directory when it exits."""
 
 EVERY_COMMAND = {
-    *("", "__main__", "text", "text.addresses", "errors", "text.escaping", "system", "system.terminal"),
+    *("", "__main__", "text", "text.addresses", "errors", "text.escaping"),
+    *("system", "system.connections", "system.terminal"),
     *("cli", "cli.catalog", "cli.command", "cli.connection", "cli.flags", "cli.main", "cli.output", "cli.title"),
     *("client", "client.blocking_client", "client.calls", "client.dial", "client.errors", "client.protocol"),
     *("model", "model.rpc_commands", "model.rpc_types", "wire", "wire.address", "wire.errors", "wire.msgpack_raw"),

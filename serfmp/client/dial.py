@@ -9,7 +9,8 @@ import socket
 from typing import Final
 
 from serfmp.client.errors import ConnectError
-from serfmp.errors import UserError, system_error_text
+from serfmp.errors import UserError
+from serfmp.system.connections import network_error_text, prepare_to_connect
 from serfmp.text.addresses import TLS_SCHEME, for_lookup, port_number, split_host_port, unix_path
 from serfmp.wire.address import join_host_port
 
@@ -26,21 +27,28 @@ def dial(address: str) -> socket.socket:
     """Connect, trying all addresses of the host. Raise `ConnectError` with the first failure."""
     failures = []
     for family, target, shown in _resolve(address):
-        connection = None
         try:
-            connection = socket.socket(family, socket.SOCK_STREAM)  # fails for IPv6 if the kernel does not have it
-            connection.settimeout(DIAL_TIMEOUT_S)
-            connection.connect(target)
+            return _connect(family, target)
+        except TimeoutError:
+            failures.append(ConnectError(f"dial {shown}: i/o timeout"))
         except OSError as error:
-            if connection is not None:
-                connection.close()
-            reason = "i/o timeout" if isinstance(error, TimeoutError) else f"connect: {system_error_text(error)}"
-            failures.append(ConnectError(f"dial {shown}: {reason}"))
-        else:
-            if not isinstance(target, str):
-                connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            return connection
+            failures.append(ConnectError(f"dial {shown}: connect: {network_error_text(error)}"))
     raise failures[0]
+
+
+def _connect(family: int, target: str | tuple[object, ...]) -> socket.socket:
+    connection = socket.socket(family, socket.SOCK_STREAM)  # fails for IPv6 if the kernel does not have it
+    try:
+        if not isinstance(target, str):
+            # Before connecting, because macOS refuses options once the agent has reset the connection.
+            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            prepare_to_connect(connection.fileno(), str(target[0]))
+        connection.settimeout(DIAL_TIMEOUT_S)
+        connection.connect(target)
+    except OSError:
+        connection.close()
+        raise
+    return connection
 
 
 def _resolve(address: str) -> list[tuple[int, str | tuple[object, ...], str]]:
