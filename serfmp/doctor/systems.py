@@ -1,0 +1,63 @@
+"""Adds hints about macOS and Windows, whose defaults can keep an agent from its cluster.
+
+No program can read the permission of macOS, and a host cannot test its own firewall. So the hints follow from the
+findings of other checks, and are never "ok".
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from functools import partial
+from typing import Any
+
+from serfmp.doctor.finding import Finding, Status
+from serfmp.errors import UserError
+from serfmp.system.connections import BLOCKS_INBOUND, RESTRICTS_LOCAL_NETWORK
+from serfmp.text.addresses import split_host_port
+
+
+def diagnose_system(findings: Sequence[Finding], settings: Mapping[str, Any] | None) -> list[Finding]:
+    """Return the hints for this system. `settings` has the agent's values by key if they are known."""
+    if BLOCKS_INBOUND:
+        return diagnose_firewall(findings, (settings or {}).get("bind") or "")
+    if RESTRICTS_LOCAL_NETWORK:
+        return diagnose_local_network(findings)
+    return []
+
+
+def diagnose_firewall(findings: Sequence[Finding], bind: str) -> list[Finding]:
+    """Return the rules that Windows needs for gossip on `bind`, which may be empty. Loopback needs none."""
+    if bind.startswith(("127.", "[::1]")):
+        return []
+    try:
+        port = split_host_port(bind)[1]
+    except UserError:  # Serf does not report its address, and a file may leave out the port
+        port = "PORT"
+    advice = (
+        "if other members show this one as failed again and again, run as administrator: netsh advfirewall firewall "
+        f"add rule name=serfmp dir=in action=allow protocol=UDP localport={port}, and the same with protocol=TCP"
+    )
+    found = partial(Finding, "firewall", "considered the firewall of Windows, which blocks other hosts by default")
+    if _has_failed(findings, "udp back"):
+        return [found(Status.WARNING, "pings of other members do not reach this agent", advice)]
+    # The firewall admits packets from a member that the agent has just sent to, so "udp back" can pass without a rule.
+    return [found(Status.SKIPPED, "only serfmp doctor on another member can show whether it lets them in", advice)]
+
+
+def diagnose_local_network(findings: Sequence[Finding]) -> list[Finding]:
+    """Return a warning if the findings look like a missing permission for the local network; otherwise nothing."""
+    if any("no route to host" in finding.seen for finding in findings):
+        seen = "without it, members on the local network fail with 'no route to host'"
+    elif _has_failed(findings, "failed members"):
+        seen = "this command may have it while the agent does not, because Terminal and SSH need none"
+    else:
+        return []
+    advice = (
+        "allow Python, or the application that starts the agent, in System Settings > Privacy & Security > Local "
+        "Network; docs/platforms.md has the setting for a Mac without a screen"
+    )
+    return [Finding("local network", "considered the Local Network permission of macOS", Status.WARNING, seen, advice)]
+
+
+def _has_failed(findings: Sequence[Finding], check: str) -> bool:
+    return any(finding.check == check and finding.status is Status.ERROR for finding in findings)
