@@ -30,6 +30,7 @@ from serfmp.doctor.orchestration import diagnose_rollouts, diagnose_values
 from serfmp.doctor.seeds import diagnose_configured_seeds, diagnose_seeds
 from serfmp.doctor.services import diagnose_own_services, diagnose_service_tags, diagnose_services
 from serfmp.doctor.start import diagnose_start
+from serfmp.doctor.systems import diagnose_system
 from serfmp.errors import UserError
 from serfmp.text.escaping import visible
 from serfmp.text.plurals import counted
@@ -93,6 +94,7 @@ def run(rpc: RpcOptions, config_file: tuple[str, ...], form: str, keyring_file: 
             if given.errors:
                 tried = f"read the configuration in {', '.join(config_file)}"
                 findings.append(Finding("configuration", tried, Status.ERROR, given.error_text()))
+    findings += diagnose_system(findings, settings)
     findings += diagnose_host(settings)
     if form == "text":
         _print(findings)

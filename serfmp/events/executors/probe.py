@@ -22,6 +22,7 @@ from serfmp.events.handlers.results import TAIL, Result
 from serfmp.model.handler_specs import HandlerSpec, SocketProbe
 from serfmp.process.loop import READ, WRITE, Loop, Timer
 from serfmp.services.responses import Response
+from serfmp.system.connections import network_error_text, prepare_to_connect
 from serfmp.wire.address import join_host_port
 
 if TYPE_CHECKING:
@@ -143,6 +144,7 @@ class ProbeRun:
         try:
             connection = self._socket = socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET)
             connection.setblocking(False)
+            prepare_to_connect(connection.fileno(), address)
             if (number := connection.connect_ex((address, self._port))) not in _CONNECTING:
                 raise OSError(number, os.strerror(number))
             self._loop.add(connection, self._on_ready, WRITE)
@@ -159,7 +161,7 @@ class ProbeRun:
         if self._addresses:
             self._connect_next()
         else:
-            text = f"connect to {self._target}: {system_error_text(error)}"
+            text = f"connect to {self._target}: {network_error_text(error)}"
             self._end(text, was_refused=isinstance(error, ConnectionRefusedError))
 
     def _finish_connect(self, connection: socket.socket) -> None:

@@ -30,6 +30,7 @@ from serfmp.errors import system_error_text
 from serfmp.process.frames import StreamArrived
 from serfmp.process.loop import ERROR, READ, WRITE, Loop, Timer
 from serfmp.process.resources import TRIM_GROWTH
+from serfmp.system.connections import network_error_text, prepare_to_connect
 from serfmp.system.host import trim_heap
 from serfmp.system.sockets import queue_icmp_errors, take_error
 from serfmp.wire.errors import WireError
@@ -133,6 +134,7 @@ class GossipStream:
         """Begin to connect. Return False if that has failed at once."""
         self._is_connecting = True
         queue_icmp_errors(self._sock, is_on=True)
+        prepare_to_connect(self._sock.fileno(), host)
         try:
             self._sock.connect((host, port))
         except BlockingIOError:
@@ -145,7 +147,7 @@ class GossipStream:
         """Fail with this error number. A reset and a firewall's ICMP error have the same one, but not the same text."""
         is_closed_port, *_ = take_error(self._sock) or (False,)
         cause = " (by ICMP, as a firewall does)" if is_closed_port else ""
-        self.fail(f"connect: {system_error_text(OSError(number, os.strerror(number)))}{cause}")
+        self.fail(f"connect: {network_error_text(OSError(number, os.strerror(number)))}{cause}")
 
     def write(self, data: bytes, then: Callable[[], None]) -> None:
         """Send all of `data`, then call `then()`."""

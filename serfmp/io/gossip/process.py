@@ -17,7 +17,6 @@ import zmq
 
 from serfmp.bound import Bound
 from serfmp.config.interfaces import ANY_HOSTS
-from serfmp.errors import system_error_text
 from serfmp.io.gossip.ack_responder import AckResponder
 from serfmp.io.gossip.detector_feed import DetectorFeed
 from serfmp.io.gossip.refusals import PERIOD, AllowedSources, RefusalLog
@@ -30,6 +29,7 @@ from serfmp.process.child import Child
 from serfmp.process.endpoints import PACKET_HWM, make_socket
 from serfmp.process.loop import ERROR, READ, ZmqSocket
 from serfmp.process.resources import map_large_blocks
+from serfmp.system.connections import network_error_text
 from serfmp.wire.address import join_host_port
 from serfmp.wire.crypto import Keyring
 from serfmp.wire.errors import WireError
@@ -357,7 +357,7 @@ class GossipProcess:
     def _explain(self, host: str, error: OSError) -> str:
         bound = self._udp.bound_host
         if bound in ANY_HOSTS or (":" in host) == (":" in bound):
-            return system_error_text(error)
+            return network_error_text(error)
         kind = "IPv6" if ":" in bound else "IPv4"
         return f"this agent is bound to {bound}, which reaches {kind} only; bind it to [::] for both kinds"
 
