@@ -1,0 +1,51 @@
+"""The hints of `doctor` about macOS and Windows."""
+
+import json
+
+import pytest
+
+from serfmp.doctor.finding import Finding, Status
+from serfmp.doctor.systems import diagnose_firewall, diagnose_local_network
+from tests.harness import eventually
+from tests.harness.network import NetworkNamespace
+from tests.harness.systems import LIMIT_S, LINUX, POSIX, System
+
+
+@pytest.mark.parametrize(("udp_back", "status"), [(Status.OK, Status.SKIPPED), (Status.ERROR, Status.WARNING)])
+@pytest.mark.parametrize(("bind", "port"), [("0.0.0.0:7000", "7000"), ("[::]:81", "81"), ("::2", "PORT"), ("", "PORT")])
+def test_the_firewall_is_never_ok_and_its_rule_has_the_gossip_port(udp_back, status, bind, port):
+    (hint,) = diagnose_firewall([Finding("udp back", "", udp_back, "")], bind)
+    assert hint.status is status
+    assert f"localport={port}," in hint.advice
+
+
+@pytest.mark.parametrize("bind", ["127.0.0.1:7946", "[::1]:7946"])
+def test_an_agent_on_loopback_needs_no_rule(bind):
+    assert diagnose_firewall([], bind) == []
+
+
+@pytest.mark.parametrize(
+    ("finding", "hints"),
+    [
+        (Finding("tcp", "", Status.ERROR, "web1: no route to host"), 1),
+        (Finding("failed members", "", Status.ERROR, "web1: answers"), 1),
+        (Finding("failed members", "", Status.WARNING, "web1: no answer within 1.5 s"), 0),
+        (Finding("seeds", "", Status.ERROR, "web1: connection refused"), 0),
+    ],
+)
+def test_the_permission_is_named_only_for_its_symptoms(finding, hints):
+    assert len(diagnose_local_network([finding])) == hints
+
+
+@pytest.mark.root
+@pytest.mark.parametrize("system", [POSIX, LINUX], ids=lambda system: system.name)
+def test_log_and_doctor_name_the_permission_on_macos_if_a_seed_has_no_route(launch, system):
+    with NetworkNamespace() as network:
+        network.ip("route add unreachable 192.0.2.0/24")
+        inside = System(system.name, (*network.prefix, *system.python), system.executable)
+        agent = launch.serfmp("one", python=inside.python, extra=["-retry-join=192.0.2.1"], wait=False)
+        eventually(lambda: "no route to host" in agent.log(), LIMIT_S, "the join has failed")
+        _, output = inside.run("doctor", "-format=json", agent=agent)
+    checks = [row["check"] for row in json.loads(output)["findings"]]
+    assert ("Local Network" in agent.log()) == (system is POSIX)
+    assert ("local network" in checks) == (system is POSIX)
