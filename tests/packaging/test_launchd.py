@@ -25,3 +25,8 @@ def test_the_job_leaves_when_launchd_stops_it_and_is_started_again_after_an_inte
     agent = launch.serfmp("mac", python=POSIX.python, directory=tmp_path, extra=flags)
     agent.signal(number)
     assert (agent.wait_exit(LIMIT_S), JOB["KeepAlive"]) == (code, {"SuccessfulExit": False})
+
+
+def test_handlers_of_the_job_find_serfmp_and_the_programs_of_the_system():
+    directories = JOB["EnvironmentVariables"]["PATH"].split(":")
+    assert {JOB["ProgramArguments"][0].removesuffix("/serfmp"), "/usr/bin", "/bin"} <= set(directories)
