@@ -32,6 +32,7 @@ STREAMING = ("monitor", "bus -follow")
 
 TESTED_ELSEWHERE = {
     "python3 -m venv /opt/serfmp": "tests/packaging/test_install.py",
+    "/opt/homebrew/bin/python3 -m venv /opt/serfmp": "tests/packaging/test_launchd.py",
     "cp packaging/systemd/serfmp.service /etc/systemd/system/": "tests/packaging/test_systemd.py",
     "useradd": "tests/packaging/test_service.py",
     "mkdir -p /etc/systemd/system/serfmp.service.d": "tests/packaging/test_systemd.py",
