@@ -6,10 +6,13 @@ The core is pure, and only `serfmp.system` uses what differs between systems.
 from __future__ import annotations
 
 import ast
+import re
 from collections.abc import Iterable
 from functools import cache
 from graphlib import CycleError, TopologicalSorter
 from pathlib import Path
+
+import pytest
 
 from serfmp.agent.pinned_code import NOT_IN_AGENTS
 
@@ -28,7 +31,7 @@ BELOW = {
     "handlers": {"client", "config"},
     "agent": {"io", "events", "detector"},
     "sim": {"detector", "rollout"},
-    "io": {"process", "rollout"},
+    "io": {"process", "rollout", "values"},
     "events": {"process", "rollout", "values"},
     "detector": {"process", "values"},
     "process": {"config"},
@@ -244,6 +247,14 @@ def test_pure_modules_import_only_what_is_pure() -> None:
             reached[other] = f"{reached[module]} -> {other}"
             waiting.append(other)
     assert {way: found for module, way in reached.items() if (found := find_impurities(module))} == {}
+
+
+@pytest.mark.parametrize("feature", ["serfmp.rollout", "serfmp.services", "serfmp.values"])
+def test_a_feature_names_all_its_modules_and_only_modules_that_exist(feature: str) -> None:
+    quoted = re.findall(r"`([\w.]+)`", MODULES[feature].read_text())
+    named = {name if "." in name else f"{feature}.{name}" for name in quoted}
+    assert named - MODULES.keys() == set()
+    assert {module for module in MODULES if module.startswith(f"{feature}.")} - named == set()
 
 
 def test_swim_knows_nothing_of_serf() -> None:

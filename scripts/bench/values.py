@@ -11,7 +11,7 @@ from contextlib import ExitStack, closing
 
 from scripts.bench.bench import OURS, Bench
 from serfmp.client import Client
-from serfmp.model.values import MAP_LIMIT, VALUE_LIMIT
+from serfmp.values.limits import MAP_LIMIT, VALUE_LIMIT
 from tests.harness import Agent, Sniffer, can_sniff
 from tests.harness.cluster import DEADLINE_S, wait_alive
 

@@ -22,8 +22,9 @@ from serfmp.cli.names import value_keys
 from serfmp.cli.output import accept_interrupts, complain, flush, iso_time, say, show, table, write
 from serfmp.client import AgentError, ClientError, UnsureError
 from serfmp.errors import UserError, suggestion
-from serfmp.model.values import ValueEntry, validate_key
+from serfmp.model.values import ValueEntry
 from serfmp.text.escaping import json_text, visible, visible_lines
+from serfmp.values.limits import validate_key
 
 if TYPE_CHECKING:
     from serfmp.cli.output import Plain
@@ -290,7 +291,7 @@ def _read_value(word: str) -> bytes:
     if not word.startswith("@") or word.startswith("@@"):
         return os.fsencode(word.removeprefix("@"))
     from serfmp.config.text_files import TextFileError, read_bytes, read_stream
-    from serfmp.model.values import VALUE_LIMIT
+    from serfmp.values.limits import VALUE_LIMIT
 
     path = word[1:]
     try:

@@ -16,9 +16,9 @@ from serfmp.cli.output import complain, say, show, try_flush
 from serfmp.cli.value_verdicts import explain, is_verified, summary
 from serfmp.errors import UserError
 from serfmp.model.value_status import Goal
-from serfmp.model.values import KEYS_LIMIT, MAP_LIMIT
 from serfmp.text.escaping import visible, visible_lines
 from serfmp.text.plurals import counted
+from serfmp.values.limits import KEYS_LIMIT, MAP_LIMIT
 
 if TYPE_CHECKING:
     from serfmp.cli.output import Plain

@@ -12,8 +12,8 @@ from serfmp.cli.value_verdicts import explain, is_verified, member_maps, print_s
 from serfmp.errors import UserError
 from serfmp.model.owned_tags import has_orchestration
 from serfmp.model.value_status import Goal, MemberValue, ValueState, ValueStatus
-from serfmp.model.values import CLOCK_TOLERANCE, describe_lead
 from serfmp.text.plurals import counted
+from serfmp.values.limits import CLOCK_TOLERANCE, describe_lead
 
 if TYPE_CHECKING:
     from serfmp.cli.output import Plain

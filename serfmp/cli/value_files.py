@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from serfmp.config.json_text import Json, parse_json
 from serfmp.config.text_files import TextFileError, decode_text, read_bytes, read_stream
 from serfmp.errors import UserError
-from serfmp.model.values import VALUE_LIMIT, validate_key
+from serfmp.values.limits import VALUE_LIMIT, validate_key
 
 if TYPE_CHECKING:
     from serfmp.cli.output import Plain

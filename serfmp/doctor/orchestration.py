@@ -12,10 +12,10 @@ from typing import TYPE_CHECKING, Final
 
 from serfmp.doctor.finding import Finding, Status, list_some
 from serfmp.errors import UserError, system_error_text
-from serfmp.model.values import KEYS_LIMIT, MAP_LIMIT
 from serfmp.system.files import own_user
 from serfmp.system.paths import containing_directory
 from serfmp.text.plurals import counted
+from serfmp.values.limits import KEYS_LIMIT, MAP_LIMIT
 
 if TYPE_CHECKING:
     from serfmp.client import Client

@@ -1,7 +1,17 @@
 """Rollouts as pure state machines: no sockets, files, clock or random numbers. See docs/protocol/rollouts.md.
 
-The nodes remember, and the command keeps nothing. `node` is the side of an agent, which `serfmp.events.rollouts`
-connects to a worker. `planning`, `procedures`, `inquiries`, `window`, `lookout` and `steps` are the side of the
-command, the *driver*, which `serfmp.client.rollouts` connects to an agent.
+The nodes remember, and the command, the *driver*, keeps nothing. A rollout travels in this order:
+
+1. `planning` makes the plan from the options of `serfmp.cli.rollout` and the members.
+2. `procedures` claims the nodes, runs the targets and ends the rollout, as a sequence of `steps`.
+   `serfmp.client.rollouts` sends their queries, the `messages`, through an agent.
+3. `window` gives each target its slot. `lookout` judges the health of the targets from the agent's view of the
+   `cluster`, and runs those without orchestration.
+4. `node` answers the requests on each target and on the keeper. `runs` drains, runs the handler and waits at the gate.
+   `records` stores each state first. `serfmp.events.rollouts` connects them to the first worker.
+5. `progress` collects the responses, and makes the report that `serfmp.cli.rollout_view` prints. `texts` names nodes.
+6. `inquiries` reads the records later, for the commands, `serfmp.doctor.orchestration` and
+   `serfmp.io.discovery.rollout_routes`.
+
 `serfmp.sim.rollouts` runs both sides under faults.
 """

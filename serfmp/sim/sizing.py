@@ -17,10 +17,10 @@ from typing import Final
 from serfmp.errors import InternalError
 from serfmp.model.members import MemberStatus
 from serfmp.model.requests import AwaitValueRequest, DrainRequest, Plain, QueryRequest, SetValueRequest
-from serfmp.model.values import VALUE_LIMIT
 from serfmp.services.instances import DRAIN_TAG
 from serfmp.sim.host import SimulatedHost
 from serfmp.sim.large_cluster import ACKED, LONGEST, LargeCluster, member_name
+from serfmp.values.limits import VALUE_LIMIT
 
 PAYLOAD: Final = 100
 """Bytes of an event, and of a small value."""

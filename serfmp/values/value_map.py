@@ -21,7 +21,8 @@ from typing import Annotated, Final
 
 from serfmp.bound import Bound
 from serfmp.errors import UserError
-from serfmp.model.values import KEYS_LIMIT, MAP_LIMIT, VALUE_LIMIT, ValueEntry, validate_key
+from serfmp.model.values import ValueEntry
+from serfmp.values.limits import KEYS_LIMIT, MAP_LIMIT, VALUE_LIMIT, validate_key
 from serfmp.wire.value_messages import Write, hash_write
 
 TOMBSTONES_LIMIT: Final[
@@ -30,7 +31,7 @@ TOMBSTONES_LIMIT: Final[
 """Maximum number of deleted keys that are remembered."""
 
 MERGE_FACTOR: Final[
-    Annotated[int, Bound("further entries are refused", "serfmp.values.refused", "it * 2 * model.values:MAP_LIMIT")]
+    Annotated[int, Bound("further entries are refused", "serfmp.values.refused", "it * 2 * values.limits:MAP_LIMIT")]
 ] = 4
 """Maximum factor by which merged values may exceed the limits of keys and bytes."""
 

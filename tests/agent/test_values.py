@@ -11,7 +11,7 @@ import pytest
 
 from serfmp.client import Client, ClientError
 from serfmp.doctor.orchestration import diagnose_values
-from serfmp.model.values import VALUE_LIMIT
+from serfmp.values.limits import VALUE_LIMIT
 from tests.harness import eventually, needs_serf
 from tests.harness.cluster import wait_alive
 from tests.harness.commands import run_command

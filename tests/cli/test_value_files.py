@@ -7,7 +7,7 @@ import pytest
 from serfmp.cli.value_batches import plan
 from serfmp.cli.value_files import read_value_file
 from serfmp.errors import UserError
-from serfmp.model.values import KEYS_LIMIT, MAP_LIMIT, VALUE_LIMIT
+from serfmp.values.limits import KEYS_LIMIT, MAP_LIMIT, VALUE_LIMIT
 from serfmp.values.value_map import ValueMap
 
 

@@ -5,8 +5,8 @@ from random import Random
 import pytest
 
 from serfmp.errors import UserError
-from serfmp.model.values import KEYS_LIMIT, MAP_LIMIT, VALUE_LIMIT, validate_key
 from serfmp.values import value_map
+from serfmp.values.limits import KEYS_LIMIT, MAP_LIMIT, VALUE_LIMIT, validate_key
 from serfmp.values.value_map import TOMBSTONES_LIMIT, ValueMap, in_parts, read_entry
 
 CLOCK = 1_700_000_000_000

@@ -13,8 +13,9 @@ from typing import Annotated, Final
 
 from serfmp.bound import Bound
 from serfmp.detector.swim.context import Context
-from serfmp.model.values import CLOCK_TOLERANCE, ValueEntry, describe_lead
+from serfmp.model.values import ValueEntry
 from serfmp.text.plurals import and_more
+from serfmp.values.limits import CLOCK_TOLERANCE, describe_lead
 from serfmp.values.value_map import ValueMap
 
 LOG_INTERVAL: Final = 60.0

@@ -23,7 +23,7 @@ from serfmp.detector.values.writes import ValueWrites
 from serfmp.errors import UserError
 from serfmp.model.requests import AwaitValueRequest, HandledValuesRequest, RequestId
 from serfmp.model.value_status import Goal, MemberValue, ValueState, ValueStatus
-from serfmp.model.values import validate_key
+from serfmp.values.limits import validate_key
 from serfmp.values.value_map import ValueMap
 from serfmp.wire.value_messages import ValuesConfirm, ValuesStatus, ValuesStatusRequest
 

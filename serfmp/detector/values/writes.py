@@ -32,7 +32,7 @@ WRITE_RATE: Final[Annotated[int, Bound("further writes wait")]] = 10
 """Maximum number of writes of retained values per second on one agent."""
 
 QUEUED_LIMIT: Final[
-    Annotated[int, Bound("the write is refused", "serfmp.values.write_refused", "it * model.values:VALUE_LIMIT")]
+    Annotated[int, Bound("the write is refused", "serfmp.values.write_refused", "it * values.limits:VALUE_LIMIT")]
 ] = 200
 """Maximum number of writes of retained values that wait for their turn. The last is done before its client gives up."""
 

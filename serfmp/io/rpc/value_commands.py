@@ -15,8 +15,8 @@ from serfmp.io.rpc.subscriptions import ChangeQueue
 from serfmp.model.requests import AwaitValueRequest, SetValueRequest
 from serfmp.model.rpc_commands import MEMBER_VALUE, UNSURE, VALUE, WAIT_LIMIT_S
 from serfmp.model.value_status import Goal, ValueStatus
-from serfmp.model.values import validate_key
 from serfmp.process.packing import pack
+from serfmp.values.limits import validate_key
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping

@@ -2,7 +2,7 @@
 
 from serfmp.detector.effects import SendPacket
 from serfmp.model.requests import SetValueRequest
-from serfmp.model.values import VALUE_LIMIT
+from serfmp.values.limits import VALUE_LIMIT
 from tests.detector.values.test_retained import ask, start, values
 
 

@@ -1,0 +1,48 @@
+"""What a write must keep to: the form of keys, the sizes, and the lead of a version over the clock."""
+
+from __future__ import annotations
+
+import re
+from typing import Annotated, Final
+
+from serfmp.bound import Bound
+from serfmp.errors import UserError
+from serfmp.text.plurals import counted
+
+KEY_LIMIT: Final[Annotated[int, Bound("the write is refused")]] = 128
+"""Maximum number of bytes of the key of a retained value."""
+
+VALUE_LIMIT: Final[Annotated[int, Bound("the write is refused")]] = 64 * 1024
+"""Maximum number of bytes of a retained value."""
+
+KEYS_LIMIT: Final[Annotated[int, Bound("a write of a new key is refused")]] = 1024
+"""Maximum number of keys with a retained value."""
+
+MAP_LIMIT: Final[Annotated[int, Bound("a write that adds bytes is refused")]] = 1024 * 1024
+"""Maximum number of bytes of all retained values, without their keys."""
+
+CLOCK_TOLERANCE: Final = 60_000
+"""Milliseconds by which a version may be ahead of the local clock without a warning."""
+
+_PART: Final = r"(?!\.\.?(?:/|\Z))[A-Za-z0-9_.:@+-]+"
+_KEY: Final = rf"(?!-){_PART}(?:/{_PART})*"
+
+
+def validate_key(key: str) -> None:
+    """Raise `UserError` for an invalid key. A valid one is safe as a relative file name and in a URL."""
+    if len(key) > KEY_LIMIT:
+        raise UserError(f"the key has {len(key)} characters; the maximum is {KEY_LIMIT}")
+    if not re.fullmatch(_KEY, key):
+        raise UserError(
+            f"{key!r} is not a valid key: use letters, digits and _.:@+- in parts between slashes, as in app/config; "
+            "no part may be empty, '.' or '..', and the key must not begin with '-'"
+        )
+
+
+def describe_lead(milliseconds: int) -> str:
+    """Return how far a version is ahead of the clock, such as `3 hours in the future`."""
+    minutes = round(milliseconds / 60_000)
+    for unit, length in ("day", 24 * 60), ("hour", 60):
+        if minutes >= 2 * length:
+            return f"{round(minutes / length)} {unit}s in the future"
+    return f"{counted(minutes, 'minute')} in the future"

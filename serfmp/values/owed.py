@@ -1,0 +1,124 @@
+"""Decides which runs a handler for `value:PREFIX` owes, in which order, and what the state of a write is meanwhile.
+
+Values are state, not history. A handler owes a run for each matching key whose present entry it has not handled
+(`serfmp.values.handled`). So a newcomer handles all keys, and versions in between are skipped.
+
+A key whose run fails waits for a growing pause, and does not delay other keys. An *old delete* is that of a key which
+the handler has never handled. There may be thousands, and they arrive first, so they wait until the agent is sure of
+its map and the handler has nothing else to do.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from typing import Final
+
+from serfmp.backoff import doubled
+from serfmp.model.events import ValueChanged
+from serfmp.model.handler_specs import HandlerSpec
+from serfmp.model.value_status import ValueState
+from serfmp.model.values import ValueEntry
+from serfmp.values.handled import HandledWrites
+
+FIRST_PAUSE: Final = 1.0
+"""Seconds until a failed run is repeated. They double with each further failure of the key."""
+
+LONGEST_PAUSE: Final = 300.0
+"""Maximum seconds until a failed run is repeated."""
+
+_WORST_FIRST: Final = (ValueState.FAILED, ValueState.PENDING, ValueState.UNKNOWN, ValueState.APPLIED)
+
+
+@dataclass(frozen=True, slots=True)
+class _Failure:
+    pause: float
+    report: str
+
+
+class OwedRuns:
+    """The keys for which one handler may owe a run. `entries` is the present map."""
+
+    def __init__(self, spec: HandlerSpec, entries: Mapping[str, ValueEntry], handled: HandledWrites) -> None:
+        self.spec = spec
+        self._entries = entries
+        self._handled = handled
+        # Dicts serve as ordered sets. They hold keys and no entries, so that a run gets the entry of its own time.
+        self._due: dict[str, None] = {}
+        self._old_deletes: dict[str, None] = {}
+        self._failures: dict[str, _Failure] = {}
+
+    def queue_all(self, ordered: Iterable[ValueEntry]) -> None:
+        """Replace the queue by the result of `in_handling_order`. Keys that have failed keep their pause."""
+        self._due = dict.fromkeys(entry.key for entry in ordered if entry.key not in self._failures)
+
+    def queue(self, key: str) -> None:
+        """Queue a key that has changed, or whose pause has ended."""
+        self._old_deletes.pop(key, None)
+        self._due[key] = None
+
+    def take_next(self, *, is_sure: bool) -> ValueEntry | None:
+        """Return the entry for the next run, if one is due. `is_sure`: whether the agent has compared its map."""
+        while self._due:
+            entry = self._take_owed(self._due)
+            if entry is None:
+                continue
+            is_old_delete = entry.value is None and self._handled.last(self.spec.identity, entry.key) is None
+            if not is_old_delete:
+                return entry
+            self._old_deletes[entry.key] = None
+        while self._old_deletes and is_sure:
+            entry = self._take_owed(self._old_deletes)
+            if entry is not None:
+                return entry
+        return None
+
+    def note_failure(self, key: str, report: str) -> float:
+        """Record that the run for the present entry has failed. Return the seconds after which to `queue` the key."""
+        last = self._failures.get(key)
+        pause = FIRST_PAUSE if last is None else doubled(last.pause, LONGEST_PAUSE)
+        self._failures[key] = _Failure(pause, report)
+        return pause
+
+    def forget_failures(self, key: str) -> None:
+        """Let the pauses of a key begin again, after a success or a new write."""
+        self._failures.pop(key, None)
+
+    def find_state(self, entry: ValueEntry, *, is_running: bool) -> tuple[ValueState, str]:
+        """Return what the handler has done with the present entry of a key, and the reason."""
+        if self._is_handled(entry):
+            return ValueState.APPLIED, ""
+        name = public_name(self.spec)
+        if entry.key in self._failures:
+            return ValueState.FAILED, f"{name} has failed: {self._failures[entry.key].report}"
+        return ValueState.PENDING, f"{name} {'runs' if is_running else 'is queued'}"
+
+    def _take_owed(self, keys: dict[str, None]) -> ValueEntry | None:
+        """Remove the first key. Return its entry if the handler owes a run for it."""
+        key = next(iter(keys))
+        del keys[key]
+        entry = self._entries.get(key)
+        if entry is None or self._is_handled(entry) or not self.spec.runs(ValueChanged(entry)):
+            return None
+        return entry
+
+    def _is_handled(self, entry: ValueEntry) -> bool:
+        # By the hash, because two writes can have one version.
+        return self._handled.last(self.spec.identity, entry.key) == entry.digest
+
+
+def in_handling_order(entries: Iterable[ValueEntry]) -> list[ValueEntry]:
+    """Return the values in the order of their versions, and then the deleted keys."""
+    return sorted(entries, key=lambda entry: (entry.value is None, entry.rank))
+
+
+def public_name(spec: HandlerSpec) -> str:
+    """Return what other members may learn about a handler. Its command may contain secrets."""
+    return f"handler {spec.name}" if spec.name else "a handler"
+
+
+def worst_state(states: list[tuple[ValueState, str]]) -> tuple[ValueState, str]:
+    """Return the state of a write on this node, from its state and reason for each of its handlers."""
+    if not states:
+        return ValueState.STORED, "it has no handler"
+    return min(states, key=lambda found: _WORST_FIRST.index(found[0]))
