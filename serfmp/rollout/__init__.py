@@ -5,8 +5,8 @@ The nodes remember, and the command, the *driver*, keeps nothing. A rollout trav
 1. `planning` makes the plan from the options of `serfmp.cli.rollout` and the members.
 2. `procedures` claims the nodes, runs the targets and ends the rollout, as a sequence of `steps`.
    `serfmp.client.rollouts` sends their queries, the `messages`, through an agent.
-3. `window` gives each target its slot. `lookout` judges the health of the targets from the agent's view of the
-   `cluster`, and runs those without orchestration.
+3. `window` gives each target its `slot`. `lookout` judges the health of the targets from the agent's view of the
+   `cluster`, and `untagged` runs those without orchestration.
 4. `node` answers the requests on each target and on the keeper. `runs` drains, runs the handler and waits at the gate.
    `records` stores each state first. `serfmp.events.rollouts` connects them to the first worker.
 5. `progress` collects the responses, and makes the report that `serfmp.cli.rollout_view` prints. `texts` names nodes.

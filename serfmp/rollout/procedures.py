@@ -28,9 +28,10 @@ from serfmp.rollout.messages import (
     unpack_plan,
 )
 from serfmp.rollout.progress import RolloutOutcome, RolloutProgress, RolloutStatus
+from serfmp.rollout.slot import POLL
 from serfmp.rollout.steps import Gather, Procedure, Wait
 from serfmp.rollout.texts import grouped, names
-from serfmp.rollout.window import POLL, RolloutWindow
+from serfmp.rollout.window import RolloutWindow
 
 _HOLDER: Final = re.compile(r"(?s)(holds|still runs) '.*' for rollout ([0-9a-f]{8}); ")
 """The refusal of a node whose name is held. It is read from the text, because nodes of level 0 send nothing else."""

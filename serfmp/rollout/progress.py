@@ -161,7 +161,10 @@ class RolloutProgress:
         self.levels[node] = max(reply.level, self.levels.get(node, 0))
         self.verdict = self.verdict or reply.verdict
         self.pause = max(filter(None, [self.pause, reply.pause]), default=None)
-        (self._driven.add if reply.is_driven else self._driven.discard)(node)
+        if reply.is_driven:
+            self._driven.add(node)
+        else:
+            self._driven.discard(node)
         self._disk_errors.pop(node, None)
         if reply.disk_error:
             self._disk_errors[node] = reply.disk_error
@@ -208,7 +211,8 @@ class RolloutProgress:
         for position, target in enumerate(self.plan.targets):
             if not missing:
                 return position
-            missing -= target not in self.skip and not self._has_proved_nothing(target)
+            if target not in self.skip and not self._has_proved_nothing(target):
+                missing -= 1
         return len(self.plan.targets)
 
     def mark_pause(self, position: int) -> None:

@@ -10,6 +10,7 @@ from serfmp.rollout.lookout import Lookout
 from serfmp.rollout.node import RolloutNode
 from serfmp.rollout.progress import RolloutProgress
 from serfmp.rollout.runs import OwnRuns
+from serfmp.rollout.untagged import UntaggedTargets
 from serfmp.rollout.window import RolloutWindow
 from serfmp.sim.invariants import BrokenError
 from serfmp.sim.rollouts import RolloutHistory, main
@@ -54,7 +55,7 @@ RULES = {
         "            return True\n        match",
         "once",
     ),
-    "only the winner sends the query": (RolloutWindow._has_won, "mark.token == self._host.token and ", "", "once"),
+    "only the winner sends the query": (UntaggedTargets._has_won, "mark.token == self._host.token and ", "", "once"),
     "the keeper waits for the timeout": (RolloutNode._watch, "self._host.now() + seconds", "0", "window|alone"),
     "the order is fixed": (
         RolloutWindow.__init__,
@@ -70,8 +71,8 @@ RULES = {
     ),
     "a resumed run keeps its slot": (RolloutWindow.advance, "self._stored(target) in ACTIVE", "False", "window|budget"),
     "others wait for the canaries": (RolloutWindow._has_room, " and not waits_for_canary", "", "window"),
-    "a failed canary stops": (RolloutWindow._check_failures, "if failed and", "if False and", "window|soak"),
-    "the budget stops": (RolloutWindow._check_failures, "> self._plan.max_failures:", "> 99:", "budget"),
+    "a failed canary stops": (RolloutWindow._judge_failures, "if canaries:", "if False:", "window|soak"),
+    "the budget stops": (RolloutWindow._judge_failures, "> self._plan.max_failures:", "> 99:", "budget"),
     "a silent node stops": (RolloutWindow._is_closed, "self._halt(f", "str(f", "window|budget|soak"),
     "polls after a halt start nothing": (RolloutWindow._poll_request, "if self.is_halted", "if False", "budget"),
     "all claims come first": (procedures._claim, "return not refused", "return True", "alone"),

@@ -1,0 +1,42 @@
+"""What a driver knows about a target that is in the window, and how often it asks about it."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+from typing import Final
+
+from serfmp.rollout.messages import HOLD, RunState
+
+POLL: Final = 0.5
+"""Minimum seconds between two polls."""
+
+POLL_AGAIN: Final = HOLD - POLL - 0.2
+"""Seconds after which a running target is due again. Its last request is still open then, so no end is noticed late."""
+
+DUE: Final = -math.inf
+"""The value of `Slot.asked_at` with which a target is part of the next query."""
+
+
+@dataclass(slots=True)
+class Slot:
+    """A place in the window. Times are seconds of the driver's monotonic clock."""
+
+    target: str
+    position: int
+    """Index of the target in the plan."""
+    state: RunState
+    """The state to which `since` refers."""
+    since: float
+    asked_at: float = DUE
+    """When the last request was sent to the target or its keeper."""
+    started_at: float = -math.inf
+    """When the target was last sent something that can start it."""
+    won_at: float = -math.inf
+    """When the last mark was sent that won an untagged target."""
+    gate_at: float | None = None
+    """When the health gate of an untagged target began."""
+    judged_at: float = -math.inf
+    """When that gate was last judged."""
+    is_idle: bool = False
+    """Whether the target has not started, and none of this driver's requests can start it any more."""
