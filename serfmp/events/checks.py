@@ -88,7 +88,7 @@ class Checks:
         self._services: dict[str, _Service] = {}
         """The services that have checks, by name."""
         self._numbers = itertools.count(-1, -1)
-        """Numbers of invocations, apart from those of the ledger."""
+        """Numbers of invocations. They are negative, because the runner also has those of the ledger."""
         self._is_asking = False
         self._needs_report = False
         self._is_asking_holds = False
@@ -96,6 +96,7 @@ class Checks:
         self.on_result: list[Callable[[], None]] = []
         """Called after each result."""
         self._loop.call_every(RENEWAL_PERIOD, self._report_soon)
+        # For as long as a service is down after a fall. `HOLD_POLL` covers only the times in which a moment matters.
         self._loop.call_every(RENEWAL_PERIOD, self._ask_holds)
         child.reporter.before_metrics.append(self._before_metrics)
 
@@ -104,8 +105,10 @@ class Checks:
         old, self._services = self._services, {}
         for spec in services:
             if spec.checks:
-                is_kept = spec.name in old and old[spec.name].port == spec.port
-                service = old.pop(spec.name) if is_kept else _Service(spec.port, ServiceHealth())
+                if spec.name in old and old[spec.name].port == spec.port:
+                    service = old.pop(spec.name)
+                else:  # a result for another port says nothing
+                    service = _Service(spec.port, ServiceHealth())
                 self._services[spec.name] = service
                 self._configure_service(service, spec)
         for service in old.values():
@@ -172,12 +175,14 @@ class Checks:
             if text in earlier:
                 check = earlier[text]
             elif gone:
+                # An edited check, such as one with another path. It keeps its state until its own results change it.
                 check = gone.pop(0)
             else:
                 status = CheckStatus(spec.name, spec.port, text, is_passing=False)
                 check = _Check(wanted, CheckHealth(wanted.timing), service.health, status)
             service.checks.append(check)
             check.status = structs.replace(check.status, check=text)
+            # A reload does not disturb the rhythm or the run of a check that it has not changed.
             if check.timer is None or check.spec != wanted:
                 check.spec, check.health.timing = wanted, wanted.timing
                 self._restart(check)
@@ -210,7 +215,9 @@ class Checks:
             self._start(check)
             return
         check.is_due = True
-        if check.deadline is None and now > check.began + timing.timeout + 2 * CHECK_GRACE:
+        # The runner has sent SIGTERM at the timeout and SIGKILL one grace period later. The second is for the exit.
+        is_unkillable = now > check.began + timing.timeout + 2 * CHECK_GRACE
+        if check.deadline is None and is_unkillable:
             self._record(check, f"the last run cannot be killed (pid {check.run.pid})", check.run.progress())
 
     def _start(self, check: _Check) -> None:
@@ -222,29 +229,34 @@ class Checks:
             check.follow_up.cancel()
         try:
             check.run = self._runner.start(invocation, partial(self._on_end, check))
+        # A handler would wait for the end of a shortage. A check fails, or its service would pass unverified.
         except (ShortageError, StartError) as error:
             self._record(check, str(error), Result())
         else:
+            # The runner stops the run at the same time, but reports only when its process has ended.
             check.deadline = self._loop.call_later(
                 check.spec.timing.timeout, partial(self._on_timeout, check, check.run)
             )
 
     def _takes_result(self, check: _Check) -> bool:
-        """Return True only once for each run."""
-        deadline, check.deadline = check.deadline, None
-        if deadline is not None:
-            deadline.cancel()
-        return deadline is not None
+        """Return True only once for each run: of its end, its timeout and its cancellation, the first one counts."""
+        if check.deadline is None:
+            return False
+        check.deadline.cancel()
+        check.deadline = None
+        return True
 
     def _on_timeout(self, check: _Check, run: Run) -> None:
         check.deadline = None
-        self._record(check, f"timed out after {check.spec.timing.timeout:g} s", run.progress())
+        self._record(check, _describe_timeout(check), run.progress())
 
     def _on_end(self, check: _Check, result: Result) -> None:
         check.run = None
         if self._takes_result(check):
-            timeout = f"timed out after {check.spec.timing.timeout:g} s{result.error and f': {result.error}'}"
-            self._record(check, timeout if result.timed_out else result.reason, result)
+            error = result.reason
+            if result.timed_out:  # the runner's timer was just ahead of `deadline`
+                error = _describe_timeout(check) + (f": {result.error}" if result.error else "")
+            self._record(check, error, result)
             if check.health.wants_follow_up(was_refused=result.was_refused):
                 check.follow_up = self._loop.call_later(FOLLOW_UP, partial(self._start, check))
         if check.is_due:
@@ -292,12 +304,13 @@ class Checks:
             self._publish_change(check)
 
     def _publish_change(self, check: _Check) -> None:
+        # Before its first result a check counts as failing, which is no news.
         if not check.health.has_result or check.health.is_passing == check.published:
             return
         status, counters = self._row(check), self._child.metrics.counters
         check.published = status.is_passing
         counters["serfmp.checks.changes"] += 1
-        counters["serfmp.checks.held"] += bool(status.held_for)
+        counters["serfmp.checks.held"] += 1 if status.held_for else 0  # adding 0 makes the metric appear
         self._child.reporter.publish("check.changed", structs.asdict(status))
         if status.is_passing:
             return
@@ -315,6 +328,7 @@ class Checks:
         now = self._loop.clock()
         falls = {name: service.health.fell_at for name, service in self._services.items()}
         ages = {name: now - fell_at for name, fell_at in falls.items() if fell_at is not None}
+        # One question at a time, as in `_report`.
         if ages and not self._is_asking_holds:
             self._is_asking_holds = True
             self._detector.ask(HoldRequest(ages), partial(self._on_holds_answer, set(ages)))
@@ -324,11 +338,13 @@ class Checks:
         if self._hold_timer is not None:
             self._hold_timer.cancel()
         now = self._loop.clock()
+        # A reload may have removed a service since the question.
         for name in asked & self._services.keys():
             service = self._services[name]
             if name not in (excused or ()):
-                self._update(service)
+                self._update(service)  # the hold stands, but its time may be over
             elif all(check.is_passing or check.has_recovered for check in service.health.checks):
+                # The release would bring the service back, so the other held instances get their time.
                 self._loop.call_later(RELEASE_DELAY, partial(self._release, service.health))
             else:
                 self._release(service.health)
@@ -343,6 +359,7 @@ class Checks:
 
     def _report_soon(self) -> None:
         """Report all states in one request at the end of the iteration."""
+        # Without checked services there is no lease to renew.
         if self._services and not self._needs_report:
             self._needs_report = True
             self._loop.call_before_wait(self._report)
@@ -352,8 +369,9 @@ class Checks:
         if self._is_asking or not self._needs_report:
             return
         self._is_asking, self._needs_report = True, False
-        known = {name: service.health.is_passing for name, service in self._services.items()}
-        passing, failing = (tuple(name for name in known if known[name] is state) for state in (True, False))
+        # A service without a result is in neither list, so that the detector goes on waiting for it.
+        passing = tuple(name for name, service in self._services.items() if service.health.is_passing is True)
+        failing = tuple(name for name, service in self._services.items() if service.health.is_passing is False)
         self._detector.ask(HealthRequest(passing, failing, LEASE), self._on_answer)
 
     def _on_answer(self, _value: None, _error: str) -> None:
@@ -377,6 +395,10 @@ def _unique_texts(checks: tuple[CheckSpec, ...]) -> list[str]:
         seen[check.text] += 1
         texts.append(check.text if seen[check.text] == 1 else f"{check.text} ({seen[check.text]})")
     return texts
+
+
+def _describe_timeout(check: _Check) -> str:
+    return f"timed out after {check.spec.timing.timeout:g} s"
 
 
 def _prefix(check: _Check) -> str:
