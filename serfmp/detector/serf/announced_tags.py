@@ -92,6 +92,7 @@ class AnnouncedTags:
             self._file.mark_changed()
         if self.tags != config.tags:
             context.effects.append(TagsChanged(self.tags))
+        # Only the first detector of an agent. A later one has the leases from the journal.
         if saved.services is None:
             self._start_checks(files.get(CHECKS_FILE))
         self._expire_leases()
@@ -104,6 +105,7 @@ class AnnouncedTags:
         config = self._context.config
         is_drained = self._is_node_drained()
         tags = derive_tags(self.tags, self.services, config.orchestration, passing=self._leases, is_drained=is_drained)
+        # A service that waits for its first result keeps its former tag. A drain overrides that.
         if not is_drained and not self._swim.local.is_held:
             for name, former in self._awaited.items():
                 del tags[TAG_PREFIX + name]
@@ -128,6 +130,7 @@ class AnnouncedTags:
         if self.drains:
             owned[DRAIN_TAG] = "serfmp undrain"
         for key in sorted(touched & owned.keys()):
+            # The operator may still delete a tag of their own whose key the agent claims.
             if key in tags or key not in self.tags:
                 raise UserError(f"the agent sets the tag {key} itself; change it with {owned[key]}")
         validate_room(tags, services, config.orchestration, config.serf_protocol, is_drained=bool(self.drains))
@@ -139,11 +142,15 @@ class AnnouncedTags:
         if tags != self.tags:
             self._context.effects.append(TagsChanged(tags))
         former = derive_tags(self.tags, self.services, orchestration=False, passing=self._leases, is_drained=False)
-        awaited = {
-            service.name: self._awaited.get(service.name, former.get(TAG_PREFIX + service.name))
-            for service in services
-            if service.is_checked and (service not in self.services or service.name in self._awaited)
-        }
+        awaited: dict[str, str | None] = {}
+        for service in services:
+            if not service.is_checked:
+                continue
+            if service.name in self._awaited:
+                # A second reload before the result. `former` has the service as down, which was never announced.
+                awaited[service.name] = self._awaited[service.name]
+            elif service not in self.services:
+                awaited[service.name] = former.get(TAG_PREFIX + service.name)
         for service in self.services:
             if service not in services:  # a result for another port says nothing
                 self._set_lease(service.name, None)
@@ -173,7 +180,8 @@ class AnnouncedTags:
 
     def _start_checks(self, file: bytes | None) -> None:
         """Restore the services that passed before a restart. Hold the first announcement for the other checks."""
-        context, passing = self._context, set()
+        context = self._context
+        passing: set[tuple[str, int]] = set()
         if file:
             passing = decode_passing(context, file)
             self._checks_file.mark_changed()  # emptied, because the agent after this one must not use it again
@@ -182,12 +190,14 @@ class AnnouncedTags:
             if (service.name, service.port) in passing:
                 self._set_lease(service.name, context.now + RESTORED_LEASE)
         if unknown := [service.name for service in checked if service.name not in self._leases]:
+            # Announcing them as down would take a healthy service out of every balancer until its first result.
             self._swim.local.is_held = True
             limit = min(FIRST_RESULT_TIME, HOLD_SHARE * context.profile.stream_timeout)
             self._await_results(dict.fromkeys(unknown), limit)
 
     def _await_results(self, awaited: dict[str, str | None], seconds: float) -> None:
         def give_up() -> None:
+            # Without a lease, these services are announced as down.
             self._awaited.clear()
             self._plan_update()
 
@@ -205,6 +215,7 @@ class AnnouncedTags:
             done()
 
     def _set_lease(self, name: str, end: float | None) -> None:
+        # In the journal, so that the next detector announces the same tags.
         self._context.changes["lease", name] = end
         if end is None:
             self._leases.pop(name, None)
@@ -228,13 +239,17 @@ class AnnouncedTags:
         """Begin or end a drain. Raise `UserError` before any change."""
         context, config = self._context, self._context.config
         drained = [drain.service for drain in self.drains.values()]
-        if request.service and (request.drain or not request.owner) and request.service not in drained:
+        # A mistyped name must not succeed. But a drain can be ended after a reload has removed its service, and the
+        # undrain of a rollout is never refused, because the worker repeats it until it works.
+        is_rollout_ending = bool(request.owner) and not request.drain
+        if request.service and request.service not in drained and not is_rollout_ending:
             self._require_offered(request.service)
         if request.drain:
             if len(request.reason) > REASON_LIMIT:
                 raise UserError(f"the reason has {len(request.reason)} characters; the maximum is {REASON_LIMIT}")
             validate_room(self.tags, self.services, config.orchestration, config.serf_protocol, is_drained=True)
             new = Drain(request.owner, request.reason, context.wall_time(), request.service)
+            # A repeated drain keeps its time, and also its reason unless it gives another.
             present = self.drains.get(new.key, new)
             self._set_drain(new.key, replace(present, reason=request.reason or present.reason))
             context.log("INFO", "agent", f"Draining {_subject(request.service)}{_describe(request.reason)}")
@@ -243,27 +258,45 @@ class AnnouncedTags:
                 scope = f" of {_subject(drain.service)}" if drain.service else ""
                 context.log("INFO", "agent", f"Ending the drain{scope}{_describe(drain.reason)}")
                 self._set_drain(drain.key, None)
-        results: list[str] = []
-
-        def end_step(error: str = "") -> None:
-            """Answer when both the announcement and the write have ended."""
-            results.append(error)
-            if len(results) == 2:
-                state = "drained" if self.drains else "not drained"
-                failure = f"the node is {state}, but a restart may undo that: state_dir cannot be written: "
-                context.effects.append(Answer(id, None, failure + max(results) if any(results) else ""))
-
-        self._after_update.append(end_step)
-        self._plan_update()
         # Without any drain there is nothing to store, unless the end of the last one could not be written.
-        if config.has_state_dir and (drained or self.drains or self._file.error or not request.owner):
-            context.changes["wrote_drains"] = True
-            self._file.store(end_step)
+        may_differ = bool(drained or self.drains or self._file.error)
+        self._finish_drain_request(id, must_store=config.has_state_dir and (may_differ or not request.owner))
+
+    def _finish_drain_request(self, id: RequestId, *, must_store: bool) -> None:
+        """Announce and store the drains at the same time. Answer when both have ended, in either order."""
+        is_announced = False
+        write_error: str | None = None  # None while the write is in progress
+
+        def on_announced() -> None:
+            nonlocal is_announced
+            is_announced = True
+            answer_if_done()
+
+        def on_stored(error: str) -> None:
+            nonlocal write_error
+            write_error = error
+            answer_if_done()
+
+        def answer_if_done() -> None:
+            if not is_announced or write_error is None:
+                return
+            error = ""
+            if write_error:
+                state = "drained" if self.drains else "not drained"
+                error = f"the node is {state}, but a restart may undo that: state_dir cannot be written: {write_error}"
+            self._context.effects.append(Answer(id, None, error))
+
+        self._after_update.append(on_announced)
+        self._plan_update()
+        if must_store:
+            self._context.changes["wrote_drains"] = True
+            self._file.store(on_stored)
         else:
-            end_step()
+            on_stored("")
 
     def _require_offered(self, service: str) -> None:
         offered = {one.name for one in self.services}
+        # Services that the operator has written as tags can be drained, too.
         offered |= {instance.service for instance in read_instances("", "", "alive", self.tags)}
         if service not in offered:
             raise UserError(f"this node offers no service {service!r}{suggestion(service, offered)}")
@@ -286,14 +319,17 @@ class AnnouncedTags:
 
     def _plan_update(self) -> None:
         self._update_timer.cancel()
-        is_changed = self.encode() != self._swim.local.meta
-        self._update_timer = self._context.timers.at(
-            max(self._context.now, self._next_update if is_changed else 0.0), self._update
-        )
+        due = self._context.now
+        # Only a change waits for the interval. A drain that changes no tag is answered at once.
+        if self.encode() != self._swim.local.meta:
+            due = max(due, self._next_update)
+        self._update_timer = self._context.timers.at(due, self._update)
 
     def _update(self) -> None:
+        # Encoded only now: a service that has gone down and up again within the interval costs no gossip.
         meta = self.encode()
         if self._swim.local.is_held:
+            # On a drained node no result can change a tag, so there is nothing to wait for.
             if self._is_node_drained() or not self._awaited:
                 self._next_update = self._context.now + UPDATE_INTERVAL
                 self._swim.membership.end_hold(meta)
@@ -307,9 +343,11 @@ class AnnouncedTags:
 
 def _is_ended_by(drain: Drain, request: DrainRequest) -> bool:
     """Return whether a request ends a drain. A rollout of one service also ends its name's drain of the whole node."""
-    if not request.owner:
-        return request.service in {"", drain.service}
-    return drain.owner == request.owner and (not request.service or drain.service in {"", request.service})
+    if not request.owner:  # the operator ends the drains of all owners
+        return not request.service or drain.service == request.service
+    if drain.owner != request.owner:
+        return False
+    return not request.service or not drain.service or drain.service == request.service
 
 
 def _subject(service: str) -> str:
