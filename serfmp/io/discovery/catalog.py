@@ -35,6 +35,7 @@ _SHARED_TAGS: Final = 512
 
 _PRIME: Final = 2**128 - 159
 _FACTOR: Final = 0x9E3779B97F4A7C15F39CC0605CEDC835
+"""Modulus and multiplier of `scatter`."""
 
 
 class CatalogNode(Struct, eq=False):
@@ -67,6 +68,7 @@ class Listing(Struct, eq=False):
     remembered: Remembered | None = None
     """Set if the instance is that of a remembered member."""
     views: dict[str, bytes] = field(default_factory=dict)
+    """Its encoded forms (`list_views`). They are never invalidated: a change replaces the whole listing."""
 
     @property
     def is_passing(self) -> bool:
@@ -97,7 +99,10 @@ class ListedService(Struct, eq=False):
     def choose(self, node: str) -> Listing | None:
         """Return the listing of a node that belongs into the answer."""
         known, old = self.known.get(node), self.remembered.get(node)
-        if old is None or old.remembered is None or (known is not None and known.host.label):
+        if old is None or old.remembered is None:
+            return known
+        # Only a living member has a label. What it announces itself, even that it is down, outweighs the memory.
+        if known is not None and known.host.label:
             return known
         return old if stands_in(old.remembered, old.instance, has_passing=bool(self.passing)) else known
 
@@ -129,12 +134,15 @@ class Catalog:
         self.on_outlook: list[Callable[[], None]] = []
         self._clock = clock
         self._last_index = 0
-        self.hosts_index = self.services_index = self._absent_index = self.next_index()
+        self.hosts_index = self.services_index = self.next_index()
+        self._absent_index = self.services_index
+        """The index that all services without instances share, so that names which clients ask for take no memory."""
         self._displaced: dict[str, set[str]] = {}
         """For a label that several members want: the names of those that have a second label."""
 
     def next_index(self) -> int:
         """Return an index that is higher than all earlier ones."""
+        # Several changes in one millisecond, or a clock that is set back, still give a higher index.
         self._last_index = max(self._last_index + 1, int(self._clock() * 1000))
         return self._last_index
 
@@ -144,12 +152,18 @@ class Catalog:
 
     def select(self, service: str | None, *, passing: bool = False) -> list[Listing]:
         """Return the listings of one service or of all, sorted by service and node."""
-        names = sorted(self.services) if service is None else [service] if service in self.services else []
+        if service is None:
+            names = sorted(self.services)
+        elif service in self.services:
+            names = [service]
+        else:
+            return []
         return list(chain.from_iterable(self.services[name].select(passing=passing) for name in names))
 
     def may_deny(self, service: str | None) -> bool:
         """Return whether an answer without instances of this service, or of any, can be trusted."""
-        return may_deny(self.outlook, is_known=service in self.services if service else bool(self.services))
+        is_known = service in self.services if service else bool(self.services)
+        return may_deny(self.outlook, is_known=is_known)
 
     def set_outlook(self, outlook: Outlook) -> None:
         """Store how sure the agent is."""
@@ -159,19 +173,18 @@ class Catalog:
 
     def remember(self, name: str, row: Remembered | None) -> None:
         """Add or replace a remembered member, or remove it if `row` is None."""
-        old, listings = self._remembered.pop(name, None), {}
+        old = self._remembered.pop(name, None)
         if old is not None:
             del self.remembered_by_label[old.label]
-        if row is not None and (host := _make_host(row.member)).address:
-            host.label = zone_label(name)
-            while (holder := self.by_label.get(host.label) or self.remembered_by_label.get(host.label)) is not None:
-                if holder.member.name == name:
-                    break
-                host.label = second_label(name, host.label)
+        listings: dict[str, Listing] = {}
+        host = None if row is None else _make_host(row.member)
+        if host is not None and host.address:
+            host.label = self._find_unused_label(name)
             self._remembered[name] = self.remembered_by_label[host.label] = host
             listings = {one.service: Listing(one, host, self._order(name), row) for one in _instances(host)}
             host.services = tuple(listings)
-        for service_name in sorted({*listings, *(old.services if old else ())}):
+        former_services = old.services if old is not None else ()
+        for service_name in sorted({*listings, *former_services}):
             _put(self._service(service_name).remembered, name, listings.get(service_name))
             self._publish(service_name, [name])
 
@@ -208,6 +221,7 @@ class Catalog:
                 self.by_address.setdefault(new.address, []).append(new)
                 self._claim(new, zone_label(name))
         if old is not None and old.label:
+            # Only after the claim above: a member that stays alive gets its label back, and no other is relabeled.
             self._pass_on_label(old.label)
             self._pass_on_label(zone_label(name))
         self.hosts_index = self.next_index()
@@ -222,6 +236,8 @@ class Catalog:
             is_same = old is not None and _describe(old) == _describe(new)
             for instance in instances:
                 known = self.services[instance.service].known.get(name) if instance.service in self.services else None
+                # No answer for this service changes, as when another service of the member went down. Keeping the
+                # listing keeps its views and the index, so no blocking query returns.
                 if is_same and known is not None and known.instance == instance:
                     known.host = new
                 else:
@@ -231,44 +247,67 @@ class Catalog:
                 self._list(service, name, None)
 
     def _order(self, node: str) -> int:
+        # The local name is part of it, so that clients of different agents get different instances first.
         return scatter(f"{self.local}\0{node}")
 
     def _service(self, name: str) -> ListedService:
-        return self.services.get(name) or self.services.setdefault(name, ListedService(self._absent_index))
+        if name not in self.services:
+            # To clients the service is still absent, until `_publish` puts a listing into its answer.
+            self.services[name] = ListedService(self._absent_index)
+        return self.services[name]
 
     def _list(self, name: str, node: str, listing: Listing | None) -> None:
         """Replace the known listing of a node."""
         service = self._service(name)
         had_passing = bool(service.passing)
-        if (old := _put(service.known, node, listing)) is not None and old.is_passing:
+        old = _put(service.known, node, listing)
+        if old is not None and old.is_passing:
             service.passing -= 1
         if listing is not None and listing.is_passing:
             service.passing += 1
-        self._publish(name, [node] if bool(service.passing) == had_passing else [*service.remembered, node])
+        if bool(service.passing) == had_passing:
+            self._publish(name, [node])
+        else:
+            # Whether any instance passes decides for all remembered ones whether they stand in.
+            self._publish(name, [*service.remembered, node])
 
     def _publish(self, name: str, nodes: Iterable[str]) -> None:
         """Choose the listings of these nodes again, and report those that differ."""
-        service, changed = self.services[name], []
+        service = self.services[name]
+        changed = []
         for node in nodes:
             new = service.choose(node)
-            if (old := _put(service.listings, node, new)) is not new:
+            old = _put(service.listings, node, new)
+            if old is not new:  # listings are replaced whenever an answer would show a difference
                 changed.append((node, new))
                 if old is not None and old.remembered is not None:
                     self.kept[name] -= 1
                 if new is not None and new.remembered is not None:
                     self.kept[name] += 1
+        # Readers test whether a name is in `kept`, so a count of 0 must not stay.
         if not self.kept[name]:
             self.kept.pop(name, None)
         if changed:
             service.index = self.services_index = self.next_index()
             service.selected.clear()
         if not service.known and not service.remembered:
+            # A client that has the index of the last instance must see another one now.
             self._absent_index = self.services.pop(name).index
+        # Last, so that the listeners see a consistent catalog.
         for node, listing in changed:
             for callback in self.on_listing:
                 callback(name, node, listing)
 
     # --- labels -------------------------------------------------------------------------------------------------------
+
+    def _find_unused_label(self, name: str) -> str:
+        """Return a label for a remembered member. Unlike `_claim`, this displaces no other member."""
+        label = zone_label(name)
+        while True:
+            holder = self.by_label.get(label) or self.remembered_by_label.get(label)
+            if holder is None or holder.member.name == name:
+                return label
+            label = second_label(name, label)
 
     def _remove_living(self, host: CatalogNode) -> None:
         del self.by_label[host.label]
@@ -281,12 +320,17 @@ class Catalog:
         """Give a label to a member. If two want it, it goes to the one with that name, or else to the first by name."""
         relabeled = [host]
         while (holder := self.by_label.get(label)) is not None:
+            # The names decide and not the order of arrival, so that all agents give a label to the same member.
             winner, host = sorted((holder, host), key=lambda one: (one.member.name != label, one.member.name))
-            winner.label, self.by_label[label] = label, winner
+            winner.label = label
+            self.by_label[label] = winner
+            # `host` is the loser from here on, and tries its second label.
             self._displaced.setdefault(zone_label(host.member.name), set()).add(host.member.name)
             relabeled.append(host)
             label = second_label(host.member.name, label)
-        host.label, self.by_label[label] = label, host
+        host.label = label
+        self.by_label[label] = host
+        # The views of a listing contain the label, so those of a displaced member must be encoded again.
         for changed in relabeled:
             name = changed.member.name
             for service in changed.services:  # none yet for the member that is being added
@@ -343,4 +387,5 @@ def _describe(host: CatalogNode) -> tuple[str, dict[str, str]]:
 
 @lru_cache(maxsize=_SHARED_TAGS)
 def _share(tags: tuple[tuple[str, str], ...]) -> Mapping[str, str]:
+    """Return one dict for all members with these tags, which saves memory. No caller may change it."""
     return dict(tags)

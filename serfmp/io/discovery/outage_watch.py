@@ -39,9 +39,12 @@ class OutageWatch:
         return b"" if self.current() == before else self._event
 
     def _on_host(self, name: str, host: CatalogNode | None) -> None:
-        self._is_stale |= self._departed.pop(name, None) is not None
+        if name in self._departed:
+            del self._departed[name]
+            self._is_stale = True
         if host is not None and (services := services_before_leave(host.member.status.label, host.member.tags)):
-            self._departed[name], self._is_stale = services, True
+            self._departed[name] = services
+            self._is_stale = True
 
     def _on_listing(self, _service: str, _node: str, _listing: Listing | None) -> None:
         self._is_stale = True
