@@ -101,6 +101,7 @@ class Confirmations:
     def _try_to_end(self, id: RequestId, wait: _Wait) -> bool:
         """Answer a request if it has reached its goal or its deadline. Return whether it has."""
         own, is_late = self._examine(wait.asked), self._context.now >= wait.deadline
+        # The local state is always the present one, even if it has reached the goal before.
         wait.done.discard(own.node)
         wait.add(own)
         if not (is_late or wait.done.issuperset((own.node, *self._peers.names))):
@@ -119,8 +120,10 @@ class Confirmations:
             (self._peers.failed, ValueState.DOWN, "the member has failed"),
             (self._peers.names, ValueState.UNKNOWN, "no answer"),
         )
+        # A later group overrides an earlier one, and an answer overrides both.
         members = {name: MemberValue(name, False, state, why) for names, state, why in groups for name in names}
         for name, answer in wait.answers.items():
+            # A member that has left does not count. Of one that has failed, only a confirmation still holds.
             if name == own or (name in members and (answer.is_stored or members[name].state is not ValueState.DOWN)):
                 members[name] = answer
         return ValueStatus(wait.asked.version, tuple(members[name] for name in sorted(members)), doubt)
@@ -137,6 +140,7 @@ class Confirmations:
         for waiting, wait in list(self._waits.items()):
             if write == (wait.asked.key, wait.asked.version, wait.asked.digest):
                 wait.add(answer)
+                # Only a cheap guess, so that not every answer goes through all members. `_try_to_end` decides.
                 if len(wait.done) >= len(self._peers.names):
                     self._try_to_end(waiting, wait)
 
@@ -175,6 +179,7 @@ class Confirmations:
             state, detail = ValueState.REPLACED, f"it has version {entry.version} by {entry.writer}"
         else:
             digest, state, detail = self._handled.get(asked.key, (b"", ValueState.PENDING, ""))
+            # The report about an earlier write says nothing about this one.
             if digest != entry.digest:
                 state, detail = ValueState.PENDING, "the worker has not reported on it yet"
         return MemberValue(self._context.config.node, is_stored, state, _cut(detail))

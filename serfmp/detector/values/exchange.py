@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable, Iterator
-from typing import Annotated, Final
+from typing import Annotated, Final, NamedTuple
 
 from msgspec.structs import replace
 
@@ -52,6 +52,12 @@ TRANSFERS_LIMIT: Final[
 """Maximum number of peers to which values are sent at the same time."""
 
 
+class _Difference(NamedTuple):
+    peer: str
+    is_reply: bool
+    """Whether the have for this peer replies to its own."""
+
+
 class ValueExchange:
     """The local node's part. `merge(writes, sender)` adds received entries to the map."""
 
@@ -75,9 +81,10 @@ class ValueExchange:
         """Number of remaining rounds of digests."""
         self._round_timer = self._have_timer = NO_TIMER
         self._next_prompt = self._next_have = -math.inf
-        self._differences: dict[int, tuple[str, bool]] = {}
-        """A peer for each sum that differed, and whether the have for it is a reply. The newest is last."""
+        self._differences: dict[int, _Difference] = {}
+        """By each sum that differed from the local one. The newest is last."""
         self._transfers: set[str] = set()
+        """The peers to which entries are being sent."""
         self.standing = Standing.SURE
         """What digests and haves say about the map."""
         Ticker(context, DIGEST_PERIOD, lambda: self.send_digest(peers.choose(1)))
@@ -87,12 +94,13 @@ class ValueExchange:
     def spread(self, key: str = "") -> None:
         """Send digests at once and `REPEATS` more times, with the entry of `key` if it fits."""
         if key:
-            self._news.pop(key, None)
+            self._news.pop(key, None)  # so that the key moves to the end
             self._news[key] = 1 + REPEATS
             if len(self._news) > NEWS_LIMIT:
                 del self._news[next(iter(self._news))]
         self._rounds = 1 + REPEATS
         due = max(self._context.now, self._next_prompt)
+        # A change does not wait for the next gossip interval: a planned repetition is brought forward.
         if self._round_timer.callback is None or self._round_timer.deadline > due:
             self._round_timer.cancel()
             self._round_timer = self._context.timers.at(due, self._send_round)
@@ -112,14 +120,22 @@ class ValueExchange:
         # The header of a list of more than 15 entries has two more bytes.
         room = self._gossip.message_limit - len(encode(User(encode_values(bare)))) - 2
         writes = []
-        for entry in filter(None, map(self._values.entries.get, reversed(self._news))):
-            if len(entry.value or b"") < room and (size := len(pack(as_write(entry)))) <= room:
-                writes.append(as_write(entry))
+        # The newest first, because they have been in the fewest digests.
+        for key in reversed(self._news):
+            entry = self._values.entries.get(key)
+            # A tombstone may have been dropped since. A large value is not encoded only to learn that it does not fit.
+            if entry is None or len(entry.value or b"") >= room:
+                continue
+            write = as_write(entry)
+            size = len(pack(write))
+            if size <= room:
+                writes.append(write)
                 room -= size
         self._peers.send_packet(names, replace(bare, entries=tuple(writes)))
 
     def receive_digest(self, digest: ValuesDigest) -> None:
         """Merge the entries of a digest, and compare the maps if they still differ."""
+        # First, because the entries in the packet are often all that made the sums differ.
         self._merge(digest.entries, digest.sender)
         self._note_difference(digest.total, digest.sender, is_reply=False)
 
@@ -128,25 +144,28 @@ class ValueExchange:
     def _note_difference(self, total: int, peer: str, *, is_reply: bool) -> None:
         if total == self._values.total:
             return
-        self._differences = {other: found for other, found in self._differences.items() if found[0] != peer}
+        # Only the latest sum of a peer counts. Peers with equal sums have the same entries, so one of them is enough.
+        self._differences = {other: found for other, found in self._differences.items() if found.peer != peer}
         self._differences.pop(total, None)
-        self._differences[total] = peer, is_reply
+        self._differences[total] = _Difference(peer, is_reply)
         if len(self._differences) > DIFFERENCES_LIMIT:
             del self._differences[next(iter(self._differences))]
         if self._have_timer.callback is None:
             self._have_timer = self._context.timers.at(max(self._context.now, self._next_have), self._send_have)
 
     def _send_have(self) -> None:
+        # Entries that have arrived during the wait may have settled a difference.
         self._differences.pop(self._values.total, None)
         if not self._differences:
             return
-        _, (peer, is_reply) = self._differences.popitem()
+        # The newest, because the older sums may be earlier states of the same map.
+        _, difference = self._differences.popitem()
         self._next_have = self._context.now + HAVE_INTERVAL
         self._have_timer = self._context.timers.at(self._next_have, self._send_have)
-        self.send_have(peer, is_reply=is_reply)
+        self.send_have(difference.peer, is_reply=difference.is_reply)
 
     def send_have(self, peer: str, *, is_reply: bool = False, extra: bytes = b"") -> None:
-        """Send the hashes of all entries, and an `extra` one."""
+        """Send the hashes of all entries. An `extra` one that no entry has makes the peer reply with its have."""
         self._context.count("serfmp.values.comparisons")
         hashes = b"".join(entry.digest for entry in self._values.entries.values())
         self._peers.send_stream(peer, ValuesHave(self._own, hashes + extra, is_reply, self.standing))
@@ -156,11 +175,13 @@ class ValueExchange:
         theirs = have.split()
         entries = self._values.entries.values()
         lacking = [entry for entry in entries if entry.digest not in theirs]
-        if len(theirs) > len(entries) - len(lacking) and not have.is_reply:
+        shared = len(entries) - len(lacking)
+        # A reply gets no reply: its sender has had our have, and has sent what we lack.
+        if len(theirs) > shared and not have.is_reply:
             self._note_difference(sum_hashes(theirs), have.sender, is_reply=True)
         if len(self._transfers) >= TRANSFERS_LIMIT:
             self._context.count("serfmp.values.busy")
-        elif have.sender not in self._transfers:
+        elif have.sender not in self._transfers:  # otherwise it would get the entries that are on their way twice
             self._transfers.add(have.sender)
             # Tombstones first, because they make room in a full map.
             lacking.sort(key=lambda entry: entry.value is not None)
@@ -171,6 +192,12 @@ class ValueExchange:
         part = next(parts, None)
         if part is None:
             self._transfers.remove(peer)
-        else:
-            message = ValuesEntries(self._own, part)
-            self._peers.send_stream(peer, message, lambda ok: self._send_part(peer, parts if ok else iter(())))
+            return
+
+        def on_sent(is_written: bool) -> None:
+            if is_written:
+                self._send_part(peer, parts)
+            else:  # a later digest repairs the rest
+                self._transfers.remove(peer)
+
+        self._peers.send_stream(peer, ValuesEntries(self._own, part), on_sent)

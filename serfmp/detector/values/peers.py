@@ -46,17 +46,20 @@ class ValuePeers:
             self._places[name] = len(self.names)
             self.names.append(name)
         else:
-            place, last = self._places[name], self.names[-1]
-            self.names[place], self._places[last] = last, place
-            del self.names[-1], self._places[name]
+            # The last name fills the gap, because a removal from the middle would move all later names.
+            place = self._places.pop(name)
+            last = self.names.pop()
+            if last != name:
+                self.names[place] = last
+                self._places[last] = place
         return is_peer
 
     def endpoint(self, name: str) -> Endpoint | None:
         """Return the address of a peer, or None for any other name."""
         row = self._members.get(name)
-        return (
-            (to_text(row.address), row.port) if row is not None and row.is_there and self._keeps_values(row) else None
-        )
+        if row is None or not row.is_there or not self._keeps_values(row):
+            return None
+        return to_text(row.address), row.port
 
     def _keeps_values(self, row: SerfMember) -> bool:
         is_other = row.name != self._context.config.node
