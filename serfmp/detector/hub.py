@@ -107,6 +107,11 @@ class _Consumer(msgspec.Struct):
     events_timer: Timer | None = None
 
     @property
+    def is_streaming(self) -> bool:
+        """Whether it is live and has its whole snapshot, so that other frames may be sent."""
+        return self.live and self.snapshot is None
+
+    @property
     def last_acknowledged(self) -> int:
         """Sequence number up to which all events are acknowledged or did not match the filter."""
         return self.in_flight[0] - 1 if self.in_flight else self.last_examined
@@ -145,8 +150,10 @@ class Hub:
         """Send a new or changed row of a named table, or remove it with None."""
         for consumer in self._consumers.values():
             if table in consumer.wants.tables and consumer.live:
-                consumer.before_events.pop((table, key), None)  # a row must not overtake those that it vouches for
-                consumer.before_events[table, key] = frames.TableRows(table, False, False, {key: row})
+                # A replaced row would keep its place in the dict. But it must not overtake the rows that it vouches
+                # for: the end of a doubt about values says that the entries before it are complete.
+                consumer.before_events.pop((table, key), None)
+                consumer.before_events[table, key] = frames.TableRows(table, first=False, last=False, rows={key: row})
 
     def publish_state(self, state: frames.DetectorState) -> None:
         """Send the detector's lifecycle state and statistics."""
@@ -155,11 +162,13 @@ class Hub:
 
     def _publish(self, name: str, frame: frames.Frame) -> None:
         for consumer in self._consumers.values():
+            # A consumer that is away gets the row with its next snapshot.
             if consumer.wants.members and consumer.live:
                 consumer.before_events[name] = frame
 
     def publish_events(self, *, at_once: bool = False) -> None:
         """Send new events from the outbox, as soon as the event interval allows or `at_once`."""
+        # rpc lets events wait while no client streams them. A monitor must still get them at once.
         is_monitored = self._child.page.monitored_until > self._child.loop.polled_at
         for consumer in self._consumers.values():
             may_delay = consumer.may_delay and not at_once and not is_monitored
@@ -176,7 +185,9 @@ class Hub:
     def send_delayed(self) -> None:
         """Send events that may be delayed, and acknowledge those that no filter let through. Call it once a second."""
         for consumer in self._consumers.values():
-            consumer.check_outbox |= consumer.may_delay
+            if consumer.may_delay:
+                consumer.check_outbox = True
+            # This sends nothing. It moves the position, or the outbox would keep all events for this consumer.
             if not consumer.filter and consumer.live:
                 self._next_events(consumer)
             self._core.acknowledge(consumer.name, consumer.last_acknowledged)
@@ -184,7 +195,7 @@ class Hub:
     def send_report(self, report: frames.Report) -> bool:
         """Send monitoring data to the consumer that wants it. Return False if it cannot receive it now."""
         for consumer in self._consumers.values():
-            if consumer.wants.wants_reports and consumer.live and consumer.snapshot is None:
+            if consumer.wants.wants_reports and consumer.is_streaming:
                 return self._try_to_send(consumer, frame_codec.encode(report))
         return False
 
@@ -196,20 +207,25 @@ class Hub:
         for consumer in self._consumers.values():
             if consumer.snapshot is not None:
                 part = next(consumer.snapshot)
+                # The two frames with which `_take_snapshot` can end.
                 is_last = isinstance(part, frames.Events) or (isinstance(part, frames.MemberRows) and part.last)
                 if self._send(consumer, [part]) and is_last:
                     consumer.snapshot = None
-                is_sending |= consumer.snapshot is not None
+                if consumer.snapshot is not None:
+                    is_sending = True
         return is_sending
 
     def flush(self) -> None:
         """Send the collected frames, and as many events as the consumers' windows allow."""
         now = self._child.loop.clock()
         for consumer in self._consumers.values():
-            urgent = consumer.before_events or consumer.after_events
-            if not (consumer.check_outbox or urgent) or not consumer.live or consumer.snapshot is not None:
+            if not consumer.is_streaming:
                 continue
-            if now < consumer.next_events_at and not urgent:
+            # Rows and answers never wait for the interval. Their message takes the events along.
+            is_urgent = bool(consumer.before_events or consumer.after_events)
+            if not is_urgent and not consumer.check_outbox:
+                continue
+            if not is_urgent and now < consumer.next_events_at:
                 if consumer.events_timer is None:
                     consumer.events_timer = self._child.loop.call_at(consumer.next_events_at, consumer.end_delay)
                 continue
@@ -229,7 +245,8 @@ class Hub:
         wanted = []
         in_flight = consumer.in_flight
         for event in self._core.outbox(consumer.last_examined):
-            if len(in_flight) >= EVENT_WINDOW or consumer.last_change > consumer.last_filtered:
+            awaits_filter = consumer.last_change > consumer.last_filtered
+            if awaits_filter or len(in_flight) >= EVENT_WINDOW:
                 break
             consumer.last_examined = event.sequence
             if is_wanted(event, consumer.filter, self._is_orchestrated):
@@ -247,6 +264,7 @@ class Hub:
         for count, body in frame_codec.batch([frame_codec.encode(frame) for frame in unsent]):
             if not self._try_to_send(consumer, body):
                 consumer.live, consumer.snapshot = False, None
+                # `_resume` keeps only the answers. Rows return with the snapshot, and events from the outbox.
                 consumer.after_events[:0] = unsent[sent:]
                 if not self._retry_planned:
                     self._retry_planned = True
@@ -269,7 +287,7 @@ class Hub:
     def _resume(self, consumer: _Consumer) -> None:
         """Start the stream again, from the last acknowledged event."""
         consumer.live = True
-        consumer.last_change = 0
+        consumer.last_change = 0  # an unacknowledged change of the handlers is examined again, and sets it anew
         consumer.last_examined = consumer.last_acknowledged
         consumer.in_flight.clear()
         consumer.before_events.clear()
@@ -279,6 +297,7 @@ class Hub:
         if self._state is not None and consumer.wants.members:
             consumer.before_events[""] = self._state
         if self.send_snapshots():
+            # The next slice must not wait for input or a timer.
             self._child.loop.skip_wait()
 
     def _take_snapshot(self, wants: frames.Subscribe) -> Iterator[frames.Frame]:
@@ -297,12 +316,14 @@ class Hub:
 
     def _receive(self, identity: bytes) -> None:
         envelope, received = frame_codec.open_sealed(self._socket.receive_part())
+        # The message was for an earlier detector. The consumer subscribes again, and repeats its requests.
         if envelope.receiver != self._child.generation:
             return
         name = identity.decode()
         for frame in frame_codec.unbatch(received):
             consumer = self._consumers.get(name)
             if isinstance(frame, frames.Subscribe):
+                # The outbox may know better than the frame: an earlier generation may have acknowledged later events.
                 after = self._core.subscribe(name, frame.after)
                 consumer = _Consumer(name, envelope.sender, frame, frozenset(frame.events), frame.may_delay, after)
                 self._consumers[name] = consumer
@@ -314,6 +335,7 @@ class Hub:
         match frame:
             case frames.Acknowledge(sequence):
                 in_flight = consumer.in_flight
+                # Events may have stayed in the outbox because the window was full.
                 if len(in_flight) >= EVENT_WINDOW:
                     consumer.check_outbox = True
                 while in_flight and in_flight[0] <= sequence:
@@ -321,7 +343,7 @@ class Hub:
                 self._core.acknowledge(consumer.name, consumer.last_acknowledged)
             case frames.FilterEvents(number, after, events, may_delay):
                 answer = frames.AnswerFrame(number, None, "")
-                if consumer.live and consumer.snapshot is None:
+                if consumer.is_streaming:
                     # At once, because the former filter is valid for the events so far, and later ones must not
                     # overtake.
                     rows = list(consumer.before_events.values())
@@ -333,6 +355,7 @@ class Hub:
                 consumer.last_filtered = max(consumer.last_filtered, after)
                 consumer.check_outbox = True
             case frames.QuestionFrame(number, _, body):
+                # Each generation counts its requests from the beginning, so the number alone identifies none.
                 key = consumer.name, consumer.generation, number
                 if error := pass_request(self._child, self._core, key, body):
                     consumer.after_events.append(frames.AnswerFrame(number, None, error))
@@ -352,7 +375,9 @@ def is_wanted(event: Event | HandlersChanged, patterns: frozenset[str], is_orche
     if not patterns:
         return False
     label = event.kind.label
-    return label in patterns or (not isinstance(event, MembersChanged) and f"{label}:{event.name}" in patterns)
+    if label in patterns:
+        return True
+    return not isinstance(event, MembersChanged) and f"{label}:{event.name}" in patterns
 
 
 def _slices(rows: Iterable[T]) -> Iterator[tuple[bool, bool, list[T]]]:
@@ -360,6 +385,7 @@ def _slices(rows: Iterable[T]) -> Iterator[tuple[bool, bool, list[T]]]:
     rows = iter(rows)
     first, current = True, list(islice(rows, ROWS_PER_SLICE))
     while True:
+        # Read ahead, because a slice must say whether it is the last.
         following = list(islice(rows, ROWS_PER_SLICE))
         yield first, not following, current
         if not following:
