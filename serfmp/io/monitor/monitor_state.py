@@ -10,14 +10,13 @@ from __future__ import annotations
 
 import time
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import chain
 from typing import Annotated, Final
 
 from msgspec.structs import asdict, astuple
 
 from serfmp.bound import Bound
-from serfmp.io.monitor.bodies import changed_instances, describe_member, describe_value
 from serfmp.io.monitor.metrics_store import MetricsStore
 from serfmp.io.monitor.monitor_bus import MonitorBus
 from serfmp.io.monitor.process_usage import ProcessStatus, ProcessUsage
@@ -26,10 +25,13 @@ from serfmp.io.rpc.subscriptions import LogReceiver
 from serfmp.model.events import Event, MembersChanged, QueryReceived
 from serfmp.model.members import Member
 from serfmp.model.questions import Body
+from serfmp.model.values import ValueEntry
 from serfmp.process import frames
 from serfmp.process.child import Child
 from serfmp.process.frames import Message
 from serfmp.process.packing import pack, unpack
+from serfmp.services.instances import ENCODED_PREFIX, Instance, read_instances
+from serfmp.wire.address import to_text
 
 HISTORY_LENGTH: Final = 50
 """Maximum number of past messages in a snapshot."""
@@ -142,7 +144,7 @@ class MonitorState:
     def handle_event(self, event: Event) -> None:
         """Publish an event of the cluster."""
         if isinstance(event, MembersChanged):
-            members = [describe_member(member) for member in event.members]
+            members = [_describe_member(member) for member in event.members]
             topic = event.kind.label.replace("-", ".", 1)
             self._publish(topic, {"sequence": event.sequence, "members": members})
             return
@@ -164,14 +166,14 @@ class MonitorState:
             if self._bus is not None and not self._replica.is_loading:
                 self._bus.publish("member.row", row)
         if self._replica.complete:
-            for body in changed_instances(before, self._rows.get(name, b"")):
+            for body in _changed_instances(before, self._rows.get(name, b"")):
                 self._publish("service.changed", body)
 
     def _on_value(self, key: str) -> None:
         entry = self._replica.values.get(key)
         # A forgotten tombstone is no change, and monitors get the first table in the snapshot after `member.table`.
         if entry is not None and self._replica.complete:
-            self._publish("value.deleted" if entry.value is None else "value.set", describe_value(entry))
+            self._publish("value.deleted" if entry.value is None else "value.set", _describe_value(entry))
 
     def _drains(self) -> list[Body]:
         return [asdict(drain) for drain in self._replica.drains.values()]
@@ -182,7 +184,7 @@ class MonitorState:
         since = self._since.get(name)
         if since is None or since[0] != status:
             since = self._since[name] = status, time.time()
-        row = describe_member(member)
+        row = _describe_member(member)
         row["since"] = since[1]
         self._rows[name] = pack({**row, "probe": self._probes.get(name)})
         return row
@@ -313,6 +315,46 @@ class MonitorState:
             "recent": self._history.messages(),
             "checks": self.checks,
             "drains": self._drains(),
-            "values": [describe_value(entry) for entry in self._replica.values.values() if entry.value is not None],
+            "values": [_describe_value(entry) for entry in self._replica.values.values() if entry.value is not None],
         }
         return state, list(self._rows.values())
+
+
+def _describe_member(member: Member) -> dict[str, Body]:
+    """Return a member as monitors see it."""
+    return {
+        "name": member.name,
+        "address": to_text(member.address),
+        "port": member.port,
+        "tags": member.tags,
+        "status": member.status.label,
+        "versions": member.versions,
+    }
+
+
+def _describe_value(entry: ValueEntry) -> dict[str, Body]:
+    """Return a retained value as monitors see it: with its size instead of its content."""
+    # `BusMonitor` takes a key `version` in any map for the version of the bus.
+    return {"key": entry.key, "value_version": entry.version, "writer": entry.writer, "size": len(entry.value or b"")}
+
+
+def _changed_instances(before: bytes, after: bytes) -> Iterator[dict[str, Body]]:
+    """Yield the instances that differ between two encoded results of `_describe_member`, which may be empty.
+
+    An instance that is gone has an empty state.
+    """
+    if ENCODED_PREFIX not in before and ENCODED_PREFIX not in after:
+        return
+    old, new = _read_instances(before), _read_instances(after)
+    for name in sorted(old.keys() | new.keys()):
+        if name not in new:
+            yield asdict(old[name]) | {"state": ""}
+        elif old.get(name) != new[name]:
+            yield asdict(new[name]) | {"state": new[name].state.value}
+
+
+def _read_instances(encoded: bytes) -> dict[str, Instance]:
+    if not encoded:
+        return {}
+    row = unpack(encoded)
+    return {found.service: found for found in read_instances(row["name"], row["address"], row["status"], row["tags"])}
