@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 
 from serfmp.client.errors import (
     AgentError,
+    ArgumentError,
     ClientError,
     ConnectError,
     ConnectionLostError,
@@ -17,11 +18,13 @@ from serfmp.client.errors import (
     JoinError,
     KeysError,
     ProtocolError,
+    RolloutError,
     UnsupportedError,
     UnsureError,
 )
 
 if TYPE_CHECKING:
+    from serfmp.client.asyncio_bus import AsyncBusMonitor
     from serfmp.client.asyncio_client import AsyncClient, AsyncQuery, AsyncRecords
     from serfmp.client.blocking_client import Client, Monitor, Query, Stream, ValueWatch
     from serfmp.client.bus_monitor import BusMessage, BusMonitor, Gap
@@ -49,6 +52,8 @@ if TYPE_CHECKING:
 
 __all__ = [
     "AgentError",
+    "ArgumentError",
+    "AsyncBusMonitor",
     "AsyncClient",
     "AsyncQuery",
     "AsyncRecords",
@@ -81,6 +86,7 @@ __all__ = [
     "QueryAnswer",
     "QueryEvent",
     "ReloadResult",
+    "RolloutError",
     "RolloutOptions",
     "RolloutOutcome",
     "RolloutReport",
@@ -101,6 +107,7 @@ __all__ = [
 ]
 
 _MODULES = {
+    "asyncio_bus": {"AsyncBusMonitor"},
     "asyncio_client": {"AsyncClient", "AsyncQuery", "AsyncRecords"},
     "blocking_client": {"Client", "Monitor", "Query", "Stream", "ValueWatch"},
     "bus_monitor": {"BusMessage", "BusMonitor", "Gap"},

@@ -74,7 +74,165 @@ class Gap:
     missed: int
 
 
-class BusMonitor:
+class BusReader:
+    """The state of a monitor, and the protocol without input and output. Subclasses receive and wait."""
+
+    def __init__(self, events: str, snapshot: str, topics: Sequence[str], limit_s: float) -> None:
+        self._limit_s = limit_s
+        self._events_address = events
+        self._snapshot_address = snapshot
+        self._needs_snapshot = True
+        """Whether a snapshot must be loaded before anything else is read or returned."""
+        self._pending: deque[BusMessage | Gap] = deque()
+        self._epoch = ""
+        self._seen: dict[str, int] = {}
+        self._heard_at = 0.0
+        """When the last message or snapshot arrived, on the monotonic clock."""
+        self._topics = tuple(as_list(topics))
+        self._subscribed = tuple("".join(topic.partition(".")[:2]) for topic in self._topics)
+        """The families of `topics`, as prefixes for the subscriptions."""
+        self.table: Body = {}
+        """The keys of the last snapshot that have no attribute here, such as `lifecycle`, `stats` and `recent`."""
+        self.members: dict[str, Body] = {}
+        """Members by name. `since` is the time of their last change of status, `probe` the last probe."""
+        self.handlers: list[Body] = []
+        self.processes: list[Body] = []
+        self.checks: list[Body] = []
+        """The last results of the checks of the agent's services."""
+        self.drains: list[Body] = []
+        self.values: dict[str, Body] = {}
+        """Retained values by key, without their content."""
+        self.counters: dict[str, int] = {}
+        self.gauges: dict[str, float] = {}
+        self.samples: dict[str, dict[str, float]] = {}
+        self.gaps = 0
+        """Number of gaps."""
+
+    @property
+    def queues(self) -> dict[str, dict[str, float | None]]:
+        """Sizes and limits of the agent's queues by name."""
+        size, bound = "serfmp.queue.", "serfmp.queue_limit."
+        return {
+            name.removeprefix(size): {"size": value, "bound": self.gauges.get(bound + name.removeprefix(size))}
+            for name, value in self.gauges.items()
+            if name.startswith(size)
+        }
+
+    def _subscribe(self, socket: zmq.Socket[Any], waiting: int) -> None:
+        """Connect a SUB socket. Its first message, at the latest a heartbeat, shows that the subscription is active."""
+        socket.setsockopt(zmq.RCVHWM, waiting)
+        for topic in {*self._subscribed, BUS_FAMILY}:
+            socket.setsockopt(zmq.SUBSCRIBE, topic.encode("utf-8", "surrogateescape"))
+        self._connect(socket, self._events_address)
+
+    def _connect(self, socket: zmq.Socket[Any], address: str) -> None:
+        socket.setsockopt(zmq.LINGER, 0)
+        socket.setsockopt(zmq.MAXMSGSIZE, MESSAGE_LIMIT)
+        try:
+            socket.connect(address)
+        except zmq.ZMQError as error:
+            raise ConnectError(f"cannot open the monitor bus at {address}: {error.strerror}") from error
+
+    def _no_message(self) -> ConnectError:
+        return ConnectError(f"the monitor bus at {self._events_address} sent nothing within {self._limit_s:g} s")
+
+    def _no_snapshot(self) -> ConnectError:
+        return ConnectError(f"no snapshot arrived from {self._snapshot_address} within {self._limit_s:g} s")
+
+    def _wait_ms(self, until: float) -> int:
+        """Return the milliseconds to wait for a message: until this time, or until the bus counts as silent."""
+        return ceil(1000 * max(0.0, min(until, self._heard_at + self._limit_s) - time.monotonic()))
+
+    def _check_silence(self) -> bool:
+        """Add a gap if nothing has arrived for too long. Return whether that is so."""
+        is_silent = time.monotonic() >= self._heard_at + self._limit_s
+        if is_silent:
+            self._add_gap("", 0)
+        return is_silent
+
+    def _read(self, parts: Sequence[bytes]) -> None:
+        """Process a message."""
+        self._heard_at = time.monotonic()
+        if len(parts) != 3:
+            raise ProtocolError(f"a message of the monitor bus has {len(parts)} frames instead of 3")
+        header, body = _unpack(parts[1]), _unpack(parts[2])
+        topic = parts[0].decode("utf-8", "surrogateescape")
+        family, number = topic.partition(".")[0], header["family_number"]
+        message = BusMessage(topic, header["number"], number, header["node"], header["time"], header["ltime"], body)
+        if header["epoch"] != self._epoch:
+            self._add_gap("", 0)
+        elif family == BUS_FAMILY:
+            self._find_gap(body["numbers"])
+            if any(prefix and topic.startswith(prefix) for prefix in self._topics):  # only on request
+                self._pending.append(message)
+        # Older messages are included in the snapshot.
+        elif number > self._seen.get(family, 0) and not self._find_gap({family: number - 1}):
+            self._seen[family] = number
+            if topic == MEMBER_TABLE:
+                self._needs_snapshot = True
+            else:
+                self._apply(topic, body)
+            if topic.startswith(self._topics):
+                self._pending.append(message)
+
+    def _find_gap(self, numbers: Mapping[str, int]) -> bool:
+        """Return whether messages up to these numbers are missing, in the subscribed families."""
+        for family, number in numbers.items():
+            missed = number - self._seen.get(family, 0)
+            if missed > 0 and family != BUS_FAMILY and f"{family}.".startswith(self._subscribed):
+                self._add_gap(family, missed)
+                return True
+        return False
+
+    def _add_gap(self, family: str, missed: int) -> None:
+        self.gaps += 1
+        self._needs_snapshot = True
+        self._pending.append(Gap(family, missed))
+
+    def _load_snapshot(self, data: bytes) -> None:
+        body = _unpack(data)
+        if "error" in body:
+            raise ProtocolError(f"the monitor bus answered with an error: {body['error']}")
+        self._heard_at = time.monotonic()
+        self._epoch = body["epoch"]
+        self._seen = dict(body["numbers"])
+        metrics = body.pop("metrics")
+        self.counters, self.gauges, self.samples = metrics["counters"], metrics["gauges"], metrics["samples"]
+        self.members = {row["name"]: row for row in body.pop("members")}
+        self.handlers, self.processes = body.pop("handlers"), body.pop("processes")
+        # Agents of version 0.1.0 do not have these keys.
+        self.checks, self.drains = body.pop("checks", []), body.pop("drains", [])
+        self.values = {row["key"]: row for row in body.pop("values", ())}
+        self.table = body
+        self._needs_snapshot = False
+
+    def _apply(self, topic: str, body: Body) -> None:
+        family, _, rest = topic.partition(".")
+        match family, rest:
+            case "member", "row":
+                known = self.members.get(body["name"], {})
+                self.members[body["name"]] = {"probe": known.get("probe"), **body}
+            case "member", "gone":
+                self.members.pop(body["name"], None)
+            case "probe", _:
+                row = self.members.get(body["node"])
+                if row is not None:
+                    row["probe"] = dict(body)
+            case (("handler" | "process" | "check" | "drain"), "table"):
+                for attribute in _TABLES.intersection(body):
+                    setattr(self, attribute, list(body[attribute]))
+            case "value", "set":
+                self.values[body["key"]] = dict(body)
+            case "value", "deleted":
+                self.values.pop(body["key"], None)
+            case "metric", "values":
+                for name, amount in body["counters"].items():
+                    self.counters[name] = self.counters.get(name, 0) + amount
+                self.gauges.update(body["gauges"])
+                self.samples.update(body["samples"])
+
+
+class BusMonitor(BusReader):
     """A monitor. `events` and `snapshot` are the ZeroMQ addresses that `Client.bus()` returns.
 
     `topics` are prefixes; the default is all topics. The monitor receives their whole families, such as
@@ -100,48 +258,14 @@ class BusMonitor:
 
         At most `waiting` messages are queued; further ones are lost.
         """
-        self._limit_s = limit_s
-        self._snapshot_address = snapshot
+        super().__init__(events, snapshot, topics, limit_s)
         self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
-        self._pending: deque[BusMessage | Gap] = deque()
-        self._epoch = ""
-        self._seen: dict[str, int] = {}
-        self._heard_at = 0.0
-        """When the last message or snapshot arrived, on the monotonic clock."""
-        self._topics = tuple(as_list(topics))
-        self._subscribed = tuple("".join(topic.partition(".")[:2]) for topic in self._topics)
-        """The families of `topics`, as prefixes for the subscriptions."""
-        self.table: Body = {}
-        """The keys of the last snapshot that have no attribute here, such as `lifecycle`, `stats` and `recent`."""
-        self.members: dict[str, Body] = {}
-        """Members by name. `since` is the time of their last change of status, `probe` the last probe."""
-        self.handlers: list[Body] = []
-        self.processes: list[Body] = []
-        self.checks: list[Body] = []
-        """The last results of the checks of the agent's services."""
-        self.drains: list[Body] = []
-        self.values: dict[str, Body] = {}
-        """Retained values by key, without their content."""
-        self.counters: dict[str, int] = {}
-        self.gauges: dict[str, float] = {}
-        self.samples: dict[str, dict[str, float]] = {}
-        self.gaps = 0
-        """Number of gaps."""
-        self._socket = self._context.socket(zmq.SUB)
-        self._socket.setsockopt(zmq.LINGER, 0)
-        self._socket.setsockopt(zmq.RCVHWM, waiting)
-        self._socket.setsockopt(zmq.MAXMSGSIZE, MESSAGE_LIMIT)
-        for topic in {*self._subscribed, BUS_FAMILY}:
-            self._socket.setsockopt(zmq.SUBSCRIBE, topic.encode("utf-8", "surrogateescape"))
         try:
-            self._socket.connect(events)
-            # The first message, at the latest the beat after a second, shows that the subscription is active.
-            if not self._wait(limit_s):
-                raise ConnectError(f"the monitor bus at {events} sent nothing within {limit_s:g} s")
+            self._socket = self._context.socket(zmq.SUB)
+            self._subscribe(self._socket, waiting)
+            if not self._socket.poll(ceil(limit_s * 1000)):
+                raise self._no_message()
             self._take_snapshot()
-        except zmq.ZMQError as error:
-            self.close()
-            raise ConnectError(f"cannot open the monitor bus at {events}: {error.strerror}") from error
         except BaseException:
             self.close()
             raise
@@ -169,119 +293,23 @@ class BusMonitor:
         The monitor's state already includes the message. Raise `ConnectError` when the agent has stopped.
         """
         until = inf if limit_s is None else time.monotonic() + limit_s
-        while not self._pending:
-            silent_at = self._heard_at + self._limit_s
-            if self._wait(max(0.0, min(until, silent_at) - time.monotonic())):
-                self._heard_at = time.monotonic()
-                self._read()
-            elif time.monotonic() >= silent_at:
-                self._add_gap("", 0)
-            elif time.monotonic() >= until:
+        while self._needs_snapshot or not self._pending:
+            if self._needs_snapshot:
+                self._take_snapshot()
+            elif self._socket.poll(self._wait_ms(until)):
+                self._read(self._socket.recv_multipart())
+            elif not self._check_silence() and time.monotonic() >= until:
                 return None
         return self._pending.popleft()
-
-    @property
-    def queues(self) -> dict[str, dict[str, float | None]]:
-        """Sizes and limits of the agent's queues by name."""
-        size, bound = "serfmp.queue.", "serfmp.queue_limit."
-        return {
-            name.removeprefix(size): {"size": value, "bound": self.gauges.get(bound + name.removeprefix(size))}
-            for name, value in self.gauges.items()
-            if name.startswith(size)
-        }
-
-    # --- internals ----------------------------------------------------------------------------------------------------
-
-    def _wait(self, seconds: float) -> bool:
-        return bool(self._socket.poll(ceil(seconds * 1000)))
-
-    def _read(self) -> None:
-        """Process the next message."""
-        parts = self._socket.recv_multipart()
-        if len(parts) != 3:
-            raise ProtocolError(f"a message of the monitor bus has {len(parts)} frames instead of 3")
-        header, body = _unpack(parts[1]), _unpack(parts[2])
-        topic = parts[0].decode("utf-8", "surrogateescape")
-        family, number = topic.partition(".")[0], header["family_number"]
-        message = BusMessage(topic, header["number"], number, header["node"], header["time"], header["ltime"], body)
-        if header["epoch"] != self._epoch:
-            self._add_gap("", 0)
-        elif family == BUS_FAMILY:
-            self._find_gap(body["numbers"])
-            if any(prefix and topic.startswith(prefix) for prefix in self._topics):  # only on request
-                self._pending.append(message)
-        # Older messages are included in the snapshot.
-        elif number > self._seen.get(family, 0) and not self._find_gap({family: number - 1}):
-            self._seen[family] = number
-            if topic == MEMBER_TABLE:
-                self._take_snapshot()
-            else:
-                self._apply(topic, body)
-            if topic.startswith(self._topics):
-                self._pending.append(message)
-
-    def _find_gap(self, numbers: Mapping[str, int]) -> bool:
-        """Return whether messages up to these numbers are missing, in the subscribed families."""
-        for family, number in numbers.items():
-            missed = number - self._seen.get(family, 0)
-            if missed > 0 and family != BUS_FAMILY and f"{family}.".startswith(self._subscribed):
-                self._add_gap(family, missed)
-                return True
-        return False
-
-    def _add_gap(self, family: str, missed: int) -> None:
-        self.gaps += 1
-        self._take_snapshot()
-        self._pending.append(Gap(family, missed))
 
     def _take_snapshot(self) -> None:
         """Request a snapshot, and replace the state. Raise `ConnectError` if none arrives."""
         with self._context.socket(zmq.REQ) as socket:
-            socket.setsockopt(zmq.LINGER, 0)
-            socket.setsockopt(zmq.MAXMSGSIZE, MESSAGE_LIMIT)
-            socket.connect(self._snapshot_address)
+            self._connect(socket, self._snapshot_address)
             socket.send(b"snapshot")
-            if not socket.poll(int(self._limit_s * 1000)):
-                raise ConnectError(f"no snapshot arrived from {self._snapshot_address} within {self._limit_s:g} s")
-            body = _unpack(socket.recv())
-        if "error" in body:
-            raise ProtocolError(f"the monitor bus answered with an error: {body['error']}")
-        self._heard_at = time.monotonic()
-        self._epoch = body["epoch"]
-        self._seen = dict(body["numbers"])
-        metrics = body.pop("metrics")
-        self.counters, self.gauges, self.samples = metrics["counters"], metrics["gauges"], metrics["samples"]
-        self.members = {row["name"]: row for row in body.pop("members")}
-        self.handlers, self.processes = body.pop("handlers"), body.pop("processes")
-        # Agents of version 0.1.0 do not have these keys.
-        self.checks, self.drains = body.pop("checks", []), body.pop("drains", [])
-        self.values = {row["key"]: row for row in body.pop("values", ())}
-        self.table = body
-
-    def _apply(self, topic: str, body: Body) -> None:
-        family, _, rest = topic.partition(".")
-        match family, rest:
-            case "member", "row":
-                known = self.members.get(body["name"], {})
-                self.members[body["name"]] = {"probe": known.get("probe"), **body}
-            case "member", "gone":
-                self.members.pop(body["name"], None)
-            case "probe", _:
-                row = self.members.get(body["node"])
-                if row is not None:
-                    row["probe"] = dict(body)
-            case (("handler" | "process" | "check" | "drain"), "table"):
-                for attribute in _TABLES.intersection(body):
-                    setattr(self, attribute, list(body[attribute]))
-            case "value", "set":
-                self.values[body["key"]] = dict(body)
-            case "value", "deleted":
-                self.values.pop(body["key"], None)
-            case "metric", "values":
-                for name, amount in body["counters"].items():
-                    self.counters[name] = self.counters.get(name, 0) + amount
-                self.gauges.update(body["gauges"])
-                self.samples.update(body["samples"])
+            if not socket.poll(ceil(self._limit_s * 1000)):
+                raise self._no_snapshot()
+            self._load_snapshot(socket.recv())
 
 
 def _unpack(data: bytes) -> Body:

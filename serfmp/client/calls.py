@@ -11,7 +11,16 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypeAlias, TypeVar
 
 import serfmp.client
-from serfmp.client.errors import AgentError, DeadlineError, JoinError, KeysError, UnsupportedError, UnsureError
+from serfmp.client.arguments import checked_payload
+from serfmp.client.errors import (
+    AgentError,
+    ArgumentError,
+    DeadlineError,
+    JoinError,
+    KeysError,
+    UnsupportedError,
+    UnsureError,
+)
 from serfmp.model.rpc_commands import COMMANDS, LOG_RECORD, QUERY_RECORD, RPC_VERSION, STATS, UNSURE, WAIT_LIMIT_S
 from serfmp.wire.msgpack_raw import Decoded
 
@@ -24,9 +33,6 @@ CALL_LIMIT_S: Final = 30.0
 
 SLOW_CALL_LIMIT_S: Final = 120.0
 """Default time limit of `join` and `leave`, which wait for other nodes."""
-
-PAYLOAD_LIMIT: Final = 1_000_000
-"""Maximum size of a payload that is sent, in bytes. Agents close the connection after a request of more than 1 MiB."""
 
 LIMIT_OF_CLIENT: Final = -1.0
 """Value of `CommandCall.limit_s` that selects the time limit of the client."""
@@ -124,12 +130,6 @@ def as_list(texts: Sequence[str]) -> list[str]:
     return [texts] if isinstance(texts, str) else list(texts)
 
 
-def _checked(payload: bytes) -> bytes:
-    if len(payload) > PAYLOAD_LIMIT:
-        raise AgentError(f"the payload of {len(payload)} bytes exceeds the limit of any agent")
-    return payload
-
-
 def handshake() -> Call[None]:
     """Start the conversation."""
     return CommandCall("handshake", RPC_VERSION)
@@ -169,7 +169,7 @@ def event(name: str, payload: bytes = b"", *, coalesce: bool = True) -> Call[Non
 
     With `coalesce`, a node may deliver only the last of several events with this name that arrive within a short time.
     """
-    return CommandCall("event", name, _checked(payload), coalesce)
+    return CommandCall("event", name, checked_payload(payload), coalesce)
 
 
 def leave(*, limit_s: float | None = SLOW_CALL_LIMIT_S) -> Call[None]:
@@ -203,7 +203,7 @@ def run_handler(name: str, event: str = "", payload: bytes = b"") -> Call[tuple[
     Without `event`, the handler runs for its last event again, or for an example event if it has not run yet. Return
     the number of the invocation, and whether the last event was used. `handlers()` shows the result under that number.
     """
-    return CommandCall("run-handler", name, event, _checked(payload))
+    return CommandCall("run-handler", name, event, checked_payload(payload))
 
 
 def bus() -> Call[tuple[str, str]]:
@@ -282,7 +282,7 @@ def respond(query: serfmp.client.QueryEvent | int, payload: bytes, *, response_l
     With `response_limit`, a serfmp agent accepts a payload of that many bytes, up to 65536, and sends it over TCP if it
     does not fit into a packet.
     """
-    values = (query if isinstance(query, int) else query.id), _checked(payload)
+    values = (query if isinstance(query, int) else query.id), checked_payload(payload)
     return CommandCall("respond", *values, response_limit) if response_limit else CommandCall("respond", *values)
 
 
@@ -324,7 +324,7 @@ def query(
     fails answers with the reason.
     """
     values: list[Body]
-    values = [as_list(nodes), dict(tags or {}), ack, relay_factor, int(timeout_s * 1e9), name, _checked(payload)]
+    values = [as_list(nodes), dict(tags or {}), ack, relay_factor, int(timeout_s * 1e9), name, checked_payload(payload)]
     if failures:  # Serf does not have this field
         values.append(True)
     return CommandCall("query", *values, make=_read_query_answer)
@@ -382,8 +382,8 @@ def set_value(key: str, value: bytes, *, wait_s: float = 0.0, applied: bool = Fa
     their handlers. The result names those that do not. The agent executes no other call of this client meanwhile.
     """
     if not isinstance(value, bytes | bytearray | memoryview | str):  # the agent would close the connection
-        raise TypeError(f"a value must be bytes, not {type(value).__name__}; encode it first, for example as JSON")
-    return _write("value-set", wait_s, key, _checked(value), applied=applied)
+        raise ArgumentError(f"a value must be bytes, not {type(value).__name__}; encode it first, for example as JSON")
+    return _write("value-set", wait_s, key, checked_payload(value), applied=applied)
 
 
 def delete_value(key: str, *, wait_s: float = 0.0, applied: bool = False) -> Call[serfmp.client.ValueWrite]:
@@ -396,7 +396,7 @@ def _write(command: str, wait_s: float, *values: Body, applied: bool) -> Call[se
     from serfmp.system.user import user_at_host
 
     if applied and not wait_s:
-        raise ValueError("applied needs wait_s, the time to wait for the handlers")
+        raise ArgumentError("applied needs wait_s, the time to wait for the handlers")
     return _waiting(CommandCall(command, *values, wait_s, user_at_host(), applied, make=make_write), wait_s)
 
 

@@ -3,11 +3,19 @@
 from __future__ import annotations
 
 import serfmp.client
-from serfmp.errors import RemoteError
+from serfmp.errors import RemoteError, UserError
 
 
 class ClientError(RemoteError):
     """Base class of all errors of the clients."""
+
+
+class ArgumentError(ClientError, TypeError, ValueError):
+    """An argument has a wrong type or value. Nothing was sent, and the connection can still be used."""
+
+
+class RolloutError(ClientError, UserError):
+    """`Rollouts` cannot do what was asked, for example because an option is wrong or an ID is unknown."""
 
 
 class ConnectError(ClientError):

@@ -9,13 +9,14 @@ from __future__ import annotations
 import functools
 from collections import deque
 from collections.abc import Callable, Coroutine, Mapping
-from typing import Any, ClassVar, Final, Generic, ParamSpec, TypeVar, overload
+from typing import Any, ClassVar, Final, Generic, ParamSpec, Self, TypeVar, overload
 
 import msgpack
 
 import serfmp.client
 from serfmp.client import calls
-from serfmp.client.calls import LIMIT_OF_CLIENT, CommandCall, Expected
+from serfmp.client.arguments import check_limit, encode_body
+from serfmp.client.calls import CALL_LIMIT_S, LIMIT_OF_CLIENT, CommandCall, Expected
 from serfmp.client.errors import ClientError, ConnectionLostError, ProtocolError
 from serfmp.errors import RemoteError
 from serfmp.model.rpc_commands import COMMANDS, HEADER, REQUEST_HEADER
@@ -121,6 +122,7 @@ class BaseClient:
     """Whether the methods are coroutine functions."""
 
     def __init__(self, address: str, limit_s: float | None, tls: serfmp.client.tls.TlsSettings | None) -> None:
+        check_limit(limit_s)
         self.subscriptions: dict[int, Records[object]] = {}
         """Open subscriptions by the sequence numbers of their requests."""
         self.lost: ClientError | None = None
@@ -136,6 +138,13 @@ class BaseClient:
         self._header: tuple[int, str] | None = None
         """Sequence number and error of a message whose body has not arrived."""
         self._unpacker = msgpack.Unpacker(raw=False, unicode_errors="surrogateescape", max_buffer_size=MESSAGE_LIMIT)
+
+    @classmethod
+    def from_environment(cls, *, limit_s: float | None = CALL_LIMIT_S) -> Self:
+        """Return a client for `SERF_RPC_ADDR`, `SERF_RPC_AUTH` and `SERF_RPC_TLS…`, as the commands read them."""
+        from serfmp.client.environment import read_environment
+
+        return cls(**read_environment(), limit_s=limit_s)
 
     members = Method(calls.members)
     members_filtered = Method(calls.members_filtered)
@@ -176,6 +185,10 @@ class BaseClient:
         """Register a request and return its bytes. Raise `lost` if the connection has ended."""
         if self.lost is not None:
             raise self.lost
+        # Before the request is registered: no answer would ever remove one that was not sent.
+        check_limit(request.limit_s)
+        fields = COMMANDS[request.command].body
+        body = b"" if fields is None else encode_body(request.command, fields, request.values)
         if request.limit_s == LIMIT_OF_CLIENT:
             request.limit_s = None if self._limit_s is None else self._limit_s + request.added_s
         self._last_sequence += 1
@@ -183,11 +196,8 @@ class BaseClient:
         self._requests[request.sequence] = request
         if request.command in self.record_types:
             request.records = self.record_types[request.command](self, request)
-        data: bytes = msgpack.packb(REQUEST_HEADER.write(request.command, request.sequence))
-        body = COMMANDS[request.command].body
-        if body is not None:
-            data += msgpack.packb(body.write(*request.values), unicode_errors="surrogateescape")
-        return data
+        header: bytes = msgpack.packb(REQUEST_HEADER.write(request.command, request.sequence))
+        return header + body
 
     def _receive(self, data: bytes) -> None:
         """Process received data. Raise `ProtocolError` if it is invalid; the connection is then of no further use."""

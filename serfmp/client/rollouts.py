@@ -11,12 +11,12 @@ import dataclasses
 import re
 import secrets
 import time
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from typing import Final, TypeVar
 
 from serfmp.client.blocking_client import Client, Query
 from serfmp.client.calls import as_list
-from serfmp.client.errors import ClientError
+from serfmp.client.errors import ArgumentError, ClientError, RolloutError
 from serfmp.errors import UserError
 from serfmp.model.owned_tags import ORCHESTRATION_FILTER, has_orchestration
 from serfmp.rollout import inquiries, planning, procedures
@@ -81,8 +81,17 @@ def _find_doubt(client: Client) -> str:
     return client.stats()["serf"].get("doubt", "")
 
 
+@contextlib.contextmanager
+def _client_errors() -> Iterator[None]:
+    """Raise the refusals of `serfmp.rollout`, which knows no clients, as `RolloutError`."""
+    try:
+        yield
+    except UserError as error:
+        raise RolloutError(*error.args).with_traceback(error.__traceback__) from None
+
+
 class Rollouts:
-    """The rollouts of a cluster. Wrong arguments and unknown IDs raise `UserError`, the connection `ClientError`.
+    """The rollouts of a cluster. Errors are `ClientError`s: a `RolloutError` for wrong options and unknown IDs.
 
     `on_progress` gets a report several times a second during `run` and `resume`. `on_warning` gets texts about nodes
     that cannot take part fully, or do not respond. `reconnect` returns a new client. With it, a rollout with `restart`
@@ -100,7 +109,7 @@ class Rollouts:
         reconnect: Callable[[], Client] | None = None,
     ) -> None:
         if client.is_async:
-            raise TypeError("Rollouts needs a blocking Client; with asyncio, run it in asyncio.to_thread")
+            raise ArgumentError("Rollouts needs a blocking Client; with asyncio, run it in asyncio.to_thread")
         self.client = client
         """The connection in use. After `reconnect` it is a new one, which the caller must close."""
         self._on_progress = on_progress
@@ -110,6 +119,7 @@ class Rollouts:
         self._requests: list[Query] = []
         """The queries of `QUERY` whose timeout may not have passed."""
 
+    @_client_errors()
     def plan(self, name: str, payload: bytes | str = b"", options: RolloutOptions | None = None) -> RolloutPlan:
         """Return the plan of a new rollout of the handler for `query:NAME`. Nothing is sent to other nodes."""
         stats = self.client.stats()
@@ -124,6 +134,7 @@ class Rollouts:
         self._warn(planning.find_warnings(plan))
         return plan
 
+    @_client_errors()
     def check(self, plan: RolloutPlan, *, replace: bool = False) -> tuple[str, ...]:
         """Return the problems for which `run` would be refused. It changes nothing."""
         progress, host = RolloutProgress(plan), _ClientHost()
@@ -132,6 +143,7 @@ class Rollouts:
         self._warn(progress.warnings)
         return tuple(progress.problems)
 
+    @_client_errors()
     def run(self, plan: RolloutPlan, *, replace: bool = False, kill: bool = False) -> RolloutReport:
         """Carry out a new plan until it is complete or stops. A lost connection gives the outcome `interrupted`.
 
@@ -140,6 +152,7 @@ class Rollouts:
         progress = RolloutProgress(plan)
         return self._follow(progress, procedures.begin(progress, self._host, replace=replace, kill=kill))
 
+    @_client_errors()
     def resume(self, rollout: str, skip: Sequence[str] = (), *, force: bool = False) -> RolloutReport:
         """Continue a rollout, like `run`. The targets in `skip` are not started, and do not count."""
         plan, skip = self._find(rollout, must_be_unique=True), as_list(skip)
@@ -154,12 +167,14 @@ class Rollouts:
         """
         self._host.is_interrupted = True
 
+    @_client_errors()
     def show(self, rollout: str) -> RolloutReport:
         """Return the state of a rollout."""
         progress = RolloutProgress(self._find(rollout))
         self._drive(inquiries.refresh(progress, progress.plan.participants, self._absent(progress.plan)))
         return self._with_newcomers(progress.report())
 
+    @_client_errors()
     def output(self, rollout: str, node: str) -> bytes:
         """Return the end of a node's output until now. Of a node without `orchestration`, only the last line."""
         plan = self._find(rollout)
@@ -169,6 +184,7 @@ class Rollouts:
             raise UserError(f"{node} {missing[node]}")
         return outputs[node]
 
+    @_client_errors()
     def outputs(self, rollout: str) -> dict[str, bytes]:
         """Return `output` for all targets. `on_warning` gets those that have none."""
         plan = self._find(rollout)
@@ -176,6 +192,7 @@ class Rollouts:
         self._warn(grouped(missing))
         return outputs
 
+    @_client_errors()
     def abort(self, rollout: str, *, kill: bool = False) -> RolloutReport:
         """End a rollout, and cancel drains and gates that wait. Running handlers finish, or are ended with `kill`.
 
@@ -185,6 +202,7 @@ class Rollouts:
         self._drive(procedures.abort(progress, self._absent(progress.plan), kill=kill))
         return progress.report()
 
+    @_client_errors()
     def list(self) -> tuple[RolloutSummary, ...]:
         """Return the rollouts that living members remember, the oldest first."""
         summaries, problems = self._drive(inquiries.list_all(self._tagged_members()))

@@ -2,12 +2,29 @@
 
 from __future__ import annotations
 
+import asyncio
 import pickle
+from functools import partial
 
 import pytest
 
 import serfmp.client
-from serfmp.client import AgentError, BusMessage, BusMonitor, Client, JoinError, KeyResult, KeysError
+from serfmp.client import (
+    AgentError,
+    ArgumentError,
+    AsyncBusMonitor,
+    AsyncClient,
+    BusMessage,
+    BusMonitor,
+    Client,
+    ClientError,
+    ConnectError,
+    JoinError,
+    KeyResult,
+    KeysError,
+    Rollouts,
+)
+from serfmp.errors import UserError
 
 DEADLINE_S = 60.0
 
@@ -62,3 +79,71 @@ def test_every_public_name_can_be_imported() -> None:
     import serfmp.client
 
     assert [name for name in serfmp.client.__all__ if not hasattr(serfmp.client, name)] == []
+
+
+def test_a_wrong_argument_raises_before_anything_is_sent(launch) -> None:
+    with Client(str(launch.serfmp("one").options.rpc)) as client:
+        stream = client.stream("user")
+        for method, arguments, text in [
+            (client.tags, {"change": {"port": 8080}}, r"invalid tags \('port': int\)"),
+            (client.tags, {"delete": [1]}, "invalid delete"),
+            (client.tags, {"change": {"a": "x" * 2**20}}, "more than any agent accepts"),
+            (client.event, {"name": "e", "payload": {"version": 2}}, "payload must be bytes, not dict"),
+            (client.event, {"name": 1}, "invalid name"),
+            (client.event, {"name": "\ud800"}, "invalid name"),
+            (client.query, {"name": "q", "relay_factor": 256}, "invalid relay_factor"),
+            (client.query, {"name": "q", "timeout_s": 1e30}, "invalid timeout_s"),
+            (client.join, {"addresses": [object()]}, "invalid addresses"),
+            (client.leave, {"limit_s": "5"}, "limit_s must be a number"),
+        ]:
+            with pytest.raises(ArgumentError, match=text):
+                method(**arguments)
+        client.event("last", coalesce=False)
+        assert stream.next_event(DEADLINE_S).name == "last"
+
+
+def test_both_clients_find_their_agent_in_the_environment(launch, monkeypatch, tmp_path) -> None:
+    (tmp_path / "agent.json").write_text('{"rpc_auth": "token"}')
+    agent = launch.serfmp("one", extra=[f"-config-file={tmp_path}/agent.json"])
+    monkeypatch.setenv("SERF_RPC_ADDR", str(agent.options.rpc))
+    monkeypatch.setenv("SERF_RPC_AUTH", "token")
+
+    async def read_members():
+        async with AsyncClient.from_environment() as client:
+            return await client.members()
+
+    with Client.from_environment() as client:
+        assert client.members() == asyncio.run(read_members())
+    monkeypatch.setenv("SERF_RPC_TLS", "perhaps")
+    with pytest.raises(ArgumentError, match="SERF_RPC_TLS must be true or false"):
+        Client.from_environment()
+
+
+def test_a_refusal_of_rollouts_is_a_client_error_and_a_user_error(launch) -> None:
+    with Client(str(launch.serfmp("one").options.rpc)) as client:
+        rollouts = Rollouts(client)
+        for refused in (rollouts.list, partial(rollouts.show, "x"), partial(rollouts.plan, "x", bytes(9999))):
+            with pytest.raises(ClientError) as caught:
+                refused()
+            assert isinstance(caught.value, UserError)
+
+
+def test_the_async_monitor_survives_cancelled_reads_and_needs_an_agent(launch) -> None:
+    agent = launch.serfmp("one")
+
+    async def watch():
+        async with AsyncClient(str(agent.options.rpc)) as client, AsyncBusMonitor(*await client.bus(), "user") as bus:
+            assert list(bus.members) == ["one"]
+            for name in "abc":
+                reading = asyncio.create_task(bus.next(None))
+                await client.members()
+                reading.cancel()
+                await asyncio.wait([reading])
+                await client.event(name, coalesce=False)
+                assert (await anext(bus)).topic == f"user.{name}"
+            addresses = await client.bus()
+        agent.kill()
+        with pytest.raises(ConnectError, match="sent nothing"):
+            await AsyncBusMonitor(*addresses, limit_s=0.1).connect()
+
+    asyncio.run(asyncio.wait_for(watch(), DEADLINE_S))

@@ -1,0 +1,79 @@
+"""Encodes the body of a request, and refuses arguments for which an agent would close the connection."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any, Final
+
+import msgpack
+
+from serfmp.client.errors import AgentError, ArgumentError
+from serfmp.errors import RemoteError
+from serfmp.model.rpc_types import Fields
+
+PAYLOAD_LIMIT: Final = 1_000_000
+"""Maximum size of a payload that is sent, in bytes. Agents close the connection after a request of more than 1 MiB."""
+
+_PARAMETERS: Final = {
+    "AuthKey": "auth",
+    "DeleteTags": "delete",
+    "Existing": "addresses",
+    "FilterNodes": "nodes",
+    "FilterTags": "tags",
+    "ID": "query",
+    "Limit": "response_limit",
+    "LogLevel": "level",
+    "RelayFactor": "relay_factor",
+    "RequestAck": "ack",
+    "Timeout": "timeout_s",
+    "Type": "filters",
+    "Wait": "wait_s",
+}
+"""The parameters in `serfmp.client.calls` whose names are not their keys in lower case."""
+
+_REQUEST_SIZE: Final = 1024 * 1024 - 1024
+"""Bytes of a body that fit into the largest request that an agent reads, with room for the header."""
+
+
+def encode_body(command: str, fields: Fields, values: Sequence[Any]) -> bytes:
+    """Return the bytes of a body. Raise `ArgumentError` unless the agent's decoder accepts each value."""
+    body = fields.write(*values)
+    for key, value in body.items():
+        try:
+            fields.read({key: msgpack.unpackb(_pack(value), unicode_errors="surrogateescape")})
+        except (RemoteError, TypeError, ValueError, OverflowError) as error:
+            parameter = _PARAMETERS.get(key, key.lower())
+            raise ArgumentError(f"{command}: invalid {parameter} ({_describe(value)}): {error}") from None
+    data = _pack(body)
+    if len(data) > _REQUEST_SIZE:
+        raise ArgumentError(f"{command}: the arguments have {len(data)} bytes, more than any agent accepts")
+    return data
+
+
+def checked_payload(payload: bytes) -> bytes:
+    """Return a payload that can be sent, or raise an error."""
+    if isinstance(payload, Mapping) or not hasattr(payload, "__len__"):
+        raise ArgumentError(f"a payload must be bytes, not {type(payload).__name__}; encode it, for example as JSON")
+    if len(payload) > PAYLOAD_LIMIT:
+        raise AgentError(f"the payload of {len(payload)} bytes exceeds the limit of any agent")
+    return payload
+
+
+def check_limit(limit_s: object) -> None:
+    """Raise `ArgumentError` unless this is a time limit. Otherwise a call would fail after its request was sent."""
+    if limit_s is not None and not hasattr(limit_s, "__float__"):
+        raise ArgumentError(f"limit_s must be a number of seconds or None, not {type(limit_s).__name__}")
+
+
+def _pack(value: object) -> bytes:
+    data: bytes = msgpack.packb(value, unicode_errors="surrogateescape")
+    return data
+
+
+def _describe(value: object) -> str:
+    """Return the type of a value, or that of its first item that is no text. The value itself may be a secret."""
+    if isinstance(value, dict):
+        for key, item in value.items():
+            if not (isinstance(key, str) and isinstance(item, str)):
+                return f"{key!r}: {type(item).__name__}"
+    return type(value).__name__
