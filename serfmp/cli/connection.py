@@ -117,6 +117,8 @@ def explained(action: str) -> Iterator[None]:
     """Turn a `ClientError` into a `UserError` that begins with `action`."""
     try:
         yield
+    except UserError:  # a `RolloutError` is both, and explains itself
+        raise
     except ClientError as error:
         raise UserError(f"{action}: {error}") from error
 
