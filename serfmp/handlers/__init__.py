@@ -4,9 +4,20 @@ No process of the agent imports this package. `host` runs one handler for a work
 of a module for the supervisor, each in an interpreter of its own.
 """
 
-from serfmp.handlers.arguments import Check, Event, Interrupted, Member, MemberEvent, Query, UserEvent, ValueChange
+from serfmp.handlers.arguments import (
+    Check,
+    Event,
+    Instance,
+    Interrupted,
+    Member,
+    MemberEvent,
+    Query,
+    ServiceChange,
+    UserEvent,
+    ValueChange,
+)
+from serfmp.handlers.decorator_types import Options
 from serfmp.handlers.decorators import (
-    Options,
     member_failed,
     member_join,
     member_leave,
@@ -15,6 +26,7 @@ from serfmp.handlers.decorators import (
     on,
     query,
     rollout,
+    service_change,
     user_event,
     value,
 )
@@ -22,11 +34,13 @@ from serfmp.handlers.decorators import (
 __all__ = [
     "Check",
     "Event",
+    "Instance",
     "Interrupted",
     "Member",
     "MemberEvent",
     "Options",
     "Query",
+    "ServiceChange",
     "UserEvent",
     "ValueChange",
     "member_failed",
@@ -37,6 +51,7 @@ __all__ = [
     "on",
     "query",
     "rollout",
+    "service_change",
     "user_event",
     "value",
 ]

@@ -1,12 +1,19 @@
-"""The immutable arguments of handlers, and what their return values mean."""
+"""The immutable arguments of handlers, and what their return values mean.
+
+Their fields are plain data, for `json`, `pickle`, `dataclasses.asdict` and pydantic.
+The way to the agent is no field, so none of these sees it.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import InitVar, asdict, dataclass, fields, replace
+from functools import partial
+from typing import Any, NoReturn, Self
 
 import serfmp.client
 from serfmp.client.members import Member as Member  # noqa: PLC0414  exported
+from serfmp.errors import UserError
 
 
 class Interrupted(BaseException):
@@ -17,24 +24,84 @@ class CheckFailedError(Exception):
     """A health check has returned False."""
 
 
+class _Tags(dict[str, str]):
+    """A dict that cannot be changed. `freeze_tags` makes one. Few libraries take other mappings."""
+
+    __slots__ = ()
+
+    def __new__(cls, items: Iterable[tuple[str, str]] = ()) -> Any:
+        # `asdict` copies a dict by calling its class. Its result is the caller's to change.
+        return dict(items)
+
+    def __reduce__(self) -> tuple[object, ...]:
+        return freeze_tags, (dict(self),)
+
+    def _refuse(self, *_: object, **__: object) -> NoReturn:
+        raise TypeError("the tags of an event cannot be changed; copy them with dict(tags)")
+
+    __setitem__ = __delitem__ = __ior__ = clear = pop = popitem = setdefault = update = _refuse
+
+
+def freeze_tags(tags: Mapping[str, str]) -> Mapping[str, str]:
+    """Return the tags as a dict that cannot be changed."""
+    frozen = dict.__new__(_Tags)
+    dict.update(frozen, tags)
+    return frozen
+
+
+class _Connected:
+    """Has the slots of `Event` that are no fields."""
+
+    __slots__ = ("_connect",)
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Event:
+class Event(_Connected):
     """What all arguments have."""
 
     kind: str
-    """`user`, `query`, `value`, `check`, or a kind of member event such as `member-join`."""
+    """`user`, `query`, `value`, `service-change`, `check`, or a kind of member event such as `member-join`."""
     node: str
     """Name of the local node."""
     tags: Mapping[str, str]
     """Tags of the local node."""
     attempt: int
     """1 for the first run, 2 for the first retry."""
-    _connect: Callable[[], serfmp.client.Client] = field(repr=False, compare=False)
+    _connect: InitVar[Any] = None
+    """Returns the client."""
+
+    def __post_init__(self, connect: Callable[[], serfmp.client.Client] | None) -> None:
+        object.__setattr__(self, "_connect", connect)
+        object.__setattr__(self, "tags", freeze_tags(self.tags))
+
+    def __reduce__(self) -> tuple[object, ...]:
+        """Pickle the fields alone: a connection cannot go to another process."""
+        return partial(type(self), **{field.name: getattr(self, field.name) for field in fields(self)}), ()
+
+    def __copy__(self) -> Self:
+        return self
+
+    def __deepcopy__(self, _memo: object) -> Self:
+        return replace(self)  # nothing in it can change, and the copy keeps the client
 
     @property
     def client(self) -> serfmp.client.Client:
         """A client of the local agent. It connects at its first use in a run, and is closed when the run ends."""
-        return self._connect()
+        connect: Callable[[], serfmp.client.Client] | None = getattr(self, "_connect")  # noqa: B009  mypy knows no slot for it
+        if connect is None:
+            raise UserError("this event was rebuilt from its data, and has no client; make a serfmp.client.Client")
+        return connect()
+
+    def to_dict(self) -> dict[str, Any]:
+        """Return the fields for `json.dumps`. Bytes become text, as with `errors="surrogateescape"`."""
+        return {
+            name: item.decode(errors="surrogateescape") if isinstance(item, bytes) else item
+            for name, item in asdict(self).items()
+        }
+
+
+# The default would hide the slot, from which `client` and `dataclasses.replace` read.
+delattr(Event, "_connect")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -73,6 +140,63 @@ class MemberEvent(Event):
     """Members have joined, left, failed, changed their tags, or were removed."""
 
     members: tuple[Member, ...]
+
+    def __post_init__(self, connect: Callable[[], serfmp.client.Client] | None) -> None:
+        Event.__post_init__(self, connect)  # `super()` fails in a dataclass with slots
+        members = [
+            member if isinstance(member.tags, _Tags) else replace(member, tags=freeze_tags(member.tags))
+            for member in self.members
+        ]
+        object.__setattr__(self, "members", tuple(members))
+
+
+@dataclass(frozen=True, slots=True, order=True)
+class Instance:
+    """A service on one member."""
+
+    node: str
+    address: str
+    port: int
+    state: str = "passing"
+    """`passing`, `failing`, `draining` or `unreachable`. Only a passing instance can be used."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ServiceChange(Event):
+    """The instances of a service have changed. They are sorted by node."""
+
+    service: str
+    before: tuple[Instance, ...]
+    """The instances that the handler got last."""
+    after: tuple[Instance, ...]
+    is_first: bool = False
+    """Whether the handler has got no earlier list. Then `before` is empty, whatever there was."""
+    doubt: str = ""
+    """Why the agent may not know all instances; empty if it is sure."""
+
+    def __post_init__(self, connect: Callable[[], serfmp.client.Client] | None) -> None:
+        Event.__post_init__(self, connect)
+        for name in ("before", "after"):
+            # A host gets the instances as tuples.
+            instances = [one if isinstance(one, Instance) else Instance(*one) for one in getattr(self, name)]
+            object.__setattr__(self, name, tuple(sorted(instances)))
+
+    @property
+    def passing(self) -> tuple[Instance, ...]:
+        """The instances that can be used."""
+        return tuple(instance for instance in self.after if instance.state == "passing")
+
+    @property
+    def added(self) -> tuple[Instance, ...]:
+        """The passing instances that were not passing before."""
+        before = set(self.before)
+        return tuple(instance for instance in self.passing if instance not in before)
+
+    @property
+    def removed(self) -> tuple[Instance, ...]:
+        """The instances that were passing, and are gone or have another state."""
+        after = set(self.after)
+        return tuple(instance for instance in self.before if instance.state == "passing" and instance not in after)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
