@@ -5,10 +5,10 @@ The string form is Serf's:
     handler = script | filters "=" script          split at the first "="
     filters = filter *( "," filter )               nothing before "=" means "*"
     filter  = "*" | KIND | "user" | "query" | "user:" name | "query:" name | "value" | "value:" prefix
-            | "rollout:" name
+            | "rollout:" name | "service-change" | "service-change:" name
 
 Nothing is trimmed, and names match exactly. The script runs once for each matching filter: `user,*=x` runs `x` twice.
-Retained values and rollouts are additions to Serf's grammar, and `*` does not match them.
+Retained values, rollouts and services are additions to Serf's grammar, and `*` does not match them.
 
 The object form has a list of filters, `on`, and a command, `run`, a template, `render`, or a function, `python`; the
 handler runs once per event, even if several filters match. `serfmp.model.run_policy` declares the other keys. An error
@@ -26,6 +26,7 @@ from msgspec import structs
 from serfmp.bound import Bound
 from serfmp.config.template import build_template
 from serfmp.errors import UserError, suggestion
+from serfmp.model.events import EventKind
 from serfmp.model.handler_specs import (
     KINDS,
     MEMBER_EVENTS,
@@ -39,10 +40,11 @@ from serfmp.model.handler_specs import (
     parse_pattern,
     read_command,
     read_python,
+    tag_filter,
     to_json,
 )
 from serfmp.model.run_policy import HOST_KEYS, Order, Overflow, QueuePolicy, RunPolicy
-from serfmp.text.objects import Option, build, read_object, read_text, read_texts, readers
+from serfmp.text.objects import Option, build, describe, read_object, read_text, read_texts, readers
 
 HANDLERS_LIMIT: Final[Annotated[int, Bound("the start or the reload fails", process="supervisor")]] = 1024
 """Maximum number of handlers."""
@@ -100,6 +102,8 @@ def parse_text(text: str) -> HandlerSpec:
         if pattern is None:
             similar = suggestion(found.partition(":")[0], KINDS)
             raise UserError(f"Invalid event script: Event '{found}' invoking '{script}'{similar}")
+        if fault := _check_service(pattern):
+            raise UserError(f"Invalid event script: Event '{found}' invoking '{script}': {fault}")
         patterns.append(pattern)
     return HandlerSpec(tuple(patterns), Command(script))
 
@@ -117,7 +121,7 @@ def parse_object(value: object) -> HandlerSpec:
         forms.append("render")
         patterns, name = head.on or MEMBER_EVENTS, name or f"render {head.render.destination}"
     run, queue = build(RunPolicy, found, *forms), build(QueuePolicy, found, *forms)
-    return HandlerSpec(patterns, head.render or head.python or head.run, name, True, run, queue)
+    return HandlerSpec(patterns, head.render or head.python or head.run, name, True, run, queue, tags=head.tags)
 
 
 def _find_faults(found: Mapping[str, object], given: Collection[str]) -> Iterator[str]:
@@ -129,6 +133,10 @@ def _find_faults(found: Mapping[str, object], given: Collection[str]) -> Iterato
         patterns = build(_Head, found).on if is_template or "on" in given else (Pattern(),)
         if any(pattern.kind not in MEMBER_KINDS for pattern in patterns):
             yield ".queue.policy: coalesce is for member events only; 'on' also lets others through"
+    if found.get("tags") and found.get("on"):
+        kinds = {pattern.kind for pattern in build(_Head, found).on}
+        if kinds.isdisjoint({None, *MEMBER_KINDS}):
+            yield ".tags: they select the members of member events, and 'on' has none of these"
     if is_template and "run" in given:
         yield ".render: a handler has either 'run' or 'render'"
     if "python" in given:
@@ -150,11 +158,37 @@ def _patterns(value: object) -> tuple[Pattern, ...]:
         for number, (text, pattern) in enumerate(zip(texts, patterns, strict=True))
         if pattern is None
     ]
+    for number, pattern in enumerate(patterns):
+        if pattern is not None and (fault := _check_service(pattern)):
+            faults.append(f"[{number}]: {fault}")
     if not texts:
         faults.append("the list is empty: the handler would never run")
     if faults:
         raise UserError("\n".join(faults))
     return tuple(pattern for pattern in patterns if pattern is not None)
+
+
+def _check_service(pattern: Pattern) -> str:
+    """Return why a filter names a service that cannot exist; otherwise an empty text."""
+    if pattern.kind is not EventKind.SERVICE_CHANGE or not pattern.name:
+        return ""
+    from serfmp.services.instances import NAME_RULE, is_service_name
+
+    return "" if is_service_name(pattern.name) else f"'{pattern.name}' is no name of a service, which has {NAME_RULE}"
+
+
+def _tags(value: object) -> tuple[tuple[str, str], ...]:
+    if not isinstance(value, Mapping):
+        raise UserError(f'an object such as {{"role": "web"}} is expected, not {describe(value)}')
+    faults = []
+    for key, expression in value.items():
+        try:
+            tag_filter(read_text(expression))
+        except UserError as error:
+            faults.append(f".{key}: {error}; write a regular expression for the whole value, such as web|api")
+    if faults:
+        raise UserError("\n".join(faults))
+    return tuple(sorted(value.items()))
 
 
 def _render(value: object) -> Render:
@@ -172,6 +206,7 @@ class _Head(msgspec.Struct):
     run: Annotated[Command, Option(read_command)] = Command("")
     render: Annotated[Render | None, Option(_render)] = None
     python: Annotated[PythonCall | None, Option(read_python)] = None
+    tags: Annotated[tuple[tuple[str, str], ...], Option(_tags)] = ()
 
 
 _READERS: Final = readers(_Head, RunPolicy, QueuePolicy)

@@ -24,6 +24,7 @@ class EventKind(IntEnum):
     USER = 5
     QUERY = 6
     VALUE = 7
+    SERVICE_CHANGE = 8
 
     @cached_property
     def label(self) -> str:
@@ -37,6 +38,8 @@ class MembersChanged(msgspec.Struct, frozen=True, array_like=True, tag="member-e
     sequence: int
     kind: EventKind
     members: tuple[Member, ...]
+    earlier_tags: Mapping[str, Mapping[str, str]] = {}
+    """By member, the tags that have changed since its last event, with their former values; empty for a new tag."""
 
 
 class UserEventReceived(msgspec.Struct, frozen=True, array_like=True, tag="user-event"):
@@ -101,6 +104,27 @@ class ValueChanged(msgspec.Struct, frozen=True, array_like=True, tag="value-even
     def payload(self) -> bytes:
         """The value; empty if the key is deleted."""
         return self.entry.value or b""
+
+
+ServiceInstances = tuple[tuple[str, str, int, str], ...]
+"""Node, address, port and state of each instance of a service, sorted by node."""
+
+
+class ServiceChanged(msgspec.Struct, frozen=True, array_like=True, tag="service-event"):
+    """The answer for a service differs from the one that a handler got last. A worker makes it, like `ValueChanged`."""
+
+    name: str
+    before: ServiceInstances | None = None
+    """None if the handler has got no answer yet."""
+    after: ServiceInstances = ()
+    doubt: str = ""
+    """Why the agent may not know all instances; empty if it is sure."""
+    sequence: int = 0
+
+    @property
+    def kind(self) -> EventKind:
+        """Always SERVICE_CHANGE."""
+        return EventKind.SERVICE_CHANGE
 
 
 class HandlersChanged(msgspec.Struct, frozen=True, array_like=True, tag="handlers-changed"):

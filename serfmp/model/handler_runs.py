@@ -6,7 +6,14 @@ from typing import Self
 import msgspec
 
 from serfmp.errors import UserError, suggestion
-from serfmp.model.events import EventKind, MembersChanged, QueryReceived, UserEventReceived, ValueChanged
+from serfmp.model.events import (
+    EventKind,
+    MembersChanged,
+    QueryReceived,
+    ServiceChanged,
+    UserEventReceived,
+    ValueChanged,
+)
 from serfmp.model.handler_specs import HandlerEvent, HandlerSpec, parse_pattern
 from serfmp.model.members import Member
 from serfmp.model.questions import Question
@@ -113,11 +120,18 @@ def build_event(
         event = QueryReceived(0, 0, 0, pattern.name, payload, own, 0.0)
     elif pattern.kind is EventKind.VALUE:
         event = ValueChanged(ValueEntry(pattern.name, 0, own, payload))
+    elif pattern.kind is EventKind.SERVICE_CHANGE:
+        if text and not pattern.name:
+            raise UserError("Name the service, as in service-change:web")
+        event = ServiceChanged(pattern.name)  # the worker adds the instances
     else:
         name = payload.decode(errors="surrogateescape") or own
         member = find_member(name)
         if member is None:
             raise UserError(f"The agent does not know a node '{name}'")
+        if (text or payload) and not spec.has_tags(member.tags):
+            wanted = ", ".join(f"{key}={expression}" for key, expression in spec.tags)
+            raise UserError(f"Handler '{spec.title}' does not run for '{name}', only for members with {wanted}")
         event = MembersChanged(0, pattern.kind, (member,))
     if not spec.runs(event) and pattern not in spec.patterns:  # by hand, a handler for rollouts runs, too
         raise UserError(

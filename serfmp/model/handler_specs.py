@@ -1,23 +1,33 @@
 """Event handlers: which events they want, what they run and how. `serfmp.config.handlers` reads them from files."""
 
 from collections.abc import Mapping
-from functools import cached_property
-from typing import Final, Self
+from functools import cached_property, lru_cache
+from typing import TYPE_CHECKING, Annotated, Final, Self
 
 import msgspec
 
+from serfmp.bound import Bound
 from serfmp.errors import UserError
-from serfmp.model.events import Event, EventKind, MembersChanged, ValueChanged
+from serfmp.model.events import Event, EventKind, MembersChanged, ServiceChanged, ValueChanged
+from serfmp.model.members import Member
 from serfmp.model.run_policy import DEFAULT, DEFAULT_QUEUE, QueuePolicy, RunPolicy
 from serfmp.text.digests import short_digest
 from serfmp.text.objects import read_text, read_texts
 
+if TYPE_CHECKING:
+    from serfmp.text.filters import Filter
+
+TAG_FILTERS: Final[Annotated[int, Bound("the least recently used is compiled again", process="worker")]] = 256
+"""Maximum number of compiled expressions of the option `tags` that are kept."""
+
 NO_COMMAND: Final = "what to run is missing: a shell line, or a list with a program and its arguments"
 
 KINDS: Final = {kind.label: kind for kind in EventKind}
-_NAMED: Final = frozenset({EventKind.USER, EventKind.QUERY, EventKind.VALUE})
+STATE_KINDS: Final = frozenset({EventKind.VALUE, EventKind.SERVICE_CHANGE})
+"""The kinds that a worker derives from state. The detector does not send them, and `*` does not match them."""
+_NAMED: Final = frozenset({EventKind.USER, EventKind.QUERY, *STATE_KINDS})
 
-HandlerEvent = Event | ValueChanged
+HandlerEvent = Event | ValueChanged | ServiceChanged
 """What a handler runs for."""
 
 
@@ -25,9 +35,9 @@ class Pattern(msgspec.Struct, frozen=True, omit_defaults=True):
     """A filter of events."""
 
     kind: EventKind | None = None
-    """None: every kind except values."""
+    """None: every kind except `STATE_KINDS`."""
     name: str = ""
-    """Name of the user event or query, or the beginning of the keys of values; empty: any."""
+    """Name of the user event, query or service, or the beginning of the keys of values; empty: any."""
     is_for_rollouts: bool = False
     """Whether only a rollout runs the handler, and no plain query of that name."""
 
@@ -36,7 +46,7 @@ class Pattern(msgspec.Struct, frozen=True, omit_defaults=True):
         if isinstance(event, ValueChanged):
             return self.kind is EventKind.VALUE and event.name.startswith(self.name)
         if self.kind is None:
-            return True
+            return not isinstance(event, ServiceChanged)
         if self.kind is not event.kind or self.is_for_rollouts:
             return False
         return isinstance(event, MembersChanged) or self.name in {"", event.name}
@@ -141,6 +151,8 @@ class HandlerSpec(msgspec.Struct, frozen=True, omit_defaults=True, dict=True):
     queue: QueuePolicy = DEFAULT_QUEUE
     occurrence: int = 0
     """Number of equal handlers before this one in the configuration."""
+    tags: tuple[tuple[str, str], ...] = ()
+    """Keys and expressions. Member events are only about the members whose tags match all of them."""
 
     @cached_property
     def identity(self) -> str:
@@ -171,7 +183,26 @@ class HandlerSpec(msgspec.Struct, frozen=True, omit_defaults=True, dict=True):
         for pattern in self.patterns:
             if pattern.matches(event):
                 matching += 1
+        # An event without members only asks a handler to render its file.
+        if matching and self.tags and isinstance(event, MembersChanged) and event.members:
+            return int(any(self._selects(member, event) for member in event.members))
         return min(matching, 1) if self.is_object or isinstance(event, ValueChanged) else matching
+
+    def narrow(self, event: HandlerEvent) -> HandlerEvent:
+        """Return the event as the handler gets it: without the members that `tags` does not select."""
+        if not self.tags or not isinstance(event, MembersChanged):
+            return event
+        members = tuple(member for member in event.members if self._selects(member, event))
+        return MembersChanged(event.sequence, event.kind, members)
+
+    def has_tags(self, tags: Mapping[str, str]) -> bool:
+        """Return whether these tags match. A missing tag is empty, as for `members -tag`."""
+        return all(tag_filter(expression).matches(tags.get(key, "")) for key, expression in self.tags)
+
+    def _selects(self, member: Member, event: MembersChanged) -> bool:
+        """Return whether a member matches, or did at its last event: the handler must learn that it is out."""
+        earlier = event.earlier_tags.get(member.name)
+        return self.has_tags(member.tags) or (earlier is not None and self.has_tags({**member.tags, **earlier}))
 
     def renders_after(self, event: ValueChanged) -> bool:
         """Return whether it renders a file that a value may change. With the default filters, any value may."""
@@ -192,15 +223,24 @@ class HandlerSpec(msgspec.Struct, frozen=True, omit_defaults=True, dict=True):
         return msgspec.convert(plain, cls)
 
 
+@lru_cache(maxsize=TAG_FILTERS)
+def tag_filter(expression: str) -> "Filter":
+    """Return the filter for the whole value of a tag. Raise `UserError` if the expression is invalid."""
+    from serfmp.text.filters import Filter
+
+    Filter(expression)  # alone, because `a)|(b` would escape from the parentheses
+    return Filter(f"(?:{expression})", anchored=True)
+
+
 def parse_pattern(text: str, *, allows_values: bool = False) -> Pattern | None:
-    """Return the filter that a string describes, or None if it is no filter. Only handlers have values and rollouts."""
+    """Return the filter that a string describes, or None if it is no filter. `allows_values`: it is a handler's."""
     if text == "*":
         return Pattern()
     label, colon, name = text.partition(":")
     if label == "rollout" and name and allows_values:
         return Pattern(EventKind.QUERY, name, is_for_rollouts=True)
     kind = KINDS.get(label)
-    if kind is None or (colon and kind not in _NAMED) or (kind is EventKind.VALUE and not allows_values):
+    if kind is None or (colon and kind not in _NAMED) or (kind in STATE_KINDS and not allows_values):
         return None
     return Pattern(kind, name)
 

@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from typing import Final
 
 from serfmp.events.handlers.invocation import Tick
-from serfmp.model.events import MembersChanged, ValueChanged
+from serfmp.model.events import MembersChanged, ServiceChanged, ServiceInstances, ValueChanged
 from serfmp.model.handler_specs import HandlerEvent
 from serfmp.model.members import Member
 from serfmp.text.escaping import escape
@@ -39,6 +39,11 @@ def script_input(
             SERF_SERVICE_NAME=event.service, SERF_SERVICE_ADDRESS=event.address, SERF_SERVICE_PORT=str(event.port)
         )
         stdin = b""
+    elif isinstance(event, ServiceChanged):
+        values["SERF_SERVICE_NAME"] = event.name
+        values["SERF_SERVICE_FIRST"] = "1" if event.before is None else ""
+        values["SERF_SERVICE_UNSURE"] = "1" if event.doubt else ""
+        stdin = _instance_lines("before", event.before or ()) + _instance_lines("after", event.after)
     elif isinstance(event, ValueChanged):
         deleted = "1" if event.entry.value is None else ""
         values.update(
@@ -75,6 +80,11 @@ def member_line(member: Member) -> bytes:
         address = f"?{member.address.hex()}" if member.address else "<nil>"
     fields = (_escaped(member.name), address, _escaped(member.tags.get("role", "")), _escaped(tags))
     return ("\t".join(fields) + "\n").encode(errors="surrogateescape")
+
+
+def _instance_lines(moment: str, instances: ServiceInstances) -> bytes:
+    lines = [f"{moment}\t{_escaped(node)}\t{address}\t{port}\t{state}\n" for node, address, port, state in instances]
+    return "".join(lines).encode(errors="surrogateescape")
 
 
 def _escaped(text: str) -> str:

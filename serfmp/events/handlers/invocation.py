@@ -104,6 +104,7 @@ class Invocation(msgspec.Struct):
         if self.cause.tick is not None:
             return self.cause.tick
         events = [msgspec.convert([unpack(one.packed)], _Packed, builtin_types=(bytes,)).event for one in self.causes]
+        events = [self.spec.narrow(event) for event in events]
         first = events[0]
         if len(events) == 1 or not isinstance(first, MembersChanged):
             return first
@@ -143,6 +144,7 @@ def create_invocation(number: int, spec: HandlerSpec, event: HandlerEvent, cause
         case Order.EVENT:
             lane = f"{group} {cause.label}"
         case Order.NODE:
+            event = spec.narrow(event)
             name = event.members[0].name if isinstance(event, MembersChanged) and len(event.members) == 1 else ""
             lane = f"{group} {name}"
         case _:

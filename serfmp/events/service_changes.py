@@ -1,0 +1,223 @@
+"""Runs the handlers of `service-change` when the answer for a service differs from the one that they got last.
+
+Services are state, not history. The worker follows the detector's tables, and compares at most once per `INTERVAL`. A
+handler has one unfinished run for a service; changes meanwhile make one further run. So no queue grows, and the
+`before` of each run is the `after` of the previous one.
+
+That list, the *handled list*, is a note in the ledger, written when a run ends. A new worker compares with
+it, and so makes up for changes that it has missed, and for a run that was cut short. A new detector sends its tables
+again; nothing is compared until they are complete.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from functools import partial
+from itertools import starmap
+from typing import Annotated, Final
+
+import msgspec
+
+from serfmp.bound import Bound
+from serfmp.events.handlers.dispatcher import DROPPED, Dispatcher
+from serfmp.events.handlers.invocation import Job
+from serfmp.events.handlers.ledger import Ledger, note_size
+from serfmp.events.handlers.results import Result
+from serfmp.model.events import EventKind, ServiceChanged, ServiceInstances
+from serfmp.model.handler_runs import StartedRun
+from serfmp.model.handler_specs import HandlerSpec
+from serfmp.model.outlook import OUTLOOK_TABLE, REMEMBERED_TABLE, Outlook, Remembered
+from serfmp.process import frames
+from serfmp.process.child import Child
+from serfmp.process.packing import pack, unpack
+from serfmp.process.table_copy import TableCopy, TableReceiver
+from serfmp.services.index import ServiceIndex
+
+INTERVAL: Final = 1.0
+"""Minimum seconds between two comparisons."""
+
+SETTLE_TIME: Final = 0.2
+"""Seconds from a change to the comparison. Members that join together make one run."""
+
+HANDLED_LISTS_SIZE: Final[
+    Annotated[int, Bound("after a crash of the worker, further lists are first ones again", process="worker")]
+] = 8 * 1024 * 1024
+"""Maximum number of bytes of the lists that handlers of `service-change` got last, in shared memory."""
+
+_NOTE_PREFIX: Final = "service-change "
+
+
+class _Watcher(msgspec.Struct):
+    """A handler, and what it knows of its services."""
+
+    spec: HandlerSpec
+    lists: dict[str, ServiceInstances] = {}
+    """The handled lists, by service."""
+    unfinished: set[str] = set()
+    """The services for which a run is queued or has begun."""
+    last_event: ServiceChanged | None = None
+
+    @property
+    def named(self) -> set[str]:
+        """The services that its filters name."""
+        return {one.name for one in self.spec.patterns if one.kind is EventKind.SERVICE_CHANGE and one.name}
+
+
+class ServiceChanges:
+    """Pass `tables` and `on_frame` to the channel of the detector, and call `configure`."""
+
+    def __init__(self, child: Child, ledger: Ledger, dispatcher: Dispatcher) -> None:
+        self._child = child
+        self._loop = child.loop
+        self._ledger = ledger
+        self._dispatcher = dispatcher
+        self._index = ServiceIndex()
+        self._outlook = TableCopy(OUTLOOK_TABLE, Outlook, self._on_outlook, self._on_snapshot)
+        self.tables: list[TableReceiver] = [self._outlook, TableCopy(REMEMBERED_TABLE, Remembered, self._on_remembered)]
+        """A snapshot begins with the first of these, and ends with the members."""
+        self._is_complete = False
+        self._unconfirmed: set[str] = set()
+        """While a snapshot arrives: the members with instances that it has not listed yet."""
+        self._watchers: dict[str, _Watcher] = {}
+        """By the identity of the handler."""
+        self._due: set[str] = set()
+        """The services to compare."""
+        self._is_planned = False
+        self._next_at = 0.0
+        self._room = min(HANDLED_LISTS_SIZE, ledger.size_limit // 4) - sum(starmap(note_size, ledger.notes.items()))
+        for key, note in ledger.notes.items():
+            if key.startswith(_NOTE_PREFIX):
+                service, _, identity = key.removeprefix(_NOTE_PREFIX).partition(" ")
+                spec = next((spec for spec in ledger.handlers if spec.identity == identity), None)
+                if spec is not None:
+                    self._watchers.setdefault(identity, _Watcher(spec)).lists[service] = tuple(map(tuple, unpack(note)))
+
+    def configure(self, specs: Sequence[HandlerSpec]) -> None:
+        """Replace the handlers. One with the same identity keeps its handled lists."""
+        self._watchers = {spec.identity: self._watchers.get(spec.identity) or _Watcher(spec) for spec in specs}
+        for spec in specs:
+            watcher = self._watchers[spec.identity]
+            watcher.spec = spec
+            watcher.lists = {name: rows for name, rows in watcher.lists.items() if spec.runs(ServiceChanged(name))}
+        kept = {_note_key(watcher, service) for watcher in self._watchers.values() for service in watcher.lists}
+        for key in self._ledger.notes.keys() - kept:
+            if key.startswith(_NOTE_PREFIX):
+                self._write_note(key, b"")
+        self._plan_all()
+
+    def run_again(self, spec: HandlerSpec, service: str, *, prefers_last: bool) -> StartedRun | None:
+        """Queue a run for `serfmp handlers run`: for the last event, or else with the present answer as a first one."""
+        event = self._watchers[spec.identity].last_event if prefers_last else None
+        is_last = event is not None
+        if event is None:
+            after = self._answer(service) if service and self._is_complete else None
+            if after is None:
+                reason = f"the agent cannot say yet whether '{service}' has instances" if service else "name a service"
+                self._child.log("WARN", "agent", f"Handler '{spec.title}' cannot run: {reason}")
+                return None
+            event = ServiceChanged(service, None, after, self._outlook.rows[""].reason)
+        number = self._dispatcher.submit(spec, event)
+        return None if number is None else StartedRun(number, is_last)
+
+    # --- the detector's tables ----------------------------------------------------------------------------------------
+
+    def on_frame(self, frame: frames.Frame) -> None:
+        """Follow the member table."""
+        match frame:
+            case frames.MemberRow(member):
+                self._plan(self._index.set_member(member.name, member))
+            case frames.MemberRemoved(name):
+                self._plan(self._index.set_member(name, None))
+            # Without the outlook, these are the rest of a snapshot that was requested before this object existed.
+            case frames.MemberRows(_, is_last, members) if self._outlook.complete:
+                for member in members:
+                    self._unconfirmed.discard(member.name)
+                    self._index.set_member(member.name, member)
+                if is_last:
+                    while self._unconfirmed:
+                        self._index.set_member(self._unconfirmed.pop(), None)
+                    self._is_complete = True
+                    self._plan_all()
+
+    def _on_snapshot(self) -> None:
+        self._is_complete, self._unconfirmed = False, set(self._index.nodes)
+
+    def _on_outlook(self, _key: str, _outlook: Outlook | None) -> None:
+        self._plan_all()
+
+    def _on_remembered(self, name: str, row: Remembered | None) -> None:
+        self._plan(self._index.set_remembered(name, row))
+
+    def _answer(self, service: str) -> ServiceInstances | None:
+        return self._index.answer(service, self._outlook.rows[""])
+
+    # --- runs ---------------------------------------------------------------------------------------------------------
+
+    def _plan_all(self) -> None:
+        services = self._index.services
+        for watcher in self._watchers.values():
+            services.update(watcher.named, watcher.lists)
+        self._plan(services)
+
+    def _plan(self, services: Iterable[str]) -> None:
+        if not self._is_complete:  # all are planned at the end of the snapshot
+            return
+        self._due.update(services)
+        if self._due and not self._is_planned:
+            self._is_planned = True
+            self._loop.call_at(max(self._loop.clock() + SETTLE_TIME, self._next_at), self._compare)
+
+    def _compare(self) -> None:
+        due, self._due, self._is_planned = self._due, set(), False
+        self._next_at = self._loop.clock() + INTERVAL
+        for service in sorted(due) if self._is_complete else ():
+            probe = ServiceChanged(service)
+            watchers = [
+                one for one in self._watchers.values() if service not in one.unfinished and one.spec.runs(probe)
+            ]
+            after = self._answer(service) if watchers else None
+            if after is not None:
+                for watcher in watchers:
+                    self._run_if_changed(watcher, service, after)
+
+    def _run_if_changed(self, watcher: _Watcher, service: str, after: ServiceInstances) -> None:
+        before = watcher.lists.get(service)
+        if after == before or not (before or after or service in watcher.named):
+            return
+        event = watcher.last_event = ServiceChanged(service, before, after, self._outlook.rows[""].reason)
+        if watcher.spec.template:
+            # It reads the state itself, and a later run replaces a retry. So no change must wait for its end.
+            self._dispatcher.submit(watcher.spec, event)
+            self._record(watcher, event)
+        else:
+            watcher.unfinished.add(service)
+            self._dispatcher.submit(watcher.spec, Job(event, partial(self._on_end, watcher, event)))
+
+    def _on_end(self, watcher: _Watcher, event: ServiceChanged, result: Result) -> None:
+        watcher.unfinished.discard(event.name)
+        if self._watchers.get(watcher.spec.identity) is not watcher or not watcher.spec.runs(event):  # a reload
+            return
+        if result.error != DROPPED:
+            self._record(watcher, event)
+        self._plan([event.name])
+
+    def _record(self, watcher: _Watcher, event: ServiceChanged) -> None:
+        key = _note_key(watcher, event.name)
+        if event.after or event.name in watcher.named:
+            watcher.lists[event.name] = event.after
+            self._write_note(key, pack(event.after))
+        else:  # any member can invent names of services, so those without instances are forgotten
+            watcher.lists.pop(event.name, None)
+            self._write_note(key, b"")
+
+    def _write_note(self, key: str, note: bytes) -> None:
+        """Replace a note. If the new one does not fit, remove the old one: it would be a wrong `before`."""
+        self._room += note_size(key, self._ledger.notes.get(key, b""))
+        if note_size(key, note) > self._room:
+            note = b""
+        self._room -= note_size(key, note)
+        self._ledger.set_note(key, note)
+
+
+def _note_key(watcher: _Watcher, service: str) -> str:
+    return f"{_NOTE_PREFIX}{service} {watcher.spec.identity}"

@@ -1,0 +1,87 @@
+"""The answer for each service (`serfmp.services.answers`), kept up to date as members change."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+from serfmp.model.events import ServiceInstances
+from serfmp.model.members import Member
+from serfmp.model.outlook import Outlook, Remembered
+from serfmp.services.answers import may_deny, stands_in
+from serfmp.services.instances import Instance, ServiceState, instances_of
+from serfmp.wire.errors import WireError
+
+
+class _Instances:
+    """The instances of some members."""
+
+    def __init__(self) -> None:
+        self.by_node: dict[str, list[Instance]] = {}
+        self.by_service: dict[str, dict[str, Instance]] = {}
+
+    def replace(self, node: str, member: Member | None) -> set[str]:
+        """Replace the instances of a node. Return the services that differ."""
+        try:
+            new = instances_of(member) if member else []
+        except WireError:  # no client could reach that address
+            new = []
+        old = self.by_node.pop(node, [])
+        for instance in old:
+            del self.by_service[instance.service][node]
+            if not self.by_service[instance.service]:
+                del self.by_service[instance.service]
+        for instance in new:
+            self.by_service.setdefault(instance.service, {})[node] = instance
+        if new:
+            self.by_node[node] = new
+        return {instance.service for instance in set(old).symmetric_difference(new)}
+
+
+class ServiceIndex:
+    """The instances by service. Each change returns the services whose answer may differ."""
+
+    def __init__(self) -> None:
+        self._known = _Instances()
+        self._kept = _Instances()
+        self._remembered: dict[str, Remembered] = {}
+
+    @property
+    def nodes(self) -> Collection[str]:
+        """The members that have instances."""
+        return self._known.by_node.keys()
+
+    @property
+    def services(self) -> set[str]:
+        """The services that have known or remembered instances."""
+        return {*self._known.by_service, *self._kept.by_service}
+
+    def set_member(self, name: str, member: Member | None) -> set[str]:
+        """Store a row of the member table, or remove it with None."""
+        return self._known.replace(name, member)
+
+    def set_remembered(self, name: str, row: Remembered | None) -> set[str]:
+        """Store a remembered member, or remove it with None."""
+        if row is None:
+            self._remembered.pop(name, None)
+        else:
+            self._remembered[name] = row
+        changed = self._kept.replace(name, row.member if row else None)
+        # Equal instances count too: the row may have ceased to be fresh.
+        return changed | {instance.service for instance in self._kept.by_node.get(name, ())}
+
+    def answer(self, service: str, outlook: Outlook) -> ServiceInstances | None:
+        """Return the instances of a service, or None if none is usable and the agent may not say so."""
+        found = dict(self._known.by_service.get(service, {}))
+        has_passing = _has_passing(found.values())
+        found |= {
+            node: instance
+            for node, instance in self._kept.by_service.get(service, {}).items()
+            if stands_in(self._remembered[node], instance, has_passing=has_passing)
+        }
+        if not _has_passing(found.values()) and not may_deny(outlook, is_known=bool(found)):
+            return None
+        return tuple((node, one.address, one.port, one.state.value) for node, one in sorted(found.items()))
+
+
+def _has_passing(instances: Collection[Instance]) -> bool:
+    return any(instance.state is ServiceState.PASSING for instance in instances)

@@ -1,0 +1,45 @@
+"""The index gives the answer that RPC gives, and none where the agent may not deny."""
+
+import random
+
+import pytest
+
+from serfmp.model.members import Member, MemberStatus
+from serfmp.model.outlook import Doubt, Outlook, Remembered
+from serfmp.services.answers import find_kept
+from serfmp.services.index import ServiceIndex
+from serfmp.services.instances import instances_of
+
+
+def member(name, tags, status=MemberStatus.ALIVE):
+    return Member(name, bytes([127, 0, 0, 1]), 7946, tags, status, (1, 5, 2, 2, 5, 5))
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_the_answer_is_that_of_rpc_and_each_change_is_reported(seed):
+    rng, index, members, remembered, answers = random.Random(seed), ServiceIndex(), {}, {}, {"a": (), "b": ()}
+    for _ in range(200):
+        name = rng.choice("xyz")
+        tags = {f"svc.{service}": rng.choice(["1", "2", "1:down"]) for service in answers if rng.random() < 0.7}
+        if rng.random() < 0.6:
+            members[name] = rng.choice([None, member(name, tags, rng.choice(list(MemberStatus)))])
+            changed = index.set_member(name, members[name])
+        else:
+            remembered[name] = rng.choice([None, Remembered(member(name, tags), 0.0, rng.random() < 0.5)])
+            changed = index.set_remembered(name, remembered[name])
+        known = list(filter(None, members.values()))
+        rows = [*known, *find_kept(known, list(filter(None, remembered.values())))]
+        for service, before in answers.items():
+            found = {one.node: one for row in rows for one in instances_of(row) if one.service == service}
+            expected = tuple((node, one.address, one.port, one.state) for node, one in sorted(found.items()))
+            assert index.answer(service, Outlook()) == expected
+            assert service in changed or expected == before
+            answers[service] = expected
+
+
+@pytest.mark.parametrize("doubt", [Doubt.JOINING, Doubt.MISSING, Doubt.CUT_OFF])
+def test_an_agent_in_doubt_has_no_answer_without_a_passing_instance(doubt):
+    index = ServiceIndex()
+    index.set_member("x", member("x", {"svc.up": "1", "svc.down": "1:down"}))
+    assert [index.answer(name, Outlook(doubt)) for name in ("unknown", "down")] == [None, None]
+    assert index.answer("up", Outlook(doubt)) == (("x", "127.0.0.1", 1, "passing"),)
