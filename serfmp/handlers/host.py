@@ -15,7 +15,6 @@ import signal
 import sys
 import time
 from collections.abc import Awaitable, Callable
-from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, Final
 
 from serfmp.handlers.arguments import (
@@ -25,8 +24,10 @@ from serfmp.handlers.arguments import (
     Member,
     MemberEvent,
     Query,
+    ServiceChange,
     UserEvent,
     ValueChange,
+    freeze_tags,
     to_output,
 )
 from serfmp.handlers.loading import Code, describe_exception
@@ -41,7 +42,13 @@ if TYPE_CHECKING:
 
 UPGRADED: Final = "serfmp was upgraded while the agent ran; restart the agent"
 
-_ARGUMENTS: Final[dict[str, type[Event]]] = {"user": UserEvent, "query": Query, "value": ValueChange, "check": Check}
+_ARGUMENTS: Final[dict[str, type[Event]]] = {
+    "user": UserEvent,
+    "query": Query,
+    "value": ValueChange,
+    "check": Check,
+    "service-change": ServiceChange,
+}
 
 
 def take_socket() -> int:
@@ -138,10 +145,9 @@ class _Host:
     def _make_event(self, call: Call) -> Event:
         kind, _, rows, _ = call
         fields: dict[str, Any] = call[1]
-        fields["tags"] = MappingProxyType(fields["tags"])
         if kind not in _ARGUMENTS:
             fields["members"] = tuple(
-                Member(name, to_text(ip) if len(ip) in {4, 16} else "", port, MappingProxyType(tags), status, *versions)
+                Member(name, to_text(ip) if len(ip) in {4, 16} else "", port, freeze_tags(tags), status, *versions)
                 for name, ip, port, tags, status, versions in rows
             )
         return _ARGUMENTS.get(kind, MemberEvent)(kind=kind, _connect=self._connect, **fields)

@@ -8,17 +8,29 @@ All functions that make events take `node`, `tags` and `attempt`, and a `client`
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Mapping
-from types import MappingProxyType
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from dataclasses import replace
 from typing import Any, TypedDict, TypeVar, Unpack
 
 from serfmp.config.handlers import parse_object
 from serfmp.errors import UserError
-from serfmp.handlers.arguments import Check, Event, Member, MemberEvent, Query, UserEvent, ValueChange, to_output
+from serfmp.handlers.arguments import (
+    Check,
+    Event,
+    Instance,
+    Member,
+    MemberEvent,
+    Query,
+    ServiceChange,
+    UserEvent,
+    ValueChange,
+    freeze_tags,
+    to_output,
+)
 from serfmp.handlers.marks import find_mark
 from serfmp.model.handler_specs import Pattern
 
-__all__ = ["call", "check", "member", "member_event", "query", "user_event", "value"]
+__all__ = ["call", "check", "member", "member_event", "query", "service_change", "user_event", "value"]
 
 _EventT = TypeVar("_EventT", bound=Event)
 
@@ -45,6 +57,10 @@ def call(handler: Callable[[_EventT], object], event: _EventT) -> bytes | None:
             raise UserError("\n".join(f"{place}: {line.lstrip('.')}" for line in str(error).split("\n"))) from None
         if not any(_matches(pattern, event) for pattern in spec.patterns):
             raise UserError(f"{place}: the handler runs only for {', '.join(mark.filters)}, not for {event}")
+        if spec.tags and isinstance(event, MemberEvent):
+            event = replace(event, members=tuple(one for one in event.members if spec.has_tags(one.tags)))
+            if not event.members:
+                raise UserError(f"{place}: the handler runs only for members with the tags {dict(spec.tags)}")
     returned = handler(event)
     if isinstance(returned, Awaitable):
         returned = asyncio.run(_wait_for(returned))
@@ -68,7 +84,7 @@ def member(
     name: str, address: str = "127.0.0.1", *, tags: Mapping[str, str] | None = None, status: str = "alive"
 ) -> Member:
     """Return a member for `member_event`."""
-    return Member(name, address, 7946, MappingProxyType(dict(tags or {})), status, 1, 5, 2, 2, 5, 5)
+    return Member(name, address, 7946, freeze_tags(tags or {}), status, 1, 5, 2, 2, 5, 5)
 
 
 def member_event(kind: str, *members: Member | str, **context: Unpack[_Context]) -> MemberEvent:
@@ -86,6 +102,19 @@ def value(key: str, content: bytes | str | None, *, version: int = 1, **context:
     return ValueChange(key=key, value=encoded, version=version, writer="writer", **_common("value", context))
 
 
+def service_change(
+    service: str,
+    *,
+    before: Iterable[Instance] | None = None,
+    after: Iterable[Instance] = (),
+    doubt: str = "",
+    **context: Unpack[_Context],
+) -> ServiceChange:
+    """Return a change of the instances of a service; without `before`, the first list of a handler."""
+    lists: dict[str, Any] = {"before": tuple(before or ()), "after": tuple(after), "is_first": before is None}
+    return ServiceChange(service=service, doubt=doubt, **lists, **_common("service-change", context))
+
+
 def check(service: str, port: int, address: str = "127.0.0.1", **context: Unpack[_Context]) -> Check:
     """Return the argument of a health check."""
     return Check(service=service, address=address, port=port, **_common("check", context))
@@ -100,15 +129,17 @@ def _common(kind: str, context: _Context) -> dict[str, Any]:
             raise UserError("the handler uses event.client; make the event with client=, a Client or a stand-in")
         return context["client"]
 
-    node, tags = context.get("node", "test"), MappingProxyType(dict(context.get("tags", {})))
+    node, tags = context.get("node", "test"), context.get("tags", {})
     return {"kind": kind, "node": node, "tags": tags, "attempt": context.get("attempt", 1), "_connect": connect}
 
 
 def _matches(pattern: Pattern, event: Event) -> bool:
     if pattern.kind is None or pattern.kind.label != event.kind:
-        return pattern.kind is None and not isinstance(event, ValueChange | Check)
+        return pattern.kind is None and not isinstance(event, ValueChange | ServiceChange | Check)
     if isinstance(event, ValueChange):
         return event.key.startswith(pattern.name)
+    if isinstance(event, ServiceChange):
+        return pattern.name in {"", event.service}
     return not isinstance(event, UserEvent | Query) or pattern.name in {"", event.name}
 
 

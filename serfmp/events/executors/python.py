@@ -26,7 +26,7 @@ from serfmp.events.executors.children import Children
 from serfmp.events.executors.script import ScriptExecutor, rpc_address, start_error
 from serfmp.events.handlers.invocation import Invocation, Tick
 from serfmp.events.handlers.results import Result
-from serfmp.model.events import MembersChanged, QueryReceived, ValueChanged
+from serfmp.model.events import MembersChanged, QueryReceived, ServiceChanged, ValueChanged
 from serfmp.model.handler_specs import HandlerSpec, PythonCall
 from serfmp.process.loop import READ, WRITE, Loop, Timer
 from serfmp.system.children import INTERPRETER_VARIABLES, interpreter_command
@@ -345,6 +345,9 @@ def _make_call(invocation: Invocation, config: AgentConfig) -> Call:
         rows = [(m.name, m.address, m.port, dict(m.tags), m.status.label, m.versions) for m in event.members]
     elif isinstance(event, Tick):
         fields.update(service=event.service, address=event.address, port=event.port)
+    elif isinstance(event, ServiceChanged):
+        fields.update(service=event.name, before=event.before or (), after=event.after)
+        fields.update(is_first=event.before is None, doubt=event.doubt)
     elif isinstance(event, ValueChanged):
         entry = event.entry
         fields.update(key=entry.key, value=entry.value, version=entry.version, writer=entry.writer)
