@@ -83,6 +83,8 @@ class ProcessTable:
         self._processes: list[Process] = []
         self.assignment = HandlerAssignment(agent.config.workers, orchestration=agent.config.orchestration)
         self.is_stopping = False
+        self.has_left = False
+        """Whether the node has completed a leave."""
         self._stop_stage = -1
         """Stage of the roles that are stopping now."""
         self._must_announce = False
@@ -396,7 +398,7 @@ class ProcessTable:
             for process in self._processes:
                 if process.role.stop_stage == self._stop_stage:
                     grace = self._agent.config.script_grace if process.role.runs_scripts else STOP_GRACE
-                    process.send(frames.Stop(grace))
+                    process.send(frames.Stop(grace, self.has_left))
         if not running:
             self._loop.stop()
 

@@ -282,6 +282,7 @@ class Supervisor:
             case frames.LifecycleNotice(state) if state in {"left", "shutdown"}:
                 if state == "shutdown" and not self.processes.is_stopping:
                     self.log("WARN", "Serf shutdown detected, quitting")
+                self.processes.has_left = state == "left"
                 self.stop(0)
 
     def _respond(self, kind: str, answer: Callback[Body]) -> None:

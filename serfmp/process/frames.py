@@ -22,7 +22,7 @@ from serfmp.process.metrics import Summary
 from serfmp.system.bus import Endpoints
 from serfmp.wire.msgpack_raw import Buffer
 
-FORMAT: Final = 7
+FORMAT: Final = 8
 """Version of the frames. Raise it whenever a frame changes."""
 
 
@@ -89,6 +89,8 @@ class Stop(Frame, frozen=True):
     """Stop within `grace` seconds."""
 
     grace: float
+    has_left: bool = False
+    """Whether the node has completed a leave."""
 
 
 class Reconfigure(Frame, frozen=True):
@@ -216,6 +218,13 @@ class FilterEvents(Frame, frozen=True):
     after: int
     events: list[str]
     may_delay: bool
+
+
+class ChangeTables(Frame, frozen=True):
+    """Replace these fields of the consumer's `Subscribe`. Its stream starts again with a snapshot."""
+
+    members: bool
+    tables: tuple[str, ...]
 
 
 class Acknowledge(Frame, frozen=True):

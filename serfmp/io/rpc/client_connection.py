@@ -160,6 +160,11 @@ class Connection:
             self._write(encode_header(request.sequence, error), body)
             self._server.schedule_flush(self)
 
+    def confirm_leave(self) -> None:
+        """Answer the request in flight if it is `leave`."""
+        if self._in_flight is not None and self._in_flight.command == "leave":
+            self.answer(self._in_flight)
+
     def has_sequence(self, sequence: int) -> bool:
         """Return whether a stream, a query or a watch uses this sequence number."""
         return sequence in self.streams or sequence in self.queries or sequence in self.watches

@@ -63,7 +63,12 @@ class CommandGroup:
     def _forward(self, client: Connection, request: ClientRequest, asked: Question[None], broadcasts: int = 1) -> None:
         """Send a request to the detector that has no result and waits for this number of broadcasts."""
         timeout = DETECTOR_TIMEOUT + broadcasts * self._child.config.broadcast_timeout
-        self._ask(client, request, asked, timeout, lambda _value, error: client.answer(request, error))
+
+        def respond(_value: None, error: str) -> None:
+            if client.awaits(request):  # not after `confirm_leave`
+                client.answer(request, error)
+
+        self._ask(client, request, asked, timeout, respond)
 
     def _ask(
         self,

@@ -146,7 +146,7 @@ class Server:
         self._loop.before_wait.append(self._flush)
         self._loop.call_every(STREAM_POLL_PERIOD, self._poll_streams)
         child.on(frames.Reconfigure, self._load_certificates)
-        child.on(frames.Stop, lambda stop: self._stop(stop.grace))
+        child.on(frames.Stop, self._stop)
 
     # --- events and log lines -----------------------------------------------------------------------------------------
 
@@ -317,15 +317,19 @@ class Server:
 
     # --- stopping -----------------------------------------------------------------------------------------------------
 
-    def _stop(self, grace: float) -> None:
-        """Stop the process when all requests have been answered, at the latest after `grace` seconds."""
+    def _stop(self, stop: frames.Stop) -> None:
+        """Stop the process when all requests have been answered, at the latest after the grace period."""
         if self._is_stopping:
             return
         self._is_stopping = True
         self._listener.stop()
         if self._handshakes is not None:
             self._handshakes.close()
-        until = self._loop.clock() + grace
+        if stop.has_left:
+            # On a busy host, the detector's own answer may take longer than the grace period.
+            for client in self._clients:
+                client.confirm_leave()
+        until = self._loop.clock() + stop.grace
 
         def check() -> None:
             if all(client.is_idle for client in self._clients) or self._loop.clock() >= until:
