@@ -303,12 +303,16 @@ class Gossip:
         # Two flushes may follow each other at once. Otherwise, an event that is a moment early would need a timer.
         self._next_flush = max(self._next_flush + context.config.prompt_delay, context.now)
         self._spend_pace()
+        # Not all copies count, so that transmissions are left for two ticks. Then the message survives an outage of
+        # this node that is shorter than a gossip interval.
+        per_tick = context.profile.gossip_nodes
+        copies = max(1, min(_count_copies(targets), per_tick, min(limits) - per_tick - 1))
         for _ in range(context.config.prompt_packets):
             if not urgent and self._is_over_budget():
                 break
             parts: list[bytes] = []
             room = self._room - CHECKSUM_OVERHEAD
-            self._fill(parts, room, _count_copies(targets), fresh_only=True, reverse=self._alternate())
+            self._fill(parts, room, copies, fresh_only=True, reverse=self._alternate())
             if not parts:
                 break
             self._send(targets, parts)

@@ -7,10 +7,11 @@ from collections import Counter
 from typing import Any
 
 import pytest
+from msgspec import structs
 
 from serfmp.detector.effects import Count, SendPacket
 from serfmp.detector.swim.gossip import EVENTS_BURST
-from serfmp.model.core_config import LOCAL
+from serfmp.model.core_config import LAN, LOCAL, WAN
 from serfmp.model.requests import EventRequest
 from serfmp.wire.messages import Ack, Ping, User
 from serfmp.wire.serf_messages import QueryMessage, UserEvent, encode_serf
@@ -106,7 +107,7 @@ def test_a_small_retransmit_limit_limits_the_first_copies_too() -> None:
     rig = rig_with(5, profile=LOCAL)
     send_event(rig, "deploy")
     rig.pass_time(5)
-    assert sum(part[0] == 8 for packet in event_packets(rig) for part in packet.parts) == 6
+    assert sum(part[0] == 8 for packet in event_packets(rig) for part in packet.parts) == 7, "one is not counted"
 
 
 def test_messages_queued_without_other_members_reach_later_ones() -> None:
@@ -266,7 +267,8 @@ def test_other_messages_do_not_wait_for_frequent_events(send, text) -> None:
 def test_own_events_that_have_waited_go_to_more_nodes(rate, own, targets) -> None:
     rig = rig_with(9)
     stream_events(rig, rate, own=own)
-    copies = Counter(effect.parts for effect in rig.effects if isinstance(effect, SendPacket))
+    # The packets of one transmission are the same object. A retransmission can be equal to them.
+    copies = Counter(id(effect.parts) for effect in rig.effects if isinstance(effect, SendPacket))
     assert max(copies.values()) == targets
 
 
@@ -344,3 +346,21 @@ def test_messages_wait_while_the_gossip_process_is_away() -> None:
     rig.core.gossip_found(rig.now)
     rig.pass_time(5)
     assert sum(part[0] == 8 for packet in event_packets(rig) for part in packet.parts) == 8
+
+
+@pytest.mark.parametrize("profile", [LAN, WAN, LOCAL], ids=["lan", "wan", "local"])
+@pytest.mark.parametrize("others", [4, 7, 20])
+@pytest.mark.parametrize("rate", [10, 100])
+def test_the_copies_of_each_event_outlast_an_outage_shorter_than_a_gossip_interval(profile, others, rate) -> None:
+    # Without probes, which would carry further copies.
+    rig = rig_with(others, profile=structs.replace(profile, probe_interval=1e6))
+    times: dict[bytes, list[float]] = {}
+    for step in range(400):
+        if step < 100 and step % (100 // rate) == 0:
+            rig.core.request(("rpc", 1, step), EventRequest(f"e{step}", b"", coalesce=False), rig.now)
+        rig.pass_time(0.01)
+        for packet in event_packets(rig):
+            for part in packet.parts:
+                times.setdefault(part, []).append(rig.now)
+    assert len(times) == rate
+    assert min(sent[-1] - sent[0] for sent in times.values()) > profile.gossip_interval - 0.011
