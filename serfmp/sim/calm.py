@@ -181,13 +181,11 @@ class CalmRun:
         self._expect_no_failed_probe()
 
     def _allow_only_streams(self, host: SimulatedHost, _other: SimulatedHost) -> None:
-        """Pings by TCP must save a node whose UDP packets are lost, unless TCP also waits for lost packets."""
-        network, others = self._cluster.network, self._cluster.hosts.keys() - {host.name}
-        network.cut([host.name], others, streams=False)
-        network.cut(others, [host.name], streams=False)
-        usual, network.conditions = network.conditions, Conditions()
+        """Pings by TCP must save a node whose UDP packets are lost."""
+        others = self._cluster.hosts.keys() - {host.name}
+        self._cluster.network.cut([host.name], others, streams=False)
+        self._cluster.network.cut(others, [host.name], streams=False)
         self._expect_no_failed_probe()
-        network.conditions = usual
 
     def _expect_no_failed_probe(self) -> None:
         """Let time pass, then heal the network. Without further losses, no probe may fail."""

@@ -19,6 +19,7 @@ from serfmp.detector.effects import Effect, Log, SendPacket
 from serfmp.detector.records import Changes, KnownEvent, Recovered, SavedNode, SerfMember
 from serfmp.detector.swim.node_table import NodeState
 from serfmp.detector.swim.suspicion import Suspicion
+from serfmp.detector.swim.suspicions import LONG_CHECK_TIME
 from serfmp.errors import InternalError
 from serfmp.model.core_config import CONSUMERS
 from serfmp.model.events import Event, EventKind, MembersChanged, QueryReceived, UserEventReceived
@@ -288,7 +289,11 @@ class Invariants:
         earliest = min(suspicion.started + window.shortest, suspicion.latest) - ROUNDING
         profile, now = host.config.profile, host.now
         unheard_until = observed.unheard_at + 2 * profile.probe_interval
-        latest = max(suspicion.started + window.longest, unheard_until) + profile.probe_timeout + DELAY
+        record = host.running_core.swim.table.get(name)
+        check_time = profile.probe_timeout
+        if record is not None and record.needs_stream:
+            check_time = max(check_time, LONG_CHECK_TIME)
+        latest = max(suspicion.started + window.longest, unheard_until) + check_time + DELAY
         if not earliest <= now <= latest:
             text = f"{name} is declared failed at {now:.3f} s, not from {earliest:.3f} to {latest:.3f}"
             self._fail(host, "Suspicion", text)

@@ -268,6 +268,16 @@ def lose_packets(trial: Trial, *, loss: float) -> None:
     trial.network.conditions = Conditions()
 
 
+def lose_udp_and_packets(trial: Trial, *, loss: float) -> None:
+    """Let only TCP reach a member, while a share of all packets is lost."""
+    one = trial.pick()
+    names, others = _names(one), _names(trial.others(one))
+    trial.network.cut(names, others, streams=False)
+    trial.network.cut(others, names, streams=False)
+    lose_packets(trial, loss=loss)
+    trial.network.heal()
+
+
 def _heal_after(trial: Trial, periods: float) -> None:
     trial.wait(periods)
     trial.network.heal()
@@ -342,6 +352,7 @@ OPERATIONS: Final[dict[str, Operation]] = {
     "partition in halves, with resets": partial(divide, share=0.5, periods=LONG, udp=Rule.REJECT, tcp=Rule.RESET),
     "partition of one, 90 periods": partial(divide, share=0, periods=2 * LONG),
     "30 % of the packets are lost": partial(lose_packets, loss=0.3),
+    "one has no UDP, 20 % of the packets are lost": partial(lose_udp_and_packets, loss=0.2),
     **{
         f"tags change, UDP is lost at {place}, {periods:g} periods": partial(
             change_during_loss, periods=periods, at_sender=place != "a receiver", at_receiver=place != "the sender"

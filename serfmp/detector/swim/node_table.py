@@ -96,6 +96,8 @@ class NodeRecord(msgspec.Struct, eq=False):
     """Incarnation of the node's last restart notice (`serfmp.detector.swim.restarts`)."""
     restart_until: float = -math.inf
     """End of the wait for which that notice asked."""
+    needs_stream: bool = False
+    """Whether only TCP brought the node's last answer to a probe of this agent."""
 
     def __post_init__(self) -> None:
         """Share equal values, and convert the state of a saved record."""
@@ -112,7 +114,7 @@ class NodeRecord(msgspec.Struct, eq=False):
     def move(self, address: bytes, port: int) -> None:
         """Set the address. At a new one the node has not answered yet."""
         if (address, port) != (self.address, self.port):
-            self.answered = False
+            self.answered = self.needs_stream = False
         self.address = address
         self.port = shared(port)
 

@@ -4,7 +4,8 @@ A round has these steps:
 
 1. Send a ping. If the target is suspected, the same packet carries the suspicion, so that it can refute.
 2. If no ack came within the probe timeout, ask random members to ping the target, and ping it by TCP.
-3. At the end of the round, suspect the target unless an ack came.
+3. At the end of the round, suspect the target unless an ack came. If the answer by TCP comes later, fetch the
+   target's refutation by an exchange of state.
 
 An agent has *crashed* if its host reports a closed UDP port (an ICMP error) and resets the TCP connection, while
 helpers send nacks. The round ends early then, and the target has only `fast_fail_timeout` to refute. No single sign is
@@ -18,6 +19,7 @@ that the process has not read yet is never overlooked.
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Annotated, Final
 
 import msgspec
@@ -31,6 +33,7 @@ from serfmp.detector.swim.local_node import Awareness
 from serfmp.detector.swim.membership import Membership
 from serfmp.detector.swim.node_table import NodeRecord, NodeState
 from serfmp.detector.swim.probe_responses import nack_delay
+from serfmp.detector.swim.suspicions import LONG_CHECK_TIME
 from serfmp.detector.swim.timers import NO_TIMER, CoreTimer
 from serfmp.model.requests import Plain
 from serfmp.wire.address import raw_forms
@@ -199,6 +202,7 @@ class Prober:
     def _handle_ack(self, probe: ProbeRound, ack: Ack, arrival: float, timed: bool) -> None:
         """End a round with an ack. Only a direct one in time measures the round trip."""
         seconds = max(0.0, arrival - probe.started)
+        probe.target.needs_stream = False
         self._add_answer()
         if not probe.indirect:
             if timed:
@@ -269,13 +273,18 @@ class Prober:
         by_stream = target.protocol_max >= STREAM_PROTOCOL and left > 0
         context.note(target.name, Sign.HELPERS_ASKED, helpers=[helper.name for helper in helpers], stream=by_stream)
         if by_stream:
-            probe.stream = context.ping_by_stream(
-                probe.ping, probe.endpoint, left, lambda error: self._handle_stream(probe, error)
-            )
+            # The connection outlasts a failed round, because TCP repeats a lost first packet only after a second.
+            timeout = max(left, LONG_CHECK_TIME) if context.departures.final_check else left
+            ended = partial(self._handle_stream, probe)
+            probe.stream = context.ping_by_stream(probe.ping, probe.endpoint, timeout, ended)
 
     def _handle_stream(self, probe: ProbeRound, error: str) -> None:
         """Handle the end of the ping by TCP. Without an error, the target has answered."""
         name = probe.target.name
+        if probe is not self._round:
+            if not error:
+                self._handle_late_stream(probe)
+            return
         if not error:
             probe.stream_answered = True
             self._mark_answered(probe)
@@ -288,6 +297,14 @@ class Prober:
             self._end_early(probe)
         if not error.startswith("dial "):
             self._context.log("ERR", "memberlist", f"Failed fallback TCP ping: {error}")
+
+    def _handle_late_stream(self, probe: ProbeRound) -> None:
+        """Handle an answer by TCP that came after the end of a failed round."""
+        target = probe.target
+        if target.suspicion is not None and target.endpoint == probe.endpoint:
+            target.needs_stream = True
+            self._context.note(target.name, Sign.STREAM_ANSWERED)
+            self._membership.suspicions.fetch_refutation(target)
 
     def _has_crashed(self, probe: ProbeRound) -> bool:
         """Return whether the target shows all signs of a crash. In a cluster of two, there are no helpers."""
@@ -313,6 +330,7 @@ class Prober:
         if probe.stream_answered:
             text = f"Was able to connect to {name} over TCP but UDP probes failed, network may be misconfigured"
             context.log("WARN", "memberlist", text)
+            probe.target.needs_stream = True
             self._finish(probe, "stream")
             return
         probe.score_change = max(0, probe.expected_nacks - probe.nacks) if probe.expected_nacks else 1
@@ -347,7 +365,7 @@ class Prober:
             "score": self._awareness.score,
         }
         context.effects.append(ToMonitors(f"probe.{outcome}", body))
-        self._drop(probe)
+        self._drop(probe, keeps_stream=outcome == "failed" and context.departures.final_check)
         self._report_loss(outcome, probe.nacks)
         self._awareness.apply(probe.score_change)
         if self._pending:
@@ -365,10 +383,11 @@ class Prober:
             if outcome == "stream":
                 self.packets_lost()
 
-    def _drop(self, probe: ProbeRound) -> None:
+    def _drop(self, probe: ProbeRound, *, keeps_stream: bool = False) -> None:
         self._context.forget_ping(probe.ping)
         probe.timer.cancel()
-        self._context.streams.pop(probe.stream, None)
+        if not keeps_stream:
+            self._context.streams.pop(probe.stream, None)
         self._round = None
 
     def cancel(self) -> None:

@@ -39,12 +39,19 @@ SMALL_CLUSTER: Final = 32
 """Largest cluster in which the members check a suspect without a random delay."""
 
 EXCHANGE_INTERVAL: Final = 1.0
-"""Minimum seconds between two exchanges of state because a suspect answered the final check."""
+"""Minimum seconds between two exchanges of state because a suspect answered."""
 
 PINGS: Final = 3
 """Pings by UDP and by TCP in a final check, which lasts one probe timeout.
 
 Each ping by TCP opens a connection, because Linux repeats the lost first packet of a connection only after a second.
+"""
+
+LONG_PINGS: Final = 8
+LONG_CHECK_TIME: Final = 4.0
+"""Pings and minimum seconds of the final check of a member that only TCP has reached lately.
+
+No reminder reaches such a member, so its connections alone decide. They need time for TCP to repeat lost packets.
 """
 
 STREAM_LIMIT: Final[Annotated[int, Bound("the suspect is pinged by UDP only")]] = 96
@@ -64,9 +71,12 @@ class FinalCheck:
         self._endpoint = record.endpoint
         self._suspicion = suspicion
         self._decide = decide
-        self._pings = PINGS
+        pings, seconds = PINGS, context.profile.probe_timeout
+        if record.needs_stream:
+            pings, seconds = LONG_PINGS, max(seconds, LONG_CHECK_TIME)
+        self._pings = pings
         """Pings that are left."""
-        self._interval = context.profile.probe_timeout / PINGS
+        self._interval = seconds / pings
         self._sent = context.create_ping(record.name, lambda *_: self._finish(answered=True))
         self._accusation = encode(Suspect(record.incarnation, record.name, context.config.node))
         self._streams: list[int] = []
@@ -199,8 +209,7 @@ class Suspicions:
             self._context.note(record.name, Sign.CHECK_ANSWERED)
             record.forget_suspicion()
             self.start(record, self._own)
-            if not self._context.is_repeated("exchange with suspect", EXCHANGE_INTERVAL):
-                self.exchange_state(record)
+            self.fetch_refutation(record)
             return
         confirmed, wanted = suspicion.confirmations, suspicion.window.wanted
         if confirmed < wanted:
@@ -211,6 +220,11 @@ class Suspicions:
         self._context.note(record.name, Sign.EXPIRED, confirmations=confirmed, wanted=wanted, lasted=lasted)
         self.on_verdict(record.name, suspicion.started)
         self.declare_dead(Dead(record.incarnation, record.name, self._own))
+
+    def fetch_refutation(self, record: NodeRecord) -> None:
+        """Exchange state with a suspect that has answered: without UDP, it learns of the accusation only this way."""
+        if not self._context.is_repeated("exchange with suspect", EXCHANGE_INTERVAL):
+            self.exchange_state(record)
 
     def extend(self, seconds: float = 0.0) -> None:
         """Give all suspects more time, and start final checks again, because acks and refutations may be lost.

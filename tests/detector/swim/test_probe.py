@@ -95,7 +95,7 @@ def test_without_an_ack_helpers_and_tcp_are_tried() -> None:
     assert {request.target for request in requests} == {address_of(ping.node)}
     streams = [effect for effect in rig.effects if isinstance(effect, OpenStream)]
     assert [stream.destination for stream in streams] == [rig.node(ping.node).endpoint]
-    assert streams[0].timeout == pytest.approx(0.5, abs=0.02)
+    assert streams[0].timeout > 3, "TCP can repeat a lost first packet twice"
 
 
 def test_a_late_ack_prevents_the_suspicion() -> None:

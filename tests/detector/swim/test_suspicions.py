@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from serfmp.detector.effects import OpenStream, SendPacket
+from serfmp.detector.effects import Log, OpenStream, SendPacket
 from serfmp.detector.swim.local_node import UNHEARD_PERIODS
 from serfmp.detector.swim.node_table import NodeState
+from serfmp.model.core_config import Departures
 from serfmp.wire.messages import Ack, Ping, Suspect, decode_packet_message, encode
 from tests.detector.rig import OWN, STRANGER, Rig
 
@@ -121,3 +122,46 @@ def test_an_isolated_node_that_hears_a_member_holds_back_its_verdicts(call: str)
     assert not any(rig.node(name).gone for name in NAMES)
     rig.pass_time(3)
     assert any(rig.node(name).gone for name in NAMES)
+
+
+def next_stream(rig: Rig) -> tuple[OpenStream, int]:
+    """Wait for the next ping by TCP. Return its stream and its sequence number."""
+    rig.take()
+    for _ in range(300):
+        rig.pass_time(0.01)
+        for effect in rig.take():
+            if isinstance(effect, OpenStream):
+                ping = decode_packet_message(effect.request)
+                assert isinstance(ping, Ping)
+                return effect, ping.sequence
+    pytest.fail("no stream was opened")
+
+
+@pytest.mark.parametrize(("has_udp_again", "pings", "seconds"), [(False, 8, 7.5), (True, 3, 4.0)])
+def test_the_final_check_is_longer_while_only_tcp_reaches_a_member(has_udp_again, pings, seconds) -> None:
+    rig = Rig(departures=Departures(catch_up=False, search=False))
+    rig.alive("x")
+    stream, sequence = next_stream(rig)
+    rig.core.stream_replied(stream.token, encode(Ack(sequence)), "", now=rig.now)
+    rig.pass_time(0.51)
+    if has_udp_again:
+        rig.receive(Ack(next_stream(rig)[1]))
+    rig.suspect("x", sender=OWN)
+    suspected_at = rig.now
+    rig.take()
+    while rig.node("x").state is NodeState.SUSPECT and rig.now < suspected_at + 20:
+        rig.core._swim.prober.cancel()
+        rig.pass_time(0.01)
+    assert rig.now - suspected_at == pytest.approx(seconds, abs=0.03)
+    assert sum(isinstance(effect, OpenStream) for effect in rig.take()) == pings
+
+
+def test_an_answer_by_tcp_after_a_failed_probe_starts_an_exchange_of_state() -> None:
+    rig = Rig(departures=Departures(catch_up=False, search=False))
+    rig.alive("x")
+    stream, sequence = next_stream(rig)
+    rig.pass_time(1)
+    assert rig.node("x").state is NodeState.SUSPECT
+    rig.take()
+    rig.core.stream_replied(stream.token, encode(Ack(sequence)), "", now=rig.now)
+    assert any(isinstance(effect, Log) and "Initiating push/pull sync with: x" in effect.text for effect in rig.take())
