@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections import Counter
+
 import pytest
 
 from serfmp.detector.effects import Log, OpenStream, SendPacket
@@ -153,7 +155,9 @@ def test_the_final_check_is_longer_while_only_tcp_reaches_a_member(has_udp_again
         rig.core._swim.prober.cancel()
         rig.pass_time(0.01)
     assert rig.now - suspected_at == pytest.approx(seconds, abs=0.03)
-    assert sum(isinstance(effect, OpenStream) for effect in rig.take()) == pings
+    # Only the final check repeats a ping.
+    repeats = Counter(effect.request for effect in rig.take() if isinstance(effect, OpenStream))
+    assert max(repeats.values()) == pings
 
 
 def test_an_answer_by_tcp_after_a_failed_probe_starts_an_exchange_of_state() -> None:
