@@ -315,6 +315,7 @@ def core_config(child: Child) -> CoreConfig:
         node=config.node,
         address=config.advertise_address,
         port=config.advertise_port,
+        bind_port=config.bind_port,
         tags=config.tags,
         tags_file=bool(config.tags_file),
         serf_protocol=config.protocol,

@@ -15,7 +15,7 @@ from msgspec import Struct
 
 from serfmp.bound import Bound
 from serfmp.config.settings import AgentConfig
-from serfmp.detector.swim.join import parse_join_address
+from serfmp.detector.swim.join import lacks_port, parse_join_address
 from serfmp.doctor import gossip
 from serfmp.doctor.cluster import Subject, local_addresses, read_packet_format
 from serfmp.doctor.finding import Finding, Status, list_some
@@ -37,7 +37,7 @@ _Endpoint = tuple[str, int]
 _REMEDIES: Final = {
     "not resolved": "correct the name of the seed, or the DNS of this host",
     "no answer": "check that the host of the seed runs, and allow TCP and UDP to its gossip port",
-    "connection refused": "start the agent of the seed, or correct its port (the default is this agent's own port)",
+    "connection refused": "start the agent of the seed, or correct its port (the default is the port that this agent binds)",
     "other key": "give both agents the same keyring file",
     "other label": "give both agents the same -label, and check the seed's allowed_networks; its log has the reason",
     "answers, but": "serfmp join SEED joins it now, or prints why it cannot",
@@ -54,6 +54,8 @@ class _Node(Struct, frozen=True):
     name: str
     address: str
     port: int
+    """The advertised port."""
+    bind_port: int
     listens_everywhere: bool
     packet_format: PacketFormat | None
     """None if its keys are not known."""
@@ -61,7 +63,7 @@ class _Node(Struct, frozen=True):
     def is_at(self, endpoint: _Endpoint) -> bool:
         host, port = endpoint
         is_local = self.listens_everywhere and (host.startswith("127.") or host in local_addresses())
-        return port == self.port and (host == self.address or is_local)
+        return port in {self.port, self.bind_port} and (host == self.address or is_local)
 
 
 def diagnose_seeds(subject: Subject, join_error: str, keyring_file: str, label: str) -> Iterator[Finding]:
@@ -72,7 +74,9 @@ def diagnose_seeds(subject: Subject, join_error: str, keyring_file: str, label: 
         packet_format = read_packet_format(subject, keyring_file, label)
     except UserError:
         packet_format = None
-    node = _Node(own.name, own.address, own.port, _is_wildcard(settings.get("bind") or ""), packet_format)
+    bind = settings.get("bind") or ""
+    bind_port = int(bind.rpartition(":")[2]) if bind else own.port
+    node = _Node(own.name, own.address, own.port, bind_port, _is_wildcard(bind), packet_format)
     is_alone = not subject.choose_peers(1)
     answers = _try_seeds(seeds, node)
     faults = {seed: answer for seed, answer in answers.items() if isinstance(answer, str)}
@@ -102,7 +106,8 @@ def diagnose_configured_seeds(config: AgentConfig) -> Iterator[Finding]:
     """Yield whether an agent with this configuration would reach its seeds; nothing without seeds."""
     packet_format = PacketFormat(Keyring(config.keys) if config.keys else None, config.label, compress=False)
     address = config.advertise_host or config.bind_host
-    node = _Node(config.node, address, config.bind_port, _is_wildcard(config.bind_host), packet_format)
+    port = config.advertise_port or config.bind_port
+    node = _Node(config.node, address, port, config.bind_port, _is_wildcard(config.bind_host), packet_format)
     answers = _try_seeds([*config.start_join, *config.retry_join], node)
     faults = {seed: answer for seed, answer in answers.items() if isinstance(answer, str)}
     found = partial(Finding, "seeds", f"tried {counted(len(answers), 'seed')} by TCP")
@@ -123,7 +128,7 @@ def _advise(faults: Mapping[str, str]) -> str:
 
 def _try_seeds(seeds: Sequence[str], node: _Node) -> dict[str, gossip.MemberList | str]:
     """Return the member list or the fault of each seed that is not the node itself. One good address is enough."""
-    found = _resolve_all(list(dict.fromkeys(seeds))[:SEEDS_LIMIT], node.port)
+    found = _resolve_all(list(dict.fromkeys(seeds))[:SEEDS_LIMIT], node.bind_port)
     answers: dict[str, gossip.MemberList | str] = {}
     others: dict[str, list[_Endpoint]] = {}
     for seed, endpoints in found.items():
@@ -131,6 +136,8 @@ def _try_seeds(seeds: Sequence[str], node: _Node) -> dict[str, gossip.MemberList
             answers[seed] = f"not resolved: {endpoints}"
         elif foreign := [endpoint for endpoint in endpoints if not node.is_at(endpoint)]:
             others[seed] = foreign[:SEEDS_LIMIT]
+            if node.port != node.bind_port and lacks_port(seed):  # a join tries this port next
+                others[seed] += [(host, node.port) for host, _ in others[seed]]
     replies = gossip.try_joins({endpoint for some in others.values() for endpoint in some}, node.packet_format)
     for seed, endpoints in others.items():
         good = [replies[endpoint] for endpoint in endpoints if not isinstance(replies[endpoint], str)]

@@ -264,10 +264,17 @@ class CoreConfig(Struct, frozen=True):
     """Version of serfmp, which the node announces with its tags."""
     replay_on_join: bool = False
     """Whether the first exchange of state delivers earlier user events, also if no join has asked for it."""
+    bind_port: int = 0
+    """The bound port, which differs from `port` behind a port mapping; 0: the same."""
 
     def __repr__(self) -> str:
         """Return a text without keys."""
         return f"CoreConfig(node={self.node!r})"
+
+    @property
+    def default_port(self) -> int:
+        """The port of addresses that have none: the bound one, as in Serf."""
+        return self.bind_port or self.port
 
     @property
     def trusts_peers(self) -> bool:

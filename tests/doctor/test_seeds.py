@@ -7,6 +7,7 @@ from serfmp.doctor import gossip
 from serfmp.wire.crypto import Keyring
 from serfmp.wire.packet import PacketFormat
 from tests.harness import eventually
+from tests.harness.addresses import Endpoint
 from tests.harness.commands import run_command
 
 KEY = "HvY8ubRZMgafUOWvrOadwOckVa1wN3QWAo46FVKbVN8="
@@ -70,3 +71,12 @@ def test_a_service_whose_members_have_left_is_an_error_until_they_are_pruned(lau
     assert "force-leave -prune" in last
     run_command(one, "force-leave", "-prune", "two")
     eventually(lambda: run_command(one, "doctor").returncode == 0, 60, "the doctor finds no error")
+
+
+def test_a_seed_without_a_port_is_joined_and_checked_at_the_bound_port(launch, loopback):
+    seed = launch.serfmp("seed", profile="wan")
+    bind = Endpoint(loopback.address(), seed.bind.port)
+    advertise = f"-advertise={loopback.endpoint(bind.host)}"
+    mapped = launch.serfmp("mapped", bind=bind, join=[seed.bind.host], extra=[advertise], profile="wan")
+    eventually(lambda: "seed" in mapped.members(), 60, "the seed is joined")
+    assert "refused" not in seeds_finding(mapped)[1]["seen"]

@@ -88,7 +88,8 @@ class Serf:
         """User events from before this time are not wanted, even if a later exchange of state brings them."""
         self._first_shared_event = 0
         """Lamport time from which user events are passed on in a push/pull."""
-        self._seeds = tuple(normalize_address(seed, config.port) for seed in config.seeds if config.departures.search)
+        seeds = config.seeds if config.departures.search else ()
+        self._seeds = tuple(normalize_address(seed, config.default_port) for seed in seeds)
         self.ignore_old = False
         """Whether a join without `-replay` is running: the events of the peer are not delivered."""
         self.outbox = Outbox(context, saved)

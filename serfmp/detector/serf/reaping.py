@@ -93,7 +93,7 @@ class Reaping:
         self._serf = serf
         self._search = search
         config = context.config
-        self._places = {normalize_address(seed, config.port): _Place("", context.now, True) for seed in config.seeds}
+        self._places = {normalize_address(seed, config.default_port): _Place("", context.now, True) for seed in config.seeds}
         for member, address in snapshot.items():
             if address in self._places:
                 self._places[address].member = member
@@ -206,7 +206,7 @@ class Reaping:
             return
         if member:
             context.log("DEBUG", "serf", f"looking for the lost member {member} at {address}")
-            parsed = parse_join_address(address, context.config.port)
+            parsed = parse_join_address(address, context.config.default_port)
             self._swim.push_pull.exchange((parsed.host, parsed.port), self._healed, join=True, name=member)
             return
 
@@ -282,7 +282,7 @@ class Rejoining:
             self._continue()
 
         try:
-            parsed = parse_join_address(address, context.config.port)
+            parsed = parse_join_address(address, context.config.default_port)
         except UserError as error:
             context.log("WARN", "serf", f"Failed to re-join '{name}': {error}")
             return

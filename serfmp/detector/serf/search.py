@@ -102,7 +102,7 @@ class Search:
         config, parsed = self._context.config, {}
         for name, address in addresses.items():
             try:
-                host, port, literal = parse_join_address(address, config.port)
+                host, port, literal = parse_join_address(address, config.default_port)
             except UserError:
                 continue
             if literal and name != config.node:

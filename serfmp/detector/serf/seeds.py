@@ -24,7 +24,7 @@ class Seeds:
 
     def __init__(self, context: Context, serf: Serf) -> None:
         self._serf = serf
-        self._port = context.config.port
+        self._port = context.config.default_port
         self.endpoints: dict[str, list[Endpoint]] = {self._normalize(seed): [] for seed in context.config.seeds}
         """The last known endpoints of each seed; empty if there are none yet."""
         self.reached: set[Endpoint] = set()

@@ -123,7 +123,7 @@ class Admission:
         context.after(answer_time, lambda: context.forget_ping(ping))
 
     def _port(self, alive: Alive) -> int:
-        return alive.port or self._context.config.port
+        return alive.port or self._context.config.default_port
 
     def _accept(self, alive: Alive) -> None:
         """Add an unknown node that has answered to the table."""

@@ -1,8 +1,8 @@
 """Joins: exchanges of state with the addresses that a user names.
 
-An address is `[name/]host[:port]`, with brackets around an IPv6 address that has a port. Without a port, the own port
-is used. `srv:NAME[@SERVER[:PORT]]` names DNS service records, which Serf does not know; they are looked up for each
-join.
+An address is `[name/]host[:port]`, with brackets around an IPv6 address that has a port. Without a port, the bound
+port is used, and if that fails, the advertised one. `srv:NAME[@SERVER[:PORT]]` names DNS service records, which Serf
+does not know; they are looked up for each join.
 
 Joins are carried out one after another. A join contacts its addresses in order, with every address that a name resolves
 to, so that each answer reaches the later ones. It waits for one only for `HEAD_START`, because it may drop packets.
@@ -85,6 +85,11 @@ def normalize_address(text: str, default_port: int) -> str:
     except UserError:
         return text
     return text if host.startswith(SRV_SCHEME) else join_host_port(host, port)
+
+
+def lacks_port(text: str) -> bool:
+    """Return whether a valid address gets the default port. Service records have their own."""
+    return not text.startswith(SRV_SCHEME) and parse_join_address(text, default_port=-1).port < 0
 
 
 def _parse_port(number: str) -> int:
@@ -197,15 +202,37 @@ class Joiner:
                 join.waiting.extendleft(Attempt(step.address, endpoint) for endpoint in reversed(endpoints))
             end(error)
 
-        def exchanged(host: str, port: int, error: str) -> None:
-            if error:
-                self._context.log("DEBUG", "memberlist", f"Failed to join {host}:{port}: {error}")
-            end(f"Failed to join {host}: {error}" if error else "")
-
         if step.endpoint is None:
             self.find_endpoints(step.address, found)
         else:
-            self._push_pull.exchange(step.endpoint, partial(exchanged, *step.endpoint), join=True)
+            self._contact(step, step.endpoint, end)
+
+    def _contact(self, step: Attempt, endpoint: Endpoint, end: Callable[[str], None]) -> None:
+        """Exchange state with an endpoint of the step's address. `end` gets an error text, empty after a success."""
+        context = self._context
+        host, port = endpoint
+        # Where all hosts map the same port, only the advertised one reaches a seed.
+        mapped = host, context.config.port
+
+        def exchanged(error: str) -> None:
+            if not error:
+                end("")
+                return
+            context.log("DEBUG", "memberlist", f"Failed to join {host}:{port}: {error}")
+            reason = f"Failed to join {host}: {error}"
+            if mapped != endpoint and lacks_port(step.address):
+                self._push_pull.exchange(mapped, partial(exchanged_at_mapped, reason), join=True)
+            else:
+                end(reason)
+
+        def exchanged_at_mapped(first_reason: str, error: str) -> None:
+            if error:
+                end(first_reason)
+            else:
+                step.endpoint = mapped
+                end("")
+
+        self._push_pull.exchange(endpoint, exchanged, join=True)
 
     def _end(self, join: _Join) -> None:
         for step in join.begun:
@@ -233,7 +260,7 @@ class Joiner:
                 found([(each, address.port) for each in addresses], "")
 
         try:
-            address = parse_join_address(text, self._context.config.port)
+            address = parse_join_address(text, self._context.config.default_port)
         except UserError as fault:
             resolved((), str(fault))
             return

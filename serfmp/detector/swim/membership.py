@@ -160,7 +160,7 @@ class Membership:
         own = message.node == self._own
         if (own and self._local.left) or not self._filter.accepts(message):  # A1 to A3
             return
-        port = message.port or self._context.config.port
+        port = message.port or self._context.config.default_port
         record = self._table.get(message.node)
         replace = record is not None and (record.address != message.address or record.port != port)
         if message.incarnation == 0 and not own:

@@ -132,7 +132,7 @@ class ProbeResponder:
 
         ping = context.create_ping(request.node, relay_ack)
         self._relays[ping.sequence] = end
-        self._send((to_text(request.target), request.port or context.config.port), request.node, ping.message)
+        self._send((to_text(request.target), request.port or context.config.default_port), request.node, ping.message)
         delay = nack_delay(context.config)
         if request.nack:
             nack_timer = context.after(delay, lambda: send(Nack(request.sequence)))

@@ -170,3 +170,34 @@ def test_any_number_of_joins_can_end_at_once() -> None:
     (stream,) = [effect for effect in rig.take() if isinstance(effect, OpenStream)]
     rig.core.stream_replied(stream.token, None, REFUSED, rig.now)
     assert len([effect for effect in rig.take() if isinstance(effect, Answer)]) == 2001
+
+
+@pytest.mark.parametrize(
+    ("address", "answers_at", "dialed"),
+    [
+        ("127.0.0.5", 7000, [7000]),
+        ("127.0.0.5", 12345, [7000, 12345]),
+        ("127.0.0.5", None, [7000, 12345]),
+        ("127.0.0.5:7000", 12345, [7000]),
+    ],
+)
+def test_an_address_without_a_port_gets_the_bound_port_then_the_advertised_one(address, answers_at, dialed) -> None:
+    rig = Rig(port=12345, bind_port=7000)
+    join(rig, 1, address)
+    for port in dialed:
+        (stream,) = streams(rig)
+        assert stream.destination == ("127.0.0.5", port)
+        if port == answers_at:
+            reply(rig, stream, EMPTY)
+        else:
+            reply(rig, stream, None, f"port {port} is closed")
+    assert streams(rig) == []
+    (answer,) = answers(rig)
+    failure = combine_errors(["Failed to join 127.0.0.5: port 7000 is closed"])
+    assert answer.error == ("" if answers_at in dialed else failure)
+
+
+def test_the_search_looks_for_a_seed_at_the_bound_port() -> None:
+    rig = Rig(port=12345, bind_port=7000, seeds=("127.0.0.5",))
+    rig.pass_time(2)
+    assert {stream.destination for stream in streams(rig)} == {("127.0.0.5", 7000)}
