@@ -58,6 +58,10 @@ Warn = Callable[[str], None]
 """Called with a warning for the operator."""
 
 
+PACKET_OVERHEAD: Final = 39
+"""Bytes that a packet needs beside its label and one message: 29 for encryption, 10 for checksum, types and length."""
+
+
 def build_config(given: Mapping[str, Body], warn: Warn) -> AgentConfig:
     """Return the configuration that these values of settings define, by key. Raise `UserError`."""
     validate_system(given)
@@ -112,6 +116,7 @@ def build_config(given: Mapping[str, Body], warn: Warn) -> AgentConfig:
         PacketFormat(label=config.label)
     with setting_errors("allowed_networks", "Invalid allowed_networks: "):
         Networks(config.allowed_networks)
+    changes |= _fit_queries_to_packets(config, given, warn)
     changes |= build_features(config.changed(changes))
     return structs.replace(
         config,
@@ -142,6 +147,20 @@ def _node_name(name: str) -> str:
     if length > NAME_MAX:
         raise SettingError("node_name", f"Invalid node name: it has {length} bytes, the maximum is {NAME_MAX}")
     return name
+
+
+def _fit_queries_to_packets(config: AgentConfig, given: Mapping[str, Body], warn: Warn) -> dict[str, Body]:
+    """Return the limits of queries and responses that a smaller `packet_size` lowers. No exchange repeats these."""
+    if config.packet_size == SETTINGS["packet_size"].default:
+        return {}
+    room = config.packet_size - PACKET_OVERHEAD - len(PacketFormat(label=config.label).label_header)
+    lowered: dict[str, Body] = {}
+    for key in ("query_size_limit", "query_response_size_limit"):
+        if getattr(config, key) > room:
+            lowered[key] = room
+            if key in given:
+                warn(f"==> Warning: '{key}' is too high for a packet_size of {config.packet_size}. Setting to {room}")
+    return lowered
 
 
 def _validate_mdns(config: AgentConfig) -> None:

@@ -353,6 +353,10 @@ class AgentConfig(Struct, frozen=True):
         "Time for which an agent that reaches no other member answers with the last list of a service instead of an "
         "empty one. 0: it keeps no list.",
         minimum=0.0, maximum=7 * 86400.0, replaces_by_zero=True, in_serf=False)] = 600.0
+    packet_size: Annotated[int, Setting(
+        "Maximum size of a gossip packet, without the headers of IP and UDP. Lower it on a network with a small MTU; "
+        "serfmp doctor proposes a value.",
+        unit="bytes", minimum=512, maximum=1400, in_serf=False)] = 1400
     # fmt: on
 
     def __repr__(self) -> str:

@@ -11,8 +11,10 @@ from serfmp.config.declarations import SettingError
 from serfmp.config.settings import AgentConfig
 from serfmp.model.core_config import PROFILES, Profile
 
-TUNED: Final = tuple(name for name in Profile.__struct_fields__ if name in AgentConfig.__struct_fields__)
-"""Settings that replace the value of the profile with the same name, unless they are 0."""
+TUNED: Final = tuple(
+    name for name in Profile.__struct_fields__ if name in AgentConfig.__struct_fields__ and name != "packet_size"
+)
+"""Settings of the timing that replace the value of the profile with the same name, unless they are 0."""
 
 FIRST_PROBE: Final = (0.7, 4.0)
 """Probe intervals until any member probes a lost host: median and 99th percentile, in clusters of any size."""
@@ -24,7 +26,7 @@ def timing_profile(config: AgentConfig) -> Profile:
     Raise `SettingError` if they do not fit together.
     """
     changes = {name: value for name in TUNED if (value := getattr(config, name))}
-    profile = structs.replace(PROFILES[config.profile], **changes)
+    profile = structs.replace(PROFILES[config.profile], packet_size=config.packet_size, **changes)
     if profile.probe_timeout >= profile.probe_interval:
         timeout, interval = profile.probe_timeout, profile.probe_interval
         text = f"Invalid probe timeout: {timeout:n}s. It must be shorter than the probe interval, {interval:n}s"
