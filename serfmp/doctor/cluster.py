@@ -117,16 +117,24 @@ def _diagnose_ports(subject: Subject, limit: int, packet_format: PacketFormat) -
             f"made {{}} ping this agent at {join_host_port(own.address, own.port)}",
             "allow UDP from these hosts to this agent's gossip port, and check that they can reach its address",
         ),
-        _diagnose_peers(
-            "mtu",
-            reachable,
-            gossip.ping(reachable, packet_format, size=FULL_PACKET),
-            f"pinged {{}} with unfragmented UDP packets of {FULL_PACKET} bytes",
-            "only short packets get through: increase the MTU of the tunnel or overlay network in between, or allow "
-            "ICMP 'fragmentation needed'",
-        ),
+        _diagnose_mtu(subject, reachable, packet_format),
         diagnose_name(own, {name: answer for name, answer in lists.items() if not isinstance(answer, str)}),
     ]
+
+
+def _diagnose_mtu(subject: Subject, peers: Sequence[Member], packet_format: PacketFormat) -> Finding:
+    """Return whether the agent's largest packets reach the peers, and if not, which size does."""
+    size = (subject.settings or {}).get("packet_size") or FULL_PACKET
+    errors = gossip.ping(peers, packet_format, size=size)
+    advice = "increase the MTU of the tunnel or overlay network in between, or allow ICMP 'fragmentation needed'"
+    narrow = [peer for peer in peers if errors[peer.name]]
+    # Agents of Serf and of earlier releases have no such setting.
+    if narrow and "packet_size" in (subject.settings or {}):
+        fitting = gossip.find_packet_size(narrow, packet_format, below=size)
+        if fitting is not None:
+            advice = f"set packet_size to {fitting} on all agents; or {advice}"
+    tried = f"pinged {{}} with unfragmented UDP packets of {size} bytes"
+    return _diagnose_peers("mtu", peers, errors, tried, f"only short packets get through: {advice}")
 
 
 def _diagnose_own_ports(own: Member, packet_format: PacketFormat) -> Finding:

@@ -10,8 +10,10 @@ import secrets
 import select
 import socket
 import time
+from bisect import bisect_left
 from collections.abc import Callable, Collection, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from itertools import compress
 from typing import Final
 
 from serfmp.client import Member
@@ -31,7 +33,10 @@ STREAM_S: Final = 3.0
 """Seconds for connecting, and for each read."""
 
 FULL_PACKET: Final = 1400
-"""Size of the largest packets that agents send, in bytes."""
+"""Size of the largest packets that agents send by default, in bytes."""
+
+SMALLER_PACKETS: Final = (1380, 1352, 1320, 1280, 1232, 1200, 1150, 1100, 1000, 900, 800, 700, 600, 548, 512)
+"""Values of `packet_size` that are tried on a small MTU. 1352, 1232 and 548 fit the MTUs 1400, 1280 and 576."""
 
 BUDGET: Final = 1 << 20
 """Work per step of decoding."""
@@ -52,12 +57,33 @@ def ping(targets: Sequence[Member], packet_format: PacketFormat, *, size: int = 
     """
 
     def message(target: Member, number: int) -> bytes:
-        short = encode(Ping(number, target.name))
-        missing = size - len(seal_packet([short], checksum=False, fmt=packet_format)[0])
-        # The name of the sender fills the packet. The encoding of its length takes up to two bytes more.
-        return encode(Ping(number, target.name, source_node="x" * (missing - 2)))
+        return _encode_ping(target.name, number, size, packet_format)
 
     return _exchange(targets, packet_format, message, fragment=not size)
+
+
+def find_packet_size(targets: Sequence[Member], packet_format: PacketFormat, below: int) -> int | None:
+    """Return the largest of `SMALLER_PACKETS` with which all targets answer a ping; None if there is none."""
+    sizes = [size for size in SMALLER_PACKETS if size < below]
+
+    def passes(size: int) -> bool:
+        return not any(ping(targets, packet_format, size=size).values())
+
+    # All at once, because each size that is too large takes `PING_S`.
+    with ThreadPoolExecutor(len(SMALLER_PACKETS)) as pool:
+        return max(compress(sizes, pool.map(passes, sizes)), default=None)
+
+
+def _encode_ping(node: str, number: int, size: int, packet_format: PacketFormat) -> bytes:
+    """Return the shortest ping whose packet has at least `size` bytes. The name of the sender fills it."""
+
+    def encode_with(filler: int) -> bytes:
+        return encode(Ping(number, node, source_node="x" * filler))
+
+    def measure(filler: int) -> int:
+        return len(seal_packet([encode_with(filler)], checksum=False, fmt=packet_format)[0])
+
+    return encode_with(bisect_left(range(size), size, key=measure))
 
 
 def ping_through(targets: Sequence[Member], pinged: Member, packet_format: PacketFormat) -> dict[str, str]:
