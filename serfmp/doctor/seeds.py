@@ -37,7 +37,7 @@ _Endpoint = tuple[str, int]
 _REMEDIES: Final = {
     "not resolved": "correct the name of the seed, or the DNS of this host",
     "no answer": "check that the host of the seed runs, and allow TCP and UDP to its gossip port",
-    "connection refused": "start the agent of the seed, or correct its port (the default is the port that this agent binds)",
+    "connection refused": "start the agent of the seed, or correct its port (the default is this agent's bound port)",
     "other key": "give both agents the same keyring file",
     "other label": "give both agents the same -label, and check the seed's allowed_networks; its log has the reason",
     "answers, but": "serfmp join SEED joins it now, or prints why it cannot",
