@@ -137,6 +137,8 @@ class Departures(Struct, frozen=True):
     """Whether an exchange of state contains the failed members."""
     discretion: bool = True
     """Whether gossip to a failed member contains only accusations of that member."""
+    careful_merges: bool = True
+    """Whether a node merges a peer's state before it answers, and counts no accusation in it as a confirmation."""
 
 
 class CoreConfig(Struct, frozen=True):

@@ -25,7 +25,11 @@ SERF_RULES: Final[Overrides] = {
     "tick_packets": 1,
     "heal_interval": 1e9,
 }
-"""The fields of `CoreConfig` with which the core follows the rules of Serf."""
+"""The fields of `CoreConfig` with which the core follows the rules of Serf.
+
+Some differences remain, so the comparison cannot show a fault in them: the end of a pass costs no probe, probes have a
+jitter, the steps of a leave have a time limit, and a dead message that a node has signed itself counts as a leave.
+"""
 
 FACTORS: Final = Figures(false_failures=1.25, seconds=1.25, packets=3.0)
 """Packets are the price of most departures: they may triple while many members fail."""

@@ -165,16 +165,26 @@ def lose(trial: Trial, *, share: float, silent: bool) -> None:
     trial.stop(trial.members[: max(1, int(share * len(trial.members)))], silent)
 
 
-def lose_twice(trial: Trial, *, silent: bool) -> None:
-    """Lose a member again soon after its return. A join before the return makes all members order their probes."""
-    [host] = trial.pick()
-    trial.stop([host])
-    trial.wait(12)
+def lose_twice(trial: Trial, *, silent: bool, share: float = 0.0, down: float = 12) -> None:
+    """Lose members again soon after their return. A join before the return makes all members order their probes."""
+    hosts = trial.pick(share)
+    trial.stop(hosts)
+    trial.wait(down)
     trial.add_member("new")
     trial.wait(2)
-    trial.start([host])
+    trial.start(hosts)
     trial.wait(3)
-    trial.stop([host], silent)
+    trial.stop(hosts, silent)
+
+
+def lose_after_partition(trial: Trial) -> None:
+    """Lose a host soon after it has refuted its failure, which a partition had caused."""
+    one = trial.pick()
+    trial.excuse(trial.members)
+    trial.network.partition(_names(one), _names(trial.others(one)))
+    _heal_after(trial, 15)
+    trial.wait(3)
+    trial.stop(one, silent=True)
 
 
 def pause(trial: Trial, *, periods: float, tcp: Rule = Rule.ACCEPT) -> None:
@@ -336,6 +346,9 @@ OPERATIONS: Final[dict[str, Operation]] = {
     "one host is lost": partial(lose, share=0, silent=True),
     "one agent crashes twice": partial(lose_twice, silent=False),
     "one host is lost twice": partial(lose_twice, silent=True),
+    "one host is lost twice, with 45 periods between": partial(lose_twice, silent=True, down=LONG),
+    "a rack is lost twice": partial(lose_twice, silent=True, share=0.25),
+    "one is cut off, then lost": lose_after_partition,
     "a rack is lost": partial(lose, share=0.25, silent=True),
     "a zone is lost": partial(lose, share=0.5, silent=True),
     "three quarters are lost": partial(lose, share=0.75, silent=True),

@@ -93,6 +93,8 @@ class Leaving:
         return self._serf.when_spread(limit, lambda _in_time: begin_next())
 
     def _send_directly(self, message: bytes) -> None:
+        if not self._context.departures.eager_gossip:
+            return
         own = self._context.config.node
         wanted = max(HANDED_AT_LEAST, self._swim.gossip.membership.transmit_limit)
         for record in self._swim.table.choose(wanted, lambda record: not record.gone and record.name != own):

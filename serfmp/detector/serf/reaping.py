@@ -93,7 +93,9 @@ class Reaping:
         self._serf = serf
         self._search = search
         config = context.config
-        self._places = {normalize_address(seed, config.default_port): _Place("", context.now, True) for seed in config.seeds}
+        self._places = {
+            normalize_address(seed, config.default_port): _Place("", context.now, True) for seed in config.seeds
+        }
         for member, address in snapshot.items():
             if address in self._places:
                 self._places[address].member = member

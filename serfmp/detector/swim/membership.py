@@ -211,7 +211,7 @@ class Membership:
         if message.incarnation == 0 or not self.has_room(message):
             return None
         record = NodeRecord(message.node, message.address, port, message.meta, message.versions)
-        self._table.insert(record)
+        self._table.insert(record, ends_pass=self._context.departures.turns)
         return record
 
     def _may_move(self, record: NodeRecord, message: Alive, port: int) -> bool:

@@ -178,11 +178,15 @@ class NodeTable:
         """Return the record of this name."""
         return self._by_name.get(name)
 
-    def insert(self, record: NodeRecord) -> None:
-        """Add a record, and end the present pass."""
+    def insert(self, record: NodeRecord, *, ends_pass: bool = True) -> None:
+        """Add a record, and end the present pass. Without `ends_pass`, it takes a random place, as in Serf."""
         self._list.append(record)
         self._by_name[record.name] = record
-        self.end_pass()
+        if ends_pass:
+            self.end_pass()
+        else:
+            place = self._rng.randrange(len(self._list))
+            self._list[place], self._list[-1] = record, self._list[place]
 
     def end_pass(self) -> None:
         """End the present pass, so that all members continue in the order that includes a new or returning one."""

@@ -223,7 +223,7 @@ class PushPull:
     ) -> Iterator[int]:
         refutations = self._local.refutations
         error = yield from self._merge(reader, join, endpoint, started=True)
-        if self._local.refutations != refutations:
+        if self._local.refutations != refutations and self._context.departures.reminders:
             self._context.send(endpoint, self._local.alive_message())
         end(error)
 
@@ -243,6 +243,12 @@ class PushPull:
 
     def _merge_and_answer(self, stream: int, reader: PushPullReader, source: Endpoint) -> Iterator[int]:
         context = self._context
+
+        def send(state: bytes) -> None:
+            context.effects.append(AnswerStream(stream, state))
+
+        if not context.departures.careful_merges:
+            self._with_local_state(reader.join, send)
         error = yield from self._merge(reader, reader.join, source, started=False)
         self._inbound -= 1
         if error:
@@ -250,8 +256,8 @@ class PushPull:
                 text = f"Failed push/pull merge: {error} from={source[0]}:{source[1]}"
                 context.log("ERR", "memberlist", text)
             context.effects.append(CloseStream(stream))
-        else:
-            self._with_local_state(reader.join, lambda state: context.effects.append(AnswerStream(stream, state)))
+        elif context.departures.careful_merges:
+            self._with_local_state(reader.join, send)
 
     # --- both ---------------------------------------------------------------------------------------------------------
 
@@ -372,7 +378,7 @@ class PushPull:
             self._membership.handle_dead(Dead(alive.incarnation, alive.node, alive.node))
         else:
             suspect = Suspect(alive.incarnation, alive.node, self._own)
-            self._membership.handle_suspect(suspect, from_push_pull=True)
+            self._membership.handle_suspect(suspect, from_push_pull=self._context.departures.careful_merges)
 
 
 def _encode_record(record: NodeRecord) -> bytes:
