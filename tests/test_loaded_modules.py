@@ -45,7 +45,7 @@ COMMANDS = {
 }
 """Command lines with the modules of serfmp that they need besides `EVERY_COMMAND`."""
 
-OTHERS = ("__future__", "click", "dataclasses", "errno", "gc", "importlib", "msgpack", "pwd", "socket")
+OTHERS = ("__future__", "click", "errno", "gc", "importlib", "msgpack", "pwd", "socket")
 """What a plain command may import besides our modules, with all that these import themselves."""
 
 PROCESSES = dict.fromkeys(("supervisor", "gossip", "detector", "rpc", "worker"), 263)
@@ -54,7 +54,7 @@ PROCESSES = dict.fromkeys(("supervisor", "gossip", "detector", "rpc", "worker"),
 LIBRARIES = ("click", "msgpack", "msgspec", "zmq")
 """The packages that an agent without optional features may import, besides what they import themselves."""
 
-UNUSED = {"asyncio", "dataclasses", "encodings.idna", "hashlib", "http", "logging", "ssl", "subprocess", "tomllib"}
+UNUSED = {"asyncio", "encodings.idna", "hashlib", "http", "logging", "ssl", "subprocess", "tomllib"}
 """Parts of the standard library that take milliseconds, and that such an agent does not need."""
 
 FEATURES = (
@@ -99,7 +99,8 @@ def test_a_plain_command_imports_only_what_it_needs(agent, tmp_path, line):
     (noted,) = tmp_path.iterdir()
     ours, others = split(noted.read_text().split())
     assert ours == EVERY_COMMAND | COMMANDS[line]
-    assert others - loaded_by(*OTHERS) == set()
+    for_records = ("dataclasses", "msgspec") if "client.records" in ours else ()
+    assert others - loaded_by(*OTHERS, *for_records) == set()
 
 
 @pytest.mark.linux
