@@ -89,7 +89,7 @@ def _describe_handlers(old: Sequence[HandlerSpec], new: Sequence[HandlerSpec]) -
 
 
 def _describe_services(running: AgentConfig, new: AgentConfig) -> Iterator[str]:
-    before, after = ({spec.name: spec for spec in config.services} for config in (running, new))
+    before, after = ({spec.id: spec for spec in config.services} for config in (running, new))
     for name in sorted({*before, *after}):
         if before.get(name) != after.get(name):
             yield f"service {'added' if name not in before else 'changed' if name in after else 'removed'}: {name}"

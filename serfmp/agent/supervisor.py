@@ -140,7 +140,7 @@ class Supervisor:
 
     def _assign_work(self) -> None:
         self.processes.assignment.assign(self.config.handlers)
-        if self.config.services:
+        if self.config.services or self.config.registration:
             self.processes.assignment.add_first_worker()
 
     def _on_tags_changed(self, _value: None, error: str) -> None:

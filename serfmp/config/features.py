@@ -114,15 +114,17 @@ def _http_address(config: AgentConfig) -> str:
 def _state_dir(config: AgentConfig) -> str:
     """Return the absolute path of the state directory, or an empty text if the agent needs none."""
     path, node = config.state_dir, config.node
-    if not path and (config.orchestration or config.service_entries or config.dns_addr or config.http_addr):
+    needs_files = config.orchestration or config.registration
+    if not path and (needs_files or config.service_entries or config.dns_addr or config.http_addr):
         path = os.environ.get("STATE_DIRECTORY", "").partition(os.pathsep)[0]
-    if not path and config.orchestration:
+    if not path and needs_files:
         name = re.sub("[^A-Za-z0-9._-]|^[.]", "_", node)[:64]
         if name != node:
             name += f"-{short_digest(node.encode(errors='surrogateescape'))}"
         if not (base := state_base()):
-            text = "orchestration needs a directory for its files, and this user has no writable home; set 'state_dir'"
-            raise SettingError("orchestration", text)
+            key = "orchestration" if config.orchestration else "registration"
+            text = f"{key} needs a directory for its files, and this user has no writable home; set 'state_dir'"
+            raise SettingError(key, text)
         path = f"{base}/serfmp/nodes/{name}"
     return path and str(Path(os.path.expanduser(path)).absolute())  # noqa: PTH111  Path.expanduser() may raise
 
@@ -141,14 +143,16 @@ def validate_features(config: AgentConfig) -> None:
 
 def validate_tag_room(config: AgentConfig, tags: Mapping[str, str]) -> None:
     """Raise `UserError` unless these tags fit beside all that the agent may derive from its configuration."""
-    if config.services or config.orchestration:
+    if config.services or config.orchestration or config.registration:
         from serfmp.services.announcing import validate_room
 
-        validate_room(tags, offered_services(config), config.orchestration, config.protocol)
+        validate_room(
+            tags, offered_services(config), config.orchestration, config.protocol, registration=config.registration
+        )
 
 
 def offered_services(config: AgentConfig) -> tuple[OfferedService, ...]:
     """Return the services as the detector announces them."""
     from serfmp.model.owned_tags import OfferedService
 
-    return tuple(OfferedService(spec.name, spec.port, bool(spec.checks)) for spec in config.services)
+    return tuple(OfferedService(spec.name, spec.port, bool(spec.checks), spec.offer) for spec in config.services)

@@ -357,6 +357,9 @@ class AgentConfig(Struct, frozen=True):
         "Maximum size of a gossip packet, without the headers of IP and UDP. Lower it on a network with a small MTU; "
         "serfmp doctor proposes a value.",
         unit="bytes", minimum=512, maximum=1400, in_serf=False)] = 1400
+    registration: Annotated[bool, Setting(
+        "Let applications register instances of services while the agent runs, over RPC and HTTP.",
+        flag="registration", in_serf=False)] = False
     # fmt: on
 
     def __repr__(self) -> str:

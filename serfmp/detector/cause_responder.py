@@ -41,7 +41,7 @@ class CauseResponder:
         self._waiting.append(query)
         if len(self._waiting) > 1:
             return
-        if any(service.checks for service in self._child.config.services):
+        if self._child.config.registration or any(service.checks for service in self._child.config.services):
             on_answer = with_timeout(self._child.loop, CHECKS_TIMEOUT, self._receive, timeout_error="")
             self._child.request(CHECKS_PROCESS, ShowChecks(), on_answer)
         else:

@@ -21,6 +21,8 @@ from serfmp.detector.swim.context import Context
 from serfmp.detector.swim.swim import Swim
 from serfmp.errors import UserError
 from serfmp.model.members import Lifecycle
+from serfmp.model.offers import NEEDS_REGISTRATION
+from serfmp.model.registry_requests import RegistryRequest
 from serfmp.model.requests import (
     AddressRequest,
     AwaitValueRequest,
@@ -44,6 +46,7 @@ from serfmp.model.requests import (
     RespondRequest,
     RestartRequest,
     RoundTripsRequest,
+    SerfRequest,
     SetValueRequest,
     TagsRequest,
     WhyRequest,
@@ -52,6 +55,7 @@ from serfmp.model.values import NEEDS_ORCHESTRATION
 
 if TYPE_CHECKING:
     from serfmp.detector.serf.cause_queries import CauseQueries
+    from serfmp.detector.services.registry import Registry
     from serfmp.detector.values.retained import RetainedValues
 
 
@@ -65,6 +69,7 @@ class ClientRequests:
         "_holds",
         "_leaving",
         "_local_tags",
+        "_registry",
         "_serf",
         "_swim",
         "_tags",
@@ -79,6 +84,7 @@ class ClientRequests:
         leaving: Leaving,
         tags: AnnouncedTags,
         values: RetainedValues | None,
+        registry: Registry | None,
         carried_out: dict[RequestId, bool],
     ) -> None:
         self._context = context
@@ -89,6 +95,7 @@ class ClientRequests:
         self._tags = tags
         self._holds = Holds(context, serf.members)
         self._values = values
+        self._registry = registry
         self._causes: CauseQueries | None = None
         # Finding the oldest key of a plain dictionary takes longer the more keys were removed before it.
         self._carried_out = OrderedDict(carried_out)
@@ -96,11 +103,14 @@ class ClientRequests:
     def handle(self, id: RequestId, request: Request) -> None:
         """Carry out a request."""
         try:
-            self._carry_out(id, request)
+            if isinstance(request, RegistryRequest):
+                self._require_registry().request(id, request)
+            else:
+                self._carry_out(id, request)
         except UserError as fault:
             self._answer(id, error=str(fault))
 
-    def _carry_out(self, id: RequestId, request: Request) -> None:
+    def _carry_out(self, id: RequestId, request: SerfRequest) -> None:
         serf = self._serf
         match request:
             case JoinRequest():
@@ -142,6 +152,8 @@ class ClientRequests:
                 self._local_tags.request(id, request)
             case HealthRequest():
                 self._tags.report_health(request)
+                if self._registry is not None:
+                    self._registry.report_health(request)
                 self._answer(id)
             case DrainRequest():
                 self._tags.request_drain(id, request)
@@ -158,7 +170,8 @@ class ClientRequests:
             case RoundTripsRequest(nodes):
                 return [coordinates.round_trip(node) for node in nodes]
             case HoldRequest(fall_ages):
-                return self._holds.find_excused(fall_ages, is_drained=bool(self._tags.drains))
+                names = {service.id: service.name for service in self._tags.services}
+                return self._holds.find_excused(fall_ages, names, is_drained=bool(self._tags.drains))
             case WhyRequest(node):
                 return [entry.plain() for entry in self._context.histories.of(node or self._context.config.node)]
 
@@ -168,6 +181,11 @@ class ClientRequests:
 
             self._causes = cause_queries.CauseQueries(self._context, self._serf)
         self._causes.request(id, request)
+
+    def _require_registry(self) -> Registry:
+        if self._registry is None:
+            raise UserError(NEEDS_REGISTRATION)
+        return self._registry
 
     def _require_values(self) -> RetainedValues:
         if self._values is None:

@@ -29,7 +29,7 @@ from serfmp.detector.serf.layer import Serf
 from serfmp.detector.serf.leaving import Leaving
 from serfmp.detector.serf.reaping import Reaping, Rejoining
 from serfmp.detector.serf.search import Search
-from serfmp.detector.stored_state import LISTS_FILE, VALUES_FILE
+from serfmp.detector.stored_state import LISTS_FILE, REGISTRATIONS_FILE, VALUES_FILE
 from serfmp.detector.swim.context import Context
 from serfmp.detector.swim.gossip import Gossip
 from serfmp.detector.swim.node_table import SAVED_FIELDS
@@ -37,17 +37,23 @@ from serfmp.detector.swim.swim import RESYNC_PARTNERS, Swim
 from serfmp.model.core_config import CoreConfig
 from serfmp.model.events import Event, HandlersChanged
 from serfmp.model.members import Lifecycle, Member, MemberStatus
+from serfmp.model.offers import REGISTRATIONS_TABLE
 from serfmp.model.outlook import OUTLOOK_TABLE, REMEMBERED_TABLE
 from serfmp.model.owned_tags import DRAINS_TABLE
 from serfmp.model.requests import Request, RequestId
 from serfmp.model.values import VALUES_DOUBT_TABLE, VALUES_TABLE
+from serfmp.services.instances import ENCODED_RECORD_TAG
 from serfmp.text.plurals import counted
 from serfmp.wire.messages import Message
 from serfmp.wire.msgpack_raw import Buffer
+from serfmp.wire.record_messages import RECORDS_TYPE
 from serfmp.wire.snapshot import SnapshotState
 
 if TYPE_CHECKING:
+    from serfmp.detector.services.exchange import RecordExchange
+    from serfmp.detector.services.registry import Registry
     from serfmp.detector.values.retained import RetainedValues
+    from serfmp.services.records import RecordedInstance
 
 RESYNC_AFTER = 1.0
 """Duration of a stop of this process, in seconds, after which it exchanges state with other members at once."""
@@ -87,11 +93,21 @@ class Core:
         FailedMembers(self._context, self._swim, self._serf)
         Rejoining(self._context, self._swim, self._serf, known)
         files = files or {}
-        self._tags = AnnouncedTags(self._context, self._swim, saved, files)
-        self._swim.local.meta = self._tags.encode()
+        self._registry: Registry | None = None
+        if config.registration:
+            from serfmp.detector.services import registry  # other agents do not load it
+
+            self._registry = registry.Registry(self._context, saved, files.get(REGISTRATIONS_FILE))
+            self._registry.validate_room = self._validate_instance
+        self._tags = AnnouncedTags(self._context, self._swim, saved, files, self._registry)
+        self._swim.local.meta = self._tags.next_announcement()
         self._contact = Contact(
             self._context, self._swim, self._serf, self._search, saved, known, files.get(LISTS_FILE)
         )
+        self._exchange: RecordExchange | None = None
+        self._serf.add_message(RECORDS_TYPE, lambda payload: self._require_exchange().receive(payload))
+        if saved.record or any(ENCODED_RECORD_TAG in row.meta for row in self._serf.members):
+            self._require_exchange()
         self._values: RetainedValues | None = None
         if config.orchestration:
             from serfmp.detector.values import retained  # other agents do not load it
@@ -100,7 +116,14 @@ class Core:
                 self._context, gossip, self._serf, self._contact, saved, files.get(VALUES_FILE)
             )
         self._requests = ClientRequests(
-            self._context, self._swim, self._serf, self._leaving, self._tags, self._values, saved.answered
+            self._context,
+            self._swim,
+            self._serf,
+            self._leaving,
+            self._tags,
+            self._values,
+            self._registry,
+            saved.answered,
         )
         self._saved_clocks = (0, 0, 0)
         self._resyncs = False
@@ -133,6 +156,22 @@ class Core:
             context.effects.append(LifecycleChanged(serf.lifecycle))
         if serf.lifecycle is Lifecycle.LEAVING:
             self._leaving.resume()
+
+    def _require_exchange(self) -> RecordExchange:
+        if self._exchange is None:
+            from serfmp.detector.services import exchange  # a cluster without records does not load it
+
+            self._exchange = exchange.RecordExchange(self._context, self._serf.members, self._contact)
+        return self._exchange
+
+    def _follow_records(self) -> None:
+        members = self._serf.members
+        changed = filter(None, map(members.get, members.changed))
+        if self._exchange is not None or any(ENCODED_RECORD_TAG in row.meta for row in changed):
+            self._require_exchange().end_batch(self._tags.announced_record)
+
+    def _validate_instance(self, instance: RecordedInstance) -> None:
+        self._tags.validate_instance(instance, self._require_exchange().spare_bytes)
 
     @property
     def lifecycle(self) -> Lifecycle:
@@ -283,6 +322,7 @@ class Core:
         """Return the changes of the saved state and the effects since the last call."""
         context, serf, swim = self._context, self._serf, self._swim
         swim.end_batch()
+        self._follow_records()
         self._contact.end_batch()
         if self._values is not None:
             self._values.end_batch()
@@ -331,6 +371,7 @@ class Core:
         """Return the rows of a named table by key. `RowChanged` effects follow its changes."""
         values = {} if self._values is None else self._values.map.entries
         tables: dict[str, Mapping[str, Struct]] = {
+            REGISTRATIONS_TABLE: {} if self._registry is None else self._registry.rows,
             DRAINS_TABLE: self._tags.drains,
             VALUES_TABLE: values,
             VALUES_DOUBT_TABLE: {} if self._values is None else {"": self._values.doubt},
@@ -366,6 +407,7 @@ class Core:
             **({"join_error": error} if (error := self._search.seeds.error) else {}),
             **({"drain": "; ".join(filter(None, reasons))} if reasons else {}),
             **({} if self._values is None else self._values.stats()),
+            **({} if self._exchange is None else self._exchange.stats()),
         }
 
     def queues(self) -> list[tuple[str, int, int]]:

@@ -32,7 +32,7 @@ from serfmp.detector.guarded_request import pass_request
 from serfmp.detector.host_monitor import HostMonitor
 from serfmp.detector.hub import Hub
 from serfmp.detector.records import Recovered
-from serfmp.detector.stored_state import CHECKS_FILE, DRAINS_FILE, LISTS_FILE, VALUES_FILE
+from serfmp.detector.stored_state import CHECKS_FILE, DRAINS_FILE, LISTS_FILE, REGISTRATIONS_FILE, VALUES_FILE
 from serfmp.errors import UserError
 from serfmp.model.core_config import CoreConfig
 from serfmp.model.events import MembersChanged, QueryReceived, UserEventReceived
@@ -293,12 +293,16 @@ def _read_state_files(child: Child) -> dict[str, bytes]:
             files[LISTS_FILE] = read_state(f"{config.state_dir}/{LISTS_FILE}", STATE_FORMAT) or b""
         except UserError as error:  # the other members have all that is in it
             child.log("WARN", "agent", f"{error}; the agent has no last lists of services until it has joined")
-    for name in (DRAINS_FILE, VALUES_FILE) if config.orchestration else (DRAINS_FILE,):
+    losses = {DRAINS_FILE: "this node is not drained"}
+    if config.orchestration:
+        losses[VALUES_FILE] = "the values come back from other members"
+    if config.registration:
+        losses[REGISTRATIONS_FILE] = "applications must register again"
+    for name, result in losses.items():
         try:
             files[name] = read_state(f"{config.state_dir}/{name}", STATE_FORMAT) or b""
         except DamagedFileError as error:
             child.metrics.counters["serfmp.state.damaged"] += 1
-            result = "the values come back from other members" if name == VALUES_FILE else "this node is not drained"
             child.log("ERR", "agent", f"{error}; {result}")
     if config.services:
         try:
@@ -306,6 +310,12 @@ def _read_state_files(child: Child) -> dict[str, bytes]:
         except UserError as error:
             child.log("WARN", "agent", f"{error}; the agent waits for the results of its checks instead")
     return files
+
+
+def _identify_boot() -> str:
+    from serfmp.system.host import boot_id  # other agents do not load it
+
+    return boot_id()
 
 
 def core_config(child: Child) -> CoreConfig:
@@ -344,6 +354,8 @@ def core_config(child: Child) -> CoreConfig:
         fast_fail_timeout=config.fast_fail_timeout,
         discovers=bool(config.discover),
         services=offered_services(config),
+        registration=config.registration,
+        boot=_identify_boot() if config.registration else "",
         orchestration=config.orchestration,
         has_state_dir=bool(config.state_dir),
         last_list_timeout=config.last_list_timeout,

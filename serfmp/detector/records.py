@@ -19,6 +19,7 @@ import msgspec
 
 from serfmp.model.events import Event, HandlersChanged
 from serfmp.model.members import Lifecycle, Member, MemberStatus
+from serfmp.model.offers import Registration
 from serfmp.model.outlook import Remembered
 from serfmp.model.owned_tags import Drain, OfferedService
 from serfmp.model.requests import Plain, RequestId
@@ -91,12 +92,12 @@ class SerfMember(msgspec.Struct, array_like=True, gc=False):
         """Address, port and metadata. A change of these causes an update event."""
         return self.address, self.port, self.meta
 
-    def view(self) -> Member:
-        """Return the member as users see it."""
+    def view(self, record: bytes = b"") -> Member:
+        """Return the member as users see it, with this record of its services."""
         low, high, spoken, serf_low, serf_high, serf_spoken = self.versions
         versions = (low, high, spoken, serf_low, serf_high, serf_spoken)
         tags, version = decode_cached(self.meta), _version_cached(self.meta)
-        return Member(self.name, self.address, self.port, tags, self.status, versions, version)
+        return Member(self.name, self.address, self.port, tags, self.status, versions, version, record)
 
 
 @lru_cache(maxsize=_TAGS_CACHED)
@@ -244,6 +245,10 @@ class Recovered(msgspec.Struct):
     remembered: dict[str, Remembered] = msgspec.field(default_factory=dict)
     contact: tuple[float, float, tuple[str, ...]] | None = None
     """Of `LastLists`: `started`, `stored_until`, and the members that were missing at the start."""
+    record: dict[str, bytes] = msgspec.field(default_factory=dict)
+    """The record of services of each member that has one."""
+    registration: dict[str, Registration] = msgspec.field(default_factory=dict)
+    registry_deadline: dict[tuple[str, str], float] = msgspec.field(default_factory=dict)
 
     @property
     def sequence(self) -> int:

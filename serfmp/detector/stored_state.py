@@ -18,6 +18,7 @@ VALUES_FILE: Final = "values"
 DRAINS_FILE: Final = "drain"
 LISTS_FILE: Final = "last-lists"
 CHECKS_FILE: Final = "checks"
+REGISTRATIONS_FILE: Final = "registrations"
 
 STORE_INTERVAL: Final = 0.1
 """Minimum seconds between two writes for which no request waits."""

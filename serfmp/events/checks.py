@@ -14,7 +14,7 @@ go down, and a quick restart of the worker changes no tag.
 import itertools
 import time
 from collections import Counter
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterator, Mapping
 from functools import partial
 from typing import Final
 
@@ -26,6 +26,7 @@ from serfmp.events.handlers.invocation import Cause, Invocation, Tick
 from serfmp.events.handlers.results import Result
 from serfmp.events.handlers.runner import Runner
 from serfmp.model.check_status import CheckStatus
+from serfmp.model.offers import REGISTERED_PREFIX
 from serfmp.model.requests import HealthRequest, HoldRequest
 from serfmp.process.child import Child
 from serfmp.process.detector_channel import DetectorChannel
@@ -52,6 +53,8 @@ none passes, or the first to return would take all the load."""
 
 
 class _Check(msgspec.Struct, eq=False):
+    key: str
+    """Of its service in `Checks._services`."""
     spec: CheckSpec
     health: CheckHealth
     service: ServiceHealth
@@ -72,7 +75,8 @@ class _Check(msgspec.Struct, eq=False):
 
 
 class _Service(msgspec.Struct, eq=False):
-    port: int
+    target: tuple[str, int]
+    """Its own address, if it has one, and its port."""
     health: ServiceHealth
     checks: list[_Check] = []
 
@@ -86,7 +90,7 @@ class Checks:
         self._detector = detector
         self._runner = runner
         self._services: dict[str, _Service] = {}
-        """The services that have checks, by name."""
+        """The services that have checks, by ID. Each registered check is one of its own (`REGISTERED_PREFIX`)."""
         self._numbers = itertools.count(-1, -1)
         """Numbers of invocations. They are negative, because the runner also has those of the ledger."""
         self._is_asking = False
@@ -100,17 +104,16 @@ class Checks:
         self._loop.call_every(RENEWAL_PERIOD, self._ask_holds)
         child.reporter.before_metrics.append(self._before_metrics)
 
-    def configure(self, services: tuple[ServiceSpec, ...]) -> None:
-        """Check these services from now on. A service keeps its state unless its port has changed."""
+    def configure(self, services: Mapping[str, ServiceSpec]) -> None:
+        """Check these services from now on. A service keeps its state unless its address or port has changed."""
         old, self._services = self._services, {}
-        for spec in services:
+        for key, spec in services.items():
             if spec.checks:
-                if spec.name in old and old[spec.name].port == spec.port:
-                    service = old.pop(spec.name)
-                else:  # a result for another port says nothing
-                    service = _Service(spec.port, ServiceHealth())
-                self._services[spec.name] = service
-                self._configure_service(service, spec)
+                target = "" if spec.offer is None else spec.offer.address, spec.port
+                # A result for another address or port says nothing.
+                is_kept = key in old and old[key].target == target
+                service = self._services[key] = old.pop(key) if is_kept else _Service(target, ServiceHealth())
+                self._configure_service(key, service, spec)
         for service in old.values():
             for check in service.checks:
                 self._cancel(check)
@@ -165,7 +168,7 @@ class Checks:
         held_for = 0.0 if is_passing else check.service.held_for(self._loop.clock())
         return structs.replace(check.status, is_passing=is_passing, held_for=held_for)
 
-    def _configure_service(self, service: _Service, spec: ServiceSpec) -> None:
+    def _configure_service(self, key: str, service: _Service, spec: ServiceSpec) -> None:
         """Give each check the state of the earlier one with its text, or else of one whose text is gone."""
         texts = _unique_texts(spec.checks)
         earlier = {check.status.check: check for check in service.checks}
@@ -179,9 +182,9 @@ class Checks:
                 check = gone.pop(0)
             else:
                 status = CheckStatus(spec.name, spec.port, text, is_passing=False)
-                check = _Check(wanted, CheckHealth(wanted.timing), service.health, status)
+                check = _Check(key, wanted, CheckHealth(wanted.timing), service.health, status)
             service.checks.append(check)
-            check.status = structs.replace(check.status, check=text)
+            check.status = structs.replace(check.status, service=spec.name, check=text, id=spec.id)
             # A reload does not disturb the rhythm or the run of a check that it has not changed.
             if check.timer is None or check.spec != wanted:
                 check.spec, check.health.timing = wanted, wanted.timing
@@ -222,7 +225,8 @@ class Checks:
 
     def _start(self, check: _Check) -> None:
         status, handler = check.status, check.spec.handler
-        tick = Tick(status.service, to_text(self._child.config.advertise_address), status.port)
+        address, port = self._services[check.key].target
+        tick = Tick(status.service, address or to_text(self._child.config.advertise_address), port)
         invocation = Invocation(next(self._numbers), handler, "", "", [Cause(f"check:{status.service}", tick=tick)], 0)
         check.began, check.is_due = self._loop.clock(), False
         if check.follow_up is not None:
@@ -275,11 +279,12 @@ class Checks:
             at=time.time(),
             seconds=result.seconds,
             error=error,
-            output=result.tail.decode(errors="replace"),
+            # Whoever may register a check must not read through it what only this host can reach.
+            output="" if check.key.startswith(REGISTERED_PREFIX) else result.tail.decode(errors="replace"),
         )
         metrics.counters["serfmp.checks.failed" if error else "serfmp.checks.passed"] += 1
         metrics.sample("serfmp.checks.duration_ms", result.seconds * 1000)
-        self._update(self._services[check.status.service])
+        self._update(self._services[check.key])
         for callback in self.on_result:
             callback()
 
@@ -295,7 +300,7 @@ class Checks:
         if health.is_passing != before:
             self._report_soon()
             if health.is_passing:
-                self._child.log("INFO", "agent", f"Service '{service.checks[0].status.service}' is passing")
+                self._child.log("INFO", "agent", f"Service '{service.checks[0].status.id}' is passing")
             else:
                 self._ask_holds()
             if health.held_for(now):  # the log must not name a hold that the detector is about to end
@@ -314,7 +319,7 @@ class Checks:
         self._child.reporter.publish("check.changed", structs.asdict(status))
         if status.is_passing:
             return
-        text = f"Service '{status.service}' is failing: {_prefix(check)}{status.error}"
+        text = f"Service '{status.id}' is failing: {_prefix(check)}{status.error}"
         if last_line := status.output.strip().rpartition("\n")[2]:
             text += f" (output: {last_line})"
         if status.held_for:
@@ -328,6 +333,7 @@ class Checks:
         now = self._loop.clock()
         falls = {name: service.health.fell_at for name, service in self._services.items()}
         ages = {name: now - fell_at for name, fell_at in falls.items() if fell_at is not None}
+        ages = {key: age for key, age in ages.items() if not key.startswith(REGISTERED_PREFIX)}  # these are never held
         # One question at a time, as in `_report`.
         if ages and not self._is_asking_holds:
             self._is_asking_holds = True

@@ -29,6 +29,7 @@ from serfmp.model.check_status import ShowChecks
 from serfmp.model.events import Event, EventKind, HandlersChanged, MembersChanged, QueryReceived, ValueChanged
 from serfmp.model.handler_runs import HandlerStatus, RunHandler, ShowHandlers, StartedRun
 from serfmp.model.handler_specs import MEMBER_KINDS, HandlerEvent, HandlerSpec
+from serfmp.model.offers import REGISTRATIONS_TABLE, Registration
 from serfmp.model.owned_tags import ROLLOUT_QUERY
 from serfmp.model.values import VALUES_DOUBT_TABLE, VALUES_TABLE, ValueEntry, ValuesDoubt
 from serfmp.process import frames
@@ -91,6 +92,11 @@ class Worker:
         values = self._values = [TableCopy(VALUES_TABLE, ValueEntry)] if child.config.orchestration else []
         doubt = TableCopy(VALUES_DOUBT_TABLE, ValuesDoubt)
         tables: list[TableReceiver] = [*values, doubt] if values else []
+        self._registrations: TableCopy[Registration] | None = None
+        self._needs_configuring = False
+        if child.config.registration and child.start.index == 0:
+            self._registrations = TableCopy(REGISTRATIONS_TABLE, Registration, self._on_registration)
+            tables.append(self._registrations)
         self._detector = DetectorChannel(
             child, members=False, on_event=self._received.append, after=after, events=events, tables=tables
         )
@@ -121,14 +127,25 @@ class Worker:
         child.reporter.before_metrics.append(self._before_report)
 
     def _configure_checks(self) -> None:
-        config = self._child.config
-        if self._checks is None and self._child.start.index == 0 and (config.services or config.orchestration):
+        config, self._needs_configuring = self._child.config, False
+        is_needed = config.services or config.orchestration or config.registration
+        if self._checks is None and self._child.start.index == 0 and is_needed:
             from serfmp.events.checks import Checks
 
             self._checks = Checks(self._child, self._detector, self._runner)
         if self._checks is not None:
-            self._checks.configure(config.services)
+            services = {spec.id: spec for spec in config.services}
+            if self._registrations is not None:
+                from serfmp.services.registrations import list_probes
+
+                services |= list_probes(self._registrations.rows.values())
+            self._checks.configure(services)
         self._retain()
+
+    def _on_registration(self, _id: str, _registration: Registration | None) -> None:
+        if not self._needs_configuring:  # once for all rows of a message
+            self._needs_configuring = True
+            self._loop.call_soon(self._configure_checks)
 
     def _retain(self) -> None:
         checks = [check.handler for service in self._child.config.services for check in service.checks]

@@ -33,6 +33,8 @@ class CheckStatus(msgspec.Struct, frozen=True):
     """Why the last run has failed; empty if it has not."""
     output: str = ""
     """Up to 512 bytes from the end of the command's output, or from the beginning of the HTTP response's body."""
+    id: str = ""
+    """ID of the instance."""
 
 
 class Causes(msgspec.Struct, frozen=True):

@@ -268,6 +268,9 @@ class CoreConfig(Struct, frozen=True):
     """Whether the first exchange of state delivers earlier user events, also if no join has asked for it."""
     bind_port: int = 0
     """The bound port, which differs from `port` behind a port mapping; 0: the same."""
+    registration: bool = False
+    boot: str = ""
+    """ID of the host's present boot, for an agent with `registration`."""
 
     def __repr__(self) -> str:
         """Return a text without keys."""

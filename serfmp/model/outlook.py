@@ -26,6 +26,8 @@ class Doubt(StrEnum):
     """Its configured join has never succeeded."""
     MISSING = "missing"
     """It remembers members from before its start that it has not reached, or a seed may hide all services."""
+    FETCHING = "fetching"
+    """It has just learned of members whose records it still lacks."""
     CUT_OFF = "cut-off"
     """Members with services have failed while no member answered at all."""
 

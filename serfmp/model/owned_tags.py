@@ -7,6 +7,8 @@ from typing import Final
 
 import msgspec
 
+from serfmp.model.offers import Offer
+
 ORCHESTRATION_TAG: Final = "serfmp"
 """Key of the tag by which an agent shows that it takes part in rollouts and retained values."""
 
@@ -36,8 +38,16 @@ class OfferedService(msgspec.Struct, frozen=True, array_like=True):
     """A service of the local node. Without a check it is up, unless the node is drained."""
 
     name: str
+    """In lower case."""
     port: int
     is_checked: bool
+    offer: Offer | None = None
+    """None if name and port say all."""
+
+    @property
+    def id(self) -> str:
+        """Its ID among the instances of the node."""
+        return self.name if self.offer is None else self.offer.id
 
 
 class Drain(msgspec.Struct, frozen=True, array_like=True):

@@ -9,6 +9,7 @@ from serfmp.bound import Bound
 from serfmp.model.check_status import Causes
 from serfmp.model.owned_tags import OfferedService
 from serfmp.model.questions import Body, Question
+from serfmp.model.registry_requests import RegistryRequest
 from serfmp.model.value_status import Goal, ValueState, ValueStatus
 
 LONG_RESPONSE_LIMIT: Final[Annotated[int, Bound("the response is refused", process="detector")]] = 64 * 1024
@@ -136,7 +137,7 @@ class TagsRequest(Question[None], frozen=True, tag="tags"):
 
 
 class HealthRequest(Question[None], frozen=True, tag="health"):
-    """Report results of checks. Services that are not named stay as they are."""
+    """Report results of checks, by the IDs of services and `REGISTERED_PREFIX`. Others stay as they are."""
 
     passing: tuple[str, ...]
     failing: tuple[str, ...]
@@ -211,7 +212,7 @@ class KeysRequest(Question[dict[str, Body]], frozen=True, tag="keys"):
     """Whether to remove a key that a node may still need."""
 
 
-Request = (
+SerfRequest = (
     JoinRequest
     | EventRequest
     | LeaveRequest
@@ -235,3 +236,5 @@ Request = (
     | HandledValuesRequest
     | RestartRequest
 )
+
+Request = SerfRequest | RegistryRequest

@@ -39,6 +39,8 @@ class Replica:
         """Members by name, in the order in which they became known."""
         self.versions: dict[str, str] = {}
         """Version of serfmp by name, for the members that announce one."""
+        self.records: dict[str, bytes] = {}
+        """Record of services by name, for the members that have one."""
         self.on_change: list[Callable[[str, Member | None], None]] = []
         """Called with the name and the new state of each member that has changed; None if it was removed."""
         self.on_table: list[Callable[[], None]] = []
@@ -67,11 +69,11 @@ class Replica:
 
     def member(self, name: str) -> Member | None:
         """Return the member with this name."""
-        return _decode(self.rows[name]) if name in self.rows else None
+        return _decode(self.rows[name], self.records.get(name, b"")) if name in self.rows else None
 
     def members(self) -> Iterator[Member]:
         """Yield all members. Each is decoded, so keep an index with `on_change` instead of calling this often."""
-        return map(_decode, self.rows.values())
+        return (_decode(row, self.records.get(name, b"")) for name, row in self.rows.items())
 
     def counts(self) -> Counter[MemberStatus]:
         """Return the number of members by status."""
@@ -104,15 +106,20 @@ class Replica:
 
     def _set(self, member: Member) -> None:
         row = pack(member_map(member)), member.status, _share(pack(dict(sorted(member.tags.items()))))
-        if self.rows.get(member.name) != row or self.versions.get(member.name, "") != member.version:
+        known = self.rows.get(member.name), self.versions.get(member.name, ""), self.records.get(member.name, b"")
+        if known != (row, member.version, member.record):
             self.rows[member.name] = row
             self.versions.pop(member.name, None)
             if member.version:
                 self.versions[member.name] = member.version
+            self.records.pop(member.name, None)
+            if member.record:
+                self.records[member.name] = member.record
             self._report(member.name, member)
 
     def _remove(self, name: str) -> None:
         self.versions.pop(name, None)
+        self.records.pop(name, None)
         if self.rows.pop(name, None) is not None:
             self._report(name, None)
 
@@ -122,9 +129,10 @@ class Replica:
             callback(name, member)
 
 
-def _decode(row: Row) -> Member:
+def _decode(row: Row, record: bytes) -> Member:
     address, serf_current, serf_high, serf_low, name, port, current, high, low, _, tags = MEMBER.read(unpack(row[0]))
-    return Member(name, address, port, tags, row[1], (low, high, current, serf_low, serf_high, serf_current))
+    versions = low, high, current, serf_low, serf_high, serf_current
+    return Member(name, address, port, tags, row[1], versions, record=record)
 
 
 @lru_cache(maxsize=_SHARED_TAGS)

@@ -1,6 +1,7 @@
-"""Derives the tags that an agent owns and the operator cannot change: `svc.NAME`, `drain` and `serfmp`.
+"""Derives the tags that an agent owns and the operator cannot change: `svc.NAME`, `svc-record`, `drain`, `serfmp`.
 
 Room for them is reserved as if every service were down and the node drained. So a change of state cannot fail.
+Services for which no room is left are only in the record, where Serf and agents before 0.3.0 do not see them.
 """
 
 from __future__ import annotations
@@ -9,14 +10,17 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import Final
 
 from serfmp.errors import UserError
+from serfmp.model.offers import RECORD_TAG
 from serfmp.model.owned_tags import ORCHESTRATION_TAG, ORCHESTRATION_VALUE, OfferedService
-from serfmp.services.instances import DOWN_SUFFIX, DRAIN_TAG, DRAINED_SUFFIX, TAG_PREFIX, service_tag
+from serfmp.services.instances import DOWN_SUFFIX, DRAIN_TAG, DRAINED_SUFFIX, TAG_PREFIX, is_service_name, service_tag
 from serfmp.wire.messages import META_MAX
 from serfmp.wire.msgpack_raw import pack
 from serfmp.wire.tags import encode_tags
 
 _TAGS_PROTOCOL: Final = 3
 """Lowest Serf protocol with other tags than `role`."""
+
+_RECORD_ROOM: Final = {RECORD_TAG: "0" * 16}
 
 
 def derive_tags(
@@ -33,7 +37,7 @@ def derive_tags(
     """
     derived = dict(tags)
     derived.update(
-        service_tag(service.name, service.port, is_up=not service.is_checked or service.name in passing)
+        service_tag(service.name, service.port, is_up=not service.is_checked or service.id in passing)
         for service in services
     )
     if is_drained:
@@ -50,9 +54,37 @@ def drain_services(tags: Mapping[str, str], services: Collection[str]) -> dict[s
     return {**tags, **{key: port + DRAINED_SUFFIX for key, port in ports.items() if port.isdigit()}}
 
 
-def owned_keys(services: Sequence[OfferedService], orchestration: bool) -> dict[str, str]:
+def choose_tagged(
+    tags: Mapping[str, str], services: Sequence[OfferedService], orchestration: bool, *, registration: bool
+) -> tuple[OfferedService, ...] | None:
+    """Return the services that get a tag beside the record's. Return None if the node needs no record."""
+    are_plain = all(service.offer is None for service in services)
+    if not registration and are_plain and (not services or _size(_largest(tags, services, orchestration)) <= META_MAX):
+        return None
+    tagged: dict[str, OfferedService] = {}
+    for service in services:
+        # A reader of the tag would connect to the address of the node.
+        has_own_address = service.offer is not None and bool(service.offer.address)
+        if service.name in tagged or has_own_address or not service.port or not is_service_name(service.name):
+            continue
+        if _size(_largest({**tags, **_RECORD_ROOM}, [*tagged.values(), service], orchestration)) <= META_MAX:
+            tagged[service.name] = service
+    return tuple(tagged.values())
+
+
+def _largest(tags: Mapping[str, str], services: Sequence[OfferedService], orchestration: bool) -> dict[str, str]:
+    return derive_tags(tags, services, orchestration, is_drained=True)
+
+
+def _size(tags: dict[str, str]) -> int:
+    return 1 + len(pack(tags))
+
+
+def owned_keys(services: Sequence[OfferedService], orchestration: bool, registration: bool = False) -> dict[str, str]:
     """Return the keys of the owned tags, each with the way to change it."""
     owned = {TAG_PREFIX + service.name: "the setting services" for service in services}
+    if services or registration:
+        owned[RECORD_TAG] = "the setting services, or a registration"
     if orchestration:
         owned[ORCHESTRATION_TAG] = "the setting orchestration"
     if owned:
@@ -67,9 +99,10 @@ def validate_room(
     protocol: int = 5,
     *,
     is_drained: bool = False,
+    registration: bool = False,
 ) -> None:
     """Raise `UserError` if `tags` contain an owned tag, or if all tags could become too large."""
-    owned = owned_keys(services, orchestration)
+    owned = owned_keys(services, orchestration, registration)
     if not owned and not is_drained:
         encode_tags(tags, protocol)
         return
@@ -77,11 +110,14 @@ def validate_room(
         raise UserError(f"services, drains and orchestration need tags, which protocol {protocol} lacks; use 5")
     for key in sorted(owned.keys() & tags.keys()):
         raise UserError(f"the agent sets the tag {key} itself, from {owned[key]}; remove it from the tags")
-    largest = derive_tags(tags, services, orchestration, is_drained=True)
-    size = 1 + len(pack(largest))
+    if choose_tagged(tags, services, orchestration, registration=registration) is None:
+        largest = _largest(tags, services, orchestration)
+    else:
+        largest = _largest({**tags, **_RECORD_ROOM}, (), orchestration)
+    size = _size(largest)
     if size > META_MAX:
         sizes = ", ".join(f"{key} {len(pack(key)) + len(pack(value))}" for key, value in sorted(largest.items()))
         raise UserError(
             f"the tags of a drained node would need {size} bytes, and the maximum is {META_MAX}; remove or shorten "
-            f"tags or services (bytes of each: {sizes})"
+            f"tags (bytes of each: {sizes})"
         )

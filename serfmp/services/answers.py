@@ -17,7 +17,8 @@ from msgspec import structs
 
 from serfmp.model.members import Member
 from serfmp.model.outlook import Doubt, Outlook, Remembered
-from serfmp.services.instances import TAG_PREFIX, Instance, ServiceState, instances_of
+from serfmp.services.instances import TAG_PREFIX, Instance, instances_of
+from serfmp.services.records import make_record, read_record
 
 
 def stands_in(remembered: Remembered, instance: Instance, *, has_passing: bool) -> bool:
@@ -26,7 +27,7 @@ def stands_in(remembered: Remembered, instance: Instance, *, has_passing: bool) 
     `has_passing`: whether the agent knows of a passing instance of the service. Then clients are better off without
     one that may be dead, except in the first seconds after a restart, which must not change the answer.
     """
-    return remembered.is_fresh or (instance.state is ServiceState.PASSING and not has_passing)
+    return remembered.is_fresh or (instance.state.is_usable and not has_passing)
 
 
 def may_deny(outlook: Outlook, *, is_known: bool) -> bool:
@@ -35,19 +36,24 @@ def may_deny(outlook: Outlook, *, is_known: bool) -> bool:
 
 
 def find_kept(members: Iterable[Member], remembered: Collection[Remembered]) -> list[Member]:
-    """Return the remembered members that are in an answer, each with the tags of only those services."""
+    """Return the remembered members that are in an answer, each with only those of its instances."""
     if not remembered:
         return []
-    passing = {one.service for member in members for one in instances_of(member) if one.state is ServiceState.PASSING}
+    passing = {one.service for member in members for one in instances_of(member) if one.state.is_usable}
     kept = []
     for row in remembered:
-        tags = row.member.tags
-        keys = [
-            TAG_PREFIX + one.service
-            for one in instances_of(row.member)
-            if stands_in(row, one, has_passing=one.service in passing)
-        ]
-        if keys:
-            dropped = {key for key in tags if key.startswith(TAG_PREFIX)}.difference(keys)
-            kept.append(structs.replace(row.member, tags={key: tags[key] for key in tags if key not in dropped}))
+        ids = {one.id for one in instances_of(row.member) if stands_in(row, one, has_passing=one.service in passing)}
+        if ids:
+            kept.append(_with_instances(row.member, ids))
     return kept
+
+
+def _with_instances(member: Member, ids: Collection[str]) -> Member:
+    """Return the member without its other instances. One that is only a tag has the name of its service as ID."""
+    recorded = [one for one in read_record(member.record) if one.offer.id in ids]
+    tags = {
+        key: value
+        for key, value in member.tags.items()
+        if not key.startswith(TAG_PREFIX) or key.removeprefix(TAG_PREFIX) in ids
+    }
+    return structs.replace(member, tags=tags, record=make_record(recorded))

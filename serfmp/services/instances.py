@@ -1,10 +1,12 @@
-"""Services as they appear in the tags of members.
+"""Reads the instances of services from the tags and the record of a member. Every reader gets them here.
 
 A member offers the service `web` on port 8080 with the tag `svc.web=8080`. Only a plain port number means that the
 instance is usable. serfmp writes `8080:down` otherwise, and reads any other suffix in the same way. The tag `drain`
 says why instances are down; it does not make a plain port unusable, so that `serf members -tag` finds the same set.
 
 Any member can set any tag. A tag with an invalid name or port is no instance, and `invalid_tags` says why.
+
+Instances with more than a name and a port are in the member's record (`serfmp.services.records`).
 """
 
 from __future__ import annotations
@@ -12,16 +14,17 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping
 from enum import StrEnum
+from operator import attrgetter
 from typing import Final
 
 import msgspec
 
 from serfmp.model.members import Member
+from serfmp.model.offers import MAINTENANCE_PREFIX, RECORD_TAG, Verdict
+from serfmp.services.records import InstanceCheck, RecordedInstance, read_record
 from serfmp.wire.address import to_text
 
 TAG_PREFIX: Final = "svc."
-ENCODED_PREFIX: Final = TAG_PREFIX.encode()
-"""Encoded tags without these bytes have no service, and need not be decoded."""
 DOWN_SUFFIX: Final = ":down"
 DRAINED_SUFFIX: Final = ":out"
 """Marks an instance that is drained alone. It is no longer than `DOWN_SUFFIX`, for which room is reserved."""
@@ -32,28 +35,70 @@ NAME_RULE: Final = "1 to 63 lower-case letters, digits and hyphens, with no hyph
 """The rule of `is_service_name`, for error messages."""
 
 _NAME: Final = r"(?!-)[a-z0-9-]{1,63}(?<!-)"
+_ENCODED_PREFIX: Final = TAG_PREFIX.encode()
+ENCODED_RECORD_TAG: Final = RECORD_TAG.encode()
 _DIGITS: Final = "0123456789"
 
 
 class ServiceState(StrEnum):
-    """State of an instance. Only passing instances are in DNS answers."""
+    """State of an instance. Only usable instances are in DNS answers."""
 
     PASSING = "passing"
     FAILING = "failing"
     DRAINING = "draining"
     UNREACHABLE = "unreachable"
     """The member has failed, so its last tag says nothing about the service."""
+    WARNING = "warning"
+    """A check of the instance has a warning, and none is critical."""
+
+    @property
+    def is_usable(self) -> bool:
+        """Whether clients should send requests to the instance."""
+        return self is ServiceState.PASSING or self is ServiceState.WARNING
 
 
 class Instance(msgspec.Struct, frozen=True, gc=False):
-    """A service on one member."""
+    """An instance of a service. A member can have several of one service, with different IDs."""
 
     service: str
+    """In lower case."""
     node: str
     address: str
-    """IP address of the member."""
+    """IP address of the member, unless the instance has an address of its own, which can be a host name."""
     port: int
     state: ServiceState
+    id: str = ""
+    """Unique on its node. By default the name of the service."""
+    name: str = ""
+    """The name of the service as it was written. By default `service`."""
+    tags: tuple[str, ...] = ()
+    meta: dict[str, str] = {}
+    weights: tuple[int, int] = (1, 1)
+    """While it passes, and while it has a warning."""
+    checks: tuple[InstanceCheck, ...] = ()
+    """Empty for an instance that is only a tag."""
+    has_own_address: bool = False
+    tagged_addresses: dict[str, tuple[str, int]] = {}
+    is_recorded: bool = False
+    """Whether it is in its member's record, and not only a tag."""
+
+    def __post_init__(self) -> None:
+        msgspec.structs.force_setattr(self, "id", self.id or self.service)
+        msgspec.structs.force_setattr(self, "name", self.name or self.service)
+
+    def __hash__(self) -> int:
+        # Programs keep instances in sets, and a dictionary has no hash.
+        return hash(self.key)
+
+    @property
+    def key(self) -> tuple[str, str, str]:
+        """Service, node and ID: its identity in the cluster, and its place in every list."""
+        return self.service, self.node, self.id
+
+
+def may_offer(encoded_tags: bytes) -> bool:
+    """Return False for encoded tags without any service, which then need not be decoded."""
+    return _ENCODED_PREFIX in encoded_tags or ENCODED_RECORD_TAG in encoded_tags
 
 
 def is_service_name(name: str) -> bool:
@@ -66,13 +111,54 @@ def service_tag(name: str, port: int, *, is_up: bool) -> tuple[str, str]:
     return TAG_PREFIX + name, f"{port}{'' if is_up else DOWN_SUFFIX}"
 
 
-def read_instances(node: str, address: str, status: str, tags: Mapping[str, str]) -> list[Instance]:
-    """Return the instances of a member, sorted by service.
+def read_instances(
+    node: str, address: str, status: str, tags: Mapping[str, str], record: bytes = b""
+) -> list[Instance]:
+    """Return the instances of a member, sorted by service and ID.
 
     `status` is the label, such as `alive`. A member that is leaving or has left offers no service.
     """
     if status not in {"alive", "failed", KEPT_STATUS}:
         return []
+    tagged = _read_tags(node, address, status, tags)
+    if not record:
+        return tagged
+    recorded = read_record(record)
+    described = {one.offer.name.lower() for one in recorded if one.has_tag} | {one.offer.id for one in recorded}
+    instances = [instance for instance in tagged if instance.service not in described]
+    instances += [_from_record(node, address, status, one) for one in recorded]
+    return sorted(instances, key=attrgetter("key"))
+
+
+def _from_record(node: str, address: str, status: str, recorded: RecordedInstance) -> Instance:
+    offer, verdicts = recorded.offer, {check.verdict for check in recorded.checks}
+    if status == "failed":
+        state = ServiceState.UNREACHABLE
+    elif recorded.is_drained or any(check.id.startswith(MAINTENANCE_PREFIX) for check in recorded.checks):
+        state = ServiceState.DRAINING
+    elif Verdict.CRITICAL in verdicts:
+        state = ServiceState.FAILING
+    else:
+        state = ServiceState.WARNING if Verdict.WARNING in verdicts else ServiceState.PASSING
+    return Instance(
+        service=offer.name.lower(),
+        node=node,
+        address=offer.address or address,
+        port=offer.port,
+        state=state,
+        id=offer.id,
+        name=offer.name,
+        tags=offer.tags,
+        meta=offer.meta,
+        weights=offer.weights,
+        checks=recorded.checks,
+        has_own_address=bool(offer.address),
+        tagged_addresses=offer.tagged_addresses,
+        is_recorded=True,
+    )
+
+
+def _read_tags(node: str, address: str, status: str, tags: Mapping[str, str]) -> list[Instance]:
     instances = []
     for key in sorted(key for key in tags if key.startswith(TAG_PREFIX)):
         name = key.removeprefix(TAG_PREFIX)
@@ -93,7 +179,7 @@ def read_instances(node: str, address: str, status: str, tags: Mapping[str, str]
 
 def instances_of(member: Member) -> list[Instance]:
     """Return the instances of a row of the member table."""
-    return read_instances(member.name, to_text(member.address), member.status.label, member.tags)
+    return read_instances(member.name, to_text(member.address), member.status.label, member.tags, member.record)
 
 
 def invalid_tags(tags: Mapping[str, str]) -> dict[str, str]:
@@ -111,7 +197,11 @@ def invalid_tags(tags: Mapping[str, str]) -> dict[str, str]:
 
 def ordinary_tags(tags: Mapping[str, str]) -> dict[str, str]:
     """Return the tags that describe the node itself: all but those of services and `drain`."""
-    return {key: value for key, value in tags.items() if not key.startswith(TAG_PREFIX) and key != DRAIN_TAG}
+    return {
+        key: value
+        for key, value in tags.items()
+        if not key.startswith(TAG_PREFIX) and key not in {DRAIN_TAG, RECORD_TAG}
+    }
 
 
 def _split_port(value: str) -> tuple[int, str]:

@@ -85,12 +85,19 @@ class LastLists:
             self.missing = {}
 
     def judge(
-        self, now: float, *, is_joining: bool, has_joined: bool, is_alone: bool, unmet_seeds: Sequence[str]
+        self,
+        now: float,
+        *,
+        is_joining: bool,
+        has_joined: bool,
+        is_alone: bool,
+        unmet_seeds: Sequence[str],
+        lacking: int = 0,
     ) -> Outlook:
         """Return how sure the agent is.
 
         `is_joining`: it has something to join, and has not joined. `unmet_seeds`: seeds that have never answered, if it
-        has seen no service of any other member.
+        has seen no service of any other member. `lacking`: number of members whose records it awaits.
         """
         is_fresh, has_lists = now < self.started + FRESH_TIME, now < self.stored_until
         if is_joining:
@@ -104,6 +111,9 @@ class LastLists:
         if unmet_seeds and now < self.started + self._timeout:
             reason = f"the agent has found no service of another member, and has not reached the seed {unmet_seeds[0]}"
             return Outlook(Doubt.MISSING, reason, knows_names=has_lists)
+        if lacking:
+            reason = f"the agent has not fetched the services of {counted(lacking, 'member')} yet"
+            return Outlook(Doubt.FETCHING, reason, knows_names=has_lists)
         if self.rows:
             return Outlook(Doubt.CUT_OFF, "the agent has lost contact with all other members")
         if not has_joined and now < self.started + NEW_TIME:

@@ -22,11 +22,11 @@ class Outage(msgspec.Struct, frozen=True):
     """The members that have offered it and left, if it has no instance at all. Sorted."""
 
 
-def services_before_leave(status: str, tags: Mapping[str, str]) -> list[str]:
+def services_before_leave(status: str, tags: Mapping[str, str], record: bytes = b"") -> list[str]:
     """Return the services that a member has offered, if it is leaving or has left. `status` is the label."""
     if status not in {"leaving", "left"}:
         return []
-    return [instance.service for instance in read_instances("", "", "alive", tags)]
+    return sorted({instance.service for instance in read_instances("", "", "alive", tags, record)})
 
 
 def find_outages(states: Mapping[str, Iterable[ServiceState]], departed: Mapping[str, Collection[str]]) -> list[Outage]:
@@ -34,7 +34,10 @@ def find_outages(states: Mapping[str, Iterable[ServiceState]], departed: Mapping
 
     `states` has the states of the instances of each service, and `departed` the `services_before_leave` of each member.
     """
-    left: dict[str, list[str]] = {service: [] for service, found in states.items() if ServiceState.PASSING not in found}
+    left: dict[str, list[str]] = {}
+    for service, found in states.items():
+        if not any(state.is_usable for state in found):
+            left[service] = []
     for node, services in departed.items():
         for service in services:
             if service not in states:

@@ -1,8 +1,8 @@
 """The services of the local node and their health checks. Parses both forms of the configuration.
 
 The string form is that of `-service`: `web:8080` has a TCP check, and `web:8080/health` or `web:8080=URL` an HTTP
-check. The object form has `name`, `port`, and optionally `check` or `checks`. A check is run like a handler, so it
-contains a `HandlerSpec`.
+check. The object form has the keys of `serfmp.services.offer_keys`, and optionally `check` or `checks`. A check is run
+like a handler, so it contains a `HandlerSpec`.
 """
 
 import re
@@ -13,22 +13,25 @@ from typing import Annotated, Final
 import msgspec
 from msgspec.structs import replace
 
-from serfmp.bound import Bound
 from serfmp.errors import UserError
-from serfmp.model.handler_specs import Command, HandlerSpec, PythonCall, read_command, read_python
+from serfmp.model.handler_specs import Command, HandlerSpec, PythonCall, SocketProbe, read_command, read_python
+from serfmp.model.offers import Offer
 from serfmp.model.run_policy import HOST_KEYS, RunPolicy
-from serfmp.services.instances import NAME_RULE, is_service_name
+from serfmp.services.instances import is_service_name
+from serfmp.services.offer_keys import OfferKeys, build_offer
 from serfmp.services.probe_specs import HttpKeys, ProbeKeys, build_probe, find_http_faults
-from serfmp.text.objects import Option, build, describe, read_object, read_seconds, read_text, readers, whole
-
-CHECKS_LIMIT: Final[Annotated[int, Bound("the start or the reload fails", process="supervisor")]] = 16
-"""Maximum number of checks of a service."""
+from serfmp.services.records import INSTANCES_LIMIT, RECORD_LIMIT
+from serfmp.services.registry_rules import CHECKS_LIMIT
+from serfmp.text.objects import Option, build, describe, read_object, read_seconds, readers, whole
 
 SHORTEST_PERIOD: Final = 0.1
 """Minimum seconds of `every` and `timeout`."""
 
 CHECK_GRACE: Final = 0.5
 """Seconds between SIGTERM and SIGKILL for a check's command."""
+
+_STATE_SIZE: Final = 64
+"""Bytes of a service's entry in a record, beside its offer and the repetitions of its ID and name."""
 
 _ACTIONS: Final = ("http", "tcp", "run", "python")
 _COMMAND_KEYS: Final = ("env", "cwd")
@@ -85,9 +88,17 @@ class ServiceSpec(msgspec.Struct, frozen=True):
     """A service of the local node. Without a check it passes."""
 
     name: str
+    """In lower case."""
     port: int
     checks: tuple[CheckSpec, ...] = ()
     """All must pass."""
+    offer: Offer | None = None
+    """None if name and port say all."""
+
+    @property
+    def id(self) -> str:
+        """Its ID among the instances of the node."""
+        return self.name if self.offer is None else self.offer.id
 
 
 def parse_services(entries: Iterable[object], where: str = "services") -> tuple[ServiceSpec, ...]:
@@ -104,11 +115,16 @@ def parse_services(entries: Iterable[object], where: str = "services") -> tuple[
                 faults += [f"Invalid service {shown!r}: {line.lstrip('.').removeprefix('check.')}" for line in lines]
             else:
                 faults += [f"{where}[{number}]{line}" for line in lines]
-    names = Counter(spec.name for spec in specs)
-    advice = "a node offers each service once"
-    faults += [
-        f"{where}: {count} services have the name '{name}'; {advice}" for name, count in names.items() if count > 1
-    ]
+    for id, count in Counter(spec.id for spec in specs).items():
+        if count > 1:
+            faults.append(f"{where}: {count} services have the name or ID '{id}'; give each an 'id' of its own")
+    size = sum(len(msgspec.msgpack.encode(spec.offer)) + _STATE_SIZE + 3 * len(spec.id + spec.name) for spec in specs)
+    if len(specs) > INSTANCES_LIMIT:
+        faults.append(f"{where}: {len(specs)} services are more than the maximum of {INSTANCES_LIMIT}")
+    elif size > RECORD_LIMIT:
+        faults.append(
+            f"{where}: they have about {size} bytes, and the maximum is {RECORD_LIMIT}; shorten tags and meta"
+        )
     if faults:
         raise UserError("\n".join(faults))
     return tuple(specs)
@@ -124,12 +140,24 @@ def _expand(text: str) -> dict[str, object]:
 
 
 def _parse_object(value: object) -> ServiceSpec:
-    service = build(_Service, read_object(value, readers(_Service), ("name", "port"), _find_service_faults))
+    found = read_object(value, readers(OfferKeys, _Checks), ("name", "port"), _find_service_faults)
+    offer, given = build_offer(found), build(_Checks, found)
     checks = []
-    for number, check in enumerate([service.check] if service.check else service.checks, 1):
-        name = f"check {service.name}" if number == 1 else f"check {service.name} {number}"
-        checks.append(replace(check, handler=replace(check.handler, name=name)))
-    return ServiceSpec(service.name, service.port, tuple(checks))
+    for number, check in enumerate([given.check] if given.check else given.checks, 1):
+        name = f"check {offer.id}" if number == 1 else f"check {offer.id} {number}"
+        checks.append(aim_check(check, name, offer))
+    is_plain = offer == Offer(offer.name, offer.name, offer.port) and offer.port and is_service_name(offer.name)
+    return ServiceSpec(offer.name.lower(), offer.port, tuple(checks), None if is_plain else offer)
+
+
+def aim_check(check: CheckSpec, name: str, offer: Offer) -> CheckSpec:
+    """Return the check of an instance, with this name for the log. Without a host it connects to the instance."""
+    action = check.handler.action
+    if isinstance(action, SocketProbe):
+        if not (action.port or offer.port):
+            raise UserError(".port: a check that connects to the instance needs it")
+        action = replace(action, host=action.host or offer.address)
+    return replace(check, handler=replace(check.handler, name=name, action=action))
 
 
 def _find_service_faults(_found: Mapping[str, object], given: Collection[str]) -> Iterator[str]:
@@ -137,21 +165,13 @@ def _find_service_faults(_found: Mapping[str, object], given: Collection[str]) -
         yield ".checks: a service has either 'check' or 'checks'; move all checks into the list"
 
 
-def _name(value: object) -> str:
-    name = read_text(value)
-    if not is_service_name(name):
-        similar = re.sub("[^a-z0-9]+", "-", name.lower()).strip("-")
-        advice = f" (did you mean {similar}?)" if is_service_name(similar) else ""
-        raise UserError(f"{name!r} is no DNS label{advice}; write {NAME_RULE}")
-    return name
-
-
 class _Actions(msgspec.Struct):
     run: Annotated[Command, Option(read_command)] = Command("")
     python: Annotated[PythonCall | None, Option(read_python)] = None
 
 
-def _check(value: object) -> CheckSpec:
+def read_check(value: object) -> CheckSpec:
+    """Return the check of a configuration object. Raise `UserError` as `read_object` does."""
     if isinstance(value, list):
         raise UserError("an object is expected, not a list; several checks go into the list 'checks'")
     keys = readers(ProbeKeys, _Actions, CheckTiming, HttpKeys)
@@ -173,7 +193,7 @@ def _checks(value: object) -> tuple[CheckSpec, ...]:
     checks, faults = [], []
     for number, entry in enumerate(value):
         try:
-            checks.append(_check(entry))
+            checks.append(read_check(entry))
         except UserError as error:
             faults += [f"[{number}]{line if line[0] in '.:' else f': {line}'}" for line in str(error).split("\n")]
     if faults:
@@ -193,8 +213,6 @@ def _find_faults(found: Mapping[str, object], given: Collection[str]) -> Iterato
                 yield f".{key}: only a check with 'run' or 'python' has this key"
 
 
-class _Service(msgspec.Struct):
-    name: Annotated[str, Option(_name)]
-    port: Annotated[int, Option(whole(1, 65535))]
-    check: Annotated[CheckSpec | None, Option(_check)] = None
+class _Checks(msgspec.Struct):
+    check: Annotated[CheckSpec | None, Option(read_check)] = None
     checks: Annotated[tuple[CheckSpec, ...], Option(_checks)] = ()

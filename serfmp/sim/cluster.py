@@ -60,6 +60,10 @@ class Overrides(TypedDict, total=False):
     seeds: tuple[str, ...]
     tags: Mapping[str, str]
     services: tuple[OfferedService, ...]
+    registration: bool
+    has_state_dir: bool
+    boot: str
+    version: str
 
 
 class _Stream(NamedTuple):

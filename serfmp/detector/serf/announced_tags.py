@@ -20,8 +20,9 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping
-from typing import Annotated, Final
+from typing import TYPE_CHECKING, Annotated, Final
 
+import msgspec
 from msgspec.structs import astuple, replace
 
 from serfmp.bound import Bound
@@ -33,12 +34,19 @@ from serfmp.detector.swim.context import Context
 from serfmp.detector.swim.swim import Swim
 from serfmp.detector.swim.timers import NO_TIMER
 from serfmp.errors import UserError, suggestion
+from serfmp.model.offers import RECORD_TAG
 from serfmp.model.owned_tags import DRAINS_TABLE, KEY_SEPARATOR, Drain, OfferedService
 from serfmp.model.requests import DrainRequest, HealthRequest, RequestId
-from serfmp.services.announcing import derive_tags, drain_services, owned_keys, validate_room
+from serfmp.services.announcing import choose_tagged, derive_tags, drain_services, owned_keys, validate_room
 from serfmp.services.instances import DRAIN_TAG, TAG_PREFIX, ordinary_tags, read_instances
 from serfmp.wire.msgpack_raw import items, pack, read_value, real, text
 from serfmp.wire.tags import add_version, encode_tags
+
+if TYPE_CHECKING:
+    from serfmp.detector.services.own_record import OwnRecord
+    from serfmp.detector.services.registry import Registry
+    from serfmp.services.record_versions import RecordVersion
+    from serfmp.services.records import RecordedInstance
 
 UPDATE_INTERVAL: Final = 1.0
 """Minimum seconds between two announcements of owned tags. Each costs every member kilobytes of gossip."""
@@ -59,7 +67,9 @@ REASON_LIMIT: Final[Annotated[int, Bound("the drain is refused")]] = 1024
 class AnnouncedTags:
     """The sources of the local node's tags."""
 
-    def __init__(self, context: Context, swim: Swim, saved: Recovered, files: Mapping[str, bytes]) -> None:
+    def __init__(
+        self, context: Context, swim: Swim, saved: Recovered, files: Mapping[str, bytes], registry: Registry | None
+    ) -> None:
         """Continue from the journal, or from the `files` that an earlier agent left in `state_dir`."""
         config = context.config
         self._context = context
@@ -67,16 +77,27 @@ class AnnouncedTags:
         self.tags = dict(config.tags) if saved.tags is None else saved.tags
         """The operator's tags: those of the configuration or the tags file, and of `serfmp tags`."""
         self.services = config.services if saved.services is None else saved.services
+        self._record: OwnRecord | None = None
+        """Only for a node that has needed a record."""
+        self._saved_record = saved.record.get(config.node, b"")
+        self._registry = registry
+        self._tagged = self.services
+        """The services that have a tag."""
+        self._choose_tagged()
+        self.announced_record: RecordVersion | None = None
+        """The record whose hash is in the announced tags."""
+        if registry is not None:
+            registry.on_change = self._plan_update
         self.drains = saved.drain
         """By `Drain.key`."""
         self._leases = saved.lease
-        """Time until which each passing service stays up, by name."""
+        """Time until which each passing service stays up, by ID."""
         self._lease_timer = self._update_timer = NO_TIMER
         self._next_update = -math.inf
         self._after_update: list[Callable[[], None]] = []
         self._file = StoredState(context, DRAINS_FILE, self._encode_drains)
         self._awaited: dict[str, str | None] = {}
-        """The services that wait for their first result, by name, each with its former tag, if it had one."""
+        """The services that wait for their first result, by ID, each with its former tag, if it had one."""
         self._awaited_timer = NO_TIMER
         self._passing_at_stop = b""
         self._checks_file = StoredState(context, CHECKS_FILE, lambda: self._passing_at_stop)
@@ -97,20 +118,27 @@ class AnnouncedTags:
             self._start_checks(files.get(CHECKS_FILE))
         self._expire_leases()
 
-    def encode(self) -> bytes:
-        """Return the metadata to announce."""
-        return add_version(self._encode_tags(), self._context.config.version)
+    def next_announcement(self) -> bytes:
+        """Return the metadata that the caller is about to announce. Members can fetch its record from now on."""
+        self.announced_record = self._build_record()
+        return self._encode(self.announced_record)
 
-    def _encode_tags(self) -> bytes:
+    def _encode(self, record: RecordVersion | None) -> bytes:
+        return add_version(self._encode_tags(record), self._context.config.version)
+
+    def _encode_tags(self, record: RecordVersion | None) -> bytes:
         config = self._context.config
         is_drained = self._is_node_drained()
-        tags = derive_tags(self.tags, self.services, config.orchestration, passing=self._leases, is_drained=is_drained)
+        tags = derive_tags(self.tags, self._tagged, config.orchestration, passing=self._leases, is_drained=is_drained)
         # A service that waits for its first result keeps its former tag. A drain overrides that.
         if not is_drained and not self._swim.local.is_held:
-            for name, former in self._awaited.items():
-                del tags[TAG_PREFIX + name]
-                if former is not None:
-                    tags[TAG_PREFIX + name] = former
+            for service in self._tagged:
+                if service.id in self._awaited:
+                    del tags[TAG_PREFIX + service.name]
+                    if (former := self._awaited[service.id]) is not None:
+                        tags[TAG_PREFIX + service.name] = former
+        if record is not None and record.digest:
+            tags[RECORD_TAG] = record.digest
         if not is_drained:
             tags = drain_services(tags, [drain.service for drain in self.drains.values()])
         try:
@@ -121,19 +149,65 @@ class AnnouncedTags:
         # Without services no room is reserved, and the configured tags may have grown since the drain was stored.
         return encode_tags(ordinary_tags(tags), config.serf_protocol)
 
+    # --- the record ---------------------------------------------------------------------------------------------------
+
+    def _choose_tagged(self) -> None:
+        config = self._context.config
+        tagged = choose_tagged(self.tags, self.services, config.orchestration, registration=config.registration)
+        self._tagged = self.services if tagged is None else tagged
+        if tagged is not None and self._record is None:
+            from serfmp.detector.services import own_record  # most agents need no record
+
+            self._record = own_record.OwnRecord(self._saved_record)
+
+    def _build_record(self) -> RecordVersion | None:
+        if self._record is None:
+            return None
+        # While the first announcement is held, or the node is drained, there is no former state worth keeping.
+        keeps_former = not self._is_node_drained() and not self._swim.local.is_held
+        return self._record.build(
+            self.services,
+            self._tagged,
+            {} if self._registry is None else self._registry.instances,
+            passing=self._leases,
+            awaited=self._awaited if keeps_former else (),
+            drained={drain.service for drain in self.drains.values()},
+        )
+
+    def validate_instance(self, instance: RecordedInstance, spare_bytes: int) -> None:
+        """Raise `UserError` unless a registered instance fits beside the others, and into the spare bytes."""
+        id = instance.offer.id
+        if id in {service.id for service in self.services} or TAG_PREFIX + id in self.tags:
+            raise UserError(f"{id!r} is a service in the agent's configuration; register the instance with another ID")
+        if self._record is not None:
+            self._build_record()
+            self._record.validate_room(instance, self._tagged, spare_bytes)
+
     # --- changes by the operator --------------------------------------------------------------------------------------
 
     def validate(self, tags: Mapping[str, str], services: tuple[OfferedService, ...], touched: set[str]) -> None:
         """Raise `UserError` if a change does not fit, or if a key that it sets or deletes is that of an owned tag."""
         config = self._context.config
-        owned = owned_keys(services, config.orchestration)
+        owned = owned_keys(services, config.orchestration, config.registration)
         if self.drains:
             owned[DRAIN_TAG] = "serfmp undrain"
         for key in sorted(touched & owned.keys()):
             # The operator may still delete a tag of their own whose key the agent claims.
             if key in tags or key not in self.tags:
                 raise UserError(f"the agent sets the tag {key} itself; change it with {owned[key]}")
-        validate_room(tags, services, config.orchestration, config.serf_protocol, is_drained=bool(self.drains))
+        self._validate_room(tags, services, is_drained=bool(self.drains))
+        tagged = choose_tagged(tags, services, config.orchestration, registration=config.registration)
+        for service in () if tagged is None else self._tagged:
+            if service in services and service not in (tagged or ()) and services == self.services:
+                # Serf and older agents would lose a service that runs.
+                raise UserError(f"the tags would leave no room for the tag {TAG_PREFIX}{service.name}; shorten them")
+
+    def _validate_room(
+        self, tags: Mapping[str, str], services: tuple[OfferedService, ...], *, is_drained: bool
+    ) -> None:
+        config = self._context.config
+        protocol, registration = config.serf_protocol, config.registration
+        validate_room(tags, services, config.orchestration, protocol, is_drained=is_drained, registration=registration)
 
     def change(
         self, tags: dict[str, str], services: tuple[OfferedService, ...], finished: Callable[[], None] | None
@@ -141,39 +215,40 @@ class AnnouncedTags:
         """Announce a validated change. `finished` is called when it was sent often enough."""
         if tags != self.tags:
             self._context.effects.append(TagsChanged(tags))
-        former = derive_tags(self.tags, self.services, orchestration=False, passing=self._leases, is_drained=False)
+        former = derive_tags(self.tags, self._tagged, orchestration=False, passing=self._leases, is_drained=False)
         awaited: dict[str, str | None] = {}
         for service in services:
             if not service.is_checked:
                 continue
-            if service.name in self._awaited:
+            if service.id in self._awaited:
                 # A second reload before the result. `former` has the service as down, which was never announced.
-                awaited[service.name] = self._awaited[service.name]
-            elif service not in self.services:
-                awaited[service.name] = former.get(TAG_PREFIX + service.name)
+                awaited[service.id] = self._awaited[service.id]
+            elif _target(service) not in map(_target, self.services):
+                awaited[service.id] = former.get(TAG_PREFIX + service.name)
         for service in self.services:
-            if service not in services:  # a result for another port says nothing
-                self._set_lease(service.name, None)
+            if _target(service) not in map(_target, services):  # a result for another port says nothing
+                self._set_lease(service.id, None)
         if services != self.services:
             self._await_results(awaited, FIRST_RESULT_TIME)
         self.tags, self.services = tags, services
         self._save_sources()
-        self._swim.membership.change_meta(self.encode(), finished)
+        self._choose_tagged()
+        self._swim.membership.change_meta(self.next_announcement(), finished)
         self._plan_update()
 
     def _save_sources(self) -> None:
         self._context.changes["tags"] = dict(self.tags)
-        self._context.changes["services"] = tuple(map(astuple, self.services))
+        self._context.changes["services"] = msgspec.to_builtins(self.services)
 
     # --- health -------------------------------------------------------------------------------------------------------
 
     def report_health(self, request: HealthRequest) -> None:
         """Renew and end leases. Unknown services are ignored: the worker may learn of a reload before the core."""
         for service in self.services:
-            if service.name in request.passing:
-                self._set_lease(service.name, self._context.now + request.lease)
-            elif service.name in request.failing:
-                self._set_lease(service.name, None)
+            if service.id in request.passing:
+                self._set_lease(service.id, self._context.now + request.lease)
+            elif service.id in request.failing:
+                self._set_lease(service.id, None)
         for name in (*request.passing, *request.failing):
             self._awaited.pop(name, None)
         self._expire_leases()
@@ -187,9 +262,9 @@ class AnnouncedTags:
             self._checks_file.mark_changed()  # emptied, because the agent after this one must not use it again
         checked = [service for service in self.services if service.is_checked]
         for service in checked:
-            if (service.name, service.port) in passing:
-                self._set_lease(service.name, context.now + RESTORED_LEASE)
-        if unknown := [service.name for service in checked if service.name not in self._leases]:
+            if (service.id, service.port) in passing:
+                self._set_lease(service.id, context.now + RESTORED_LEASE)
+        if unknown := [service.id for service in checked if service.id not in self._leases]:
             # Announcing them as down would take a healthy service out of every balancer until its first result.
             self._swim.local.is_held = True
             limit = min(FIRST_RESULT_TIME, HOLD_SHARE * context.profile.stream_timeout)
@@ -207,7 +282,7 @@ class AnnouncedTags:
 
     def store_passing(self, done: Callable[[], None]) -> None:
         """Store the passing services for the next agent. `done` is also called after an error."""
-        passing = [service for service in self.services if service.name in self._leases]
+        passing = [service for service in self.services if service.id in self._leases]
         if passing and self._context.config.has_state_dir:
             self._passing_at_stop = encode_passing(self._context, passing)
             self._checks_file.store(lambda _error: done())
@@ -247,7 +322,7 @@ class AnnouncedTags:
         if request.drain:
             if len(request.reason) > REASON_LIMIT:
                 raise UserError(f"the reason has {len(request.reason)} characters; the maximum is {REASON_LIMIT}")
-            validate_room(self.tags, self.services, config.orchestration, config.serf_protocol, is_drained=True)
+            self._validate_room(self.tags, self.services, is_drained=True)
             new = Drain(request.owner, request.reason, context.wall_time(), request.service)
             # A repeated drain keeps its time, and also its reason unless it gives another.
             present = self.drains.get(new.key, new)
@@ -298,6 +373,8 @@ class AnnouncedTags:
         offered = {one.name for one in self.services}
         # Services that the operator has written as tags can be drained, too.
         offered |= {instance.service for instance in read_instances("", "", "alive", self.tags)}
+        if self._registry is not None:
+            offered |= {instance.offer.name.lower() for instance in self._registry.instances.values()}
         if service not in offered:
             raise UserError(f"this node offers no service {service!r}{suggestion(service, offered)}")
 
@@ -321,24 +398,28 @@ class AnnouncedTags:
         self._update_timer.cancel()
         due = self._context.now
         # Only a change waits for the interval. A drain that changes no tag is answered at once.
-        if self.encode() != self._swim.local.meta:
+        if self._encode(self._build_record()) != self._swim.local.meta:
             due = max(due, self._next_update)
         self._update_timer = self._context.timers.at(due, self._update)
 
     def _update(self) -> None:
         # Encoded only now: a service that has gone down and up again within the interval costs no gossip.
-        meta = self.encode()
         if self._swim.local.is_held:
             # On a drained node no result can change a tag, so there is nothing to wait for.
             if self._is_node_drained() or not self._awaited:
                 self._next_update = self._context.now + UPDATE_INTERVAL
-                self._swim.membership.end_hold(meta)
-        elif meta != self._swim.local.meta:
+                self._swim.membership.end_hold(self.next_announcement())
+        elif self._encode(self._build_record()) != self._swim.local.meta:
             self._next_update = self._context.now + UPDATE_INTERVAL
-            self._swim.membership.change_meta(meta)
+            self._swim.membership.change_meta(self.next_announcement())
         waiting, self._after_update = self._after_update, []
         for action in waiting:
             action()
+
+
+def _target(service: OfferedService) -> tuple[str, str, int, bool]:
+    """Return what the result of a check is about. Other tags or weights leave it valid."""
+    return service.id, "" if service.offer is None else service.offer.address, service.port, service.is_checked
 
 
 def _is_ended_by(drain: Drain, request: DrainRequest) -> bool:

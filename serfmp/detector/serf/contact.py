@@ -2,7 +2,7 @@
 
 An agent that answers DNS or HTTP also stores the members with services in `state_dir`, for its answers after a restart.
 The file is MessagePack: the wall time of the write, and a list with name, address, port, encoded tags and versions of
-each member, the seconds since it was last seen, and whether it was alive.
+each member, the seconds since it was last seen, whether it was alive, and its record.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from serfmp.detector.swim.timers import NO_TIMER
 from serfmp.errors import UserError
 from serfmp.model.members import Lifecycle, MemberStatus
 from serfmp.model.outlook import OUTLOOK_TABLE, REMEMBERED_TABLE, Doubt, Outlook, Remembered
-from serfmp.services.instances import ENCODED_PREFIX
+from serfmp.services.instances import may_offer
 from serfmp.services.last_lists import LastLists
 from serfmp.text.plurals import counted
 from serfmp.wire.msgpack_raw import flag, integer, items, pack, raw, read_value, real, text
@@ -43,6 +43,9 @@ REWRITE_PERIOD: Final = 60.0
 
 MEMBERS_PER_SECOND: Final = 1000
 """Members that are encoded for the file in a second, at most. In a large cluster, a change waits for the next write."""
+
+RECORD_RATE: Final = 256 * 1024
+"""The same for the bytes of their records."""
 
 _read_port: Final = integer(0, 65535)
 
@@ -70,6 +73,8 @@ class Contact:
         self._has_seen_services = not config.answers_services or any(map(self._is_other_service, serf.members))
         """Whether any other member has had a service, or there is no need to know."""
         self._unmet_seeds: list[str] = []
+        self._awaited_records: dict[str, float] = {}
+        """Time until which the lack of a member's record is a doubt."""
         self._review_timer = self._store_timer = NO_TIMER
         self._next_store = self._store_at = -math.inf
         self._has_warned = False
@@ -107,8 +112,8 @@ class Contact:
             lost += [row for row in members if row.status is MemberStatus.FAILED and row.left_at > since]
         self._lost_at = context.now
         for row in lost:
-            if row is not None and ENCODED_PREFIX in row.meta and row.status is not MemberStatus.LEAVING:
-                self.lists.note_loss(structs.replace(row.view(), status=MemberStatus.ALIVE), answered_at)
+            if row is not None and may_offer(row.meta) and row.status is not MemberStatus.LEAVING:
+                self.lists.note_loss(structs.replace(members.view(row), status=MemberStatus.ALIVE), answered_at)
 
     def end_batch(self) -> None:
         """Follow the members that have changed in this batch."""
@@ -138,6 +143,18 @@ class Contact:
         if is_known:
             self.lists.forget(name)
 
+    def await_record(self, name: str, seconds: float) -> None:
+        """Be in doubt until `end_awaiting`, if the agent is still learning its cluster.
+
+        Later, a member whose record is on its way is like one whose join is on its way: no reason to refuse answers.
+        """
+        if self.outlook.doubt is not Doubt.NONE or not self._serf.has_joined:
+            self._awaited_records.setdefault(name, self._context.now + seconds)
+
+    def end_awaiting(self, name: str) -> None:
+        """Record that the agent has the record of a member, or needs none."""
+        self._awaited_records.pop(name, None)
+
     def find_awaited_seeds(self) -> list[str]:
         """Return the seeds that have never answered, during the eager search after the agent's start."""
         is_eager = self._context.now < self.lists.started + EAGER_PERIODS * self._context.profile.probe_interval
@@ -148,7 +165,7 @@ class Contact:
         self._unmet_seeds = [] if self._has_seen_services else self._search.find_unmet_seeds()
 
     def _is_other_service(self, row: SerfMember) -> bool:
-        return ENCODED_PREFIX in row.meta and row.name != self._context.config.node
+        return may_offer(row.meta) and row.name != self._context.config.node
 
     def _review(self) -> None:
         context, lists = self._context, self.lists
@@ -157,6 +174,7 @@ class Contact:
         if self._isolation.answered_at > self._lost_at:
             lists.note_contact(context.now)
         self._find_unmet_seeds()
+        self._awaited_records = {name: end for name, end in self._awaited_records.items() if end > context.now}
         lists.expire(context.now, is_alone=not self._serf.members.others_alive())
         self._judge()
         self._log()
@@ -172,6 +190,7 @@ class Contact:
             has_joined=serf.has_joined,
             is_alone=not serf.members.others_alive(),
             unmet_seeds=self._unmet_seeds,
+            lacking=len(self._awaited_records),
         )
         if outlook != self.outlook:
             self.outlook = outlook
@@ -214,7 +233,9 @@ class Contact:
         outlook = self.outlook
         if self._file is not None and outlook.knows_members and outlook.knows_names and outlook.doubt is not Doubt.NEW:
             self._file.mark_changed()
-        self._next_store = self._context.now + self._serf.members.size() / MEMBERS_PER_SECOND
+        members = self._serf.members
+        record_bytes = sum(map(len, members.records.values()))
+        self._next_store = self._context.now + members.size() / MEMBERS_PER_SECOND + record_bytes / RECORD_RATE
         self._plan_store(min(REWRITE_PERIOD, self._context.config.last_list_timeout / 4))
 
     def _encode(self) -> bytes:
@@ -223,24 +244,26 @@ class Contact:
         stays_out = self._serf.lifecycle is not Lifecycle.ALIVE and not context.config.seeds
         return b"" if stays_out else pack([context.wall_time(), list(self._stored_rows())])
 
-    def _stored_rows(self) -> Iterator[tuple[str, bytes, int, bytes, bytes, float, bool]]:
+    def _stored_rows(self) -> Iterator[tuple[str, bytes, int, bytes, bytes, float, bool, bytes]]:
         now, own = self._context.now, self._context.config.node
         for row in self._serf.members:
             if _has_services(row) and row.name != own:
-                yield row.name, row.address, row.port, row.meta, row.versions, 0.0, True
+                record = self._serf.members.records.get(row.name, b"")
+                yield row.name, row.address, row.port, row.meta, row.versions, 0.0, True, record
         for name, kept in self.lists.rows.items():
             member = kept.member
             with suppress(UserError):  # another encoder may have needed fewer bytes for the tags
                 meta, versions = encode_tags(member.tags), bytes(member.versions)
-                yield name, member.address, member.port, meta, versions, now - kept.at, kept.is_fresh
+                yield name, member.address, member.port, meta, versions, now - kept.at, kept.is_fresh, member.record
 
     def _decode(self, file: bytes) -> tuple[float, list[Remembered]]:
         """Return the time until which the lists in a file can be used, and their members."""
         context, rows = self._context, []
         written, stored = items(read_value(file))
         age = max(0.0, context.wall_time() - real(written))
-        for name, address, port, meta, versions, unseen, was_alive in map(items, items(stored)):
-            member = SerfMember(text(name), raw(address), _read_port(port), raw(meta), raw(versions)).view()
+        for name, address, port, meta, versions, unseen, was_alive, *record in map(items, items(stored)):
+            row = SerfMember(text(name), raw(address), _read_port(port), raw(meta), raw(versions))
+            member = row.view(raw(record[0]) if record else b"")
             is_fresh = flag(was_alive) and age < 2 * REWRITE_PERIOD
             if age + real(unseen) < context.config.last_list_timeout and member.name != context.config.node:
                 rows.append(Remembered(member, context.now - age - real(unseen), is_fresh))
@@ -248,4 +271,4 @@ class Contact:
 
 
 def _has_services(row: SerfMember) -> bool:
-    return row.status is MemberStatus.ALIVE and ENCODED_PREFIX in row.meta
+    return row.status is MemberStatus.ALIVE and may_offer(row.meta)

@@ -14,7 +14,7 @@ from collections.abc import Mapping
 
 from serfmp.detector.serf.member_table import Members
 from serfmp.detector.swim.context import Context
-from serfmp.services.instances import TAG_PREFIX, ServiceState, read_instances
+from serfmp.services.instances import TAG_PREFIX, read_instances
 from serfmp.wire.tags import decode_tags
 
 
@@ -30,20 +30,24 @@ class Holds:
         """Excuse all falls until now. So `undrain` ends a hold also if the node was not drained."""
         self._requested_at = self._context.now
 
-    def find_excused(self, fall_ages: Mapping[str, float], *, is_drained: bool) -> tuple[str, ...]:
-        """Return the services whose falls do not count."""
+    def find_excused(
+        self, fall_ages: Mapping[str, float], names: Mapping[str, str], *, is_drained: bool
+    ) -> tuple[str, ...]:
+        """Return the IDs of the instances whose falls do not count. `names` has the service of each ID."""
         since_request = self._context.now - self._requested_at
         return tuple(
-            service
-            for service, age in fall_ages.items()
-            if is_drained or age >= since_request or not self._passes_elsewhere(service)
+            id
+            for id, age in fall_ages.items()
+            if is_drained or age >= since_request or not self._passes_elsewhere(names.get(id, id))
         )
 
     def _passes_elsewhere(self, service: str) -> bool:
-        key, own = (TAG_PREFIX + service).encode(), self._context.config.node
-        return any(
-            instance.service == service and instance.state is ServiceState.PASSING
-            for row in self._members
-            if key in row.meta and row.name != own  # decoding the tags of all members would take much longer
-            for instance in read_instances(row.name, "", row.status.label, decode_tags(row.meta))
-        )
+        tag, own = (TAG_PREFIX + service).encode(), self._context.config.node
+        for row in self._members:
+            record = self._members.records.get(row.name, b"")
+            # Decoding the tags of all members would take much longer.
+            if row.name != own and (tag in row.meta or record):
+                instances = read_instances(row.name, "", row.status.label, decode_tags(row.meta), record)
+                if any(instance.service == service and instance.state.is_usable for instance in instances):
+                    return True
+        return False

@@ -107,6 +107,8 @@ class Members:
         """Names of pruned members, with the Lamport time of the prune."""
         self._own = context.config.node
         self._rows = saved.member
+        self.records = saved.record
+        """The records of services, by member (`serfmp.detector.services.exchange`)."""
         self.intents = RecentIntents(context, saved.intent)
         self.counts = dict.fromkeys(MemberStatus, 0)
         """Number of members by status."""
@@ -138,12 +140,25 @@ class Members:
         """Return the row of a member."""
         return self._rows.get(name)
 
+    def view(self, row: SerfMember) -> Member:
+        """Return a member as the other processes get it."""
+        return row.view(self.records.get(row.name, b""))
+
+    def set_record(self, name: str, record: bytes) -> None:
+        """Replace the record of a member; an empty one removes it. The change of its tag was the event."""
+        self._context.changes["record", name] = record or None
+        self.records.pop(name, None)
+        if record:
+            self.records[name] = record
+        if name in self._rows:
+            self._context.effects.append(MemberChanged(self.view(self._rows[name])))
+
     def views(self) -> Iterator[Member]:
         """Iterate over all members as users see them. The table may change meanwhile."""
         for name in list(self._rows):
             row = self._rows.get(name)
             if row is not None:
-                yield row.view()
+                yield self.view(row)
 
     def others_alive(self) -> bool:
         """Return whether any other member is alive."""
@@ -240,7 +255,7 @@ class Members:
             return
         self._rows[row.name] = row
         self.counts[row.status] += 1
-        self._context.effects.append(MemberChanged(row.view()))
+        self._context.effects.append(MemberChanged(self.view(row)))
         self.changed[row.name] = None
         self.on_failure()
         self.on_change(row.name)
@@ -261,7 +276,7 @@ class Members:
             self._context.log("WARN", "serf", f"{node} is alive and says that it has not left: it is not pruned")
         if row.status is MemberStatus.LEAVING:
             self._set_status(row, MemberStatus.ALIVE)
-            self._context.effects.append(MemberChanged(row.view()))
+            self._context.effects.append(MemberChanged(self.view(row)))
         self.changed[node] = None
         return True
 
@@ -285,7 +300,7 @@ class Members:
         self.changed[node] = None
         if row.status is MemberStatus.ALIVE:
             self._set_status(row, MemberStatus.LEAVING)
-            self._context.effects.append(MemberChanged(row.view()))
+            self._context.effects.append(MemberChanged(self.view(row)))
         elif row.status is MemberStatus.FAILED:
             self._set_status(row, MemberStatus.LEFT)
             text = f"EventMemberLeave (forced): {node} {to_text(row.address)}"
@@ -367,7 +382,7 @@ class Members:
 
     def _publish(self, row: SerfMember, before: SerfMember | None, kind: EventKind, text: str) -> None:
         self._context.log("INFO", "serf", text)
-        self._context.effects.append(MemberChanged(row.view()))
+        self._context.effects.append(MemberChanged(self.view(row)))
         self._coalescing.member(kind, before, copy(row))
         self.changed[row.name] = None
         self.on_change(row.name)

@@ -20,7 +20,7 @@ from serfmp.detector.swim.context import Context
 from serfmp.detector.swim.node_table import shared
 from serfmp.detector.swim.verification import AliveFilter
 from serfmp.model.members import MemberStatus
-from serfmp.services.instances import ENCODED_PREFIX
+from serfmp.services.instances import may_offer
 from serfmp.wire.messages import Alive
 from serfmp.wire.serf_state import FAILED_LIMIT, FailedMember, PushPullState
 
@@ -66,5 +66,5 @@ class SharedFailures:
 
 
 def _is_shared(row: SerfMember) -> bool:
-    has_left_service = row.status is MemberStatus.LEFT and ENCODED_PREFIX in row.meta
+    has_left_service = row.status is MemberStatus.LEFT and may_offer(row.meta)
     return row.status is MemberStatus.FAILED or has_left_service

@@ -23,11 +23,11 @@ CLOCK_TOLERANCE: Final = 1.0
 
 def encode_passing(context: Context, services: Iterable[OfferedService]) -> bytes:
     """Return the content of the file."""
-    return pack([float(context.now), float(context.wall_time()), [[each.name, each.port] for each in services]])
+    return pack([float(context.now), float(context.wall_time()), [[each.id, each.port] for each in services]])
 
 
 def decode_passing(context: Context, file: bytes) -> set[tuple[str, int]]:
-    """Return name and port of the services in a file; none if it is outdated or invalid."""
+    """Return ID and port of the services in a file; none if it is outdated or invalid."""
     try:
         stopped, stopped_wall, services = items(read_value(file))
         age, wall_age = context.now - real(stopped), context.wall_time() - real(stopped_wall)

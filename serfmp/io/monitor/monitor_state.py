@@ -30,7 +30,7 @@ from serfmp.process import frames
 from serfmp.process.child import Child
 from serfmp.process.frames import Message
 from serfmp.process.packing import pack, unpack
-from serfmp.services.instances import ENCODED_PREFIX, Instance, read_instances
+from serfmp.services.instances import Instance, may_offer, read_instances
 from serfmp.wire.address import to_text
 
 HISTORY_LENGTH: Final = 50
@@ -343,7 +343,7 @@ def _changed_instances(before: bytes, after: bytes) -> Iterator[dict[str, Body]]
 
     An instance that is gone has an empty state.
     """
-    if ENCODED_PREFIX not in before and ENCODED_PREFIX not in after:
+    if not may_offer(before) and not may_offer(after):
         return
     old, new = _read_instances(before), _read_instances(after)
     for name in sorted(old.keys() | new.keys()):

@@ -1,0 +1,107 @@
+"""Builds the record of the local node from its configured services, its registrations and its drains."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping
+
+from msgspec.structs import replace
+
+from serfmp.errors import UserError
+from serfmp.model.offers import MAINTENANCE_PREFIX, Offer, Registration, Verdict
+from serfmp.model.owned_tags import OfferedService
+from serfmp.services.record_versions import RecordVersion, make_version
+from serfmp.services.records import (
+    INSTANCES_LIMIT,
+    RECORD_LIMIT,
+    Entries,
+    InstanceCheck,
+    RecordedInstance,
+    encode_entry,
+    read_record,
+)
+
+
+class OwnRecord:
+    """The last record that was built. Each result of a check asks for one, and few change it."""
+
+    def __init__(self, saved: bytes) -> None:
+        """Continue from the record that a killed detector has announced."""
+        self._entries: Entries = {}
+        self._instances = {instance.offer.id: instance for instance in read_record(saved)}
+        self._version: RecordVersion | None = None
+
+    def build(
+        self,
+        services: Iterable[OfferedService],
+        tagged: Collection[OfferedService],
+        registered: Mapping[str, RecordedInstance],
+        *,
+        passing: Collection[str],
+        awaited: Collection[str],
+        drained: Collection[str],
+    ) -> RecordVersion:
+        """Return the record. `passing` and `awaited` have IDs; `drained` has names, and an empty one for the node."""
+        wanted = dict(registered)
+        tagged_ids = {service.id for service in tagged}
+        for service in services:
+            wanted.pop(service.id, None)  # a reload may have added a service with the ID of a registration
+            has_tag = service.id in tagged_ids
+            if has_tag and service.offer is None:
+                continue  # the tag says all
+            if service.id not in awaited:
+                wanted[service.id] = describe_configured(service, is_passing=service.id in passing, has_tag=has_tag)
+            elif service.id in self._instances:  # it stays as it was until its check has a result
+                wanted[service.id] = self._instances[service.id]
+        for id, instance in wanted.items():
+            is_drained = "" in drained or instance.offer.name.lower() in drained
+            if is_drained != instance.is_drained:
+                wanted[id] = replace(instance, is_drained=is_drained)
+        if self._version is None or wanted != self._instances:
+            self._entries = {id: self._encode(instance) for id, instance in wanted.items()}
+            self._instances, self._version = wanted, make_version(self._entries)
+        return self._version
+
+    def validate_room(self, instance: RecordedInstance, tagged: Iterable[OfferedService], spare_bytes: int) -> None:
+        """Raise `UserError` unless the last record has room for a new or changed instance."""
+        id = instance.offer.id
+        count = len({id, *self._entries, *(service.id for service in tagged)})
+        if count > INSTANCES_LIMIT:
+            raise UserError(f"this node would have {count} instances, and the maximum is {INSTANCES_LIMIT}")
+        growth = len(encode_entry(instance)) - len(self._entries.get(id, b""))
+        size = sum(map(len, self._entries.values())) + growth
+        if growth > 0 and size > RECORD_LIMIT:
+            raise UserError(
+                f"the instances of this node would have {size} bytes, and the maximum is {RECORD_LIMIT}; "
+                "remove instances, or shorten their tags and meta"
+            )
+        if growth > max(spare_bytes, 0):
+            raise UserError(
+                f"the instance needs {growth} more bytes, and the records of the cluster have {max(spare_bytes, 0)} "
+                "left; remove instances, or prune failed members"
+            )
+
+    def _encode(self, instance: RecordedInstance) -> bytes:
+        id = instance.offer.id
+        is_unchanged = id in self._entries and self._instances[id] == instance
+        return self._entries[id] if is_unchanged else encode_entry(instance)
+
+
+def describe_configured(service: OfferedService, *, is_passing: bool, has_tag: bool) -> RecordedInstance:
+    """Return a configured service. Its checks appear as one, because holds decide its state, too."""
+    offer = service.offer or Offer(service.name, service.name, service.port)
+    verdict = Verdict.PASSING if is_passing else Verdict.CRITICAL
+    check = InstanceCheck(f"service:{offer.id}", f"Service '{offer.name}' check", verdict)
+    return RecordedInstance(offer, (check,) if service.is_checked else (), has_tag=has_tag)
+
+
+def describe_registered(registration: Registration) -> RecordedInstance:
+    """Return a registered instance. Its maintenance appears as a check, as clients of Consul expect."""
+    checks = [
+        InstanceCheck(check.id, check.name, check.verdict or Verdict.CRITICAL, check.kind, check.notes)
+        for check in registration.checks
+    ]
+    if registration.maintenance is not None:
+        id = MAINTENANCE_PREFIX + registration.offer.id
+        reason = registration.maintenance
+        checks.append(InstanceCheck(id, "Service Maintenance Mode", Verdict.CRITICAL, "maintenance", reason))
+    return RecordedInstance(registration.offer, tuple(checks))

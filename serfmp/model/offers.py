@@ -1,0 +1,88 @@
+"""Instances of services as their own node describes them: in its configuration, or in a registration."""
+
+from __future__ import annotations
+
+from enum import StrEnum
+from typing import Any, Final
+
+import msgspec
+
+RECORD_TAG: Final = "svc-record"
+"""Key of the tag with the hash of a node's record (`serfmp.services.records`)."""
+
+REGISTRATIONS_TABLE: Final = "registrations"
+"""Name of the detector's table with the `Registration` of each ID."""
+
+NEEDS_REGISTRATION: Final = "this agent takes no registrations; set registration = true, and restart it"
+
+MAINTENANCE_PREFIX: Final = "_service_maintenance:"
+"""With the ID of an instance, the ID of the check that stands for its maintenance."""
+
+REGISTERED_PREFIX: Final = "\0"
+"""With its ID, the name of a registered check between worker and detector. No configured service has such an ID."""
+
+
+class Verdict(StrEnum):
+    """State of a check."""
+
+    PASSING = "passing"
+    WARNING = "warning"
+    CRITICAL = "critical"
+
+
+class Offer(msgspec.Struct, frozen=True, array_like=True):
+    """An instance without its state. It is part of records and of a stored file, so new fields come last."""
+
+    id: str
+    """Unique on its node."""
+    name: str
+    """Name of the service, as it was written."""
+    port: int
+    """0: it has none."""
+    address: str = ""
+    """An IP address or a host name. Empty: the address of the node."""
+    tags: tuple[str, ...] = ()
+    meta: dict[str, str] = {}
+    weights: tuple[int, int] = (1, 1)
+    """While it passes, and while it has a warning."""
+    tagged_addresses: dict[str, tuple[str, int]] = {}
+    """Further addresses with their ports, by a purpose such as `wan` or `grpc`."""
+
+
+class RegisteredCheck(msgspec.Struct, frozen=True, array_like=True):
+    """A check of a registered instance: either a connection by the agent, or a heartbeat of the application."""
+
+    id: str
+    """Unique on its node."""
+    name: str
+    notes: str = ""
+    probe: dict[str, Any] = {}
+    """The keys of a TCP or HTTP check, as in the configuration. Empty for a heartbeat."""
+    host: str = ""
+    """Where the probe connects. Empty: to the instance."""
+    ttl: float = 0.0
+    """Seconds after a heartbeat at which the check becomes critical."""
+    remove_after: float = 0.0
+    """Seconds in the state critical after which the instance is removed; 0: never."""
+    verdict: Verdict | None = None
+    """None only in a request: a known check keeps its state then, and a new one is critical."""
+    output: str = ""
+    """The text of the last heartbeat. It stays on this node."""
+
+    @property
+    def kind(self) -> str:
+        """`ttl`, `http` or `tcp`."""
+        if not self.probe:
+            return "ttl"
+        return "http" if "http" in self.probe else "tcp"
+
+
+class Registration(msgspec.Struct, frozen=True, array_like=True):
+    """An instance that an application has announced to its agent. It is stored, so new fields come last."""
+
+    offer: Offer
+    checks: tuple[RegisteredCheck, ...] = ()
+    maintenance: str | None = None
+    """The reason, while the instance is in maintenance."""
+    lease: float = 0.0
+    """Seconds after which it is removed unless it is renewed (`RenewRequest`); 0: it needs no renewal."""

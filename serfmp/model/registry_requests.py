@@ -1,0 +1,71 @@
+"""Requests that change the registrations of the local node. Each is answered when its change is on the disk."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from serfmp.model.offers import RegisteredCheck, Registration, Verdict
+from serfmp.model.questions import Question
+
+UNKNOWN_INSTANCE: Final = "unknown instance"
+UNKNOWN_CHECK: Final = "unknown check"
+"""Beginnings of the errors upon which an application registers again."""
+
+
+class RegisterRequest(Question[None], frozen=True, tag="register"):
+    """Add an instance, or replace the one with its ID. Its maintenance and the states of known checks stay."""
+
+    registration: Registration
+    keeps_checks: bool = False
+    """Whether earlier checks of the instance stay although the registration lacks them."""
+
+
+class DeregisterRequest(Question[None], frozen=True, tag="deregister"):
+    """Remove an instance with its checks, if it is registered."""
+
+    id: str
+
+
+class AddCheckRequest(Question[None], frozen=True, tag="add-check"):
+    """Add a check to a registered instance, or replace the one with its ID."""
+
+    id: str
+    check: RegisteredCheck
+
+
+class RemoveCheckRequest(Question[None], frozen=True, tag="remove-check"):
+    """Remove a check, if it is registered."""
+
+    check_id: str
+
+
+class MaintenanceRequest(Question[None], frozen=True, tag="maintenance"):
+    """Begin the maintenance of a registered instance, or end it with None."""
+
+    id: str
+    reason: str | None
+
+
+class HeartbeatRequest(Question[None], frozen=True, tag="heartbeat"):
+    """Give a check its state for one more period. The answer does not wait for the disk."""
+
+    check_id: str
+    verdict: Verdict
+    output: str = ""
+
+
+class RenewRequest(Question[None], frozen=True, tag="renew"):
+    """Begin the leases of these registrations anew. The answer does not wait for the disk."""
+
+    ids: tuple[str, ...]
+
+
+RegistryRequest = (
+    RegisterRequest
+    | DeregisterRequest
+    | AddCheckRequest
+    | RemoveCheckRequest
+    | MaintenanceRequest
+    | HeartbeatRequest
+    | RenewRequest
+)

@@ -1,0 +1,63 @@
+"""Parses the keys that describe an instance, in the configuration and in a registration."""
+
+from collections.abc import Mapping
+from typing import Annotated
+
+import msgspec
+
+from serfmp.errors import UserError
+from serfmp.model.offers import Offer
+from serfmp.services.offer_rules import find_offer_faults
+from serfmp.text.objects import Option, build, describe, read_object, read_text, read_texts, whole
+
+
+def _meta(value: object) -> tuple[tuple[str, str], ...]:
+    if not isinstance(value, Mapping):
+        raise UserError(f"an object with a text for each key is expected, not {describe(value)}")
+    for key, text in value.items():
+        if not isinstance(text, str):
+            raise UserError(f"the value of {key!r} must be a text, in quotes")
+    return tuple(value.items())
+
+
+def _tagged_addresses(value: object) -> tuple[tuple[str, tuple[str, int]], ...]:
+    if not isinstance(value, Mapping):
+        raise UserError(f"an object with an address and a port for each key is expected, not {describe(value)}")
+    addresses = []
+    for key, entry in value.items():
+        found = read_object(entry, {"address": read_text, "port": whole(0, 65535)})
+        given = msgspec.convert([found.get("address", ""), found.get("port", 0)], tuple[str, int])
+        addresses.append((key, given))
+    return tuple(addresses)
+
+
+class OfferKeys(msgspec.Struct):
+    """The keys of an `Offer`."""
+
+    name: Annotated[str, Option(read_text)]
+    port: Annotated[int, Option(whole(0, 65535))] = 0
+    id: Annotated[str, Option(read_text)] = ""
+    address: Annotated[str, Option(read_text)] = ""
+    tags: Annotated[tuple[str, ...], Option(read_texts)] = ()
+    meta: Annotated[tuple[tuple[str, str], ...], Option(_meta)] = ()
+    passing_weight: Annotated[int, Option(whole(1, 65535), key="weights.passing")] = 1
+    warning_weight: Annotated[int, Option(whole(0, 65535), key="weights.warning")] = 1
+    tagged_addresses: Annotated[tuple[tuple[str, tuple[str, int]], ...], Option(_tagged_addresses)] = ()
+
+
+def build_offer(found: Mapping[str, object]) -> Offer:
+    """Return the instance from the result of `read_object`. Raise `UserError` as that does."""
+    keys = build(OfferKeys, found)
+    offer = Offer(
+        id=keys.id or keys.name,
+        name=keys.name,
+        port=keys.port,
+        address=keys.address.removeprefix("[").removesuffix("]"),
+        tags=keys.tags,
+        meta=dict(keys.meta),
+        weights=(keys.passing_weight, keys.warning_weight),
+        tagged_addresses=dict(keys.tagged_addresses),
+    )
+    if faults := list(find_offer_faults(offer)):
+        raise UserError("\n".join(faults))
+    return offer

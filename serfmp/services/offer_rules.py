@@ -1,0 +1,56 @@
+"""What the fields of an instance may contain. Its own node refuses others, and readers ignore such an instance.
+
+Names, IDs and addresses go into DNS names, URLs and other programs' configuration files, so their characters are few.
+Tags and meta are free text for programs such as Traefik, but always of one line.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from typing import Final
+
+from serfmp.model.offers import Offer
+
+NAME_RULE: Final = "1 to 128 letters, digits, hyphens, underscores and dots, and begins with none of hyphen and dot"
+ID_RULE: Final = "1 to 256 visible characters of ASCII, without spaces"
+
+_NAME: Final = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,127}")
+_ID: Final = re.compile(r"[!-~]{1,256}")
+_ADDRESS: Final = re.compile(r"(?:[A-Za-z0-9_][A-Za-z0-9_.-]{0,252}|[0-9A-Fa-f.]*:[0-9A-Fa-f:.]{1,44})?")
+_KEY: Final = re.compile(r"[A-Za-z0-9_.-]{1,128}")
+
+
+def is_offered_name(name: str) -> bool:
+    """Return whether a service in a record can have this name."""
+    return _NAME.fullmatch(name) is not None
+
+
+def is_id(text: str) -> bool:
+    """Return whether an instance or a check can have this ID."""
+    return _ID.fullmatch(text) is not None
+
+
+def find_offer_faults(offer: Offer) -> Iterator[str]:
+    """Yield a line for each invalid field. It begins with the key, as in `.name: …`."""
+    if not is_offered_name(offer.name):
+        yield f".name: {offer.name!r} is invalid; a name has {NAME_RULE}"
+    elif not is_id(offer.id):
+        yield f".id: {offer.id!r} is invalid; an ID has {ID_RULE}"
+    if not 0 <= offer.port <= 65535:
+        yield f".port: {offer.port} is not between 0 and 65535"
+    if not _ADDRESS.fullmatch(offer.address):
+        yield f".address: {offer.address!r} is no IP address and no host name; write it without a port"
+    if not all(0 <= weight <= 65535 for weight in offer.weights):
+        yield ".weights: a weight is between 0 and 65535"
+    for number, tag in enumerate(offer.tags):
+        if not tag.isprintable():
+            yield f".tags[{number}]: it contains a line break or another invisible character"
+    for key, value in offer.meta.items():
+        if not _KEY.fullmatch(key):
+            yield f".meta: the key {key!r} is invalid; use 1 to 128 letters, digits, hyphens, underscores and dots"
+        elif not value.isprintable():
+            yield f".meta.{key}: it contains a line break or another invisible character"
+    for key, (address, port) in offer.tagged_addresses.items():
+        if not (_KEY.fullmatch(key) and _ADDRESS.fullmatch(address) and 0 <= port <= 65535):
+            yield f".tagged_addresses: {key!r} needs a plain word as its key, an IP address or a host name, and a port"

@@ -1,0 +1,62 @@
+"""Names a version of a record by its hash, and makes one version from another by their difference.
+
+A difference has the form of a record. It has the new and changed entries, and an empty entry for each removed one. So
+the difference from no record is the record itself.
+
+Only a detector that meets records imports this module, because `hashlib` loads OpenSSL.
+"""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Mapping
+from hashlib import blake2b
+
+import msgspec
+
+from serfmp.services.records import INSTANCES_LIMIT, RECORD_LIMIT, join_entries, split_entries
+from serfmp.wire.errors import WireError
+
+
+class RecordVersion(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A record with its hash."""
+
+    digest: str = ""
+    record: bytes = b""
+    """Compressed."""
+    size: int = 0
+    """Bytes of its entries."""
+
+
+NO_RECORD = RecordVersion()
+
+
+def make_version(entries: Mapping[str, bytes]) -> RecordVersion:
+    """Return the record with these entries."""
+    if not entries:
+        return NO_RECORD
+    # The hash is that of the plain bytes, because two builds of zlib may compress them differently.
+    joined = join_entries(entries)
+    digest = blake2b(joined, digest_size=8).hexdigest()
+    return RecordVersion(digest, zlib.compress(joined), sum(map(len, entries.values())))
+
+
+def find_difference(old: RecordVersion, new: RecordVersion) -> bytes:
+    """Return what turns `old` into `new`."""
+    if not old.record:
+        return new.record
+    before, after = split_entries(old.record), split_entries(new.record)
+    changed = {id: entry for id, entry in after.items() if before.get(id) != entry}
+    removed = {id: b"" for id in before if id not in after}
+    return zlib.compress(join_entries(changed | removed))
+
+
+def apply_difference(old: RecordVersion, difference: bytes) -> RecordVersion:
+    """Return the record after a difference. Raise `WireError` if it is invalid or too large."""
+    merged = split_entries(old.record) | split_entries(difference)
+    entries = {id: entry for id, entry in merged.items() if entry}
+    # The states of checks may have grown by a byte each since the owner compared the size with the limit.
+    size = sum(len(id.encode()) + len(entry) for id, entry in entries.items())
+    if len(entries) > INSTANCES_LIMIT or size > RECORD_LIMIT * 3 // 2:
+        raise WireError(f"a record has {len(entries)} instances in {size} bytes")
+    return make_version(entries)

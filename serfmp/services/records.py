@@ -1,0 +1,106 @@
+"""A node's *record*: those of its instances that a `svc.` tag cannot describe, with the states of their checks.
+
+Only that node writes it, and every agent keeps a copy (docs/protocol/records.md). A record is a MessagePack map from
+each ID to its *entry*, an encoded `RecordedInstance`. Entries stay encoded while records are compared and passed on, so
+fields that a later release adds keep the hash intact. Between processes and in memory a record is compressed.
+
+Any member can send any record. So reading is bounded, and leaves out entries that are invalid.
+"""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Mapping
+from typing import Annotated, Final
+
+import msgspec
+
+from serfmp.bound import Bound
+from serfmp.model.offers import Offer, Verdict
+from serfmp.services.offer_rules import find_offer_faults
+from serfmp.wire.errors import WireError
+
+INSTANCES_LIMIT: Final[Annotated[int, Bound("the registration, start or reload is refused", process="detector")]] = 256
+"""Maximum number of instances of a node."""
+
+RECORD_LIMIT: Final[Annotated[int, Bound("the registration, start or reload is refused", process="detector")]] = (
+    256 * 1024
+)
+"""Maximum number of bytes of the entries in a node's record."""
+
+_READ_SIZE: Final = 2 * RECORD_LIMIT
+"""Bytes that a record may expand to. IDs are repeated as keys, and states grow after the limit was checked."""
+
+Entries = dict[str, bytes]
+"""Encoded instances by ID."""
+
+
+class InstanceCheck(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A check as other nodes see it. Its output stays on its own node."""
+
+    id: str
+    name: str
+    verdict: Verdict
+    kind: str = ""
+    notes: str = ""
+
+
+class RecordedInstance(msgspec.Struct, frozen=True, array_like=True):
+    """An instance with its state."""
+
+    offer: Offer
+    checks: tuple[InstanceCheck, ...] = ()
+    is_drained: bool = False
+    has_tag: bool = False
+    """Whether the `svc.` tag with its name stands for this instance, for agents that know no records."""
+
+
+_ENTRY: Final = msgspec.msgpack.Decoder(RecordedInstance)
+_ENTRIES: Final = msgspec.msgpack.Decoder(Entries)
+
+
+def encode_entry(instance: RecordedInstance) -> bytes:
+    """Return the same bytes for equal instances."""
+    return msgspec.msgpack.encode(instance, order="deterministic")
+
+
+def join_entries(entries: Mapping[str, bytes]) -> bytes:
+    """Return the same bytes for equal entries."""
+    return msgspec.msgpack.encode(entries, order="deterministic")
+
+
+def split_entries(record: bytes) -> Entries:
+    """Return the entries of a compressed record. Raise `WireError`."""
+    if not record:
+        return {}
+    reader = zlib.decompressobj()
+    try:
+        joined = reader.decompress(record, _READ_SIZE)
+        if not reader.eof:
+            raise WireError(f"a record is incomplete, or has more than {_READ_SIZE} bytes")
+        entries = _ENTRIES.decode(joined)
+    except (zlib.error, msgspec.DecodeError, UnicodeDecodeError) as error:
+        raise WireError(f"a record is invalid: {error}") from None
+    # A difference can remove all instances and add as many.
+    if len(entries) > 2 * INSTANCES_LIMIT:
+        raise WireError(f"a record has {len(entries)} entries")
+    return entries
+
+
+def read_record(record: bytes) -> list[RecordedInstance]:
+    """Return the valid instances of a compressed record, which the detector has accepted."""
+    instances = []
+    for id, entry in split_entries(record).items():
+        try:
+            instance = _ENTRY.decode(entry)
+        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+            continue
+        if instance.offer.id == id and not any(find_offer_faults(instance.offer)):
+            instances.append(instance)
+    return instances
+
+
+def make_record(instances: list[RecordedInstance]) -> bytes:
+    """Return the compressed record of these instances; empty for none."""
+    entries = {instance.offer.id: encode_entry(instance) for instance in instances}
+    return zlib.compress(join_entries(entries)) if entries else b""

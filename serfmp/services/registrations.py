@@ -1,0 +1,138 @@
+"""Parses a registration, which has the form of a service in the configuration, and finds the checks to run for it.
+
+A registered check has `http`, `tcp` or `ttl`. It never runs a command or reads a file, and no setting allows that:
+otherwise whoever reaches the agent's port could take over its host.
+"""
+
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from functools import lru_cache
+from typing import Annotated, Any, Final
+
+import msgspec
+
+from serfmp.errors import UserError
+from serfmp.model.handler_specs import SocketProbe
+from serfmp.model.offers import REGISTERED_PREFIX, Offer, RegisteredCheck, Registration, Verdict
+from serfmp.services.offer_keys import OfferKeys, build_offer
+from serfmp.services.specs import SHORTEST_PERIOD, CheckSpec, ServiceSpec, aim_check, read_check
+from serfmp.text.objects import Option, build, describe, read_object, read_seconds, read_text, readers
+
+_PROBE_KEYS: Final = (
+    *("http", "tcp", "every", "timeout", "rise", "fall"),
+    *("status", "headers", "tls_server_name", "tls_skip_verify"),
+)
+_REFUSED_KEYS: Final = ("run", "python", "env", "cwd", "tls_ca")
+
+_AT_ONCE: Final = {"rise": 1, "fall": 1, "hold": "0s"}
+"""A registered check counts each result, as in Consul, unless it names thresholds."""
+
+_SPECS_CACHED: Final = 1024
+
+
+def _verdict(value: object) -> Verdict:
+    if value not in list(Verdict):
+        raise UserError(f"passing, warning or critical is expected, not {describe(value)}")
+    return Verdict(str(value))
+
+
+class _CheckKeys(msgspec.Struct):
+    """The keys that a configured check lacks."""
+
+    id: Annotated[str, Option(read_text)] = ""
+    name: Annotated[str, Option(read_text)] = ""
+    notes: Annotated[str, Option(read_text)] = ""
+    ttl: Annotated[float, Option(read_seconds)] = 0.0
+    remove_after: Annotated[float, Option(read_seconds)] = 0.0
+    initial: Annotated[Verdict | None, Option(_verdict)] = None
+
+
+def parse_registration(value: object) -> Registration:
+    """Return the registration of an object. Raise `UserError` with a line for each mistake, such as `port: …`."""
+    try:
+        found = read_object(value, readers(OfferKeys) | {"check": _in_list, "checks": _as_list}, ("name",))
+        offer = build_offer(found)
+        entries = [entry for key in ("check", "checks") for entry in msgspec.convert(found.get(key, []), list)]
+        checks = []
+        for number, entry in enumerate(entries, 1):
+            suffix = f":{number}" if len(entries) > 1 else ""
+            checks.append(_read_registered(entry, offer, f"service:{offer.id}{suffix}", f".check{suffix}"))
+    except UserError as error:
+        raise _without_dots(error) from None
+    if len({check.id for check in checks}) < len(checks):
+        raise UserError("checks: two have the same ID")
+    return Registration(offer, tuple(checks))
+
+
+def parse_check(value: object, offer: Offer) -> RegisteredCheck:
+    """Return a further check of a registered instance. Its ID is by default its name. Raise `UserError`."""
+    name = value.get("name") if isinstance(value, Mapping) else None
+    try:
+        return _read_registered(value, offer, name if isinstance(name, str) and name else f"service:{offer.id}", "")
+    except UserError as error:
+        raise _without_dots(error) from None
+
+
+def list_probes(registrations: Iterable[Registration]) -> dict[str, ServiceSpec]:
+    """Return each TCP or HTTP check as a service of its own, because each has a state of its own."""
+    services = {}
+    for registration in registrations:
+        offer = registration.offer
+        for check in registration.checks:
+            if check.probe:
+                spec = aim_check(_read_probe(msgspec.msgpack.encode(check.probe)), f"check {check.id}", offer)
+                services[REGISTERED_PREFIX + check.id] = ServiceSpec(offer.name.lower(), offer.port, (spec,), offer)
+    return services
+
+
+@lru_cache(maxsize=_SPECS_CACHED)  # every change of a registration lists all probes again
+def _read_probe(encoded: bytes) -> CheckSpec:
+    probe = msgspec.msgpack.decode(encoded)
+    return read_check(_AT_ONCE | {key: probe[key] for key in _PROBE_KEYS if key in probe})
+
+
+def _read_registered(value: object, offer: Offer, default_id: str, place: str) -> RegisteredCheck:
+    try:
+        if isinstance(value, Mapping) and any(value.get(key) for key in _REFUSED_KEYS):
+            raise UserError(": a registered check runs no command and reads no file; use http, tcp or ttl")
+        as_given = dict.fromkeys(_PROBE_KEYS, _in_list)  # `read_check` reads these
+        found = read_object(value, readers(_CheckKeys) | as_given, find_faults=_find_faults)
+        probe: dict[str, Any] = {key: msgspec.convert(found[key], list)[0] for key in _PROBE_KEYS if key in found}
+        action = aim_check(read_check(_AT_ONCE | probe), "", offer).handler.action if probe else None
+    except UserError as error:
+        raise UserError("\n".join(place + line for line in str(error).split("\n"))) from None
+    keys = build(_CheckKeys, found)
+    return RegisteredCheck(
+        id=keys.id or default_id,
+        name=keys.name or f"Service '{offer.name}' check",
+        notes=keys.notes,
+        probe=probe,
+        host=action.host if isinstance(action, SocketProbe) else "",
+        ttl=keys.ttl,
+        remove_after=keys.remove_after,
+        verdict=keys.initial,
+    )
+
+
+def _find_faults(found: Mapping[str, object], given: Collection[str]) -> Iterator[str]:
+    kinds = [key for key in ("http", "tcp", "ttl") if key in given]
+    if len(kinds) != 1:
+        yield f": a check needs exactly one of the keys http, tcp and ttl, and has {' and '.join(kinds) or 'none'}"
+    elif kinds == ["ttl"]:
+        yield from (f".{key}: a check with 'ttl' has no such key" for key in _PROBE_KEYS if key in given)
+        if "ttl" in found and build(_CheckKeys, found).ttl < SHORTEST_PERIOD:
+            yield f".ttl: it is below the minimum of {SHORTEST_PERIOD * 1000:g}ms"
+
+
+def _in_list(value: object) -> list[object]:
+    """Keep a value as it is. `read_object` would take an object for a group of keys."""
+    return [value]
+
+
+def _as_list(value: object) -> list[object]:
+    if not isinstance(value, list):
+        raise UserError(f"a list of checks is expected, not {describe(value)}; a single one can go into 'check'")
+    return value
+
+
+def _without_dots(error: UserError) -> UserError:
+    return UserError("\n".join(line.lstrip(".: ") for line in str(error).split("\n")))

@@ -1,0 +1,47 @@
+"""What a registration may ask of its agent. The detector applies this to each one, whichever way it came."""
+
+from __future__ import annotations
+
+import ipaddress
+from typing import Annotated, Final
+
+from serfmp.bound import Bound
+from serfmp.errors import UserError
+from serfmp.model.offers import MAINTENANCE_PREFIX, Registration
+from serfmp.services.offer_rules import ID_RULE, find_offer_faults, is_id
+
+CHECKS_LIMIT: Final[Annotated[int, Bound("the start, reload or registration fails", process="supervisor")]] = 16
+"""Maximum number of checks of a service."""
+
+
+def validate_registration(registration: Registration, own_address: str) -> None:
+    """Raise `UserError` with all mistakes."""
+    offer = registration.offer
+    faults = [line.removeprefix(".") for line in find_offer_faults(offer)]
+    if len(registration.checks) > CHECKS_LIMIT:
+        faults.append(f"{len(registration.checks)} checks are more than the maximum of {CHECKS_LIMIT}")
+    for check in registration.checks:
+        if not is_id(check.id) or check.id.startswith(MAINTENANCE_PREFIX):
+            faults.append(f"the ID of the check {check.id!r} is invalid; an ID has {ID_RULE}")
+        elif not (check.name + check.notes).replace("\n", " ").isprintable():
+            faults.append(f"name or notes of the check {check.id!r} contain an invisible character")
+        # Otherwise whoever may register could make the agent connect to any host that it reaches.
+        elif not _is_any_of(check.host, offer.address, own_address):
+            instance = offer.address or own_address
+            faults.append(
+                f"the check {check.id!r} connects to {check.host}; a registered check may connect only to its "
+                f"instance ({instance}) or to this host (localhost)"
+            )
+    if faults:
+        raise UserError("\n".join(faults))
+
+
+def _is_any_of(host: str, *addresses: str) -> bool:
+    """Return whether a host is one of these addresses, or can only mean the local host."""
+    if host.lower() in {"", "localhost", *(address.lower() for address in addresses)}:
+        return True
+    try:
+        address = ipaddress.ip_address(host)
+    except ValueError:
+        return False
+    return address.is_loopback or address.is_unspecified

@@ -1,0 +1,54 @@
+"""The messages with which agents fetch the records of services (docs/protocol/records.md)."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+
+from serfmp.wire.msgpack_raw import Decoded, pack, raw, read_record, text
+
+RECORDS_TYPE: Final = 65
+"""Their Serf type."""
+
+
+class RecordWanted(msgspec.Struct, frozen=True):
+    """Asks for a version of a node's record. A member that lacks it does not answer."""
+
+    sender: str
+    node: str
+    digest: str
+    base: str
+    """Hash of the version that the sender has; empty for none."""
+
+
+class RecordSent(msgspec.Struct, frozen=True):
+    """The answer to `RecordWanted`."""
+
+    sender: str
+    node: str
+    digest: str
+    base: str
+    """Hash of the version to which the difference applies; empty if it is the whole record."""
+    difference: bytes
+
+
+def encode_records(message: RecordWanted | RecordSent) -> bytes:
+    """Encode a message with its type byte."""
+    body: dict[str, Decoded] = {"Kind": "wanted", "From": message.sender, "Node": message.node}
+    body |= {"Hash": message.digest, "Base": message.base}
+    if isinstance(message, RecordSent):
+        body |= {"Kind": "sent", "Difference": message.difference}
+    return bytes((RECORDS_TYPE,)) + pack(body)
+
+
+def decode_records(data: bytes) -> RecordWanted | RecordSent | None:
+    """Decode a message with its type byte. Return None for a kind of a later release. Raise `WireError`."""
+    get = read_record(memoryview(data)[1:]).get
+    fields = text(get(b"From")), text(get(b"Node")), text(get(b"Hash")), text(get(b"Base"))
+    match text(get(b"Kind")):
+        case "wanted":
+            return RecordWanted(*fields)
+        case "sent":
+            return RecordSent(*fields, raw(get(b"Difference")))
+    return None
