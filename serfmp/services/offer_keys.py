@@ -7,8 +7,15 @@ import msgspec
 
 from serfmp.errors import UserError
 from serfmp.model.offers import Offer
-from serfmp.services.offer_rules import find_offer_faults
+from serfmp.services.offer_rules import NAME_RULE, find_offer_faults, is_offered_name
 from serfmp.text.objects import Option, build, describe, read_object, read_text, read_texts, whole
+
+
+def _name(value: object) -> str:
+    name = read_text(value)
+    if not is_offered_name(name):
+        raise UserError(f"{name!r} is invalid; a name has {NAME_RULE}")
+    return name
 
 
 def _meta(value: object) -> tuple[tuple[str, str], ...]:
@@ -34,7 +41,7 @@ def _tagged_addresses(value: object) -> tuple[tuple[str, tuple[str, int]], ...]:
 class OfferKeys(msgspec.Struct):
     """The keys of an `Offer`."""
 
-    name: Annotated[str, Option(read_text)]
+    name: Annotated[str, Option(_name)]
     port: Annotated[int, Option(whole(0, 65535))] = 0
     id: Annotated[str, Option(read_text)] = ""
     address: Annotated[str, Option(read_text)] = ""

@@ -17,7 +17,7 @@ ID_RULE: Final = "1 to 256 visible characters of ASCII, without spaces"
 
 _NAME: Final = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,127}")
 _ID: Final = re.compile(r"[!-~]{1,256}")
-_ADDRESS: Final = re.compile(r"(?:[A-Za-z0-9_][A-Za-z0-9_.-]{0,252}|[0-9A-Fa-f.]*:[0-9A-Fa-f:.]{1,44})?")
+_ADDRESS: Final = re.compile(r"(?:[A-Za-z0-9_][A-Za-z0-9_.-]{0,252}|(?:[0-9A-Fa-f]{0,4}:){2}[0-9A-Fa-f:.]{0,40})?")
 _KEY: Final = re.compile(r"[A-Za-z0-9_.-]{1,128}")
 
 

@@ -140,7 +140,8 @@ def _expand(text: str) -> dict[str, object]:
 
 
 def _parse_object(value: object) -> ServiceSpec:
-    found = read_object(value, readers(OfferKeys, _Checks), ("name", "port"), _find_service_faults)
+    keys = readers(OfferKeys, _Checks) | {"port": whole(1, 65535)}
+    found = read_object(value, keys, ("name", "port"), _find_service_faults)
     offer, given = build_offer(found), build(_Checks, found)
     checks = []
     for number, check in enumerate([given.check] if given.check else given.checks, 1):

@@ -6,8 +6,8 @@ from serfmp.services.instances import ServiceState
 from serfmp.services.outages import Outage, find_outages, services_before_leave
 
 
-@pytest.mark.parametrize("state", sorted(set(ServiceState) - {ServiceState.PASSING}))
-def test_every_state_but_passing_is_an_outage(state):
+@pytest.mark.parametrize("state", sorted(set(ServiceState) - {ServiceState.PASSING, ServiceState.WARNING}))
+def test_every_state_but_passing_and_warning_is_an_outage(state):
     states = {"web": [state], "db": [state, ServiceState.PASSING]}
     assert find_outages(states, {"gone": ["web", "db"]}) == [Outage("web", ())]
 

@@ -40,7 +40,7 @@ def test_an_object_can_set_every_option_and_survives_a_frame():
         ("web:10.0.0.1:80", "write NAME:PORT"),
         ("web:80,db:5432", "write NAME:PORT"),
         ("web:0", "Invalid service 'web:0': port: 0 is not between 1 and 65535"),
-        ("My_Web:80", "name: 'My_Web' is no DNS label (did you mean my-web?)"),
+        ("my web:80", "name: 'my web' is invalid; a name has 1 to 128 letters"),
         ("web:80/a b", "http: the path contains ' '"),
         ({"name": "web"}, "services[0]: the key 'port' is missing"),
         ({"name": "web", "port": "80"}, "services[0].port: a whole number is expected, not '80'"),

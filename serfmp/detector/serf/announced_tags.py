@@ -39,6 +39,7 @@ from serfmp.model.owned_tags import DRAINS_TABLE, KEY_SEPARATOR, Drain, OfferedS
 from serfmp.model.requests import DrainRequest, HealthRequest, RequestId
 from serfmp.services.announcing import choose_tagged, derive_tags, drain_services, owned_keys, validate_room
 from serfmp.services.instances import DRAIN_TAG, TAG_PREFIX, ordinary_tags, read_instances
+from serfmp.text.plurals import first_few
 from serfmp.wire.msgpack_raw import items, pack, read_value, real, text
 from serfmp.wire.tags import add_version, encode_tags
 
@@ -155,6 +156,10 @@ class AnnouncedTags:
         config = self._context.config
         tagged = choose_tagged(self.tags, self.services, config.orchestration, registration=config.registration)
         self._tagged = self.services if tagged is None else tagged
+        names = {service.name for service in self._tagged}
+        if left_out := [one.name for one in self.services if one.offer is None and one.name not in names]:
+            text = f"The tags have no room for {first_few(left_out, 5)}; Serf and agents before 0.3.0 do not see these"
+            self._context.log("WARN", "agent", text)
         if tagged is not None and self._record is None:
             from serfmp.detector.services import own_record  # most agents need no record
 
@@ -200,7 +205,7 @@ class AnnouncedTags:
         for service in () if tagged is None else self._tagged:
             if service in services and service not in (tagged or ()) and services == self.services:
                 # Serf and older agents would lose a service that runs.
-                raise UserError(f"the tags would leave no room for the tag {TAG_PREFIX}{service.name}; shorten them")
+                raise UserError(f"the tags leave no room for the tag {TAG_PREFIX}{service.name}; shorten them")
 
     def _validate_room(
         self, tags: Mapping[str, str], services: tuple[OfferedService, ...], *, is_drained: bool

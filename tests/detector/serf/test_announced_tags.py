@@ -124,8 +124,8 @@ def test_the_largest_tags_that_are_accepted_leave_room_for_a_drain():
     size = next(size for size in range(512, 0, -1) if ask(rig, TagsRequest({"x": "x" * size}, ()), 0) == [""])
     assert ask(rig, DrainRequest(drain=True)) == [""]
     assert len(rig.node("own").meta) == 512
-    with pytest.raises(UserError, match=r"513 bytes.* svc.db 17,"):
-        validate_room({"role": "a", "x": "x" * (size + 1)}, (WEB, DB), orchestration=False)
+    with pytest.raises(UserError, match=r"bytes, and the maximum is 512.* svc-record 28,"):
+        validate_room({"role": "a", "x": "x" * (size + 20)}, (WEB, DB), orchestration=False)
 
 
 def test_a_rollout_ends_only_its_own_drain_and_the_operator_all():
