@@ -3,19 +3,23 @@
 The state of a service travels in this order:
 
 1. `specs` parses the services of the local node and their checks, with `probe_specs` for TCP and HTTP.
-   `serfmp.config.features` validates them together with the other settings.
+   `serfmp.config.features` validates them together with the other settings. `registrations` parses those of
+   applications, which `serfmp.detector.services.registry` keeps if `registry_rules` allows them. Both kinds have the
+   keys in `offer_keys`, and keep to `offer_rules`.
 2. `health` turns the results of checks into a state. `serfmp.events.checks` runs the checks in the first worker.
    `serfmp.events.executors.probe` connects to the service, and `responses` reads what HTTP servers send.
    `serfmp.detector.serf.holds` decides when a flapping service must not be held down.
 3. `announcing` derives the node's tags from the states and drains. `serfmp.detector.serf.announced_tags` gossips them,
-   and `serfmp.detector.serf.stored_checks` keeps the states over a restart.
+   and `serfmp.detector.serf.stored_checks` keeps the states over a restart. Instances that a tag cannot describe are in
+   `records`: `serfmp.detector.services.own_record` builds the local one, and `serfmp.detector.services.exchange`
+   spreads its `record_versions`.
 4. `instances` reads the tags of any member.
 5. `last_lists` decides how sure the agent is, and which lost members it remembers. `serfmp.detector.serf.contact` gives
    it the facts, and publishes the result.
 6. `answers` joins both into the answer for a service. `serfmp.io.discovery.catalog` indexes it for
    `serfmp.io.discovery.dns_zone`, `serfmp.io.discovery.routes` and `serfmp.io.discovery.consul`.
    `serfmp.io.rpc.service_commands` serves it to the client and to `serfmp.cli.services`.
-   `serfmp.render.cluster` reads it for templates.
+   `serfmp.render.cluster` reads it for templates, and `index` follows it for `serfmp.events.service_changes`.
 7. `outages` finds the services without a passing instance, for `serfmp.io.discovery.outage_watch` and
    `serfmp.doctor.services`.
 8. `causes` decides what a node discloses when a member asks why its service is down.
