@@ -181,6 +181,16 @@ class Process:
 
         return answer
 
+    def deferral_of(self, number: int) -> Callable[[], None]:
+        """Return the function that reports to the present generation that its request waits for another process."""
+        control = self.control
+
+        def report() -> None:
+            if control is not None:
+                control.send(frames.QuestionDeferred(number))
+
+        return report
+
     def signal(self, number: int) -> None:
         """Send a signal, unless the process has ended."""
         if self.state is not ProcessState.ENDED:

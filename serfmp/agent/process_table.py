@@ -18,6 +18,7 @@ from serfmp.agent.child_process import Process, ProcessState, describe_status
 from serfmp.agent.handler_assignment import HandlerAssignment
 from serfmp.agent.pinned_code import pin_code
 from serfmp.agent.report_relay import ReportRelay
+from serfmp.agent.request_router import RequestRouter
 from serfmp.agent.roles import ROLES, Descriptors, Role
 from serfmp.agent.watchdog import OWN_LATENESS, POLL_INTERVAL, POLL_OFFSET, Watchdog
 from serfmp.errors import UserError
@@ -90,9 +91,7 @@ class ProcessTable:
         self._must_announce = False
         """Whether the restart is to be announced before the detector stops."""
         self._is_announcing = False
-        self._requests: dict[int, tuple[str, frames.QuestionFrame, Callback[Body]]] = {}
-        """Own requests without an answer: the name of the process, the frame, and the callback."""
-        self._last_request = 0
+        self._router = RequestRouter(loop, self._processes)
         self._runtime: RuntimeDirectory
         self._endpoints: Endpoints
         self._is_runtime_lost = False
@@ -206,25 +205,12 @@ class ProcessTable:
                 process.send(frame)
 
     def ask(self, name: str, question: Question[AnswerT], on_answer: Callback[AnswerT]) -> None:
-        """Send a request to a process. `on_answer(value, error)` gets the answer.
+        """Send a request to a process, as `request_router` describes. `on_answer(value, error)` gets the answer."""
 
-        A detector that is starting gets the request when it is ready, and again if its predecessor has ended before it
-        answered. For any other process, both are errors.
-        """
-        kind = type(question).__name__
-        self._forward(name, kind, question, lambda value, error: on_answer(question.read_answer(value), error))
+        def read_answer(value: Body, error: str) -> None:
+            on_answer(question.read_answer(value), error)
 
-    def _forward(self, name: str, kind: str, body: Body, on_answer: Callback[Body]) -> None:
-        process = self[name]
-        is_ready = process.state is ProcessState.SERVING
-        if not is_ready and name != "detector":
-            on_answer(None, f"{name} is being restarted; try again")
-            return
-        self._last_request += 1
-        frame = frames.QuestionFrame(self._last_request, kind, body)
-        self._requests[frame.number] = name, frame, on_answer
-        if is_ready:
-            process.send(frame)
+        self._router.send(name, type(question).__name__, question, read_answer, on_deferred=lambda: None)
 
     def _on_frame(self, process: Process, frame: frames.Frame) -> None:
         match frame:
@@ -233,10 +219,11 @@ class ProcessTable:
             case frames.Report():
                 self._relay.forward(frame)
             case frames.QuestionFrame(number, kind, body, name) if name != "supervisor":
-                self._forward(name, kind, body, process.answer_to(number))
+                self._router.send(name, kind, body, process.answer_to(number), process.deferral_of(number))
+            case frames.QuestionBegun(number):
+                self._router.handle_begun(number)
             case frames.AnswerFrame(number, value, error):
-                if number in self._requests:
-                    self._requests.pop(number)[2](value, error)
+                self._router.answer(number, value, error)
             case _:
                 self._agent.on_frame(process, frame)
 
@@ -246,9 +233,7 @@ class ProcessTable:
         self._relay.table_changed = True
         if process.quick_crashes > restart_policy.RESTART_BUDGET:
             self._log("INFO", f"{process.name} has started again")
-        for name, frame, _on_answer in self._requests.values():
-            if name == process.name:
-                process.send(frame)
+        self._router.handle_ready(process)
         if process.name == "detector" and not restart_policy.may_recover(process):
             # It does not know the last change of the handlers.
             self.change_handlers(lambda: None)
@@ -278,9 +263,7 @@ class ProcessTable:
         self._relay.publish_end(process)
         if process.role.runs_scripts:
             self._end_scripts_of(process)
-        if process.name != "detector":
-            for number in [number for number, (name, *_) in self._requests.items() if name == process.name]:
-                self._requests.pop(number)[2](None, f"{process.name} has ended")
+        self._router.handle_end(process)
         if self.is_stopping:
             self._stop_next()
             return

@@ -59,6 +59,9 @@ EXIT_RESTART: Final = 75
 REPEATED_SIGNAL: Final = 0.05
 """Seconds within which a second signal counts as a copy: `timeout` and some shells signal process and group."""
 
+START_POLL: Final = 0.05
+"""Seconds between two checks whether the start has ended, for a reload that a client has requested meanwhile."""
+
 LEAVE_MARGIN: Final = 3.0
 """Seconds that a leave may take beyond its two broadcasts: the propagate delay and a restart of the detector."""
 
@@ -297,10 +300,10 @@ class Supervisor:
             answer(None, f"internal error: {type(error).__name__}; see the agent's log")
 
     def _reload_for(self, answer: Answer) -> None:
-        if not self._is_running:
-            answer(Reloaded(False, ["the agent is starting; try again"]))
-        elif self.is_ending:
+        if self.is_ending:
             answer(Reloaded(False, ["the agent is stopping"]))
+        elif not self._is_running:
+            self.loop.call_later(START_POLL, lambda: self._reload_for(answer))
         else:
             self._reload.request("Asked to reload", answer)
 

@@ -20,6 +20,7 @@ import msgspec
 from msgspec import structs
 
 from serfmp.bound import Bound
+from serfmp.errors import UserError
 from serfmp.events.handlers.dispatcher import Dispatcher
 from serfmp.events.handlers.history import fit_rows
 from serfmp.events.handlers.ledger import NUMBER_STEP, Ledger
@@ -219,7 +220,9 @@ class Worker:
             return None
         last = self._last_event(spec) if question.prefers_last else None
         number = self._dispatcher.submit(spec, last or question.event)
-        return None if number is None else StartedRun(number, last is not None)
+        if number is None:
+            raise UserError("the handler's queue is full, or the event is too large for it; see the agent's log")
+        return StartedRun(number, last is not None)
 
     def _last_event(self, spec: HandlerSpec) -> HandlerEvent | None:
         """Return the last event of a handler, or else the newest value that it runs for."""

@@ -79,7 +79,7 @@ class StartedRun(msgspec.Struct, frozen=True):
 
 
 class RunHandler(Question[StartedRun], frozen=True):
-    """Ask a worker to run a handler. The answer is None if it does not have the handler, or if the queue is full."""
+    """Ask a worker to run a handler. The answer is None if it does not have the handler."""
 
     identity: str
     event: HandlerEvent

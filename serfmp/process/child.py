@@ -18,7 +18,7 @@ import os
 import socket
 import sys
 import traceback
-from functools import cached_property
+from functools import cached_property, partial
 from typing import TYPE_CHECKING, Annotated, Any, Final, NoReturn, TypeVar
 
 import msgspec
@@ -31,7 +31,7 @@ from serfmp.process.control import ControlSocket, receive_blocking
 from serfmp.process.endpoints import make_context
 from serfmp.process.heartbeat import HeartbeatPage
 from serfmp.process.log import ChildLog
-from serfmp.process.loop import Loop
+from serfmp.process.loop import Loop, Timer
 from serfmp.process.reports import Reporter
 from serfmp.process.resources import EXIT_SHORTAGE, TRIM_PERIOD, HeapTrimmer, can_start_thread, describe_shortage
 from serfmp.system.children import close_all_except, end_with, renumbered
@@ -51,8 +51,11 @@ if TYPE_CHECKING:
     FrameT = TypeVar("FrameT", bound=frames.Frame)
     QuestionT = TypeVar("QuestionT", bound=msgspec.Struct)
 
-PENDING_REQUESTS: Final[Annotated[int, Bound("the oldest is forgotten")]] = 256
+PENDING_REQUESTS: Final[Annotated[int, Bound("the oldest fails with an error")]] = 256
 """Maximum number of unanswered requests to the supervisor."""
+
+START_WAIT: Final = 10.0
+"""Maximum seconds for which a request waits for the start of its process."""
 
 DISK_CALLS: Final[Annotated[int, Bound("new ones fail with an error")]] = 256
 """Maximum number of reads and writes that wait for the state directory."""
@@ -68,6 +71,15 @@ EXIT_CRASHED: Final = 1
 
 EXIT_DO_NOT_RESTART: Final = 78
 """Exit code of a process that would fail again (EX_CONFIG in sysexits.h)."""
+
+
+class _SentRequest(msgspec.Struct):
+    """A request to another process that has no response yet."""
+
+    process: str
+    callback: Callback[Body]
+    timeout: float | None
+    timer: Timer | None = None
 
 
 class Child:
@@ -91,7 +103,7 @@ class Child:
         self._actions: dict[type[frames.Frame], Callable[[Any], None]] = {frames.Stop: lambda _stop: self.loop.stop()}
         self._restart_callbacks: list[tuple[str, Callable[[int], None]]] = []
         self._responders: dict[str, Callable[[Body, Callback[Body]], None]] = {}
-        self._requests: dict[int, Callback[Body]] = {}
+        self._requests: dict[int, _SentRequest] = {}
         self._last_request = 0
         self.added_nice = add_nice(start.nice)
         """Nice value of this process, relative to the agent's."""
@@ -145,17 +157,43 @@ class Child:
         """Send a frame to the supervisor."""
         self._control.send(frame)
 
-    def request(self, process: str, question: Question[AnswerT], callback: Callback[AnswerT]) -> None:
-        """Send a request to another process through the supervisor. `callback(value, error)` gets the response.
+    def request(
+        self, process: str, question: Question[AnswerT], callback: Callback[AnswerT], timeout: float | None = None
+    ) -> None:
+        """Send a request to another process through the supervisor. `callback(value, error)` is called once.
 
-        If that process ends first, the response is an error; a new detector responds instead of its predecessor. There
-        is none while the process is stuck, so a caller who cannot wait needs a timeout.
+        The request waits up to `START_WAIT` for a process that starts (`serfmp.agent.request_router`). That time is
+        added to `timeout`, the seconds for the response. Without a timeout, there is none while the process is stuck.
         """
-        if len(self._requests) >= PENDING_REQUESTS:
-            del self._requests[next(iter(self._requests))]
+
+        def read_answer(value: Body, error: str) -> None:
+            callback(question.read_answer(value), error)
+
         self._last_request += 1
-        self._requests[self._last_request] = lambda value, error: callback(question.read_answer(value), error)
-        self._control.send(frames.QuestionFrame(self._last_request, type(question).__name__, question, process))
+        number = self._last_request
+        self._requests[number] = _SentRequest(process, read_answer, timeout)
+        self._start_timeout(number)
+        self._control.send(frames.QuestionFrame(number, type(question).__name__, question, process))
+        if len(self._requests) > PENDING_REQUESTS:
+            self._end_request(next(iter(self._requests)), None, "too many requests wait in the agent; try again")
+
+    def _start_timeout(self, number: int, extra: float = 0.0) -> None:
+        request = self._requests.get(number)
+        if request is None or request.timeout is None:
+            return
+        if request.timer is not None:
+            request.timer.cancel()
+        seconds = request.timeout + extra
+        error = f"{request.process} does not respond within {seconds:g} s; see the agent's log"
+        request.timer = self.loop.call_later(seconds, partial(self._end_request, number, None, error))
+
+    def _end_request(self, number: int, value: Body, error: str) -> None:
+        request = self._requests.pop(number, None)
+        if request is None:
+            return
+        if request.timer is not None:
+            request.timer.cancel()
+        request.callback(value, error)
 
     def ready(self) -> None:
         """Report to the supervisor that this process has started."""
@@ -174,9 +212,9 @@ class Child:
             case frames.QuestionFrame() if frames.QuestionFrame not in self._actions:
                 self._respond(frame)
             case frames.AnswerFrame(number, value, error):
-                callback = self._requests.pop(number, None)
-                if callback is not None:
-                    callback(value, error)
+                self._end_request(number, value, error)
+            case frames.QuestionDeferred(number):
+                self._start_timeout(number, extra=START_WAIT)
         action = self._actions.get(type(frame))
         if action is not None:
             action(frame)
@@ -189,6 +227,7 @@ class Child:
         if responder is None:
             answer(None, f"{self.name} does not know the request '{request.kind}'")
             return
+        self._control.send(frames.QuestionBegun(request.number))
         try:
             responder(request.body, answer)
         except UserError as fault:

@@ -81,8 +81,8 @@ class ControlSocket:
                 self._end()
                 return
         except OSError:
-            self._end()
-            return
+            # The other side has ended. `receive` notices that, too, after it has handled the last frames.
+            self._outgoing.clear()
         self._loop.change(self.sock, READ | WRITE if self._outgoing else READ)
 
     def close(self) -> None:

@@ -243,7 +243,19 @@ class QuestionFrame(Frame, frozen=True):
     body: Body = None
     """The question. It arrives in its plain form, because only the process that answers knows the class."""
     process: str = ""
-    """Name of the process that must respond. Empty if the frame is sent to it directly."""
+    """Name of the process that must respond. It may be empty if the frame is sent to it directly."""
+
+
+class QuestionBegun(Frame, frozen=True):
+    """The sender begins to carry out the `QuestionFrame` of this number, so its successor must not get it."""
+
+    number: int
+
+
+class QuestionDeferred(Frame, frozen=True):
+    """The `QuestionFrame` of this number waits for the start of its process."""
+
+    number: int
 
 
 class AnswerFrame(Frame, frozen=True):

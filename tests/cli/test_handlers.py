@@ -137,7 +137,10 @@ def test_a_run_that_the_full_queue_refuses_is_an_error(launch: Launcher, tmp_pat
     done = run_command(agent, "handlers", "run", "deploy")
     assert (done.returncode, done.stdout) == (
         1,
-        "Error running the handler: the handler cannot run now; see the agent's log\n",
+        (
+            "Error running the handler: the handler's queue is full, or the event is too large for it; "
+            "see the agent's log\n"
+        ),
     )
 
 

@@ -23,7 +23,6 @@ from serfmp.io.http_messages import HttpRequest, HttpResponse, Wait
 from serfmp.model.check_status import CHECKS_PROCESS, CheckStatus, ShowChecks
 from serfmp.model.members import MemberStatus
 from serfmp.model.requests import CoordinateRequest, RoundTripsRequest, WhyRequest
-from serfmp.process.timeouts import with_timeout
 from serfmp.wire.address import join_host_port
 
 if TYPE_CHECKING:
@@ -197,9 +196,7 @@ class PageRoutes:
             deliver({"error": error, "checks": [structs.asdict(check) for check in checks or ()]}, LOCAL_PERIOD)
 
         if any(service.checks for service in self._child.config.services):
-            silence = f"{CHECKS_PROCESS} does not respond; see the agent's log"
-            on_answer = with_timeout(self._child.loop, CHECKS_TIMEOUT, receive, silence)
-            self._child.request(CHECKS_PROCESS, ShowChecks(), on_answer)
+            self._child.request(CHECKS_PROCESS, ShowChecks(), receive, CHECKS_TIMEOUT)
         else:
             receive([], "")
 

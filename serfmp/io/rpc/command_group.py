@@ -89,44 +89,17 @@ class CommandGroup:
     def _log(self, level: str, text: str) -> None:
         self._child.log(level, "agent", text)
 
-    def _ask_processes(
+    def _ask_process(
         self,
         client: Connection,
         request: ClientRequest,
-        processes: list[str],
+        process: str,
         question: Question[AnswerT],
         timeout: float,
-        failure: str,
-        callback: Callable[[list[AnswerT]], None],
+        callback: Callback[AnswerT],
     ) -> None:
-        """Send a request to processes. Call `callback` with the values that they return within `timeout` seconds.
-
-        If there are none, the client gets the error `failure`, unless that is empty, or the supervisor's error.
-        """
-        values: list[AnswerT] = []
-        errors: list[str] = []
-        missing = set(processes)
-
-        def finish() -> None:
-            if values or not failure:
-                self._guard(client, request, callback, values)
-            else:
-                client.answer(request, errors[0] if errors else failure)
-
-        def receive(process: str, value: AnswerT | None, error: str) -> None:
-            missing.remove(process)
-            if value is not None:
-                values.append(value)
-            elif error and process == "supervisor":
-                errors.append(error)
-            if not missing:
-                finish()
-
-        if not processes:
-            finish()
-        for process in processes:
-            on_answer = with_timeout(self._child.loop, timeout, partial(receive, process), timeout_error="")
-            self._child.request(process, question, on_answer)
+        """Send `question` to a worker or the supervisor for the request of a client. See `Child.request`."""
+        self._child.request(process, question, partial(self._guard, client, request, callback), timeout)
 
 
 def fail_without_body(client: Connection, request: ClientRequest, error: str) -> None:

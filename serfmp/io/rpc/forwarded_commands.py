@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from itertools import chain
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
+from serfmp.errors import UserError
 from serfmp.io.rpc.command_group import CommandGroup
 from serfmp.model.handler_runs import HandlerStatus, RunHandler, ShowHandlers, StartedRun, build_event, find_handler
 from serfmp.model.questions import ReloadConfig, Reloaded, SettingRow, ShowConfig
@@ -23,6 +24,9 @@ WORKERS_TIMEOUT: Final = 1.0
 RELOAD_TIMEOUT: Final = 20.0
 """Seconds for a reload, which reads files and involves all processes."""
 
+RETRY_PAUSE: Final = 0.05
+"""Seconds after which the workers are asked again for a handler that none of them has yet."""
+
 
 class ForwardedCommands(CommandGroup):
     """The commands that the supervisor and the workers answer."""
@@ -30,12 +34,18 @@ class ForwardedCommands(CommandGroup):
     def _do_handlers(self, client: Connection, request: ClientRequest) -> None:
         # If a worker does not respond, its handlers are shown as if they had never run.
         rows = {spec.identity: HandlerStatus.of(spec) for spec in self._child.config.handlers}
+        missing = set(self._workers())
 
-        def respond(values: list[list[HandlerStatus]]) -> None:
-            rows.update({row.id: row for row in chain.from_iterable(values) if row.id in rows})
+        def receive(worker: str, found: list[HandlerStatus] | None, _error: str) -> None:
+            rows.update({row.id: row for row in found or () if row.id in rows})
+            missing.remove(worker)
+            if not missing:
+                client.answer_with(request, list(rows.values()))
+
+        if not missing:
             client.answer_with(request, list(rows.values()))
-
-        self._ask_processes(client, request, self._workers(), ShowHandlers(), WORKERS_TIMEOUT, "", respond)
+        for worker in self._workers():
+            self._ask_process(client, request, worker, ShowHandlers(), WORKERS_TIMEOUT, partial(receive, worker))
 
     def _do_run_handler(
         self, client: Connection, request: ClientRequest, name: str, event_name: str, payload: bytes
@@ -44,30 +54,59 @@ class ForwardedCommands(CommandGroup):
         spec = find_handler(self._child.config.handlers, name)
         event = build_event(spec, event_name, payload, self._child.config.node, self._replica.member)
         self._child.log("INFO", "agent.ipc", f"Run of handler '{spec.title}' requested by {client.name}")
-
-        def respond(values: list[StartedRun]) -> None:
-            client.answer_with(request, values[0].invocation, values[0].last)
-
-        # Only the worker that has the handler returns a value.
         question = RunHandler(spec.identity, event, prefers_last=not event_name)
-        failure = "the handler cannot run now; see the agent's log"
-        self._ask_processes(client, request, self._workers(), question, TIMEOUT, failure, respond)
+        self._offer_run(client, request, question, self._child.loop.clock() + TIMEOUT)
+
+    def _offer_run(self, client: Connection, request: ClientRequest, question: RunHandler, deadline: float) -> None:
+        """Ask all workers for a run. Only the one that has the handler answers with a value."""
+        loop = self._child.loop
+        missing = set(self._workers())
+        errors: list[str] = []
+
+        def receive(worker: str, run: StartedRun | None, error: str) -> None:
+            if worker not in missing:  # another one has begun the run
+                return
+            if run is not None:
+                missing.clear()
+                client.answer_with(request, run.invocation, run.last)
+                return
+            missing.remove(worker)
+            if error:
+                errors.append(error)
+            if not missing:
+                refuse_or_retry()
+
+        def refuse_or_retry() -> None:
+            if errors:
+                raise UserError("; ".join(errors))
+            if loop.clock() > deadline:
+                raise UserError("no worker has the handler: a reload has removed it, or has not ended yet")
+            # After a reload, this process knows a new handler sooner than its worker does.
+            retry = partial(self._guard, client, request, self._offer_run, client, request, question, deadline)
+            loop.call_later(RETRY_PAUSE, retry)
+
+        if not missing:
+            refuse_or_retry()
+        for worker in self._workers():
+            self._ask_process(client, request, worker, question, TIMEOUT, partial(receive, worker))
 
     def _do_config(self, client: Connection, request: ClientRequest) -> None:
-        def respond(values: list[list[SettingRow]]) -> None:
-            client.answer_with(request, [SETTING.write(key, origin, value) for key, value, origin in values[0]])
+        def respond(rows: list[SettingRow] | None, error: str) -> None:
+            if rows is None:
+                raise UserError(error)
+            client.answer_with(request, [SETTING.write(key, origin, value) for key, value, origin in rows])
 
-        failure = "the supervisor does not respond; try again"
-        self._ask_processes(client, request, ["supervisor"], ShowConfig(), TIMEOUT, failure, respond)
+        self._ask_process(client, request, "supervisor", ShowConfig(), TIMEOUT, respond)
 
     def _do_reload(self, client: Connection, request: ClientRequest) -> None:
         self._child.log("INFO", "agent.ipc", f"Reload requested by {client.name}")
 
-        def respond(values: list[Reloaded]) -> None:
-            client.answer_with(request, values[0].lines, values[0].ok)
+        def respond(result: Reloaded | None, error: str) -> None:
+            if result is None:
+                raise UserError(f"the result of the reload is not known: {error}")
+            client.answer_with(request, result.lines, result.ok)
 
-        failure = "the supervisor did not report the end of the reload; see the agent's log"
-        self._ask_processes(client, request, ["supervisor"], ReloadConfig(), RELOAD_TIMEOUT, failure, respond)
+        self._ask_process(client, request, "supervisor", ReloadConfig(), RELOAD_TIMEOUT, respond)
 
     def _workers(self) -> list[str]:
         return [name for name in self._child.generations if name.startswith("worker-")]

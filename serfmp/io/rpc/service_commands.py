@@ -57,9 +57,8 @@ class ServiceCommands(CommandGroup):
     def _report(self, client: Connection, request: ClientRequest, name: str, causes: list[Body]) -> None:
         has_checks = any(spec.checks and name in {"", spec.name} for spec in self._child.config.services)
 
-        def respond(values: list[list[CheckStatus]]) -> None:
-            checks = [row for rows in values for row in rows if name in {"", row.service}]
-            error = f"{CHECKS_PROCESS} does not respond; see the agent's log" if has_checks and not values else ""
+        def respond(rows: list[CheckStatus] | None, error: str) -> None:
+            checks = [row for row in rows or () if name in {"", row.service}]
             drains = [
                 DRAIN.write(row.owner, row.reason, row.since, row.service) for row in self._replica.drains.values()
             ]
@@ -69,9 +68,9 @@ class ServiceCommands(CommandGroup):
             self._answer_in_steps(client, request, self._encode_instances(name, kept, {**body, "Why": causes}))
 
         if has_checks:
-            self._ask_processes(client, request, [CHECKS_PROCESS], ShowChecks(), CHECKS_TIMEOUT, "", respond)
+            self._ask_process(client, request, CHECKS_PROCESS, ShowChecks(), CHECKS_TIMEOUT, respond)
         else:
-            respond([])
+            respond([], "")
 
     def _do_drain(self, client: Connection, request: ClientRequest, reason: str) -> None:
         self._child.log("INFO", "agent.ipc", f"Drain requested by {client.name}")

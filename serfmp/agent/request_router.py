@@ -1,0 +1,123 @@
+"""Carries requests to the processes of an agent, and their responses back.
+
+A request for a process that is starting, or is about to be started again, waits for it. So does a request that a
+process had not begun when it ended. One that it had begun fails, because it may have taken effect. The detector is the
+exception: it recognizes a repeated request, and the agent cannot run without it, so its requests wait without a limit.
+
+Each error names the process, and why it does not answer.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import TYPE_CHECKING, Annotated, Final
+
+from serfmp.agent.child_process import Process, ProcessState
+from serfmp.agent.restart_policy import RESTART_BUDGET
+from serfmp.bound import Bound
+from serfmp.process import frames
+from serfmp.process.child import START_WAIT
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+    from serfmp.model.questions import Body, Callback
+    from serfmp.process.loop import Loop, Timer
+
+WAITING_LIMIT: Final[Annotated[int, Bound("new ones fail with an error")]] = 1024
+"""Maximum number of unanswered requests with which another one waits for the start of a process."""
+
+
+class _Request:
+    """A request without a response."""
+
+    def __init__(
+        self, frame: frames.QuestionFrame, on_answer: Callback[Body], on_deferred: Callable[[], None], wait_until: float
+    ) -> None:
+        self.frame = frame
+        self.on_answer = on_answer
+        self.on_deferred = on_deferred
+        self.wait_until = wait_until
+        self.is_begun = False
+        self.timer: Timer | None = None
+        """Ends the wait for the start of the process."""
+
+
+class RequestRouter:
+    """The requests in flight. `processes` is the table's own list, to which a reload can add workers."""
+
+    def __init__(self, loop: Loop, processes: Sequence[Process]) -> None:
+        self._loop = loop
+        self._processes = processes
+        self._requests: dict[int, _Request] = {}
+        self._last_number = 0
+
+    def send(
+        self, name: str, kind: str, body: Body, on_answer: Callback[Body], on_deferred: Callable[[], None]
+    ) -> None:
+        """Send a request to a process. `on_deferred()` is called whenever it begins to wait for a start."""
+        self._last_number += 1
+        frame = frames.QuestionFrame(self._last_number, kind, body, name)
+        request = _Request(frame, on_answer, on_deferred, self._loop.clock() + START_WAIT)
+        self._requests[frame.number] = request
+        process = self._find(name)
+        if process is not None and process.state is ProcessState.SERVING:
+            process.send(frame)
+        elif name != "detector":
+            self._defer(request)
+
+    def handle_begun(self, number: int) -> None:
+        """Record that a process has begun to carry out a request."""
+        if number in self._requests:
+            self._requests[number].is_begun = True
+
+    def answer(self, number: int, value: Body, error: str) -> None:
+        """End a request with a value, or with the text of an error."""
+        request = self._requests.pop(number, None)
+        if request is None:
+            return
+        if request.timer is not None:
+            request.timer.cancel()
+        request.on_answer(value, error)
+
+    def handle_ready(self, process: Process) -> None:
+        """Send the requests that wait for this process."""
+        for request in self._list_requests(process):
+            if request.timer is not None:
+                request.timer.cancel()
+                request.timer = None
+            process.send(request.frame)
+
+    def handle_end(self, process: Process) -> None:
+        """Let the requests of a process that has ended fail, or wait for its next generation."""
+        if process.name == "detector":
+            return
+        for request in self._list_requests(process):
+            if request.is_begun:
+                self.answer(request.frame.number, None, f"{process.name} ended before it answered ({process.last_end})")
+            elif request.timer is None:
+                self._defer(request)
+
+    def _defer(self, request: _Request) -> None:
+        number, name = request.frame.number, request.frame.process
+        process = self._find(name)
+        if process is not None and process.quick_crashes > RESTART_BUDGET:
+            # Its next start may be a minute away, and will probably fail, too.
+            self.answer(number, None, f"{name} keeps failing at its start ({process.last_end}); see the agent's log")
+        elif len(self._requests) > WAITING_LIMIT:
+            self.answer(number, None, f"{name} is starting, and too many requests wait; try again")
+        else:
+            request.timer = self._loop.call_at(request.wait_until, partial(self._give_up, number, name))
+            request.on_deferred()
+
+    def _give_up(self, number: int, name: str) -> None:
+        process = self._find(name)
+        last_end = f" (its last end: {process.last_end})" if process is not None and process.last_end else ""
+        self.answer(number, None, f"{name} did not start within {START_WAIT:g} s{last_end}; see the agent's log")
+
+    def _find(self, name: str) -> Process | None:
+        """Return None for a worker that a reload is about to add."""
+        return next((process for process in self._processes if process.name == name), None)
+
+    def _list_requests(self, process: Process) -> list[_Request]:
+        return [request for request in self._requests.values() if request.frame.process == process.name]
