@@ -36,6 +36,9 @@ POLL_S: Final = 0.1
 BUSY_S: Final = 1.0
 """Seconds after which the user learns that earlier runs delay this one."""
 
+SILENCE_S: Final = 30.0
+"""Maximum seconds for which the result of a run is awaited from a worker that does not respond."""
+
 
 _verbose_flag = switch("-verbose", help="Also show the current and the last runs of all handlers.")
 
@@ -92,6 +95,8 @@ def _show_handlers(rpc: RpcOptions, form: str, verbose: bool, words: tuple[str, 
             from serfmp.model.handler_runs import unknown_handler
 
             raise UserError(visible(unknown_handler(words[0], names)))
+    for error in sorted({handler.error for handler in handlers if handler.error}):
+        complain(f"Warning: the runs of some handlers are not known: {visible(error)}")
     if form != "text":
         maps = [_map(handler) for handler in handlers]
         show(form, {"handlers": maps}, COLUMNS, [_cells(handler) for handler in handlers], maps)
@@ -108,7 +113,7 @@ def _show_handlers(rpc: RpcOptions, form: str, verbose: bool, words: tuple[str, 
             _print_output(current)
         for result in reversed(handler.last):
             _print_result(result)
-        if not (handler.runs or handler.last):
+        if not (handler.runs or handler.last or handler.error):
             say("  no recorded runs")
     return 0
 
@@ -138,11 +143,18 @@ def _wait_for_result(client: Client, name: str, number: int, asked_at: float) ->
     `asked_at`: time of the monotonic clock before the run was requested.
     """
     is_reported = False
+    known_at = time.monotonic()
     while True:
         handlers = [handler for handler in client.handlers() if name in {handler.name, handler.text}]
         results = {result.invocation: result for handler in handlers for result in handler.last}
         if number in results:
             return results[number]
+        if errors := [handler.error for handler in handlers if handler.error]:
+            if time.monotonic() - known_at > SILENCE_S:
+                raise UserError(f"The result of the run is not known: {visible(errors[0])}")
+            time.sleep(POLL_S)
+            continue
+        known_at = time.monotonic()
         # It was dropped, or the process that has the results was restarted.
         if not any(handler.queued or handler.running for handler in handlers):
             raise UserError("The run has ended, but its result is lost; see the agent's log")

@@ -28,7 +28,7 @@ T = TypeVar("T")
 Rows: TypeAlias = Sequence[Sequence[object]]
 """A list of maps, each as `Fields.read` has returned it."""
 
-_HandlerValues: TypeAlias = tuple[str, int, int, int, Rows, str, tuple[str, ...], int, int, Rows]
+_HandlerValues: TypeAlias = tuple[str, int, int, int, Rows, str, tuple[str, ...], int, int, Rows, str]
 
 
 @dataclass(frozen=True, slots=True)
@@ -150,6 +150,8 @@ class Handler:
     dropped: int
     last: tuple[HandlerResult, ...]
     runs: tuple[HandlerRun, ...] = ()
+    error: str = ""
+    """Why the agent could not ask the handler's worker. Then the numbers are 0, and no runs are listed."""
 
     @property
     def text(self) -> str:
@@ -178,9 +180,9 @@ def make_history(entries: Rows, node: str, now: float, status: str) -> History:
 def make_handlers(rows: Sequence[_HandlerValues]) -> tuple[Handler, ...]:
     """Return the handlers of an agent."""
     handlers = []
-    for command, dropped, ended, failed, last, name, on, queued, running, current in rows:
+    for command, dropped, ended, failed, last, name, on, queued, running, current, error in rows:
         results, runs = make_all(HandlerResult, HANDLER_RESULT, last), make_all(HandlerRun, HANDLER_RUN, current)
-        handlers.append(Handler(name, on, command, queued, running, ended, failed, dropped, results, runs))
+        handlers.append(Handler(name, on, command, queued, running, ended, failed, dropped, results, runs, error))
     return tuple(handlers)
 
 

@@ -169,6 +169,8 @@ def diagnose_runs(handler: Handler) -> Iterator[Finding]:
     quote = shlex.quote if IS_SH else '"{}"'.format
     name = quote(handler.name) if len(handler.name) <= SHOWN_NAME else "NAME"
     warning = partial(Finding, "handler runs", tried, Status.WARNING)
+    if handler.error:
+        yield warning(f"they are not known: {handler.error}", "serfmp top shows the agent's processes")
     long = [run for run in handler.runs if run.seconds >= LONG_RUN_S]
     if long:
         oldest = max(long, key=lambda run: run.seconds)

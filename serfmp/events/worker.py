@@ -241,7 +241,7 @@ class Worker:
             self._rows, self._rows_due_at = rows, now + TABLE_PERIOD
             table = [structs.asdict(row) | {"last": structs.asdict(row.last[-1]) if row.last else None} for row in rows]
             for row in table:
-                del row["runs"]
+                del row["runs"], row["error"]
             self._child.reporter.publish("handler.table", {"handlers": table})
 
     # --- stopping -----------------------------------------------------------------------------------------------------

@@ -60,6 +60,7 @@ class HandlerStatus(msgspec.Struct):
     dropped: int = 0
     last: list[EndedRun] = []
     runs: list[CurrentRun] = []
+    error: str = ""
 
     @classmethod
     def of(cls, spec: HandlerSpec) -> Self:

@@ -126,6 +126,7 @@ HANDLER: Final = Fields(
     queued=INTEGER,
     running=INTEGER,
     runs=list_of(HANDLER_RUN),
+    error=TEXT,
 )
 
 INSTANCE: Final = Fields(Address=TEXT, Node=TEXT, Port=INTEGER, Service=TEXT, State=TEXT)

@@ -11,6 +11,7 @@ from typing import Any, Final
 
 import pytest
 
+from serfmp.client import Client
 from tests.harness import Agent, Launcher, eventually, needs_serf
 from tests.harness.commands import ROOT, SERFMP, run_command
 from tests.harness.processes import stopped
@@ -148,6 +149,19 @@ def test_a_worker_that_hangs_does_not_hide_the_handlers(launch: Launcher, tmp_pa
     agent = start(launch, tmp_path, {"name": "deploy", "on": ["user:deploy"], "run": "true"})
     with stopped(agent.pids_by_role()["worker"][0]):
         assert "deploy" in show(agent, "-verbose")
+
+
+def test_the_runs_of_a_worker_that_hangs_are_reported_as_not_known(launch: Launcher, tmp_path: Path) -> None:
+    agent = start(launch, tmp_path, {"name": "deploy", "on": ["user:deploy"], "run": "true"})
+    with Client(str(agent.options.rpc)) as client:
+        eventually(lambda: not client.handlers()[0].error, DEADLINE_S, "the worker responds")
+
+        def is_reported() -> bool:
+            """Try again if the watchdog replaces the worker in time, whose successor then responds."""
+            with stopped(agent.pids_by_role()["worker"][0]):
+                return client.handlers()[0].error.startswith("worker-0 does not respond")
+
+        eventually(is_reported, DEADLINE_S, "the silence is reported")
 
 
 def test_a_failure_is_logged_with_its_errors_and_reported_by_doctor(launch: Launcher, tmp_path: Path) -> None:

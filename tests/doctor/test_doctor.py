@@ -228,6 +228,7 @@ def test_a_handler_that_hangs_fails_or_drops_events_is_a_warning() -> None:
     for changes, text in (
         ({"runs": (run,), "queued": 2}, "1 for more than 60 s; the longest for 61 s, with pid 4711; 2 more are queued"),
         ({"last": (failed,)}, "the last one, for user:a, failed: exit status 3; 1 of 2 failed"),
+        ({"error": "worker-0 is stuck"}, "they are not known: worker-0 is stuck"),
         ({"dropped": 5}, "5 events were dropped, because too many runs were queued"),
     ):
         (finding,) = handlers.diagnose_runs(replace(handler, **changes))

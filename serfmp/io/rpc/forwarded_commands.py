@@ -5,6 +5,8 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
+from msgspec.structs import replace
+
 from serfmp.errors import UserError
 from serfmp.io.rpc.command_group import CommandGroup
 from serfmp.model.handler_runs import HandlerStatus, RunHandler, ShowHandlers, StartedRun, build_event, find_handler
@@ -32,18 +34,28 @@ class ForwardedCommands(CommandGroup):
     """The commands that the supervisor and the workers answer."""
 
     def _do_handlers(self, client: Connection, request: ClientRequest) -> None:
-        # If a worker does not respond, its handlers are shown as if they had never run.
-        rows = {spec.identity: HandlerStatus.of(spec) for spec in self._child.config.handlers}
         missing = set(self._workers())
+        known: dict[str, HandlerStatus] = {}
+        errors: list[str] = []
 
-        def receive(worker: str, found: list[HandlerStatus] | None, _error: str) -> None:
-            rows.update({row.id: row for row in found or () if row.id in rows})
+        def receive(worker: str, rows: list[HandlerStatus] | None, error: str) -> None:
+            known.update({row.id: row for row in rows or ()})
+            if error:
+                errors.append(error)
             missing.remove(worker)
             if not missing:
-                client.answer_with(request, list(rows.values()))
+                respond()
+
+        def respond() -> None:
+            # A worker that does not respond must not hide its handlers.
+            rows = [
+                known.get(spec.identity) or replace(HandlerStatus.of(spec), error="; ".join(errors))
+                for spec in self._child.config.handlers
+            ]
+            client.answer_with(request, rows)
 
         if not missing:
-            client.answer_with(request, list(rows.values()))
+            respond()
         for worker in self._workers():
             self._ask_process(client, request, worker, ShowHandlers(), WORKERS_TIMEOUT, partial(receive, worker))
 
