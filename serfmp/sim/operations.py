@@ -13,7 +13,7 @@ from typing import Final
 
 from serfmp.sim.host import SimulatedHost
 from serfmp.sim.network import Conditions, Rule
-from serfmp.sim.trial import SEEDS, Trial
+from serfmp.sim.trial import LONGEST, SEEDS, Trial
 
 BRIEF: Final = 2.5
 """Periods of a fault that is shorter than any suspicion."""
@@ -183,6 +183,8 @@ def lose_after_partition(trial: Trial) -> None:
     trial.excuse(trial.members)
     trial.network.partition(_names(one), _names(trial.others(one)))
     _heal_after(trial, 15)
+    # With Serf's rules the return takes longer. A member that is still failed would count as found at once.
+    trial.run_until(trial.are_views_right, LONGEST * trial.profile.probe_interval)
     trial.wait(3)
     trial.stop(one, silent=True)
 
