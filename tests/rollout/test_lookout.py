@@ -1,11 +1,15 @@
 """What a driver concludes from the tags of the targets."""
 
 import math
+from types import SimpleNamespace
 
 import pytest
 
-from serfmp.rollout.runs import RunEnd
-from tests.rollout.world import Operator, states
+from serfmp.rollout.cluster import ClusterView
+from serfmp.rollout.lookout import SETTLE, Lookout
+from serfmp.rollout.messages import LEVEL, NodeStatus, Reply, RunState
+from serfmp.rollout.progress import RolloutProgress
+from tests.rollout.world import Operator, fail_handlers, make_world, plan_for, states
 
 
 def test_nodes_that_are_out_of_service_go_first_and_count_in_the_window():
@@ -52,8 +56,33 @@ def test_a_release_that_crashes_after_its_gate_stops_the_rollout(options, starte
 
 def test_a_peer_whose_handler_has_failed_does_not_count_as_serving_whatever_its_tags_say():
     operator = Operator("ab")
-    operator.nodes["a"].run = lambda _task, on_end: operator.nodes["a"].call_later(1, lambda: on_end(RunEnd("exit 1")))
+    fail_handlers(operator.nodes["a"])
     report = operator.roll(service="web", max_failures=1)
     assert states(report) == "a:failed b:waiting"
     assert "b has the last passing instance of web, which may be down on a" in report.problems[0]
     assert states(operator.resume(report)) == "a:failed b:ok"
+
+
+def look_at(tags, **options):
+    """Return a lookout for the targets a and b, of which a is `ok`, and a view in which a has these tags."""
+    progress = RolloutProgress(plan_for(make_world("ab"), 0, **options))
+    progress.absorb("a", Reply(has_plan=True, status=NodeStatus(RunState.OK, 2, verified=("web",)), level=LEVEL))
+    members = [
+        SimpleNamespace(name="a", status="alive", tags=tags),
+        SimpleNamespace(name="b", status="alive", tags={"svc.web": "80"}),
+    ]
+    return progress, Lookout(progress), ClusterView(members)
+
+
+def test_a_finished_target_that_looks_unhealthy_fails_only_when_its_tags_have_had_time_to_arrive():
+    progress, lookout, view = look_at({"svc.web": "80:down"})
+    for now, unsure, state in [(0.0, ["a"], "ok"), (SETTLE - 0.1, ["a"], "ok"), (SETTLE, [], "unhealthy")]:
+        lookout.look(view, now)
+        assert (lookout.unsure, progress.status("a").state) == (unsure, state)
+
+
+def test_an_instance_that_has_started_does_not_serve_although_its_tags_still_pass():
+    _, lookout, view = look_at({"svc.web": "80"}, drain=1)
+    lookout.look(view, 0.0)
+    assert lookout.find_outage("b", busy=[]) == ""
+    assert "b has the last passing instance of web" in lookout.find_outage("b", busy=["a"])

@@ -10,6 +10,7 @@ from serfmp.rollout.messages import (
     PAYLOAD_LIMIT,
     UNTAGGED_LIMIT,
     Detail,
+    EndRun,
     ListRuns,
     Mark,
     MarkRun,
@@ -62,3 +63,12 @@ def test_a_plan_in_parts_may_arrive_in_any_order_and_only_participants_store_it(
     assert unpack_plan(send(world, ShowRun(plan.task.id, Detail.PLAN)).data) == plan
     assert claim(world, plan_for(world, 1, skip=["a"])) is None
     assert list(world.nodes["a"].files) == [plan.task.id]
+
+
+def test_a_name_is_held_for_one_rollout_until_that_has_ended():
+    world = make_world("a")
+    first, second = plan_for(world, 1), plan_for(world, 2)
+    claim(world, first)
+    assert claim(world, second).error.startswith(f"holds 'deploy' for rollout {first.task.id}")
+    send(world, EndRun(first.task.id))
+    assert claim(world, second).has_plan

@@ -74,3 +74,13 @@ def test_a_rollback_replaces_a_rollout_that_waits_at_a_gate_and_ends_its_drain()
     assert operator.roll().outcome == "refused"
     assert (operator.roll(replace=True).outcome, node.is_drained) == ("ok", False)
     assert states(bad.report()) == "a:interrupted b:skipped"
+
+
+def test_a_resume_is_refused_if_a_target_has_lost_its_record():
+    operator = Operator("abc")
+    paused = operator.roll(canary=1, pause=True)
+    operator.nodes["c"].files.clear()
+    operator.nodes["c"].restart()
+    report = operator.resume(paused)
+    assert (report.outcome, operator.started()) == ("refused", "a")
+    assert report.problems == ("c has no record of this rollout, and may have run",)

@@ -2,7 +2,9 @@
 
 import pytest
 
-from tests.rollout.world import Operator
+from serfmp.rollout.messages import NodeStatus, Reply, RunState
+from serfmp.rollout.progress import RolloutProgress
+from tests.rollout.world import Operator, make_world, plan_for, states
 
 
 def test_a_rollout_is_running_during_its_soak_then_paused_and_ok_after_a_resume():
@@ -34,3 +36,21 @@ def test_a_canary_counts_only_if_it_proves_the_services_that_pass_elsewhere(offe
     report = operator.roll(canary=1, pause=True, parallel="100%")
     assert (operator.started(), report.status, operator.listed()) == (started, "paused", "paused")
     assert operator.resume(report).outcome == "ok"
+
+
+@pytest.mark.parametrize(("canary", "skip", "end"), [(0, "", 0), (1, "", 1), (2, "", 2), (2, "a", 3), (4, "a", 4)])
+def test_the_canaries_are_the_first_targets_that_are_not_skipped(canary, skip, end):
+    assert RolloutProgress(plan_for(make_world("abcd"), 0, canary=canary), skip).find_canaries_end() == end
+
+
+def test_a_relapse_counts_before_the_node_has_stored_it():
+    progress = RolloutProgress(plan_for(make_world("a"), 0))
+    progress.absorb("a", Reply(has_plan=True, status=NodeStatus(RunState.OK, 3), relapse="web: refused"))
+    assert (states(progress.report()), progress.report().outcome) == ("a:unhealthy", "failed")
+
+
+def test_a_response_that_was_overtaken_changes_nothing():
+    progress = RolloutProgress(plan_for(make_world("a"), 0))
+    for status in (NodeStatus(RunState.OK, 2), NodeStatus(RunState.RUNNING, 1)):
+        progress.absorb("a", Reply(has_plan=True, status=status))
+    assert states(progress.report()) == "a:ok"

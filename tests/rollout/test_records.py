@@ -12,7 +12,7 @@ from serfmp.rollout.messages import (
     pack_plan,
 )
 from serfmp.rollout.records import RECORDS_LIMIT, RunRecord
-from tests.rollout.world import Operator, make_world, plan_for, send
+from tests.rollout.world import Operator, claim, make_world, plan_for, send
 
 
 def test_refused_rollouts_do_not_push_the_history_out_of_the_records():
@@ -38,3 +38,10 @@ def test_a_clone_holds_no_name_also_with_a_record_of_level_0(fields):
         operator.nodes["c"].files[rollout] = encode(RunRecord(*kept))
     operator.nodes["c"].restart()
     assert operator.roll(nodes=["c"]).outcome == "ok"
+
+
+def test_a_change_that_the_disk_refuses_is_not_remembered():
+    world = make_world("a")
+    world.nodes["a"].disk_error = "no space left on device"
+    reply = claim(world, plan_for(world, 0))
+    assert (reply.has_plan, reply.error) == (False, "cannot write its record: no space left on device")

@@ -4,7 +4,8 @@ import math
 
 import pytest
 
-from tests.rollout.world import Operator, break_for_good, states
+from serfmp.rollout.messages import EndRun, NodeStatus, ShowRun, StartRun
+from tests.rollout.world import Operator, break_for_good, claim, fail_handlers, make_world, plan_for, send, states
 
 
 def test_a_service_that_failed_before_is_named_but_not_one_that_the_last_release_broke():
@@ -44,3 +45,31 @@ def test_a_service_that_vanishes_is_a_failure(service, is_after_gate):
     report = operator.finish(progress)
     assert states(report) == "a:unhealthy b:waiting"
     assert "web: the node does not offer it any more" in report.nodes["a"].detail
+
+
+def test_a_success_without_a_drain_ends_the_drain_of_an_earlier_failure():
+    operator = Operator("a")
+    node = operator.nodes["a"]
+    fail_handlers(node)
+    assert (operator.roll(drain=1).outcome, node.is_drained) == ("failed", True)
+    del node.run
+    assert (operator.roll().outcome, node.is_drained) == ("ok", False)
+
+
+def test_a_node_does_not_start_after_the_end_of_its_rollout():
+    world = make_world("a")
+    plan = plan_for(world, 0)
+    claim(world, plan)
+    send(world, EndRun(plan.task.id))
+    assert send(world, StartRun(plan.task.id)).status == NodeStatus()
+
+
+def test_the_timer_of_a_withdrawn_drain_does_not_shorten_the_next():
+    world = make_world("a")
+    plan = plan_for(world, 0, drain=80)
+    claim(world, plan)
+    # Each request takes 30 s. So the first drain would end at 80 s, and the second ends at 140 s.
+    requests = [StartRun(plan.task.id), ShowRun(plan.task.id, withdraw=True), StartRun(plan.task.id)]
+    for request in requests:
+        send(world, request)
+    assert send(world, ShowRun(plan.task.id)).status.state == "draining"

@@ -3,7 +3,13 @@
 import pytest
 
 from serfmp.rollout.cluster import ClusterView
-from tests.rollout.world import Operator, break_for_good, pass_time, states
+from tests.rollout.world import (
+    Operator,
+    break_for_good,
+    fail_handlers,
+    pass_time,
+    states,
+)
 
 
 @pytest.mark.parametrize("has_left", [True, False])
@@ -57,3 +63,28 @@ def test_a_soak_does_not_end_while_a_canary_is_dead_but_not_yet_a_failed_member(
     pass_time(operator, 1)
     operator.nodes["a"].crash()
     assert (operator.finish(progress).problems, operator.started()) == (("the canary a has failed",), "a")
+
+
+@pytest.mark.parametrize(
+    ("failing", "options", "started"),
+    [
+        ("a", {}, "a"),
+        ("ab", {"max_failures": 1}, "ab"),
+        ("a", {"max_failures": 1}, "abcd"),
+        ("b", {"max_failures": 1, "canary": 2}, "ab"),
+        ("c", {"max_failures": 1, "canary": 2}, "abcd"),
+    ],
+)
+def test_a_rollout_halts_at_a_failed_canary_or_beyond_its_budget(failing, options, started):
+    operator = Operator("abcd")
+    for name in failing:
+        fail_handlers(operator.nodes[name])
+    report = operator.roll(**options)
+    finished = "".join(name for name, status in report.nodes.items() if status.state in {"ok", "failed"})
+    assert (report.outcome, finished) == ("failed", started)
+
+
+def test_no_target_starts_beside_a_canary():
+    operator = Operator("abc")
+    fail_handlers(operator.nodes["a"])
+    assert states(operator.roll(canary=1, parallel=3)) == "a:failed b:waiting c:waiting"

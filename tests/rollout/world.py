@@ -9,6 +9,7 @@ from serfmp.rollout.messages import (
 )
 from serfmp.rollout.planning import RolloutOptions, make_plan
 from serfmp.rollout.progress import RolloutProgress
+from serfmp.rollout.runs import RunEnd
 from serfmp.rollout.steps import ask
 from serfmp.sim.network import Conditions, Network, Scheduler
 from serfmp.sim.rollout_hosts import RolloutWorld, SimulatedCommand, SimulatedTagged, SimulatedTarget
@@ -80,14 +81,19 @@ class Operator:
     def resume(self, report, skip=()):
         return self.finish(self.launch(report.plan, procedures.resume, skip))
 
-    def listed(self):
-        found, command = [], SimulatedCommand(self.world, "a")
+    def inquire(self, inquiry):
+        """Return the result of a procedure."""
+        results, command = [], SimulatedCommand(self.world, "a")
 
         def procedure():
-            found.extend((yield from inquiries.list_all(list(self.nodes)))[0])
+            results.append((yield from inquiry))
 
         command.drive(procedure(), lambda: None)
         self.wait(lambda: not command.is_up)
+        return results[0]
+
+    def listed(self):
+        found, _ = self.inquire(inquiries.list_all(list(self.nodes)))
         return max(found, key=lambda summary: summary.task.id).status
 
     def started(self):
@@ -106,3 +112,8 @@ def pass_time(operator, seconds):
     until = operator.world.scheduler.now + seconds
     while operator.world.scheduler.step(until):
         pass
+
+
+def fail_handlers(node):
+    """Let the handler of a node fail after a second, until `del node.run`."""
+    node.run = lambda _task, on_end: node.call_later(1, lambda: on_end(RunEnd("exit 1")))

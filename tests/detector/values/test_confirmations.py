@@ -66,3 +66,22 @@ def test_a_member_that_only_confirms_has_the_write_in_an_unknown_state():
     cluster.scheduler.after(0.1, lambda: cluster.forge(host, User(encode_values(confirm))))
     member = wait(cluster, host, version, 0.5, Goal.APPLIED).members[1]
     assert (member.is_stored, member.state, member.is_applied) == (True, "unknown", False)
+
+
+def test_a_wait_for_handlers_outlasts_a_failed_run():
+    cluster, (host, other) = start(2)
+    version = write(cluster, host)
+    cluster.run(1)
+    digest = host.core.table("values")["a"].digest
+    for one, state in [(host, ValueState.APPLIED), (other, ValueState.FAILED)]:
+        ask(cluster, one, HandledValuesRequest({"a": (digest, state, "")}))
+    success = HandledValuesRequest({"a": (digest, ValueState.APPLIED, "")})
+    cluster.scheduler.after(2.0, lambda: cluster.request(other, success))
+    assert states(wait(cluster, host, version, 5.0, Goal.APPLIED)) == ["applied", "applied"]
+
+
+def test_the_success_of_a_handler_does_not_count_for_the_next_write():
+    cluster, (host,) = start(1)
+    write(cluster, host)
+    ask(cluster, host, HandledValuesRequest({"a": (host.core.table("values")["a"].digest, ValueState.APPLIED, "")}))
+    assert states(wait(cluster, host, write(cluster, host), 1.0, Goal.APPLIED)) == ["pending"]

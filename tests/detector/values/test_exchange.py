@@ -1,8 +1,13 @@
 """How values spread: by digests if they fit, and otherwise by TCP."""
 
-from serfmp.detector.effects import SendPacket
+from serfmp.detector.effects import OpenStream, SendPacket
+from serfmp.detector.values.exchange import DIGEST_PERIOD
 from serfmp.model.requests import SetValueRequest
+from serfmp.model.values import VALUE_LIMIT
 from serfmp.values.limits import VALUE_LIMIT
+from serfmp.wire.messages import MessageType, User
+from serfmp.wire.stream import decode_stream_message
+from serfmp.wire.value_messages import Standing, ValuesHave, decode_values, encode_values
 from tests.detector.values.test_retained import ask, start, values
 
 
@@ -44,3 +49,33 @@ def test_a_newcomer_gets_a_full_map_once():
     cluster.run(10)
     parts, haves = 4, 2 * len(hosts)
     assert cluster.counters["user streams"] - before <= parts + haves
+
+
+def test_idle_members_repair_a_write_whose_digests_were_all_lost():
+    cluster, (writer, other) = start(2)
+    cluster.run(DIGEST_PERIOD)
+    perform = cluster.perform
+
+    def lose_packets_about_values(host, effect):
+        if not (isinstance(effect, SendPacket) and effect.parts[0][0] == MessageType.USER):
+            perform(host, effect)
+
+    cluster.perform = lose_packets_about_values
+    ask(cluster, writer, SetValueRequest("a", b"1"))
+    cluster.run(3)
+    assert values(other) == {}
+    cluster.perform = perform
+    assert cluster.run_until(lambda: values(other) == {"a": b"1"}, DIGEST_PERIOD + 1)
+
+
+def test_tombstones_are_sent_first_because_they_make_room():
+    cluster, (host, other) = start(2)
+    for key, value in [("a", b"1"), ("b", None), ("c", b"1")]:
+        ask(cluster, host, SetValueRequest(key, value))
+    cluster.run(3)
+    effects = []
+    cluster.perform = lambda _host, effect: effects.append(effect)
+    cluster.forge(host, User(encode_values(ValuesHave(other.name, b"", False, Standing.SURE))))
+    (stream,) = [effect for effect in effects if isinstance(effect, OpenStream)]
+    message = decode_values(decode_stream_message(stream.request).payload)
+    assert [write[0] for write in message.entries] == ["b", "a", "c"]

@@ -1,7 +1,10 @@
 """Writes of local clients: their queue, their rate and the disk."""
 
+from serfmp.detector.effects import Answer, StoreState
+from serfmp.detector.records import Recovered
 from serfmp.detector.values.writes import QUEUED_LIMIT, WRITE_RATE
 from serfmp.model.requests import SetValueRequest
+from tests.detector.rig import Rig
 from tests.detector.values.test_retained import ask, start, values
 
 
@@ -23,3 +26,19 @@ def test_writes_above_the_rate_wait_in_order_until_the_queue_is_full():
     cluster.run(QUEUED_LIMIT / WRITE_RATE)
     assert not any(host.answers[number].error for number in numbers)
     assert values(host) == {"a": b"%d" % (QUEUED_LIMIT - 1)}
+
+
+def test_a_request_that_is_repeated_to_a_new_detector_does_not_write_again():
+    def write(rig, number, value):
+        rig.core.request(("rpc", 1, number), SetValueRequest("a", value), rig.now)
+        rig.pass_time(0.5)
+        while stores := [effect for effect in rig.take() if isinstance(effect, StoreState)]:
+            for store in stores:
+                rig.core.file_stored(store, "", rig.now)
+        return [effect.value for effect in rig.effects if isinstance(effect, Answer)][-1]
+
+    old = Rig(orchestration=True, has_state_dir=True)
+    version = write(old, 1, b"first")
+    write(old, 2, b"second")
+    new = Rig(Recovered.read(old.saved.items()), 2, old.now, orchestration=True, has_state_dir=True)
+    assert (write(new, 1, b"first"), values(new)) == (version, {"a": b"second"})

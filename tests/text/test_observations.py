@@ -1,0 +1,46 @@
+"""The words for what the failure detector has observed."""
+
+import pytest
+
+from serfmp.text.observations import RELATED_S, Evidence, History, cause, sentence
+
+
+def seen(finding, at=0.0, by="peer", **facts):
+    return Evidence(at, finding, by, "", 0, 0.0, facts)
+
+
+@pytest.mark.parametrize(
+    ("status", "entries", "words"),
+    [
+        ("failed", [seen("refused"), seen("dead")], "its agent crashed"),
+        ("failed", [seen("refused"), seen("refuted"), seen("nacked"), seen("dead")], "it answered neither"),
+        ("failed", [seen("unanswered", expected=3), seen("dead")], "this agent may be cut off"),
+        ("failed", [seen("suspected"), seen("expired"), seen("dead", by="own")], "peer reported"),
+        ("left", [seen("left")], "it announced that it leaves"),
+        ("left", [seen("dead")], "force-leave"),
+        ("alive", [seen("suspected"), seen("refuted")], "refuted that in time"),
+        ("alive", [seen("refuted"), seen("suspected")], "it is suspected"),
+        ("alive", [seen("stalled", lost=3.0), seen("accused", RELATED_S)], "got no CPU time for 3.0 s"),
+        ("alive", [seen("stalled", lost=3.0), seen("accused", RELATED_S + 1)], "noticed no delay"),
+    ],
+)
+def test_the_cause_is_that_of_the_last_incident(status, entries, words):
+    assert words in cause(History("node", status, 0.0, tuple(entries)))
+
+
+def test_without_observations_no_cause_is_claimed():
+    assert cause(History("node", "failed", 0.0, ())) == ""
+
+
+def test_a_sentence_says_when_the_observer_was_unwell():
+    text = sentence(Evidence(0.0, "dead", "peer", "127.0.0.2:7946", 2, 1.5, {}))
+    assert (
+        text == "peer declared it failed, received from 127.0.0.2:7946 (health score 2, this agent was late by 1.5 s)"
+    )
+
+
+def test_a_finding_of_a_later_version_is_shown_and_names_stay_text():
+    text = sentence(seen("novel", by="\x1b[2J{finding}"))
+    assert text.startswith("novel, by ")
+    assert text.endswith("{finding}")
+    assert "\x1b" not in text
