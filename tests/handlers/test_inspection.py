@@ -36,7 +36,6 @@ def inspect(tmp_path, monkeypatch):
     return run
 
 
-@pytest.mark.slow
 def test_files_directories_packages_and_modules_are_searched(inspect):
     files = {
         "my file.v2.py": b"\xef\xbb\xbf" + HANDLER.format("one").replace("\n", "\r\n").encode(),
@@ -76,19 +75,16 @@ def test_files_directories_packages_and_modules_are_searched(inspect):
         (HEAD + "@value\ndef a(e): pass", r"'a' is for retained values"),
     ],
 )
-@pytest.mark.slow
 def test_a_mistake_is_reported_with_its_place(inspect, text, error):
     with pytest.raises(UserError, match=error):
         inspect({"ops.py": text}, handlers=["ops.py"])
 
 
-@pytest.mark.slow
 def test_an_import_that_hangs_is_ended(inspect):
     with pytest.raises(UserError, match=r"ops.py:2: the import takes more than 2 s"):
         inspect({"ops.py": "import signal\nsignal.pause()"}, handlers=["ops.py"], import_timeout=2.0)
 
 
-@pytest.mark.slow
 def test_the_mistakes_of_all_modules_are_reported_at_once(inspect):
     with pytest.raises(UserError) as caught:
         inspect(

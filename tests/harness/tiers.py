@@ -29,7 +29,7 @@ QUICK_SEEDS = 2
 
 STARTERS = {
     *("subprocess", "multiprocessing", "fork", "posix_spawn", "create_subprocess_exec"),
-    *("Process", "Spawner", "spawn", "start_interpreter", "start_fork", "start_detached"),
+    *("Process", "Spawner", "SPAWNER", "Inspection", "spawn", "start_interpreter", "start_fork", "start_detached"),
 }
 """Names in the code of a test that start a process: those of Python, and those of `serfmp`."""
 
