@@ -15,6 +15,8 @@ TLS_SCHEME: Final = "tls://"
 """For clients of the RPC server."""
 
 _LONGEST_LABEL: Final = 63
+_LONGEST_PORT: Final = 1000
+"""Digits of a port, most of which would be leading zeros."""
 
 
 class MissingPortError(UserError):
@@ -57,18 +59,18 @@ def for_lookup(host: str) -> bytes | str:
 
 def port_number(text: str) -> int:
     """Return a TCP port given as a number or as the name of a service; 0 if empty. Raise `UserError`."""
-    digits = text.removeprefix("-").removeprefix("+")
+    digits = text[1:] if text.startswith(("-", "+")) else text
     if not digits.isascii() or not digits.isdecimal():
         if not text:
             return 0
         try:
             return socket.getservbyname(text, "tcp")
-        except OSError:
+        except (OSError, ValueError):  # the latter for a NUL, and for bytes that are not UTF-8
             raise UserError(f"address tcp/{text}: unknown port") from None
-    number = int(text)
-    if not 0 <= number <= 65535:
+    # `int` refuses some thousand digits with an error of its own.
+    if len(digits) > _LONGEST_PORT or not 0 <= int(text) <= 65535:
         raise UserError(f"address {text}: invalid port")
-    return number
+    return int(text)
 
 
 def unix_path(address: str) -> str | None:
