@@ -173,7 +173,19 @@ def faults() -> list[str]:
         *(f"{name}: remove it from HARMLESS; there is no such limit" for name in sorted(harmless - in_code)),
         *(f"{limit.constant}: its docstring must say what is limited" for limit in limits() if not limit.subject),
         *(f"{limit.constant}: there is no such process" for limit in limits() if limit.process not in PROCESSES),
+        *(f"{counter}: describe this counter in docs/metrics.md" for counter in _undocumented_counters()),
     ]
+
+
+def _undocumented_counters() -> list[str]:
+    """Return the counters of limits that the page of metrics has neither in full, nor by their end or their group."""
+    metrics = (ROOT / "docs" / "metrics.md").read_text()
+    missing = []
+    for counter in (limit.bound.counter for limit in limits() if limit.bound.counter):
+        start, _, end = counter.rpartition(".")
+        if not any(form in metrics for form in (f"{counter}`", f"`.{end}`", f"`{start}.NAME`")):
+            missing.append(counter)
+    return missing
 
 
 def page() -> str:

@@ -1,11 +1,13 @@
 """Writes the table of settings in docs/configuration.md from `serfmp/config/settings.py`.
 
-.venv/bin/python -m scripts.settings_table    # after a change of a setting
+.venv/bin/python -m scripts.settings_table            # after a change of a setting
+.venv/bin/python -m scripts.settings_table --check    # exit code 1 if the table is out of date
 """
 
 from __future__ import annotations
 
 import re
+import sys
 from pathlib import Path
 from typing import Final
 
@@ -64,4 +66,9 @@ def _describe_default(setting: Setting) -> str:
 
 
 if __name__ == "__main__":
-    PAGE.write_text(updated_page())
+    if not sys.argv[1:]:
+        PAGE.write_text(updated_page())
+    elif sys.argv[1:] != ["--check"]:
+        sys.exit(__doc__)
+    elif PAGE.read_text() != updated_page():
+        sys.exit(f"{PAGE.name} is out of date: run .venv/bin/python -m scripts.settings_table")

@@ -97,7 +97,21 @@ def simulate(size: int, seed: int, rounds: int, show: Callable[[str], None]) -> 
 
 
 def calculate(simulated: Mapping[int, Figures], size: int) -> dict[str, float]:
-    """Return the figures of a larger cluster, by the formulas in docs/performance.md."""
+    """Return the figures of a larger cluster, by the formulas in docs/performance.md.
+
+    >>> def uniform(seconds):
+    ...     return {name: [seconds] for name in TIMES} | {name: [1024.0] for name in TRAFFIC}
+    >>> figures = calculate({100: uniform(1.0), 1000: uniform(2.0)}, 10_000)
+    >>> expected = {
+    ...     "event": 3.0,
+    ...     "confirmed value": 79 * 0.2,
+    ...     "idle stream bytes": 1024 * 10 * 180 / 300,
+    ...     "load packet bytes": 1024 * 21 / 17,
+    ...     "lost zone": 3.0 + 1024 * 2.0 * 10 * 21 / 17 / 2**20,
+    ... }
+    >>> [name for name in expected if not math.isclose(figures[name], expected[name])]
+    []
+    """
     profile, largest = CONFIG.profile, max(simulated)
     base = {name: median(values) for name, values in simulated[largest].items()}
 
@@ -150,7 +164,12 @@ def draw_plot(simulated: Mapping[int, Figures], calculated: Mapping[str, float])
 
 
 def update_page(page: str, text: str) -> str:
-    """Return the page with a new text between the markers."""
+    """Return the page with a new text between the markers.
+
+    >>> page = update_page(f"one {BEGIN} old {END} two", "new")
+    >>> page.replace(BEGIN, "[").replace(END, "]").split()
+    ['one', '[', 'new', ']', 'two']
+    """
     start = page.index(BEGIN) + len(BEGIN)
     return f"{page[:start]}\n\n{text}\n\n{page[page.index(END, start) :]}"
 

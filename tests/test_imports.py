@@ -112,6 +112,7 @@ SYSTEM_NAMES = {
 MISSING_IN_SOME_BUILDS = {"os.pidfd_open", "signal.pidfd_send_signal", "os.unshare", "os.setns", "os.splice"}
 
 
+@cache
 def find_system_uses(path: Path) -> set[str]:
     """Return the modules, functions and file systems that a file uses and that differ between systems."""
     found: set[str] = set()
@@ -129,6 +130,7 @@ def find_system_uses(path: Path) -> set[str]:
     return {name for name in known if any(is_within(used, {name}) for used in found)}
 
 
+@cache
 def find_imports(path: Path) -> set[str]:
     """Return all that a file imports anywhere, also for types: `a.b` for `import a.b` and for `from a import b`."""
     found: set[str] = set()
@@ -262,10 +264,10 @@ def test_swim_knows_nothing_of_serf() -> None:
     assert [other for module in swim for other in import_graph()[module] if "detector.serf" in other] == []
 
 
-def test_the_harness_does_not_import_scripts() -> None:
-    """Scripts may import the harness. Only the test of a script imports that script."""
-    shared = [path for path in (PACKAGE.parent / "tests").rglob("*.py") if not path.name.startswith("test_")]
-    assert [path for path in shared if any(is_within(name, {"scripts"}) for name in find_imports(path))] == []
+def test_tests_do_not_import_scripts() -> None:
+    """Scripts may import the harness. The test of a script runs it as a program."""
+    paths = [path for path in (PACKAGE.parent / "tests").rglob("*.py") if "scripts" in path.read_text()]
+    assert [path for path in paths if any(is_within(name, {"scripts"}) for name in find_imports(path))] == []
 
 
 def test_only_the_system_package_uses_what_differs_between_systems() -> None:
@@ -274,6 +276,7 @@ def test_only_the_system_package_uses_what_differs_between_systems() -> None:
     assert {name: used for name, used in uses.items() if used} == {}
 
 
+@pytest.mark.slow
 def test_no_file_needs_a_function_that_some_builds_of_python_lack() -> None:
     paths = [path for folder in ("serfmp", "scripts", "tests") for path in (PACKAGE.parent / folder).rglob("*.py")]
     lacking = {*MISSING_IN_SOME_BUILDS, "os.memfd_create"}

@@ -61,7 +61,14 @@ def marker(name: str) -> str:
 
 
 def update_page(page: str, name: str, text: str) -> str:
-    """Return the page with a new text after the marker of a section. A missing marker is added at the end."""
+    """Return the page with a new text after the marker of a section. A missing marker is added at the end.
+
+    >>> page = f"one {marker('a')} two {marker('b')} three"
+    >>> for name, text in [("b", "old"), ("a", "old"), ("c", "C"), ("a", "A"), ("b", "B")]:
+    ...     page = update_page(page, name, text)
+    >>> re.sub("<!--.*?-->", "", page).split()
+    ['one', 'A', 'two', 'B', 'three', '##', 'C', 'C']
+    """
     if marker(name) not in page:
         page += f"\n## {name.replace('_', ' ').capitalize()}\n\n{marker(name)}\n"
     before, _, after = page.partition(marker(name))

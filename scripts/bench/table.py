@@ -2,6 +2,19 @@
 
 A cell collects the values of all rounds, and shows their median with minimum and maximum. A limit applies to the median
 in the first column. Infinity stands for something that did not happen in time.
+
+>>> table = Table(["ours", "peer"])
+>>> table.add("rate", "ours", 1500, 1000, 4000, at_least=2, times="peer")
+>>> table.add("rate", "peer", 800)
+>>> table.add("delay", "ours", 0.12345, at_most=1)
+>>> table.add("delay", "peer", math.inf)
+>>> print(table.to_markdown())
+|       | ours                | peer  | limit                  |
+| ----- | ------------------- | ----- | ---------------------- |
+| rate  | 1,500 (1,000–4,000) | 800   | ≥ 2 × peer, **missed** |
+| delay | 0.123               | never | ≤ 1                    |
+>>> table.missed
+['rate']
 """
 
 from __future__ import annotations

@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
 from typing import Any
 
 import pytest
 
-from scripts.settings_table import PAGE, updated_page
 from serfmp.config.declarations import Setting
 from serfmp.config.settings import SETTINGS, AgentConfig, Handlers, Tags, Texts
 from serfmp.config.source import GivenSettings
+from tests.harness.agents import ROOT
 
 
 def test_the_table_in_the_documentation_is_up_to_date() -> None:
-    assert PAGE.read_text() == updated_page(), "run: .venv/bin/python -m scripts.settings_table"
+    command = [sys.executable, "-m", "scripts.settings_table", "--check"]
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr
 
 
 def test_flags_are_unique_and_every_default_is_valid() -> None:

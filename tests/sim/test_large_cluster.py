@@ -8,15 +8,15 @@ from xml.etree import ElementTree as ET
 
 import pytest
 
-from scripts.sizing import CALCULATED, PAGE, TIMES, TRAFFIC, calculate, update_page
 from serfmp.model.members import MemberStatus
 from serfmp.sim.large_cluster import LargeCluster
 from serfmp.sim.sizing import Sizing
+from tests.harness.agents import ROOT
 
 
 def run_sizing(*words):
     command = [sys.executable, "-m", "scripts.sizing", *map(str, words)]
-    return subprocess.run(command, cwd=PAGE.parents[1], capture_output=True, text=True, check=False)
+    return subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
 
 
 def list_members(host):
@@ -68,27 +68,14 @@ def test_a_running_member_that_is_shown_as_failed_is_counted():
     assert cluster.counters["false failures"] >= len(others)
 
 
-def test_the_calculation_follows_the_formulas_of_the_page():
-    simulated = {
-        size: {name: [seconds] for name in TIMES} | {name: [1024.0] for name in TRAFFIC}
-        for size, seconds in ((100, 1.0), (1000, 2.0))
-    }
-    figures = calculate(simulated, 10_000)
-    assert figures["event"] == pytest.approx(3.0)
-    assert figures["confirmed value"] == pytest.approx(79 * 0.2)
-    assert figures["idle stream bytes"] == pytest.approx(1024 * 10 * 180 / 300)
-    assert figures["load packet bytes"] == pytest.approx(1024 * 21 / 17)
-    assert figures["lost zone"] == pytest.approx(3.0 + 1024 * 2.0 * 10 * 21 / 17 / 2**20)
-
-
 def test_the_short_form_gives_table_json_and_plot(tmp_path):
     done = run_sizing("--short", "--json", tmp_path / "figures.json", "--plot", tmp_path / "plot.svg")
     assert done.returncode == 0, done.stdout + done.stderr
     result = json.loads((tmp_path / "figures.json").read_text())
-    for name, label in (TIMES | TRAFFIC).items():
-        assert label in done.stdout
-        assert min(result["simulated"]["16"][name]) > 0, name
-        assert result["calculated"][str(CALCULATED)][name] > 0, name
+    calculated = result["calculated"]["10000"]
+    assert done.stdout.count("\n|") >= len(calculated) > 0
+    for name, figure in calculated.items():
+        assert min(figure, *result["simulated"]["16"][name]) > 0, name
     plot = ET.parse(tmp_path / "plot.svg")
     assert {"16", "10,000", "lost zone"} <= {text.text for text in plot.findall(".//{*}text")}
 
@@ -97,10 +84,3 @@ def test_the_short_form_gives_table_json_and_plot(tmp_path):
 def test_a_mistake_is_rejected_before_anything_is_simulated(words):
     done = run_sizing(*words)
     assert (done.returncode, words[0] in done.stderr.partition("error:")[2]) == (2, True), done.stderr
-
-
-def test_a_new_table_replaces_only_the_old_one():
-    page = PAGE.read_text(encoding="utf-8")
-    once = update_page(page, "first table")
-    assert update_page(once, "second table") == once.replace("first table", "second table")
-    assert [once.count(text) for text in ("\n## ", "<!--")] == [page.count(text) for text in ("\n## ", "<!--")]
