@@ -45,7 +45,7 @@ for seed in range(16):
 
 # The test of the list fails for every planted fault, because its text is gone.
 PYTEST: Final = ("-m", "pytest", "-q", "-x", "--tb=no", "-rfE", "--ignore=tests/test_planted_faults.py")
-QUICK: Final = ("-m", "quick or smoke", "--hypothesis-profile=quick", "--hypothesis-seed=0", "--timeout=30")
+QUICK: Final = ("-m", "quick or smoke", "--hypothesis-profile=quick", "--hypothesis-seed=0", "--timeout=60")
 OTHERS: Final = ("-m", "not (quick or smoke or soak or quiet)")
 NO_TESTS_SELECTED: Final = 5
 """An exit code of pytest."""
@@ -113,6 +113,15 @@ def run_python(copy: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(command, cwd=copy, env=environment, capture_output=True, text=True, check=False)
 
 
+def confirm(test: str, fault: Fault, copy: Path, selection: tuple[str, ...]) -> None:
+    """End the program unless a test passes without the fault, and fails again with it."""
+    if run_python(copy, *PYTEST, *selection, test).returncode:
+        sys.exit(f"{test} also fails without a fault; repair it first")
+    with planted(fault, copy):
+        if not run_python(copy, *PYTEST, *selection, test).returncode:
+            sys.exit(f"{test} has failed by chance; repair it, or try again when the machine is less busy")
+
+
 def find_witness(fault: Fault, copy: Path, reach: str) -> str:
     """Return the test that fails because of a fault; an empty text if the fault survives."""
     if reach == "simulator":
@@ -126,8 +135,7 @@ def find_witness(fault: Fault, copy: Path, reach: str) -> str:
         failed = re.search(r"^(?:FAILED|ERROR) ([^\s\[]+)", done.stdout, re.MULTILINE)
         if failed is None:
             sys.exit(f"pytest did not run its tests:\n{done.stdout}{done.stderr}")
-        if run_python(copy, *PYTEST, *circle[:2], failed[1]).returncode:
-            sys.exit(f"{failed[1]} also fails without a fault; repair it first")
+        confirm(failed[1], fault, copy, QUICK if QUICK[1] in circle else OTHERS)
         return failed[1]
     return ""
 
@@ -160,7 +168,7 @@ def main() -> int:
     survivors = 0
     with tempfile.TemporaryDirectory(prefix="planted-") as folder:
         copy = Path(folder, "project")
-        skipped = shutil.ignore_patterns(".git", ".venv*", ".*_cache", ".hypothesis", "__pycache__")
+        skipped = shutil.ignore_patterns(".git", ".venv*", ".*_cache", "__pycache__")
         shutil.copytree(ROOT, copy, ignore=skipped)
         (copy / ".venv").symlink_to(sys.prefix)  # for the tests that run scripts/serfmp
         for fault in faults:
