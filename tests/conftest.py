@@ -3,15 +3,17 @@
 import os
 import shutil
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Generator, Iterator
 from pathlib import Path
 
 import pytest
 from hypothesis import HealthCheck, settings
 
 from serfmp.system import BACK_END
-from tests.harness import Launcher, LoopbackAllocator, Sniffer, can_sniff
+from tests.harness import Launcher, LoopbackAllocator, NeverHeld, Sniffer, can_sniff
+from tests.harness.programs import OPTIONAL, require
 from tests.harness.tiers import ProcessGuard, is_quick
+from tests.harness.waiting import PATIENCE
 
 # No deadline per example: the machines that run this are shared, and time is not what these tests are about.
 settings.register_profile("serfmp", deadline=None, suppress_health_check=[HealthCheck.too_slow])
@@ -43,6 +45,20 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
         pytest.skip("only the Linux back end guarantees this")
     if item.get_closest_marker("root") is not None and os.geteuid() != 0:
         pytest.skip("needs root")
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_call() -> Generator[None, object, object]:
+    """Skip a test that tries to start a missing optional program. Shorten later waits after a missed deadline."""
+    try:
+        return (yield)
+    except FileNotFoundError as error:
+        if error.filename in OPTIONAL and os.environ.get("CI") != "true":
+            require(error.filename)
+        raise
+    except NeverHeld:
+        PATIENCE.is_used_up = True
+        raise
 
 
 @pytest.fixture(scope="session")

@@ -16,6 +16,7 @@ from serfmp.agent.sockets import listen_for_rpc
 from serfmp.config.addresses import sink_address
 from serfmp.errors import UserError
 from tests.harness import Launcher, LoopbackAllocator, eventually
+from tests.harness.programs import require
 
 DEADLINE_S = 60.0
 
@@ -84,6 +85,7 @@ def test_text_that_can_be_no_host_name_is_refused(host: str) -> None:
 
 def run_isolated(prefix: list[str], code: str) -> list[str]:
     """Return the words that Python prints in a network of its own."""
+    require("ip")
     command = ["unshare", "--net", "sh", "-c", 'ip link set lo up && exec "$@"', "sh", *prefix, sys.executable]
     return subprocess.check_output([*command, "-c", code], text=True, timeout=DEADLINE_S).split()
 

@@ -17,6 +17,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.harness.programs import require
 from tests.harness.waiting import NeverHeld, eventually
 
 ROOT = Path(__file__).parents[2]
@@ -41,6 +42,7 @@ class Shell:
         prepare = f"rm -rf {used}; mkdir {used}"
         command = ["sh", "-c", f"{prepare}; exec bash"]
         if os.geteuid() == 0:
+            require("ip")
             prepare = f"mkdir -p {used} && mount -t tmpfs none {used} && ip link set lo up"
             isolated = ["unshare", "--net", "--pid", "--kill-child", "--mount-proc"]
             command = [*isolated, "sh", "-c", f"{prepare} && exec bash"]

@@ -21,6 +21,7 @@ import psutil
 from tests.harness.addresses import Endpoint, LoopbackAllocator
 from tests.harness.agents import Agent
 from tests.harness.processes import kill_tree
+from tests.harness.programs import require
 
 DEADLINE_S: Final = 60.0
 _CLONE_NEWNET: Final = 0x40000000
@@ -75,6 +76,7 @@ class Directory:
 @contextlib.contextmanager
 def own_network() -> Iterator[None]:
     """Put this thread, and all that it starts, into a new network namespace that has only loopback. Needs root."""
+    require("ip")
     libc = ctypes.CDLL(None, use_errno=True)
     with Path("/proc/thread-self/ns/net").open("rb") as before:
         if libc.unshare(_CLONE_NEWNET):

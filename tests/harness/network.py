@@ -4,6 +4,7 @@ import subprocess
 from pathlib import Path
 from typing import Self
 
+from tests.harness.programs import require
 from tests.harness.waiting import eventually
 
 LIFETIME_S = 1200
@@ -16,6 +17,7 @@ class NetworkNamespace:
     """
 
     def __init__(self) -> None:
+        require("ip")
         self._holder = subprocess.Popen(["unshare", "--net", "sleep", str(LIFETIME_S)])
         self.pid = self._holder.pid
         self.prefix = ("nsenter", f"--target={self.pid}", "--net")

@@ -14,6 +14,7 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 from tests.harness.network import NetworkNamespace
+from tests.harness.programs import require
 
 ROUTER = "10.77.0.1"
 CLONE_NEWNET = 0x40000000
@@ -24,6 +25,7 @@ _numbers = itertools.count(2)
 @contextmanager
 def router() -> Iterator[None]:
     """Move this thread into a new network namespace. Threads and processes that it starts meanwhile are in it, too."""
+    require("ip")
     with Path("/proc/thread-self/ns/net").open("rb") as home:
         _call("unshare", CLONE_NEWNET)
         try:

@@ -2,7 +2,7 @@ import itertools
 
 import pytest
 
-from tests.harness import NeverHeld, StoppedHolding, eventually, holds_throughout
+from tests.harness import NeverHeld, StoppedHolding, eventually, holds_throughout, waiting
 
 
 def test_eventually_returns_the_first_true_value() -> None:
@@ -27,3 +27,10 @@ def test_holds_throughout_fails_at_the_first_false_value() -> None:
     values = itertools.chain([True, True, False], itertools.repeat(True))
     with pytest.raises(StoppedHolding, match="the weather"):
         holds_throughout(lambda: next(values), 10, "the weather", interval_s=0)
+
+
+def test_after_a_missed_deadline_later_waits_are_short_and_say_why(monkeypatch) -> None:
+    monkeypatch.setattr(waiting, "SHORT_DEADLINE_S", 0.0)
+    monkeypatch.setattr(waiting.PATIENCE, "is_used_up", True)
+    with pytest.raises(NeverHeld, match=r"not within 0 s: spring \(not 5 s, because an earlier test"):
+        eventually(lambda: 0, 5, "spring")

@@ -1,6 +1,7 @@
 """Waits for conditions. Tests use these functions instead of `sleep`.
 
-A wait ends as soon as its condition holds, so a long deadline costs time only if the test fails.
+A wait ends as soon as its condition holds, so a long deadline costs time only if the test fails. One fault often fails
+many tests, so only the first of them gets its whole deadline (`PATIENCE`).
 """
 
 import time
@@ -11,6 +12,21 @@ T = TypeVar("T")
 
 INTERVAL_S = 0.02
 """Seconds between two checks of a condition."""
+
+SHORT_DEADLINE_S = 15.0
+"""Maximum seconds of a wait once a test has failed by its deadline."""
+
+
+class Patience:
+    """Whether a test of this process has failed by its deadline.
+
+    Deadlines are long, so that a busy machine fails no test. Once the run has failed anyway, they need not be.
+    """
+
+    is_used_up = False
+
+
+PATIENCE = Patience()
 
 
 class NeverHeld(AssertionError):  # noqa: N818  reads as what happened
@@ -33,6 +49,9 @@ def eventually(
 
     Exceptions of the types `ignoring` count as "not yet". Raise `NeverHeld` with `what` and the last value.
     """
+    if PATIENCE.is_used_up and deadline_s > SHORT_DEADLINE_S:
+        what += f" (not {deadline_s:g} s, because an earlier test has missed its deadline; repair that one first)"
+        deadline_s = SHORT_DEADLINE_S
     deadline = time.monotonic() + deadline_s
     while True:
         try:
