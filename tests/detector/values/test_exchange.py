@@ -3,7 +3,6 @@
 from serfmp.detector.effects import OpenStream, SendPacket
 from serfmp.detector.values.exchange import DIGEST_PERIOD
 from serfmp.model.requests import SetValueRequest
-from serfmp.model.values import VALUE_LIMIT
 from serfmp.values.limits import VALUE_LIMIT
 from serfmp.wire.messages import MessageType, User
 from serfmp.wire.stream import decode_stream_message
