@@ -28,11 +28,20 @@ ROOT: Final = Path(__file__).resolve().parents[1]
 LIST: Final = ROOT / "scripts/planted_faults.toml"
 
 REACHES: Final = {
-    "near": "the quick tests in the folder that mirrors the module",
+    "near": "the tests in the file and the folder that mirror the module",
     "quick": "the quick tier",
     "all": "all tests that scripts/test runs beside each other (default)",
     "simulator": "calm runs and random histories, for the faults of the failure detector",
 }
+
+TESTED_ELSEWHERE: Final = {
+    "events/executors/python": "tests/handlers/test_hosts.py",
+    "events/values/runs": "tests/events/test_value_handlers.py",
+    "handlers/host": "tests/handlers/test_hosts.py",
+    "handlers/inspector": "tests/handlers/test_inspection.py",
+    "handlers/loading": "tests/handlers/test_hosts.py",
+}
+"""The nearest tests of modules that need a whole agent, and that no file mirrors."""
 
 SIMULATE: Final = """
 from serfmp.sim.calm import CalmRun
@@ -73,11 +82,11 @@ def read_faults() -> list[Fault]:
 def find_circles(fault: Fault, copy: Path, reach: str) -> Iterator[list[str]]:
     """Yield the arguments for each run of pytest, the nearest tests first."""
     module = Path("tests", fault.module)
-    folder, mirror = str(module.parent), str(module.with_name(f"test_{module.name}.py"))
-    near = [path for path in (mirror, folder) if (copy / path).exists()]
+    mirror = TESTED_ELSEWHERE.get(fault.module, str(module.with_name(f"test_{module.name}.py")))
+    near = [path for path in (mirror, str(module.parent)) if (copy / path).exists()]
     for path in near:
         yield [*QUICK, path]
-    if reach == "all":
+    if reach != "quick":
         for path in near:
             yield [*OTHERS, path]
     if reach != "near":
