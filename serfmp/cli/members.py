@@ -76,6 +76,11 @@ def run(
     if watch:
         _watch(rpc, name, status, tags, form, detailed)
         return
+    if "|" in "".join([name, status, *tags.values()]):
+        from serfmp.text.filters import find_bare_alternatives
+
+        for text in find_bare_alternatives(name, status, tags):
+            complain(visible(f"Warning: {text}"))
     with connected(rpc) as client, explained("Error retrieving members"):
         request: Call[list[MemberRow]] = CommandCall("members-filtered", tags, status, name, make=make_member_rows)
         found = client.do(request)
@@ -134,11 +139,11 @@ def _watch(rpc: RpcOptions, name: str, status: str, tags: dict[str, str], form: 
 
 
 def _selector(name: str, status: str, tags: Mapping[str, str]) -> Callable[[Member], bool]:
-    """Return a function that selects the same members as the agent does. Raise `UserError` for invalid expressions."""
-    from serfmp.text.filters import member_filter
+    """Return a function that selects members by whole values. Raise `UserError` for invalid expressions."""
+    from serfmp.text.filters import whole_filter
 
-    by_field = {field: member_filter(text) for field, text in (("name", name), ("status", status)) if text}
-    by_tag = {key: member_filter(text) for key, text in tags.items()}
+    by_field = {field: whole_filter(text) for field, text in (("name", name), ("status", status)) if text}
+    by_tag = {key: whole_filter(text) for key, text in tags.items()}
     return lambda member: (
         all(found.matches(getattr(member, field)) for field, found in by_field.items())
         and all(found.matches(member.tags.get(key, "")) for key, found in by_tag.items())

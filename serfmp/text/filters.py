@@ -3,12 +3,14 @@
 Serf uses Go's `regexp`, which has the syntax of RE2. The two differ for values that are not UTF-8: Go reads each such
 byte as the character U+FFFD, so that `.` and `[^a]` match it, while in RE2 it matches nothing.
 
-A filter of a query is searched anywhere in the value. A filter of `members` stands between `^` and `$`.
+A filter of a query is searched anywhere in the value. A filter of `members` stands between `^` and `$`. Filters of
+features that Serf lacks must match the whole value.
 """
 
 from __future__ import annotations
 
 import re
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from typing import Final
 
@@ -16,6 +18,9 @@ from serfmp.errors import UserError
 
 _NOT_UTF8: Final = r"[\ud800-\udfff]"
 """Our texts carry bytes that are not UTF-8 as surrogates."""
+
+_PIECE: Final = r"(?s)\\Q.*?(?:\\E|\Z)|\\.|\[\^?\]?(?:\[:\^?[a-z]+:\]|\\.|[^\]\\])*+\]|."
+"""A part of an expression: quoted text, an escape, a class of characters, or any other character."""
 
 
 class FilterError(UserError):
@@ -70,6 +75,40 @@ def member_filter(expression: str) -> Filter:
         return Filter(expression, anchored=True)
     except FilterError as error:
         raise UserError(f"Failed to compile regex '{expression}': {error}") from None
+
+
+def whole_filter(expression: str) -> Filter:
+    """Return a filter for whole values: `web|db` does not match `mongodb`. Raise `UserError` if it is invalid."""
+    like_serf = member_filter(expression)
+    if len(_split_alternatives(expression)) > 1:
+        with suppress(FilterError):  # `*a|b` is valid only directly after `^`
+            return Filter(f"(?:{expression})", anchored=True)
+    return like_serf
+
+
+def find_bare_alternatives(name: str, status: str, tags: Mapping[str, str]) -> Iterator[str]:
+    """Yield a warning for each filter of `members` that matches parts of values, because of a `|` outside of `()`."""
+    given = [("-name=", name), ("-status=", status), *((f"-tag {key}=", text) for key, text in tags.items())]
+    for flag, expression in given:
+        parts = _split_alternatives(f"^{expression}$")
+        is_anchored = all(part.startswith("^") and part.endswith("$") for part in parts)
+        # No status is a part of another one.
+        names_statuses = flag == "-status=" and set(expression.split("|")) <= {"alive", "leaving", "left", "failed"}
+        if not is_anchored and not names_statuses:
+            meaning = "also selects values that only begin or end like that, as in Serf"
+            yield f"{flag}{expression} {meaning}; to match the whole value, write {flag}'({expression})'"
+
+
+def _split_alternatives(expression: str) -> list[str]:
+    """Return the parts of an expression between those `|` that stand outside of all parentheses."""
+    parts, depth = [""], 0
+    for piece in re.findall(_PIECE, expression):
+        if piece == "|" and depth == 0:
+            parts.append("")
+        else:
+            parts[-1] += piece
+            depth += {"(": 1, ")": -1}.get(piece, 0)
+    return parts
 
 
 def free_unused() -> None:

@@ -17,7 +17,7 @@ def test_each_change_is_one_line_also_after_the_agent_was_restarted(launch: Laun
     options = launch.options("alpha")
     alpha: Agent = getattr(launch, kind)("alpha", bind=options.bind, rpc=options.rpc)
     command = [sys.executable, "-m", "serfmp", "members", "-watch", "-format=json", f"-rpc-addr={options.rpc}"]
-    watch = subprocess.Popen([*command, "-tag=role=(web|)"], stdout=subprocess.PIPE, text=True)
+    watch = subprocess.Popen([*command, "-tag=role=web|d|"], stdout=subprocess.PIPE, text=True)
     try:
         assert watch.stdout is not None
 

@@ -7,7 +7,7 @@ import os
 import pytest
 
 from serfmp.client import Client
-from serfmp.text.filters import Filter, FilterError
+from serfmp.text.filters import Filter, FilterError, find_bare_alternatives, whole_filter
 from tests.harness import needs_serf
 
 VALUES = {
@@ -67,3 +67,27 @@ def test_agents_select_the_same_members_and_nodes(launch, kind):
         for (tag, expression, expected), query in zip(CASES, queries, strict=True):
             assert bool(list(query)) is expected, ("query", tag, expression)
             assert bool(client.members_filtered(tags={tag: expression})) is expected, ("members", tag, expression)
+
+
+@pytest.mark.parametrize(
+    ("expression", "selected", "warns"),
+    [
+        ("web|db", ["web", "db"], True),
+        ("^web|db$", ["web", "db"], True),
+        ("(?i)WEB|d[b|]", ["web", "db"], True),
+        ("[(]|web", ["web"], True),
+        (r"\(|db", ["db"], True),
+        ("^web$|^db$", ["web", "db"], False),
+        ("(web|db)", ["web", "db"], False),
+        ("a[]|]b", ["a|b"], False),
+        ("a[[:alpha:]|]b", ["a|b"], False),
+        (r"a\|b", ["a|b"], False),
+        (r"\Qa|b\E", ["a|b"], False),
+        ("*db", ["db", "mongodb"], False),
+    ],
+)
+def test_alternatives_match_whole_values_and_members_warns_where_they_do_not(
+    expression: str, selected: list[str], warns: bool
+) -> None:
+    assert list(filter(whole_filter(expression).matches, ["web", "web-canary", "db", "mongodb", "a|b"])) == selected
+    assert len(list(find_bare_alternatives(expression, "alive|failed", {"role": expression}))) == 2 * warns

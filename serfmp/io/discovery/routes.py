@@ -255,10 +255,10 @@ def _matcher(expression: str) -> Callable[[str], bool]:
     """Return a function that says whether a whole text matches. Without an expression, all do."""
     if not expression:
         return lambda _text: True
-    from serfmp.text.filters import free_unused, member_filter  # RE2 takes 2 MB, and most clients do not filter
+    from serfmp.text.filters import free_unused, whole_filter  # RE2 takes 2 MB, and most clients do not filter
 
     try:
-        matches = member_filter(expression).matches
+        matches = whole_filter(expression).matches
     except UserError as error:
         raise RequestError(400, visible(str(error))) from None
     free_unused()

@@ -105,6 +105,7 @@ def test_filters_select_instances(directory):
     assert list_nodes(directory, "/services/web?tag=role=w.b") == ["web1"]
     assert list_nodes(directory, "/services/web?tag=role=") == ["web2"]
     assert list_nodes(directory, "/services/web?tag=role=we") == []
+    assert list_nodes(directory, "/services/web?tag=role=we|eb") == []
     eventually(lambda: directory.get("/services/db?near").json()["services"][0]["rtt"], DEADLINE_S, "a distance")
 
 
