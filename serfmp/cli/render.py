@@ -61,6 +61,12 @@ HELD_CODE: Final = 3
     default="",
     help="Maximum time for which files stay as they are while the agent has not joined.",
 )
+@click.option(
+    "-line-ends",
+    metavar="keep",
+    default="",
+    help="Line ends of the files: lf, crlf, or keep for those of the template.",
+)
 @rpc_options
 def run(
     rpc: RpcOptions,
@@ -71,6 +77,7 @@ def run(
     dry_run: bool,
     wait: str,
     join_timeout: str,
+    line_ends: str,
 ) -> int:
     """Write configuration files from Jinja templates and the members, services and values of the cluster, and reload
     the programs that read them. Runs until interrupted; SIGHUP reads templates and settings again.
@@ -82,7 +89,9 @@ def run(
     from serfmp.render.plan import HeldError, require_evidence
     from serfmp.render.renderer import Mode, Renderer
 
-    read_templates = partial(_read_templates, template, config, wait, join_timeout)
+    read_templates = partial(
+        _read_templates, template, config, wait=wait, join_timeout=join_timeout, line_ends=line_ends
+    )
     with closing(MemberWatch(lambda: connect(rpc))) as watch:
         renderer = Renderer(read_templates, FollowedCluster(watch, _log), _log)
         if is_single:
@@ -104,7 +113,7 @@ def run(
         return 0 if not errors else HELD_CODE if all(isinstance(error, HeldError) for error in errors) else 1
 
 
-def _read_templates(texts: tuple[str, ...], config: str, wait: str, join_timeout: str) -> list[Template]:
+def _read_templates(texts: tuple[str, ...], config: str, **flags: str) -> list[Template]:
     from msgspec.structs import replace
 
     from serfmp.config.template import CHECKS
@@ -114,7 +123,7 @@ def _read_templates(texts: tuple[str, ...], config: str, wait: str, join_timeout
     found += read_templates(config, partial(_log, "WARN")) if config else []
     if not found:
         raise UserError("Nothing to render: give -template or -config")
-    for name, text in (("wait", wait), ("join_timeout", join_timeout)):
+    for name, text in flags.items():
         if text:
             try:
                 value = CHECKS[name](text)

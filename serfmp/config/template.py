@@ -2,6 +2,7 @@
 
 import re
 from collections.abc import Mapping
+from enum import StrEnum
 from typing import Annotated, Final
 
 import msgspec
@@ -11,6 +12,7 @@ from serfmp.text.durations import parse_duration
 from serfmp.text.objects import (
     Option,
     build,
+    choice,
     describe,
     read_flag,
     read_object,
@@ -25,10 +27,23 @@ WAIT: Final = (0.25, 5.0)
 
 LOAD_ID: Final = "SERFMP_LOAD_ID"
 AGENT_NICE: Final = "SERFMP_AGENT_NICE"
-"""Variables with which the agent starts a renderer: `AgentConfig.load_id`, and its own nice value."""
+AGENT_WITHHOLDS: Final = "SERFMP_AGENT_WITHHOLDS"
+"""Variables with which the agent starts a renderer: `AgentConfig.load_id`, its own nice value, and a text that is not
+empty if it has `withhold_secrets`."""
+
+FILE_POLL: Final = 2.0
+"""Seconds between two looks at whether the rendered files still exist."""
 
 RETRY_LIMIT: Final = 60.0
 """Maximum seconds between two attempts to bring a file up to date."""
+
+
+class LineEnds(StrEnum):
+    """What the line ends of a template become in its file."""
+
+    KEEP = "keep"
+    LF = "lf"
+    CRLF = "crlf"
 
 
 def parse_wait(text: str) -> tuple[float, float]:
@@ -81,6 +96,10 @@ class Template(msgspec.Struct, frozen=True):
     """Number of alive members, including the agent, below which the file stays as it is."""
     join_timeout: Annotated[float, Option(read_seconds)] = 600.0
     """Maximum time for which the file stays as it is while the agent has not joined its cluster."""
+    line_ends: Annotated[LineEnds | None, Option(choice(LineEnds))] = None
+    """None: they are kept, with a warning unless they are LF. Version 0.1.0 wrote LF, and 0.2.0 kept them."""
+    withhold_secrets: Annotated[bool, Option(read_flag)] = False
+    """Whether check and reload lack `SERF_RPC_AUTH`, which a daemon that they start would keep."""
 
 
 CHECKS: Final = readers(Template)

@@ -9,15 +9,15 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Final
 
-from serfmp.config.template import AGENT_NICE, LOAD_ID
+from serfmp.config.template import AGENT_NICE, AGENT_WITHHOLDS, LOAD_ID
 from serfmp.render.plan import ShellCommand
 from serfmp.system.scripts import start_detached, take_exit
 
 OUTPUT_LIMIT: Final = 2000
 """Maximum number of bytes that an error quotes from the output of a command."""
 
-WITHHELD: Final = frozenset({"SERF_RPC_AUTH", AGENT_NICE, LOAD_ID})
-"""Variables that commands do not get, because a daemon that they start would keep them."""
+_FOR_RENDERER: Final = frozenset({AGENT_NICE, AGENT_WITHHOLDS, LOAD_ID})
+"""Variables that commands do not get, because a renderer that they start would take itself for a handler."""
 
 
 class RunningCommand:
@@ -31,7 +31,9 @@ class RunningCommand:
         self._command = command
         self.deadline = time.monotonic() + command.timeout
         self._output = tempfile.TemporaryFile(buffering=0)  # noqa: SIM115  `end` closes it
-        environment = {name: value for name, value in os.environ.items() if name not in WITHHELD}
+        environment = {name: value for name, value in os.environ.items() if name not in _FOR_RENDERER}
+        withholds = command.withholds_token or os.environ.get(AGENT_WITHHOLDS)
+        self._lacks_token = bool(withholds and environment.pop("SERF_RPC_AUTH", ""))
         nice = int(text) if (text := os.environ.get(AGENT_NICE, "")).removeprefix("-").isdecimal() else None
         self.group = start_detached(command.text, command.path, environment, self._output.fileno(), nice, wake)
         self.pid = self.group.pid
@@ -49,6 +51,8 @@ class RunningCommand:
             failure = f"did not end within {self._command.timeout:g} s"
         else:
             failure = f"failed with exit code {code}" if code > 0 else f"was killed by signal {-code}"
+        if self._lacks_token and "Authentication required" in text:
+            text += "\nThe command gets no SERF_RPC_AUTH, because withhold_secrets is set"
         return f"{failure} ({self._command.text.strip()})" + (f":\n{text}" if text else "")
 
 

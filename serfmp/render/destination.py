@@ -129,6 +129,11 @@ class Destination:
         with _explained("write" if not template.owner else f"write with the owner {template.owner}", self.path):
             os.close(replace_file(self.path, content, mode=template.mode, uid=uid, gid=gid, default_mode=NEW_MODE))
 
+    def remove(self) -> None:
+        """Remove the file, but not a link that leads to it."""
+        with _explained("remove", self.path), containing_directory(self.path) as (directory, name):
+            os.unlink(name, dir_fd=directory)
+
     def back_up(self, content: bytes, template: Template) -> None:
         """Write `NAME.bak`."""
         self._write_beside(f"{Path(self.path).resolve()}.bak", content, template)

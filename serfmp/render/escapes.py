@@ -14,7 +14,7 @@ import ipaddress
 import json
 import re
 import shlex
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from functools import lru_cache
 from typing import Final
 
@@ -50,12 +50,12 @@ def shell(value: object) -> str:
 
 def to_json(value: object) -> str:
     """Return JSON, with everything but ASCII escaped."""
-    return json.dumps(value, sort_keys=True, default=_plain)
+    return json.dumps(value, sort_keys=True, default=to_plain)
 
 
 def to_yaml(value: object) -> str:
     """Return YAML on one line. Bytes that are not UTF-8 become U+FFFD, because YAML cannot carry them."""
-    text = json.dumps(value, sort_keys=True, default=_plain, ensure_ascii=False)
+    text = json.dumps(value, sort_keys=True, default=to_plain, ensure_ascii=False)
     text = _NOT_UNICODE.sub("\ufffd", text)
     return _NOT_YAML.sub(lambda found: f"\\u{ord(found[0]):04x}", text)
 
@@ -109,8 +109,10 @@ def _is_address(text: str) -> bool:
     return "%" not in text
 
 
-def _plain(value: object) -> dict[str, object]:
-    """Return the fields of a member by name; other types are errors."""
-    if not isinstance(value, Struct):
-        raise TypeError(f"{type(value).__name__} cannot be written as JSON")
-    return structs.asdict(value)
+def to_plain(value: object) -> object:
+    """Return a member as a map, and other collections as lists, for JSON. Other types are errors."""
+    if isinstance(value, Struct):
+        return structs.asdict(value)
+    if isinstance(value, Iterable):
+        return list(value)  # an undefined value raises its own error here
+    raise TypeError(f"{type(value).__name__} cannot be written as JSON")

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Iterable, Mapping
-from typing import Final
+from contextvars import ContextVar
+from typing import Any, Final, TypeVar
 
 import msgspec
 
@@ -18,44 +19,58 @@ STATUSES: Final = ("alive", "leaving", "left", "failed", "none")
 RoundTrip = Callable[[str], float | None]
 """Returns the estimated round trip to a member in seconds, or None."""
 
+warn_of_status: Final[ContextVar[Callable[[str], None]]] = ContextVar("warn_of_status")
+"""Called when the template that is being rendered compares a status with an unknown word."""
 
-class TextMap(dict[str, str]):
-    """Tags, retained values or environment variables: `map.NAME` is always an entry, never a method."""
+_Value = TypeVar("_Value")
+
+
+class EntryMap(dict[str, _Value]):
+    """A map whose keys come from the network: `map.NAME` is always an entry, and only `map.NAME()` a method."""
+
+
+class TextMap(EntryMap[str]):
+    """Tags, retained values or environment variables. Templates cannot change them."""
+
+
+def _describe_unknown_status(text: str) -> str:
+    return f"unknown status '{text}'{suggestion(text, STATUSES)}; known are {', '.join(STATUSES[:-1])}"
 
 
 def require_status(text: str) -> None:
     """Raise `UserError` unless this is a status: a typo must not look like "no such members"."""
     if text not in STATUSES:
-        raise UserError(f"unknown status '{text}'{suggestion(text, STATUSES)}; known are {', '.join(STATUSES[:-1])}")
+        raise UserError(_describe_unknown_status(text))
 
 
 class StatusText(str):
-    """The status of a member. Comparing it with an unknown status is an error."""
+    """The status of a member. Comparing it with another word only warns: `not in ['failed', 'dead']` is harmless."""
 
     __slots__ = ()
     __hash__ = str.__hash__
-    _require = staticmethod(require_status)
+
+    def _check(self, word: str) -> None:
+        if word not in STATUSES and (warn := warn_of_status.get(None)):
+            warn(_describe_unknown_status(word))
 
     def __eq__(self, other: object) -> bool:
         if type(other) is str and other:
-            self._require(other)
-        return str.__eq__(self, other) is True
+            self._check(other)
+        return str.__eq__(self, other)
 
     def __ne__(self, other: object) -> bool:
         return not self == other
-
-
-def _require_state(text: str) -> None:
-    states = [str(state) for state in ServiceState]
-    if text not in states:
-        raise UserError(f"unknown state '{text}'{suggestion(text, states)}; known are {', '.join(states)}")
 
 
 class StateText(StatusText):
     """The state of an instance. Comparing it with an unknown state is an error."""
 
     __slots__ = ()
-    _require = staticmethod(_require_state)
+
+    def _check(self, word: str) -> None:
+        states = [str(state) for state in ServiceState]
+        if word not in states:
+            raise UserError(f"unknown state '{word}'{suggestion(word, states)}; known are {', '.join(states)}")
 
 
 class Node(msgspec.Struct, frozen=True):
@@ -78,13 +93,17 @@ class ServiceNode(Node, frozen=True):
     """The same as `name`, as in the JSON of `serfmp services`."""
 
 
-class ServiceMap(dict[str, list[ServiceNode]]):
+class ServiceMap(EntryMap[list[ServiceNode]]):
     """Instances by service. A service that no member offers has none, so that its last instance can leave a file."""
 
     def __missing__(self, name: str) -> list[ServiceNode]:
         if not is_service_name(str(name)):
             raise UserError(f"'{name}' is not the name of a service, which has {NAME_RULE}")
         return []
+
+    def get(self, name: str, default: Any = None) -> Any:
+        """Return the instances of a service. Without any, return the default or an empty list, but never None."""
+        return self[name] if name in self or default is None else default
 
 
 def find_services(nodes: Iterable[Node]) -> ServiceMap:
@@ -116,7 +135,7 @@ def passing(instances: Iterable[object]) -> list[ServiceNode]:
 def from_json(text: object) -> object:
     """Return the value that a JSON text stands for."""
     try:
-        return json.loads(str(text).removeprefix("\ufeff"))  # editors on Windows begin a file with it
+        return json.loads(str(text).removeprefix("\ufeff"), object_hook=EntryMap)  # editors on Windows write the mark
     except ValueError as error:
         raise UserError(f"from_json: the text is not JSON: {error}") from None
 
@@ -181,3 +200,14 @@ def labeled(nodes: Iterable[Node], kind: str, taken: Iterable[str] = ()) -> list
         used.add(label)
         labels[node.name] = label
     return [(labels[node.name], node) for _, node in pairs]
+
+
+FILTERS: Final[Mapping[str, Callable[..., object]]] = {
+    "alive": alive,
+    "from_json": from_json,
+    "group_by_tag": group_by_tag,
+    "labeled": labeled,
+    "passing": passing,
+    "where": where,
+}
+"""The filters by their names in templates, except `by_rtt`, which needs an agent."""

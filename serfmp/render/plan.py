@@ -1,7 +1,7 @@
 """The core of the renderer: when files are rendered, and what is written and run then. It does no I/O of its own.
 
 Templates with the same reload command form a *group*. Its `Schedule` says when to try, and `change` is one attempt:
-render all files, check them, write them, reload once, and restore them if that fails. Two rules hold:
+render all files, check and write them, reload once, and restore them if that fails. Two rules hold:
 
 1. A member leaves a file only on evidence. A restarted agent knows no members until it has joined, so the `Memory` of
    each file has the members with which it was made. `require_evidence` compares them with those of the agent.
@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Generator, Mapping, Sequence
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
 from random import Random
 from typing import Final, NamedTuple, Protocol
 
@@ -31,6 +31,9 @@ RETRY: Final = 1.0
 PARTIAL_WAIT: Final = 60.0
 """Maximum seconds to wait for missing members if the agent has joined others. Their next reconnect is due by then."""
 
+NEW_AGENT_WAIT: Final = 10.0
+"""Seconds after the start of an agent without seeds in which a script may be about to join it to its cluster."""
+
 SAME_START: Final = 0.1
 """Seconds by which two measurements of the start of one agent may differ."""
 
@@ -47,6 +50,8 @@ class View(NamedTuple):
     """Whether the agent has yet to exchange state with its cluster. None for an agent of Serf."""
     kept: frozenset[str] = frozenset()
     """The members that are not alive, but whose instances are in last lists."""
+    is_unattended: bool = False
+    """Whether the renderer starts with the agent, instead of being run once by a user or a script."""
 
     @property
     def has_joined(self) -> bool:
@@ -77,6 +82,7 @@ class ShellCommand(NamedTuple):
     text: str
     timeout: float
     path: str = ""
+    withholds_token: bool = False
 
 
 class HeldError(UserError):
@@ -100,6 +106,9 @@ class File(Protocol):
 
     def write(self, content: bytes, template: Template) -> None:
         """Replace the file."""
+
+    def remove(self) -> None:
+        """Remove the file."""
 
     def back_up(self, content: bytes, template: Template) -> None:
         """Keep this former content beside the file."""
@@ -183,6 +192,11 @@ def require_evidence(item: Draft, view: View) -> None:
     is_alone = len(view.statuses) < 2
     if memory.members is None:
         shrinks = item.new.count(b"\n") < item.old.count(b"\n")
+        wait = min(NEW_AGENT_WAIT, template.join_timeout)
+        is_new = view.is_unattended and view.is_joining is False and view.now < view.started + wait
+        if is_new and is_alone and (shrinks or len(item.new) < len(item.old)):
+            reason = "it would shrink, and the agent has just started and may be about to join a cluster"
+            raise HeldError(f"{item.file.path} stays as it is for up to {wait:g}s: {reason}")
         is_doubtful = item.new != item.old and (is_alone and shrinks if view.is_joining is None else view.is_joining)
     else:
         missing, known = len(memory.members - view.statuses.keys()), len(memory.members)
@@ -219,16 +233,14 @@ def change(drafts: Sequence[Draft], view: View) -> Generator[ShellCommand, str, 
             item.file.remember(replace(memory, held_since=memory.held_since or view.now, joined_at=joined_at))
             raise
     changed = [item for item in drafts if item.new != item.old]
-    for item in changed:
-        if item.template.check:
-            with item.file.stage(item.new, item.template) as path:
-                if failure := (yield ShellCommand(item.template.check, item.template.check_timeout, path)):
-                    raise UserError(f"{item.file.path} is unchanged: the check of the new file {failure}")
     members = frozenset(name for name, status in view.statuses.items() if status == "alive" and name != view.own)
     members |= view.kept
-    reload = ShellCommand(drafts[0].template.reload, max(item.template.reload_timeout for item in drafts))
+    timeout = max(item.template.reload_timeout for item in drafts)
+    withholds_token = any(item.template.withhold_secrets for item in drafts)
+    reload = ShellCommand(drafts[0].template.reload, timeout, withholds_token=withholds_token)
     must_reload = bool(reload.text and (changed or any(item.file.memory.is_owed for item in drafts)))
-    _write(changed, members, is_owed=must_reload)
+    if changed or must_reload:  # a killed renderer may have left files that it had not checked together
+        yield from _Installation(members, is_owed=must_reload).run(drafts)
     if must_reload and (failure := (yield reload)):
         yield from _undo(drafts, reload, failure)
     for item in drafts:
@@ -242,18 +254,95 @@ def change(drafts: Sequence[Draft], view: View) -> Generator[ShellCommand, str, 
     return must_reload
 
 
-def _write(changed: Sequence[Draft], members: frozenset[str], is_owed: bool) -> None:
-    """Write all files or none. Until the attempt has succeeded, a file may have the old members or the new ones."""
-    for number, item in enumerate(changed):
-        memory = item.file.memory
-        both = members if item.old is None else None if memory.members is None else memory.members | members
+class _Installation:
+    """Checks and writes the files of a group: all of them, or none.
+
+    A check finds the other files of its group at their destinations, as haproxy finds a map. So they are written before
+    it runs, and taken back if it fails. The service does not read them until its reload.
+    """
+
+    def __init__(self, members: frozenset[str], *, is_owed: bool) -> None:
+        self._members = members
+        self._is_owed = is_owed
+        self._written: list[tuple[Draft, Memory]] = []
+        """The written files, each with its former memory."""
+        self._results: dict[str, str] = {}
+        """By path, the checks that have seen the other files as they are now: why each failed, or an empty text."""
+
+    def run(self, drafts: Sequence[Draft]) -> Generator[ShellCommand, str, None]:
+        """Yield the checks. Raise `UserError` if one of them fails, or a file cannot be written."""
         try:
-            item.file.remember(replace(memory, is_owed=is_owed, serial=item.serial, members=both))
-            item.file.write(item.new, item.template)
+            yield from self._check_and_write(drafts)
         except UserError:
-            _restore(changed[:number])
-            item.file.remember(memory)
+            self._take_back()
             raise
+        except GeneratorExit:  # the renderer stops during a check
+            with suppress(UserError):
+                self._take_back()
+            raise
+
+    def _check_and_write(self, drafts: Sequence[Draft]) -> Generator[ShellCommand, str, None]:
+        changed = [item for item in drafts if item.new != item.old]
+        for item in changed:
+            if not item.template.check:
+                self._write(item)
+        # As far as possible, a file reaches its destination only after its own check.
+        refused = []
+        for item in changed:
+            if not item.template.check:
+                continue
+            if (yield from self._check(item)):
+                refused.append(item)
+            else:
+                self._write(item)
+        if len(refused) == 1:
+            yield from self._require_check(refused[0])  # it may have lacked a file that came after it
+        for item in refused:  # several may need each other, as a frontend and its renamed backend do
+            self._write(item)
+        # This includes unchanged files: a wrong map makes haproxy refuse its unchanged configuration.
+        for item in drafts:
+            if item.template.check:
+                yield from self._require_check(item)
+
+    def _check(self, item: Draft) -> Generator[ShellCommand, str, str]:
+        """Return why the check of a file fails, or an empty text. It runs again only if another file has changed."""
+        template, results = item.template, self._results
+        if item.file.path not in results:
+            with item.file.stage(item.new, template) as path:
+                command = ShellCommand(template.check, template.check_timeout, path, template.withhold_secrets)
+                results[item.file.path] = yield command
+        return results[item.file.path]
+
+    def _require_check(self, item: Draft) -> Generator[ShellCommand, str, None]:
+        if failure := (yield from self._check(item)):
+            subject = (
+                "its check with the new files of its service" if item.new == item.old else "the check of the new file"
+            )
+            raise UserError(f"{item.file.path} is unchanged: {subject} {failure}")
+
+    def _write(self, item: Draft) -> None:
+        """Write a file. Until the attempt has succeeded, it may have the old members or the new ones."""
+        file, memory = item.file, item.file.memory
+        if item.old is None:
+            members: frozenset[str] | None = self._members
+        else:
+            members = None if memory.members is None else memory.members | self._members
+        file.remember(replace(memory, is_owed=self._is_owed, serial=item.serial, members=members))
+        try:
+            file.write(item.new, item.template)
+        except UserError:
+            file.remember(memory)
+            raise
+        self._written.append((item, memory))
+        self._results = {path: failure for path, failure in self._results.items() if path == file.path}
+
+    def _take_back(self) -> None:
+        for item, memory in self._written:
+            if item.old is None:
+                item.file.remove()
+            else:
+                item.file.write(item.old, item.template)
+            item.file.remember(memory)
 
 
 def _restore(drafts: Sequence[Draft]) -> list[Draft]:

@@ -22,7 +22,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from serfmp.client import ClientError
-from serfmp.config.template import LOAD_ID, Template
+from serfmp.config.template import FILE_POLL, LOAD_ID, Template
 from serfmp.errors import UserError
 from serfmp.render.cluster import FollowedCluster, describe_changes
 from serfmp.render.commands import RunningCommand, collect_exits
@@ -74,6 +74,12 @@ class _Group:
         self.error: UserError | None = None
         self.shown: dict[str, str] | None = None
         """Statuses of the members in the last attempt that succeeded."""
+        self.present: set[str] = set()
+        """Paths of the files that existed after that attempt. A reload may have moved one away on purpose."""
+
+    def find_present(self) -> set[str]:
+        """Return the paths of the files that exist."""
+        return {file.path for file in self.files if os.path.exists(file.path)}  # noqa: PTH110  Path.exists may raise
 
 
 class Renderer:
@@ -86,7 +92,8 @@ class Renderer:
         self._files: dict[str, Destination] = {}
         self._groups = self._make_groups(is_strict=False)
         self._running: list[_Group] = []
-        self._mode = Mode.FOLLOW
+        self._mode = Mode.ONCE
+        self._next_file_poll = math.inf
         self._began = time.monotonic()
         self._errors: list[UserError] = []
         """Errors with which the groups of a single run have ended."""
@@ -107,13 +114,17 @@ class Renderer:
             if real in seen:
                 raise UserError(f"two templates have the destination {real}")
             seen.add(real)
-            source = Source(template.source, self._cluster.round_trip_s, partial(self._log, "WARN"))
+            source = self._read_source(template)
             if is_strict and source.error is not None:
                 raise source.error
             path = str(Path(template.destination).absolute())
             file = self._files.setdefault(path, Destination(path))
             groups.setdefault(template.reload.strip() or file, []).append((template, source, file))
         return [_Group(parts) for parts in groups.values()]
+
+    def _read_source(self, template: Template, texts: dict[str, str] | None = None) -> Source:
+        warn = partial(self._log, "WARN")
+        return Source(template.source, self._cluster.round_trip_s, warn, texts, template.line_ends)
 
     def _draft(self, group: _Group, *, locks: bool = True) -> tuple[list[Draft], View]:
         """Render the files of a group. Raise `UserError` or `ClientError`."""
@@ -123,6 +134,7 @@ class Renderer:
             group.parts = [(part[0], self._keep_source(*part), part[2]) for part in group.parts]
         with self._interruptible():
             view, nodes = self._cluster.look()
+            view = view._replace(is_unattended=self._mode is not Mode.ONCE)
             values = cache(self._cluster.values)
             drafts = []
             for template, source, file in group.parts:
@@ -142,7 +154,7 @@ class Renderer:
             texts = source.texts if source.error is None else memory.texts
             file.remember(replace(memory, load_id=load_id, texts=dict(texts)))
             return source  # a mistake fails this run, so that the agent logs it; the retry has the old template
-        return Source(template.source, self._cluster.round_trip_s, partial(self._log, "WARN"), memory.texts)
+        return self._read_source(template, memory.texts)
 
     def preview(self) -> Iterator[tuple[Draft, View]]:
         """Render all files, and change nothing. Raise `UserError` or `ClientError`."""
@@ -155,6 +167,8 @@ class Renderer:
     def run(self, mode: Mode) -> list[UserError]:
         """Run until SIGTERM or SIGINT, or the end of a single run. Return its errors, which were logged."""
         self._mode = mode
+        if mode is Mode.FOLLOW:
+            self._next_file_poll = time.monotonic() + FILE_POLL
         signal.set_wakeup_fd(self._wake_writer.fileno(), warn_on_full_buffer=False)
         for number in signal.Signals:
             if number.name in _SIGNALS:
@@ -187,9 +201,12 @@ class Renderer:
         busy = {file for group in self._running for file in group.files}
         can_start = self._cluster.is_connected or self._mode is not Mode.FOLLOW
         idle = [group for group in self._groups if can_start and not is_stopping and not group.files & busy]
+        if now >= self._next_file_poll:
+            self._next_file_poll = now + FILE_POLL
+            self._note_removed_files(idle, now)
         first = min(idle, key=lambda group: group.schedule.due, default=None)
         deadlines = [min(group.command.deadline, self._stop_at) for group in self._running if group.command]
-        until = min([math.inf if first is None else first.schedule.due, *deadlines])
+        until = min([math.inf if first is None else first.schedule.due, self._next_file_poll, *deadlines])
         if first is not None and first.schedule.due <= now:
             first.schedule.begin()
             first.steps = self._attempt(first)
@@ -205,6 +222,12 @@ class Renderer:
         with suppress(BlockingIOError):
             self._wake_reader.recv(4096)
         self._collect()
+
+    def _note_removed_files(self, groups: list[_Group], now: float) -> None:
+        """Plan an attempt for each group that was right, and has lost a file."""
+        for group in groups:
+            if group.schedule.due == math.inf and not group.present <= group.find_present():
+                group.schedule.note_change(now)
 
     def _wake(self) -> None:
         with suppress(OSError):  # the loop has not read earlier calls yet
@@ -267,6 +290,7 @@ class Renderer:
         was_reloaded = yield from change(drafts, view)
         changes = describe_changes(group.shown, view.statuses)
         group.shown = dict(view.statuses)
+        group.present = group.find_present()
         written = ", ".join(item.file.path for item in drafts if item.new != item.old)
         if written:
             self._log("INFO", f"{written}: written{', and its service reloaded' if was_reloaded else ''}{changes}")

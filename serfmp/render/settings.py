@@ -21,7 +21,7 @@ from serfmp.config.text_files import read_text
 from serfmp.config.toml_lines import toml_lines
 from serfmp.errors import UserError
 
-SHARED: Final = ("wait", "splay", "join_timeout")
+SHARED: Final = ("wait", "splay", "join_timeout", "line_ends", "withhold_secrets")
 
 
 def parse_template(text: str) -> Template:

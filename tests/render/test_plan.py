@@ -1,7 +1,7 @@
 """The core of the renderer: its schedule, and random histories against its two rules."""
 
 import math
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from random import Random
 
 import pytest
@@ -71,13 +71,17 @@ class Disk:
         self.fault()
         self.content = content
 
+    def remove(self):
+        self.fault()
+        self.content = None
+
     def back_up(self, _content, _template):
         self.fault()
 
     @contextmanager
     def stage(self, _content, _template):
         self.fault()
-        yield "staged"
+        yield self.path
 
 
 KNOWN = Memory(members=frozenset("abcd"), started=1.0)
@@ -133,13 +137,75 @@ def test_a_file_with_too_few_members_is_held_without_end():
     require_evidence(item, View(1e9, "own", {"own": "alive", "a": "alive"}, 0.0, False))
 
 
+@pytest.mark.parametrize(
+    ("new", "others", "is_unattended", "seconds", "is_held"),
+    [
+        (b"", "", True, 9, True),
+        (b"web=\n", "", True, 9, True),
+        (b"", "", True, 10, False),
+        (b"", "", False, 0, False),
+        (b"", "a", True, 0, False),
+        (b"web=a,b,c\n", "", True, 0, False),
+    ],
+)
+def test_a_file_does_not_shrink_in_the_first_seconds_of_a_lone_agent(new, others, is_unattended, seconds, is_held):
+    item = draft(Template("t", "f"), Disk("f", content=b"web=a,b\n"), lambda _serial: new, 0.0)
+    view = View(100 + seconds, "own", dict.fromkeys(["own", *others], "alive"), 100, False, frozenset(), is_unattended)
+    with pytest.raises(HeldError) if is_held else nullcontext():
+        require_evidence(item, view)
+
+
+def start_group(old, checked):
+    """Return the files of a group, which have the contents `old` by name, and the steps that make each `new`."""
+    disks = {name: Disk(name, content=content) for name, content in old.items()}
+    templates = {name: Template("t", name, check="check" * (name in checked), reload="reload") for name in old}
+    drafts = [draft(templates[name], disks[name], lambda _serial: b"new", 0.0) for name in old]
+    return disks, change(drafts, View(1e9, "own", {"own": "alive"}, 0.0, False))
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_a_group_is_written_if_and_only_if_all_checks_pass_with_all_new_files(seed):
+    rng = Random(seed)
+    for _ in range(500):
+        old = {name: rng.choice([None, b"old", b"new"]) for name in "abcd"[: rng.randint(1, 4)]}
+        needs = {name: [other for other in old if other != name and rng.random() < 0.4] for name in old}
+        checked = {name for name in old if rng.random() < 0.6}
+        broken = {name for name in checked if rng.random() < 0.2}
+        disks, steps = start_group(old, checked)
+        passed_with_all, reloads, failure = set(), 0, None
+        with suppress(StopIteration, UserError):
+            while command := steps.send(failure):
+                name, stale = command.path, {name for name in old if disks[name].content != b"new"}
+                failure = "failed" if name and (name in broken or stale.intersection(needs[name])) else ""
+                passed_with_all |= {name} if name and not failure and stale <= {name} else set()
+                reloads += not name
+                if len(broken) == 1 and not any(needs.values()):
+                    assert all(disks[name].content == old[name] for name in broken), "it never leaves its stage"
+        contents = {name: disk.content for name, disk in disks.items()}
+        if set(old.values()) == {b"new"}:
+            assert (contents, reloads) == (old, 0)
+        elif broken:
+            assert (contents, reloads) == (old, 0)
+            assert all(disk.memory == Memory() for disk in disks.values())
+        else:
+            assert (set(contents.values()), reloads, passed_with_all) == ({b"new"}, 1, checked)
+
+
+def test_a_renderer_that_stops_during_a_check_takes_the_other_files_back():
+    disks, steps = start_group({"map": b"old", "list": None, "main": b"old"}, {"main"})
+    next(steps)
+    assert [disk.content for disk in disks.values()] == [b"new", b"new", b"old"]
+    steps.close()
+    assert [disk.content for disk in disks.values()] == [b"old", None, b"old"]
+
+
 class History:
     """Servers come and go, agent and renderer restart, and disk, check and service fail, all at random."""
 
     def __init__(self, seed):
         self.rng = rng = Random(seed)
         self.is_serf = seed % 3 == 0
-        self.now, self.faults = 1000.0, 0.0
+        self.now, self.faults, self.is_killed = 1000.0, 0.0, False
         self.servers = {f"web{number}": "alive" for number in range(rng.randint(1, 6))}
         self.started, self.is_joining, self.known = self.now, False, set(self.servers)
         self.files = [Disk(name, self.fault) for name in "xy"[: rng.randint(1, 2)]]
@@ -150,6 +216,8 @@ class History:
         self.run(1)
 
     def fault(self):
+        if self.is_killed:
+            raise UserError("a killed renderer takes nothing back")
         if self.rng.random() < self.faults:
             raise self.rng.choice([UserError("the disk is full"), Killed()])
 
@@ -181,6 +249,10 @@ class History:
                     raise Killed
         except StopIteration:
             return
+        finally:
+            self.is_killed = True
+            steps.close()
+            self.is_killed = False
 
     def run(self, seconds):
         end = self.now + seconds

@@ -15,6 +15,8 @@ from typing import TYPE_CHECKING
 import psutil
 import pytest
 
+from serfmp.render.commands import RunningCommand
+from serfmp.render.plan import ShellCommand
 from tests.harness import Agent, Launcher, eventually
 from tests.harness.commands import run_command
 from tests.harness.launcher import needs_serf
@@ -337,9 +339,63 @@ def test_relative_paths_of_a_handler_start_at_its_working_directory_if_the_templ
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="lowering a nice value needs root")
-def test_a_reload_has_the_priority_of_the_agent_and_no_token(launch, source, tmp_path) -> None:
+def test_a_reload_has_the_priority_of_the_agent_and_no_withheld_token(launch, source, tmp_path) -> None:
     seen = tmp_path / "seen"
     reload = f"echo $(nice) $(cat /proc/self/oom_score_adj) ${{SERF_RPC_AUTH-none}} > {seen}"
-    start_with_handler(launch, tmp_path, {"nice": 15}, {"rpc_auth": "token"}, reload=reload)
+    start_with_handler(launch, tmp_path, {"nice": 15}, {"rpc_auth": "token", "withhold_secrets": True}, reload=reload)
     wait_for_text(seen, "\n")
     assert seen.read_text().split() == [str(os.nice(0)), Path("/proc/self/oom_score_adj").read_text().strip(), "none"]
+
+
+def test_the_reload_of_a_handler_can_call_an_agent_with_a_token(launch, source, tmp_path) -> None:
+    reload = f"{sys.executable} -m serfmp members > {tmp_path}/seen"
+    start_with_handler(launch, tmp_path, agent={"rpc_auth": "token"}, reload=reload)
+    wait_for_text(tmp_path / "seen", "alive")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("withholds", "seen"), [(False, "token"), (True, "none")])
+def test_commands_inherit_the_token_unless_it_is_withheld(withholds, seen, monkeypatch) -> None:
+    monkeypatch.setenv("SERF_RPC_AUTH", "token")
+    command = RunningCommand(ShellCommand("echo ${SERF_RPC_AUTH-none}; false", 60.0, withholds_token=withholds))
+    assert command.end(os.waitstatus_to_exitcode(os.waitpid(command.pid, 0)[1])).endswith(f"\n{seen}")
+
+
+def test_a_removed_file_is_written_again_unless_its_reload_has_moved_it(launch, source, tmp_path) -> None:
+    by_handler, out, moved = (tmp_path / name for name in ("out", "followed", "moved"))
+    source.write_text("{{ self.name }} {{ self.status == 'dead' }}")
+    alpha = start_with_handler(launch, tmp_path)
+    wait_for_text(by_handler, "alpha")
+    alpha.wait_log("t.j2:1: unknown status 'dead'", DEADLINE_S)
+    moving = f"-template={source}:{moved}:rm {moved}; echo reloaded >> {moved}.log"
+    with renderer(alpha, moving, f"-template={source}:{out}") as process:
+        for _ in range(2):
+            wait_for_line(process, "written")
+        for path in (by_handler, out):
+            path.unlink()
+            wait_for_text(path, "alpha")
+    assert (tmp_path / "moved.log").read_text() == "reloaded\n"
+
+
+def test_a_handler_keeps_a_file_while_a_script_joins_its_new_agent(launch, source, tmp_path) -> None:
+    out, web = tmp_path / "out", launch.serfmp("web", tags={"role": "web"})
+    out.write_text("alpha\nweb\n")
+    alpha = start_with_handler(launch, tmp_path)
+    alpha.wait_log("may be about to join", DEADLINE_S)
+    assert out.read_text() == "alpha\nweb\n"
+    alpha.join(web)
+    wait_for_text(out, f"web {web.bind.host}")
+
+
+def test_a_check_sees_the_new_files_of_its_service_and_a_failure_takes_them_back(launch, source, tmp_path) -> None:
+    agent, part, main = launch.serfmp("alpha", tags={"role": "web"}), tmp_path / "part", tmp_path / "main"
+
+    def render(wanted: str) -> int:
+        check = f"grep -q {wanted} {part} && test -s"
+        checked = json.dumps({"source": str(source), "destination": str(main), "check": check, "reload": "true"})
+        return run_command(
+            agent, "render", "-once", f"-template={checked}", f"-template={source}:{part}:true"
+        ).returncode
+
+    assert (render("beta"), part.exists(), main.exists()) == (1, False, False)
+    assert (render("alpha"), part.exists(), main.exists()) == (0, True, True)

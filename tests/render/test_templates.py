@@ -2,10 +2,14 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import jinja2
 import pytest
 
+from serfmp.config.template import LineEnds
 from serfmp.errors import UserError
 from serfmp.render.filters import Node, StatusText, TextMap
+from serfmp.render.plan import HeldError
+from serfmp.render.sandbox import Sandbox
 from serfmp.render.templates import Source
 
 
@@ -21,9 +25,13 @@ def render(directory: Path, text: str) -> str:
     return compiled(directory, text).render(NODES, "a", 7).decode(errors="surrogateescape")
 
 
-def compiled(directory: Path, text: str) -> Source:
+def compiled(
+    directory: Path, text: str, warnings: list[str] | None = None, line_ends: LineEnds | None = None
+) -> Source:
     (directory / "t.j2").write_bytes(text.encode(errors="surrogateescape"))
-    return Source(str(directory / "t.j2"), DISTANCES.get, lambda _warning: None)
+    return Source(
+        str(directory / "t.j2"), DISTANCES.get, ([] if warnings is None else warnings).append, None, line_ends
+    )
 
 
 @pytest.mark.parametrize(
@@ -74,12 +82,19 @@ def test_a_template_sees_members_self_and_env(
         ("{% include 'missing' %}", "there is no template 'missing'"),
         ("{{ self.address | host_port('x') }}", "t.j2:1: 'x' is not a port number"),
         ("{{ self.__class__.__mro__ }}", "unsafe"),
-        ("{{ members.append(1) }}", "unsafe|not safely callable"),
+        ("{{ self.tags.update(a='b') }}", "cannot be changed"),
+        ("{{ env.__setitem__('a', 'b') }}", "'__setitem__' is not set"),
+        ("{{ self.tags.items }}", "'items' is not set"),
+        ("{{ ('{}' | from_json).keys }}", "'keys' is not set"),
+        ("{{ members | map(attribute='tags.dc') | list }}", "'dc' is not set"),
+        ("{{ members | map(attribute='tags.dc') | json }}", "'dc' is not set"),
+        ("{{ self.status == wanted }}", "'wanted' is undefined"),
+        ("{{ 'a' | regex_replace('(') }}", r"t\.j2:1: '\(' is no regular expression"),
+        ("{{ '!' | b64decode }}", "not base64"),
+        ("{{ 'flase' | bool }}", "'flase' is none of"),
         ("\n{{ members | where(tag='a', tag='b') }}", r"t\.j2:2: an argument is given twice"),
         ("\n{{ members | where(status='alvie') }}", r"t\.j2:2: unknown status 'alvie'.*alive"),
         ("\n{{ members | where('', 'alvie') }}", r"t\.j2:2: unknown status"),
-        ("\n{{ self.status != 'Alive' }}", r"t\.j2:2: unknown status"),
-        ("{{ members | selectattr('status', 'in', ['dead']) | list }}", r"t\.j2:1: unknown status"),
         ("{% include 't.j2' %}", r"t\.j2:1: .* without end"),
         ("{% include '../' ~ self.name %}", r"t\.j2:1: .*computed name"),
         ("{{ 'x' * 10 ** 20 }}", r"t\.j2:1: "),
@@ -106,3 +121,110 @@ def test_files_are_read_once_and_may_be_in_a_parent_directory(tmp_path: Path) ->
 def test_a_mistake_in_an_included_file_is_found_before_the_first_rendering(tmp_path: Path) -> None:
     (tmp_path / "part.j2").write_text("\n\n{% for %}")
     assert "part.j2:3: " in str(compiled(tmp_path, "{% if false %}{% include 'part.j2' %}{% endif %}").error)
+
+
+@pytest.mark.parametrize(
+    ("template", "result"),
+    [
+        ("{% for key, text in self.tags.items() | sort %}{{ key }}={{ text }} {% endfor %}", "dc=x role=web "),
+        ("{{ self.tags.get('dc') }} {{ self.tags.get('port', 80) }} {{ self.tags.get is defined }}", "x 80 False"),
+        ("{{ self.tags.keys() | json }} {{ self.tags.values() | last }}", '["role", "dc"] x'),
+        ("{{ services.get('web') }} {{ services.get('web', 1) }} {{ services.items() | length }}", "[] 1 0"),
+        ("{% set c = '{\"items\": [1]}' | from_json %}{{ c.items }} {{ c.items() | length }}", "[1] 1"),
+        ("{% set c = '{}' | from_json %}{% do c.update(a=1) %}{{ c['values'] | default(c.a) }}", "1"),
+        ("{% set d = {'items': 2} %}{% set _ = d.__setitem__('b', 3) %}{{ d.items }} {{ d.pop('b') }}", "2 3"),
+        (
+            "{% set d = {} %}{% for m in members %}{% do d.setdefault(m.tags.role, []).append(1) %}{% endfor %}{{ d }}",
+            "{'web': [1, 1], 'db': [1]}",
+        ),
+        ("{% set t = self.tags.copy() %}{% do t.update(dc='y') %}{{ t.dc }}{{ self.tags.dc }}", "yx"),
+        ("{% for m in members %}{% if loop.first %}{% continue %}{% endif %}{{ m.name }}{% break %}{% endfor %}", "bb"),
+        (r"{{ 'web-12' | regex_replace('^(\\w+)-(?=1)', '\\1.') }} {{ 'a.b' | regex_escape }}", r"web.12 a\.b"),
+        (r"{{ 'a:80' | regex_search('\\d+') }} {{ 'a:80' | regex_search(':(.*)', '\\1') }}", "80 ['80']"),
+        (
+            "{{ 'a' | regex_search('b') is none }} {{ 'a1B' | regex_findall('[a-z]', ignorecase=true) }}",
+            "True ['a', 'B']",
+        ),
+        ("{{ members | selectattr('name', 'match', 'b') | length }} {{ 'ab' is search('b') }}", "1 True"),
+        (r"{{ 'é:x' | b64encode }} {{ 'w6k6\neA==\n' | b64decode }} {{ '/w==' | b64decode }}", "w6k6eA== é:x \udcff"),
+        ("{{ 'No' | bool | ternary(nothing, 'off') }} {{ 'a,b' | split(',') }}", "off ['a', 'b']"),
+        ("{{ {'a': {'b': 1}} | combine({'a': {'c': 2}}, recursive=true) }}", "{'a': {'b': 1, 'c': 2}}"),
+        ("{{ (self.tags | dict2items)[1].key }} {{ [1, 2] | zip('ab') | flatten }}", "dc [1, 'a', 2, 'b']"),
+        ("{{ ('' | hash('md5'))[:6] }} {{ [1] | to_nice_json(indent=1) }}", "d41d8c [\n 1\n]"),
+        ("{{ (members | tojson | from_json)[0].name }}", "a"),
+        ("{{ 'some' if members | selectattr('name', 'eq', 'z') else 'none' }}", "none"),
+        ("{% set all = members | map(attribute='name') %}{{ all | join }} {{ all | join }}", "abbccc abbccc"),
+        ("{{ [0] + [1, 2] | select('odd') + [3] }} {{ ([1, 2] | select)[-1] }}", "[0, 1, 3] 2"),
+        ("{{ (members | selectattr('tags.dc', 'eq', 'x') | first).name }}", "a"),
+        ("{{ ('a' if false) | upper }}{{ nothing | default(neither) | d('b') }}", "b"),
+    ],
+)
+def test_a_template_can_use_the_idioms_of_jinja_and_ansible(tmp_path: Path, template: str, result: str) -> None:
+    assert render(tmp_path, template) == result
+
+
+FILTER_NAMES = sorted(Sandbox(jinja2.BaseLoader(), {}, None, DISTANCES.get).filters)
+
+
+def test_no_filter_but_default_takes_an_undefined_value(tmp_path: Path) -> None:
+    for name in set(FILTER_NAMES) - {"d", "default"}:
+        with pytest.raises(UserError, match="'nothing' is undefined"):
+            render(tmp_path, f"{{% do nothing | {name} %}}")
+
+
+def test_a_filter_that_takes_a_list_gives_the_same_for_the_result_of_another_filter(tmp_path: Path) -> None:
+    calls = [*FILTER_NAMES, "batch(2)", "slice(2)", "group_by_tag('dc')", "labeled('zone_label')", "zip([1])"]
+    compared = set()
+    for items in ("members[:1]", "['b']", "[2]"):
+        for call in calls:
+            try:
+                expected = render(tmp_path, f"{{{{ {items} | {call} }}}}")
+            except UserError:
+                continue
+            assert render(tmp_path, f"{{{{ {items} | select | {call} }}}}") == expected, call
+            compared.add(call)
+    assert {"length", "last", "random", "json", "yaml", "tojson", "alive", "by_rtt"} <= compared
+
+
+def test_a_template_changes_nothing_for_the_next_rendering(tmp_path: Path) -> None:
+    source = compiled(tmp_path, "{{ members.pop().name }}")
+    assert [source.render(NODES, "a", 0) for _ in range(2)] == [b"ccc", b"ccc"]
+
+
+@pytest.mark.parametrize(
+    "use", ["values.get('a', 1)", "values | default({})", "values.a | default(1)", "values | items"]
+)
+def test_no_default_replaces_values_that_the_agent_may_lack(tmp_path: Path, use: str) -> None:
+    def read_values() -> TextMap:
+        raise HeldError("not compared yet")
+
+    with pytest.raises(HeldError, match="not compared yet"):
+        compiled(tmp_path, f"{{{{ {use} }}}}").render(NODES, "a", 0, read_values)
+
+
+@pytest.mark.parametrize(
+    "condition", ["m.status not in ['dead', 'failed']", "[m] | rejectattr('status', 'in', ['dead', 'failed'])"]
+)
+def test_comparing_a_status_with_another_word_warns_once_with_the_line(tmp_path: Path, condition: str) -> None:
+    warnings: list[str] = []
+    source = compiled(tmp_path, f"\n{{% for m in members if {condition} %}}{{{{ m.name }}}}{{% endfor %}}", warnings)
+    assert source.render(NODES, "a", 0) == source.render(NODES, "a", 0) == b"\nabb"
+    assert [text.partition(";")[0] for text in warnings] == [f"{tmp_path / 't.j2'}:2: unknown status 'dead'"]
+
+
+@pytest.mark.parametrize(
+    ("line_ends", "result", "warns"),
+    [
+        (None, b"a\r\nb\n", True),
+        (LineEnds.KEEP, b"a\r\nb\n", False),
+        (LineEnds.LF, b"a\nb\n", False),
+        (LineEnds.CRLF, b"a\r\nb\r\n", False),
+    ],
+)
+def test_line_ends_follow_the_setting_and_warn_without_it(
+    tmp_path: Path, line_ends: LineEnds | None, result: bytes, warns: bool
+) -> None:
+    warnings: list[str] = []
+    (tmp_path / "part.j2").write_bytes(b"a\r\n")
+    assert compiled(tmp_path, "{% include 'part.j2' %}b\n", warnings, line_ends).render(NODES, "a", 0) == result
+    assert ["line_ends" in text for text in warnings] == [True] * warns

@@ -14,7 +14,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from serfmp.config.settings import AgentConfig
-from serfmp.config.template import AGENT_NICE, LOAD_ID
+from serfmp.config.template import AGENT_NICE, AGENT_WITHHOLDS, LOAD_ID
 from serfmp.errors import system_error_text
 from serfmp.events.executors import ShortageError, StartError
 from serfmp.events.executors.children import Children
@@ -99,6 +99,7 @@ class ScriptExecutor:
             nice = own_nice() - self._child.added_nice
             variables |= {LOAD_ID: config.load_id, AGENT_NICE: str(nice), "SERF_RPC_AUTH": config.rpc_auth}
             variables["SERF_RPC_ADDR"] = rpc_address(config)
+            variables[AGENT_WITHHOLDS] = "1" if config.withhold_secrets else ""
         from_file, invocation.variables = invocation.variables, None
         return self.environment(spec, variables, from_file), stdin
 

@@ -1,0 +1,93 @@
+"""What a worker does between the runs of handlers that render: it logs their warnings, and notices removed files."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+
+import msgspec
+
+from serfmp.config.template import FILE_POLL
+from serfmp.events.handlers.ledger import Ledger
+from serfmp.events.handlers.results import Result
+from serfmp.model.events import EventKind, MembersChanged
+from serfmp.model.handler_specs import MEMBER_KINDS, HandlerSpec, Render
+from serfmp.process.background import BackgroundThread
+from serfmp.process.child import Child
+
+
+class _File(msgspec.Struct):
+    """The destination of a handler whose last run has succeeded."""
+
+    spec: HandlerSpec
+    path: Path
+    was_seen: bool = False
+    """Whether it has existed since that run. A reload may move it away, and must not run again and again for that."""
+
+
+class RenderedFiles:
+    """The destinations of the handlers in `ledger`. `submit(spec, event)` queues a run."""
+
+    def __init__(
+        self,
+        child: Child,
+        ledger: Ledger,
+        submit: Callable[[HandlerSpec, MembersChanged], object],
+    ) -> None:
+        self._child = child
+        self._ledger = ledger
+        self._submit = submit
+        self._files: dict[str, _File] = {}
+        self._warnings: dict[str, list[str]] = {}
+        """Those of the last run that succeeded. Both maps have the identities of handlers as keys."""
+        self._thread = BackgroundThread(child.loop, "rendered files")
+        self._is_looking = False
+        child.loop.call_every(FILE_POLL, self._poll)
+
+    def note_result(self, spec: HandlerSpec, result: Result) -> None:
+        """Note the end of a run. One that has failed is logged and repeated like that of any handler."""
+        self._files.pop(spec.identity, None)
+        if result.code != 0 or not isinstance(spec.action, Render):
+            return
+        warnings = re.findall(r"\[WARN\] (render: [^\r\n]*)", (result.output + result.errors).decode(errors="replace"))
+        for text in warnings:
+            if text not in self._warnings.get(spec.identity, ()):  # every run reads the template, and warns again
+                self._child.log("WARN", "agent", text)
+        self._warnings[spec.identity] = warnings
+        if _follows_cluster(spec):
+            file = self._files[spec.identity] = _File(spec, Path(spec.run.directory, spec.action.destination))
+            self._look([file])
+
+    def _poll(self) -> None:
+        current = {spec.identity for spec in self._ledger.handlers}
+        self._files = {identity: file for identity, file in self._files.items() if identity in current}
+        self._warnings = {identity: texts for identity, texts in self._warnings.items() if identity in current}
+        if self._files and not self._is_looking:  # a frozen disk must not fill the queue of the thread
+            self._look(list(self._files.values()))
+
+    def _look(self, files: list[_File]) -> None:
+        self._is_looking = True
+        self._thread.submit(partial(_find_existing, files), partial(self._on_looked, files))
+
+    def _on_looked(self, files: list[_File], existing: list[bool] | None, _error: str) -> None:
+        self._is_looking = False
+        for file, exists in zip(files, existing or (), strict=False):
+            if exists:
+                file.was_seen = True
+            elif file.was_seen and self._files.get(file.spec.identity) is file and file.spec in self._ledger.handlers:
+                del self._files[file.spec.identity]
+                self._child.log("INFO", "agent", f"render: {file.path} was removed, and is written again")
+                self._submit(file.spec, MembersChanged(0, EventKind.MEMBER_UPDATE, ()))
+
+
+def _follows_cluster(spec: HandlerSpec) -> bool:
+    """Return whether members or values run a handler. One for user events or queries renders only on request."""
+    follows_members = any(spec.runs(MembersChanged(0, kind, ())) for kind in MEMBER_KINDS)
+    return follows_members or any(pattern.kind is EventKind.VALUE for pattern in spec.patterns)
+
+
+def _find_existing(files: list[_File]) -> list[bool]:
+    return [os.path.exists(file.path) for file in files]  # noqa: PTH110  Path.exists may raise

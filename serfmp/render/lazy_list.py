@@ -1,0 +1,56 @@
+"""The list that a template gets where a filter returns a generator."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import count, islice
+from typing import Any
+
+
+class LazyList(Sequence[Any]):
+    """The items of a generator, which are made at their first use.
+
+    So `members | selectattr('tags.role', 'eq', 'db') | first` does not fail for a later member without that tag.
+    """
+
+    __hash__ = None  # type: ignore[assignment]  # like a list
+
+    def __init__(self, generator: Iterator[object]) -> None:
+        self._generator = generator
+        self._items: list[object] = []
+
+    def _has_item(self, index: int) -> bool:
+        if index >= len(self._items):
+            self._items.extend(islice(self._generator, index + 1 - len(self._items)))
+        return index < len(self._items)
+
+    def _all(self) -> list[object]:
+        self._items.extend(self._generator)
+        return self._items
+
+    def __iter__(self) -> Iterator[object]:
+        for index in count():
+            if not self._has_item(index):
+                return
+            yield self._items[index]
+
+    def __bool__(self) -> bool:
+        return self._has_item(0)
+
+    def __len__(self) -> int:
+        return len(self._all())
+
+    def __getitem__(self, index: int | slice) -> Any:
+        return self._all()[index]
+
+    def __eq__(self, other: object) -> bool:
+        return self._all() == other
+
+    def __add__(self, other: Iterable[object]) -> list[object]:
+        return [*self, *other]
+
+    def __radd__(self, other: list[object]) -> list[object]:
+        return other + self._all()
+
+    def __repr__(self) -> str:
+        return repr(self._all())

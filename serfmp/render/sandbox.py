@@ -1,0 +1,179 @@
+"""Jinja's sandbox, as templates run in it. It differs from plain Jinja where that would give a wrong file silently.
+
+- `tags.items` is a tag and `tags.items()` the method, so that a missing tag is undefined whatever its name.
+- No filter but `default` takes an undefined value. Jinja's `items` would take it for an empty map.
+- Filters return lists instead of generators, which have no length, are always true, and are empty at their second use.
+- A template may change its own lists and dicts, but no tags or values: later renderings get the same objects.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterator, Mapping, MappingView
+from functools import wraps
+from typing import Any, Final
+
+import jinja2
+import jinja2.ext
+import jinja2.runtime
+import jinja2.sandbox
+from jinja2.lexer import Token, TokenStream
+from jinja2.utils import missing
+
+from serfmp.config.template import LineEnds
+from serfmp.errors import UserError
+from serfmp.render import common_filters, escapes, filters
+from serfmp.render.filters import EntryMap, Node, RoundTrip, ServiceMap, TextMap
+from serfmp.render.lazy_list import LazyList
+from serfmp.render.plan import HeldError
+
+SELF: Final = "_self"
+"""Name of the variable `self` in the compiled template, where Jinja itself uses `self` for blocks."""
+
+_CALLED: Final = "()"
+"""Suffix that the name of a method of maps has in the compiled template, where it is called."""
+
+_READING_METHODS: Final = frozenset({"copy", "get", "items", "keys", "values"})
+_MAP_METHODS: Final = _READING_METHODS | {"clear", "pop", "popitem", "setdefault", "update"}
+
+_DEFAULT_FILTERS: Final = frozenset({"d", "default"})
+
+
+class _Undefined(jinja2.StrictUndefined):
+    """An undefined value that is also an error within a printed list, where Jinja would write `Undefined`."""
+
+    __slots__ = ()
+
+    __repr__ = jinja2.StrictUndefined.__str__
+
+
+class _Held(_Undefined):
+    """A variable of which the agent may know only a part. No default replaces it."""
+
+    __slots__ = ()
+
+
+class _LazyContext(jinja2.runtime.Context):
+    """The variables of a template, of which some are made at their first use."""
+
+    environment: Sandbox
+
+    def resolve_or_missing(self, key: str) -> object:
+        """Return a variable. One that cannot be made is undefined, because a template may set its own of this name."""
+        found: object = super().resolve_or_missing(key)
+        if found is missing and key in self.environment.lazy:
+            try:
+                return self.environment.lazy[key]()
+            except HeldError as error:
+                return _Held(str(error), exc=HeldError)  # type: ignore[arg-type]  # Jinja raises any class
+            except UserError as error:
+                return _Undefined(str(error))
+        return found
+
+
+class Sandbox(jinja2.sandbox.SandboxedEnvironment):
+    """The environment of one template. `texts` has the files by name, as soon as `loader` has returned them."""
+
+    context_class = _LazyContext
+
+    def __init__(
+        self, loader: jinja2.BaseLoader, texts: Mapping[str, str], line_ends: LineEnds | None, round_trip_s: RoundTrip
+    ) -> None:
+        super().__init__(
+            loader=loader,
+            undefined=_Undefined,
+            extensions=[_Tokens, jinja2.ext.do, jinja2.ext.loopcontrols],
+            trim_blocks=True,
+            lstrip_blocks=True,
+            keep_trailing_newline=True,
+            cache_size=-1,
+        )
+        self.texts = texts
+        self.line_ends = line_ends
+        self.lazy: Mapping[str, Callable[[], object]] = {}
+        """The functions that make variables, by name."""
+
+        def by_rtt(nodes: list[Node]) -> list[Node]:
+            return filters.by_rtt(nodes, round_trip_s)
+
+        every = {**self.filters, **escapes.ESCAPES, **filters.FILTERS, **common_filters.FILTERS, "by_rtt": by_rtt}
+        self.filters = {name: _guard(name, function) for name, function in every.items()}
+        self.tests.update({**escapes.TESTS, **common_filters.TESTS})
+        self.policies["json.dumps_kwargs"] = {"sort_keys": True, "default": escapes.to_plain}  # for `tojson`
+
+    def getattr(self, obj: object, attribute: str) -> object:
+        """Return a field, an entry or a method."""
+        if isinstance(obj, Node) and attribute in obj.__struct_fields__:
+            return getattr(obj, attribute)  # the general checks of the sandbox would take most of the time
+        if attribute.endswith(_CALLED):
+            method = attribute.removesuffix(_CALLED)
+            if isinstance(obj, TextMap) and method not in _READING_METHODS:
+                raise UserError(f"tags, values and env cannot be changed; call {method}() on the result of copy()")
+            return super().getattr(obj, method)
+        if isinstance(obj, EntryMap) or (isinstance(obj, dict) and attribute in obj):
+            return self.getitem(obj, attribute)
+        return super().getattr(obj, attribute)
+
+    def getitem(self, obj: object, argument: str) -> object:
+        """Return an entry. A missing tag, value or service is never a method of the same name."""
+        if not isinstance(obj, EntryMap):
+            return super().getitem(obj, argument)
+        if isinstance(obj, ServiceMap) or argument in obj:
+            return obj[argument]
+        return self.undefined(f"'{argument}' is not set")
+
+    def is_safe_attribute(self, obj: object, attr: str, value: object) -> bool:
+        """Allow `__setitem__` on a template's own lists and dicts, because Jinja has no assignment to an entry."""
+        return (attr == "__setitem__" and type(obj) in {dict, list}) or super().is_safe_attribute(obj, attr, value)
+
+
+def _guard(name: str, function: Callable[..., object]) -> Callable[..., object]:
+    """Return a filter that refuses an undefined value, and returns no generator."""
+    position = 1 if hasattr(function, "jinja_pass_arg") else 0  # Jinja passes its context before the value
+    refused = _Held if name in _DEFAULT_FILTERS else _Undefined
+
+    @wraps(function)
+    def guarded(*arguments: Any, **keywords: Any) -> object:
+        value = arguments[position]
+        if isinstance(value, refused):
+            value._fail_with_undefined_error()  # noqa: SLF001  documented by Jinja
+        if isinstance(value, MappingView):  # such as `tags.keys()`, which has no index
+            arguments = (*arguments[:position], list(arguments[position]), *arguments[position + 1 :])
+        result = function(*arguments, **keywords)
+        if isinstance(result, Iterator) and not isinstance(result, jinja2.runtime.LoopContext):
+            return LazyList(result)
+        return result
+
+    return guarded
+
+
+class _Tokens(jinja2.ext.Extension):
+    """Renames the variable `self`, marks called methods of maps, and sets line ends, which Jinja has made LF."""
+
+    environment: Sandbox
+
+    def filter_stream(self, stream: TokenStream) -> Iterator[Token]:
+        """Return the changed tokens."""
+        ends = re.findall(r"\r\n|\r|\n", self.environment.texts[stream.name or ""])
+        after_dot = False
+        for token in stream:
+            value = token.value
+            is_called = stream.current.type == "lparen"  # the stream is one token ahead
+            if token.type == "name" and value == "self" and not after_dot:
+                value = SELF
+            elif token.type == "name" and value in _MAP_METHODS and after_dot and is_called:
+                value += _CALLED
+            elif token.type == "data":
+                value = self._set_line_ends(token, ends)
+            yield Token(token.lineno, token.type, value)
+            after_dot = token.type == "dot"
+
+    def _set_line_ends(self, token: Token, ends: list[str]) -> str:
+        """Return the text of a token. `ends` has the original end of each line of its file."""
+        if self.environment.line_ends is LineEnds.LF:
+            return token.value
+        if self.environment.line_ends is LineEnds.CRLF:
+            return token.value.replace("\n", "\r\n")
+        *lines, last = token.value.split("\n")
+        own_ends = ends[token.lineno - 1 : token.lineno - 1 + len(lines)]
+        return "".join(line + end for line, end in zip(lines, own_ends, strict=False)) + last
