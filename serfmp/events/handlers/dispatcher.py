@@ -8,8 +8,8 @@ If the host is short of descriptors, processes or memory, all invocations wait u
 
 from collections import deque
 from collections.abc import Iterable, Sequence
-from functools import partial
-from typing import Annotated, Final
+from functools import cached_property, partial
+from typing import TYPE_CHECKING, Annotated, Final
 
 from msgspec import structs
 
@@ -30,6 +30,9 @@ from serfmp.model.handler_specs import HandlerEvent, HandlerSpec
 from serfmp.model.run_policy import UNTIL_DONE, Overflow
 from serfmp.process.background import BackgroundThread
 from serfmp.process.child import Child
+
+if TYPE_CHECKING:
+    from serfmp.events.handlers.rendered_files import RenderedFiles
 
 INPUT_LIMIT: Final[Annotated[int, Bound("the event is not handled; logged", "serfmp.events.too_large")]] = (
     2 * 1024 * 1024
@@ -79,6 +82,12 @@ class Dispatcher:
     def handlers(self) -> tuple[HandlerSpec, ...]:
         """The handlers of this worker."""
         return self._ledger.handlers
+
+    @cached_property
+    def _rendered_files(self) -> "RenderedFiles":
+        from serfmp.events.handlers import rendered_files  # most agents render nothing
+
+        return rendered_files.RenderedFiles(self._child, self._ledger, self.submit)
 
     def change_handlers(self, sequence: int, specs: Iterable[HandlerSpec]) -> None:
         """Replace the handlers for the events after the one with this number."""
@@ -283,6 +292,8 @@ class Dispatcher:
             self._counters["serfmp.events.failed" if run.error else "serfmp.events.finished"] += 1
         for level, text in log_lines(spec, cause.kind, result, wants_tail=bool(cause.job and cause.job.output_limit)):
             self._log(level, text)
+        if spec.template:
+            self._rendered_files.note_result(spec, result)
         if pause is not None:
             self._counters["serfmp.events.retried"] += 1
             retries = spec.queue.retries
