@@ -76,7 +76,9 @@ def _dispatch(words: list[str]) -> int:
     name, flags, rest = _find_command(words)
     program = click.Context(CATALOG, info_name=CATALOG.name)
     command = CATALOG.get_command(program, name)
-    if not _VERSION_FLAGS.isdisjoint(words) and (command is None or command.of_serf):
+    # Elsewhere it may mean "verbose" or a release, and the command must not succeed without acting.
+    can_mean_version = command is None or command.of_serf or words == [name, "--version"]
+    if can_mean_version and not _VERSION_FLAGS.isdisjoint(words):
         name, flags, command = "version", [], load_command("version")
     if wants_help and not name:
         say(command_list())

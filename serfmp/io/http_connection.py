@@ -196,8 +196,7 @@ class HttpConnection:
         parser = h11.Connection(h11.SERVER, max_incomplete_event_size=HEAD_LIMIT - 1)
         self._is_head, self._is_last = False, True
         data = self._in[:HEAD_LIMIT]
-        # As HTTP/1.0, a request ends its connection and needs no `Host`, which simple health checks omit.
-        parser.receive_data(data if self._limits.idle else data.replace(b" HTTP/1.1", b" HTTP/1.0", 1))
+        parser.receive_data(data if self._limits.idle else _without_headers(data))
         try:
             event = parser.next_event()
         except h11.RemoteProtocolError as error:
@@ -285,6 +284,13 @@ class HttpConnection:
 
 
 @lru_cache(maxsize=16)  # clients that waited for one change get the same head
+def _without_headers(data: bytes) -> bytes:
+    """Return a request as HTTP/1.0, which ends its connection. Health checks omit `Host`, or get headers wrong."""
+    request_line, _, rest = data.partition(b"\n")
+    is_complete = b"\n\n" in b"\n" + rest.replace(b"\r\n", b"\n")
+    return request_line.replace(b" HTTP/1.1", b" HTTP/1.0", 1) + b"\n\r\n" if is_complete else data
+
+
 def _encode_head(status: int, kind: str, headers: tuple[tuple[str, str], ...], framing: str, is_last: bool) -> bytes:
     lines = [f"HTTP/1.1 {status} {HTTPStatus(status).phrase}", f"Content-Type: {kind}", framing]
     lines += ["Cache-Control: no-store", *map(": ".join, headers), "Connection: close" if is_last else ""]

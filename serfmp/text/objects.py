@@ -17,6 +17,9 @@ from serfmp.text.durations import parse_duration
 
 _HUGE: Final = 2**63
 
+_FOREVER: Final = 100 * 365 * 24 * 3600.0
+"""Seconds that stand for an endless duration. Timers and JSON need a finite number."""
+
 Reader = Callable[[object], object]
 """Returns the value to use for a value of a file, or raises `UserError`."""
 
@@ -149,6 +152,8 @@ def read_whole(value: object, lowest: int, highest: int) -> int:
 
 def read_seconds(value: object) -> float:
     """Return the seconds of a duration or a number."""
+    if isinstance(value, int | float) and value > _FOREVER:  # such as `inf` in TOML
+        return _FOREVER
     expected = "a duration such as 30s, or a number of seconds,"
     seconds = parse_duration(value) if isinstance(value, str) else _read_number(value, expected)
     if seconds < 0:

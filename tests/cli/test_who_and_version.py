@@ -2,6 +2,8 @@
 
 import json
 import socket
+import subprocess
+import sys
 
 import pytest
 
@@ -41,6 +43,10 @@ def test_versions_travel_through_serf_and_are_no_tags(launch):
     assert "[ERR]" not in middle.log()
 
 
+def run_program(*words):
+    return subprocess.run([sys.executable, "-m", "serfmp", *words], capture_output=True, check=True).stdout
+
+
 def test_senders_are_logged_and_only_a_rollout_runs_its_handler(launch, tmp_path):
     handlers = [f"rollout:deploy=cat >> {tmp_path}/deployed", "query:deploy2=echo ok"]
     agent = launch.serfmp("a", handlers=handlers, extra=["-orchestration", f"-state-dir={tmp_path}/state"])
@@ -51,5 +57,6 @@ def test_senders_are_logged_and_only_a_rollout_runs_its_handler(launch, tmp_path
     for words in (["rollout", "deploy", "verbose"], ["drain"], ["value", "set", "a"], ["services"]):
         done = run_command(agent, *words, "-v")
         assert (done.returncode != 0, "-v" in done.stderr) == (True, True), words
+    assert run_program("render", "--version") == run_program("version")
     assert run_command(agent, "rollout", "deploy", "v2", "-gate=0").returncode == 0
     assert (tmp_path / "deployed").read_text() == "v2\n"

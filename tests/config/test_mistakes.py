@@ -67,7 +67,7 @@ OPTIONS = ("timeout", "grace", "backoff", "retries", "nice", "order", "limits.ad
 
 
 @pytest.mark.parametrize("name", NUMBERS)
-def test_no_setting_or_option_takes_a_number_that_is_not_finite_or_is_huge(tmp_path: Path, name: str) -> None:
+def test_a_huge_or_not_finite_number_is_an_error_except_an_endless_duration(tmp_path: Path, name: str) -> None:
     is_json = name.endswith(".json")
     keys = [key for key, setting in SETTINGS.items() if setting.type in (int, float)]
     forms = [f'{{"{key}": NUMBER}}' if is_json else f"{key} = NUMBER" for key in keys]
@@ -80,6 +80,11 @@ def test_no_setting_or_option_takes_a_number_that_is_not_finite_or_is_huge(tmp_p
         forms.append(f"{{{handlers}}}" if is_json else handlers)
     for form in forms:
         for number in NUMBERS[name]:
+            is_duration = any(f'"{key}" {sign}' in form for key in ("timeout", "grace", "backoff", "splay"))
+            if is_duration and number in {"inf", "1e999", "1e30"}:
+                load(tmp_path / name, form.replace("NUMBER", number))
+            if is_duration and number[0] in "i019":  # positive; the parser may refuse thousands of digits
+                continue
             with pytest.raises(UserError, match=r"NaN|large|huge|expected type|duration|none of|size|whole"):
                 load(tmp_path / name, form.replace("NUMBER", number))
 

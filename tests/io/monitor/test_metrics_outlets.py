@@ -272,6 +272,7 @@ def test_only_valid_requests_for_known_pages_succeed(server: Callable[[bytes], b
     assert b"Content-Length: 400000\r\n" in head
     for request, status in (
         (b"GET /health HTTP/1.1\r\n\r\n", b"503 Service Unavailable"),
+        (b"GET /metrics HTTP/1.1\r\nHost\\ x\r\nContent-Length: none\r\n\r\n", b"200 OK"),
         (b"GET /other HTTP/1.1\r\n\r\n", b"404 Not Found"),
         (b"POST /metrics HTTP/1.1\r\n\r\n", b"405 Method Not Allowed"),
         (b"\xff\x00garbage\r\n\r\n", b"400 Bad Request"),
