@@ -354,6 +354,9 @@ class Hub:
                 consumer.filter, consumer.may_delay = frozenset(events), may_delay
                 consumer.last_filtered = max(consumer.last_filtered, after)
                 consumer.check_outbox = True
+            case frames.ChangeTables(members, tables):
+                consumer.wants = msgspec.structs.replace(consumer.wants, members=members, tables=tables)
+                self._resume(consumer)
             case frames.QuestionFrame(number, _, body):
                 # Each generation counts its requests from the beginning, so the number alone identifies none.
                 key = consumer.name, consumer.generation, number

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import math
 from collections import OrderedDict, deque
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from functools import partial
 from typing import TYPE_CHECKING, Annotated, Final
 
@@ -27,9 +27,17 @@ from serfmp.events.handlers.ledger import NUMBER_STEP, Ledger
 from serfmp.events.handlers.query_answers import QueryAnswers
 from serfmp.events.handlers.runner import STOP_POLL, Runner
 from serfmp.model.check_status import ShowChecks
-from serfmp.model.events import Event, EventKind, HandlersChanged, MembersChanged, QueryReceived, ValueChanged
+from serfmp.model.events import (
+    Event,
+    EventKind,
+    HandlersChanged,
+    MembersChanged,
+    QueryReceived,
+    ServiceChanged,
+    ValueChanged,
+)
 from serfmp.model.handler_runs import HandlerStatus, RunHandler, ShowHandlers, StartedRun
-from serfmp.model.handler_specs import MEMBER_KINDS, HandlerEvent, HandlerSpec
+from serfmp.model.handler_specs import MEMBER_KINDS, STATE_KINDS, HandlerEvent, HandlerSpec
 from serfmp.model.offers import REGISTRATIONS_TABLE, Registration
 from serfmp.model.owned_tags import ROLLOUT_QUERY
 from serfmp.model.values import VALUES_DOUBT_TABLE, VALUES_TABLE, ValueEntry, ValuesDoubt
@@ -43,6 +51,7 @@ from serfmp.text.plurals import counted
 if TYPE_CHECKING:
     from serfmp.events.checks import Checks
     from serfmp.events.rollouts import Jobs
+    from serfmp.events.service_changes import ServiceChanges
     from serfmp.events.values.runs import ValueRuns
 
 
@@ -113,6 +122,9 @@ class Worker:
             from serfmp.events.values import runs as value_runs
 
             self._value_runs = value_runs.ValueRuns(child, self._detector, self._dispatcher, values[0], doubt)
+        self._tables = tables
+        self._service_changes: ServiceChanges | None = None
+        self._configure_service_changes()
         self._checks: Checks | None = None
         self._configure_checks()
         self._jobs: Jobs | None = None
@@ -148,6 +160,20 @@ class Worker:
             self._needs_configuring = True
             self._loop.call_soon(self._configure_checks)
 
+    def _configure_service_changes(self) -> None:
+        """Follow the services while a handler is for their changes, and no longer."""
+        specs = [spec for spec in self._ledger.handlers if _has_kind(spec, {EventKind.SERVICE_CHANGE})]
+        if specs and self._service_changes is None:
+            from serfmp.events.service_changes import ServiceChanges
+
+            changes = self._service_changes = ServiceChanges(self._child, self._ledger, self._dispatcher)
+            self._detector.change_tables([*changes.tables, *self._tables], changes.on_frame)
+        if self._service_changes is not None:
+            self._service_changes.configure(specs)
+            if not specs:
+                self._service_changes = None
+                self._detector.change_tables(self._tables, None)
+
     def _retain(self) -> None:
         checks = [check.handler for service in self._child.config.services for check in service.checks]
         self._runner.retain([*self._ledger.handlers, *checks])
@@ -171,6 +197,7 @@ class Worker:
             self._detector.filter_events(self._wanted_events(), lambda _value, _error: None)
             self._retain()
             self._render_all()
+            self._configure_service_changes()
             if self._value_runs is not None:
                 self._value_runs.update_handlers()
         elif self._jobs is not None and isinstance(event, QueryReceived) and event.name == ROLLOUT_QUERY:
@@ -182,9 +209,7 @@ class Worker:
         self._detector.acknowledge(event.sequence)
 
     def _wanted_events(self) -> list[str]:
-        patterns = {
-            str(one) for spec in self._ledger.handlers for one in spec.patterns if one.kind is not EventKind.VALUE
-        }
+        patterns = {str(one) for spec in self._ledger.handlers for one in spec.patterns if one.kind not in STATE_KINDS}
         return ["handlers", *sorted(patterns), *([f"query:{ROLLOUT_QUERY}"] if self._has_jobs else [])]
 
     def _keep_last_event(self, event: Event, specs: Iterable[HandlerSpec]) -> None:
@@ -200,7 +225,7 @@ class Worker:
         """Run the handlers that keep a file in step with the members: after a start, and after a reload."""
         for spec in self._ledger.handlers:
             kinds = [kind for kind in MEMBER_KINDS if spec.template and spec.runs(MembersChanged(0, kind, ()))]
-            if kinds or (spec.template and any(pattern.kind is EventKind.VALUE for pattern in spec.patterns)):
+            if kinds or (spec.template and _has_kind(spec, STATE_KINDS)):
                 self._dispatcher.submit(spec, MembersChanged(0, kinds[0] if kinds else EventKind.MEMBER_UPDATE, ()))
 
     def _compact_ledger(self) -> None:
@@ -219,7 +244,13 @@ class Worker:
         if spec is None:
             return None
         last = self._last_event(spec) if question.prefers_last else None
-        number = self._dispatcher.submit(spec, last or question.event)
+        event: HandlerEvent = last or question.event
+        if isinstance(event, ServiceChanged) and self._service_changes is not None:
+            last = self._service_changes.last_event(spec) if question.prefers_last else None
+            event = last or self._service_changes.first_event(event.name)
+        if last is None and isinstance(event, MembersChanged) and not spec.runs(event):
+            raise UserError("the handler has no last event, and this node lacks its tags; name an event and a member")
+        number = self._dispatcher.submit(spec, event)
         if number is None:
             raise UserError("the handler's queue is full, or the event is too large for it; see the agent's log")
         return StartedRun(number, last is not None)
@@ -270,6 +301,10 @@ class Worker:
             self._loop.call_later(STOP_POLL, self._wait_for_answers)
         else:
             self._loop.stop()
+
+
+def _has_kind(spec: HandlerSpec, kinds: Collection[EventKind]) -> bool:
+    return any(pattern.kind in kinds for pattern in spec.patterns)
 
 
 def main(child: Child) -> None:

@@ -121,6 +121,13 @@ class DetectorChannel:
         if self.live:
             self._send(frame)
 
+    def change_tables(self, tables: Iterable[TableReceiver], on_frame: Callable[[frames.Frame], None] | None) -> None:
+        """Replace the named tables, and receive the members if there is `on_frame`. All arrive again as a snapshot."""
+        self._tables = {table.name: table for table in tables}
+        self._members, self._on_frame = on_frame is not None, on_frame
+        if self._socket is not None:
+            self._send(frames.ChangeTables(self._members, tuple(self._tables)))
+
     def acknowledge(self, sequence: int) -> None:
         """Acknowledge all events up to this one. The detector forgets them."""
         self._handled = max(self._handled, sequence)
@@ -218,7 +225,8 @@ class DetectorChannel:
                         self._after = event.sequence
                         self._on_event(event)
             case frames.TableRows(table):
-                self._tables[table].update(frame)
+                if table in self._tables:  # not if it was under way at `change_tables`
+                    self._tables[table].update(frame)
             case frames.AnswerFrame(number, value, error):
                 waiting = self._requests.pop(number, None)
                 if waiting is not None:

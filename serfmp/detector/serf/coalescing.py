@@ -13,7 +13,7 @@ What waits is in the journal, so a restarted detector publishes it.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Annotated, Final
 
 from msgspec.structs import astuple
@@ -114,7 +114,7 @@ class Coalescing:
     def member(self, kind: EventKind, before: SerfMember | None, row: SerfMember) -> None:
         """Note a change of a member. `before` is None for a new member. The rows must not change afterwards."""
         if not self._enabled:
-            self._outbox.member_event(kind, (row,))
+            self._outbox.member_event(kind, (row,), _earlier_tags([(before, row)]))
             return
         pending = self.members.get(row.name)
         if pending is not None:
@@ -131,18 +131,19 @@ class Coalescing:
     def _publish_members(self) -> None:
         waiting, self.members = self.members, {}
         unchanged = 0
-        groups: dict[EventKind, list[SerfMember]] = {kind: [] for kind in _ORDER}
+        groups: dict[EventKind, list[PendingMember]] = {kind: [] for kind in _ORDER}
         for name in sorted(waiting):
             self._context.changes["pending_member", name] = None
             kinds = list(pending_kinds(waiting[name]))
             for kind in kinds:
-                groups[kind].append(waiting[name].row)
+                groups[kind].append(waiting[name])
             unchanged += not kinds
         if unchanged:
             self._context.count("serfmp.coalesce.no_news", unchanged)
-        for kind, rows in groups.items():
-            for chunk in _chunks(rows):
-                self._outbox.member_event(kind, chunk)
+        for kind, members in groups.items():
+            for chunk in _chunks(members):
+                earlier = _earlier_tags((member.before, member.row) for member in chunk)
+                self._outbox.member_event(kind, [member.row for member in chunk], earlier)
 
     # --- user events --------------------------------------------------------------------------------------------------
 
@@ -209,16 +210,30 @@ def pending_kinds(member: PendingMember) -> Iterator[EventKind]:
         yield EventKind.MEMBER_REAP
 
 
-def _chunks(rows: list[SerfMember]) -> Iterator[list[SerfMember]]:
+def _earlier_tags(changes: Iterable[tuple[SerfMember | None, SerfMember]]) -> dict[str, Mapping[str, str]]:
+    """Return `MembersChanged.earlier_tags` for members as they were last published, and as they are."""
+    found: dict[str, Mapping[str, str]] = {}
+    for before, row in changes:
+        # A member that was gone has had its last event with those tags.
+        if before is not None and before.is_there and before.meta != row.meta:
+            old, new = before.view().tags, row.view().tags
+            found[row.name] = {key: old.get(key, "") for key in {**old, **new} if old.get(key) != new.get(key)}
+    return found
+
+
+def _chunks(members: list[PendingMember]) -> Iterator[list[PendingMember]]:
     """Divide members into groups of at most `EVENT_BYTES`."""
-    chunk: list[SerfMember] = []
+    chunk: list[PendingMember] = []
     size = 0
-    for row in rows:
+    for member in members:
+        before, row = member.before, member.row
         row_size = len(row.name) + len(row.meta) + ROW_OVERHEAD
+        if before is not None and before.meta != row.meta:
+            row_size += len(before.meta)  # for the earlier tags
         if chunk and size + row_size > EVENT_BYTES:
             yield chunk
             chunk, size = [], 0
-        chunk.append(row)
+        chunk.append(member)
         size += row_size
     if chunk:
         yield chunk

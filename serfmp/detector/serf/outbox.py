@@ -42,9 +42,11 @@ class Outbox:
         """Number of events that not all consumers have acknowledged."""
         return len(self._events)
 
-    def member_event(self, kind: EventKind, rows: Iterable[SerfMember]) -> None:
+    def member_event(
+        self, kind: EventKind, rows: Iterable[SerfMember], earlier_tags: Mapping[str, Mapping[str, str]]
+    ) -> None:
         """Publish an event about these members, as they are after it."""
-        self._publish(MembersChanged(self.sequence + 1, kind, tuple(row.view() for row in rows)))
+        self._publish(MembersChanged(self.sequence + 1, kind, tuple(row.view() for row in rows), earlier_tags))
 
     def user_event(self, event: KnownEvent) -> None:
         """Publish a user event."""

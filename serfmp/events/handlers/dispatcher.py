@@ -48,7 +48,7 @@ RETRY_MAX: Final = 1.0
 
 CANCELLED: Final = "cancelled before its start"
 
-_DROPPED: Final = "dropped, because too many runs of the handler wait"
+DROPPED: Final = "dropped, because too many runs of the handler wait"
 
 
 class Dispatcher:
@@ -136,10 +136,11 @@ class Dispatcher:
         interrupted = self._ledger.interrupted
         for invocation in interrupted:
             self._counters["serfmp.events.cut_short"] += 1
+            outcome = "is made up for" if invocation.cause.kind == "service-change" else "is not handled again"
             self._log(
                 "WARN",
                 f"Script '{invocation.spec.title}' was cut short, because the process that ran it died; "
-                f"event '{invocation.cause.kind}' is not handled again",
+                f"event '{invocation.cause.kind}' {outcome}",
             )
         # After the log lines, which would otherwise be missing if this process is killed as well.
         self._ledger.finish(interrupted)
@@ -195,9 +196,9 @@ class Dispatcher:
             self._counters["serfmp.events.dropped"] += 1
             self.drop_log.count(invocation.spec)
             self.histories.of(invocation.spec).dropped += 1
-            self._answers.on_failure(invocation, _DROPPED.encode())
+            self._answers.on_failure(invocation, DROPPED.encode())
             if job := invocation.cause.job:
-                self._loop.call_soon(partial(job.on_end, Result(error=_DROPPED)))
+                self._loop.call_soon(partial(job.on_end, Result(error=DROPPED)))
 
     # --- running ------------------------------------------------------------------------------------------------------
 

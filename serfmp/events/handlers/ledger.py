@@ -13,6 +13,7 @@ The ledger counts its bytes. The worker drops queued invocations while it `is_fu
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from itertools import starmap
 from typing import Final
 
 import msgspec
@@ -40,6 +41,7 @@ _HANDLERS: Final = "handlers"
 _HANDLER: Final = "handler"
 _CAUSE: Final = "cause"
 _BEGUN: Final = "begun"
+_NOTE: Final = "note"
 
 _Changes = list[tuple[Body, Body]]
 
@@ -68,6 +70,8 @@ class Ledger:
         """Unfinished invocations by number, oldest first."""
         self.interrupted: list[Invocation] = []
         """Invocations that an earlier generation had begun and not finished."""
+        self.notes: dict[str, bytes] = {}
+        """State that a part of the worker leaves to its successor, by key. That part limits its size."""
         self._stored: dict[HandlerSpec, _StoredHandler] = {}
         self._last_handler = 0
         self._size = 0
@@ -141,6 +145,13 @@ class Ledger:
             self._release(spec, changes)
         self._table.write([*changes, (_HANDLERS, numbers)])
 
+    def set_note(self, key: str, note: bytes) -> None:
+        """Record one of `notes`, or remove it if it is empty."""
+        self._size += note_size(key, note) - note_size(key, self.notes.pop(key, b""))
+        if note:
+            self.notes[key] = note
+        self._table.write([((_NOTE, key), note or None)])
+
     # --- internals ----------------------------------------------------------------------------------------------------
 
     def _load(self) -> bool:
@@ -161,10 +172,13 @@ class Ledger:
                 case (kind, number) if kind == _CAUSE:
                     causes[number] = Cause(*value)
                     causes[number].number = number
+                case (kind, name) if kind == _NOTE:
+                    self.notes[name] = value
                 case (_, number):
                     begun.add(number)
         self._last_handler = max(specs, default=0)
         self._size = sum(one.size for one in self._stored.values()) + sum(map(_cause_size, causes.values()))
+        self._size += sum(starmap(note_size, self.notes.items()))
         self.handlers = tuple(specs[number] for number in current)
         for spec in self.handlers:
             self._use(spec, [])
@@ -222,6 +236,11 @@ class Ledger:
         self._size -= _record_size(invocation)
         self._release(invocation.spec, changes)
         return changes
+
+
+def note_size(key: str, note: bytes) -> int:
+    """Return the bytes that a note takes in the table."""
+    return _RECORD_SIZE + 4 * len(key) + len(note) if note else 0
 
 
 def _cause_size(cause: Cause) -> int:
