@@ -43,7 +43,7 @@ def documented_default(key):
 
 
 def test_the_defaults_are_the_documented_ones() -> None:
-    without_value = {"run", "render", "python", "name", "limits", "env_file", "cwd"}
+    without_value = {"run", "render", "python", "name", "tags", "limits", "env_file", "cwd"}
     parts = {"output": ("limit", "separate"), "queue": ("limit", "policy")}
     documented = {key: documented_default(key)[0] for key in KEYS - without_value}
     documented |= {key: dict(zip(names, documented_default(key), strict=True)) for key, names in parts.items()}
