@@ -30,6 +30,7 @@ EVERY_COMMAND = {
     *("", "__main__", "text", "text.addresses", "errors", "text.escaping"),
     *("system", "system.connections", "system.terminal"),
     *("cli", "cli.catalog", "cli.command", "cli.connection", "cli.flags", "cli.main", "cli.output", "cli.title"),
+    "client.arguments",
     *("client", "client.blocking_client", "client.calls", "client.dial", "client.errors", "client.protocol"),
     *("model", "model.rpc_commands", "model.rpc_types", "wire", "wire.address", "wire.errors", "wire.msgpack_raw"),
 }
@@ -63,6 +64,7 @@ FEATURES = (
         "detector.values",
         "events.checks",
         "events.rollouts",
+        "events.service_changes",
         "events.values",
         "values",
         "io.discovery",
