@@ -172,9 +172,9 @@ def _check_service(pattern: Pattern) -> str:
     """Return why a filter names a service that cannot exist; otherwise an empty text."""
     if pattern.kind is not EventKind.SERVICE_CHANGE or not pattern.name:
         return ""
-    from serfmp.services.instances import NAME_RULE, is_service_name
+    from serfmp.services.offer_rules import NAME_RULE, is_offered_name
 
-    return "" if is_service_name(pattern.name) else f"'{pattern.name}' is no name of a service, which has {NAME_RULE}"
+    return "" if is_offered_name(pattern.name) else f"'{pattern.name}' is no name of a service, which has {NAME_RULE}"
 
 
 def _tags(value: object) -> tuple[tuple[str, str], ...]:

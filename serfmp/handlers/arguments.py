@@ -152,13 +152,20 @@ class MemberEvent(Event):
 
 @dataclass(frozen=True, slots=True, order=True)
 class Instance:
-    """A service on one member."""
+    """An instance of a service."""
 
     node: str
     address: str
     port: int
     state: str = "passing"
-    """`passing`, `failing`, `draining` or `unreachable`. Only a passing instance can be used."""
+    """`passing`, `warning`, `failing`, `draining` or `unreachable`."""
+    id: str = ""
+    """Unique on its node. An instance that is only a tag has the name of its service."""
+
+    @property
+    def is_usable(self) -> bool:
+        """Whether clients should send requests to it."""
+        return self.state in {"passing", "warning"}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -182,21 +189,25 @@ class ServiceChange(Event):
             object.__setattr__(self, name, tuple(sorted(instances)))
 
     @property
-    def passing(self) -> tuple[Instance, ...]:
-        """The instances that can be used."""
-        return tuple(instance for instance in self.after if instance.state == "passing")
+    def usable(self) -> tuple[Instance, ...]:
+        """The instances to which clients should send requests."""
+        return _usable_except(self.after, ())
 
     @property
     def added(self) -> tuple[Instance, ...]:
-        """The passing instances that were not passing before."""
-        before = set(self.before)
-        return tuple(instance for instance in self.passing if instance not in before)
+        """The usable instances that were not usable before."""
+        return _usable_except(self.after, self.before)
 
     @property
     def removed(self) -> tuple[Instance, ...]:
-        """The instances that were passing, and are gone or have another state."""
-        after = set(self.after)
-        return tuple(instance for instance in self.before if instance.state == "passing" and instance not in after)
+        """The instances that were usable, and are gone or unusable."""
+        return _usable_except(self.before, self.after)
+
+
+def _usable_except(instances: Iterable[Instance], others: Iterable[Instance]) -> tuple[Instance, ...]:
+    """Return the usable instances that are not usable in `others`. A warning that comes or goes is no difference."""
+    excluded = {replace(other, state="") for other in others if other.is_usable}
+    return tuple(one for one in instances if one.is_usable and replace(one, state="") not in excluded)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -139,7 +139,7 @@ def _matches(pattern: Pattern, event: Event) -> bool:
     if isinstance(event, ValueChange):
         return event.key.startswith(pattern.name)
     if isinstance(event, ServiceChange):
-        return pattern.name in {"", event.service}
+        return pattern.name in {"", event.service.lower()}
     return not isinstance(event, UserEvent | Query) or pattern.name in {"", event.name}
 
 

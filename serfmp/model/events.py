@@ -106,8 +106,8 @@ class ValueChanged(msgspec.Struct, frozen=True, array_like=True, tag="value-even
         return self.entry.value or b""
 
 
-ServiceInstances = tuple[tuple[str, str, int, str], ...]
-"""Node, address, port and state of each instance of a service, sorted by node."""
+ServiceInstances = tuple[tuple[str, str, int, str, str], ...]
+"""Node, address, port, state and ID of each instance of a service, sorted by node and ID."""
 
 
 class ServiceChanged(msgspec.Struct, frozen=True, array_like=True, tag="service-event"):

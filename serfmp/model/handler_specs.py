@@ -242,7 +242,7 @@ def parse_pattern(text: str, *, allows_values: bool = False) -> Pattern | None:
     kind = KINDS.get(label)
     if kind is None or (colon and kind not in _NAMED) or (kind in STATE_KINDS and not allows_values):
         return None
-    return Pattern(kind, name)
+    return Pattern(kind, name.lower() if kind is EventKind.SERVICE_CHANGE else name)  # answers have lower case
 
 
 def read_command(value: object) -> Command:

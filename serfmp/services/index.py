@@ -8,7 +8,7 @@ from serfmp.model.events import ServiceInstances
 from serfmp.model.members import Member
 from serfmp.model.outlook import Outlook, Remembered
 from serfmp.services.answers import may_deny, stands_in
-from serfmp.services.instances import Instance, ServiceState, instances_of
+from serfmp.services.instances import Instance, instances_of
 from serfmp.wire.errors import WireError
 
 
@@ -17,7 +17,8 @@ class _Instances:
 
     def __init__(self) -> None:
         self.by_node: dict[str, list[Instance]] = {}
-        self.by_service: dict[str, dict[str, Instance]] = {}
+        self.by_service: dict[str, dict[tuple[str, str], Instance]] = {}
+        """Then by node and ID."""
 
     def replace(self, node: str, member: Member | None) -> set[str]:
         """Replace the instances of a node. Return the services that differ."""
@@ -27,11 +28,11 @@ class _Instances:
             new = []
         old = self.by_node.pop(node, [])
         for instance in old:
-            del self.by_service[instance.service][node]
+            del self.by_service[instance.service][node, instance.id]
             if not self.by_service[instance.service]:
                 del self.by_service[instance.service]
         for instance in new:
-            self.by_service.setdefault(instance.service, {})[node] = instance
+            self.by_service.setdefault(instance.service, {})[node, instance.id] = instance
         if new:
             self.by_node[node] = new
         return {instance.service for instance in set(old).symmetric_difference(new)}
@@ -72,16 +73,16 @@ class ServiceIndex:
     def answer(self, service: str, outlook: Outlook) -> ServiceInstances | None:
         """Return the instances of a service, or None if none is usable and the agent may not say so."""
         found = dict(self._known.by_service.get(service, {}))
-        has_passing = _has_passing(found.values())
+        has_passing = _has_usable(found.values())
         found |= {
-            node: instance
-            for node, instance in self._kept.by_service.get(service, {}).items()
-            if stands_in(self._remembered[node], instance, has_passing=has_passing)
+            key: instance
+            for key, instance in self._kept.by_service.get(service, {}).items()
+            if stands_in(self._remembered[instance.node], instance, has_passing=has_passing)
         }
-        if not _has_passing(found.values()) and not may_deny(outlook, is_known=bool(found)):
+        if not _has_usable(found.values()) and not may_deny(outlook, is_known=bool(found)):
             return None
-        return tuple((node, one.address, one.port, one.state.value) for node, one in sorted(found.items()))
+        return tuple((one.node, one.address, one.port, one.state.value, one.id) for _, one in sorted(found.items()))
 
 
-def _has_passing(instances: Collection[Instance]) -> bool:
-    return any(instance.state is ServiceState.PASSING for instance in instances)
+def _has_usable(instances: Collection[Instance]) -> bool:
+    return any(instance.state.is_usable for instance in instances)

@@ -19,7 +19,7 @@ from tests.harness.files import lines
 
 @pytest.mark.parametrize(
     ("filters", "runs"),
-    [("service-change:web", 1), ("service-change", 1), ("service-change:we", 0), ("*", 0), ("member-update,user", 0)],
+    [("service-change:Web", 1), ("service-change", 1), ("service-change:we", 0), ("*", 0), ("member-update,user", 0)],
 )
 def test_only_its_own_filter_matches(filters, runs):
     (spec,) = parse_handlers([f"{filters}=x"])
@@ -28,7 +28,7 @@ def test_only_its_own_filter_matches(filters, runs):
 
 def test_streams_have_no_such_filter_and_names_are_checked():
     assert parse_pattern("service-change:web") is None
-    for entry in ("service-change:Web=x", {"on": ["service-change:my_app"], "run": "x"}):
+    for entry in ("service-change:a b=x", {"on": ["service-change:web/1"], "run": "x"}):
         with pytest.raises(UserError, match="is no name of a service"):
             parse_handlers([entry])
 
@@ -139,5 +139,5 @@ def test_python_handlers_from_a_loop_get_the_instances(launch, tmp_path):
     )
     agent = launch.serfmp("a", tags={"svc.web": "80"}, extra=[f"-handlers={tmp_path}/ops.py"])
     change = json.loads(eventually(lambda: lines(tmp_path / "web"), 60, "the handler runs")[0])
-    instance = {"node": "a", "address": agent.bind.host, "port": 80, "state": "passing"}
+    instance = {"node": "a", "address": agent.bind.host, "port": 80, "state": "passing", "id": "web"}
     assert (change["is_first"], change["before"], change["after"]) == (True, [], [instance])

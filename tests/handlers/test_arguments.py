@@ -45,7 +45,9 @@ def test_an_event_is_plain_data(event):
 def test_a_service_change_says_which_instances_became_usable_or_unusable():
     failing = dataclasses.replace(ONE, state="failing")
     change = testing.service_change("web", before=[ONE], after=[TWO, failing])
-    assert (change.after, change.passing, change.added, change.removed) == ((failing, TWO), (TWO,), (TWO,), (ONE,))
+    assert (change.after, change.usable, change.added, change.removed) == ((failing, TWO), (TWO,), (TWO,), (ONE,))
+    warned = testing.service_change("web", before=[ONE], after=[dataclasses.replace(ONE, state="warning")])
+    assert (warned.usable, warned.added, warned.removed) == (warned.after, (), ())
     assert testing.call(service_change("web")(lambda event: event.service), change) == b"web"
     with pytest.raises(UserError, match="runs only for"):
         testing.call(service_change("db")(lambda event: None), change)

@@ -3,12 +3,15 @@
 import random
 
 import pytest
+from msgspec import structs
 
 from serfmp.model.members import Member, MemberStatus
+from serfmp.model.offers import Offer
 from serfmp.model.outlook import Doubt, Outlook, Remembered
 from serfmp.services.answers import find_kept
 from serfmp.services.index import ServiceIndex
 from serfmp.services.instances import instances_of
+from serfmp.services.records import RecordedInstance, make_record
 
 
 def member(name, tags, status=MemberStatus.ALIVE):
@@ -31,7 +34,7 @@ def test_the_answer_is_that_of_rpc_and_each_change_is_reported(seed):
         rows = [*known, *find_kept(known, list(filter(None, remembered.values())))]
         for service, before in answers.items():
             found = {one.node: one for row in rows for one in instances_of(row) if one.service == service}
-            expected = tuple((node, one.address, one.port, one.state) for node, one in sorted(found.items()))
+            expected = tuple((node, one.address, one.port, one.state, one.id) for node, one in sorted(found.items()))
             assert index.answer(service, Outlook()) == expected
             assert service in changed or expected == before
             answers[service] = expected
@@ -42,4 +45,13 @@ def test_an_agent_in_doubt_has_no_answer_without_a_passing_instance(doubt):
     index = ServiceIndex()
     index.set_member("x", member("x", {"svc.up": "1", "svc.down": "1:down"}))
     assert [index.answer(name, Outlook(doubt)) for name in ("unknown", "down")] == [None, None]
-    assert index.answer("up", Outlook(doubt)) == (("x", "127.0.0.1", 1, "passing"),)
+    assert index.answer("up", Outlook(doubt)) == (("x", "127.0.0.1", 1, "passing", "up"),)
+
+
+def test_a_member_can_have_several_instances_of_a_service():
+    offers = [Offer(id=f"web-{port}", name="Web", port=port) for port in (1, 2)]
+    index, row = ServiceIndex(), member("x", {})
+    for count in (2, 1):
+        record = make_record([RecordedInstance(offer) for offer in offers[:count]])
+        assert index.set_member("x", structs.replace(row, record=record)) == {"web"}
+        assert [instance[-1] for instance in index.answer("web", Outlook())] == ["web-1", "web-2"][:count]

@@ -83,7 +83,7 @@ def member_line(member: Member) -> bytes:
 
 
 def _instance_lines(moment: str, instances: ServiceInstances) -> bytes:
-    lines = [f"{moment}\t{_escaped(node)}\t{address}\t{port}\t{state}\n" for node, address, port, state in instances]
+    lines = ["\t".join([moment, *(_escaped(str(field)) for field in instance)]) + "\n" for instance in instances]
     return "".join(lines).encode(errors="surrogateescape")
 
 
