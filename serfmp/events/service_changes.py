@@ -19,16 +19,16 @@ from typing import Annotated, Final
 import msgspec
 
 from serfmp.bound import Bound
+from serfmp.errors import UserError
 from serfmp.events.handlers.dispatcher import DROPPED, Dispatcher
 from serfmp.events.handlers.invocation import Job
 from serfmp.events.handlers.ledger import Ledger, note_size
 from serfmp.events.handlers.results import Result
 from serfmp.model.events import EventKind, ServiceChanged, ServiceInstances
-from serfmp.model.handler_runs import StartedRun
 from serfmp.model.handler_specs import HandlerSpec
 from serfmp.model.outlook import OUTLOOK_TABLE, REMEMBERED_TABLE, Outlook, Remembered
 from serfmp.process import frames
-from serfmp.process.child import Child
+from serfmp.process.loop import Loop
 from serfmp.process.packing import pack, unpack
 from serfmp.process.table_copy import TableCopy, TableReceiver
 from serfmp.services.index import ServiceIndex
@@ -66,9 +66,8 @@ class _Watcher(msgspec.Struct):
 class ServiceChanges:
     """Pass `tables` and `on_frame` to the channel of the detector, and call `configure`."""
 
-    def __init__(self, child: Child, ledger: Ledger, dispatcher: Dispatcher) -> None:
-        self._child = child
-        self._loop = child.loop
+    def __init__(self, loop: Loop, ledger: Ledger, dispatcher: Dispatcher) -> None:
+        self._loop = loop
         self._ledger = ledger
         self._dispatcher = dispatcher
         self._index = ServiceIndex()
@@ -105,19 +104,18 @@ class ServiceChanges:
                 self._write_note(key, b"")
         self._plan_all()
 
-    def run_again(self, spec: HandlerSpec, service: str, *, prefers_last: bool) -> StartedRun | None:
-        """Queue a run for `serfmp handlers run`: for the last event, or else with the present answer as a first one."""
-        event = self._watchers[spec.identity].last_event if prefers_last else None
-        is_last = event is not None
-        if event is None:
-            after = self._answer(service) if service and self._is_complete else None
-            if after is None:
-                reason = f"the agent cannot say yet whether '{service}' has instances" if service else "name a service"
-                self._child.log("WARN", "agent", f"Handler '{spec.title}' cannot run: {reason}")
-                return None
-            event = ServiceChanged(service, None, after, self._outlook.rows[""].reason)
-        number = self._dispatcher.submit(spec, event)
-        return None if number is None else StartedRun(number, is_last)
+    def last_event(self, spec: HandlerSpec) -> ServiceChanged | None:
+        """Return the last change that this worker has given to a handler."""
+        return self._watchers[spec.identity].last_event
+
+    def first_event(self, service: str) -> ServiceChanged:
+        """Return the present instances as a first list, for `serfmp handlers run`. Raise `UserError`."""
+        if not service:
+            raise UserError("the handler has no last event; name one, such as service-change:web")
+        after = self._answer(service) if self._is_complete else None
+        if after is None:
+            raise UserError(f"the agent cannot say yet whether '{service}' has usable instances; try again later")
+        return ServiceChanged(service, None, after, self._outlook.rows[""].reason)
 
     # --- the detector's tables ----------------------------------------------------------------------------------------
 

@@ -166,7 +166,7 @@ class Worker:
         if specs and self._service_changes is None:
             from serfmp.events.service_changes import ServiceChanges
 
-            changes = self._service_changes = ServiceChanges(self._child, self._ledger, self._dispatcher)
+            changes = self._service_changes = ServiceChanges(self._loop, self._ledger, self._dispatcher)
             self._detector.change_tables([*changes.tables, *self._tables], changes.on_frame)
         if self._service_changes is not None:
             self._service_changes.configure(specs)

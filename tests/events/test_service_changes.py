@@ -118,7 +118,7 @@ def test_an_agent_that_has_not_joined_does_not_report_an_empty_service(launch, t
     node = Watching(launch, tmp_path, "service-change:web", extra=[f"-retry-join={unused}"])
     with node.client as client:
         node.wait_running(0)
-        with pytest.raises(AgentError, match="cannot run now"):
+        with pytest.raises(AgentError, match="cannot say yet"):
             client.run_handler("pool", "service-change:web")
         other = launch.serfmp("b", tags={"svc.web": "1"})
         client.join(str(other.bind))
