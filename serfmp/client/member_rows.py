@@ -1,6 +1,6 @@
 """Members as named tuples, for `serfmp members`.
 
-With `serfmp.client.Member`, a dataclass, that command would take 4 % more CPU time, and more in a large cluster.
+With `serfmp.client.Member`, a dataclass, that command would execute 5 % more instructions.
 """
 
 from collections.abc import Mapping, Sequence
