@@ -1,21 +1,23 @@
 """The faults that `scripts/planted_faults.py` plants fit the present source, and the script judges them."""
 
+import ast
 import subprocess
 import sys
 import tomllib
 
+import pytest
+
 from tests.harness.agents import ROOT
 
+FAULTS = tomllib.loads((ROOT / "scripts/planted_faults.toml").read_text())
 
-def test_the_text_of_each_fault_occurs_once_in_its_module():
-    tables = tomllib.loads((ROOT / "scripts/planted_faults.toml").read_text())
-    counts = {
-        f"{module}: {name}": (ROOT / f"serfmp/{module}.py").read_text().count(old)
-        for module, faults in tables.items()
-        for name, (old, _new) in faults.items()
-    }
-    outdated = {fault: count for fault, count in counts.items() if count != 1}
-    assert outdated == {}, "adapt the texts of these faults in scripts/planted_faults.toml"
+
+@pytest.mark.parametrize("module", FAULTS)
+def test_each_fault_has_one_place_in_its_module_and_leaves_valid_python(module):
+    source = (ROOT / f"serfmp/{module}.py").read_text()
+    for name, (old, new) in FAULTS[module].items():
+        assert source.count(old) == 1, f"adapt the fault '{name}' in scripts/planted_faults.toml"
+        ast.parse(source.replace(old, new), filename=name)  # any test would notice a syntax error
 
 
 def plant(*words):
