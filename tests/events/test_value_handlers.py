@@ -123,6 +123,13 @@ def test_no_order_removal_or_restart_of_handlers_repeats_a_run(launch, tmp_path)
         assert [node.runs(name, keys[-1]) for name in names] == [keys] * len(names)
 
 
+def test_a_run_that_fails_is_repeated_until_it_succeeds(launch, tmp_path):
+    node = Recording(launch, tmp_path / "a")
+    node.start("value=if [ -e failed ]; then echo $SERF_VALUE_KEY >> web.runs; else touch failed; exit 1; fi")
+    node.write("app/a")
+    assert node.runs("web", "app/a") == ["app/a"]
+
+
 def test_a_new_node_handles_present_values_before_old_deletes(launch, tmp_path):
     first = launch.serfmp("first", extra=["-orchestration", f"-state-dir={tmp_path}/first"])
     with Client(str(first.options.rpc)) as client:
