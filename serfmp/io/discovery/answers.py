@@ -1,26 +1,20 @@
-"""What our own HTTP routes and Consul's have in common: options of a request, JSON, and a cache of bodies."""
+"""What our own HTTP routes and Consul's have in common: options of a request, doubts, and JSON."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Collection, Iterable
 from functools import lru_cache
-from typing import Annotated, Final
+from typing import Final
 from urllib.parse import parse_qsl
 
 import msgspec
 
-from serfmp.bound import Bound
 from serfmp.errors import RemoteError, suggestion
 from serfmp.io.discovery.catalog import Catalog
 from serfmp.io.http_messages import HttpResponse
 from serfmp.model.outlook import Doubt
+from serfmp.services.offer_rules import NAME_RULE, is_offered_name
 from serfmp.text.escaping import json_text, visible
-
-CACHE_LIMIT: Final[Annotated[int, Bound("the cache is emptied", memory="it")]] = 16 * 1024 * 1024
-"""Maximum bytes of HTTP bodies that are kept for further clients."""
-
-_ENTRY_SIZE: Final = 256
-"""Bytes that an entry of the cache takes beside its key and body."""
 
 JSON: Final = "application/json"
 NO_SNIFFING: Final = ("X-Content-Type-Options", "nosniff")
@@ -79,38 +73,11 @@ def _split_query(query: str) -> list[tuple[str, str]]:
     return parse_qsl(query, keep_blank_values=True, errors="surrogateescape")
 
 
-class BodyCache:
-    """Bodies of responses, until the next change of the catalog. All clients that waited for a change share one."""
-
-    def __init__(self, catalog: Catalog) -> None:
-        self._bodies: dict[str, bytes] = {}
-        self._size = 0
-        catalog.on_host.append(lambda _name, _host: self.clear())
-        catalog.on_listing.append(lambda _service, _node, _listing: self.clear())
-        catalog.on_outlook.append(self.clear)
-        catalog.on_round_trips.append(self.clear)
-
-    def get(self, key: str, build: Callable[[], bytes]) -> bytes:
-        """Return the body with this key, and build it if it is missing."""
-        body = self._bodies.get(key)
-        if body is None:
-            body = build()
-            size = len(key) + len(body) + _ENTRY_SIZE
-            if self._size + size > CACHE_LIMIT:
-                self.clear()
-            self._bodies[key] = body
-            self._size += size
-        return body
-
-    def forget(self, key: str) -> None:
-        """Forget one body."""
-        if (body := self._bodies.pop(key, None)) is not None:
-            self._size -= len(key) + len(body) + _ENTRY_SIZE
-
-    def clear(self) -> None:
-        """Forget all bodies."""
-        self._bodies.clear()
-        self._size = 0
+def validate_service_name(name: str) -> str:
+    """Return a name in lower case, as the catalog has it. Raise `RequestError` if no service can have it."""
+    if not is_offered_name(name):
+        raise RequestError(400, f"'{visible(name)}' is not the name of a service, which has {NAME_RULE}.")
+    return name.lower()
 
 
 def require_known(catalog: Catalog, *, is_known: bool = True) -> None:

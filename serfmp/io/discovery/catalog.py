@@ -1,8 +1,7 @@
 """The members by service, label and address. All answers of the process are made from this index.
 
-A change of a member costs time for that member only. It replaces the member's `Listing` in each service in which it
-has changed, and the listeners drop their answers for that service. The next request joins them again from the *views*,
-the encoded parts that the unchanged listings have kept.
+A change of a member costs time for that member only. It replaces the `Listing` of each instance that has changed, and
+the listeners drop their answers for that service.
 
 The listings of a service are its answer (`serfmp.services.answers`): those of the members, and those of remembered
 members that stand in. So every route and record has the same instances.
@@ -16,19 +15,21 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 from functools import lru_cache
-from itertools import chain
+from itertools import chain, count
 from math import inf
+from sys import intern
 from typing import Final
 
-from msgspec import Struct, field, structs
+from msgspec import structs
 
+from serfmp.io.discovery.listings import CatalogNode, InstanceKey, ListedService, Listing, encode_details
 from serfmp.model.members import Member, MemberStatus
 from serfmp.model.outlook import Doubt, Outlook, Remembered
 from serfmp.model.values import ValuesDoubt
-from serfmp.services.answers import may_deny, stands_in
-from serfmp.services.instances import Instance, ServiceState, ordinary_tags, read_instances
+from serfmp.services.answers import may_deny
+from serfmp.services.instances import ordinary_tags, read_instances
 from serfmp.text.labels import second_label, zone_label
-from serfmp.wire.address import MAPPED_PREFIX, V4_LENGTH, V6_LENGTH, to_text
+from serfmp.wire.address import MAPPED_PREFIX, V4_LENGTH, V6_LENGTH
 
 _SHARED_TAGS: Final = 512
 """Number of different sets of tags that are kept to share them among members."""
@@ -38,81 +39,13 @@ _FACTOR: Final = 0x9E3779B97F4A7C15F39CC0605CEDC835
 """Modulus and multiplier of `scatter`."""
 
 
-class CatalogNode(Struct, eq=False):
-    """A member in the catalog."""
-
-    member: Member
-    address: bytes
-    """4 bytes for IPv4, also if it was mapped; 16 for IPv6; empty if it is invalid."""
-    label: str = ""
-    """Its label in the DNS, which no other member has. Empty unless the member is alive."""
-    services: tuple[str, ...] = ()
-    json: bytes = b""
-    """The member as our own routes show it, once they have encoded it."""
-    consul_json: bytes = b""
-    """The same for Consul's routes."""
-
-    @property
-    def address_text(self) -> str:
-        """The IP address, or an empty text."""
-        return to_text(self.address) if self.address else ""
-
-
-class Listing(Struct, eq=False):
-    """An instance in the catalog."""
-
-    instance: Instance
-    host: CatalogNode
-    order: int
-    """Its place in the fixed order of this agent. Agents have different orders, so their truncated answers differ."""
-    remembered: Remembered | None = None
-    """Set if the instance is that of a remembered member."""
-    views: dict[str, bytes] = field(default_factory=dict)
-    """Its encoded forms (`list_views`). They are never invalidated: a change replaces the whole listing."""
-
-    @property
-    def is_passing(self) -> bool:
-        """Whether the instance can be used."""
-        return self.instance.state is ServiceState.PASSING
-
-
-class ListedService(Struct, eq=False):
-    """A service with at least one instance."""
-
-    index: int
-    listings: dict[str, Listing] = field(default_factory=dict)
-    """The answer, by the name of the node. It is chosen from the next two."""
-    known: dict[str, Listing] = field(default_factory=dict)
-    remembered: dict[str, Listing] = field(default_factory=dict)
-    passing: int = 0
-    """Number of the known listings that pass."""
-    selected: dict[bool, list[Listing]] = field(default_factory=dict)
-    """The results of `select` since the last change."""
-
-    def select(self, *, passing: bool = False) -> list[Listing]:
-        """Return all listings or the passing ones, sorted by node."""
-        if not self.selected:
-            found = [self.listings[node] for node in sorted(self.listings)]
-            self.selected = {False: found, True: [one for one in found if one.is_passing]}
-        return self.selected[passing]
-
-    def choose(self, node: str) -> Listing | None:
-        """Return the listing of a node that belongs into the answer."""
-        known, old = self.known.get(node), self.remembered.get(node)
-        if old is None or old.remembered is None:
-            return known
-        # Only a living member has a label. What it announces itself, even that it is down, outweighs the memory.
-        if known is not None and known.host.label:
-            return known
-        return old if stands_in(old.remembered, old.instance, has_passing=bool(self.passing)) else known
-
-
 class Catalog:
     """The index. `clock()` returns seconds since the epoch."""
 
-    def __init__(self, local: str, clock: Callable[[], float]) -> None:
+    def __init__(self, local: str, clock: Callable[[], float], datacenter: str = "dc1") -> None:
         self.local = local
         """Name of the local node."""
+        self.datacenter = datacenter
         self.outlook = Outlook(Doubt.JOINING, "the agent is starting", knows_members=False, knows_names=False)
         self.kept: Counter[str] = Counter()
         """The services whose answer has remembered instances, with their number."""
@@ -127,13 +60,14 @@ class Catalog:
         """Estimated seconds to other nodes with services, as far as they are known."""
         self.on_host: list[Callable[[str, CatalogNode | None], None]] = []
         """Called with the name of each member that has changed, and None if it was removed."""
-        self.on_listing: list[Callable[[str, str, Listing | None], None]] = []
-        """Called with service and node of each listing that has changed, and None if it was removed."""
+        self.on_listing: list[Callable[[InstanceKey, Listing | None], None]] = []
+        """Called with the key of each listing that has changed, and None if it was removed."""
         self.on_round_trips: list[Callable[[], None]] = []
         self.values_doubt = ValuesDoubt()
         self.on_outlook: list[Callable[[], None]] = []
         self._clock = clock
         self._last_index = 0
+        self._serials = count(1)
         self.hosts_index = self.services_index = self.next_index()
         self._absent_index = self.services_index
         """The index that all services without instances share, so that names which clients ask for take no memory."""
@@ -150,15 +84,15 @@ class Catalog:
         """Return the index of a service, also of one without instances."""
         return self.services[service].index if service in self.services else self._absent_index
 
-    def select(self, service: str | None, *, passing: bool = False) -> list[Listing]:
-        """Return the listings of one service or of all, sorted by service and node."""
+    def select(self, service: str | None, *, usable: bool = False) -> list[Listing]:
+        """Return the listings of one service or of all, sorted by their keys."""
         if service is None:
             names = sorted(self.services)
         elif service in self.services:
             names = [service]
         else:
             return []
-        return list(chain.from_iterable(self.services[name].select(passing=passing) for name in names))
+        return list(chain.from_iterable(self.services[name].select(usable=usable) for name in names))
 
     def may_deny(self, service: str | None) -> bool:
         """Return whether an answer without instances of this service, or of any, can be trusted."""
@@ -176,17 +110,18 @@ class Catalog:
         old = self._remembered.pop(name, None)
         if old is not None:
             del self.remembered_by_label[old.label]
-        listings: dict[str, Listing] = {}
-        host = None if row is None else _make_host(row.member)
+        listings: dict[InstanceKey, Listing] = {}
+        host = None if row is None else self._make_host(row.member)
         if host is not None and host.address:
             host.label = self._find_unused_label(name)
             self._remembered[name] = self.remembered_by_label[host.label] = host
-            listings = {one.service: Listing(one, host, self._order(name), row) for one in _instances(host)}
-            host.services = tuple(listings)
-        former_services = old.services if old is not None else ()
-        for service_name in sorted({*listings, *former_services}):
-            _put(self._service(service_name).remembered, name, listings.get(service_name))
-            self._publish(service_name, [name])
+            listings = {listing.key: listing for listing in self._make_listings(host, row)}
+            host.keys = tuple(listings)
+        former_keys = old.keys if old is not None else ()
+        for key in sorted({*listings, *former_keys}):
+            service = self._service(key[0])
+            _put(service.remembered, key, listings.get(key))
+            self._publish(service, [key])
 
     def round_trip(self, node: str) -> float | None:
         """Return the estimated seconds to a node with services, if they are known."""
@@ -195,7 +130,7 @@ class Catalog:
     def nearest_first(self, listings: Iterable[Listing]) -> list[Listing]:
         """Sort by distance: local instances first, and those of unknown distance last."""
         seconds = {**self.round_trips, self.local: -inf}
-        return sorted(listings, key=lambda listing: (seconds.get(listing.instance.node, inf), listing.order))
+        return sorted(listings, key=lambda listing: (seconds.get(listing.node, inf), listing.order))
 
     def set_round_trips(self, found: Iterable[tuple[str, float | None]]) -> None:
         """Store new estimates."""
@@ -210,7 +145,7 @@ class Catalog:
     def update(self, name: str, member: Member | None) -> None:
         """Add or replace a member, or remove it if `member` is None."""
         old = self.hosts.pop(name, None)
-        new = None if member is None else _make_host(member)
+        new = None if member is None else self._make_host(member)
         if old is not None and old.label:
             self._remove_living(old)
         if new is None:
@@ -227,59 +162,85 @@ class Catalog:
         self.hosts_index = self.next_index()
         for callback in self.on_host:
             callback(name, new)
-        self._update_listings(name, old, new)
+        self._update_listings(old, new)
 
-    def _update_listings(self, name: str, old: CatalogNode | None, new: CatalogNode | None) -> None:
+    def _update_listings(self, old: CatalogNode | None, new: CatalogNode | None) -> None:
+        former = {key: self.services[key[0]].known[key] for key in old.keys} if old is not None else {}
         if new is not None and new.address:
-            instances = _instances(new)
-            new.services = tuple(instance.service for instance in instances)
-            is_same = old is not None and _describe(old) == _describe(new)
-            for instance in instances:
-                known = self.services[instance.service].known.get(name) if instance.service in self.services else None
-                # No answer for this service changes, as when another service of the member went down. Keeping the
-                # listing keeps its views and the index, so no blocking query returns.
-                if is_same and known is not None and known.instance == instance:
+            is_same = old is not None and _describe_host(old) == _describe_host(new)
+            listings = self._make_listings(new)
+            new.keys = tuple(listing.key for listing in listings)
+            for listing in listings:
+                known = former.pop(listing.key, None)
+                # No answer about this instance changes, as when another one of the member went down. Keeping the
+                # listing keeps what was encoded and the index, so no blocking query returns.
+                if is_same and known is not None and _describe(known) == _describe(listing):
                     known.host = new
                 else:
-                    self._list(instance.service, name, Listing(instance, new, self._order(name)))
-        for service in old.services if old is not None else ():
-            if new is None or service not in new.services:
-                self._list(service, name, None)
+                    self._list(listing.key, listing)
+        for key in former:
+            self._list(key, None)
 
-    def _order(self, node: str) -> int:
+    def _make_host(self, member: Member) -> CatalogNode:
+        address = member.address.removeprefix(MAPPED_PREFIX) if len(member.address) == V6_LENGTH else member.address
+        shared = structs.replace(member, tags=_share(tuple(sorted(member.tags.items()))))
+        return CatalogNode(shared, address if len(address) in {V4_LENGTH, V6_LENGTH} else b"", next(self._serials))
+
+    def _make_listings(self, host: CatalogNode, remembered: Remembered | None = None) -> list[Listing]:
+        member, listings = host.member, []
+        for instance in read_instances(member.name, host.address_text, member.status.label, member.tags, member.record):
+            service = self.services.get(instance.service)
+            known = None if service is None else service.known.get(instance.key)
+            # A listing that stays keeps its key, and an equal one in `host.keys` would take memory again.
+            key = (intern(instance.service), member.name, instance.id) if known is None else known.key
+            listing = Listing(
+                key=key,
+                state=instance.state,
+                port=instance.port,
+                own_address=instance.address if instance.has_own_address else "",
+                details=encode_details(instance),
+                host=host,
+                serial=next(self._serials),
+                order=self._order(key),
+                remembered=remembered,
+            )
+            listings.append(listing)
+        return listings
+
+    def _order(self, key: InstanceKey) -> int:
+        service, node, id = key
         # The local name is part of it, so that clients of different agents get different instances first.
-        return scatter(f"{self.local}\0{node}")
+        return scatter(f"{self.local}\0{node}" if id == service else f"{self.local}\0{node}\0{id}")
 
     def _service(self, name: str) -> ListedService:
         if name not in self.services:
             # To clients the service is still absent, until `_publish` puts a listing into its answer.
-            self.services[name] = ListedService(self._absent_index)
+            self.services[name] = ListedService(name, self._absent_index)
         return self.services[name]
 
-    def _list(self, name: str, node: str, listing: Listing | None) -> None:
-        """Replace the known listing of a node."""
-        service = self._service(name)
-        had_passing = bool(service.passing)
-        old = _put(service.known, node, listing)
-        if old is not None and old.is_passing:
-            service.passing -= 1
-        if listing is not None and listing.is_passing:
-            service.passing += 1
-        if bool(service.passing) == had_passing:
-            self._publish(name, [node])
+    def _list(self, key: InstanceKey, listing: Listing | None) -> None:
+        """Replace the known listing of an instance."""
+        service = self._service(key[0])
+        had_usable = bool(service.usable)
+        old = _put(service.known, key, listing)
+        if old is not None and old.state.is_usable:
+            service.usable -= 1
+        if listing is not None and listing.state.is_usable:
+            service.usable += 1
+        if bool(service.usable) == had_usable:
+            self._publish(service, [key])
         else:
-            # Whether any instance passes decides for all remembered ones whether they stand in.
-            self._publish(name, [*service.remembered, node])
+            # Whether any instance is usable decides for all remembered ones whether they stand in.
+            self._publish(service, [*service.remembered, key])
 
-    def _publish(self, name: str, nodes: Iterable[str]) -> None:
-        """Choose the listings of these nodes again, and report those that differ."""
-        service = self.services[name]
-        changed = []
-        for node in nodes:
-            new = service.choose(node)
-            old = _put(service.listings, node, new)
-            if old is not new:  # listings are replaced whenever an answer would show a difference
-                changed.append((node, new))
+    def _publish(self, service: ListedService, keys: Iterable[InstanceKey]) -> None:
+        """Choose the listings of these instances again, and report those that differ."""
+        name, changed = service.name, []
+        for key in keys:
+            new = service.choose(key)
+            old = _put(service.listings, key, new)
+            if old is not new:
+                changed.append((key, new))
                 if old is not None and old.remembered is not None:
                     self.kept[name] -= 1
                 if new is not None and new.remembered is not None:
@@ -294,9 +255,9 @@ class Catalog:
             # A client that has the index of the last instance must see another one now.
             self._absent_index = self.services.pop(name).index
         # Last, so that the listeners see a consistent catalog.
-        for node, listing in changed:
+        for key, listing in changed:
             for callback in self.on_listing:
-                callback(name, node, listing)
+                callback(key, listing)
 
     # --- labels -------------------------------------------------------------------------------------------------------
 
@@ -330,12 +291,11 @@ class Catalog:
             label = second_label(host.member.name, label)
         host.label = label
         self.by_label[label] = host
-        # The views of a listing contain the label, so those of a displaced member must be encoded again.
+        # SRV records contain the label, so those of a displaced member must be encoded again.
         for changed in relabeled:
-            name = changed.member.name
-            for service in changed.services:  # none yet for the member that is being added
-                known = self.services[service].known[name]
-                self._list(service, name, Listing(known.instance, changed, known.order))
+            for key in changed.keys:  # none yet for the member that is being added
+                known = self.services[key[0]].known[key]
+                self._list(key, structs.replace(known, serial=next(self._serials), srv=b""))
 
     def _pass_on_label(self, label: str) -> None:
         """Give a label that has become free to a member that had to take a second one."""
@@ -349,11 +309,6 @@ class Catalog:
             self._displaced.pop(label, None)
 
 
-def list_views(listings: Iterable[Listing], name: str, encode: Callable[[Listing], bytes]) -> list[bytes]:
-    """Return `encode(listing)` for each listing, which keeps it under this name."""
-    return [one.views.get(name) or one.views.setdefault(name, encode(one)) for one in listings]
-
-
 def scatter(text: str) -> int:
     """Return 128 bits that depend only on the text, and differ widely for similar texts.
 
@@ -362,27 +317,22 @@ def scatter(text: str) -> int:
     return pow(int.from_bytes(text.encode(errors="surrogateescape") + b"\1") * _FACTOR, 5, _PRIME)
 
 
-def _put(listings: dict[str, Listing], node: str, listing: Listing | None) -> Listing | None:
-    """Replace the listing of a node, or remove it with None. Return the former one."""
-    old = listings.pop(node, None)
+def _put(listings: dict[InstanceKey, Listing], key: InstanceKey, listing: Listing | None) -> Listing | None:
+    """Replace the listing of an instance, or remove it with None. Return the former one."""
+    old = listings.pop(key, None)
     if listing is not None:
-        listings[node] = listing
+        listings[key] = listing
     return old
 
 
-def _instances(host: CatalogNode) -> list[Instance]:
-    return read_instances(host.member.name, host.address_text, host.member.status.label, host.member.tags)
+def _describe(listing: Listing) -> tuple[object, ...]:
+    """Return what answers show of an instance, beside its key."""
+    return listing.state, listing.port, listing.own_address, listing.details
 
 
-def _make_host(member: Member) -> CatalogNode:
-    address = member.address.removeprefix(MAPPED_PREFIX) if len(member.address) == V6_LENGTH else member.address
-    shared = structs.replace(member, tags=_share(tuple(sorted(member.tags.items()))))
-    return CatalogNode(shared, address if len(address) in {V4_LENGTH, V6_LENGTH} else b"")
-
-
-def _describe(host: CatalogNode) -> tuple[str, dict[str, str]]:
-    """Return what the views of a listing show of its member, beside the instance."""
-    return host.label, ordinary_tags(host.member.tags)
+def _describe_host(host: CatalogNode) -> tuple[object, ...]:
+    """Return what answers about an instance show of its member."""
+    return host.label, host.address, ordinary_tags(host.member.tags)
 
 
 @lru_cache(maxsize=_SHARED_TAGS)

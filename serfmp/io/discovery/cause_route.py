@@ -8,12 +8,10 @@ from typing import TYPE_CHECKING, Annotated, Final
 from msgspec import structs
 
 from serfmp.bound import Bound
-from serfmp.io.discovery.answers import QueryOptions, RequestError
+from serfmp.io.discovery.answers import QueryOptions, validate_service_name
 from serfmp.io.discovery.shared_results import Deliver, SharedResults
 from serfmp.model.requests import CausesRequest
-from serfmp.services.instances import NAME_RULE, is_service_name
 from serfmp.services.texts import describe_check, describe_drains, nodes_to_ask
-from serfmp.text.escaping import visible
 
 if TYPE_CHECKING:
     from serfmp.io.discovery.catalog import Catalog
@@ -40,15 +38,14 @@ class CauseRoute:
     def answer(self, request: HttpRequest, _rest: str) -> HttpResponse | Wait:
         """Return the causes for all instances, or for those of one service or node."""
         options = QueryOptions(request.query, {"service", "node"})
-        service = options.text("service")
-        if service and not is_service_name(service):
-            raise RequestError(400, f"'{visible(service)}' is not the name of a service, which has {NAME_RULE}.")
+        name = options.text("service")
+        service = validate_service_name(name) if name else ""
         return self._results.answer(request, f"{service}/{options.text('node')}")
 
     def _collect(self, key: str, deliver: Deliver) -> None:
         service, _, node = key.partition("/")
-        instances = (listing.instance for listing in self._catalog.select(service or None))
-        nodes = nodes_to_ask(instance for instance in instances if node in {"", instance.node})
+        listings = (one for one in self._catalog.select(service or None) if not one.state.is_usable)
+        nodes = nodes_to_ask(listing.instance for listing in listings if node in {"", listing.node})
 
         def receive(found: list[Causes] | None, error: str) -> None:
             rows = [_describe(causes) for causes in found or ()]

@@ -10,9 +10,10 @@ from binascii import b2a_base64
 from collections.abc import Callable
 from typing import Final
 
-from serfmp.io.discovery.answers import BodyCache, RequestError, json_response, require_known, to_json
+from serfmp.io.discovery.answers import RequestError, json_response, require_known, to_json
+from serfmp.io.discovery.bodies import BodyCache
 from serfmp.io.discovery.catalog import Catalog
-from serfmp.io.discovery.consul import ConsulQuery
+from serfmp.io.discovery.consul_query import ConsulQuery
 from serfmp.io.http_messages import HttpRequest, HttpResponse, Wait
 from serfmp.model.values import ValuesDoubt
 from serfmp.text.escaping import visible
@@ -41,12 +42,12 @@ class KeyValueRoute:
         elif key in self._values:
             del self._values[key], self._indexes[key]
             self._absent_index = self._catalog.next_index()
-        self._bodies.clear()
+        self._bodies.expire()
         self._wake(_TOPIC)
 
     def get(self, request: HttpRequest, key: str) -> HttpResponse | Wait:
         """Return one entry, or with `recurse` or `keys` all that begin with `key`."""
-        query = ConsulQuery(request, "raw", "recurse", "keys", "separator")
+        query = ConsulQuery(request, self._catalog, "raw", "recurse", "keys", "separator")
         options = query.options
         is_raw, wants_keys = options.flag("raw"), options.flag("keys")
         is_prefix = wants_keys or options.flag("recurse")

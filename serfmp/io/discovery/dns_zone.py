@@ -24,8 +24,9 @@ from typing import Annotated, Final
 
 from serfmp.bound import Bound
 from serfmp.io.discovery import dns_messages as dns
-from serfmp.io.discovery.catalog import Catalog, CatalogNode, Listing, list_views
+from serfmp.io.discovery.catalog import Catalog
 from serfmp.io.discovery.dns_messages import ASKED_NAME, AUTHORITATIVE, ECHOED, HEADER, RESPONSE, DnsQuestion
+from serfmp.io.discovery.listings import CatalogNode, InstanceKey, Listing
 from serfmp.services.answers import may_deny
 
 NETWORK_SIZE: Final[Annotated[int, Bound("the answer is cut", "serfmp.dns.truncated")]] = 1232
@@ -229,7 +230,7 @@ class Zone:
             label, parent = label[1:], self._tcp[parent]
         if parent not in {self._services, self._near} or label not in self._catalog.services:
             return None
-        if not self._catalog.services[label].select(passing=True) and not self._catalog.may_deny(label):
+        if not self._catalog.services[label].select(usable=True) and not self._catalog.may_deny(label):
             return None
         if kind not in _SERVICE_TYPES:
             return _NO_RECORDS
@@ -265,17 +266,17 @@ class Zone:
         return _NO_RECORDS
 
     def _service_records(self, name: bytes, service: str, kind: int, *, is_near: bool) -> RecordSet:
-        passing = self._catalog.select(service, passing=True)
+        passing = self._catalog.select(service, usable=True)
         listings = self._catalog.nearest_first(passing) if is_near else sorted(passing, key=attrgetter("order"))
         if kind == dns.SRV:
             if is_near:
                 answers = [self._srv_record(one, min(rank, 0xFFFF)) for rank, one in enumerate(listings, 1)]
             else:
-                answers = list_views(listings, "srv", self._srv_record)
+                answers = list(map(self._srv_record, listings))
             return RecordSet(answers, self._target_records(name, answers, listings), service=service)
         # Several agents can have one address, and a record must not be repeated.
         chosen = [one for one in listings if _ADDRESS_TYPES[len(one.host.address)] == kind][: 1 if is_near else None]
-        tails = dict.fromkeys(list_views(chosen, "address", self._address_tail))
+        tails = dict.fromkeys(map(self._address_tail, chosen))
         return RecordSet([ASKED_NAME + tail for tail in tails], rotates=True, service=service)
 
     def _address_tail(self, listing: Listing) -> bytes:
@@ -285,7 +286,7 @@ class Zone:
 
     def _target_records(self, asked: bytes, answers: list[bytes], listings: list[Listing]) -> list[bytes]:
         """Return the address of each SRV record's target. Its name points to that target, as far as pointers reach."""
-        tails = list_views(listings, "address", self._address_tail)
+        tails = map(self._address_tail, listings)
         starts = accumulate(map(len, answers), initial=dns.HEADER_SIZE + len(asked) + 4 + _TARGET_OFFSET)
         return [
             (dns.encode_pointer(start) or answer[_TARGET_OFFSET:]) + tail
@@ -293,10 +294,11 @@ class Zone:
         ]
 
     def _srv_record(self, listing: Listing, priority: int = 1) -> bytes:
-        data = _SRV.pack(priority, 1, listing.instance.port) + self._name_of(listing.host)
+        data = _SRV.pack(priority, 1, listing.port) + self._name_of(listing.host)
         return dns.encode_record(ASKED_NAME, dns.SRV, self._ttl, data)
 
-    def _on_listing(self, service: str, _node: str, _listing: Listing | None) -> None:
+    def _on_listing(self, key: InstanceKey, _listing: Listing | None) -> None:
+        service, _, _ = key
         if service not in self._catalog.services:
             self._logged_cuts.pop(service, None)
         self._drop(service, is_near=False)

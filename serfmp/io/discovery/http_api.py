@@ -16,7 +16,8 @@ from typing import Annotated, Final, TypeAlias
 from urllib.parse import unquote
 
 from serfmp.bound import Bound
-from serfmp.io.discovery.answers import NO_SNIFFING, BodyCache, RequestError
+from serfmp.io.discovery.answers import NO_SNIFFING, RequestError
+from serfmp.io.discovery.bodies import BodyCache
 from serfmp.io.discovery.catalog import Catalog
 from serfmp.io.discovery.cause_route import CauseRoute
 from serfmp.io.discovery.consul import ConsulRoutes

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from serfmp.io.discovery.answers import to_json
-from serfmp.io.discovery.catalog import Catalog, CatalogNode, Listing
+from serfmp.io.discovery.catalog import Catalog
+from serfmp.io.discovery.listings import CatalogNode, InstanceKey, Listing
 from serfmp.services.outages import find_outages, services_before_leave
 
 
@@ -24,7 +25,7 @@ class OutageWatch:
         """Return the outages."""
         if self._is_stale:
             states = {
-                name: (listing.instance.state for listing in service.listings.values())
+                name: (listing.state for listing in service.listings.values())
                 for name, service in self._catalog.services.items()
             }
             outages = find_outages(states, self._departed)
@@ -42,9 +43,11 @@ class OutageWatch:
         if name in self._departed:
             del self._departed[name]
             self._is_stale = True
-        if host is not None and (services := services_before_leave(host.member.status.label, host.member.tags)):
+        if host is None:
+            return
+        if services := services_before_leave(host.member.status.label, host.member.tags, host.member.record):
             self._departed[name] = services
             self._is_stale = True
 
-    def _on_listing(self, _service: str, _node: str, _listing: Listing | None) -> None:
+    def _on_listing(self, _key: InstanceKey, _listing: Listing | None) -> None:
         self._is_stale = True

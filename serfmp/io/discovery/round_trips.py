@@ -10,7 +10,8 @@ from functools import partial
 from itertools import islice
 from typing import Final
 
-from serfmp.io.discovery.catalog import Catalog, Listing
+from serfmp.io.discovery.catalog import Catalog
+from serfmp.io.discovery.listings import InstanceKey, Listing
 from serfmp.model.requests import RoundTripsRequest
 from serfmp.process.detector_channel import DetectorChannel
 from serfmp.process.loop import Loop
@@ -36,9 +37,10 @@ class RoundTrips:
         loop.call_every(REFRESH_PERIOD, lambda: self._ask(self._rotation))
         loop.before_wait.append(lambda: self._ask(self._new))
 
-    def _on_listing(self, _service: str, node: str, listing: Listing | None) -> None:
+    def _on_listing(self, key: InstanceKey, listing: Listing | None) -> None:
+        _, node, _ = key
         host = self._catalog.hosts.get(node)
-        if host is None or not host.services:
+        if host is None or not host.keys:
             self._new.pop(node, None)
             self._rotation.pop(node, None)
         elif listing is not None and node != self._catalog.local and node not in self._rotation:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterable
-from functools import cache
+from functools import cache, partial
 from io import BytesIO
 from typing import Annotated, Final
 
@@ -18,7 +18,6 @@ from serfmp.bound import Bound
 from serfmp.errors import UserError
 from serfmp.io.discovery.answers import (
     NO_SNIFFING,
-    BodyCache,
     QueryOptions,
     RequestError,
     doubt_headers,
@@ -28,11 +27,14 @@ from serfmp.io.discovery.answers import (
     require_members,
     require_names,
     to_json,
+    validate_service_name,
 )
-from serfmp.io.discovery.catalog import Catalog, CatalogNode, Listing, list_views
+from serfmp.io.discovery.bodies import BodyCache
+from serfmp.io.discovery.catalog import Catalog
+from serfmp.io.discovery.listings import CatalogNode, InstanceKey, Listing
 from serfmp.io.discovery.timeline import Timeline, TimelineEntry
 from serfmp.io.http_messages import HttpRequest, HttpResponse, HttpStream
-from serfmp.services.instances import NAME_RULE, is_service_name, ordinary_tags
+from serfmp.services.instances import ordinary_tags
 from serfmp.text.escaping import visible
 from serfmp.wire.address import join_host_port
 
@@ -77,31 +79,33 @@ class OwnRoutes:
     def services(self, request: HttpRequest, name: str) -> HttpResponse:
         """Return the instances of one service, or of all."""
         options = QueryOptions(request.query, {"passing", "near", "tag"})
+        key = f"services/{name}{options.key('passing', 'near', 'tag')}"
+        service = self._find_service(name)
+        select = partial(self._select, service, options)
 
-        def build() -> bytes:
-            listings = self._select(name, options)
-            if options.flag("near"):
-                return b'{"services":%s}' % json_array(map(self._with_distance, self._catalog.nearest_first(listings)))
-            return b'{"services":%s}' % _instances_json(listings)
+        def build_nearest() -> bytes:
+            return b'{"services":%s}' % json_array(map(self._with_distance, self._catalog.nearest_first(select())))
 
-        return self._answer(name, f"services/{name}{options.key('passing', 'near', 'tag')}", build)
+        if options.flag("near"):
+            return self._answer(service, self._bodies.get(key, build_nearest))
+        return self._answer(service, self._bodies.join(key, select, _instance_json, (b'{"services":[', b"]}")))
 
     def prometheus(self, request: HttpRequest, _rest: str) -> HttpResponse:
         """Return the targets for `http_sd_configs`. Failing instances are among them, so that alerts fire."""
         options = QueryOptions(request.query, {"service", "passing", "tag"})
-        name = options.text("service")
+        service = self._find_service(options.text("service"))
+        key = "prometheus" + options.key("service", "passing", "tag")
+        return self._answer(service, self._bodies.join(key, partial(self._select, service, options), _target_json))
 
-        def build() -> bytes:
-            return json_array(list_views(self._select(name, options), "prometheus", _target_json))
+    def _find_service(self, name: str) -> str | None:
+        """Return the name in the catalog, or None for all services."""
+        if name:
+            return validate_service_name(name)
+        require_names(self._catalog)
+        return None
 
-        return self._answer(name, f"prometheus/{name}{options.key('passing', 'tag')}", build)
-
-    def _answer(self, name: str, key: str, build: Callable[[], bytes]) -> HttpResponse:
-        catalog, service = self._catalog, _validate_name(name)
-        if service is None:
-            require_names(catalog)
-        body = require_evidence(catalog, service, self._bodies.get(key, build))
-        return json_response(body, *doubt_headers(catalog, service))
+    def _answer(self, service: str | None, body: bytes) -> HttpResponse:
+        return json_response(require_evidence(self._catalog, service, body), *doubt_headers(self._catalog, service))
 
     def events(self, request: HttpRequest, _rest: str) -> HttpStream:
         """Begin a stream of server-sent events with a snapshot. `ChangeFeed` continues it."""
@@ -123,14 +127,12 @@ class OwnRoutes:
 
         return HttpStream(HttpResponse(200, self._bodies.get("events", build), "text/event-stream", (NO_SNIFFING,)))
 
-    def _select(self, name: str, options: QueryOptions) -> list[Listing]:
+    def _select(self, service: str | None, options: QueryOptions) -> list[Listing]:
         has_tags = _tag_filter(options)
-        return [
-            one for one in self._catalog.select(name or None, passing=options.flag("passing")) if has_tags(one.host)
-        ]
+        return [one for one in self._catalog.select(service, usable=options.flag("passing")) if has_tags(one.host)]
 
     def _with_distance(self, listing: Listing) -> bytes:
-        return to_json({**structs.asdict(listing.instance), "rtt": self._catalog.round_trip(listing.instance.node)})
+        return to_json({**_instance_fields(listing), "rtt": self._catalog.round_trip(listing.node)})
 
 
 class ChangeFeed:
@@ -166,11 +168,13 @@ class ChangeFeed:
         else:
             self._events.append(_event(b"member", _member_json(host)))
 
-    def _on_listing(self, service: str, node: str, listing: Listing | None) -> None:
+    def _on_listing(self, key: InstanceKey, listing: Listing | None) -> None:
         if not self._has_readers():
             return
         if listing is None:
-            self._events.append(_event(b"service-removed", to_json({"service": service, "node": node})))
+            service, node, id = key
+            fields = {"service": service, "node": node} | ({"id": id} if id != service else {})
+            self._events.append(_event(b"service-removed", to_json(fields)))
         else:
             self._events.append(_event(b"service", _instance_json(listing)))
 
@@ -207,13 +211,17 @@ def _write_array(body: BytesIO, items: Iterable[bytes]) -> None:
     body.write(b"]")
 
 
-def _instance_json(listing: Listing) -> bytes:
+def _instance_fields(listing: Listing) -> dict[str, object]:
     """Return an instance as `serfmp services -format=json` prints it."""
-    return to_json(structs.asdict(listing.instance))
+    instance = listing.instance
+    fields = {name: getattr(instance, name) for name in ("service", "node", "address", "port", "state")}
+    if instance.is_recorded:
+        fields |= {"id": instance.id, "name": instance.name, "tags": instance.tags, "meta": instance.meta}
+    return fields
 
 
-def _instances_json(listings: list[Listing]) -> bytes:
-    return json_array(list_views(listings, "instance", _instance_json))
+def _instance_json(listing: Listing) -> bytes:
+    return to_json(_instance_fields(listing))
 
 
 def _target_json(listing: Listing) -> bytes:
@@ -226,13 +234,6 @@ def _target_json(listing: Listing) -> bytes:
 
 def _event(kind: bytes, data: bytes) -> bytes:
     return b"event: %s\ndata: %s\n\n" % (kind, data)
-
-
-def _validate_name(name: str) -> str | None:
-    """Return the name of a service, or None for all services."""
-    if name and not is_service_name(name):
-        raise RequestError(400, f"'{visible(name)}' is not the name of a service, which has {NAME_RULE}.")
-    return name or None
 
 
 def _tag_filter(options: QueryOptions) -> Callable[[CatalogNode], bool]:

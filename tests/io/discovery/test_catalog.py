@@ -6,23 +6,39 @@ import pytest
 
 from serfmp.io.discovery.catalog import Catalog
 from serfmp.model.members import Member, MemberStatus
+from serfmp.model.offers import Offer, Verdict
 from serfmp.model.outlook import Remembered
 from serfmp.services.answers import find_kept
 from serfmp.services.instances import instances_of
+from serfmp.services.records import InstanceCheck, RecordedInstance, make_record
 
 NAMES = ["a", "A", "b.example", "c"]
 
 
 def make_member(rng, name, status):
     tags = {f"svc.{service}": rng.choice(["80", "80", "81:down"]) for service in ("web", "db") if rng.random() < 0.7}
-    return Member(name, bytes([127, 0, 0, 1 + NAMES.index(name)]), 7946, tags, status, (1, 5, 2, 2, 5, 5))
+    offers = [Offer(id, rng.choice(["web", "Web", "db"]), 80, tags=(rng.choice("xy"),)) for id in ("one", "two", "db")]
+    recorded = [
+        RecordedInstance(offer, (InstanceCheck("c", "c", rng.choice(list(Verdict))),))
+        for offer in offers
+        if rng.random() < 0.4
+    ]
+    return Member(
+        name,
+        bytes([127, 0, 0, 1 + NAMES.index(name)]),
+        7946,
+        tags,
+        status,
+        (1, 5, 2, 2, 5, 5),
+        record=make_record(recorded),
+    )
 
 
 @pytest.mark.parametrize("seed", range(30))
 def test_listings_and_their_changes_equal_the_answer_from_all_rows(seed):
     rng, catalog = random.Random(seed), Catalog("local", lambda: 1.0)
     members, remembered, followed = {}, {}, {}
-    catalog.on_listing.append(lambda service, node, one: followed.update({(service, node): one and one.instance}))
+    catalog.on_listing.append(lambda key, one: followed.update({key: one and one.instance}))
     for _ in range(200):
         name, status = rng.choice(NAMES), rng.choice([None, MemberStatus.ALIVE, MemberStatus.FAILED, "remembered"])
         if status == "remembered":
@@ -38,8 +54,8 @@ def test_listings_and_their_changes_equal_the_answer_from_all_rows(seed):
             if status is not MemberStatus.FAILED and remembered.pop(name, None):
                 catalog.remember(name, None)
         kept = find_kept(members.values(), remembered.values())
-        expected = {(one.service, one.node): one for row in (*members.values(), *kept) for one in instances_of(row)}
+        expected = {one.key: one for row in (*members.values(), *kept) for one in instances_of(row)}
         assert [one.instance for one in catalog.select(None)] == [expected[key] for key in sorted(expected)]
         assert {key: one for key, one in followed.items() if one} == expected
         assert set(catalog.kept) == {one.service for row in kept for one in instances_of(row)}
-        assert all(one.host.label for one in catalog.select(None, passing=True))
+        assert all(one.host.label for one in catalog.select(None, usable=True))

@@ -1,0 +1,62 @@
+"""The options that Consul's routes share.
+
+A *blocking query* names the index of the answer that the client has, and waits while the index is still that one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import lru_cache
+from typing import Annotated, Final
+
+from serfmp.bound import Bound
+from serfmp.errors import UserError
+from serfmp.io.discovery.answers import NO_SNIFFING, QueryOptions, RequestError
+from serfmp.io.discovery.catalog import Catalog
+from serfmp.io.http_messages import HttpRequest, HttpResponse, Wait
+from serfmp.text.durations import parse_duration
+from serfmp.text.escaping import visible
+
+WAIT_LIMIT: Final[Annotated[float, Bound("the client gets the unchanged answer")]] = 600.0
+"""Maximum seconds of a blocking query."""
+
+DEFAULT_WAIT: Final = 300.0
+
+_IGNORED: Final = frozenset({"stale", "consistent", "cached", "pretty", "token"})
+"""Options that do not change which entries an answer has. The server has checked the token."""
+_COMMON: Final = _IGNORED | {"index", "wait", "dc"}
+
+_parse_wait: Final = lru_cache(maxsize=16)(parse_duration)
+
+
+class ConsulQuery:
+    """The options of a request, with those of a blocking query. `own` are the further options of its route."""
+
+    def __init__(self, request: HttpRequest, catalog: Catalog, *own: str) -> None:
+        self.options = options = QueryOptions(request.query, _COMMON.union(own))
+        if options.text("dc").lower() not in {"", catalog.datacenter}:
+            text = f"The only datacenter is {catalog.datacenter}, not '{visible(options.text('dc'))}'"
+            raise RequestError(400, f"{text}; the setting datacenter changes its name.")
+        index = options.text("index") or "0"
+        if not (index.isascii() and index.isdigit() and len(index) <= 20):
+            raise RequestError(400, f"The option 'index' must be a number from X-Consul-Index, not '{visible(index)}'.")
+        try:
+            seconds = _parse_wait(options.text("wait") or "0")
+        except UserError as error:
+            raise RequestError(400, f"The option 'wait' is invalid: {visible(str(error))}.") from None
+        self._known_index = int(index) if request.may_wait else 0
+        self._seconds = min(seconds, WAIT_LIMIT) if seconds > 0 else DEFAULT_WAIT
+
+    def answer(self, topic: str, index: int, build: Callable[[], HttpResponse]) -> HttpResponse | Wait:
+        """Wait for the topic if the client has this index. Otherwise return the response with Consul's headers."""
+        if index == self._known_index:
+            return Wait(topic, self._seconds)
+        response = build()
+        # The Go client fails without the last two.
+        added = ("X-Consul-Index", str(index)), ("X-Consul-KnownLeader", "true"), ("X-Consul-LastContact", "0")
+        return HttpResponse(
+            response.status,
+            response.body,
+            response.kind,
+            tuple(dict.fromkeys([NO_SNIFFING, *response.headers, *added])),
+        )
