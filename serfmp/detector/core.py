@@ -107,7 +107,7 @@ class Core:
         self._exchange: RecordExchange | None = None
         self._serf.add_message(RECORDS_TYPE, lambda payload: self._require_exchange().receive(payload))
         if saved.record or any(ENCODED_RECORD_TAG in row.meta for row in self._serf.members):
-            self._require_exchange()
+            self._require_exchange(saved)
         self._values: RetainedValues | None = None
         if config.orchestration:
             from serfmp.detector.values import retained  # other agents do not load it
@@ -157,11 +157,13 @@ class Core:
         if serf.lifecycle is Lifecycle.LEAVING:
             self._leaving.resume()
 
-    def _require_exchange(self) -> RecordExchange:
+    def _require_exchange(self, saved: Recovered | None = None) -> RecordExchange:
         if self._exchange is None:
             from serfmp.detector.services import exchange  # a cluster without records does not load it
 
-            self._exchange = exchange.RecordExchange(self._context, self._serf.members, self._contact)
+            self._exchange = exchange.RecordExchange(
+                self._context, self._serf.members, self._contact, saved or Recovered()
+            )
         return self._exchange
 
     def _follow_records(self) -> None:

@@ -247,6 +247,8 @@ class Recovered(msgspec.Struct):
     """Of `LastLists`: `started`, `stored_until`, and the members that were missing at the start."""
     record: dict[str, bytes] = msgspec.field(default_factory=dict)
     """The record of services of each member that has one."""
+    record_version: dict[str, tuple[str, int]] = msgspec.field(default_factory=dict)
+    """Hash and size of each. Computing those of a large cluster would delay the first probe."""
     registration: dict[str, Registration] = msgspec.field(default_factory=dict)
     registry_deadline: dict[tuple[str, str], float] = msgspec.field(default_factory=dict)
 

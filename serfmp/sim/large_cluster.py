@@ -35,15 +35,19 @@ from serfmp.detector.effects import (
     StoreState,
 )
 from serfmp.detector.records import Recovered, SavedNode, SerfMember
+from serfmp.detector.services.own_record import describe_registered
 from serfmp.detector.swim.node_table import NodeState
 from serfmp.detector.swim.push_pull import interval_factor
 from serfmp.errors import InternalError
 from serfmp.model.core_config import CONSUMERS, CoreConfig
 from serfmp.model.events import UserEventReceived
 from serfmp.model.members import MemberStatus
+from serfmp.model.offers import RECORD_TAG, Registration
 from serfmp.model.owned_tags import OfferedService
 from serfmp.services.announcing import derive_tags
 from serfmp.services.instances import DRAIN_TAG
+from serfmp.services.record_versions import NO_RECORD, RecordVersion, make_version
+from serfmp.services.records import encode_entry
 from serfmp.sim.cluster import PORT, Cluster, nth_address
 from serfmp.sim.host import SimulatedHost
 from serfmp.sim.network import Conditions, Rule
@@ -97,10 +101,11 @@ def formed_journal(nodes: Collection[SavedNode], own: str) -> Recovered:
     )
 
 
-def formed_nodes(size: int) -> list[SavedNode]:
-    """Return the members of a formed cluster."""
+def formed_nodes(size: int, record: RecordVersion = NO_RECORD) -> list[SavedNode]:
+    """Return the members of a formed cluster, which all have this record."""
     config = CoreConfig("", b"", PORT)
-    meta = encode_tags(derive_tags(TAGS, SERVICES, orchestration=True, is_drained=False), config.serf_protocol)
+    tags = derive_tags(TAGS, SERVICES, orchestration=True, is_drained=False)
+    meta = encode_tags(tags | ({RECORD_TAG: record.digest} if record.digest else {}), config.serf_protocol)
     return [
         SavedNode(member_name(number), nth_address(number), PORT, meta, config.versions, 2, NodeState.ALIVE, 0.0, True)
         for number in range(size)
@@ -125,6 +130,10 @@ class LeanHost(SimulatedHost):
         planned = self.now - self._age
         begun = planned - self.config.profile.push_pull_interval
         journal = formed_journal(self._nodes, self.name)
+        if (record := self.cluster.record).digest:
+            journal.record = dict.fromkeys(journal.member, record.record)
+            journal.record_version = dict.fromkeys(journal.member, (record.digest, record.size))
+            journal.registration = {one.offer.id: one for one in self.cluster.registrations}
         core = ObservableCore(self.config, rng, begun, recovered=journal, wall_clock=lambda: self.now)
         core.gossip_lost(begun)
         core.advance(planned, blame_until=0.0)
@@ -153,11 +162,20 @@ class LeanHost(SimulatedHost):
 class LargeCluster(Cluster):
     """A cluster whose members know each other. `counters` also has `packet bytes`, `stream bytes` and `false failures`.
 
-    A *fact* is the name of a user event, the key of a value, or the name of a member with its status or `DRAIN_TAG`.
+    A *fact* is the name of a user event, the key of a value, or the name of a member with its status, with
+    `DRAIN_TAG`, or with `RECORD_TAG` for another record than its first.
     """
 
-    def __init__(self, seed: int, size: int, conditions: Conditions | None = None, *, by_joins: bool = False) -> None:
-        """`by_joins`: form the cluster as agents do, for a comparison."""
+    def __init__(
+        self,
+        seed: int,
+        size: int,
+        conditions: Conditions | None = None,
+        *,
+        by_joins: bool = False,
+        registrations: Collection[Registration] = (),
+    ) -> None:
+        """`by_joins`: form the cluster as agents do, for a comparison. Otherwise all begin with `registrations`."""
         super().__init__(
             seed,
             conditions=conditions,
@@ -166,13 +184,16 @@ class LargeCluster(Cluster):
             orchestration=True,
             coalesce_period=3.0,
             quiescent_period=1.0,
+            registration=bool(registrations),
         )
+        self.registrations = registrations
+        self.record = make_version({one.offer.id: encode_entry(describe_registered(one)) for one in registrations})
         self.exchange_interval = self.profile.push_pull_interval * interval_factor(size)
         self.known_at: dict[Hashable, float] = {}
         """Time at which the last member learned each expected fact."""
         self._unaware: dict[Hashable, set[str]] = {}
         self._user_events: dict[SimulatedHost, set[bytes]] = {}
-        self._nodes = [] if by_joins else formed_nodes(size)
+        self._nodes = [] if by_joins else formed_nodes(size, self.record)
         first, *others = (self.add(member_name(number)) for number in range(size))
         self._nodes = []
         if by_joins:
@@ -219,6 +240,8 @@ class LargeCluster(Cluster):
         match effect:
             case MemberChanged(member):
                 self._learn(host, (member.name, DRAIN_TAG if DRAIN_TAG in member.tags else member.status))
+                if member.record != self.record.record:
+                    self._learn(host, (member.name, RECORD_TAG))
                 if member.status is MemberStatus.FAILED and self.hosts[member.name].core is not None:
                     self.counters["false failures"] += 1
             case Publish(UserEventReceived(name=fact)) | RowChanged(key=fact):

@@ -10,7 +10,7 @@ import csv
 import itertools
 import socket
 import threading
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import Final
 
@@ -80,7 +80,7 @@ def web_servers(directory: Path, numbers: Iterable[int]) -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def answer_pings(port: int = PORT) -> Iterator[None]:
+def answer_pings(port: int = PORT, on_user_message: Callable[[bytes], None] = lambda _payload: None) -> Iterator[None]:
     """Answer pings for all invented members, so that they stay alive."""
 
     def serve() -> None:
@@ -91,6 +91,8 @@ def answer_pings(port: int = PORT) -> Iterator[None]:
                 for part in opened.parts if isinstance(opened, Opened) else ():
                     if part[0] == MessageType.PING and isinstance(ping := decode_packet_message(part), Ping):
                         reply_source.reply(udp, encode(Ack(ping.sequence)), sender, asked)
+                    elif part[0] == MessageType.USER:
+                        on_user_message(bytes(part[1:]))
 
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as udp:
         udp.bind(("0.0.0.0", port))

@@ -22,7 +22,7 @@ import msgspec
 from serfmp.backoff import doubled
 from serfmp.bound import Bound
 from serfmp.detector.effects import Endpoint
-from serfmp.detector.records import SerfMember, decode_cached
+from serfmp.detector.records import Recovered, SerfMember, decode_cached
 from serfmp.detector.serf.contact import Contact
 from serfmp.detector.serf.member_table import Members
 from serfmp.detector.swim.context import Context
@@ -72,13 +72,16 @@ class _Fetch(msgspec.Struct):
 class RecordExchange:
     """The copies. The core calls `end_batch`, before that of `Contact`."""
 
-    def __init__(self, context: Context, members: Members, contact: Contact) -> None:
-        """Continue from the records that the member table has from the journal."""
+    def __init__(self, context: Context, members: Members, contact: Contact, saved: Recovered) -> None:
+        """Continue from the journal."""
         self._context = context
         self._members = members
         self._contact = contact
         self._own = context.config.node
-        self._copies = {name: make_version(split_entries(record)) for name, record in members.records.items()}
+        self._copies = {
+            name: RecordVersion(digest, saved.record[name], size)
+            for name, (digest, size) in saved.record_version.items()
+        }
         self._size = sum(copy.size for copy in self._copies.values())
         self._own_versions: dict[str, RecordVersion] = {}
         self._differences: dict[tuple[str, str], bytes] = {}
@@ -141,6 +144,7 @@ class RecordExchange:
         self._size += copy.size - self._copies.pop(name, NO_RECORD).size
         if copy.record:
             self._copies[name] = copy
+        self._context.changes["record_version", name] = (copy.digest, copy.size) if copy.record else None
         self._members.set_record(name, copy.record)
         self._context.gauge("serfmp.records.bytes", self._size)
 

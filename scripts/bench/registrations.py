@@ -1,0 +1,204 @@
+"""How fast a registration spreads, beside Consul and in a simulated large cluster, and what many instances cost."""
+
+from __future__ import annotations
+
+import contextlib
+import http.client
+import json
+import socket
+import statistics
+import time
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from random import Random
+from typing import Final
+
+from scripts.bench.bench import OURS, Bench
+from scripts.bench.discovery import CONSUL, LATE_S
+from serfmp.detector.services.own_record import describe_registered
+from serfmp.model.offers import RECORD_TAG, Registration
+from serfmp.model.registry_requests import RegisterRequest
+from serfmp.services.record_versions import RecordVersion, make_version
+from serfmp.services.records import encode_entry
+from serfmp.services.registrations import parse_registration
+from serfmp.sim.large_cluster import LargeCluster
+from serfmp.wire.messages import Alive, PushPullNode
+from serfmp.wire.push_pull import encode_push_pull
+from serfmp.wire.record_messages import RECORDS_TYPE, RecordSent, decode_records, encode_records
+from serfmp.wire.stream import encode_stream_user, seal_stream
+from serfmp.wire.tags import encode_tags
+from tests.harness import Endpoint, eventually
+from tests.harness.cluster import wait_alive
+from tests.harness.discovery import DEADLINE_S, ask_dns, conda_program, http_get, own_network, running
+from tests.harness.gossip_capture import time_ping
+from tests.harness.invented_members import PLAIN, PORT, VERSIONS, address, name
+from tests.harness.resources import pss_mb
+from tests.harness.web_farm import answer_pings
+
+INSTANCES: Final = 20
+"""Of each simulated or invented member."""
+
+CHANGES_PER_SECOND: Final = 5
+
+
+def measure(bench: Bench) -> None:
+    """Register instances with real agents, in a simulation, and on invented members."""
+    bench.require("ip")
+    bench.require_root()
+    with own_network():
+        _measure_delay(bench)
+        _measure_memory(bench)
+    _simulate(bench)
+
+
+# --- real agents ------------------------------------------------------------------------------------------------------
+
+
+def _measure_delay(bench: Bench) -> None:
+    size, rounds = bench.choose((10, 21), short=(2, 1))
+    hosts = {OURS: [f"127.0.1.{number + 1}" for number in range(size)]}
+    with contextlib.ExitStack() as stack:
+        stack.enter_context(_our_cluster(bench, hosts[OURS]))
+        if not bench.is_short and (program := conda_program("consul")):
+            hosts[CONSUL] = [f"127.0.2.{number + 1}" for number in range(size)]
+            stack.enter_context(_consul_cluster(bench, program, hosts[CONSUL]))
+        table = bench.table(*hosts)
+        for number, kind in enumerate(bench.turns(rounds, list(hosts))):
+            # In a cluster of Consul, the last hosts are clients.
+            owner, reader = Random(number).sample(hosts[kind][-7:], 2)
+            time.sleep(1.0)  # the cluster comes to rest
+            seconds = _time_registration(owner, reader, f"service-{number}")
+            table.add(f"a registration is in DNS on another of {size} agents, ms", kind, 1000 * seconds, at_most=100)
+
+
+def _time_registration(owner: str, reader: str, service: str) -> float:
+    def is_listed() -> bool:
+        return bool(ask_dns(Endpoint(reader, 8600), f"{service}.service.serf").answer)
+
+    begun = time.monotonic()
+    with contextlib.closing(http.client.HTTPConnection(owner, 8500, DEADLINE_S)) as connection:
+        connection.request("PUT", "/v1/agent/service/register", json.dumps({"Name": service, "Port": 80}))
+        eventually(is_listed, DEADLINE_S, f"{reader} lists {service}", interval_s=0.002)
+        seconds = time.monotonic() - begun
+        connection.getresponse().read()
+    return seconds
+
+
+@contextlib.contextmanager
+def _our_cluster(bench: Bench, hosts: list[str]) -> Iterator[None]:
+    agents = []
+    for host in hosts:
+        flags = ["-registration", f"-state-dir={bench.directory / host}", f"-dns-addr={host}", f"-http-addr={host}"]
+        agents.append(bench.start(OURS, f"node-{len(agents)}", bind=Endpoint(host, PORT), extra=flags))
+        agents[-1].join(agents[0])
+    wait_alive(agents)
+    yield
+    bench.close(agents)
+
+
+@contextlib.contextmanager
+def _consul_cluster(bench: Bench, program: str, hosts: list[str]) -> Iterator[None]:
+    def is_formed() -> bool:
+        return len(http_get(Endpoint(hosts[-1], 8500), "/v1/catalog/nodes").json()) == len(hosts)
+
+    with contextlib.ExitStack() as stack:
+        for number, host in enumerate(hosts):
+            command = [program, "agent", f"-node=node-{number}", f"-data-dir={bench.directory / host}"]
+            command += [f"-bind={host}", f"-client={host}", f"-retry-join={hosts[0]}", "-retry-interval=1s"]
+            command += ["-domain=serf", "-log-level=err", "-hcl=disable_update_check=true"]
+            command += ["-server", "-bootstrap-expect=3"] if number < 3 else []
+            stack.enter_context(running(command, bench.directory))
+        eventually(is_formed, 120, "Consul lists all nodes", ignoring=(OSError, AssertionError), interval_s=0.5)
+        yield
+
+
+# --- many instances ---------------------------------------------------------------------------------------------------
+
+
+def _registration(rng: Random, number: int) -> Registration:
+    """Return an instance such as a scheduler registers: 450 bytes, with an ID and a check of its own."""
+    service, task = f"service-{rng.randrange(200)}", rng.randbytes(16).hex()
+    return parse_registration(
+        {
+            "name": service,
+            "id": f"task-{task}-{service}",
+            "port": 20000 + number,
+            "tags": ["traefik.enable=true", f"traefik.http.routers.{service}.rule=Host(`{service}.example.com`)"],
+            "meta": {"version": f"1.{rng.randrange(4)}.0", "external-source": "scheduler", "task": task},
+            "check": {"id": f"check-{task}", "ttl": "24h", "initial": "passing"},
+        }
+    )
+
+
+def _record(seed: int) -> RecordVersion:
+    rng = Random(seed)
+    instances = [describe_registered(_registration(rng, number)) for number in range(INSTANCES)]
+    return make_version({instance.offer.id: encode_entry(instance) for instance in instances})
+
+
+def _measure_memory(bench: Bench) -> None:
+    members = bench.choose(1000, short=20)
+    records = {name(number): _record(number) for number in range(members)}
+    at_dns, at_http = Endpoint("127.0.0.1", 8600), Endpoint("127.0.0.1", 8500)
+    agent = bench.start(OURS, "agent", extra=[f"-dns-addr={at_dns}", f"-http-addr={at_http}"])
+    gossip = agent.bind.host, agent.bind.port
+
+    def send_record(payload: bytes) -> None:
+        if payload[0] == RECORDS_TYPE and (wanted := decode_records(payload)):
+            record = records[wanted.node]
+            answer = encode_records(RecordSent(wanted.node, wanted.node, record.digest, "", record.record))
+            with socket.create_connection(gossip, DEADLINE_S) as connection:
+                connection.sendall(seal_stream(encode_stream_user(answer), PLAIN, outbound=True))
+
+    def join() -> None:
+        rows = []
+        for number, record in enumerate(records.values()):
+            meta = encode_tags({"role": "web", RECORD_TAG: record.digest})
+            rows.append(PushPullNode(Alive(1, name(number), address(number), PORT, meta, VERSIONS), 0))
+        with socket.create_connection(gossip, DEADLINE_S) as connection:
+            connection.sendall(seal_stream(encode_push_pull(False, rows, b""), PLAIN, outbound=True))
+            while connection.recv(65536):
+                pass
+        eventually(has_all, 120, "DNS lists all instances", interval_s=1.0)
+
+    def has_all() -> bool:
+        answers = [ask_dns(at_dns, f"service-{number}.service.serf", "SRV").answer for number in range(200)]
+        return sum(len(found) for answer in answers for found in answer) == members * INSTANCES
+
+    bench.log(f"{members * INSTANCES:,} instances")
+    before, delays = pss_mb(agent.pid), []
+    with answer_pings(on_user_message=send_record), ThreadPoolExecutor() as pool:
+        joined = pool.submit(join)
+        while not (delays and joined.done()):
+            delays.append(time_ping(agent, 2 * LATE_S))
+            time.sleep(0.005)
+        joined.result()
+        held = pss_mb(agent.pid) - before
+        http_get(at_http, "/v1/health/state/any").json()
+        after_read = pss_mb(agent.pid) - before
+    agent.close()
+    table = bench.table(OURS)
+    table.add(f"memory for {members * INSTANCES:,} instances on {members:,} members, MiB", OURS, held, at_most=60)
+    table.add("the same after a client has read all checks, MiB", OURS, after_read)
+    table.add("late acks while the agent fetches them", OURS, sum(delay > LATE_S for delay in delays), at_most=0)
+
+
+def _simulate(bench: Bench) -> None:
+    size, changes = bench.choose((1000, 15), short=(20, 2))
+    bench.log(f"{size:,} simulated members")
+    rng = Random(1)
+    cluster = LargeCluster(1, size, registrations=[_registration(rng, number) for number in range(INSTANCES)])
+    begun = {}
+    for number, host in enumerate(rng.sample(cluster.running, changes)):
+        fact = host.name, RECORD_TAG
+        begun[fact] = cluster.now + number / CHANGES_PER_SECOND
+        cluster.expect(fact)
+        request = RegisterRequest(_registration(rng, INSTANCES))
+        cluster.scheduler.at(begun[fact], partial(cluster.request, host, request))  # type: ignore[arg-type]
+    cluster.wait()
+    seconds = [cluster.known_at[fact] - at for fact, at in begun.items()]
+    table = bench.table(OURS)
+    label = f"simulated: all of {size:,} members know one of {CHANGES_PER_SECOND} changes a second, s"
+    table.add(label, OURS, statistics.median(seconds))
+    table.add(f"the same for the slowest of {changes}", OURS, max(seconds), at_most=1.0)
