@@ -42,6 +42,7 @@ if TYPE_CHECKING:
         Setting,
         UserEvent,
     )
+    from serfmp.client.registry_records import RegisteredCheck, RegisteredService
     from serfmp.client.rollouts import Rollouts
     from serfmp.client.service_records import CheckStatus, Drain, Instance, ServiceReport, ServiceState
     from serfmp.client.tls import Tls
@@ -85,6 +86,8 @@ __all__ = [
     "Query",
     "QueryAnswer",
     "QueryEvent",
+    "RegisteredCheck",
+    "RegisteredService",
     "ReloadResult",
     "RolloutError",
     "RolloutOptions",
@@ -112,6 +115,7 @@ _MODULES = {
     "blocking_client": {"Client", "Monitor", "Query", "Stream", "ValueWatch"},
     "bus_monitor": {"BusMessage", "BusMonitor", "Gap"},
     "members": {"Member"},
+    "registry_records": {"RegisteredCheck", "RegisteredService"},
     "rollouts": {"Rollouts", "RolloutOptions", "RolloutOutcome", "RolloutReport"},
     "service_records": {"CheckStatus", "Drain", "Instance", "ServiceReport", "ServiceState"},
     "tls": {"Tls"},

@@ -14,7 +14,7 @@ from typing import Any, ClassVar, Final, Generic, ParamSpec, Self, TypeVar, over
 import msgpack
 
 import serfmp.client
-from serfmp.client import calls
+from serfmp.client import calls, registry_calls
 from serfmp.client.arguments import check_limit, encode_body
 from serfmp.client.calls import CALL_LIMIT_S, LIMIT_OF_CLIENT, CommandCall, Expected
 from serfmp.client.errors import ClientError, ConnectionLostError, ProtocolError
@@ -180,6 +180,12 @@ class BaseClient:
     list_values = Method(calls.list_values)
     value_status = Method(calls.value_status)
     watch_values = Method(calls.watch_values)
+    register_service = Method(registry_calls.register_service)
+    deregister_service = Method(registry_calls.deregister_service)
+    heartbeat = Method(registry_calls.heartbeat)
+    begin_maintenance = Method(registry_calls.begin_maintenance)
+    end_maintenance = Method(registry_calls.end_maintenance)
+    registrations = Method(registry_calls.registrations)
 
     def _begin(self, request: CommandCall[object, object]) -> bytes:
         """Register a request and return its bytes. Raise `lost` if the connection has ended."""

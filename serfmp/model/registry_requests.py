@@ -24,6 +24,8 @@ class DeregisterRequest(Question[None], frozen=True, tag="deregister"):
     """Remove an instance with its checks, if it is registered."""
 
     id: str
+    is_release: bool = False
+    """Whether its holder has ended. Only that removes a registration with a lease, and it removes no other."""
 
 
 class AddCheckRequest(Question[None], frozen=True, tag="add-check"):

@@ -149,6 +149,23 @@ CAUSES: Final = Fields(Checks=list_of(CHECK), Drains=list_of(DRAIN), Error=TEXT,
 VALUE: Final = Fields(Deleted=BOOLEAN, Digest=BYTES, Key=TEXT, Value=BYTES, Version=UNSIGNED, Writer=TEXT, By=TEXT)
 """A retained value, in answers and as the record after `value-watch`."""
 
+REGISTERED_CHECK: Final = Fields(ID=TEXT, Name=TEXT, Kind=TEXT, State=TEXT, Output=TEXT, Notes=TEXT, TTL=REAL)
+TAGGED_ADDRESS: Final = Fields(Address=TEXT, Port=INTEGER)
+REGISTRATION: Final = Fields(
+    ID=TEXT,
+    Name=TEXT,
+    Port=INTEGER,
+    Address=TEXT,
+    Tags=list_of(TEXT),
+    Meta=map_of(TEXT),
+    Weights=list_of(INTEGER),
+    TaggedAddresses=map_of(ValueType(TAGGED_ADDRESS.read)),
+    Checks=list_of(REGISTERED_CHECK),
+    Maintenance=BOOLEAN,
+    Reason=TEXT,
+    Held=BOOLEAN,
+)
+
 _THIRD_RELEASE: Final = "from version 0.3.0 on"
 _SECOND_RELEASE: Final = "from version 0.2.0 on"
 _ORCHESTRATION: Final = f"{_SECOND_RELEASE}, with the setting orchestration = true"
@@ -171,6 +188,17 @@ _KEY: Final = Fields(Key=TEXT, Force=BOOLEAN)
 _KEY_RESULT: Final = Fields(
     Keys=map_of(INTEGER), Messages=map_of(TEXT), NumErr=INTEGER, NumNodes=INTEGER, NumResp=INTEGER
 )
+
+_REGISTRATION: Final = f"{_THIRD_RELEASE}, with the setting registration = true"
+REGISTRATION_COMMANDS: Final = {
+    "register": RpcCommand(Fields(Service=map_of(ANY), Held=BOOLEAN), Fields(ID=TEXT), needs=_REGISTRATION),
+    "deregister": RpcCommand(Fields(ID=TEXT), needs=_REGISTRATION),
+    "heartbeat": RpcCommand(Fields(ID=TEXT, State=TEXT, Output=TEXT), needs=_REGISTRATION),
+    "begin-maintenance": RpcCommand(Fields(ID=TEXT, Reason=TEXT), needs=_REGISTRATION),
+    "end-maintenance": RpcCommand(Fields(ID=TEXT), needs=_REGISTRATION),
+    "registrations": RpcCommand(answer=Fields(Registrations=list_of(REGISTRATION)), needs=_REGISTRATION),
+}
+"""The commands that a token for registering may use."""
 
 COMMANDS: Final = {
     "handshake": RpcCommand(Fields(Version=ValueType(integer(-(2**31), 2**31 - 1)))),
@@ -233,6 +261,7 @@ COMMANDS: Final = {
         Fields(Key=TEXT, Wait=REAL, Until=TEXT), _VALUE_STATUS, needs=f"{_THIRD_RELEASE}, with orchestration = true"
     ),
     "value-watch": RpcCommand(Fields(Prefix=TEXT), needs=_ORCHESTRATION),
+    **REGISTRATION_COMMANDS,
 }
 """Commands by name."""
 

@@ -83,7 +83,7 @@ class Registry:
             case requests.RegisterRequest():
                 self._register(request.registration, keeps_checks=request.keeps_checks)
             case requests.DeregisterRequest():
-                self._remove(request.id, "INFO", "its registration was ended")
+                self._deregister(request)
             case requests.AddCheckRequest():
                 self._register(replace(self._require(request.id), checks=(request.check,)), keeps_checks=True)
             case requests.RemoveCheckRequest():
@@ -143,6 +143,15 @@ class Registry:
         if former is None:
             self._context.count("serfmp.registrations.added")
             self._context.log("INFO", "agent", f"Registered {id} as an instance of {row.offer.name}")
+
+    def _deregister(self, request: requests.DeregisterRequest) -> None:
+        is_held = request.id in self.rows and self.rows[request.id].lease > 0
+        if is_held and request.is_release:
+            self._remove(request.id, "INFO", "the program that registered it has let it go, or has ended")
+        elif is_held:  # it would return with the next connection of its program
+            raise UserError(f"a program holds the instance {request.id!r}; stop that program, or begin a maintenance")
+        elif not request.is_release:
+            self._remove(request.id, "INFO", "its registration was ended")
 
     def _remove(self, id: str, level: str, reason: str) -> None:
         if id in self.rows:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from serfmp.model.offers import REGISTRATIONS_TABLE, Registration
 from serfmp.model.outlook import OUTLOOK_TABLE, REMEMBERED_TABLE, Outlook, Remembered
 from serfmp.model.owned_tags import DRAINS_TABLE, Drain
 from serfmp.model.values import VALUES_DOUBT_TABLE, VALUES_TABLE, ValueEntry, ValuesDoubt
@@ -23,7 +24,7 @@ class AgentCopy(Replica):
     The tables arrive before the members, so `complete` also covers them.
     """
 
-    def __init__(self, *, has_values: bool) -> None:
+    def __init__(self, *, has_values: bool, has_registry: bool = False) -> None:
         super().__init__()
         self.on_drain: list[Callable[[], None]] = []
         """Called when a drain has begun, changed or ended."""
@@ -41,6 +42,11 @@ class AgentCopy(Replica):
             values = TableCopy(VALUES_TABLE, ValueEntry, self._report_value)
             self.values = values.rows
             self.tables += [values, self._values_doubt]
+        registrations = TableCopy(REGISTRATIONS_TABLE, Registration)
+        self.registrations = registrations.rows
+        """The registered instances of the local node, by ID."""
+        if has_registry:
+            self.tables.append(registrations)
 
     @property
     def doubt(self) -> str:

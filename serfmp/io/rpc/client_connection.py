@@ -25,6 +25,8 @@ from serfmp.process.loop import ERROR, READ, WRITE
 from serfmp.wire.errors import WireError
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from serfmp.io.rpc.transport import Channel, Peer
     from serfmp.model.questions import Body
     from serfmp.process.loop import Loop, Timer
@@ -109,6 +111,8 @@ class Connection:
         """Watches of retained values, likewise."""
         self.monitor: LogMonitor | None = None
         self.answerable = AnswerableQueries()
+        self.on_close: Callable[[], None] | None = None
+        """Set while it holds a registration, which this ends."""
         self.open = True
         self.memory = 0
         """Approximate memory of its requests, in bytes. Set by the server."""
@@ -139,8 +143,9 @@ class Connection:
 
     @property
     def is_busy(self) -> bool:
-        """Whether it is authenticated and has a subscription or a request in flight. Unread answers do not count."""
-        return self.authenticated and not self._ending and (self._in_flight is not None or self._has_subscription)
+        """Whether it is authenticated and has a subscription, a registration or a request in flight."""
+        is_in_use = self._in_flight is not None or self._has_subscription or self.on_close is not None
+        return self.authenticated and not self._ending and is_in_use
 
     @property
     def level(self) -> int:
@@ -215,6 +220,8 @@ class Connection:
             self._out.clear()
             self._unsubscribe()
             self._server.on_close(self)
+            if self.on_close is not None:
+                self.on_close()
 
     def flush(self) -> None:
         """Write as much output as the socket accepts, and continue with the next request."""

@@ -20,7 +20,8 @@ from serfmp.io.rpc.command_group import CommandGroup
 from serfmp.io.rpc.member_answers import MemberAnswers
 from serfmp.io.rpc.penalties import Penalties
 from serfmp.io.rpc.subscriptions import EventStream, LogMonitor, parse_filters
-from serfmp.model.rpc_commands import COMMANDS, RPC_VERSION
+from serfmp.model.offers import NEEDS_REGISTRATION
+from serfmp.model.rpc_commands import COMMANDS, REGISTRATION_COMMANDS, RPC_VERSION
 from serfmp.process.endpoints import PUBLIC_EVENTS, PUBLIC_SNAPSHOT
 from serfmp.process.packing import pack
 from serfmp.system.host import usable_cpus
@@ -78,6 +79,8 @@ class Commands(CommandGroup):
             self._refuse(client, request, "Authentication required")
         elif request.command not in COMMANDS:
             self._disconnect(client, request, "Unsupported command", f"command '{request.command}' not recognized")
+        elif request.command in REGISTRATION_COMMANDS and not self._child.config.registration:
+            client.answer(request, NEEDS_REGISTRATION)
         elif request.command not in self._methods:  # the group of the values is missing
             from serfmp.model.values import NEEDS_ORCHESTRATION
 

@@ -108,7 +108,7 @@ class Server:
         self._is_serving = False
         self._is_stopping = False
         self._limited_log = LimitedLog(self._log, self._loop.clock)
-        self._replica = AgentCopy(has_values=child.config.orchestration)
+        self._replica = AgentCopy(has_values=child.config.orchestration, has_registry=child.config.registration)
         self._replica.on_value.append(self._on_value)
         self._detector = DetectorChannel(
             child,
@@ -129,6 +129,10 @@ class Server:
             from serfmp.io.rpc.value_commands import ValueCommands
 
             groups.append(ValueCommands(*shared))
+        if child.config.registration:
+            from serfmp.io.rpc.registry_commands import RegistryCommands
+
+            groups.append(RegistryCommands(*shared))
         self._commands = Commands(*shared, self._logs, groups)
         self._monitor_state = MonitorState(child, self._replica, self._logs)
         child.respond_to(DumpMetrics, lambda _question: self._monitor_state.metrics.dump())
