@@ -83,6 +83,7 @@ class ShownService(Struct, frozen=True):
     unreachable: int
     check: str
     """The last result of its check on the agent's node; empty without a check."""
+    warning: int = 0
 
 
 class ShownEvent(TypedDict):
