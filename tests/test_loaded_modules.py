@@ -30,9 +30,8 @@ EVERY_COMMAND = {
     *("", "__main__", "text", "text.addresses", "errors", "text.escaping"),
     *("system", "system.connections", "system.terminal"),
     *("cli", "cli.catalog", "cli.command", "cli.connection", "cli.flags", "cli.main", "cli.output", "cli.title"),
-    "client.arguments",
     *("client", "client.blocking_client", "client.calls", "client.dial", "client.errors", "client.protocol"),
-    "client.arguments",
+    *("client.arguments", "client.registry_calls"),
     *("model", "model.rpc_commands", "model.rpc_types", "wire", "wire.address", "wire.errors", "wire.msgpack_raw"),
 }
 RECORDS = {"client.member_rows", "client.members", "client.records", "text.observations", "wire.coordinate"}
