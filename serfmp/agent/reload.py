@@ -151,7 +151,7 @@ class Reload:
 
     def _inspect(self, read: AgentConfig, on_end: Callable[[Callable[[], AgentConfig]], None]) -> None:
         """Let the modules of Python handlers be imported. Then pass `Inspection.finish` to `on_end`."""
-        from serfmp.config.python_modules import Inspection
+        from serfmp.agent.python_modules import Inspection
 
         inspection = Inspection(read)
         waiting = set(inspection.sockets)

@@ -178,7 +178,7 @@ def configure(source: ConfigSource, warn: Callable[[str], None], *, starts: bool
     try:
         config = source.build(warn, check)
         if config.python_handlers or python_calls(config):
-            from serfmp.config.python_modules import Inspection
+            from serfmp.agent.python_modules import Inspection
 
             config = Inspection(config).wait()
     except UserError:

@@ -1,7 +1,7 @@
 """The process that imports a module before an agent starts or reloads, and reports its handlers.
 
 Its arguments after the usual ones are the seconds that the import may take, the module, and the functions that the
-configuration names. Standard input is a socket, to which it writes one line of JSON (`serfmp.config.python_modules`).
+configuration names. Standard input is a socket, to which it writes one line of JSON (`serfmp.agent.python_modules`).
 If the import crashes or hangs, `faulthandler` writes the place there instead. What the module prints is discarded.
 """
 

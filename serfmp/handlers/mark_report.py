@@ -15,7 +15,7 @@ from serfmp.handlers.marks import UNNAMED, Declaration, Handler, find_handlers, 
 
 
 def report_marks(reference: str, module: ModuleType, declarations: Sequence[Declaration]) -> list[dict[str, object]]:
-    """Return an entry for each handler (`serfmp.config.python_modules`). `reference` names the module for hosts."""
+    """Return an entry for each handler (`serfmp.agent.python_modules`). `reference` names the module for hosts."""
     entries: list[dict[str, object]] = []
     counts: Counter[str] = Counter()
     origins = {}

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from serfmp.config.build import build_config
-from serfmp.config.python_modules import Inspection
+from serfmp.agent.python_modules import Inspection
 from serfmp.errors import UserError
 
 HEAD = "from serfmp.handlers import *\n"
