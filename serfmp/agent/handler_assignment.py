@@ -22,9 +22,9 @@ class HandlerAssignment:
     """Divides the handlers evenly among up to `workers` processes.
 
     A handler stays at its worker over reloads, even if it is removed and added again: its old runs may still be queued
-    there. Two kinds of handlers share one worker: those with order `agent`, because their runs must not overlap, and
-    those that get queries, because a failure is reported only when no other handler of the query can respond. A handler
-    that becomes one of them moves if others are at another worker.
+    there. Three kinds of handlers share one worker: those with order `agent`, because their runs must not overlap;
+    those that get queries, because a failure is reported only when no other handler of the query can respond; and
+    Python handlers with a shared host. A handler that becomes one of them moves if others are at another worker.
 
     The first worker also runs health checks and rollouts. A rollout runs a query handler, so with `orchestration` the
     first worker is the shared one. It has the handlers of values too, because it keeps their record.
@@ -68,4 +68,6 @@ class HandlerAssignment:
 
 def _shares_worker(spec: HandlerSpec) -> bool:
     kinds = {None, EventKind.QUERY, EventKind.VALUE}
-    return spec.queue.order is Order.AGENT or any(pattern.kind in kinds for pattern in spec.patterns)
+    if spec.queue.order is Order.AGENT or spec.run.shares_host:
+        return True
+    return any(pattern.kind in kinds for pattern in spec.patterns)

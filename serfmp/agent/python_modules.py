@@ -1,33 +1,35 @@
-"""Finds the Python handlers of a configuration. Each module is imported by a process of its own, all at once.
+"""Finds the Python handlers of a configuration. Each module is imported by processes of its own, all at once.
 
-Those processes (`serfmp.handlers.inspector`) only report what decorators have declared. The options are checked here,
-as those of handler objects. Nothing but `Inspection.wait` blocks.
+Those processes (`serfmp.agent.module_trials`) only report what decorators have declared. The options are checked here,
+as those of handler objects. Nothing but `Inspection.wait` blocks, apart from reading files.
 """
 
 import json
 import os
-import re
 import selectors
 import socket
 import time
-from contextlib import ExitStack, closing, suppress
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Annotated, Final
 
-import msgspec
 from msgspec import structs
 
+from serfmp.agent.module_trials import ModuleTrials
+from serfmp.agent.trial_import import Found, Report, TrialImport
 from serfmp.bound import Bound
 from serfmp.config.abilities import validate_limits
-from serfmp.config.features import python_calls, validate_value_handlers
-from serfmp.config.handlers import HANDLERS_LIMIT, parse_object
+from serfmp.config.features import validate_value_handlers
+from serfmp.config.handlers import HANDLERS_LIMIT
+from serfmp.config.module_settings import PROCESS_OPTIONS, ModuleSettings, parse_modules
 from serfmp.config.settings import AgentConfig
 from serfmp.errors import UserError, system_error_text
 from serfmp.model.handler_specs import HandlerSpec, PythonCall
-from serfmp.system.children import INTERPRETER_VARIABLES, interpreter_command
-from serfmp.system.commands import own_environment
-from serfmp.system.scripts import Group, Spawner, open_channel
-from serfmp.wire.host_protocol import VERSION
+from serfmp.model.loaded_module import LoadedModule
+from serfmp.process.packing import pack
+
+# ruff: noqa: PTH112, PTH118, PTH120, PTH121  `Path` drops "./", which tells a file from a module
 
 MODULES_LIMIT: Final[Annotated[int, Bound("the start or the reload fails", process="supervisor")]] = 64
 """Maximum number of modules with Python handlers."""
@@ -37,156 +39,202 @@ CODE_LIMIT: Final[Annotated[int, Bound("the start or the reload fails", process=
 )
 """Maximum number of bytes of the options and the compressed source text of all Python handlers."""
 
+IMPORTS_LIMIT: Final[Annotated[int, Bound("the start or the reload fails", process="supervisor")]] = 128
+"""Maximum number of trial imports at once. A module needs one for each different `env`, `env_file` or `cwd`."""
+
 START_TIME: Final = 5.0
 """Seconds beyond `import_timeout` after which a process is killed that has not ended by itself."""
 
 
-class _Found(msgspec.Struct):
-    place: str
-    entry: str
-    """The handler object, as JSON."""
-    function: str
-    """How a host finds the function. A handler object can name only a variable of the module."""
-    origin: str
-    """The same for one function in all processes that import it."""
-    declared: str
-    """Filters and options, for comparisons."""
-    is_own: bool
-    """Whether the searched module has declared it, and not one that it imports."""
-    fault: str
-    """Why the function cannot be reached; empty if it can."""
-
-
-class _Report(msgspec.Struct):
-    errors: list[str]
-    handlers: list[_Found] = []
-    code: str = ""
-    """In hexadecimal digits."""
-
-
-class _Inspector(msgspec.Struct):
-    module: str
-    group: Group
-    received: bytearray
-
-
 class Inspection:
-    """The imports for one configuration. The constructor starts them, or raises `UserError`.
+    """The imports for one configuration, in rounds. The constructor starts the first, or raises `UserError`.
 
-    Call `read` for each of `sockets` that is readable, and `finish` when all have ended, or after `seconds`.
+    Call `read` for each of `sockets` that is readable, and `next_round` when all have ended, or after `seconds`. When
+    there is no further round, call `finish`. `start_directory` is that of the running configuration, at a reload.
     """
 
-    def __init__(self, config: AgentConfig) -> None:
+    def __init__(self, config: AgentConfig, start_directory: str = "") -> None:
         self._config = config
-        self._searched = [module for entry in config.python_handlers for module in _expand(entry)]
-        """The modules whose decorated functions are handlers."""
-        functions: dict[str, list[str]] = {module: [] for module in self._searched}
-        for call in python_calls(config):
-            functions.setdefault(call.module, []).append(call.function)
-        if len(functions) > MODULES_LIMIT:
-            advice = "let one module import the handlers of others"
-            raise UserError(f"{len(functions)} modules have Python handlers, the maximum is {MODULES_LIMIT}; {advice}")
+        self._start_directory = start_directory or _name_working_directory()
+        has_moved = os.path.isdir(self._start_directory) and not _is_working_directory(self._start_directory)
+        self._base = self._start_directory if has_moved else ""
+        self._modules: dict[str, ModuleTrials] = {}
+        self._find_modules()
+        if len(self._modules) > MODULES_LIMIT:
+            count, advice = len(self._modules), "let one module import the handlers of others"
+            raise UserError(f"{count} modules have Python handlers, the maximum is {MODULES_LIMIT}; {advice}")
         self.seconds = config.import_timeout + START_TIME
-        self.sockets: dict[socket.socket, _Inspector] = {}
+        self.sockets: dict[socket.socket, TrialImport] = {}
+        """The imports of the current round."""
+        self._faults: list[str] = []
+        self._decorated: list[HandlerSpec] | None = None
+        """None until all searches have ended."""
         self._size = 0
-        try:
-            for module, names in functions.items():
-                self._start(module, names)
-        except (OSError, ValueError) as error:
-            self._close()
-            reason = system_error_text(error) if isinstance(error, OSError) else error
-            raise UserError(f"Cannot start Python to import handlers: {reason}") from None
+        """Bytes of the reports of the searches that have ended."""
+        self._start_round()
 
     def read(self, channel: socket.socket) -> bool:
         """Read from one of `sockets`. Return whether its import has ended."""
-        received = self.sockets[channel].received
-        try:
-            data = channel.recv(256 * 1024)
-        except OSError:
-            return True
-        received += data
-        self._size += len(data)
-        return not data or self._size > 2 * CODE_LIMIT or bool(_find_report(received))
+        return self.sockets[channel].read() or self._is_too_large()
+
+    def next_round(self) -> bool:
+        """End the processes of this round. Start those of the next, and return whether there are any."""
+        self._close()
+        if self._is_too_large():
+            raise UserError(f"The Python handlers have more than {CODE_LIMIT} bytes; install their code as a package")
+        for trial in self.sockets.values():
+            module = self._modules[trial.request.module]
+            was_searching = module.search is None
+            module.take(trial)
+            if was_searching and module.search is not None:
+                self._size += len(trial.received)
+        self._start_round()
+        return bool(self.sockets)
 
     def wait(self) -> AgentConfig:
         """Wait for all imports, and `finish`. This is for the start, when no supervisor collects processes yet."""
-        until = time.monotonic() + self.seconds
-        try:
-            with selectors.DefaultSelector() as selector:
-                for channel in self.sockets:
-                    selector.register(channel, selectors.EVENT_READ, channel)
-                while selector.get_map() and (ready := selector.select(until - time.monotonic())):
-                    for key, _ in ready:
-                        if self.read(key.data):
-                            selector.unregister(key.data)
-        except BaseException:
-            self._close()
-            raise
-        config = self.finish()
-        for inspector in self.sockets.values():
-            inspector.group.wait()
-        return config
+        has_round = True
+        while has_round:
+            try:
+                self._wait_for_round()
+            finally:
+                self._close()
+            for trial in self.sockets.values():
+                trial.group.wait()
+            has_round = self.next_round()
+        return self.finish()
 
     def finish(self) -> AgentConfig:
-        """End the processes. Return the configuration with their handlers, or raise `UserError` with all mistakes."""
-        self._close()
-        if self._size > 2 * CODE_LIMIT:
-            raise UserError(f"The Python handlers have more than {CODE_LIMIT} bytes; install their code as a package")
-        reports = {one.module: self._decode(one) for one in self.sockets.values()}
-        faults = [error for report in reports.values() for error in report.errors]
-        specs = (*self._config.handlers, *self._parse(reports, faults))
+        """Return the configuration with the handlers of the modules, or raise `UserError` with all mistakes."""
+        config, faults = self._config, self._faults
+        specs = (*map(self._complete, config.handlers), *(self._decorated or ()))
         if len(specs) > HANDLERS_LIMIT:
             faults.append(f"{len(specs)} handlers are more than the maximum of {HANDLERS_LIMIT}")
+        code = {}
+        for name, module in self._modules.items():
+            own = self._specs_of(module)
+            faults += [*module.find_faults(own), *_find_conflicts(name, own)]
+            report = module.search or Report([])
+            code[name] = pack(
+                LoadedModule(bytes.fromhex(report.code), module.interpreter, report.directory, tuple(own))
+            )
         if faults:
             raise UserError("\n".join(f"Invalid Python handler: {fault}" for fault in dict.fromkeys(faults)))
-        code = {module: bytes.fromhex(report.code) for module, report in reports.items()}
-        config = structs.replace(self._config, handlers=specs, python_code=code)
+        services = []
+        for service in config.services:
+            checks = tuple(structs.replace(check, handler=self._complete(check.handler)) for check in service.checks)
+            services.append(structs.replace(service, checks=checks))
+        config = structs.replace(
+            config, handlers=specs, services=tuple(services), python_code=code, start_directory=self._start_directory
+        )
         validate_value_handlers(config)
         return config
 
-    def _start(self, module: str, functions: list[str]) -> None:
-        command = interpreter_command("serfmp.handlers.inspector", VERSION)
-        command += [str(self._config.import_timeout), module, *functions]
-        environment = {os.fsencode(name): os.fsencode(text) for name, text in INTERPRETER_VARIABLES.items()}
-        environment.update(own_environment())
-        with closing(Spawner()) as spawner, Path(os.devnull).open("wb") as null, ExitStack() as on_error:
-            ours, theirs = open_channel()
-            on_error.enter_context(ours)
-            try:
-                descriptors = (theirs, null.fileno(), null.fileno())
-                group = spawner.spawn(command, environment, descriptors, raises_oom_score=False)
-            finally:
-                os.close(theirs)
-            on_error.pop_all()
-        self.sockets[ours] = _Inspector(module, group, bytearray())
+    # --- modules ------------------------------------------------------------------------------------------------------
+
+    def _find_modules(self) -> None:
+        """Fill `_modules` with those in `handlers`, and those that handler objects and checks name."""
+        config = self._config
+        listed: dict[str, ModuleSettings] = {}
+        for entry in parse_modules(config.python_handlers):
+            for module in _expand(entry.module, self._base):
+                self._list_module(structs.replace(entry, module=module), listed)
+        named: dict[str, list[HandlerSpec]] = {}
+        checks = [check.handler for service in config.services for check in service.checks]
+        for spec in (*config.handlers, *checks):
+            if isinstance(spec.action, PythonCall):
+                named.setdefault(spec.action.module, []).append(spec)
+        searched = [settings.module for settings in listed.values()]
+        for module in dict.fromkeys([*searched, *named]):
+            settings = structs.replace(listed.get(self._identify(module), ModuleSettings("")), module=module)
+            self._modules[module] = ModuleTrials(
+                config, settings, self._base, named.get(module, ()), module in searched
+            )
+
+    def _list_module(self, settings: ModuleSettings, listed: dict[str, ModuleSettings]) -> None:
+        """Add a module to `listed`. It may be there already, as a file of a directory, but have settings only once."""
+        key = self._identify(settings.module)
+        earlier = listed.setdefault(key, settings)
+        if earlier == ModuleSettings(earlier.module):
+            listed[key] = settings
+        elif (
+            settings != ModuleSettings(settings.module) and structs.replace(settings, module=earlier.module) != earlier
+        ):
+            raise UserError(
+                f"Invalid Python handler: {settings.module}: 'handlers' has settings for it twice; keep one"
+            )
+
+    def _identify(self, module: str) -> str:
+        """Return the same text for all spellings of a path."""
+        if os.path.dirname(module) or module.endswith(".py"):
+            with suppress(OSError):  # the working directory was removed
+                return os.path.realpath(os.path.join(self._base, module))
+        return module
+
+    def _complete(self, spec: HandlerSpec) -> HandlerSpec:
+        return self._modules[spec.action.module].complete(spec) if isinstance(spec.action, PythonCall) else spec
+
+    def _specs_of(self, module: ModuleTrials) -> list[HandlerSpec]:
+        decorated = [
+            spec
+            for spec in self._decorated or ()
+            if isinstance(spec.action, PythonCall) and spec.action.module == module.settings.module
+        ]
+        return [*map(module.complete, module.named), *decorated]
+
+    # --- rounds -------------------------------------------------------------------------------------------------------
+
+    def _start_round(self) -> None:
+        self.sockets = {}
+        try:
+            for trial in self._start_imports():
+                self.sockets[trial.socket] = trial
+                if len(self.sockets) > IMPORTS_LIMIT:
+                    advice = "give them the same env, env_file, cwd and limits"
+                    raise UserError(f"The Python handlers need more than {IMPORTS_LIMIT} trial imports; {advice}")
+        except UserError:
+            self._close()
+            raise
+
+    def _start_imports(self) -> Iterator[TrialImport]:
+        if searching := [module for module in self._modules.values() if module.search is None]:
+            for module in searching:
+                yield module.start_search()
+        elif self._decorated is None:
+            reports = {name: module.search for name, module in self._modules.items() if module.search}
+            self._faults += [error for report in reports.values() for error in report.errors]
+            self._decorated = self._parse(reports, self._faults)
+            for name, module in self._modules.items():
+                if not reports[name].errors:
+                    yield from module.start_others(self._specs_of(module))
+
+    def _wait_for_round(self) -> None:
+        until = time.monotonic() + self.seconds
+        with selectors.DefaultSelector() as selector:
+            for channel in self.sockets:
+                selector.register(channel, selectors.EVENT_READ, channel)
+            while selector.get_map() and (ready := selector.select(until - time.monotonic())):
+                for key, _ in ready:
+                    if self.read(key.data):
+                        selector.unregister(key.data)
+
+    def _is_too_large(self) -> bool:
+        # The code is in hexadecimal digits. Imports after the search send none.
+        return self._size + sum(len(trial.received) for trial in self.sockets.values()) > 2 * CODE_LIMIT
 
     def _close(self) -> None:
-        """Kill the processes. The supervisor collects them as it does any child."""
-        for channel, inspector in self.sockets.items():
-            inspector.group.kill()
-            channel.close()
+        for trial in self.sockets.values():
+            trial.close()
 
-    def _decode(self, inspector: _Inspector) -> _Report:
-        with suppress(ValueError, msgspec.ValidationError):
-            return msgspec.convert(json.loads(_find_report(inspector.received)), _Report)
-        text = inspector.received.decode(errors="replace")
-        frame = re.search(r'File "([^<].*)", line (\d+) in <module>', text)
-        if text.startswith("Timeout"):
-            seconds = self._config.import_timeout
-            reason = f"takes more than {seconds:g} s; move slow work into the handler, or raise import_timeout"
-        elif crash := re.match(r"(?:Fatal Python error|Windows fatal exception): ([^\r\n]*)", text):
-            reason = f"crashed: {crash[1].lower()}"
-        else:
-            reason = "ended its process, or was stopped"
-        return _Report([f"{f'{frame[1]}:{frame[2]}' if frame else inspector.module}: the import {reason}"])
+    # --- decorated handlers -------------------------------------------------------------------------------------------
 
-    def _parse(self, reports: dict[str, _Report], faults: list[str]) -> list[HandlerSpec]:
+    def _parse(self, reports: dict[str, Report], faults: list[str]) -> list[HandlerSpec]:
         """Return the decorated handlers, and add their mistakes to `faults`."""
         specs = []
         places = {spec.name: "event_handlers" for spec in self._config.handlers}
         for module, found in self._choose(reports, faults):
             try:
-                spec = parse_object(json.loads(found.entry))
+                spec = self._modules[module].parse(json.loads(found.entry), found.function)
                 validate_limits([spec])
             except UserError as error:
                 faults += [f"{found.place}: {line.lstrip('.')}" for line in str(error).split("\n")]
@@ -195,14 +243,16 @@ class Inspection:
                 other = places[spec.name]
                 faults.append(f"{found.place}: the name '{spec.name}' is also used in {other}; set name=")
             places[spec.name] = found.place
-            specs.append(structs.replace(spec, action=PythonCall(module, found.function)))
+            specs.append(spec)
         return specs
 
-    def _choose(self, reports: dict[str, _Report], faults: list[str]) -> list[tuple[str, _Found]]:
+    def _choose(self, reports: dict[str, Report], faults: list[str]) -> list[tuple[str, Found]]:
         """Return each marked function once, with the module that its hosts import. Several may have reported it."""
-        chosen: dict[str, tuple[str, _Found]] = {}
-        for module in self._searched:
-            if not (reports[module].handlers or reports[module].errors):
+        chosen: dict[str, tuple[str, Found]] = {}
+        named = {self._identify(name) for name, trials in self._modules.items() if trials.named}
+        for module in [name for name, trials in self._modules.items() if trials.is_searched]:
+            # A module may be listed only to give its settings to handler objects and checks.
+            if not (reports[module].handlers or reports[module].errors or self._identify(module) in named):
                 faults.append(f"{module}: it has no handler; decorate a function, for example with @user_event")
             for found in reports[module].handlers:
                 if found.fault:
@@ -217,21 +267,37 @@ class Inspection:
         return list(chosen.values())
 
 
-def _find_report(received: bytearray) -> bytearray:
-    """Return the last line if it is a report. On Windows, `faulthandler` also writes of faults that are handled."""
-    line = received[received.rfind(b"\n", 0, -1) + 1 :] if received.endswith(b"\n") else bytearray()
-    return line if line.startswith(b"{") else bytearray()
+def _find_conflicts(module: str, specs: Sequence[HandlerSpec]) -> Iterator[str]:
+    """Yield a line for each option in which handlers with a shared host differ, although one process has only one."""
+    sharing = [spec for spec in specs if spec.run.shares_host]
+    for field, key in {**PROCESS_OPTIONS, "nice": "nice"}.items():
+        if others := [spec for spec in sharing if getattr(spec.run, field) != getattr(sharing[0].run, field)]:
+            names = f"'{sharing[0].title}' and '{others[0].title}'"
+            yield f"{module}: {names} share a host, but differ in '{key}'; set it only for the module"
 
 
-def _expand(entry: str) -> list[str]:
+def _name_working_directory() -> str:
+    """Return the path through which the agent was started, with its links; empty if the starter has not named it."""
+    path = os.environ.get("PWD", "")
+    return path if os.path.isabs(path) and _is_working_directory(path) else ""  # noqa: PTH117
+
+
+def _is_working_directory(path: str) -> bool:
+    try:
+        return os.path.samefile(path, os.curdir)
+    except OSError:
+        return False
+
+
+def _expand(entry: str, base: str) -> list[str]:
     """Return the modules for a value of `handlers`. A directory that is no package stands for its files."""
     if not entry:
         raise UserError("Invalid Python handler: a value of 'handlers' is empty; give a file, a directory or a module")
-    path = Path(entry)
+    path = Path(base, entry)
     try:
         if not path.is_dir() or (path / "__init__.py").exists():
             return [entry]
-        files = sorted(str(file) for file in path.iterdir() if file.suffix == ".py" and file.name[0] not in "._")
+        names = sorted(file.name for file in path.iterdir() if file.suffix == ".py" and file.name[0] not in "._")
     except OSError as error:
         raise UserError(f"Invalid Python handler: {entry}: {system_error_text(error)}") from None
-    return files
+    return [str(Path(entry, name)) for name in names]

@@ -1,22 +1,26 @@
-"""The process in which one Python handler runs, one call at a time (`serfmp.wire.host_protocol`).
+"""The process in which Python handlers run, one call at a time (`serfmp.wire.host_protocol`).
 
-Standard input is the socket to the worker, and both outputs are a pipe to it. The module is imported during the first
-call, so that the handler's timeout and output cover the import. SIGTERM raises `Interrupted` in a call, and ends an
-idle host. The host exits when the worker closes the socket.
+Standard input is the socket to the worker, and both outputs are a pipe to it. A host imports its module, runs the
+`host_start` hooks and replies. Then it serves calls until the worker closes the socket, and runs the `host_end` hooks.
+
+SIGTERM raises `Interrupted` in the import and in a call, and ends an idle host. The worker decides when a host is
+replaced; the host only reports that it cannot take another call.
 """
 
 from __future__ import annotations
 
+import atexit
 import faulthandler
 import logging
-import marshal
 import os
 import signal
 import sys
-import time
+import threading
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Any, Final
+from types import FrameType
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
+from serfmp.handlers import hooks
 from serfmp.handlers.arguments import (
     Check,
     Event,
@@ -28,17 +32,20 @@ from serfmp.handlers.arguments import (
     UserEvent,
     ValueChange,
     freeze_tags,
-    to_output,
 )
-from serfmp.handlers.loading import Code, describe_exception
+from serfmp.handlers.calling import Caller, Function
+from serfmp.handlers.channel import Channel, identify
+from serfmp.handlers.interruption import raise_interrupted
+from serfmp.handlers.loading import Code
+from serfmp.handlers.tracebacks import format_exception
 from serfmp.system.signal_mask import unblock_signal
 from serfmp.wire.address import to_text
-from serfmp.wire.host_protocol import IMPORT_FAILED, IS_LAST, LENGTH, MAGIC, REPLY, VERSION, Call, Setup
+from serfmp.wire.host_protocol import HAS_TASKS, IS_LAST, VERSION, WAS_INTERRUPTED, Call, Setup
 
 if TYPE_CHECKING:
-    import asyncio
-
-    from serfmp.client import Client
+    from serfmp.client import AsyncClient, Client
+    from serfmp.handlers.async_client import HostClient
+    from serfmp.handlers.host_loop import HostLoop
 
 UPGRADED: Final = "serfmp was upgraded while the agent ran; restart the agent"
 
@@ -50,97 +57,141 @@ _ARGUMENTS: Final[dict[str, type[Event]]] = {
     "service-change": ServiceChange,
 }
 
-
-def take_socket() -> int:
-    """Move the socket from standard input to a descriptor that programs do not inherit, and return that."""
-    channel = os.dup(0)
-    null = os.open(os.devnull, os.O_RDONLY)
-    os.dup2(null, 0)
-    os.close(null)
-    return channel
+_T = TypeVar("_T")
 
 
 def run(version: int) -> int:
     """Serve calls until the worker closes the socket. Return the exit code."""
     if version != VERSION:
         sys.exit(UPGRADED)
-    channel = take_socket()
+    channel = Channel()
     text: dict[str, Any] = {"buffering": 1, "encoding": "utf-8", "errors": "backslashreplace", "closefd": False}
     sys.stdout, sys.stderr = os.fdopen(1, "w", **text), os.fdopen(2, "w", **text)
     faulthandler.enable(all_threads=False)
-    reader = os.fdopen(channel, "rb", closefd=False)
-
-    def receive() -> Any:
-        header = reader.read(LENGTH.size)
-        return marshal.loads(reader.read(*LENGTH.unpack(header))) if header else None  # noqa: S302  from the worker
-
-    if (setup := receive()) is not None:
+    if (setup := channel.receive()) is not None:
         host = _Host(channel, setup)
-        while (call := receive()) is not None and host.serve(call):
-            pass
+        if host.start():
+            while (message := host.receive()) is not None and host.serve(*message):
+                pass
+            host.end()
         # On Windows a thread of the worker passes the last reply on, which an exit could overtake.
-        reader.read(1)
+        channel.receive()
+        if host.has_stray_threads:
+            # A normal exit would wait for them, while the next call runs in another host.
+            atexit._run_exitfuncs()  # noqa: SLF001
+            os._exit(0)
     return 0
 
 
 class _Host:
-    def __init__(self, channel: int, setup: Setup) -> None:
-        self._module, self._name, self._code, self._address, self._token, pause, *limits = setup
-        self._cpu_seconds, self._max_memory = limits
+    def __init__(self, channel: Channel, setup: Setup) -> None:
+        module, kept, self._address, self._token, self._cpu_seconds, self._max_memory = setup
+        self._code = Code(module, kept)
         self._channel = channel
         self._pid = os.getpid()
-        self._files = {number: _identify(number) for number in (1, 2, channel)}
-        self._function: Callable[[Event], object] | None = None
+        self._outputs = identify(1), identify(2)
+        self._functions: dict[str, Function] = {}
         self._client: Client | None = None
-        self._loop: asyncio.AbstractEventLoop | None = None
+        self._async_client: HostClient | None = None
+        self._loop: HostLoop | None = None
         self._is_calling = False
-        sys.argv[:] = [self._module]
-        time.sleep(pause)
+        self._is_idle = False
+        self._was_interrupted = False
+        self.has_stray_threads = False
+        """Whether a failed call has left a thread running, which only the exit of the process can end."""
+        sys.argv[:] = [module]
         signal.signal(signal.SIGTERM, self._on_signal)
 
-    def serve(self, call: Call) -> bool:
-        """Run the handler and reply. Return whether the host takes another call."""
+    def start(self) -> bool:
+        """Import the module, run the `host_start` hooks and reply. Return whether all that has succeeded."""
+        step = "the import"
+        try:
+            self._is_calling = True
+            self._allow_cpu_time()
+            self._import()
+            step = "a host_start hook"
+            for hook in hooks.declared.values():
+                if hook.kind == "host_start":
+                    self._run_hook(hook.function)
+            self._is_calling = False
+        except BaseException as error:  # noqa: BLE001  also sys.exit()
+            self._is_calling = False
+            code, failure = self._report(error)
+            self._reply(code or 1, IS_LAST, f"{step} {failure or 'called exit'}")
+            return False
+        self._reply(0, 0)
+        return True
+
+    def receive(self) -> tuple[str, Call] | None:
+        """Wait for the next call. Return None if there is none."""
+        self._is_idle = True
+        message: tuple[str, Call] | None = (self._loop or self._channel).receive()
+        self._is_idle = False
+        return message
+
+    def serve(self, name: str, call: Call) -> bool:
+        """Run a function and reply. Return whether the host takes another call."""
         code, flags, failure, output = 0, 0, "", b""
+        threads = threading.enumerate()
+        self._was_interrupted = False
         try:
             try:
                 self._is_calling = True
-                output = self._call(call)
+                self._allow_cpu_time()
+                function = self._functions.get(name) or self._find_function(name)
+                output = self._caller.call(function, self._make_event(call), self._wait_for)
             finally:
                 self._is_calling = False
         except BaseException as error:  # noqa: BLE001  the run has failed, not the host
-            code, failure = _report(error)
-            if self._function is None:
-                code, flags, failure = code or 1, IMPORT_FAILED | IS_LAST, f"the import {failure or 'called exit'}"
-            elif isinstance(error, Interrupted | MemoryError):
+            code, failure = self._report(error)
+            if isinstance(error, MemoryError):
                 flags = IS_LAST
+        if code and os.getpid() == self._pid and not self._end_started_work(threads):
+            self.has_stray_threads = True
+            flags = IS_LAST
         if not self._clean_up():
-            flags |= IS_LAST
-        if os.getpid() != self._pid:  # a copy that the handler has forked
-            os._exit(code)
-        # Otherwise the reply could end up in a file of the handler that has got the same number.
-        if _identify(self._channel) != self._files[self._channel]:
-            _print("The handler has closed the descriptor through which its host talks to the agent\n")
-            os._exit(1)
-        reason, kept = failure.encode(errors="replace")[:255], output[max(0, len(output) - call[3]) :]
-        reply = memoryview(REPLY.pack(MAGIC, code, flags, len(output), len(reason), len(kept)) + reason + kept)
-        while reply:
-            reply = reply[os.write(self._channel, reply) :]
+            flags = IS_LAST
+        if self._was_interrupted:
+            flags |= WAS_INTERRUPTED | (HAS_TASKS if self._loop and self._loop.has_tasks else 0)
+        self._reply(code, flags, failure, output, call[3])
         return not flags & IS_LAST
 
-    def _call(self, call: Call) -> bytes:
+    def end(self) -> None:
+        """Run the `host_end` hooks, the last one first, and cancel the tasks that are left."""
+        for hook in reversed(hooks.declared.values()):
+            if hook.kind == "host_end":
+                try:
+                    self._run_hook(hook.function)
+                except Exception:
+                    logging.getLogger("serfmp").exception("a host_end hook has failed")
+        if self._loop:
+            self._loop.close()
+
+    def _import(self) -> None:
+        self._channel.forward_records()
+        self._module = self._code.load()
+        self._caller = Caller(hooks.declared.values())
+        # After the import, in which the module may have configured logging itself. This is for the run's output.
+        logging.basicConfig(format="%(levelname)s %(name)s: %(message)s")
+        # `dictConfig` disables all earlier loggers by default, such as that of a module that then sets up Django.
+        for name in self._code.sources.keys() & logging.root.manager.loggerDict.keys():
+            logging.getLogger(name).disabled = False
+
+    def _find_function(self, name: str) -> Function:
+        function = self._functions[name] = self._code.find_function(self._module, name)
+        return function
+
+    def _run_hook(self, function: Callable[[], object]) -> None:
+        if isinstance(returned := function(), Awaitable):
+            self._wait_for(returned)
+        if self._loop:
+            self._loop.keep()
+
+    def _allow_cpu_time(self) -> None:
         if self._cpu_seconds:
             from serfmp.system.host import allow_cpu_seconds
 
             allow_cpu_seconds(self._cpu_seconds)
-        if self._function is None:
-            code = Code(self._module, self._code)
-            self._function = code.find_function(code.load(), self._name)
-            self._code = b""
-            # After the import, in which the module may have configured logging itself.
-            logging.basicConfig(level=logging.INFO, format="%(levelname)s %(name)s: %(message)s")
-        event = self._make_event(call)
-        returned = self._function(event)
-        return to_output(event, self._wait_for(returned) if isinstance(returned, Awaitable) else returned)
 
     def _make_event(self, call: Call) -> Event:
         kind, _, rows, _ = call
@@ -152,36 +203,54 @@ class _Host:
             )
         return _ARGUMENTS.get(kind, MemberEvent)(kind=kind, _connect=self._connect, **fields)
 
-    def _wait_for(self, awaitable: Awaitable[object]) -> object:
-        """Run a coroutine. All calls share a loop, so that the handler can keep connections."""
-        import asyncio
+    def _wait_for(self, awaitable: Awaitable[_T]) -> _T:
+        if self._loop is None:
+            from serfmp.handlers.host_loop import HostLoop
 
-        loop = self._loop = self._loop or asyncio.new_event_loop()
-        task = asyncio.ensure_future(awaitable, loop=loop)
-        try:
-            return loop.run_until_complete(task)
-        except Interrupted:
-            if not task.cancel():
-                raise
-            try:
-                return loop.run_until_complete(task)
-            except asyncio.CancelledError as error:
-                raise Interrupted().with_traceback(error.__traceback__) from None
+            self._loop = HostLoop(self._channel)
+        return self._loop.run(awaitable)
 
-    def _connect(self) -> Client:
+    def _connect(self, *, is_async: bool = False) -> Client | AsyncClient:
+        return self._connect_async() if is_async else self._connect_blocking()
+
+    def _connect_blocking(self) -> Client:
         if self._client is None or self._client.lost:
             from serfmp.client import Client
 
-            tls = None
-            if self._address.startswith("tls://"):
-                from serfmp.client import Tls
-
-                tls = Tls(*(os.environ.get(f"SERF_RPC_TLS_{key}", "") for key in ("CA", "CERT", "KEY", "SERVER_NAME")))
-            self._client = Client(self._address, auth=self._token, tls=tls)
+            self._client = Client(self._address, **self._client_options())
         return self._client
+
+    def _connect_async(self) -> AsyncClient:
+        if self._async_client is None or self._async_client.is_spent:
+            from serfmp.handlers.async_client import HostClient
+
+            self._async_client = HostClient(self._address, **self._client_options())
+        return self._async_client
+
+    def _client_options(self) -> dict[str, Any]:
+        tls = None
+        if self._address.startswith("tls://"):
+            from serfmp.client import Tls
+
+            tls = Tls(*(os.environ.get(f"SERF_RPC_TLS_{key}", "") for key in ("CA", "CERT", "KEY", "SERVER_NAME")))
+        return {"auth": self._token, "tls": tls}
+
+    def _end_started_work(self, earlier: list[threading.Thread]) -> bool:
+        """Cancel what a failed call has started. Return False if some of it cannot be ended."""
+        threads = [thread for thread in threading.enumerate() if thread not in earlier]
+        if self._loop:
+            from serfmp.handlers.tasks import THREAD_NAME
+
+            if not self._loop.cancel():
+                return False
+            # The loop knows whether its own threads are at work.
+            threads = [thread for thread in threads if not thread.name.startswith(THREAD_NAME)]
+        return not any(thread.is_alive() for thread in threads)
 
     def _clean_up(self) -> bool:
         """Prepare for the next call. Return False if a new host must take it."""
+        if self._loop:
+            self._loop.keep()
         if self._client is not None:
             self._client.close()
             self._client = None
@@ -196,23 +265,34 @@ class _Host:
 
             if resident_memory() > self._max_memory:
                 return False
-        return _identify(1) == self._files[1] and _identify(2) == self._files[2]
+        return (identify(1), identify(2)) == self._outputs
 
-    def _on_signal(self, number: int, _frame: object) -> None:
+    def _reply(self, code: int, flags: int, failure: str = "", output: bytes = b"", limit: int = 0) -> None:
+        if os.getpid() != self._pid:  # a copy that the handler has forked
+            os._exit(code)
+        # Otherwise the reply could end up in a file of the handler that has got the same number.
+        if not self._channel.is_intact:
+            _print("The handler has closed the descriptor through which its host talks to the agent\n")
+            os._exit(1)
+        self._channel.reply(code, flags, failure, output, limit)
+
+    def _report(self, error: BaseException) -> tuple[int, str]:
+        """Print the traceback. Return the exit code that a script would have, and the failure."""
+        if isinstance(error, SystemExit) and isinstance(error.code, int | None):
+            code = error.code or 0
+            return (code % 256 or 1, f"called exit({code})") if code else (0, "")
+        _print(format_exception(error, self._code.files))
+        return 128 + signal.SIGTERM if isinstance(error, Interrupted) else 1, f"raised {type(error).__name__}"
+
+    def _on_signal(self, number: int, frame: FrameType | None) -> None:
         # A process that the handler has forked ends as it would without this host.
-        if self._is_calling and os.getpid() == self._pid:
-            raise Interrupted
-        signal.signal(number, signal.SIG_DFL)
-        signal.raise_signal(number)
-
-
-def _report(error: BaseException) -> tuple[int, str]:
-    """Print the traceback. Return the exit code that a script would have, and the failure."""
-    if isinstance(error, SystemExit) and isinstance(error.code, int | None):
-        code = error.code or 0
-        return (code % 256 or 1, f"called exit({code})") if code else (0, "")
-    _print("".join(describe_exception(error).format()))
-    return 128 + signal.SIGTERM if isinstance(error, Interrupted) else 1, f"raised {type(error).__name__}"
+        if self._is_idle or os.getpid() != self._pid:
+            signal.signal(number, signal.SIG_DFL)
+            signal.raise_signal(number)
+        elif self._is_calling:
+            self._was_interrupted = True
+            if not (self._loop and self._loop.interrupt()):
+                raise_interrupted(frame)
 
 
 def _print(text: str) -> None:
@@ -222,10 +302,3 @@ def _print(text: str) -> None:
         sys.stderr.flush()
     except (OSError, ValueError, AttributeError):  # closed or replaced
         return
-
-
-def _identify(descriptor: int) -> int | None:
-    try:
-        return os.fstat(descriptor).st_ino
-    except OSError:
-        return None

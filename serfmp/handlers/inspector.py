@@ -1,43 +1,50 @@
 """The process that imports a module before an agent starts or reloads, and reports its handlers.
 
-Its arguments after the usual ones are the seconds that the import may take, the module, and the functions that the
-configuration names. Standard input is a socket, to which it writes one line of JSON (`serfmp.agent.python_modules`).
+Its argument after the usual ones is a `Request` in JSON. Standard input is a socket, to which it writes a `Report` as
+one line of JSON (both in `serfmp.agent.trial_import`).
 If the import crashes or hangs, `faulthandler` writes the place there instead. What the module prints is discarded.
 """
 
 from __future__ import annotations
 
+import ast
 import faulthandler
 import json
 import os
 import sys
-from typing import TYPE_CHECKING
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, Final
 
+from serfmp.handlers.channel import take_socket
 from serfmp.handlers.decorators import check_function
-from serfmp.handlers.host import UPGRADED, take_socket
-from serfmp.handlers.loading import Code, describe_exception
+from serfmp.handlers.host import UPGRADED
+from serfmp.handlers.loading import Code
 from serfmp.handlers.mark_report import report_marks
+from serfmp.handlers.tracebacks import describe_exception
 from serfmp.system.children import end_with
 from serfmp.wire.host_protocol import VERSION
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
     from types import ModuleType
+
+_DECORATORS: Final = ("on", "query", "rollout", "user_event", "value", "service_change")
 
 
 def run(version: int) -> int:
     """Write the report, and wait to be killed together with the processes that the import has started."""
-    seconds, module, *functions = sys.argv[4:]
+    # An agent of another version has other arguments.
+    request: dict[str, Any] = json.loads(sys.argv[4]) if version == VERSION else {"module": "", "seconds": 1.0}
+    module = request["module"]
     sys.argv[:] = [module]
     end_with(os.getppid())
     channel = take_socket()
     faulthandler.enable(channel, all_threads=False)
-    faulthandler.dump_traceback_later(float(seconds), file=channel, exit=True)
+    faulthandler.dump_traceback_later(request["seconds"], file=channel, exit=True)
     report: dict[str, object]
     try:
-        report = _inspect(module, functions) if version == VERSION else {"errors": [UPGRADED]}
+        report = _inspect(request) if version == VERSION else {"errors": [UPGRADED]}
     except BaseException as error:  # noqa: BLE001  also sys.exit()
-        report = {"errors": [_describe(error, module)]}
+        report = {"errors": [_describe(error, module)], "has_raised": True}
     faulthandler.cancel_dump_traceback_later()
     with os.fdopen(channel, "w", closefd=False) as file:
         file.write(json.dumps(report) + "\n")
@@ -45,12 +52,36 @@ def run(version: int) -> int:
     os._exit(0)
 
 
-def _inspect(name: str, functions: Sequence[str]) -> dict[str, object]:
-    code = Code(name)
+def _inspect(request: dict[str, Any]) -> dict[str, object]:
+    name, functions = request["module"], request["functions"]
+    code = Code(name, base=request["base"], search_path=request["search_path"])
+    if request["reads_options"] and (options := _read_options(code.read_text())):
+        return {"errors": [], "options": json.dumps(options, default=str)}
     module = code.load()
     errors = [error for function in functions if (error := _check(module, function))]
+    if not request["is_search"]:
+        return {"errors": errors}
     handlers = report_marks(name, module, code.declarations)
-    return {"errors": errors, "handlers": handlers, "code": code.pack().hex()}
+    return {"errors": errors, "handlers": handlers, "code": code.pack().hex(), "directory": code.directory}
+
+
+def _read_options(text: bytes) -> dict[str, object]:
+    """Return `env`, `env_file` and `cwd` of the first decorator that spells one out. The import may depend on them."""
+    try:
+        statements = ast.parse(text).body
+    except (SyntaxError, ValueError):  # the import reports it
+        return {}
+    for statement in statements:
+        for call in getattr(statement, "decorator_list", ()):
+            name = ast.unparse(call.func).rpartition(".")[2] if isinstance(call, ast.Call) else ""
+            options = {}
+            for keyword in call.keywords if name in _DECORATORS or name.startswith("member_") else ():
+                if keyword.arg in {"env", "env_file", "cwd"}:
+                    with suppress(ValueError, TypeError):  # computed, so only the import shows it
+                        options[keyword.arg] = ast.literal_eval(keyword.value)
+            if options:
+                return options
+    return {}
 
 
 def _check(module: ModuleType, function: str) -> str:
@@ -77,7 +108,7 @@ def _describe(error: BaseException, module: str) -> str:
         places.append(f"{error.filename}:{error.lineno}")
         text = error.msg
     elif isinstance(error, ModuleNotFoundError):
-        text += f"; install it for {sys.executable}, or add its directory to PYTHONPATH"
+        text += f"; install it for {sys.executable}, or set 'interpreter' or 'path' of the module"
     elif isinstance(error, OSError) and error.strerror and not places:
         return f"{module}: {error.strerror.lower()}"
     first, *others = places or [module]

@@ -2,6 +2,9 @@
 
 Hosts start at any time. Without this, one that starts after an edit would run code that no reload has accepted. So the
 inspector keeps the text of the user's own modules, and hosts import that. Libraries are imported from their files.
+
+The search path has the directory of a file first, as for a script, and the directories of the setting `path` before
+the installed packages. Links in them are resolved once, so a host keeps to one release until the next reload.
 """
 
 from __future__ import annotations
@@ -12,7 +15,6 @@ import linecache
 import marshal
 import os
 import sys
-import traceback
 import zlib
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from importlib.util import decode_source, find_spec, spec_from_file_location
@@ -25,34 +27,65 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
     from types import CodeType, ModuleType
 
-# ruff: noqa: PTH100, PTH109, PTH112, PTH118, PTH120, PTH123  pathlib would add 0.7 MB to each host
+# ruff: noqa: PTH100, PTH112, PTH118, PTH120, PTH123  pathlib would add 0.7 MB to each host
 
 KEPT_TEXT: Final[Annotated[int, Bound("further files are read when a host starts", process="worker")]] = 1024 * 1024
 """Maximum number of bytes of source text that is kept of a module with Python handlers and its own imports."""
 
-_OWN_DIRECTORY: Final = os.path.dirname(__file__)
+_NEEDED: Final = frozenset(
+    {"msgpack", "msgspec", "asyncio", "base64", "concurrent", "contextvars", "datetime", "heapq", "ipaddress", "json"}
+    | {"locale", "numbers", "pathlib", "queue", "random", "select", "selectors", "socket", "ssl", "subprocess"}
+)
+"""Modules that a host imports only when a handler needs a client or a loop. Users' files must not take their place."""
 
 
 class Code:
-    """A module with handlers, by its path or its name. `kept` is the result of `pack` in another process."""
+    """A module with handlers, by its path or its name. `kept` is the result of `pack` in another process.
 
-    def __init__(self, module: str, kept: bytes = b"") -> None:
+    Without `kept`, relative paths start at `base`, and `search_path` has further directories with modules.
+    """
+
+    def __init__(self, module: str, kept: bytes = b"", base: str = "", search_path: Sequence[str] = ()) -> None:
         self.sources: dict[str, tuple[str, bytes]] = {}
         """Path and text by the name of the module."""
         self.declarations: list[Declaration] = []
         """The functions that got a mark in `load`."""
-        self._directory = ""
+        self.directory = ""
         """The directory whose files are the user's own, besides the package of the module."""
         self._room = 0 if kept else KEPT_TEXT
+        self._interpreter_path = sys.path.copy()
+        self._first: list[str] = []
+        self._last: list[str] = []
+        self._libraries = [os.path.realpath(os.path.join(base, entry)) for entry in search_path]
         if kept:
-            self._name, sys.path[:], self.sources = marshal.loads(zlib.decompress(kept))  # noqa: S302  the agent's
+            content = marshal.loads(zlib.decompress(kept))  # noqa: S302  the agent's
+            self._name, self._first, self._libraries, self._last, self.sources = content
         elif os.path.dirname(module) or module.endswith(".py"):
-            self._name = self._add_file(os.path.abspath(module))
+            self._name = self._add_file(os.path.join(base, module))
         else:
-            self._name = module
-            if find_spec(module.partition(".")[0]) is None:
-                self._directory = os.getcwd()
-                sys.path.append(self._directory)
+            self._name, top = module, module.partition(".")[0]
+            if found := PathFinder.find_spec(top, self._libraries):
+                place = next(iter(found.submodule_search_locations or ()), found.origin or "")
+                self.directory = os.path.dirname(place)
+            elif find_spec(top) is None:
+                self.directory = os.path.realpath(base)
+                self._last = [self.directory]
+        self._extend_path()
+
+    @property
+    def files(self) -> list[str]:
+        """The paths of the user's own modules."""
+        return [path for path, _ in self.sources.values()]
+
+    def read_text(self) -> bytes:
+        """Return the source text of the module without importing anything; empty if it has none."""
+        if self._name in self.sources:
+            return self.sources[self._name][1]
+        found, directories = None, sys.path
+        for part in self._name.split("."):
+            found = PathFinder.find_spec(part, directories)
+            directories = list(found.submodule_search_locations or ()) if found else []
+        return found.loader.get_data(found.loader.path) if found and isinstance(found.loader, SourceFileLoader) else b""
 
     def load(self) -> ModuleType:
         """Import the module."""
@@ -72,10 +105,12 @@ class Code:
 
     def pack(self) -> bytes:
         """Return what a host needs to import the same code."""
-        return zlib.compress(marshal.dumps((self._name, sys.path, self.sources)))
+        return zlib.compress(marshal.dumps((self._name, self._first, self._libraries, self._last, self.sources)))
 
     def find_spec(self, name: str, path: Sequence[str] | None = None, _target: object = None, /) -> ModuleSpec | None:
         """Return how to import one of the user's own modules. The import system calls this."""
+        if name in _NEEDED and (needed := PathFinder.find_spec(name, self._interpreter_path)):
+            return needed
         if name not in self.sources and self._room > 0:
             found = PathFinder.find_spec(name, path)
             if found and isinstance(found.loader, SourceFileLoader) and self._is_own(name, found.loader.path):
@@ -85,19 +120,28 @@ class Code:
         file, text = self.sources[name]
         return spec_from_file_location(name, file, loader=_TextLoader(name, file, text))
 
+    def _extend_path(self) -> None:
+        installed = [
+            index for index, entry in enumerate(sys.path) if entry.endswith(("site-packages", "dist-packages"))
+        ]
+        at = min(installed, default=len(sys.path))
+        sys.path[:] = [*self._first, *sys.path[:at], *self._libraries, *sys.path[at:], *self._last]
+
     def _is_own(self, name: str, file: str) -> bool:
         top = name.partition(".")[0]
         if top == self._name.partition(".")[0]:
             return True
-        beside = tuple(os.path.join(self._directory, top) + end for end in (".py", os.sep))
-        return bool(self._directory) and top != "serfmp" and file.startswith(beside)
+        beside = tuple(os.path.join(self.directory, top) + end for end in (".py", os.sep))
+        return bool(self.directory) and top != "serfmp" and file.startswith(beside)
 
     def _add_file(self, path: str) -> str:
-        self._directory, base = os.path.split(path)
+        directory, base = os.path.split(os.path.abspath(path))
+        self.directory = os.path.realpath(directory)
+        path = os.path.join(self.directory, base)
         name = base.removesuffix(".py").replace(".", "_")
-        if name in sys.modules or name in sys.stdlib_module_names:
+        if name in sys.modules or name in sys.stdlib_module_names or name in _NEEDED:
             raise ImportError(f"Python has a module '{name}' already; rename the file")
-        sys.path.insert(0, self._directory)
+        self._first = [self.directory]
         self._keep(name, os.path.join(path, "__init__.py") if os.path.isdir(path) else path)
         return name
 
@@ -124,11 +168,3 @@ class _TextLoader(SourceFileLoader):
         lines = [f"{line}\n" for line in decode_source(self._text).split("\n")]
         linecache.cache[self.path] = len(self._text), None, lines, self.path
         return code
-
-
-def describe_exception(error: BaseException) -> traceback.TracebackException:
-    """Return the traceback of an exception, without the frames of this package and of the import system."""
-    described = traceback.TracebackException.from_exception(error)
-    hidden = (_OWN_DIRECTORY + os.sep, "<frozen importlib", importlib.__file__)
-    described.stack[:] = [frame for frame in described.stack if not frame.filename.startswith(hidden)]
-    return described

@@ -2,13 +2,12 @@
 
     assert testing.call(load, testing.query("load")) == b"0.5"
 
-All functions that make events take `node`, `tags` and `attempt`, and a `client` for handlers that use one.
+All functions that make events take `node`, `tags` and `attempt`, and a `client` or an `async_client`.
 """
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
 from typing import Any, TypedDict, TypeVar, Unpack
 
@@ -25,16 +24,30 @@ from serfmp.handlers.arguments import (
     UserEvent,
     ValueChange,
     freeze_tags,
-    to_output,
 )
 from serfmp.handlers.marks import find_mark
+from serfmp.handlers.testing_host import StandInHost
 from serfmp.model.handler_specs import Pattern
 
-__all__ = ["call", "check", "member", "member_event", "query", "service_change", "user_event", "value"]
+__all__ = [
+    "call",
+    "call_async",
+    "check",
+    "end_host",
+    "end_host_async",
+    "member",
+    "member_event",
+    "query",
+    "service_change",
+    "user_event",
+    "value",
+]
 
 _EventT = TypeVar("_EventT", bound=Event)
 
 _STATUSES = {"join": "alive", "update": "alive", "leave": "left", "failed": "failed", "reap": "failed"}
+
+_host = StandInHost()
 
 
 class _Context(TypedDict, total=False):
@@ -42,6 +55,7 @@ class _Context(TypedDict, total=False):
     tags: Mapping[str, str]
     attempt: int
     client: object
+    async_client: object
 
 
 def call(handler: Callable[[_EventT], object], event: _EventT) -> bytes | None:
@@ -49,6 +63,26 @@ def call(handler: Callable[[_EventT], object], event: _EventT) -> bytes | None:
 
     Its exceptions pass through. Raise `UserError` if an agent would refuse its options, or not run it for this event.
     """
+    return _host.call(handler, _admit(handler, event)) or None
+
+
+async def call_async(handler: Callable[[_EventT], object], event: _EventT) -> bytes | None:
+    """Do as `call` does, but on the event loop of an `async` test."""
+    return await _host.call_async(handler, _admit(handler, event)) or None
+
+
+def end_host() -> None:
+    """Run the `host_end` hooks, and cancel the tasks that `call` has left. The next call runs `host_start` again."""
+    _host.end()
+
+
+async def end_host_async() -> None:
+    """Run the `host_end` hooks on the event loop of an `async` test. The next call runs `host_start` again."""
+    await _host.end_async()
+
+
+def _admit(handler: Callable[[_EventT], object], event: _EventT) -> _EventT:
+    """Return the event as an agent would pass it to a handler. Raise `UserError` if it would not."""
     if mark := find_mark(handler):
         place = f"{mark.file}:{mark.line}"
         try:
@@ -61,10 +95,7 @@ def call(handler: Callable[[_EventT], object], event: _EventT) -> bytes | None:
             event = replace(event, members=tuple(one for one in event.members if spec.has_tags(one.tags)))
             if not event.members:
                 raise UserError(f"{place}: the handler runs only for members with the tags {dict(spec.tags)}")
-    returned = handler(event)
-    if isinstance(returned, Awaitable):
-        returned = asyncio.run(_wait_for(returned))
-    return to_output(event, returned) or None
+    return event
 
 
 def user_event(name: str, payload: bytes | str = b"", *, ltime: int = 1, **context: Unpack[_Context]) -> UserEvent:
@@ -124,10 +155,11 @@ def _common(kind: str, context: _Context) -> dict[str, Any]:
     if unknown := context.keys() - _Context.__optional_keys__:
         raise TypeError(f"unexpected keyword arguments: {', '.join(sorted(unknown))}")
 
-    def connect() -> object:
-        if "client" not in context:
-            raise UserError("the handler uses event.client; make the event with client=, a Client or a stand-in")
-        return context["client"]
+    def connect(*, is_async: bool = False) -> object:
+        key, kind = ("async_client", "an AsyncClient") if is_async else ("client", "a Client")
+        if key not in context:
+            raise UserError(f"the handler uses event.{key}; make the event with {key}=, {kind} or a stand-in")
+        return dict(context)[key]
 
     node, tags = context.get("node", "test"), context.get("tags", {})
     return {"kind": kind, "node": node, "tags": tags, "attempt": context.get("attempt", 1), "_connect": connect}
@@ -145,7 +177,3 @@ def _matches(pattern: Pattern, event: Event) -> bool:
 
 def _encode(payload: bytes | str) -> bytes:
     return payload.encode() if isinstance(payload, str) else payload
-
-
-async def _wait_for(awaitable: Awaitable[object]) -> object:
-    return await awaitable

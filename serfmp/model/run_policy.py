@@ -126,11 +126,15 @@ class RunPolicy(msgspec.Struct, frozen=True, omit_defaults=True):
     """Runs after which the host of a Python handler is replaced."""
     max_memory: Annotated[int, Option(size(2**62))] = 0
     """Resident memory above which the host of a Python handler is replaced after a run."""
+    max_failures: Annotated[int, Option(whole(0, 2**62))] = 3
+    """Failed runs of a Python handler in a row after which its host is replaced."""
+    shares_host: bool = False
+    """Whether a Python handler runs in one host with the others of its module. A setting of the module decides it."""
 
 
 DEFAULT: Final = RunPolicy()
 
-HOST_KEYS: Final = ("max_runs", "max_memory")
+HOST_KEYS: Final = ("max_runs", "max_memory", "max_failures")
 """The options that only Python handlers have."""
 
 

@@ -1,35 +1,53 @@
-"""What a worker and the host of a Python handler send each other over their socket.
+"""What a worker and the host of Python handlers send each other over their socket.
 
-The worker sends a `Setup`, then one `Call` at a time. Each is a tuple in the format of `marshal`, after its `LENGTH`:
-both sides run the same interpreter, and a host needs no library to read it.
+The worker sends a `Setup`, then one `Call` at a time. Each is a tuple in the format of `marshal`, after its `LENGTH`,
+so that a host needs no library to read it.
 
-The host answers each call with a `REPLY`, the failure and the returned bytes. Users' code can write to the socket, so
-the worker decodes nothing but this header.
+The host answers the setup and each call with a `REPLY`. `PART` and `LOG` may come before it, and `LOG` also between
+calls. Each of these messages is a `HEADER`, a failure and a body, written at once: threads and forked processes of a
+handler share the socket. Users' code can write to it too, so the worker decodes nothing but the header.
 """
 
 import struct
 from typing import Final
 
-VERSION: Final = 1
+VERSION: Final = 2
 """Changes with the protocol. A host runs the files that are installed when it starts, which may be a later version."""
+
+MARSHAL_VERSION: Final = 4
+"""The format that all supported interpreters read. That of a host may be older than the agent's."""
 
 LENGTH: Final = struct.Struct("!I")
 
-REPLY: Final = struct.Struct("!2sBBQBI")
-"""`MAGIC`, exit code, flags, size of the returned value, and the numbers of bytes of the two parts that follow."""
+HEADER: Final = struct.Struct("!2sBBBQBH")
+"""`MAGIC`, kind, exit code, flags, size of the returned value, and the numbers of bytes of failure and body."""
 
 MAGIC: Final = b"\xf5R"
 
+BODY_SIZE: Final = 8192
+"""Maximum bytes of a body. Kernels do not mix a write of this size with those of other processes."""
+
+REPLY: Final = 0
+"""The import or the call has ended. The body is the end of the returned value."""
+PART: Final = 1
+"""The body is an earlier part of the returned value."""
+LOG: Final = 2
+"""The body is the text of a record of `logging`. Its level takes the place of the exit code."""
+
 IS_LAST: Final = 1
 """Flag of a host that takes no further call."""
-IMPORT_FAILED: Final = 2
+WAS_INTERRUPTED: Final = 2
+"""The call has received SIGTERM, so that signal cannot hit the next one."""
+HAS_TASKS: Final = 4
+"""After an interrupted call: tasks of asyncio that it has not started are still running."""
 
-Setup = tuple[str, str, bytes, str, str, float, int, int]
-"""Module, function, their kept code, address and token of the RPC, seconds to wait before the import, `cpu_seconds`
-and `max_memory`."""
+Setup = tuple[str, bytes, str, str, int, int]
+"""Module, its kept code, address and token of the RPC, `cpu_seconds` and `max_memory`."""
 
 MemberRow = tuple[str, bytes, int, dict[str, str], str, tuple[int, int, int, int, int, int]]
 """Name, address, port, tags, status and versions."""
 
 Call = tuple[str, dict[str, object], list[MemberRow], int]
-"""Kind of the event, the fields of the handler's argument, its members, and the bytes of the returned value to send."""
+"""Kind of the event, the fields of the handler's argument, its members, and the bytes of the returned value to send.
+
+It is sent as a pair with the name of the function before it."""

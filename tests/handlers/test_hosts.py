@@ -1,96 +1,19 @@
 """Python handlers in real agents: calls, faults, reloads and the end of hosts."""
 
-import fcntl
 import json
 import os
 import random
 import signal
-import textwrap
 from collections import Counter
 
-import psutil
 import pytest
 
-from serfmp.client import Client
 from serfmp.system.scripts import LIMITS
+from tests.handlers.node import HEAD, wait_gone
 from tests.harness import eventually
 from tests.harness.certificates import Authority
 from tests.harness.commands import run_command
 from tests.harness.files import lines
-
-HEAD = """\
-import asyncio, atexit, fcntl, logging, os, signal, subprocess, sys
-from pathlib import Path
-from serfmp.handlers import *
-HERE = Path(__file__).parent
-
-def note(text):
-    with open(HERE / "notes", "a") as file:
-        file.write(f"{text}\\n")
-
-def wait_for_gate():
-    with open(HERE / "gate") as gate:
-        fcntl.flock(gate, fcntl.LOCK_SH)
-
-@query("pid")
-def pid(event):
-    return str(os.getpid())
-"""
-
-
-class Node:
-    """An agent with the handlers of a text."""
-
-    def __init__(self, launch, directory, text, settings, **options):
-        self.directory = directory
-        self.write(text)
-        (directory / "agent.json").write_text(json.dumps({"handlers": [f"{directory}/ops.py"], **settings}))
-        self.agent = launch.serfmp("a", extra=[f"-config-file={directory}/agent.json"], **options)
-        self.client = Client(str(self.agent.options.rpc), auth=settings.get("rpc_auth", ""))
-        self.agent.wait_log("Log data will now stream", 60)
-
-    def write(self, text):
-        (self.directory / "ops.py").write_text(HEAD + textwrap.dedent(text))
-
-    def handler(self, name):
-        return next(handler for handler in self.client.handlers() if handler.name == name)
-
-    def result(self, name, number):
-        return eventually(lambda: [run for run in self.handler(name).last if run.invocation == number], 60, name)[0]
-
-    def run(self, name, event="", payload=b""):
-        return self.result(name, self.client.run_handler(name, event, payload)[0])
-
-    def ask(self, name, payload=b""):
-        return next(iter(self.client.query(name, payload, timeout_s=60, failures=True))).payload
-
-    def notes(self):
-        return lines(self.directory / "notes")
-
-
-@pytest.fixture
-def start(launch, tmp_path):
-    nodes = []
-
-    def make(text, settings=None, **options):
-        nodes.append(Node(launch, tmp_path, text, settings or {}, **options))
-        return nodes[-1]
-
-    yield make
-    for node in nodes:
-        node.client.close()
-
-
-@pytest.fixture
-def gate(tmp_path):
-    """Return a file. Handlers that call `wait_for_gate` wait until it is closed."""
-    with (tmp_path / "gate").open("w") as file:
-        fcntl.flock(file, fcntl.LOCK_EX)
-        yield file
-
-
-def wait_gone(pid):
-    eventually(lambda: not psutil.pid_exists(int(pid)), 60, f"host {pid} has ended")
 
 
 def test_each_kind_of_event_reaches_its_function(start, tmp_path):
@@ -255,12 +178,6 @@ def test_a_timeout_interrupts_the_function_and_kills_it_if_that_fails(start):
             signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
             signal.pause()
 
-        @user_event(timeout=8)  # for the pause after a failed import, and the start of a host
-        def imports(event):
-            pass
-
-        if (HERE / "hang").exists():
-            signal.pause()
     """)
     neighbor = node.ask("pid")
     numbers = {name: node.client.run_handler(name)[0] for name in ("sleeps", "waits", "blocks")}
@@ -270,11 +187,7 @@ def test_a_timeout_interrupts_the_function_and_kills_it_if_that_fails(start):
         assert results[name].output.startswith(b"cleaned\nTraceback")
         assert f"in {name}".encode() in results[name].output
     assert results["blocks"].error == "time limit exceeded (signal: killed)"
-    (node.directory / "hang").touch()
-    assert node.run("imports").error == "time limit exceeded (the import raised Interrupted)"
     assert node.ask("pid") == neighbor
-    (node.directory / "hang").unlink()
-    assert node.run("imports").error == ""
 
 
 def test_hosts_are_replaced_at_their_limits_and_when_their_variables_change(start, tmp_path):

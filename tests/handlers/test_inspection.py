@@ -1,13 +1,11 @@
 """How modules with handlers are found, and how their mistakes are reported."""
 
-import contextlib
-import os
 from pathlib import Path
 
 import pytest
 
-from serfmp.config.build import build_config
 from serfmp.agent.python_modules import Inspection
+from serfmp.config.build import build_config
 from serfmp.errors import UserError
 
 HEAD = "from serfmp.handlers import *\n"
@@ -25,13 +23,7 @@ def inspect(tmp_path, monkeypatch):
         for name, text in files.items():
             (tmp_path / name).parent.mkdir(exist_ok=True)
             (tmp_path / name).write_bytes(text if isinstance(text, bytes) else text.encode())
-        inspection = Inspection(build_config({"node_name": "n", **settings}, print))
-        try:
-            return inspection.wait()
-        finally:
-            for inspector in inspection.sockets.values():
-                with contextlib.suppress(ChildProcessError):
-                    os.waitpid(inspector.group.pid, 0)
+        return Inspection(build_config({"node_name": "n", **settings}, print)).wait()
 
     return run
 
@@ -55,7 +47,7 @@ def test_files_directories_packages_and_modules_are_searched(inspect):
     ("text", "error"),
     [
         ("\ndef broken(:\n", r"ops.py:2: SyntaxError"),
-        ("\nimport not_installed", r"ops.py:2: ModuleNotFoundError: .*PYTHONPATH"),
+        ("\nimport not_installed", r"ops.py:2: ModuleNotFoundError: .*'interpreter' or 'path'"),
         ("import json\njson.loads('')", r"ops.py:2: JSONDecodeError: .*raised at .*decoder.py"),
         ("import sys\nsys.exit(0)", r"ops.py:2: SystemExit"),
         ("import os\nos._exit(0)", r"ops.py: the import ended its process"),
@@ -128,3 +120,57 @@ def test_a_function_that_two_modules_decorate_is_refused(inspect):
     files = {"h/a.py": HANDLER.format("run"), "h/b.py": HEAD + "import a\nquery(a.run)"}
     with pytest.raises(UserError, match=r"b.py:3: this function has other decorators in .*a.py:2"):
         inspect(files, handlers=["h"])
+
+
+SEES = "import os\nwith open({log!r}, 'a') as file: print(os.environ.get('MY_TOKEN'), os.getcwd(), file=file)\n"
+
+
+@pytest.mark.parametrize(
+    ("settings", "options", "imports"),
+    [
+        ({}, "", ["None ."]),
+        ({"env_file": "env", "cwd": "sub"}, "", ["file ./sub"]),
+        ({}, "env_file='env', cwd='sub'", ["file ./sub"]),
+        ({"env_file": "env"}, "cwd=str('sub')", ["file .", "file ./sub"]),
+        ({}, "env=['MY_TOKEN']", ["agent ."]),
+    ],
+)
+def test_the_trial_import_has_the_surroundings_of_the_hosts(inspect, tmp_path, monkeypatch, settings, options, imports):
+    monkeypatch.setenv("MY_TOKEN", "agent")
+    text = HEAD + SEES.format(log=f"{tmp_path}/seen") + f"@query({options})\ndef a(event): pass"
+    inspect({"ops.py": text, "env": "MY_TOKEN=file", "sub/file": ""}, handlers=[{"module": "ops.py", **settings}])
+    assert (tmp_path / "seen").read_text().replace(str(tmp_path), ".").splitlines() == imports
+
+
+def test_a_module_that_needs_a_secret_is_accepted_only_if_all_its_hosts_get_it(inspect, monkeypatch):
+    monkeypatch.setenv("MY_TOKEN", "agent")
+    text = HEAD + "import os\nos.environ['MY_TOKEN']\n@query(env=list(['MY_TOKEN']))\ndef a(event): pass\n"
+    assert inspect({"ops.py": text}, handlers=["ops.py"]).handlers
+    with pytest.raises(UserError, match=r"ops.py:3: KeyError: 'MY_TOKEN' .* of 'b'; it lacks .*MY_TOKEN"):
+        inspect({"ops.py": text + "@query\ndef b(event): pass"}, handlers=["ops.py"])
+
+
+def test_options_of_a_module_apply_where_a_handler_has_none(inspect):
+    text = HEAD + "@query(timeout=1, queue={'limit': 5})\ndef a(event): pass\ndef plain(event): pass"
+    module = {"module": "folder/ops.py", "timeout": 7, "retries": 2, "max_runs": 9, "queue": {"policy": "drop-newest"}}
+    named = {"python": "./folder/ops.py:plain"}
+    plain, decorated = inspect({"folder/ops.py": text}, handlers=["folder", module], event_handlers=[named]).handlers
+    queue = decorated.queue
+    assert (decorated.run.timeout, queue.retries, queue.limit, queue.overflow) == (1, 2, 5, "drop-newest")
+    assert (plain.run.timeout, plain.queue.retries, plain.run.max_runs) == (300, 0, 9)
+
+
+@pytest.mark.parametrize(
+    ("entries", "error"),
+    [
+        ([{"interpreter": "python"}], r"handlers\[0\]: the key 'module' is missing"),
+        ([{"module": "ops.py", "paths": []}], r"handlers\[0\].paths: unknown key \(did you mean path"),
+        ([{"module": "ops.py", "interpreter": "/none/python"}], r"/none/python"),
+        ([{"module": "ops.py", "interpreter": "false"}], r"check that false is Python 3.11 or later"),
+        ([{"module": "ops.py", "shared_host": True}], r"'a' and 'b' share a host, but differ in 'nice'"),
+        ([{"module": "ops.py", "nice": 1}, {"module": "./ops.py", "nice": 2}], r"has settings for it twice"),
+    ],
+)
+def test_wrong_settings_of_a_module_are_refused(inspect, entries, error):
+    with pytest.raises(UserError, match=error):
+        inspect({"ops.py": HANDLER.format("a") + "@query(nice=3)\ndef b(event): pass"}, handlers=entries)

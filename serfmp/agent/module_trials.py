@@ -1,0 +1,166 @@
+"""The trial imports of one module: which surroundings they have, and what their results mean.
+
+An import must have the variables, the directory and the limits of the hosts, or it proves nothing. But decorators can
+set these, and only an import shows the decorators. So there are up to four rounds, and most modules need only one:
+
+1. The search, with the module's settings.
+2. If the source text spells out such options, the first round imports nothing, and the search is repeated with them.
+3. If the search raises an exception while variables are withheld, it is repeated with all of the agent's variables: a
+   decorator may compute its `env`.
+4. One import for each of the handlers' surroundings that has not been tried.
+"""
+
+import json
+import os
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+
+from msgspec import structs
+
+from serfmp.agent.trial_import import Report, Request, Surroundings, TrialImport
+from serfmp.config.handlers import parse_object
+from serfmp.config.module_settings import ModuleSettings
+from serfmp.config.settings import AgentConfig
+from serfmp.errors import UserError, system_error_text
+from serfmp.events.executors.environment import AgentEnvironment, withheld_names
+from serfmp.events.executors.environment_file import read_variables
+from serfmp.model.handler_specs import HandlerSpec, PythonCall
+from serfmp.model.run_policy import RunPolicy
+from serfmp.system.children import interpreter_variables
+from serfmp.system.commands import own_environment
+
+# ruff: noqa: PTH118  `Path` drops "./", which tells a file from a module
+
+
+class ModuleTrials:
+    """A module. `base` replaces the working directory, if the link to that leads elsewhere now; otherwise it is empty.
+
+    `named` are the handler objects and checks that name its functions. If it `is_searched`, decorators count too.
+    """
+
+    def __init__(
+        self, config: AgentConfig, settings: ModuleSettings, base: str, named: Sequence[HandlerSpec], is_searched: bool
+    ) -> None:
+        self._config = config
+        self._base = base
+        self.settings = settings
+        self.named = named
+        self.is_searched = is_searched
+        self.interpreter = _resolve_program(settings.interpreter, base)
+        self.search: Report | None = None
+        """The report that has the handlers and the code; None until the search has ended."""
+        self._reports: dict[Surroundings, Report] = {}
+        self._policy = self.complete(named[0]).run if named and not is_searched else self._place(settings.policy)
+        """That of the next search."""
+        self._reads_options = is_searched
+        self._first_failure: Report | None = None
+
+    def complete(self, spec: HandlerSpec) -> HandlerSpec:
+        """Return a handler object or a check with the settings of the module."""
+        policy = self._place(self.settings.complete(spec.run))
+        policy = structs.replace(policy, shares_host=self._shares_host(spec))
+        return structs.replace(spec, run=policy)
+
+    def parse(self, entry: dict[str, object], function: str) -> HandlerSpec:
+        """Return the handler of a decorator with the module's settings. Raise `UserError` as `parse_object` does."""
+        merged = self.settings.merge(entry)
+        if isinstance(directory := merged.get("cwd"), str):  # before the parser looks for it
+            merged["cwd"] = os.path.join(self._base, directory)
+        spec = parse_object(merged)
+        policy = structs.replace(self._place(spec.run), shares_host=self._shares_host(spec))
+        return structs.replace(spec, action=PythonCall(self.settings.module, function), run=policy)
+
+    def start_search(self) -> TrialImport:
+        """Start the next import that looks for the handlers."""
+        return self._start(self._surroundings(self._policy))
+
+    def start_others(self, specs: Sequence[HandlerSpec]) -> Iterator[TrialImport]:
+        """Start an import for each surroundings of these handlers that has had none."""
+        for surroundings in {self._surroundings(spec.run) for spec in specs} - self._reports.keys():
+            yield self._start(surroundings)
+
+    def take(self, trial: TrialImport) -> None:
+        """Record the result of an import that has ended."""
+        report = trial.report()
+        self._reads_options = False
+        if report.options:
+            with suppress(UserError):  # reported later, with the decorator's line
+                self._policy = self.parse({**json.loads(report.options), "python": "module:function"}, "").run
+            return
+        self._reports[trial.surroundings] = report
+        if self.search is not None:
+            return
+        everything = structs.replace(self._policy, environment=tuple(map(os.fsdecode, own_environment())))
+        if not (report.has_raised and self.is_searched):
+            self.search = report
+        elif self._first_failure is None and self._surroundings(everything) != trial.surroundings:
+            self._policy, self._first_failure = everything, report
+        else:
+            self.search = self._first_failure or report
+
+    def find_faults(self, specs: Sequence[HandlerSpec]) -> Iterator[str]:
+        """Yield why the hosts of these handlers could not import the module, although the search could."""
+        for spec in specs if self.search and not self.search.errors else ():
+            surroundings = self._surroundings(spec.run)
+            report = self._reports.get(surroundings)
+            if report is None:
+                continue
+            withheld = set(withheld_names(own_environment())) - {
+                os.fsdecode(name) for name, _ in surroundings.variables
+            }
+            advice = f"; it lacks {', '.join(sorted(withheld))}: list what it needs in 'env'" if withheld else ""
+            for error in report.errors:
+                yield f"{error} (with the variables and the directory of '{spec.title}'{advice})"
+
+    def _shares_host(self, spec: HandlerSpec) -> bool:
+        # A check has no patterns. Behind a long call it would set its service down, so it shares no host.
+        return self.settings.shared_host and bool(spec.patterns)
+
+    def _place(self, policy: RunPolicy) -> RunPolicy:
+        """Return a policy whose relative paths start at `base`."""
+        if not self._base:
+            return policy
+        file = policy.environment_file
+        if file:
+            file = ("-" if file.startswith("-") else "") + os.path.join(self._base, file.removeprefix("-"))
+        directory = os.path.join(self._base, policy.directory) if policy.directory else self._base
+        return structs.replace(policy, environment_file=file, directory=directory)
+
+    def _surroundings(self, policy: RunPolicy) -> Surroundings:
+        from_file = {}
+        if policy.environment_file:
+            # The file may appear later. `-check` warns of it, and the runs of its handlers fail until then.
+            with suppress(OSError, UserError):
+                from_file = read_variables(policy.environment_file)
+        additions = {"SERF_SELF_NAME": self._config.node, **interpreter_variables(self.interpreter)}
+        variables = AgentEnvironment(own_environment()).script(policy, additions, from_file)
+        # The limit of CPU time is for each call.
+        return Surroundings(
+            frozenset(variables.items()), policy.directory, structs.replace(policy.limits, cpu_seconds=0)
+        )
+
+    def _start(self, surroundings: Surroundings) -> TrialImport:
+        settings = self.settings
+        functions = [spec.action.function for spec in self.named if isinstance(spec.action, PythonCall)]
+        try:
+            base = self._base or _working_directory()
+            seconds, is_search = self._config.import_timeout, self.search is None
+            request = Request(settings.module, seconds, base, settings.path, functions, is_search, self._reads_options)
+            return TrialImport(request, self.interpreter, surroundings)
+        except (OSError, ValueError) as error:
+            reason = system_error_text(error) if isinstance(error, OSError) else error
+            cause = f"{name}: " if (name := getattr(error, "filename", None)) else ""
+            raise UserError(f"Cannot start Python to import {settings.module}: {cause}{reason}") from None
+
+
+def _working_directory() -> str:
+    try:
+        return os.getcwd()  # noqa: PTH109
+    except FileNotFoundError:  # absolute paths still work
+        return os.curdir
+
+
+def _resolve_program(path: str, base: str) -> str:
+    """Return a path without links to directories. A link to the program stays: it selects a virtual environment."""
+    directory, name = os.path.split(path)
+    return os.path.join(os.path.realpath(os.path.join(base, directory)), name) if directory else path

@@ -1,0 +1,75 @@
+"""Reads the entries of `handlers`: the modules with Python handlers, each as a text or as an object with settings."""
+
+from collections.abc import Iterable, Mapping
+from typing import Annotated, Final
+
+import msgspec
+from msgspec import structs
+
+from serfmp.errors import UserError
+from serfmp.model.run_policy import DEFAULT, QueuePolicy, RunPolicy
+from serfmp.text.objects import Option, build, read_flag, read_object, read_text, read_texts, readers
+
+PROCESS_OPTIONS: Final = {
+    "environment": "env",
+    "environment_file": "env_file",
+    "directory": "cwd",
+    "limits": "limits",
+    "max_runs": "max_runs",
+    "max_memory": "max_memory",
+    "max_failures": "max_failures",
+}
+"""The fields of `RunPolicy` that describe a host and not a call, with their keys."""
+
+
+class ModuleSettings(msgspec.Struct, frozen=True):
+    """An entry of `handlers`."""
+
+    module: Annotated[str, Option(read_text)]
+    """A file, a directory or the name of a module."""
+    interpreter: Annotated[str, Option(read_text)] = ""
+    path: Annotated[tuple[str, ...], Option(read_texts)] = ()
+    """Further directories from which it imports."""
+    shared_host: Annotated[bool, Option(read_flag)] = False
+    options: Mapping[str, object] = {}
+    """The keys of a handler object, as they were given."""
+    policy: RunPolicy = DEFAULT
+    """The parsed `options`."""
+
+    def merge(self, entry: Mapping[str, object]) -> dict[str, object]:
+        """Return the handler object of a decorator, with the module's options where it has none."""
+        merged = dict(self.options)
+        for key, option in entry.items():
+            shared = merged.get(key)
+            if isinstance(shared, Mapping) and isinstance(option, Mapping):
+                merged[key] = {**shared, **option}
+            elif option is not None or key not in merged:
+                merged[key] = option
+        return merged
+
+    def complete(self, policy: RunPolicy) -> RunPolicy:
+        """Return the policy of a handler object or a check, with the module's `PROCESS_OPTIONS` where it has none."""
+        unset = [field for field in PROCESS_OPTIONS if getattr(policy, field) == getattr(DEFAULT, field)]
+        return structs.replace(policy, **{field: getattr(self.policy, field) for field in unset})
+
+
+def parse_modules(entries: Iterable[object]) -> tuple[ModuleSettings, ...]:
+    """Return the settings of these texts and objects. Raise `UserError` with all mistakes, each with its place."""
+    modules, faults = [], []
+    for number, entry in enumerate(entries):
+        try:
+            modules.append(ModuleSettings(read_text(entry)) if isinstance(entry, str) else _parse_object(entry))
+        except UserError as error:
+            lines = str(error).split("\n")
+            faults += [f"handlers[{number}]{line if line[0] in '.:' else f': {line}'}" for line in lines]
+    if faults:
+        raise UserError("\n".join(faults))
+    return tuple(modules)
+
+
+def _parse_object(entry: object) -> ModuleSettings:
+    shared = readers(RunPolicy, QueuePolicy)
+    found = read_object(entry, readers(ModuleSettings) | shared, required=["module"])
+    given = entry if isinstance(entry, Mapping) else {}  # `read_object` has refused anything else
+    options = {key: option for key, option in given.items() if key in shared}
+    return structs.replace(build(ModuleSettings, found), options=options, policy=build(RunPolicy, found))

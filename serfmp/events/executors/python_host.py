@@ -1,0 +1,366 @@
+"""The worker's side of one host of Python handlers: its socket, its output, and the end of its processes.
+
+A host is starting, idle or in a call. To retire it, the worker closes the socket, and kills it if it does not exit.
+However a host has ended, the programs that are left in its process group then get SIGTERM, and SIGKILL after `grace`.
+
+An interruption signals only the host and the programs of the current call. The host is retired afterwards, because the
+exception may have left any object half changed. It stays if that would end more than the call: the programs and tasks
+of earlier calls, or the variables of other handlers.
+"""
+
+from __future__ import annotations
+
+import marshal
+import os
+import socket
+import time
+from collections import Counter
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+from msgspec.structs import replace
+
+from serfmp.events.handlers.results import Result
+from serfmp.process.loop import READ, WRITE, Timer
+from serfmp.system.programs import Moment, Program, StartClock, list_programs, signal_programs, terminate_host
+from serfmp.system.script_types import READ_SIZE
+from serfmp.system.scripts import Group, Output, open_channel
+from serfmp.wire import host_protocol as protocol
+from serfmp.wire.host_protocol import HAS_TASKS, HEADER, IS_LAST, WAS_INTERRUPTED
+
+if TYPE_CHECKING:
+    from serfmp.model.run_policy import RunPolicy
+    from serfmp.process.child import Child
+
+EXIT_TIME: Final = 2.0
+"""Seconds in which a retired host must exit. Its `host_end` hooks and `atexit` functions run in this time."""
+
+START_TIME: Final = 1.0
+"""Seconds for the start of the interpreter, which `import_timeout` does not include."""
+
+UNWIND_TIME: Final = 1.0
+"""Seconds that a function has to end after the program for which it waited was killed."""
+
+LAST_READS: Final = 64
+"""Reads from the socket after the exit. They empty its buffer; a forked process could fill it for ever."""
+
+Variables = dict[bytes, bytes] | None
+"""Those of an `env_file`; None without one."""
+
+_LEVELS: Final = ((40, "ERR"), (30, "WARN"), (20, "INFO"), (0, "DEBUG"))
+"""The lowest level of `logging` for each level of the agent's log."""
+
+_GARBAGE: Final = "it wrote to the descriptor through which its host talks to the agent"
+
+
+class _Interruption(msgspec.Struct):
+    """The interruption of one call. Its programs have their origins between `since` and `until`."""
+
+    since: Moment
+    reason: str
+    """Beginning of the lines in the log; empty for none."""
+    spares_host: bool = False
+    until: Moment | None = None
+    """None until the next call begins."""
+
+    def includes(self, program: Program) -> bool:
+        return self.since < program.origin and (self.until is None or program.origin <= self.until)
+
+
+class HostProcess:
+    """A host. `spawn(channel, pipe)` starts the process. The constructor raises `OSError`."""
+
+    def __init__(
+        self,
+        child: Child,
+        clock: StartClock,
+        title: str,
+        policy: RunPolicy,
+        variables: Variables,
+        spawn: Callable[[int, int], Group],
+    ) -> None:
+        self.title = title
+        self.load_id = child.config.load_id
+        self.variables = variables
+        self.started_at = self.used_at = child.loop.clock()
+        self.runs = 0
+        self.failures: Counter[str] = Counter()
+        """Failed calls in a row, by the identity of the handler."""
+        self.is_idle = False
+        self.is_starting = True
+        self._child = child
+        self._loop = child.loop
+        self._clock = clock
+        self._policy = policy
+        self._on_reply: Callable[[Result], None] | None = None
+        """Gets the result of the import or of the current call."""
+        self._on_gone: Callable[[bool], None] | None = None
+        self._handler = title
+        """The name for records of `logging`."""
+        self._limit = policy.output_limit
+        self._began_at = time.monotonic()
+        self._began = clock.now()
+        self._unsent = memoryview(b"")
+        self._received = bytearray()
+        self._returned = bytearray()
+        self._import_timer: Timer | None = None
+        self._import_fault = ""
+        self._interruption: _Interruption | None = None
+        """That of the last call."""
+        self._kills_at = 0.0
+        """When the grace of interrupted programs ends."""
+        self._is_retired = False
+        self._has_exited = False
+        self._open(spawn)
+
+    def await_import(self, on_import: Callable[[Result], None], on_gone: Callable[[bool], None]) -> None:
+        """Call `on_import` unless the host is retired before, and at last `on_gone(was_retired)`."""
+        self._on_reply, self._on_gone = on_import, on_gone
+        seconds = self._child.config.import_timeout
+        self._import_timer = self._loop.call_later(seconds + START_TIME, partial(self._end_import, seconds))
+
+    def send(self, message: bytes) -> bool:
+        """Begin to send a message. Return False if the host has certainly not got it, because it has ended."""
+        # Before the host can start a program for this call.
+        began = self._clock.now()
+        self._unsent = memoryview(message)
+        if not self._write():
+            return False
+        self._began = began
+        if self._unsent:
+            self._loop.change(self._socket, READ | WRITE)
+        return True
+
+    def begin(self, handler: str, limit: int, on_end: Callable[[Result], None]) -> None:
+        """Wait for the reply to the call that was just sent. `limit` is the number of bytes of output to keep."""
+        if self._interruption is not None:
+            self._interruption.until, self._interruption = self._began, None
+        self.runs += 1
+        self.is_idle = False
+        self._handler, self._limit, self._on_reply, self._began_at = handler, limit, on_end, time.monotonic()
+        self._output.restart(limit)
+
+    def progress(self) -> Result:
+        """Return what the import or the call has printed, and its duration until now."""
+        output = self._output
+        return Result(errors=output.tail, errors_size=output.size, seconds=time.monotonic() - self._began_at)
+
+    def interrupt(self, grace: float, reason: str) -> None:
+        """Send SIGTERM to the host and the programs of the call, and SIGKILL after `grace` seconds. Log `reason`."""
+        if self._interruption is None:
+            interruption = self._interruption = _Interruption(self._began, reason)
+            programs = list_programs(self.group)
+            started = list(filter(interruption.includes, programs))
+            interruption.spares_host = self._policy.shares_host or len(started) < len(programs)
+            # The host first: otherwise the function could see its program end, and go on to its next step.
+            self._log_signal(interruption, terminate_host(self.group))
+            signal_programs(started, kills=False)
+            self._kills_at = self._loop.clock() + grace if started else self._kills_at
+        self._loop.call_later(grace, partial(self._end_grace, self._interruption))
+
+    def retire(self) -> None:
+        """Let the host exit. It must not be in a call."""
+        if self._is_retired or self._has_exited:
+            return
+        if self.is_starting:
+            self._on_reply = None
+            terminate_host(self.group)
+        self._is_retired = True
+        self.is_idle = self.is_starting = False
+        # Only this direction, because `host_end` hooks may log.
+        with suppress(OSError):
+            self._socket.shutdown(socket.SHUT_WR)
+        self._loop.call_later(EXIT_TIME, self._kill)
+
+    def on_exit(self, code: int) -> None:
+        """End the call that was running, and close everything. A negative exit code is a signal."""
+        if self._on_reply is None and not self._is_retired:
+            how = f"signal {-code}" if code < 0 else f"status {code}"
+            self._child.log("WARN", "agent", f"Host of '{self.title}' has exited between calls, with {how}")
+        self._has_exited = True
+        for _ in range(LAST_READS):
+            if not self._read():
+                break
+        self._close_socket()
+        with suppress(OSError):  # no process for discarding what background processes print
+            self._output.finish()
+        if self.group.exists():
+            # A second SIGTERM would disturb programs that are cleaning up after the first.
+            self._loop.call_at(self._kills_at, self._end_programs)
+        if code < 0:
+            self._end(IS_LAST, signal=-code)
+        else:
+            step = "call" if self.runs else "import"
+            self._end(IS_LAST, code=code, failure=f"its process exited with status {code} during the {step}")
+        self._report_gone()
+
+    # --- ending processes ---------------------------------------------------------------------------------------------
+
+    def _end_import(self, seconds: float) -> None:
+        if self.is_starting:
+            self._import_fault = f"the import takes more than {seconds:g} s; raise import_timeout"
+            self.interrupt(EXIT_TIME, "")
+
+    def _end_grace(self, interruption: _Interruption) -> None:
+        is_running = self._interruption is interruption and self._on_reply is not None
+        programs = list(filter(interruption.includes, list_programs(self.group))) if self.group.exists() else []
+        signal_programs(programs, kills=True)
+        if programs or is_running:
+            self._log_signal(interruption, "SIGKILL")
+        if is_running:
+            self._loop.call_later(UNWIND_TIME if programs else 0.0, partial(self._kill_call, interruption))
+
+    def _kill_call(self, interruption: _Interruption) -> None:
+        if self._interruption is interruption and self._on_reply is not None:
+            interruption.spares_host = False
+            self.group.kill_first()
+
+    def _kill(self) -> None:
+        if not self._has_exited:
+            self.group.kill_first()
+            # Without waiting for the exit: a process that hangs in the kernel must not block its successor.
+            self._report_gone()
+
+    def _end_programs(self) -> None:
+        if self.group.terminate():
+            self._loop.call_later(self._policy.grace, self._kill_programs)
+
+    def _kill_programs(self) -> None:
+        self.group.kill()
+
+    def _report_gone(self) -> None:
+        on_gone, self._on_gone = self._on_gone, None
+        if on_gone is not None:
+            on_gone(self._is_retired)
+
+    def _log_signal(self, interruption: _Interruption, name: str) -> None:
+        if interruption.reason and name:
+            self._child.log("WARN", "agent", f"{interruption.reason}; it gets {name}")
+
+    # --- the socket ---------------------------------------------------------------------------------------------------
+
+    def _open(self, spawn: Callable[[int, int], Group]) -> None:
+        self._output = Output(self._loop, self._limit)
+        try:
+            self._socket, theirs = open_channel()
+            try:
+                self.group = spawn(theirs, self._output.script_end)
+            except OSError:
+                self._socket.close()
+                raise
+            finally:
+                os.close(theirs)
+        except OSError:
+            self._output.close()
+            raise
+        finally:
+            os.close(self._output.script_end)
+        self._socket.setblocking(False)
+        self._output.watch()
+        self._loop.add(self._socket, self._on_ready)
+
+    def _on_ready(self, events: int) -> None:
+        if events & WRITE and self._unsent:
+            self._write()
+            if not self._unsent:
+                self._loop.change(self._socket, READ)
+        if events & ~WRITE:
+            self._read()
+
+    def _write(self) -> bool:
+        try:
+            self._unsent = self._unsent[self._socket.send(self._unsent) :]
+        except BlockingIOError:
+            return True
+        except OSError:
+            self._unsent = memoryview(b"")
+            return False
+        return True
+
+    def _read(self) -> bool:
+        """Read from the socket. Return whether there was something."""
+        try:
+            data = self._socket.recv(READ_SIZE)
+        except BlockingIOError:
+            return False
+        except OSError:
+            data = b""
+        if not data:
+            # A function that has closed the socket may go on until it returns, or until its timeout.
+            self._give_up() if self._on_reply is None else self._close_socket()
+            return False
+        self._received += data
+        while len(self._received) >= HEADER.size and self._take_message():
+            pass
+        return True
+
+    def _take_message(self) -> bool:
+        """Act on the first message that was received. Return False if there is no complete one."""
+        received = self._received
+        magic, kind, code, flags, size, failure_size, body_size = HEADER.unpack_from(received)
+        is_expected = self._on_reply is not None and len(self._returned) + body_size <= self._limit
+        if magic != protocol.MAGIC or not (is_expected or kind == protocol.LOG):
+            self._close_socket()
+            self._end(IS_LAST, failure=_GARBAGE)
+            self._give_up()
+            return False
+        start = HEADER.size + failure_size
+        if len(received) < start + body_size:
+            return False
+        failure, body = received[HEADER.size : start], received[start : start + body_size]
+        del received[: start + body_size]
+        if kind == protocol.LOG:
+            level = next(name for lowest, name in _LEVELS if code >= lowest)
+            self._child.log(level, "agent", f"Handler '{self._handler}': {body.decode(errors='replace')}")
+            return True
+        self._returned += body
+        if kind == protocol.REPLY:
+            output = bytes(self._returned)
+            self._returned.clear()
+            self._output.read_available()
+            self._end(flags, code=code, failure=failure.decode(errors="replace"), output=output, output_size=size)
+        return True
+
+    def _end(self, flags: int, **fields: Any) -> None:
+        """Report the result of the import or the call, if one is running."""
+        on_reply, self._on_reply = self._on_reply, None
+        if on_reply is None:
+            return
+        if self._import_timer is not None:
+            self._import_timer.cancel()
+            self._import_timer = None
+            fields["failure"] = self._import_fault or fields.get("failure", "")
+        self.is_starting, self.is_idle, self._handler = False, not self._has_exited, self.title
+        self.used_at = self._loop.clock()
+        if flags & IS_LAST or not self._survives_interruption(flags):
+            self.retire()
+        on_reply(replace(self.progress(), **fields))
+
+    def _survives_interruption(self, flags: int) -> bool:
+        if self._interruption is None:
+            return True
+        # Without the flag the signal came after the call, and may be ending the host.
+        return bool(flags & WAS_INTERRUPTED and (self._interruption.spares_host or flags & HAS_TASKS))
+
+    def _give_up(self) -> None:
+        """Stop using a host without a call whose socket has ended."""
+        if self.is_idle and not self._has_exited:
+            self._loop.call_later(EXIT_TIME, self._kill)
+        self._close_socket()
+
+    def _close_socket(self) -> None:
+        self.is_idle = False
+        self._unsent = memoryview(b"")
+        self._received.clear()
+        if self._socket.fileno() >= 0:
+            self._loop.remove(self._socket)
+            self._socket.close()
+
+
+def frame(message: protocol.Setup | tuple[str, protocol.Call]) -> bytes:
+    """Return a message for a host."""
+    data = marshal.dumps(message, protocol.MARSHAL_VERSION)
+    return protocol.LENGTH.pack(len(data)) + data

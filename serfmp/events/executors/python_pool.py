@@ -1,0 +1,264 @@
+"""The hosts of one Python handler, or the shared host of a module, and the calls that wait for them.
+
+A handler has at most as many hosts as its `concurrency`, and a retired one counts until it has exited. So with one host
+all calls see the same variables, and a new host can take over the port or the lock of the old one.
+
+A call is sent to one host only: if that dies, the run has failed, and only `retries` repeat it. A failed import fails
+the run that has waited longest.
+
+A host is retired after a reload, a change of its `env_file`, `max_runs`, `max_memory` and `max_failures`, and before a
+retry: a library may keep a connection that is dead.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+from serfmp.events.executors import PreparedRun, ShortageError, StartError
+from serfmp.events.handlers.lanes import SLOTS
+from serfmp.events.handlers.results import Result, last_errors
+
+if TYPE_CHECKING:
+    from serfmp.events.executors.python_host import HostProcess, Variables
+    from serfmp.events.handlers.invocation import Invocation
+    from serfmp.model.handler_specs import HandlerSpec
+    from serfmp.process.child import Child
+    from serfmp.process.loop import Timer
+
+IMPORT_PAUSE: Final = 1.0
+"""Seconds after a failed import before the next one. Queued events then outlast a short fault."""
+
+EARLY_PAUSE: Final = 30.0
+"""Seconds for which no host starts ahead of its use, after one has failed without a call."""
+
+_EXPIRED: Final = "the query expired while it waited for its host"
+
+
+class PythonRun(PreparedRun):
+    """One call: first waiting for a host, then running in it. `spec` is the handler as of the last reload."""
+
+    def __init__(
+        self,
+        pool: HostPool,
+        spec: HandlerSpec,
+        invocation: Invocation,
+        message: bytes,
+        on_end: Callable[[Result], None],
+    ) -> None:
+        super().__init__()
+        self.spec = spec
+        self.invocation = invocation
+        self.message = message
+        self.variables: Variables = None
+        self.pid = 0
+        self.host: HostProcess | None = None
+        self.is_withdrawn = False
+        self.has_ended = False
+        self.not_before = pool.clock() if invocation.attempt else 0.0
+        """Earliest start of a host that may take it."""
+        self._pool = pool
+        self._on_end = on_end
+
+    def begin(self, host: HostProcess) -> None:
+        """Record that a host has got the call."""
+        self.host, self.pid, self.message = host, host.group.pid, b""
+        callbacks, self.on_begin = self.on_begin, None
+        for callback in callbacks or ():
+            callback()
+
+    def end(self, result: Result) -> None:
+        """Report the result, unless the run has one."""
+        if not self.has_ended:
+            self.has_ended = True
+            self._on_end(result)
+
+    def progress(self) -> Result:
+        """Return what the call has printed, and its duration until now."""
+        return self.host.progress() if self.host else Result()
+
+    def stop(self, grace: float, reason: str, /) -> None:
+        """Raise `Interrupted` in the function and end its programs, by force after `grace` seconds."""
+        if self.host is None:
+            self._pool.withdraw(self, "stopped while it waited for its host")
+        elif not self.has_ended:
+            # Checks log only changes of their state.
+            self.host.interrupt(grace, "" if self.invocation.cause.tick else f"Script '{self.spec.title}' {reason}")
+
+
+class HostPool:
+    """Gives calls to hosts. `start_host(spec, variables)` raises `ShortageError` or `StartError`."""
+
+    def __init__(self, child: Child, start_host: Callable[[HandlerSpec, Variables], HostProcess]) -> None:
+        self._child = child
+        self._loop = child.loop
+        self.clock = child.loop.clock
+        self._start_host = start_host
+        self.hosts: list[HostProcess] = []
+        """All that have not exited, oldest first."""
+        self.holds = 0
+        """Number of runs and hosts for which an `env_file` is being read."""
+        self._waiting: deque[PythonRun] = deque()
+        """Each has a slot of the worker, or is a check, which limits their number."""
+        self._is_wanted = True
+        self._pause: Timer | None = None
+        self._early_after = 0.0
+
+    @property
+    def is_unused(self) -> bool:
+        """Whether it has neither hosts nor runs."""
+        return not (self.hosts or self._waiting or self.holds)
+
+    def submit(self, run: PythonRun) -> None:
+        """Give a run to a host, or let it wait for one. Raise `ShortageError` or `StartError`."""
+        self._waiting.append(run)
+        try:
+            self._dispatch()
+        except (ShortageError, StartError):
+            if run in self._waiting:
+                self._waiting.remove(run)
+                raise
+
+    def submit_later(self, run: PythonRun) -> None:
+        """Do the same for a run that the executor has returned already. Errors become its result."""
+        self._waiting.append(run)
+        self._go_on()
+
+    def withdraw(self, run: PythonRun, error: str) -> None:
+        """End a run that has no host yet."""
+        run.is_withdrawn = True
+        if run in self._waiting:
+            self._waiting.remove(run)
+        self._loop.call_soon(partial(run.end, Result(error=error)))
+
+    def review(self, *, is_wanted: bool) -> None:
+        """Retire the hosts without a call that are outdated or needless, and try again what a shortage has delayed."""
+        self._is_wanted = is_wanted
+        for host in self.hosts:
+            is_needed = host.load_id == self._child.config.load_id and (is_wanted or self._waiting)
+            if not is_needed and (host.is_idle or host.is_starting):
+                host.retire()
+        for run in [run for run in self._waiting if self._has_expired(run)]:
+            self.withdraw(run, _EXPIRED)
+        self._go_on()
+
+    def lacks_host(self, count: int) -> bool:
+        """Return whether `start_early` should be called, so that there are this many hosts."""
+        return len(self.hosts) + self.holds < count and self.clock() >= self._early_after
+
+    def start_early(self, spec: HandlerSpec, variables: Variables) -> None:
+        """Start a host for which no run waits."""
+        if self._is_wanted and len(self.hosts) < _capacity(spec):
+            try:
+                self._add_host(spec, variables)
+            except (ShortageError, StartError):  # the first run reports it
+                self._early_after = self.clock() + EARLY_PAUSE
+
+    # --- giving calls to hosts ----------------------------------------------------------------------------------------
+
+    def _go_on(self) -> None:
+        while self._waiting:
+            try:
+                self._dispatch()
+            except StartError as error:
+                self.withdraw(self._waiting[0], str(error))
+                continue
+            except ShortageError:  # `review` tries again
+                pass
+            return
+
+    def _dispatch(self) -> None:
+        while self._waiting:
+            run = self._waiting[0]
+            host = self._find_host(run)
+            if self._has_expired(run):
+                self.withdraw(run, _EXPIRED)
+            elif host is None:
+                self._provide_hosts(run)
+                return
+            elif host.send(run.message):
+                self._waiting.popleft()
+                host.begin(run.spec.title, run.invocation.output_limit, partial(self._on_result, host, run))
+                run.begin(host)
+            else:
+                host.retire()
+
+    def _find_host(self, run: PythonRun) -> HostProcess | None:
+        for host in self.hosts:
+            if host.is_idle and self._fits(host, run):
+                return host
+        return None
+
+    def _fits(self, host: HostProcess, run: PythonRun) -> bool:
+        is_current = host.load_id == self._child.config.load_id and host.variables == run.variables
+        return is_current and host.started_at >= run.not_before
+
+    def _has_expired(self, run: PythonRun) -> bool:
+        return 0.0 < run.invocation.cause.deadline < self.clock()
+
+    def _provide_hosts(self, first: PythonRun) -> None:
+        """Start hosts for the waiting runs, as far as there is room. No idle host fits the first of them."""
+        missing = len(self._waiting) - sum(host.is_starting for host in self.hosts)
+        if missing <= 0:
+            return
+        for host in self.hosts:
+            if host.is_idle:
+                host.retire()
+        if self._pause is None:
+            for _ in range(min(missing, _capacity(first.spec) - len(self.hosts))):
+                self._add_host(first.spec, first.variables)
+
+    def _add_host(self, spec: HandlerSpec, variables: Variables) -> None:
+        host = self._start_host(spec, variables)
+        self.hosts.append(host)
+        host.await_import(partial(self._on_import, host, spec), partial(self._on_gone, host))
+
+    # --- what hosts report --------------------------------------------------------------------------------------------
+
+    def _on_import(self, host: HostProcess, spec: HandlerSpec, result: Result) -> None:
+        if result.reason:
+            host.retire()
+            self._early_after = self.clock() + EARLY_PAUSE
+            if self._pause is None:
+                self._pause = self._loop.call_later(IMPORT_PAUSE, self._end_pause)
+            if self._waiting and self._fits(host, self._waiting[0]):
+                self._waiting.popleft().end(result)
+            else:
+                output = last_errors(spec, result).decode(errors="replace")
+                self._child.log(
+                    "WARN", "agent", f"Host of '{host.title}' cannot start: {result.reason}\n{output}".strip()
+                )
+        self._go_on()
+
+    def _end_pause(self) -> None:
+        self._pause = None
+        self._go_on()
+
+    def _on_result(self, host: HostProcess, run: PythonRun, result: Result) -> None:
+        policy, handler = run.spec.run, run.spec.identity
+        if result.reason:
+            host.failures[handler] += 1
+            # The worker repeats the run of a value until it succeeds, each time as a first attempt.
+            if host.failures[handler] == policy.max_failures or run.invocation.cause.kind == "value":
+                host.retire()
+        elif host.failures:
+            del host.failures[handler]
+        if host.runs == policy.max_runs:
+            host.retire()
+        run.end(result)
+        self._go_on()
+
+    def _on_gone(self, host: HostProcess, was_retired: bool) -> None:
+        self.hosts.remove(host)
+        if not (was_retired or host.runs):
+            self._early_after = self.clock() + EARLY_PAUSE
+        self._go_on()
+
+
+def _capacity(spec: HandlerSpec) -> int:
+    """Return the maximum number of hosts of a handler. A check needs one for each service that has it."""
+    if not spec.patterns:
+        return SLOTS
+    return 1 if spec.run.shares_host else spec.queue.concurrency

@@ -1,0 +1,117 @@
+"""The event loop of a host. It runs during `async` calls and between calls, and stands still during blocking ones.
+
+Only a host that has met an `async` function imports this module, because asyncio takes some megabytes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from serfmp.handlers.arguments import Interrupted
+from serfmp.handlers.tasks import Scope, cancel_other_tasks, new_loop
+from serfmp.system.host_socket import IS_SOCKET
+
+if TYPE_CHECKING:
+    from serfmp.handlers.channel import Channel
+
+_T = TypeVar("_T")
+
+
+class HostLoop:
+    """Runs coroutines for a host, whose main thread calls all methods."""
+
+    def __init__(self, channel: Channel) -> None:
+        self._channel = channel
+        self._loop = new_loop()
+        asyncio.set_event_loop(self._loop)
+        self._task: asyncio.Task[Any] | None = None
+        """That of the call or the hook that is running."""
+        self._scope = Scope()
+        self._is_interrupted = False
+        self._has_message = False
+        self._is_watching = False
+
+    @property
+    def has_tasks(self) -> bool:
+        """Whether tasks are running in the background."""
+        return bool(asyncio.all_tasks(self._loop))
+
+    def receive(self) -> Any:
+        """Run the loop until the worker sends a message, and return it as `Channel.receive` does."""
+        if not IS_SOCKET:
+            return self._loop.run_until_complete(self._loop.run_in_executor(None, self._channel.receive))
+        if not self._is_watching:
+            self._is_watching = True
+            self._loop.add_reader(self._channel.descriptor, self._on_readable)
+        self._has_message = False
+        while not self._has_message:  # users' code may stop the loop too
+            self._loop.run_forever()
+        return self._channel.receive()
+
+    def run(self, awaitable: Awaitable[_T]) -> _T:
+        """Run a call or a hook to its end. Afterwards call `keep` or `cancel` for what it has started."""
+        self._scope, self._is_interrupted = Scope(), False
+        task = asyncio.Task(self._run_and_stop(awaitable), loop=self._loop)
+        self._task = task
+        try:
+            while not task.done():
+                self._loop.run_forever()
+            return task.result()
+        except asyncio.CancelledError as error:
+            if self._is_interrupted:
+                raise Interrupted().with_traceback(error.__traceback__) from None
+            raise
+        except BaseException:
+            # asyncio lets SystemExit of any task leave the loop.
+            if task.done():
+                task.exception()  # otherwise asyncio logs it as never retrieved
+            else:
+                self._scope.add(task)
+            raise
+        finally:
+            self._task = None
+
+    def keep(self) -> None:
+        """Let what the last call has started go on."""
+        self._scope.is_open = False
+
+    def cancel(self) -> bool:
+        """Cancel what the last call has started. Return False if some of it still runs."""
+        scope = self._scope
+        if not scope.is_open:  # a blocking call has failed
+            return True
+        try:
+            return self.run(scope.cancel())
+        finally:
+            self.keep()
+
+    def interrupt(self) -> bool:
+        """Cancel the call, from a signal handler. Return False if its own code is running, and needs an exception."""
+        task, current = self._task, asyncio.current_task(self._loop)
+        if task is None or current is task:
+            return False
+        self._is_interrupted = True
+        self._loop.call_soon_threadsafe(task.cancel)
+        return not self._scope.owns(current)
+
+    def close(self) -> None:
+        """Cancel all tasks, so that their `finally` blocks run."""
+        self.run(cancel_other_tasks())
+
+    async def _run_and_stop(self, awaitable: Awaitable[_T]) -> _T:
+        # One iteration of the loop fewer than with `run_until_complete`, which makes up for the one between calls.
+        try:
+            return await self._scope.run(awaitable)
+        finally:
+            self._loop.stop()
+
+    def _on_readable(self) -> None:
+        if self._task is None:
+            self._has_message = True
+            self._loop.stop()
+        else:
+            # During a call this means the end of the socket, which would wake the loop again and again.
+            self._is_watching = False
+            self._loop.remove_reader(self._channel.descriptor)

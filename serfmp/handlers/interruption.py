@@ -1,0 +1,30 @@
+"""Raises `Interrupted` in a blocking handler without killing the program that it waits for."""
+
+from __future__ import annotations
+
+import sys
+from types import FrameType
+
+from serfmp.handlers.arguments import Interrupted
+
+
+def raise_interrupted(frame: FrameType | None) -> None:
+    """Raise `Interrupted` from a signal handler: at once, or when a waiting `subprocess.run` has returned.
+
+    `subprocess.run` and `subprocess.call` answer any exception with SIGKILL. Their program has just got SIGTERM from
+    the worker, and has `grace` to clean up, while they go on reading its output.
+    """
+    while frame is not None and not _kills_its_program(frame):
+        frame = frame.f_back
+    if frame is None:
+        raise Interrupted
+
+    def raise_at_return(running: FrameType, event: str, _argument: object) -> None:
+        if running is frame and event == "return":  # also if it ends with an exception
+            raise Interrupted  # Python then removes this profile function
+
+    sys.setprofile(raise_at_return)
+
+
+def _kills_its_program(frame: FrameType) -> bool:
+    return frame.f_globals.get("__name__") == "subprocess" and frame.f_code.co_qualname in {"run", "call"}

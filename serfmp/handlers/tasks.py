@@ -1,0 +1,132 @@
+"""Knows what each `async` call has started on its event loop, so that it can be cancelled if the call fails.
+
+A context variable names the call. Tasks and timers inherit it, so what they start in turn belongs to the call too.
+What a successful call leaves goes on, and belongs to no call from then on.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import suppress
+from contextvars import ContextVar
+from typing import Any, Final, TypeVar
+from weakref import WeakSet
+
+CANCEL_TIME: Final = 2.0
+"""Seconds in which the tasks of a failed call must end after they were cancelled."""
+
+THREAD_NAME: Final = "asyncio"
+"""Beginning of the names of the threads of `asyncio.to_thread`."""
+
+_T = TypeVar("_T")
+
+_scope: Final[ContextVar[Scope | None]] = ContextVar("serfmp call", default=None)
+
+
+class Scope:
+    """One call, with the tasks, timers and jobs for threads that it has started."""
+
+    def __init__(self) -> None:
+        self.is_open = True
+        self._started: WeakSet[Any] | None = None
+        """None while there is nothing: most calls start nothing, and should not pay for the set."""
+
+    def add(self, started: object) -> None:
+        """Remember something that has a method `cancel`."""
+        if self.is_open:
+            if self._started is None:
+                self._started = WeakSet()
+            self._started.add(started)
+
+    def owns(self, task: object) -> bool:
+        """Return whether the call has started this task."""
+        return task in (self._started or ())
+
+    async def run(self, awaitable: Awaitable[_T]) -> _T:
+        """Wait for the call. Afterwards the caller must set `is_open` to False, or wait for `cancel`."""
+        token = _scope.set(self)
+        try:
+            return await awaitable
+        finally:
+            _scope.reset(token)
+
+    async def cancel(self) -> bool:
+        """Cancel all that the call has started, and wait for its end. Return False if something still runs."""
+        loop = asyncio.get_running_loop()
+        until = loop.time() + CANCEL_TIME
+        # A task may start another one while it ends.
+        while (tasks := self._cancel_all()) and loop.time() < until:
+            await asyncio.wait(tasks, timeout=until - loop.time())
+        for timer in self._find(asyncio.TimerHandle):  # only now, because a task may sleep while it ends
+            timer.cancel()
+        self.is_open = False
+        return not tasks and all(job.done() for job in self._find(Future))
+
+    def _cancel_all(self) -> list[asyncio.Task[Any]]:
+        for job in self._find(Future):
+            job.cancel()
+        return [task for task in self._find(asyncio.Task) if task.cancel()]
+
+    def _find(self, kind: type[_T]) -> list[_T]:
+        return [one for one in self._started or () if isinstance(one, kind)]
+
+
+def new_loop() -> asyncio.AbstractEventLoop:
+    """Return an event loop on which scopes know their tasks, timers and jobs."""
+    loop = asyncio.new_event_loop()
+    track_tasks(loop)
+    loop.set_default_executor(_Executor(thread_name_prefix=THREAD_NAME))
+    call_at = loop.call_at
+
+    def tracked_call_at(*arguments: Any, **options: Any) -> asyncio.TimerHandle:
+        return _track(call_at(*arguments, **options))
+
+    with suppress(AttributeError):  # the module has chosen a loop that is written in C
+        loop.call_at = tracked_call_at  # type: ignore[method-assign, assignment]
+    return loop
+
+
+def track_tasks(loop: asyncio.AbstractEventLoop) -> None:
+    """Let scopes know the tasks of a loop. A task factory that it has stays in use."""
+    factory = loop.get_task_factory()
+    if not isinstance(factory, _TaskFactory):
+        loop.set_task_factory(_TaskFactory(factory))
+
+
+async def outside_calls(awaitable: Awaitable[_T]) -> _T:
+    """Wait for something whose tasks must outlive the current call, even if that fails."""
+    token = _scope.set(None)
+    try:
+        return await awaitable
+    finally:
+        _scope.reset(token)
+
+
+async def cancel_other_tasks() -> None:
+    """Cancel all other tasks of the loop, and wait for them, as `asyncio.run` does at its end."""
+    if tasks := [task for task in asyncio.all_tasks() - {asyncio.current_task()} if task.cancel()]:
+        await asyncio.wait(tasks, timeout=CANCEL_TIME)
+    await asyncio.get_running_loop().shutdown_asyncgens()
+
+
+def _track(started: _T) -> _T:
+    if scope := _scope.get():
+        scope.add(started)
+    return started
+
+
+class _TaskFactory:
+    def __init__(self, inner: Callable[..., asyncio.Future[Any]] | None) -> None:
+        self._inner = inner
+
+    def __call__(self, loop: asyncio.AbstractEventLoop, coroutine: Any, /, **options: Any) -> Any:
+        if self._inner:
+            return _track(self._inner(loop, coroutine, **options))
+        return _track(asyncio.Task(coroutine, loop=loop, **options))
+
+
+class _Executor(ThreadPoolExecutor):
+    def submit(self, function: Callable[..., _T], /, *arguments: Any, **options: Any) -> Future[_T]:
+        return _track(super().submit(function, *arguments, **options))

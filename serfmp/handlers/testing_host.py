@@ -1,0 +1,142 @@
+"""Stands in for a host in the process of a test: it runs hooks, and keeps one event loop for all calls.
+
+Between calls a thread runs the loop. During a call the test's own thread does, so that a handler can use objects that
+belong to the thread that has imported it, such as a connection of sqlite3.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import sys
+import threading
+from collections.abc import Awaitable, Callable
+from concurrent.futures import ThreadPoolExecutor
+from types import ModuleType
+from typing import TypeVar
+
+from serfmp.handlers import hooks
+from serfmp.handlers.arguments import Event
+from serfmp.handlers.calling import Caller, Function
+from serfmp.handlers.tasks import Scope, cancel_other_tasks, new_loop, track_tasks
+
+_T = TypeVar("_T")
+
+
+class StandInHost:
+    """The state that a host would keep between calls."""
+
+    def __init__(self) -> None:
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._thread: threading.Thread | None = None
+        self._lock = threading.Lock()
+        self._started: dict[hooks.Hook, asyncio.AbstractEventLoop | None] = {}
+        """The hooks of the modules that were called, each with the test's loop; None for the loop of this object."""
+
+    def call(self, function: Function, event: Event) -> bytes:
+        """Return the response of a handler."""
+        found = _find_hooks(function)
+        for hook in self._due(found, None):
+            if hook.kind == "host_start" and isinstance(returned := hook.function(), Awaitable):
+                self._wait_for(returned)
+            self._started[hook] = None
+        return Caller(found).call(function, event, self._wait_for)
+
+    async def call_async(self, function: Function, event: Event) -> bytes:
+        """Do the same on the running loop. A blocking handler runs in a thread, because no loop runs around it."""
+        found, loop = _find_hooks(function), asyncio.get_running_loop()
+        caller = Caller(found)
+        track_tasks(loop)
+        for hook in self._due(found, loop):
+            if hook.kind == "host_start" and isinstance(returned := hook.function(), Awaitable):
+                await returned
+            self._started[hook] = loop
+        if not caller.is_asynchronous(function):
+
+            def wait_for(awaitable: Awaitable[bytes]) -> bytes:
+                return asyncio.run_coroutine_threadsafe(_run_call(awaitable), loop).result()
+
+            return await asyncio.to_thread(caller.call, function, event, wait_for)
+        with caller.blocking_hooks(event):
+            return await _run_call(caller.call_in_task(function, event))
+        return b""  # a hook has caught the exception
+
+    def end(self) -> None:
+        """Run the `host_end` hooks, and cancel the tasks that calls have left."""
+        for function in self._take_end_hooks():
+            if isinstance(returned := function(), Awaitable):
+                self._wait_for(returned)
+        if (loop := self._loop) is not None:
+            self._wait_for(cancel_other_tasks())
+            self._pause()
+            self._loop = None
+            loop.close()
+
+    async def end_async(self) -> None:
+        """Run the `host_end` hooks on the running loop. Its tasks are left to its owner."""
+        for function in self._take_end_hooks():
+            if isinstance(returned := function(), Awaitable):
+                await returned
+
+    def _due(self, found: list[hooks.Hook], loop: asyncio.AbstractEventLoop | None) -> list[hooks.Hook]:
+        """Return the hooks that are new. An `async` one runs again on another loop, where its connections fail."""
+        return [
+            hook
+            for hook in found
+            if hook not in self._started
+            or (inspect.iscoroutinefunction(hook.function) and self._started[hook] is not loop)
+        ]
+
+    def _take_end_hooks(self) -> list[Callable[[], object]]:
+        started, self._started = self._started, {}
+        return [hook.function for hook in reversed(started) if hook.kind == "host_end"]
+
+    def _wait_for(self, awaitable: Awaitable[_T]) -> _T:
+        try:
+            asyncio.get_running_loop()
+        except RuntimeError:
+            pass
+        else:  # an async test, whose thread cannot run a second loop
+            with ThreadPoolExecutor(1) as thread:
+                return thread.submit(self._wait_for, awaitable).result()
+        with self._lock:
+            loop = self._loop = self._loop or new_loop()
+            self._pause()
+            try:
+                return loop.run_until_complete(_run_call(awaitable))
+            finally:
+                self._thread = threading.Thread(target=loop.run_forever, name="serfmp testing", daemon=True)
+                self._thread.start()
+
+    def _pause(self) -> None:
+        if self._loop is not None and self._thread is not None and self._thread.is_alive():
+            self._loop.call_soon_threadsafe(self._loop.stop)
+            self._thread.join()
+
+
+async def _run_call(awaitable: Awaitable[_T]) -> _T:
+    scope = Scope()
+    try:
+        return await scope.run(awaitable)
+    except BaseException:
+        await scope.cancel()
+        raise
+    finally:
+        scope.is_open = False
+
+
+def _find_hooks(function: Function) -> list[hooks.Hook]:
+    """Return the hooks in the package of a handler, and in the modules of which its own has a name.
+
+    A test imports several modules with handlers, while a host has only one with its imports.
+    """
+    own = getattr(function, "__module__", None) or ""
+    variables = getattr(inspect.unwrap(function), "__globals__", None) or getattr(sys.modules.get(own), "__dict__", {})
+    used = {own}
+    for value in list(variables.values()) if hooks.declared else ():
+        if isinstance(value, ModuleType):
+            used.add(value.__name__)
+        elif inspect.isfunction(value) or inspect.isclass(value):
+            used.add(value.__module__)
+    packages = {name.partition(".")[0] for name in used}
+    return [hook for hook in hooks.declared.values() if hook.module.partition(".")[0] in packages]

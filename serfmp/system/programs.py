@@ -1,0 +1,146 @@
+"""Finds the programs that one call of a Python handler has started, among all that its host has.
+
+They all are in the host's process group, so only the time of their start separates them. A program counts with its
+oldest ancestor: the children of a server that an earlier call has started belong to that call.
+
+Windows has no signal that asks a program to end. There `terminate_host` ends the whole job, and no program is listed.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import sys
+import time
+from collections.abc import Iterable
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING, NamedTuple
+
+if TYPE_CHECKING:
+    from serfmp.system.scripts import Group
+
+Moment = tuple[float, int]
+"""A time, and a pid. Linux records starts in ticks of 10 ms, within which only the pids show the order."""
+
+
+class Program(NamedTuple):
+    """A running process."""
+
+    pid: int
+    origin: Moment
+    """The start of its oldest ancestor below the host."""
+
+
+class _Process(NamedTuple):
+    parent: int
+    start: float
+
+
+class StartClock:
+    """Returns moments that can be compared with `Program.origin`. It keeps one descriptor open."""
+
+    def __init__(self) -> None:
+        self._loads = -1
+        if sys.platform == "linux":
+            self._ticks = os.sysconf("SC_CLK_TCK")
+            with suppress(OSError):
+                self._loads = os.open("/proc/loadavg", os.O_RDONLY)
+
+    def now(self) -> Moment:
+        """Return a moment that is less than the origin of all later programs, and of no earlier one."""
+        if sys.platform == "linux":
+            try:
+                last_pid = int(os.pread(self._loads, 128, 0).rpartition(b" ")[2])
+            except (OSError, ValueError):
+                last_pid = 0
+            return int(time.clock_gettime(time.CLOCK_BOOTTIME) * self._ticks), last_pid
+        else:  # noqa: RET505  mypy skips only branches
+            return time.time(), 0
+
+
+if sys.platform == "win32":
+
+    def list_programs(_host: Group, /) -> list[Program]:
+        """Return an empty list."""
+        return []
+
+    def terminate_host(host: Group, /) -> str:
+        """Kill the host with its programs. Return a word for the log."""
+        return host.terminate()
+
+    def signal_programs(_programs: Iterable[Program], /, *, kills: bool) -> None:
+        """Do nothing."""
+
+else:
+
+    def list_programs(host: Group, /) -> list[Program]:
+        """Return the processes in the group of a host and in those that its children lead, without the host."""
+        groups = {host.pid, *_list_children(host.pid)}
+        processes: dict[int, _Process] = {}
+        for pid in _list_pids():
+            # The group is much cheaper to learn than the rest, and a host may have thousands of processes.
+            with suppress(OSError):
+                if pid not in {0, host.pid} and os.getpgid(pid) in groups and (process := _describe(pid)):
+                    processes[pid] = process
+        programs = []
+        for pid in processes:
+            oldest = pid
+            for _ in processes:  # bounded, because a pid that is used again could close a circle
+                if processes[oldest].parent not in processes:
+                    break
+                oldest = processes[oldest].parent
+            programs.append(Program(pid, (processes[oldest].start, oldest)))
+        return programs
+
+    def terminate_host(host: Group, /) -> str:
+        """Send SIGTERM to only the host, which must not have been collected. Return the name of the signal."""
+        with suppress(OSError):
+            os.kill(host.pid, signal.SIGTERM)
+        return "SIGTERM"
+
+    def signal_programs(programs: Iterable[Program], /, *, kills: bool) -> None:
+        """Send SIGTERM or SIGKILL to programs that were just listed."""
+        for program in programs:
+            with suppress(OSError):
+                os.kill(program.pid, signal.SIGKILL if kills else signal.SIGTERM)
+
+
+if sys.platform == "linux":
+
+    def _list_pids() -> list[int]:
+        try:
+            return [int(entry) for entry in os.listdir("/proc") if entry.isdecimal()]  # noqa: PTH208  names, not paths
+        except OSError:
+            return []
+
+    def _list_children(pid: int) -> list[int]:
+        try:
+            return [int(word) for word in Path(f"/proc/{pid}/task/{pid}/children").read_bytes().split()]
+        except OSError:  # not every kernel has the file
+            return []
+
+    def _describe(pid: int) -> _Process | None:
+        from serfmp.system.host import read_stat
+
+        fields = read_stat(pid)
+        return _Process(int(fields[4]), int(fields[22])) if fields and fields[3] != b"Z" else None
+
+else:
+    import psutil
+
+    _list_pids = psutil.pids
+
+    def _list_children(pid: int) -> list[int]:
+        try:
+            return [child.pid for child in psutil.Process(pid).children()]
+        except psutil.Error:
+            return []
+
+    def _describe(pid: int) -> _Process | None:
+        try:
+            process = psutil.Process(pid)
+            is_zombie = process.status() == psutil.STATUS_ZOMBIE
+            return None if is_zombie else _Process(process.ppid(), process.create_time())
+        except psutil.Error:
+            return None
