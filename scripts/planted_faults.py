@@ -36,6 +36,7 @@ REACHES: Final = {
 
 TESTED_ELSEWHERE: Final = {
     "events/executors/python": "tests/handlers/test_hosts.py",
+    "events/executors/python_pool": "tests/handlers/test_hosts.py",
     "events/values/runs": "tests/events/test_value_handlers.py",
     "handlers/host": "tests/handlers/test_hosts.py",
     "handlers/inspector": "tests/handlers/test_inspection.py",

@@ -27,7 +27,7 @@ def describe_reloaded(running: AgentConfig, new: AgentConfig, tags: Mapping[str,
     """Return a line for each change that a reload applies. `tags` are those after the reload."""
     lines = list(_describe_handlers(running.handlers, new.handlers))
     lines += _describe_services(running, new)
-    lines += [f"Python module imported: {module}" for module in new.python_code]
+    lines += [_describe_module(module, packed) for module, packed in new.python_code.items()]
     for key, setting in SETTINGS.items():
         if setting.reload and key not in {"event_handlers", "handlers", "services", "tags"}:
             lines += _describe_setting(setting, running, new)
@@ -51,6 +51,14 @@ def describe_kept(started: AgentConfig, new: AgentConfig) -> list[str]:
         if not setting.reload
         for line in _describe_setting(setting, started, new)
     ]
+
+
+def _describe_module(module: str, packed: bytes) -> str:
+    """Return a line that shows from which release a module comes, if links or a relative path hide that."""
+    from serfmp.process.packing import unpack
+
+    directory = unpack(packed)["directory"]
+    return f"Python module imported: {module}" + ("" if module.startswith(directory) else f" (from {directory})")
 
 
 def _describe_setting(setting: Setting, old: AgentConfig, new: AgentConfig) -> list[str]:

@@ -31,14 +31,20 @@ if TYPE_CHECKING:
     from socket import socket
 
     from serfmp.agent.logs.log_hub import AgentLog
+    from serfmp.agent.python_modules import Inspection
     from serfmp.agent.service_manager import ServiceManager
     from serfmp.config.settings import AgentConfig
     from serfmp.config.source import ConfigSource
     from serfmp.process.loop import Loop
 
-_RELOADED: Final = {"handlers", "python_code", "services", "rpc_tls_authorities", "rpc_tls_identity"} | {
-    setting.field for setting in SETTINGS.values() if setting.reload and setting.field not in {"role", "tags"}
-}
+_RELOADED: Final = {
+    "handlers",
+    "python_code",
+    "start_directory",
+    "services",
+    "rpc_tls_authorities",
+    "rpc_tls_identity",
+} | {setting.field for setting in SETTINGS.values() if setting.reload and setting.field not in {"role", "tags"}}
 """Fields that a reload replaces. Of the tags it changes only those that the files changed, so that tags set while the
 agent ran stay."""
 
@@ -114,7 +120,9 @@ class Reload:
             self._source.read()
             read = self._source.build(lambda text: output(text.removeprefix("==> ")))
             if read.python_handlers or python_calls(read):
-                self._inspect(read, lambda result: attempt(lambda: adopt(result())))
+                from serfmp.agent.python_modules import Inspection
+
+                self._inspect(Inspection(read, self._running().start_directory), attempt, adopt)
             else:
                 adopt(read)
 
@@ -149,18 +157,26 @@ class Reload:
             return f"Internal error: {type(error).__name__}: {error}; see the agent's log"
         return ""
 
-    def _inspect(self, read: AgentConfig, on_end: Callable[[Callable[[], AgentConfig]], None]) -> None:
-        """Let the modules of Python handlers be imported. Then pass `Inspection.finish` to `on_end`."""
-        from serfmp.agent.python_modules import Inspection
-
-        inspection = Inspection(read)
+    def _inspect(
+        self,
+        inspection: Inspection,
+        attempt: Callable[[Callable[[], None]], None],
+        adopt: Callable[[AgentConfig], None],
+    ) -> None:
+        """Wait for all rounds of trial imports, and pass the result to `adopt`. `attempt` runs steps that can fail."""
         waiting = set(inspection.sockets)
+
+        def go_on() -> None:
+            if inspection.next_round():
+                self._inspect(inspection, attempt, adopt)
+            else:
+                adopt(inspection.finish())
 
         def end() -> None:
             timer.cancel()
             for channel in waiting:
                 self._loop.remove(channel)
-            on_end(inspection.finish)
+            attempt(go_on)
 
         def on_readable(channel: socket, _events: int) -> None:
             if inspection.read(channel):

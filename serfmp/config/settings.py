@@ -334,14 +334,14 @@ class AgentConfig(Struct, frozen=True):
 
     # --- Python handlers ----------------------------------------------------------------------------------------------
 
-    python_handlers: Annotated[Texts, Setting(
+    python_handlers: Annotated[Handlers, Setting(
         "Python file, directory or module whose decorated functions are handlers. Can be repeated.",
         flag="handlers", value="path-or-module", key="handlers", reload=True, in_serf=False)] = ()
     import_timeout: Annotated[float, Setting(
-        "Maximum time for importing a module with Python handlers at the start and at a reload.",
+        "Maximum time for importing a module with Python handlers: at the start, at a reload and in each host.",
         minimum=0.1, maximum=3600.0, reload=True, in_serf=False)] = 10.0
     python_code: dict[str, bytes] = {}
-    """By module, the code that the last start or reload has accepted (`serfmp.handlers.loading`)."""
+    """By module, the packed `LoadedModule` that the last start or reload has accepted."""
 
     # --- answers about services ---------------------------------------------------------------------------------------
 
@@ -360,6 +360,8 @@ class AgentConfig(Struct, frozen=True):
     registration: Annotated[bool, Setting(
         "Let applications register instances of services while the agent runs, over RPC and HTTP.",
         flag="registration", in_serf=False)] = False
+    start_directory: str = ""
+    """With Python handlers: the working directory as `PWD` named it, perhaps through a link that a release changes."""
     # fmt: on
 
     def __repr__(self) -> str:
@@ -368,7 +370,7 @@ class AgentConfig(Struct, frozen=True):
 
     def to_plain(self, *, for_clients: bool = True, for_scripts: bool = True) -> "dict[str, Body]":
         """Return the fields for another process. Only one that serves clients needs handlers and certificates."""
-        withheld = ("event_handlers", "service_entries", *(() if for_clients else _FOR_CLIENTS))
+        withheld = ("event_handlers", "service_entries", "python_handlers", *(() if for_clients else _FOR_CLIENTS))
         withheld += () if for_scripts else ("python_code",)
         return {name: value for name, value in structs.asdict(self).items() if name not in withheld}
 
@@ -386,8 +388,12 @@ class AgentConfig(Struct, frozen=True):
         return structs.replace(self, **values)
 
 
-def parse_entries(key: str, entries: Iterable[object]) -> "tuple[HandlerSpec, ...] | tuple[ServiceSpec, ...]":
+def parse_entries(key: str, entries: Iterable[object]) -> tuple[object, ...]:
     """Return the parsed value of a setting of the type `Handlers`. Raise `UserError` with all mistakes."""
+    if key == "handlers":
+        from serfmp.config.module_settings import parse_modules
+
+        return parse_modules(entries)
     if key == "services":
         from serfmp.services.specs import parse_services
 

@@ -21,7 +21,7 @@ from typing import Final
 import msgspec
 from msgspec import structs
 
-from serfmp.events.executors import Run, ShortageError, StartError
+from serfmp.events.executors import Run, ShortageError, StartError, after_begin
 from serfmp.events.handlers.invocation import Cause, Invocation, Tick
 from serfmp.events.handlers.results import Result
 from serfmp.events.handlers.runner import Runner
@@ -40,6 +40,9 @@ LEASE: Final = 10.0
 
 RENEWAL_PERIOD: Final = 2.0
 """Seconds between reports without a change."""
+
+HOST_TIME: Final = 10.0
+"""Seconds that replacing the host of a Python check may take, besides its imports."""
 
 FOLLOW_UP: Final = 0.05
 """Seconds between a result and the run that confirms it. Two of them and the gossip must fit into 0.4 s."""
@@ -237,10 +240,18 @@ class Checks:
         except (ShortageError, StartError) as error:
             self._record(check, str(error), Result())
         else:
+            # A Python function may have to wait for its host. This deadline holds only if the host never reports.
+            self._set_deadline(check, check.run, 2 * self._child.config.import_timeout + HOST_TIME)
+            after_begin(check.run, partial(self._on_begin, check, check.run))
+
+    def _on_begin(self, check: _Check, run: Run) -> None:
+        if self._takes_result(check):
+            check.began = self._loop.clock()
             # The runner stops the run at the same time, but reports only when its process has ended.
-            check.deadline = self._loop.call_later(
-                check.spec.timing.timeout, partial(self._on_timeout, check, check.run)
-            )
+            self._set_deadline(check, run, check.spec.timing.timeout)
+
+    def _set_deadline(self, check: _Check, run: Run, seconds: float) -> None:
+        check.deadline = self._loop.call_later(seconds, partial(self._on_timeout, check, run))
 
     def _takes_result(self, check: _Check) -> bool:
         """Return True only once for each run: of its end, its timeout and its cancellation, the first one counts."""

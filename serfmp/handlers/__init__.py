@@ -30,6 +30,7 @@ from serfmp.handlers.decorators import (
     user_event,
     value,
 )
+from serfmp.handlers.hooks import around_call, host_end, host_start
 
 __all__ = [
     "Check",
@@ -43,6 +44,9 @@ __all__ = [
     "ServiceChange",
     "UserEvent",
     "ValueChange",
+    "around_call",
+    "host_end",
+    "host_start",
     "member_failed",
     "member_join",
     "member_leave",

@@ -68,7 +68,7 @@ class Event(_Connected):
     attempt: int
     """1 for the first run, 2 for the first retry."""
     _connect: InitVar[Any] = None
-    """Returns the client."""
+    """Returns the client; with `is_async=True`, that for asyncio."""
 
     def __post_init__(self, connect: Callable[[], serfmp.client.Client] | None) -> None:
         object.__setattr__(self, "_connect", connect)
@@ -87,10 +87,20 @@ class Event(_Connected):
     @property
     def client(self) -> serfmp.client.Client:
         """A client of the local agent. It connects at its first use in a run, and is closed when the run ends."""
-        connect: Callable[[], serfmp.client.Client] | None = getattr(self, "_connect")  # noqa: B009  mypy knows no slot for it
+        client: serfmp.client.Client = self._find_connect()()
+        return client
+
+    @property
+    def async_client(self) -> serfmp.client.AsyncClient:
+        """A client of the local agent for `async` code. It connects at its first request, and all calls share it."""
+        client: serfmp.client.AsyncClient = self._find_connect()(is_async=True)
+        return client
+
+    def _find_connect(self) -> Callable[..., Any]:
+        connect: Callable[..., Any] | None = getattr(self, "_connect")  # noqa: B009  mypy knows no slot for it
         if connect is None:
             raise UserError("this event was rebuilt from its data, and has no client; make a serfmp.client.Client")
-        return connect()
+        return connect
 
     def to_dict(self) -> dict[str, Any]:
         """Return the fields for `json.dumps`. Bytes become text, as with `errors="surrogateescape"`."""

@@ -42,6 +42,7 @@ class Options(TypedDict, total=False):
     queue: Mapping[str, int | str]
     max_runs: int
     max_memory: int | str
+    max_failures: int
 
 
 class UserEventDecorator(Protocol):

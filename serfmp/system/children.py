@@ -31,7 +31,7 @@ else:
     from serfmp.system.posix import children as _back_end
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterator
+    from collections.abc import Callable, Collection, Iterator, Mapping
 
 if sys.platform == "linux" and BACK_END == "linux":
     from serfmp.system.linux import children as _linux
@@ -59,7 +59,6 @@ else:
 
 ChildProcess: TypeAlias = _back_end.ChildProcess
 renumbered: Final = _back_end.renumbered
-INTERPRETER_VARIABLES: Final = _back_end.INTERPRETER_VARIABLES
 KILL: Final = _back_end.KILL
 
 KILLED_CODES: Final = _back_end.KILLED_CODES
@@ -89,15 +88,20 @@ sys.exit(importlib.import_module(sys.argv[2]).run(int(sys.argv[3])))
 """Program of a new interpreter. It loads the parent's copy of serfmp, and nothing else from the directory around it."""
 
 
-def interpreter_command(module: str, argument: int) -> list[str]:
+def interpreter_command(module: str, argument: int, interpreter: str = "") -> list[str]:
     """Return the command that calls `run(argument)` of our `module`. Further words are in `sys.argv[4:]`.
 
     The interpreter imports nothing from the working directory, and ignores the same variables as this one. Its
-    environment must include `INTERPRETER_VARIABLES`.
+    environment must include `interpreter_variables`. An empty `interpreter` means that of this process.
     """
     flags = {"-P": True, "-E": sys.flags.ignore_environment, "-s": sys.flags.no_user_site}
     options = [flag for flag, is_set in flags.items() if is_set]
-    return [_back_end.INTERPRETER, *options, "-c", _RUN_MODULE, _PACKAGE_PARENT, module, str(argument)]
+    return [interpreter or _back_end.INTERPRETER, *options, "-c", _RUN_MODULE, _PACKAGE_PARENT, module, str(argument)]
+
+
+def interpreter_variables(interpreter: str = "") -> Mapping[str, str]:
+    """Return the variables that `interpreter_command` needs."""
+    return {} if interpreter else _back_end.INTERPRETER_VARIABLES
 
 
 def start_interpreter(module: str, argument: int, descriptors: Collection[int]) -> ChildProcess:

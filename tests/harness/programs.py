@@ -21,6 +21,7 @@ OPTIONAL = {
     "nutcracker": ("nutcracker", "the example of Redis and memcached"),
     "redis-server": ("redis-server", "the example of Redis and memcached"),
     "memcached": ("memcached", "the example of Redis and memcached"),
+    "pg_ctlcluster": ("postgresql", "the test of Python handlers with Django"),
     "promtool": ("prometheus", "tests of metrics with Prometheus"),
     "openssl": ("openssl", "tests of certificates from OpenSSL"),
     "systemd-analyze": ("systemd", "tests of the service"),

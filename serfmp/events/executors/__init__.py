@@ -33,6 +33,22 @@ class Run(Protocol):
         """Ask the run to end, and force it after `grace` seconds. `reason` follows its name in the log."""
 
 
+class PreparedRun:
+    """Base of a `Run` that may have to wait for its process. The wait does not count for its timeout."""
+
+    def __init__(self) -> None:
+        self.on_begin: list[Callable[[], None]] | None = []
+        """Called when its work begins; None from then on."""
+
+
+def after_begin(run: Run, callback: Callable[[], None]) -> None:
+    """Call `callback` when the work of a run begins: at once for most, and never for one that ends before."""
+    if isinstance(run, PreparedRun) and run.on_begin is not None:
+        run.on_begin.append(callback)
+    else:
+        callback()
+
+
 class Executor(Protocol):
     """Starts runs. No method blocks."""
 
@@ -40,7 +56,7 @@ class Executor(Protocol):
         """Start a run, or raise `ShortageError` or `StartError`. Call `on_end` once, but not before returning."""
 
     def retain(self, specs: Collection[HandlerSpec]) -> None:
-        """Release what is kept between runs, except for these handlers. There are none when the worker stops.
+        """Prepare for these handlers, and release what is kept for others. There are none when the worker stops.
 
         It is called after each change and every second, because runs of other handlers may end later.
         """

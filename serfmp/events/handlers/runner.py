@@ -13,7 +13,7 @@ from typing import Final, assert_never
 import msgspec
 from msgspec.structs import replace
 
-from serfmp.events.executors import Executor, Run
+from serfmp.events.executors import Executor, Run, after_begin
 from serfmp.events.executors.children import Children
 from serfmp.events.executors.script import ScriptExecutor
 from serfmp.events.handlers.invocation import Invocation
@@ -99,12 +99,15 @@ class Runner:
         def warn() -> None:
             self._log(f"Script '{spec.title}' slow, execution exceeding {SLOW_RUN:g}s")
 
+        def start_timers() -> None:
+            if invocation.cause.tick is None:
+                watched.timers.append(self._loop.call_later(SLOW_RUN, warn))
+            if spec.run.timeout:
+                watched.timers.append(self._loop.call_later(spec.run.timeout, time_out))
+
         run = self._executor(spec.action).start(invocation, end)
         watched = self._running[invocation.number] = WatchedRun(invocation, run, self._loop.clock())
-        if invocation.cause.tick is None:
-            watched.timers.append(self._loop.call_later(SLOW_RUN, warn))
-        if spec.run.timeout:
-            watched.timers.append(self._loop.call_later(spec.run.timeout, time_out))
+        after_begin(run, start_timers)
         return run
 
     def find(self, number: int) -> Run | None:
@@ -114,6 +117,9 @@ class Runner:
     def retain(self, specs: Collection[HandlerSpec]) -> None:
         """Let the executors release what they keep for other handlers than these."""
         self._retained = () if self.is_stopping else specs
+        for spec in self._retained if self._child.config.python_code else ():
+            if isinstance(spec.action, PythonCall):
+                self._executor(spec.action)  # some hosts start before their first run
         for executor in self._executors.values():
             executor.retain(self._retained)
 
@@ -149,7 +155,7 @@ class Runner:
         return self._executors[kind]
 
     def _make_executor(self, action: Action) -> Executor:
-        """Return the executor for this kind of action. Its module is imported only now, with the first run."""
+        """Return the executor for this kind of action. Its module is imported only now, when it is needed."""
         match action:
             case Command():  # `Render` is one, too
                 return self._scripts
@@ -165,7 +171,8 @@ class Runner:
                 assert_never(action)  # mypy reports here a kind of action that has no executor
 
     def _handler_runs(self) -> list[WatchedRun]:
-        return [watched for watched in self._running.values() if watched.invocation.cause.tick is None]
+        # A call that waits for its host has no process yet, and nobody must be advised to kill pid 0.
+        return [one for one in self._running.values() if one.invocation.cause.tick is None and one.run.pid]
 
     def _poll(self) -> None:
         self.children.count_groups()
