@@ -3,10 +3,12 @@
 import pytest
 
 from serfmp.detector.effects import OpenStream
+from serfmp.detector.records import Recovered
 from serfmp.detector.swim.node_table import NodeState
 from serfmp.detector.swim.swim import RESUME_GRACE
 from serfmp.model.core_config import LAN
 from serfmp.wire.messages import Ack, Ping
+from tests.detector.rig import Rig
 from tests.detector.swim.test_probe import rig_with, sent_of, until_ping
 
 
@@ -57,3 +59,11 @@ def test_a_new_gossip_process_ends_the_round_without_a_suspicion() -> None:
     rig.pass_time(0.05)
     assert rig.node("x").state is NodeState.ALIVE
     assert rig.score == 0
+
+
+def test_a_new_detector_starts_the_suspicions_of_the_old_one_again() -> None:
+    old = rig_with("x")
+    old.suspect("x")
+    old.take()
+    new = Rig(Recovered.read(old.saved.items()), generation=2, now=old.now)
+    assert (new.node().state, new.node().suspicion is not None) == (NodeState.SUSPECT, True)
