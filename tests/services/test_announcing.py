@@ -31,10 +31,11 @@ def test_the_drain_of_one_service_changes_only_its_tag():
 def test_tags_that_are_accepted_still_fit_during_a_drain():
     accepted = []
     for size in range(440, 512):
+        tags = {"svc.own": "1", "a": "x" * size}
         with suppress(UserError):
-            validate_room({"a": "x" * size}, SERVICES, True)
-            accepted.append(size)
-    largest = derive_tags({"a": "x" * max(accepted)}, SERVICES, True, is_drained=True)
+            validate_room(tags, (), True)
+            accepted.append(tags)
+    largest = derive_tags(accepted[-1], (), True, is_drained=True)
     assert len(encode_tags(largest, 5)) == 512
 
 
