@@ -4,7 +4,8 @@ import json
 
 import pytest
 
-from serfmp.io.discovery.answers import BodyCache, RequestError
+from serfmp.io.discovery.answers import RequestError
+from serfmp.io.discovery.bodies import BodyCache
 from serfmp.io.discovery.catalog import Catalog
 from serfmp.io.discovery.consul import ConsulRoutes
 from serfmp.io.http_messages import HttpRequest, Wait

@@ -2,7 +2,7 @@
 
 import json
 
-from serfmp.io.discovery.answers import BodyCache
+from serfmp.io.discovery.bodies import BodyCache
 from serfmp.io.discovery.catalog import Catalog
 from serfmp.io.discovery.consul_kv import KeyValueRoute
 from serfmp.io.http_messages import HttpRequest, Wait
