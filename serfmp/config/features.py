@@ -34,6 +34,7 @@ DOMAIN_LENGTH: Final = 100
 """Maximum bytes of `dns_domain`. A name has at most 253, and two labels of 63 may precede the domain."""
 
 _LABEL: Final = "[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?"
+_DNS_WORDS: Final = ("service", "near", "node", "addr")
 
 
 def build_features(config: AgentConfig) -> dict[str, Body]:
@@ -52,6 +53,7 @@ def build_features(config: AgentConfig) -> dict[str, Body]:
     return {
         "services": services,
         "dns_addr": config.dns_addr and join_host_port(*_host_and_port("dns_addr", config.dns_addr, DNS_PORT)),
+        "datacenter": _datacenter(config.datacenter),
         "dns_domain": _domain(config.dns_domain),
         "http_addr": config.http_addr and _http_address(config),
         "state_dir": _state_dir(config),
@@ -92,6 +94,18 @@ def _domain(text: str) -> str:
             f"such as serf.example.com: at most 63 characters each, and {DOMAIN_LENGTH} in all",
         )
     return domain
+
+
+def _datacenter(text: str) -> str:
+    name = text.lower()
+    # In a DNS name, the datacenter stands where these words can stand.
+    if not text.isascii() or not re.fullmatch("[a-z0-9][a-z0-9_-]{0,62}", name) or name in _DNS_WORDS:
+        raise SettingError(
+            "datacenter",
+            f"Invalid datacenter: {text!r}. Write 1 to 63 letters, digits, hyphens and underscores, such as eu-west-1, "
+            f"beginning with a letter or digit, and none of {', '.join(_DNS_WORDS)}",
+        )
+    return name
 
 
 def _http_address(config: AgentConfig) -> str:

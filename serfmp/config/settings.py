@@ -362,6 +362,9 @@ class AgentConfig(Struct, frozen=True):
         flag="registration", in_serf=False)] = False
     start_directory: str = ""
     """With Python handlers: the working directory as `PWD` named it, perhaps through a link that a release changes."""
+    datacenter: Annotated[str, Setting(
+        "Name of the cluster in Consul's API and in DNS names such as web.service.dc1.serf.",
+        flag="datacenter", in_serf=False)] = "dc1"
     # fmt: on
 
     def __repr__(self) -> str:

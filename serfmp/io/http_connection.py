@@ -51,6 +51,8 @@ class HttpLimits(Struct, frozen=True):
     """Seconds within which the first request must begin."""
     idle: float = 0.0
     """Seconds within which a further request must begin. 0: a connection has only one request."""
+    takes_any_method: bool = False
+    """Whether the handler also gets other requests than GET and HEAD, so that it can say why it refuses them."""
 
 
 class _Phase(Enum):
@@ -209,7 +211,7 @@ class HttpConnection:
         self._is_head = event.method == b"HEAD"
         if not event.http_version.startswith(b"1."):
             return text_response(400, "This is no HTTP request.")
-        if event.method not in {b"GET", b"HEAD"}:
+        if event.method not in {b"GET", b"HEAD"} and not self._limits.takes_any_method:
             return text_response(405, "Only GET and HEAD are served here.", ("Allow", "GET, HEAD"))
         with suppress(h11.RemoteProtocolError):
             parser.next_event()  # the end of the message, unless it has a body
@@ -217,7 +219,9 @@ class HttpConnection:
         self._in = self._in[len(data) - len(parser.trailing_data[0]) :]
         path, _, query = event.target.decode("ascii").partition("?")
         headers = {name.decode("ascii"): value.decode("utf-8", "surrogateescape") for name, value in event.headers}
-        self._request = HttpRequest(path, query, headers, is_http_1_0=event.http_version == b"1.0")
+        self._request = HttpRequest(
+            path, query, headers, is_http_1_0=event.http_version == b"1.0", method=event.method.decode("ascii")
+        )
         return self._request
 
     def _enter(self, phase: _Phase, seconds: float | None = None) -> None:

@@ -10,7 +10,7 @@ PLAIN: Final = "text/plain; charset=utf-8"
 
 
 class HttpRequest(Struct):
-    """A GET or HEAD request."""
+    """A request, without its body."""
 
     path: str
     """As it was sent, with its percent signs."""
@@ -20,6 +20,13 @@ class HttpRequest(Struct):
     may_wait: bool = True
     """Whether the handler may return a `Wait`. False once the time of its first one is over."""
     is_http_1_0: bool = False
+    method: str = "GET"
+    """Another one than GET and HEAD only with `HttpLimits.takes_any_method`."""
+
+    @property
+    def is_read(self) -> bool:
+        """Whether the method is GET or HEAD."""
+        return self.method in {"GET", "HEAD"}
 
 
 class HttpResponse(Struct, frozen=True):
