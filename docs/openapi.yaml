@@ -116,6 +116,7 @@ paths:
                   properties:
                     service: {$ref: "#/components/schemas/ServiceName"}
                     node: {type: string}
+                    id: {type: string, description: Absent if it is the name of the service.}
               x-further-events:
                 doubt:
                   type: object
@@ -350,8 +351,8 @@ components:
         text/plain:
           schema: {type: string}
   schemas:
-    ServiceName: {type: string, pattern: "^[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?$"}
-    State: {type: string, enum: [passing, failing, draining, unreachable]}
+    ServiceName: {type: string, pattern: "^[a-z0-9_][a-z0-9_.-]{0,127}$"}
+    State: {type: string, enum: [passing, failing, draining, unreachable, warning], description: An instance with a warning is in use.}
     Status: {type: string, enum: [alive, leaving, left, failed, none]}
     Time: {type: number, description: Seconds since the epoch.}
     CollectedAt: {type: number, description: "When the agent collected this answer, in seconds since the epoch."}
@@ -378,13 +379,34 @@ components:
         version: {type: string, description: Version of serfmp; missing if it is not known.}
     Instance:
       type: object
+      description: One that is only a `svc.` tag has no fields from `id` to `checks`. Its ID is the name of its service.
       required: [service, node, address, port, state]
       properties:
         service: {$ref: "#/components/schemas/ServiceName"}
         node: {type: string}
-        address: {type: string, description: IP address of the node.}
-        port: {type: integer, minimum: 1, maximum: 65535}
+        address: {type: string, description: "IP address of the node, or the instance's own IP address or host name."}
+        port: {type: integer, minimum: 0, maximum: 65535, description: "0: it has none."}
         state: {$ref: "#/components/schemas/State"}
+        id: {type: string, description: Unique on its node.}
+        name: {type: string, description: The name of the service as it was written.}
+        tags: {type: array, items: {type: string}}
+        meta: {type: object, additionalProperties: {type: string}}
+        weights:
+          type: object
+          required: [passing, warning]
+          properties:
+            passing: {type: integer}
+            warning: {type: integer}
+        checks:
+          type: array
+          items:
+            type: object
+            required: [id, name, state, notes]
+            properties:
+              id: {type: string}
+              name: {type: string}
+              state: {type: string, enum: [passing, warning, critical]}
+              notes: {type: string}
         rtt: {type: [number, "null"], description: "Estimated round trip in seconds, if known. Only with `near`."}
     TimelineEntry:
       type: object
@@ -395,7 +417,8 @@ components:
         kind: {type: string, enum: [join, leave, failed, service, event]}
         node: {type: string, description: Empty for a user event.}
         name: {type: string, description: The service or the user event; else empty.}
-        state: {type: string, enum: ["", passing, failing, draining, removed], description: Of the service.}
+        state: {type: string, enum: ["", passing, failing, draining, removed, warning], description: Of the instance.}
+        id: {type: string, description: Of the instance; else empty.}
     Coordinate:
       type: object
       description: All but `error` are seconds.
@@ -421,6 +444,7 @@ components:
         seconds: {type: number, description: Duration of the last run.}
         error: {type: string}
         output: {type: string}
+        id: {type: string, description: ID of the instance.}
         text: {type: string, description: "The result in words. Only in `/causes`."}
     Outage:
       type: object
@@ -483,5 +507,8 @@ components:
             __meta_serf_node: {type: string}
             __meta_serf_address: {type: string}
             __meta_serf_state: {$ref: "#/components/schemas/State"}
+            __meta_serf_service_id: {type: string}
+            __meta_serf_service_tags: {type: string, description: "The tags of the instance, as in `,v2,primary,`."}
           patternProperties:
+            "^__meta_serf_service_meta_[A-Za-z0-9_]+$": {type: string}
             "^__meta_serf_tag_[A-Za-z0-9_]*$": {type: string}

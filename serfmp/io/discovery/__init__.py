@@ -1,7 +1,8 @@
 """The process `discovery`, which answers DNS and HTTP requests about services from a copy of the member list.
 
-`catalog` indexes the members. `dns_zone`, `routes` and `consul` turn requests into answers, and use neither sockets nor
-timers. `dns_server` and `serfmp.io.http_server` own the sockets, and `process` connects all parts.
+`catalog` indexes the members and their `listings`. `dns_zone`, `routes` and the modules named `consul` turn requests
+into answers, and use no sockets. `bodies` keeps the answers over HTTP. `dns_server` and `serfmp.io.http_server` own the
+sockets, and `process` connects all parts.
 
 The page for browsers is in `static`, which `page_files` serves. Beside `/events` with the `timeline`, it reads
 `page_routes`, which ask other processes and nodes through `shared_results`.

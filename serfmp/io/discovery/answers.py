@@ -38,7 +38,7 @@ class QueryOptions:
     def __init__(self, query: str, known: Collection[str]) -> None:
         """Refuse other options than `known`: if one was meant to narrow the result, ignoring it would mislead."""
         self._values: dict[str, list[str]] = {}
-        for name, value in _split_query(query):
+        for name, value in split_query(query):
             if name not in known:
                 listed = f"this path has {', '.join(sorted(known))}" if known else "this path has none"
                 hint = suggestion(name, known) if len(name) < 32 else ""
@@ -69,7 +69,8 @@ class QueryOptions:
 
 
 @lru_cache(maxsize=16)  # clients that wait for one change have sent the same text
-def _split_query(query: str) -> list[tuple[str, str]]:
+def split_query(query: str) -> list[tuple[str, str]]:
+    """Return the names and values of the options. The caller must not change the list."""
     return parse_qsl(query, keep_blank_values=True, errors="surrogateescape")
 
 

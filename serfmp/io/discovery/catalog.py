@@ -71,6 +71,8 @@ class Catalog:
         self.hosts_index = self.services_index = self.next_index()
         self._absent_index = self.services_index
         """The index that all services without instances share, so that names which clients ask for take no memory."""
+        self._spellings: dict[str, set[str]] = {}
+        """The names of members that have capitals, by their form in lower case."""
         self._displaced: dict[str, set[str]] = {}
         """For a label that several members want: the names of those that have a second label."""
 
@@ -93,6 +95,21 @@ class Catalog:
         else:
             return []
         return list(chain.from_iterable(self.services[name].select(usable=usable) for name in names))
+
+    def find_node(self, name: str) -> CatalogNode | None:
+        """Return the member with this name, or else with it in another case. A remembered one replaces a failed one."""
+        lower = name.lower()
+        found = []
+        for spelling in (name, lower, *sorted(self._spellings.get(lower, ()))):
+            found += [host for host in (self.hosts.get(spelling), self._remembered.get(spelling)) if host is not None]
+        # Only living and remembered members have a label.
+        return next((host for host in found if host.label), found[0] if found else None)
+
+    def select_node(self, name: str) -> list[Listing]:
+        """Return the listings of a member, sorted by their keys."""
+        hosts = self.hosts.get(name), self._remembered.get(name)
+        keys = sorted({key for host in hosts if host is not None for key in host.keys})
+        return [listing for key in keys if (listing := self.services[key[0]].listings.get(key))]
 
     def may_deny(self, service: str | None) -> bool:
         """Return whether an answer without instances of this service, or of any, can be trusted."""
@@ -117,6 +134,7 @@ class Catalog:
             self._remembered[name] = self.remembered_by_label[host.label] = host
             listings = {listing.key: listing for listing in self._make_listings(host, row)}
             host.keys = tuple(listings)
+        self._note_spelling(name)
         former_keys = old.keys if old is not None else ()
         for key in sorted({*listings, *former_keys}):
             service = self._service(key[0])
@@ -159,6 +177,7 @@ class Catalog:
             # Only after the claim above: a member that stays alive gets its label back, and no other is relabeled.
             self._pass_on_label(old.label)
             self._pass_on_label(zone_label(name))
+        self._note_spelling(name)
         self.hosts_index = self.next_index()
         for callback in self.on_host:
             callback(name, new)
@@ -260,6 +279,14 @@ class Catalog:
                 callback(key, listing)
 
     # --- labels -------------------------------------------------------------------------------------------------------
+
+    def _note_spelling(self, name: str) -> None:
+        lower = name.lower()
+        names = self._spellings.pop(lower, set()) - {name}
+        if name != lower and (name in self.hosts or name in self._remembered):
+            names.add(name)
+        if names:
+            self._spellings[lower] = names
 
     def _find_unused_label(self, name: str) -> str:
         """Return a label for a remembered member. Unlike `_claim`, this displaces no other member."""

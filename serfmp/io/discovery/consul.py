@@ -1,35 +1,43 @@
-"""The read-only part of Consul's HTTP API, for clients such as Traefik, Prometheus and py-consul.
+"""Consul's routes for the catalog and for health, for clients such as Traefik, Prometheus and py-consul.
 
-`consul_objects` has the fields, and `consul_query` the options of all routes.
+`consul_objects` has the fields of the answers, and `consul_query` the options. Each answer has a *topic*, for which
+blocking queries wait: one for each service, one for the nodes, and two for all services together.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
+from math import inf
 from typing import Final
 
-import serfmp
 from serfmp.io.discovery import consul_objects as objects
 from serfmp.io.discovery.answers import (
     RequestError,
     doubt_headers,
-    json_array,
     json_response,
     require_evidence,
+    require_known,
     require_members,
     require_names,
     to_json,
 )
 from serfmp.io.discovery.bodies import BodyCache
 from serfmp.io.discovery.catalog import Catalog
-from serfmp.io.discovery.consul_query import ConsulQuery
-from serfmp.io.discovery.listings import InstanceKey, Listing
+from serfmp.io.discovery.consul_query import ConsulQuery, Selection
+from serfmp.io.discovery.listings import CatalogNode, InstanceKey, ListedService, Listing
 from serfmp.io.http_messages import HttpRequest, HttpResponse, Wait
 from serfmp.model.members import MemberStatus
-from serfmp.services.instances import ServiceState, ordinary_tags
+from serfmp.process.loop import Loop
+from serfmp.services.instances import ServiceState
 from serfmp.text.escaping import visible
 
+STATES_PERIOD: Final = 1.0
+"""Least seconds between two answers to a client that waits for all checks. With 20,000 instances, each has 10 MB."""
+
 _CHECK_STATES: Final = ("any", "passing", "warning", "critical")
+_LISTED: Final = frozenset({MemberStatus.ALIVE, MemberStatus.FAILED})
+_NODES, _SERVICES, _STATES = "nodes", "services", "states"
 
 
 class ConsulRoutes:
@@ -38,127 +46,223 @@ class ConsulRoutes:
     `wake(topic)` is called when requests that wait for a topic may have another answer.
     """
 
-    def __init__(self, catalog: Catalog, bodies: BodyCache, wake: Callable[[str], None]) -> None:
+    def __init__(self, loop: Loop, catalog: Catalog, bodies: BodyCache, wake: Callable[[str], None]) -> None:
+        self._loop = loop
         self._catalog = catalog
         self._bodies = bodies
         self._wake = wake
-        catalog.on_host.append(lambda _name, _host: wake("nodes"))
+        self._released_index = catalog.services_index
+        """Clients that wait for all checks go on waiting if they have this index or a later one."""
+        self._released_at = -inf
+        self._is_release_due = False
+        catalog.on_host.append(self._on_host)
         catalog.on_listing.append(self._on_listing)
 
-    def agent(self, request: HttpRequest, _rest: str) -> HttpResponse:
-        """Return the local node. Clients read the name of the datacenter here."""
-        ConsulQuery(request, self._catalog)
-        host = self._catalog.hosts[self._catalog.local]
-        member = host.member
-        config = {
-            "Datacenter": self._catalog.datacenter,
-            "NodeName": member.name,
-            "NodeID": objects.node_id(member.name),
-        }
-        body = {
-            "Config": {**config, "Server": False, "Version": serfmp.__version__},
-            "Member": {
-                "Name": member.name,
-                "Addr": host.address_text,
-                "Port": member.port,
-                "Tags": member.tags,
-                "Status": int(member.status),
-            },
-            "Meta": ordinary_tags(member.tags),
-        }
-        return json_response(to_json(body))
+    # --- the whole cluster --------------------------------------------------------------------------------------------
 
     def nodes(self, request: HttpRequest, _rest: str) -> HttpResponse | Wait:
         """Return the members that are alive or have failed."""
-        query = ConsulQuery(request, self._catalog)
-        require_members(self._catalog)
+        catalog = self._catalog
+        query = ConsulQuery(request, catalog, "filter", "node-meta")
+        selection = Selection(query.options, objects.NODE_SHAPE)
+        require_members(catalog)
 
-        def build() -> bytes:
-            listed = {MemberStatus.ALIVE, MemberStatus.FAILED}
-            hosts = [host for _, host in sorted(self._catalog.hosts.items()) if host.member.status in listed]
-            return json_array(to_json(objects.node_fields(host, self._catalog.datacenter)) for host in hosts)
+        def select() -> list[CatalogNode]:
+            return [host for _, host in sorted(catalog.hosts.items()) if host.member.status in _LISTED]
 
-        return self._answer(query, "nodes", self._catalog.hosts_index, "", build)
+        def encode(host: CatalogNode) -> bytes:
+            return selection.encode(host, [objects.node_fields(host, catalog.datacenter)])
+
+        build = partial(self._bodies.join, f"nodes{selection.key}", select, encode)
+        return query.answer(_NODES, catalog.hosts_index, partial(self._respond, build))
 
     def services(self, request: HttpRequest, _rest: str) -> HttpResponse | Wait:
         """Return the names of the services, each with the tags of all its instances."""
-        query = ConsulQuery(request, self._catalog)
-        require_names(self._catalog)
+        catalog = self._catalog
+        query = ConsulQuery(request, catalog, "filter", "node-meta")
+        selection = Selection(query.options, objects.CATALOG_SHAPE)
+        require_names(catalog)
 
-        def build() -> bytes:
-            found = {}
-            for _, service in sorted(self._catalog.services.items()):
-                listings = service.select()
-                if listings:
-                    found[listings[0].name] = sorted({tag for one in listings for tag in objects.service_tags(one)})
-            return to_json(found)
+        def select() -> list[ListedService]:
+            return [service for _, service in sorted(catalog.services.items())]
 
-        return self._answer(query, "services", self._catalog.services_index, "", build)
+        def encode(service: ListedService) -> bytes:
+            listings = [one for one in service.select() if selection.has_node(one.host)]
+            if selection.test is not None:
+                listings = [one for one in listings if selection.test(objects.catalog_fields(one, catalog.datacenter))]
+            if not listings:
+                return b""
+            # One spelling for all: with two, a client would ask for both and get each instance twice.
+            return b"%s:%s" % (
+                to_json(listings[0].name),
+                to_json(sorted({tag for one in listings for tag in one.tags})),
+            )
 
-    def checks(self, request: HttpRequest, state: str) -> HttpResponse | Wait:
-        """Return the checks of all instances that are in a state."""
-        query = ConsulQuery(request, self._catalog)
+        build = partial(self._bodies.join, f"names{selection.key}", select, encode, (b"{", b"}"))
+        return query.answer(_SERVICES, catalog.services_index, partial(self._respond, build))
+
+    def states(self, request: HttpRequest, state: str) -> HttpResponse | Wait:
+        """Return the checks that are in a state: those of all instances, and of the nodes that have records."""
+        catalog = self._catalog
+        query = ConsulQuery(request, catalog, "filter", "node-meta")
+        selection = Selection(query.options, objects.CHECK_SHAPE)
         if state not in _CHECK_STATES:
             raise RequestError(400, f"The state must be one of {', '.join(_CHECK_STATES)}, not '{visible(state)}'.")
-        require_names(self._catalog)
+        require_names(catalog)
 
-        def build() -> bytes:
-            checks = (
-                check for one in self._catalog.select(None) for check in objects.service_checks(one.instance, one.host)
-            )
-            return json_array(to_json(check) for check in checks if state in {"any", check["Status"]})
+        def select() -> list[CatalogNode | Listing]:
+            listings = catalog.select(None)
+            hosts = {one.node: one.host for one in listings if one.details}
+            # A remembered member stands in for the failed one, whose check would condemn the kept instances.
+            hosts |= {one.node: one.host for one in listings if one.details and one.remembered}
+            return [*hosts.values(), *listings]
 
-        return self._answer(query, "services", self._catalog.services_index, state, build)
+        def encode(part: CatalogNode | Listing) -> bytes:
+            if isinstance(part, Listing):
+                host, checks = part.host, objects.service_checks(part.instance, part.host)
+            else:
+                # Traefik asks for the instances only if this answer differs. With the number, it also differs for a
+                # new tag or port, and for an instance without a check.
+                host, checks = part, [objects.node_check(part) | {"ModifyIndex": part.serial}]
+            return selection.encode(host, [check for check in checks if state in {"any", check["Status"]}])
+
+        build = partial(self._bodies.join, f"state/{state}{selection.key}", select, encode)
+        respond = partial(self._respond, build)
+        return query.answer(_STATES, catalog.services_index, respond, waits_from=self._released_index)
+
+    # --- one service --------------------------------------------------------------------------------------------------
 
     def health(self, request: HttpRequest, name: str) -> HttpResponse | Wait:
         """Return the instances of a service with their nodes and checks."""
-        return self._instances(
-            ConsulQuery(request, self._catalog, "tag", "near", "passing"), name.lower(), "health", objects.health_fields
-        )
+        query = ConsulQuery(request, self._catalog, "filter", "node-meta", "near", "tag", "passing")
+        return self._list_service(query, name, "health", Selection(query.options, objects.HEALTH_SHAPE), self._health)
 
     def instances(self, request: HttpRequest, name: str) -> HttpResponse | Wait:
         """Return the instances of a service, whatever their state."""
-        return self._instances(
-            ConsulQuery(request, self._catalog, "tag", "near"), name.lower(), "catalog", objects.catalog_fields
-        )
+        query = ConsulQuery(request, self._catalog, "filter", "node-meta", "near", "tag")
+        return self._list_service(query, name, "catalog", Selection(query.options, objects.CATALOG_SHAPE), self._flat)
 
-    def _instances(
-        self, query: ConsulQuery, name: str, view: str, describe: Callable[[Listing, str], objects.Fields]
+    def service_checks(self, request: HttpRequest, name: str) -> HttpResponse | Wait:
+        """Return the checks of the instances of a service."""
+        query = ConsulQuery(request, self._catalog, "filter", "node-meta", "near")
+        return self._list_service(query, name, "checks", Selection(query.options, objects.CHECK_SHAPE), _checks)
+
+    def _health(self, listing: Listing) -> list[objects.Fields]:
+        return [objects.health_fields(listing, self._catalog.datacenter)]
+
+    def _flat(self, listing: Listing) -> list[objects.Fields]:
+        return [objects.catalog_fields(listing, self._catalog.datacenter)]
+
+    def _list_service(
+        self,
+        query: ConsulQuery,
+        name: str,
+        route: str,
+        selection: Selection,
+        describe: Callable[[Listing], list[objects.Fields]],
     ) -> HttpResponse | Wait:
-        catalog, options = self._catalog, query.options
+        catalog, options, name = self._catalog, query.options, name.lower()
         passing, near, tags = options.flag("passing"), options.text("near"), set(options.texts("tag"))
         if not name:
             raise RequestError(400, "The path must end with the name of a service.")
         if near not in {"", "_agent", catalog.local}:
             raise RequestError(400, f"The option 'near' must be _agent, not '{visible(near)}'.")
 
-        def build() -> bytes:
+        def select() -> list[Listing]:
             listings = [one for one in catalog.select(name) if not passing or one.state is ServiceState.PASSING]
-            if tags:
-                listings = [one for one in listings if tags.issubset(objects.service_tags(one))]
-            return json_array(
-                to_json(describe(one, catalog.datacenter))
-                for one in (catalog.nearest_first(listings) if near else listings)
-            )
+            return catalog.nearest_first(listings) if near else listings
 
-        variant = view + options.key("passing", "near", "tag")
-        return self._answer(query, f"service/{name}", catalog.index_of(name), variant, build, name)
+        def encode(listing: Listing) -> bytes:
+            if tags and not listing.has_tags(tags):
+                return b""
+            return selection.encode(listing.host, describe(listing))
 
-    def _answer(
+        key = f"{route}{selection.key}{options.key('passing', 'near', 'tag')}{name}"
+        respond = partial(self._respond, partial(self._bodies.join, key, select, encode), name)
+        return query.answer(f"service/{name}", catalog.index_of(name), respond)
+
+    # --- one node -----------------------------------------------------------------------------------------------------
+
+    def node(self, request: HttpRequest, name: str) -> HttpResponse | Wait:
+        """Return a node with its instances by ID, or null."""
+
+        def describe(host: CatalogNode, selection: Selection) -> object:
+            services = {str(fields["ID"]): fields for fields in self._node_services(host, selection)}
+            return {"Node": objects.node_fields(host, self._catalog.datacenter), "Services": services}
+
+        return self._answer_node(request, name, objects.SERVICE_SHAPE, describe, None)
+
+    def node_services(self, request: HttpRequest, name: str) -> HttpResponse | Wait:
+        """Return a node with the list of its instances."""
+
+        def describe(host: CatalogNode, selection: Selection) -> object:
+            services = self._node_services(host, selection)
+            return {"Node": objects.node_fields(host, self._catalog.datacenter), "Services": services}
+
+        return self._answer_node(request, name, objects.SERVICE_SHAPE, describe, {"Node": None, "Services": None})
+
+    def node_checks(self, request: HttpRequest, name: str) -> HttpResponse | Wait:
+        """Return the check of a node, and those of its instances."""
+
+        def describe(host: CatalogNode, selection: Selection) -> object:
+            checks = [objects.node_check(host)]
+            for listing in self._catalog.select_node(host.member.name):
+                checks += _checks(listing)
+            return selection.keep(checks)
+
+        return self._answer_node(request, name, objects.CHECK_SHAPE, describe, [])
+
+    def _node_services(self, host: CatalogNode, selection: Selection) -> list[objects.Fields]:
+        listings = self._catalog.select_node(host.member.name)
+        return selection.keep([objects.service_fields(one.instance, one.host) for one in listings])
+
+    def _answer_node(
         self,
-        query: ConsulQuery,
-        topic: str,
-        index: int,
-        variant: str,
-        build: Callable[[], bytes],
-        service: str | None = None,
+        request: HttpRequest,
+        name: str,
+        shape: objects.Shape,
+        describe: Callable[[CatalogNode, Selection], object],
+        absent: object,
     ) -> HttpResponse | Wait:
-        def respond() -> HttpResponse:
-            body = require_evidence(self._catalog, service, self._bodies.get(repr((topic, variant)), build))
-            return json_response(body, *doubt_headers(self._catalog, service))
+        catalog = self._catalog
+        query = ConsulQuery(request, catalog, "filter")
+        selection = Selection(query.options, shape)
+        if not name:
+            raise RequestError(400, "The path must end with the name of a node.")
+        host = catalog.find_node(name)
+        if host is not None and host.member.status not in _LISTED:
+            host = None
+        require_known(catalog, is_known=host is not None)
+        if name != catalog.local:
+            require_names(catalog)
 
-        return query.answer(topic, index, respond)
+        def respond() -> HttpResponse:
+            body = to_json(absent if host is None else describe(host, selection))
+            return json_response(body, *doubt_headers(catalog))
+
+        return query.answer(_NODES, max(catalog.hosts_index, catalog.services_index), respond)
+
+    # --- all routes ---------------------------------------------------------------------------------------------------
+
+    def _respond(self, build: Callable[[], bytes], service: str | None = None) -> HttpResponse:
+        return json_response(require_evidence(self._catalog, service, build()), *doubt_headers(self._catalog, service))
+
+    def _on_host(self, _name: str, _host: CatalogNode | None) -> None:
+        self._wake(_NODES)
 
     def _on_listing(self, key: InstanceKey, _listing: Listing | None) -> None:
-        self._wake(f"service/{key[0]}")
-        self._wake("services")
+        service, _, _ = key
+        for topic in (f"service/{service}", _SERVICES, _NODES):
+            self._wake(topic)
+        if not self._is_release_due:
+            self._is_release_due = True
+            self._loop.call_later(max(0.0, self._released_at + STATES_PERIOD - self._loop.clock()), self._release)
+
+    def _release(self) -> None:
+        self._released_index, self._released_at = self._catalog.services_index, self._loop.clock()
+        self._is_release_due = False
+        self._wake(_STATES)
+
+
+def _checks(listing: Listing) -> list[objects.Fields]:
+    return objects.service_checks(listing.instance, listing.host)

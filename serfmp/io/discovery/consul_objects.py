@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from typing import Final, TypeAlias
 
 from serfmp.io.discovery.catalog import scatter
-from serfmp.io.discovery.listings import CatalogNode, Listing
+from serfmp.io.discovery.listings import CatalogNode, Listing, tag_texts
 from serfmp.model.members import MemberStatus
 from serfmp.model.offers import MAINTENANCE_PREFIX, Verdict
 from serfmp.services.instances import Instance, ServiceState, ordinary_tags
@@ -19,6 +19,37 @@ from serfmp.services.records import InstanceCheck
 Fields: TypeAlias = dict[str, object]
 """A JSON object."""
 
+Shape: TypeAlias = "type[str | int] | Sequence[Shape] | Mapping[str, Shape]"
+"""What `filter` can select: a type, a list with the shape of its items, or fields. `*` stands for any key of a map."""
+
+_TEXTS_BY_KEY: Final[Shape] = {"*": str}
+NODE_SHAPE: Final[Mapping[str, Shape]] = {
+    **dict.fromkeys(["ID", "Node", "Address", "Datacenter"], str),
+    "TaggedAddresses": _TEXTS_BY_KEY,
+    "Meta": _TEXTS_BY_KEY,
+}
+SERVICE_SHAPE: Final[Mapping[str, Shape]] = {
+    **dict.fromkeys(["ID", "Service", "Address"], str),
+    "Kind": str,  # always empty; clients filter by it to leave out the proxies of a service mesh
+    "Tags": [str],
+    "Port": int,
+    "Meta": _TEXTS_BY_KEY,
+    "Weights": {"Passing": int, "Warning": int},
+    "TaggedAddresses": {"*": {"Address": str, "Port": int}},
+}
+CHECK_SHAPE: Final[Mapping[str, Shape]] = {
+    **dict.fromkeys(["Node", "CheckID", "Name", "Status", "Notes", "ServiceID", "ServiceName", "Type"], str),
+    "ServiceTags": [str],
+}
+HEALTH_SHAPE: Final[Shape] = {"Node": NODE_SHAPE, "Service": SERVICE_SHAPE, "Checks": [CHECK_SHAPE]}
+
+_FLAT_NAMES: Final = {"Service": "ServiceName"}
+"""The fields of an instance whose name in the catalog is not simply prefixed with `Service`."""
+CATALOG_SHAPE: Final[Shape] = {
+    **{"NodeMeta" if key == "Meta" else key: shape for key, shape in NODE_SHAPE.items()},
+    **{_FLAT_NAMES.get(key, f"Service{key}"): shape for key, shape in SERVICE_SHAPE.items()},
+}
+
 _MAINTENANCE: Final = "Service Maintenance Mode"
 
 
@@ -26,11 +57,6 @@ def node_id(name: str) -> str:
     """Return a UUID for a node. Traefik keeps sending requests to a failing instance unless the IDs differ."""
     digits = f"{scatter(name):032x}"
     return f"{digits[:8]}-{digits[8:12]}-{digits[12:16]}-{digits[16:20]}-{digits[20:]}"
-
-
-def service_tags(listing: Listing) -> Sequence[str]:
-    """Return the tags by which clients select an instance."""
-    return listing.tags if listing.details else _tag_texts(listing.host.member.tags)
 
 
 def node_fields(host: CatalogNode, datacenter: str, meta_key: str = "Meta") -> Fields:
@@ -77,7 +103,7 @@ def catalog_fields(listing: Listing, datacenter: str) -> Fields:
     """Return an instance and its node in one flat object."""
     fields = node_fields(listing.host, datacenter, "NodeMeta")
     for key, value in service_fields(listing.instance, listing.host).items():
-        fields["ServiceName" if key == "Service" else f"Service{key}"] = value
+        fields[_FLAT_NAMES.get(key, f"Service{key}")] = value
     return fields
 
 
@@ -132,8 +158,4 @@ def _checks_of(instance: Instance) -> Sequence[InstanceCheck]:
 
 
 def _tags(instance: Instance, host: CatalogNode) -> Sequence[str]:
-    return instance.tags if instance.is_recorded else _tag_texts(host.member.tags)
-
-
-def _tag_texts(tags: Mapping[str, str]) -> list[str]:
-    return [f"{key}={value}" for key, value in ordinary_tags(tags).items()]
+    return instance.tags if instance.is_recorded else tag_texts(host.member.tags)

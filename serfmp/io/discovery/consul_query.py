@@ -11,9 +11,12 @@ from typing import Annotated, Final
 
 from serfmp.bound import Bound
 from serfmp.errors import UserError
-from serfmp.io.discovery.answers import NO_SNIFFING, QueryOptions, RequestError
+from serfmp.io.discovery.answers import NO_SNIFFING, QueryOptions, RequestError, to_json
 from serfmp.io.discovery.catalog import Catalog
+from serfmp.io.discovery.consul_objects import Fields, Shape
+from serfmp.io.discovery.listings import CatalogNode
 from serfmp.io.http_messages import HttpRequest, HttpResponse, Wait
+from serfmp.services.instances import ordinary_tags
 from serfmp.text.durations import parse_duration
 from serfmp.text.escaping import visible
 
@@ -47,9 +50,14 @@ class ConsulQuery:
         self._known_index = int(index) if request.may_wait else 0
         self._seconds = min(seconds, WAIT_LIMIT) if seconds > 0 else DEFAULT_WAIT
 
-    def answer(self, topic: str, index: int, build: Callable[[], HttpResponse]) -> HttpResponse | Wait:
-        """Wait for the topic if the client has this index. Otherwise return the response with Consul's headers."""
-        if index == self._known_index:
+    def answer(
+        self, topic: str, index: int, build: Callable[[], HttpResponse], waits_from: int | None = None
+    ) -> HttpResponse | Wait:
+        """Wait for the topic if the client has this index, or one from `waits_from` up to it.
+
+        Otherwise return the response with Consul's headers.
+        """
+        if (waits_from or index) <= self._known_index <= index:
             return Wait(topic, self._seconds)
         response = build()
         # The Go client fails without the last two.
@@ -60,3 +68,31 @@ class ConsulQuery:
             response.kind,
             tuple(dict.fromkeys([NO_SNIFFING, *response.headers, *added])),
         )
+
+
+class Selection:
+    """The options `node-meta` and `filter`, for objects of a shape. Raise `RequestError` if they are invalid."""
+
+    def __init__(self, options: QueryOptions, shape: Shape) -> None:
+        self.key = options.key("node-meta", "filter")
+        self.test: Callable[[Fields], bool] | None = None
+        self._meta = [text.partition(":") for text in options.texts("node-meta")]
+        if text := options.text("filter").strip():
+            from serfmp.io.discovery.consul_filter import parse_filter
+
+            self.test = parse_filter(text, shape)
+
+    def has_node(self, host: CatalogNode) -> bool:
+        """Return whether a member has the wanted meta."""
+        if not self._meta:
+            return True
+        tags = ordinary_tags(host.member.tags)
+        return all(tags.get(key) == value for key, _, value in self._meta)
+
+    def keep(self, objects: list[Fields]) -> list[Fields]:
+        """Return the objects that match the filter."""
+        return objects if self.test is None else list(filter(self.test, objects))
+
+    def encode(self, host: CatalogNode, objects: list[Fields]) -> bytes:
+        """Return the selected ones among objects about a member, as a part of a JSON array."""
+        return b",".join(map(to_json, self.keep(objects))) if self.has_node(host) else b""

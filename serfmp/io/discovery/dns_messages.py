@@ -24,7 +24,7 @@ PLAIN_SIZE: Final = 512
 """Bytes of a UDP answer that every client accepts."""
 NAME_SIZE: Final = 255
 
-A, SOA, PTR, TXT, AAAA, SRV, OPT, IXFR, AXFR = 1, 6, 12, 16, 28, 33, 41, 251, 252
+A, CNAME, SOA, PTR, TXT, AAAA, SRV, OPT, IXFR, AXFR, ANY = 1, 5, 6, 12, 16, 28, 33, 41, 251, 252, 255
 """Types of records and questions."""
 INTERNET, ANY_CLASS = 1, 255
 NOERROR, FORMERR, SERVFAIL, NXDOMAIN, NOTIMP, REFUSED, BADVERS = 0, 1, 2, 3, 4, 5, 16
@@ -141,10 +141,13 @@ def encode_pointer(position: int) -> bytes:
     return (_POINTER << 8 | position).to_bytes(2) if position < 0x4000 else b""
 
 
-def split_label(name: bytes) -> tuple[str, bytes]:
-    """Return the first label of a name, and the rest. Bytes outside ASCII give a text that no valid label equals."""
-    end = name[0] + 1
-    return name[1:end].decode("latin-1"), name[end:]
+def split_name(name: bytes) -> list[str]:
+    """Return the labels of a name, without the empty one at its end."""
+    labels, start = [], 0
+    while length := name[start]:
+        labels.append(name[start + 1 : start + 1 + length].decode(errors="surrogateescape"))
+        start += 1 + length
+    return labels
 
 
 def encode_record(name: bytes, kind: int, ttl: int, data: bytes) -> bytes:

@@ -1,11 +1,12 @@
 """Answers DNS questions about the services and nodes of the catalog.
 
-    NAME.service.DOMAIN, _NAME._tcp.service.DOMAIN     the passing instances
-    NAME.near.DOMAIN, _NAME._tcp.near.DOMAIN           the same by distance
-    LABEL.node.DOMAIN, and reverse names               members that are alive
+    [TAG.]NAME.service.DOMAIN, _NAME._TAG.service.DOMAIN     the usable instances; the tag `tcp` stands for all here
+    [TAG.]NAME.near.DOMAIN, _NAME._TAG.near.DOMAIN           the same by distance
+    NAME.node.DOMAIN, LABEL.node.DOMAIN, reverse names       members that are alive
+    HEX.addr.DOMAIN                                          an address that is the target of an SRV record
 
-The records of a service are kept encoded, by name and type, until the service changes. They refer to the asked name by
-a pointer, so an answer is the header, the question as it was sent, and as many of these records as fit.
+The name of the datacenter may precede the domain. The records of a service (`dns_records`) are kept, by name and type,
+until the service changes.
 
 An answer that is *cut*, because not all instances fit, always has the same ones. With a random subset, haproxy would
 replace servers at each query. dnsmasq and haproxy discard addresses that come with the flag TC, so cut addresses
@@ -14,11 +15,10 @@ lack it. RFC 2181, section 9, would require the flag, but some instances serve a
 
 from __future__ import annotations
 
+import re
 import struct
-from bisect import bisect_right
 from collections import Counter, defaultdict
 from collections.abc import Callable, Sequence
-from itertools import accumulate
 from operator import attrgetter
 from typing import Annotated, Final
 
@@ -26,7 +26,8 @@ from serfmp.bound import Bound
 from serfmp.io.discovery import dns_messages as dns
 from serfmp.io.discovery.catalog import Catalog
 from serfmp.io.discovery.dns_messages import ASKED_NAME, AUTHORITATIVE, ECHOED, HEADER, RESPONSE, DnsQuestion
-from serfmp.io.discovery.listings import CatalogNode, InstanceKey, Listing
+from serfmp.io.discovery.dns_records import ADDRESS_TYPES, RecordEncoder, RecordSet
+from serfmp.io.discovery.listings import InstanceKey, Listing
 from serfmp.services.answers import may_deny
 
 NETWORK_SIZE: Final[Annotated[int, Bound("the answer is cut", "serfmp.dns.truncated")]] = 1232
@@ -38,52 +39,20 @@ LOOPBACK_SIZE: Final[Annotated[int, Bound("the answer is cut", "serfmp.dns.trunc
 STREAM_SIZE: Final[Annotated[int, Bound("the answer is cut", "serfmp.dns.truncated")]] = 65535
 """Maximum bytes of a DNS answer over TCP."""
 
-_ADDRESS_TYPES: Final = {4: dns.A, 16: dns.AAAA}
-"""Types of records by the length of their address."""
-_SERVICE_TYPES: Final = {dns.A: "A", dns.AAAA: "AAAA", dns.SRV: "SRV"}
-_SRV: Final = struct.Struct(">HHH")
-"""Priority, weight and port."""
-_TARGET_OFFSET: Final = len(dns.encode_record(ASKED_NAME, dns.SRV, 0, b"")) + _SRV.size
-"""Position of the target's name in an SRV record. RFC 2782 forbids to compress it."""
+KEPT_LIMIT: Final[Annotated[int, Bound("all are dropped, and encoded again when they are asked for", memory="it")]] = (
+    4 * 1024 * 1024
+)
+"""Maximum bytes of the DNS records of services that are kept for further questions."""
+
+_SERVICE_TYPES: Final = {dns.A: "A", dns.AAAA: "AAAA", dns.SRV: "SRV", dns.ANY: "ANY"}
+_INNER_NAMES: Final = (["node"], ["addr"], ["service"], ["near"], ["_tcp"], ["_tcp", "service"], ["_tcp", "near"])
+"""Names without records. A resolver would conclude from NXDOMAIN that there is nothing below them (RFC 8020)."""
+_HEX_ADDRESS: Final = re.compile("[0-9a-f]{8}|[0-9a-f]{32}")
 _SOA_NUMBERS: Final = struct.Struct(">5I")
 """Serial, refresh, retry, expire, and the TTL of negative answers. Only the last one has a use without transfers."""
 _OPT: Final = {flag: dns.encode_opt(NETWORK_SIZE, flag) for flag in (0, dns.DNSSEC_OK)}
 _IPV4_REVERSE: Final = ["in-addr", "arpa"]
 _IPV6_REVERSE: Final = ["ip6", "arpa"]
-
-
-class RecordSet:
-    """The encoded answers to one question, and their additional records. `service` is empty for other names."""
-
-    __slots__ = ("_data", "_ends", "_rotates", "_turn", "count", "service", "size")
-
-    def __init__(
-        self, answers: Sequence[bytes], extras: Sequence[bytes] = (), *, rotates: bool = False, service: str = ""
-    ) -> None:
-        # Answers go first: a client can ask for a missing address, but not for a missing instance.
-        records = [*answers, *extras]
-        self._data = b"".join(records)
-        self._ends = list(accumulate(map(len, records), initial=0))
-        self._rotates = rotates
-        self._turn = -1
-        self.count = len(answers)
-        self.service = service
-        self.size = self._ends[self.count]
-        """Bytes of all answers, without additional records."""
-
-    def fit(self, room: int) -> tuple[int, int, bytes]:
-        """Return the numbers of answers and of additional records that fit into `room` bytes, and these bytes."""
-        fitting = bisect_right(self._ends, room) - 1
-        end = self._ends[fitting]
-        if self._rotates and fitting:
-            self._turn += 1
-            start = self._ends[self._turn % fitting]
-            return fitting, 0, self._data[start:end] + self._data[:start]
-        if fitting < self.count:
-            return fitting, 0, self._data[:end]
-        return self.count, fitting - self.count, self._data[:end]
-
-
 _NO_RECORDS: Final = RecordSet(())
 
 
@@ -113,10 +82,9 @@ class Zone:
         self._logged_cuts: defaultdict[str, set[int]] = defaultdict(set)
         """For services of the catalog: the types for which a cut answer has been logged."""
         self._domain = dns.encode_name(domain)
-        self._nodes, self._services, self._near = (
-            dns.encode_label(label) + self._domain for label in ("node", "service", "near")
-        )
-        self._tcp = {dns.encode_label("_tcp") + parent: parent for parent in (self._services, self._near)}
+        self._domain_labels = domain.count(".") + 1
+        self._encoder = RecordEncoder(self._domain, ttl)
+        self._kept_bytes = 0
         self._kept: dict[tuple[bytes, int], RecordSet] = {}
         """Records of services by name and type."""
         self._kept_keys: dict[tuple[str, bool], list[tuple[bytes, int]]] = {}
@@ -132,7 +100,7 @@ class Zone:
             self._counters["serfmp.dns.malformed"] += 1
             return b"" if error.code is None else dns.error_answer(query, error.code)
         records = self._kept.get((question.name, question.type))
-        if records is None or question.dns_class != dns.INTERNET or question.edns >> 16 & 0xFF:
+        if records is None or not records.count or question.dns_class != dns.INTERNET or question.edns >> 16 & 0xFF:
             code, records = self._look_up(question)
             if not records.count:
                 return self._empty_answer(question, code)
@@ -143,7 +111,7 @@ class Zone:
         flags = question.flags & ECHOED | RESPONSE | AUTHORITATIVE
         if count < records.count:
             self._counters["serfmp.dns.truncated"] += 1
-            wants_flag = question.type == dns.SRV and self._truncates and limit != STREAM_SIZE
+            wants_flag = records.is_srv and self._truncates and limit != STREAM_SIZE
             if wants_flag or not count or not records.service:
                 flags |= dns.TRUNCATED
             if records.service and question.type not in self._logged_cuts[records.service]:
@@ -218,91 +186,99 @@ class Zone:
 
     def _find(self, name: bytes, kind: int) -> RecordSet | None:
         """Return the records of a name in the domain, or None if it does not exist or they are not known."""
-        if name == self._domain:
-            return RecordSet([self._soa(name)]) if kind == dns.SOA else _NO_RECORDS
-        if name in {self._nodes, self._services, self._near, *self._tcp}:
+        labels = dns.split_name(name)[: -self._domain_labels]
+        if not labels:
+            return RecordSet([self._soa(name)]) if kind in {dns.SOA, dns.ANY} else _NO_RECORDS
+        if labels[-1] == self._catalog.datacenter:
+            labels.pop()
+        if not labels or labels in _INNER_NAMES:
             return _NO_RECORDS
-        label, parent = dns.split_label(name)
-        if parent == self._nodes:
-            host = self._catalog.by_label.get(label) or self._catalog.remembered_by_label.get(label)
-            return None if host is None else self._node_records(host, kind)
-        if parent in self._tcp and label.startswith("_"):
-            label, parent = label[1:], self._tcp[parent]
-        if parent not in {self._services, self._near} or label not in self._catalog.services:
-            return None
-        if not self._catalog.services[label].select(usable=True) and not self._catalog.may_deny(label):
-            return None
-        if kind not in _SERVICE_TYPES:
-            return _NO_RECORDS
-        records = self._kept.get((name, kind))
-        if records is None:
-            is_near = parent == self._near
-            records = self._service_records(name, label, kind, is_near=is_near)
-            if records.count:
-                self._kept[name, kind] = records
-                self._kept_keys.setdefault((label, is_near), []).append((name, kind))
-        return records
+        match labels:
+            case [*subject, "node"]:
+                return self._find_node(".".join(subject), kind)
+            case [digits, "addr"] if _HEX_ADDRESS.fullmatch(digits):
+                return RecordSet(self._address_records(bytes.fromhex(digits), kind))
+            case [*subject, "service" | "near" as group]:
+                return self._find_service(name, subject, kind, is_near=group == "near")
+            case _ if _is_rfc_2782(labels):  # Consul lets these names omit `service`
+                return self._find_service(name, labels, kind, is_near=False)
+        return None
 
     def _find_address(self, address: bytes, kind: int) -> RecordSet | None:
         hosts = self._catalog.by_address.get(address)
         if hosts is None:
             return None
-        names = sorted(map(self._name_of, hosts)) if kind == dns.PTR else []
+        names = sorted(map(self._encoder.name_of, hosts)) if kind in {dns.PTR, dns.ANY} else []
         return RecordSet([dns.encode_record(ASKED_NAME, dns.PTR, self._ttl, name) for name in names])
 
-    def _name_of(self, host: CatalogNode) -> bytes:
-        return dns.encode_label(host.label) + self._nodes
-
-    # --- records ------------------------------------------------------------------------------------------------------
-
-    def _node_records(self, host: CatalogNode, kind: int) -> RecordSet:
-        if kind == _ADDRESS_TYPES[len(host.address)]:
-            return RecordSet([dns.encode_record(ASKED_NAME, kind, self._ttl, host.address)])
+    def _find_node(self, name: str, kind: int) -> RecordSet | None:
+        catalog = self._catalog
+        host = catalog.by_label.get(name) or catalog.remembered_by_label.get(name) or catalog.find_node(name)
+        if host is None or not host.label:
+            return None
         if kind == dns.TXT and self._shows_tags:
             tags = {f"{key}={value}".encode(errors="surrogateescape") for key, value in host.member.tags.items()}
             return RecordSet(
                 [dns.encode_record(ASKED_NAME, kind, self._ttl, dns.encode_text(tag)) for tag in sorted(tags)]
             )
-        return _NO_RECORDS
+        return RecordSet(self._address_records(host.address, kind))
 
-    def _service_records(self, name: bytes, service: str, kind: int, *, is_near: bool) -> RecordSet:
-        passing = self._catalog.select(service, usable=True)
-        listings = self._catalog.nearest_first(passing) if is_near else sorted(passing, key=attrgetter("order"))
-        if kind == dns.SRV:
-            if is_near:
-                answers = [self._srv_record(one, min(rank, 0xFFFF)) for rank, one in enumerate(listings, 1)]
-            else:
-                answers = list(map(self._srv_record, listings))
-            return RecordSet(answers, self._target_records(name, answers, listings), service=service)
-        # Several agents can have one address, and a record must not be repeated.
-        chosen = [one for one in listings if _ADDRESS_TYPES[len(one.host.address)] == kind][: 1 if is_near else None]
-        tails = dict.fromkeys(map(self._address_tail, chosen))
-        return RecordSet([ASKED_NAME + tail for tail in tails], rotates=True, service=service)
+    def _address_records(self, address: bytes, kind: int) -> list[bytes]:
+        return [self._encoder.address_record(address)] if kind in {dns.ANY, ADDRESS_TYPES[len(address)]} else []
 
-    def _address_tail(self, listing: Listing) -> bytes:
-        """Return the record with the address of an instance, without the name at its beginning."""
-        address = listing.host.address
-        return dns.encode_record(b"", _ADDRESS_TYPES[len(address)], self._ttl, address)
+    # --- services -----------------------------------------------------------------------------------------------------
 
-    def _target_records(self, asked: bytes, answers: list[bytes], listings: list[Listing]) -> list[bytes]:
-        """Return the address of each SRV record's target. Its name points to that target, as far as pointers reach."""
-        tails = map(self._address_tail, listings)
-        starts = accumulate(map(len, answers), initial=dns.HEADER_SIZE + len(asked) + 4 + _TARGET_OFFSET)
-        return [
-            (dns.encode_pointer(start) or answer[_TARGET_OFFSET:]) + tail
-            for start, answer, tail in zip(starts, answers, tails, strict=False)
-        ]
+    def _find_service(self, name: bytes, labels: Sequence[str], kind: int, *, is_near: bool) -> RecordSet | None:
+        if (name, kind) in self._kept:
+            return self._kept[name, kind]
+        service, tag = self._split_subject(labels)
+        listings = self._catalog.select(service)
+        if tag:
+            listings = [one for one in listings if one.has_tags({tag})]
+        if not listings:
+            return None
+        usable = [one for one in listings if one.state.is_usable]
+        if not usable:
+            return _NO_RECORDS if self._catalog.may_deny(service) else None
+        if kind not in _SERVICE_TYPES:
+            return _NO_RECORDS
+        ordered = self._catalog.nearest_first(usable) if is_near else sorted(usable, key=attrgetter("order"))
+        # For ANY, one kind of records is enough (RFC 8482): the one for which such a name is meant.
+        if kind == dns.SRV or (kind == dns.ANY and _is_rfc_2782(labels)):
+            records = self._encoder.locations(service, ordered, name, is_near=is_near)
+        else:
+            records = self._encoder.addresses(service, ordered, kind, is_near=is_near)
+        self._keep((name, kind), records, is_near=is_near)
+        return records
 
-    def _srv_record(self, listing: Listing, priority: int = 1) -> bytes:
-        data = _SRV.pack(priority, 1, listing.port) + self._name_of(listing.host)
-        return dns.encode_record(ASKED_NAME, dns.SRV, self._ttl, data)
+    def _split_subject(self, labels: Sequence[str]) -> tuple[str, str]:
+        """Return the service and the tag that a name asks for. Both can have dots, and the longest service wins."""
+        if _is_rfc_2782(labels):
+            tag = labels[-1][1:]
+            return ".".join(labels[:-1])[1:], "" if tag == "tcp" else tag
+        for start in range(len(labels)):
+            if (service := ".".join(labels[start:])) in self._catalog.services:
+                return service, ".".join(labels[:start])
+        return "", ""
+
+    def _keep(self, key: tuple[bytes, int], records: RecordSet, *, is_near: bool) -> None:
+        if self._kept_bytes + records.memory > KEPT_LIMIT:
+            self._kept.clear()
+            self._kept_keys.clear()
+            self._kept_bytes = 0
+        self._kept[key] = records
+        self._kept_keys.setdefault((records.service, is_near), []).append(key)
+        self._kept_bytes += records.memory
 
     def _on_listing(self, key: InstanceKey, _listing: Listing | None) -> None:
         service, _, _ = key
         if service not in self._catalog.services:
             self._logged_cuts.pop(service, None)
-        self._drop(service, is_near=False)
-        self._drop(service, is_near=True)
+        # A new service `a.b` takes its name from the instances of `b` with the tag `a`.
+        while service:
+            self._drop(service, is_near=False)
+            self._drop(service, is_near=True)
+            service = service.partition(".")[2]
 
     def _on_round_trips(self) -> None:
         for service in [service for service, is_near in self._kept_keys if is_near]:
@@ -310,15 +286,17 @@ class Zone:
 
     def _drop(self, service: str, *, is_near: bool) -> None:
         for key in self._kept_keys.pop((service, is_near), ()):
-            del self._kept[key]
+            self._kept_bytes -= self._kept.pop(key).memory
+
+
+def _is_rfc_2782(labels: Sequence[str]) -> bool:
+    """Return whether labels have the form `_NAME._TAG`."""
+    return len(labels) > 1 and labels[0].startswith("_") and labels[-1].startswith("_") and labels[-1] != "_"
 
 
 def _read_reverse_name(name: bytes) -> bytes:
     """Return the address that a reverse name stands for, or nothing for any other name."""
-    labels = []
-    while name[0]:
-        label, name = dns.split_label(name)
-        labels.append(label)
+    labels = dns.split_name(name)
     digits, suffix = labels[-3::-1], labels[-2:]
     try:
         if suffix == _IPV4_REVERSE and len(digits) == 4:

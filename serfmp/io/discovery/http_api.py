@@ -16,12 +16,14 @@ from typing import Annotated, Final, TypeAlias
 from urllib.parse import unquote
 
 from serfmp.bound import Bound
-from serfmp.io.discovery.answers import NO_SNIFFING, RequestError
+from serfmp.io.discovery.answers import NO_SNIFFING, RequestError, split_query
 from serfmp.io.discovery.bodies import BodyCache
 from serfmp.io.discovery.catalog import Catalog
 from serfmp.io.discovery.cause_route import CauseRoute
 from serfmp.io.discovery.consul import ConsulRoutes
+from serfmp.io.discovery.consul_agent import ConsulAgentRoutes
 from serfmp.io.discovery.consul_kv import KeyValueRoute
+from serfmp.io.discovery.consul_refusals import find_refusal
 from serfmp.io.discovery.outage_watch import OutageWatch
 from serfmp.io.discovery.page_files import PageFiles
 from serfmp.io.discovery.page_routes import PageRoutes
@@ -54,8 +56,13 @@ KEEP_ALIVE_PERIOD: Final = 15.0
 Route: TypeAlias = Callable[[HttpRequest, str], HttpResponse | Wait | HttpStream]
 
 _OUTAGES: Final = "outages"
-_CHALLENGE: Final = ("WWW-Authenticate", "Bearer")
-_RETRY_SOON: Final = ("Retry-After", "1")
+_ADVICE: Final = {
+    202: [("Retry-After", "1")],
+    401: [("WWW-Authenticate", "Bearer")],
+    405: [("Allow", "GET, HEAD")],
+    503: [("Retry-After", "1")],
+}
+"""Further headers by the status of an error."""
 
 
 class HttpApi:
@@ -72,7 +79,7 @@ class HttpApi:
         self._child = child
         self._files = PageFiles(needs_token=bool(child.config.rpc_auth))
         self._checks_host = listener.family in {socket.AF_INET, socket.AF_INET6}
-        limits = HttpLimits(CLIENT_LIMIT, FIRST_BYTES_TIME, IDLE_TIME)
+        limits = HttpLimits(CLIENT_LIMIT, FIRST_BYTES_TIME, IDLE_TIME, takes_any_method=True)
         self._server = server = HttpServer(
             child.loop, listener, self._handle, limits, child.metrics.counters, "serfmp.api"
         )
@@ -81,7 +88,8 @@ class HttpApi:
         self.timeline = Timeline(time.time)
         self._outages = OutageWatch(catalog)
         self._own = own = OwnRoutes(catalog, bodies, self.timeline, is_orchestrated=is_orchestrated)
-        consul = ConsulRoutes(catalog, bodies, server.wake)
+        consul = ConsulRoutes(child.loop, catalog, bodies, server.wake)
+        agent = ConsulAgentRoutes(catalog, bodies)
         self.page = page = PageRoutes(child, detector, catalog, values, server.wake)
         self.values = KeyValueRoute(catalog, bodies, server.wake)
         self._routes: dict[str, Route] = {
@@ -98,12 +106,20 @@ class HttpApi:
             "/values": page.values if is_orchestrated else _refuse_values,
             "/rollouts": page.rollouts if is_orchestrated else _refuse_rollouts,
             "/rollouts/": page.rollouts if is_orchestrated else _refuse_rollouts,
-            "/v1/agent/self": consul.agent,
+            "/v1/agent/self": agent.describe,
+            "/v1/agent/members": agent.members,
+            "/v1/status/leader": agent.leader,
+            "/v1/status/peers": agent.peers,
+            "/v1/catalog/datacenters": agent.datacenters,
+            "/v1/catalog/node/": consul.node,
+            "/v1/catalog/node-services/": consul.node_services,
             "/v1/catalog/nodes": consul.nodes,
             "/v1/catalog/services": consul.services,
             "/v1/catalog/service/": consul.instances,
             "/v1/health/service/": consul.health,
-            "/v1/health/state/": consul.checks,
+            "/v1/health/checks/": consul.service_checks,
+            "/v1/health/node/": consul.node_checks,
+            "/v1/health/state/": consul.states,
             "/v1/kv/": self.values.get if is_orchestrated else _refuse_values,
         }
         """A path that ends with a slash is a prefix, and its route gets the rest."""
@@ -128,17 +144,21 @@ class HttpApi:
 
     def _handle(self, request: HttpRequest) -> HttpResponse | Wait | HttpStream:
         try:
+            refusal = find_refusal(request)
+            if not request.is_read:
+                raise RequestError(405, refusal or "Only GET and HEAD are served here.")
             file = self._files.get(request.path)
             self._check_access(request, is_public=file is not None)
             if file is not None:
                 return file
+            if refusal:
+                raise RequestError(400, refusal)
             route, rest = self._find_route(request.path)
             return route(request, rest)
         except RequestError as error:
             if error.status in {401, 403}:
                 self._child.metrics.counters["serfmp.api.denied"] += 1
-            advice = {202: [_RETRY_SOON], 401: [_CHALLENGE], 503: [_RETRY_SOON]}.get(error.status, [])
-            return text_response(error.status, str(error), NO_SNIFFING, *advice)
+            return text_response(error.status, str(error), NO_SNIFFING, *_ADVICE.get(error.status, ()))
         except Exception as error:  # noqa: BLE001  no request may end the process, which also answers DNS
             self._child.log_exception()
             return text_response(500, f"Internal error: {type(error).__name__}; see the agent's log.")
@@ -161,6 +181,8 @@ class HttpApi:
 
             scheme, _, bearer = request.headers.get("authorization", "").partition(" ")
             given = [request.headers.get("x-consul-token", ""), bearer.strip() if scheme.lower() == "bearer" else ""]
+            if request.path.startswith("/v1/"):  # older clients of Consul have no other way
+                given += [value for name, value in split_query(request.query) if name == "token"][:1]
             if not any(given):
                 raise RequestError(401, "Send the agent's rpc_auth as 'Authorization: Bearer TOKEN' or X-Consul-Token.")
             expected = token.encode(errors="surrogateescape")

@@ -6,6 +6,7 @@ So a `Listing` keeps them encoded, and has as fields only what DNS and the choic
 
 from __future__ import annotations
 
+from collections.abc import Mapping, Sequence
 from typing import Final, TypeAlias
 
 from msgspec import Struct, field, msgpack
@@ -13,7 +14,7 @@ from msgspec import Struct, field, msgpack
 from serfmp.model.members import Member
 from serfmp.model.outlook import Remembered
 from serfmp.services.answers import stands_in
-from serfmp.services.instances import Instance, ServiceState
+from serfmp.services.instances import Instance, ServiceState, ordinary_tags
 from serfmp.services.records import InstanceCheck
 from serfmp.wire.address import to_text
 
@@ -24,8 +25,8 @@ InstanceKey: TypeAlias = tuple[str, str, str]
 class _Details(Struct, array_like=True, gc=False):
     tags: tuple[str, ...]
     name: str
-    meta: dict[str, str]
     weights: tuple[int, int]
+    meta: dict[str, str]
     checks: tuple[InstanceCheck, ...]
     tagged_addresses: dict[str, tuple[str, int]]
 
@@ -35,6 +36,7 @@ class _Heading(Struct, array_like=True, gc=False):
 
     tags: tuple[str, ...]
     name: str
+    weights: tuple[int, int]
 
 
 _DETAILS: Final = msgpack.Decoder(_Details)
@@ -87,9 +89,15 @@ class Listing(Struct, eq=False, gc=False):
         return self.key[1]
 
     @property
-    def tags(self) -> tuple[str, ...]:
-        """The tags of the instance itself."""
-        return _HEADING.decode(self.details).tags if self.details else ()
+    def tags(self) -> Sequence[str]:
+        """The tags by which clients select it. An instance that is only a tag has those of its node."""
+        return _HEADING.decode(self.details).tags if self.details else tag_texts(self.host.member.tags)
+
+    @property
+    def weight(self) -> int:
+        """Its weight in its present state."""
+        passing, warning = _HEADING.decode(self.details).weights if self.details else (1, 1)
+        return warning if self.state is ServiceState.WARNING else passing
 
     @property
     def name(self) -> str:
@@ -120,6 +128,12 @@ class Listing(Struct, eq=False, gc=False):
             tagged_addresses=details.tagged_addresses,
             is_recorded=True,
         )
+
+    def has_tags(self, wanted: set[str]) -> bool:
+        """Return whether it has all these tags. Its own match in any case, as in Consul; its node's only as written."""
+        if not self.details:
+            return wanted <= set(self.tags)
+        return {tag.lower() for tag in wanted} <= {tag.lower() for tag in self.tags}
 
 
 class ListedService(Struct, eq=False):
@@ -159,12 +173,17 @@ class ListedService(Struct, eq=False):
         return old if stands_in(old.remembered, old.instance, has_passing=bool(self.usable)) else known
 
 
+def tag_texts(tags: Mapping[str, str]) -> list[str]:
+    """Return the ordinary tags of a member as `key=value`."""
+    return [f"{key}={value}" for key, value in ordinary_tags(tags).items()]
+
+
 def encode_details(instance: Instance) -> bytes:
     """Return the `details` for the listing of an instance."""
     if not instance.is_recorded:
         return b""
     details = _Details(
-        instance.tags, instance.name, instance.meta, instance.weights, instance.checks, instance.tagged_addresses
+        instance.tags, instance.name, instance.weights, instance.meta, instance.checks, instance.tagged_addresses
     )
     # The encoder's own result keeps the spare room of its buffer.
     return bytes(memoryview(msgpack.encode(details)))

@@ -195,7 +195,8 @@ class PageRoutes:
         def receive(checks: list[CheckStatus] | None, error: str) -> None:
             deliver({"error": error, "checks": [structs.asdict(check) for check in checks or ()]}, LOCAL_PERIOD)
 
-        if any(service.checks for service in self._child.config.services):
+        config = self._child.config
+        if config.registration or any(service.checks for service in config.services):
             self._child.request(CHECKS_PROCESS, ShowChecks(), receive, CHECKS_TIMEOUT)
         else:
             receive([], "")

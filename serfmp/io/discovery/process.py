@@ -43,7 +43,7 @@ class Discovery:
     def __init__(self, child: Child) -> None:
         self._child = child
         self._log = LimitedLog(lambda level, text: child.log(level, "agent.discovery", text), child.loop.clock)
-        self._catalog = Catalog(child.config.node, time.time)
+        self._catalog = Catalog(child.config.node, time.time, child.config.datacenter)
         self._replica = Replica()
         self._replica.on_change.append(self._on_member)
         self._replica.on_table.append(self._start)

@@ -7,7 +7,7 @@ flags: RE2 expressions that match the whole value.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from functools import cache, partial
 from io import BytesIO
 from typing import Annotated, Final
@@ -216,7 +216,11 @@ def _instance_fields(listing: Listing) -> dict[str, object]:
     instance = listing.instance
     fields = {name: getattr(instance, name) for name in ("service", "node", "address", "port", "state")}
     if instance.is_recorded:
-        fields |= {"id": instance.id, "name": instance.name, "tags": instance.tags, "meta": instance.meta}
+        fields |= {name: getattr(instance, name) for name in ("id", "name", "tags", "meta")}
+        fields["weights"] = {"passing": instance.weights[0], "warning": instance.weights[1]}
+        fields["checks"] = [
+            {"id": one.id, "name": one.name, "state": one.verdict, "notes": one.notes} for one in instance.checks
+        ]
     return fields
 
 
@@ -226,10 +230,20 @@ def _instance_json(listing: Listing) -> bytes:
 
 def _target_json(listing: Listing) -> bytes:
     instance = listing.instance
-    tags = ordinary_tags(listing.host.member.tags)
-    labels = {f"__meta_serf_tag_{re.sub('[^A-Za-z0-9_]', '_', key)}": value for key, value in tags.items()}
+    if not instance.port:
+        return b""  # there is nothing to scrape
+    labels = _labels("__meta_serf_tag_", ordinary_tags(listing.host.member.tags))
     labels |= {f"__meta_serf_{field}": getattr(instance, field) for field in ("service", "node", "address", "state")}
+    labels["__meta_serf_service_id"] = instance.id
+    if instance.tags:
+        # With commas at the ends, `.*,TAG,.*` matches a tag at any place.
+        labels["__meta_serf_service_tags"] = f",{','.join(instance.tags)},"
+    labels |= _labels("__meta_serf_service_meta_", instance.meta)
     return to_json({"targets": [join_host_port(instance.address, instance.port)], "labels": labels})
+
+
+def _labels(prefix: str, values: Mapping[str, str]) -> dict[str, str]:
+    return {prefix + re.sub("[^A-Za-z0-9_]", "_", key): value for key, value in values.items()}
 
 
 def _event(kind: bytes, data: bytes) -> bytes:

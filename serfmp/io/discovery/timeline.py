@@ -33,6 +33,7 @@ class TimelineEntry(Struct, frozen=True, gc=False):
     node: str = ""
     name: str = ""
     state: str = ""
+    id: str = ""
 
 
 class Timeline:
@@ -54,16 +55,16 @@ class Timeline:
         self._add(self._events, TimelineEntry(self._clock(), "event", name=name))
 
     def add_change(self, old: Member | None, new: Member) -> None:
-        """Note the new status of a member or, if it stays alive, the new states of its services."""
+        """Note the new status of a member or, if it stays alive, the new states of its instances."""
         if old is None or old.status is not new.status:
             # A member that is first heard of as failed or left has done that at an unknown time.
             if new.status in _KINDS and (old is not None or new.status is MemberStatus.ALIVE):
                 self._add(self._changes, TimelineEntry(self._clock(), _KINDS[new.status], new.name))
         elif new.status is MemberStatus.ALIVE:
             before, after = _service_states(old), _service_states(new)
-            for service, state in sorted((dict.fromkeys(before, "removed") | after).items()):
-                if state != before.get(service):
-                    self._add(self._changes, TimelineEntry(self._clock(), "service", new.name, service, state))
+            for (service, id), state in sorted((dict.fromkeys(before, "removed") | after).items()):
+                if state != before.get((service, id)):
+                    self._add(self._changes, TimelineEntry(self._clock(), "service", new.name, service, state, id))
 
     def expire(self) -> None:
         """Drop the entries that are older than `AGE_LIMIT`."""
@@ -81,5 +82,6 @@ class Timeline:
             callback(entry)
 
 
-def _service_states(member: Member) -> dict[str, str]:
-    return {one.service: one.state.value for one in read_instances(member.name, "", member.status.label, member.tags)}
+def _service_states(member: Member) -> dict[tuple[str, str], str]:
+    instances = read_instances(member.name, "", member.status.label, member.tags, member.record)
+    return {(one.service, one.id): one.state.value for one in instances}

@@ -12,17 +12,24 @@ export function compare(a, b) {
   return a < b ? -1 : Number(a > b);
 }
 
+/** Return the ID of an instance, or of a check's instance. It is unique on its node. */
+export const idOf = ({ id, service }) => id || service;
+
+/** Return a text that no other instance has. Services and IDs have no spaces. */
+export const keyOf = (instance) => `${instance.service} ${idOf(instance)} ${instance.node}`;
+
 /** Return the tags of a member as pairs, without those that announce services. */
 export function ordinaryTags(member) {
-  const tags = Object.entries(member.tags).filter(([key]) => !member.instances.has(/^svc\.(.*)/.exec(key)?.[1]));
+  const announcing = new Set(["svc-record", ...[...member.instances.values()].map(({ service }) => `svc.${service}`)]);
+  const tags = Object.entries(member.tags).filter(([key]) => !announcing.has(key));
   return tags.sort(([a], [b]) => compare(a, b));
 }
 
-/** Return a map from each value of `keyOf` to the items that have it. */
-export function groupBy(items, keyOf) {
+/** Return a map from each value of `groupOf` to the items that have it. */
+export function groupBy(items, groupOf) {
   const groups = new Map();
   for (const item of items) {
-    const key = keyOf(item);
+    const key = groupOf(item);
     if (groups.has(key)) groups.get(key).push(item);
     else groups.set(key, [item]);
   }
@@ -33,7 +40,7 @@ export class Cluster {
   /** Name of the agent's node; undefined before the first snapshot. */
   node;
   hasOrchestration = false;
-  /** Members by name. Each has `instances`, a map from the name of a service, and a cache `derived`. */
+  /** Members by name. Each has `instances`, a map from `keyOf`, and a cache `derived`. */
   members = new Map();
   /** The services without a passing instance. Each has `left`: its former members, if it has no instance at all. */
   outages = [];
@@ -84,10 +91,10 @@ export class Cluster {
         this.#sorted = undefined;
         break;
       case "service":
-        this.#change(data.node).instances.set(data.service, data);
+        this.#change(data.node).instances.set(keyOf(data), data);
         break;
       case "service-removed":
-        if (this.members.has(data.node)) this.#change(data.node).instances.delete(data.service);
+        if (this.members.has(data.node)) this.#change(data.node).instances.delete(keyOf(data));
         break;
       case "doubt":
         Object.assign(this, { doubt: data.doubt, kept: data.kept });

@@ -1,21 +1,21 @@
 // The table of members, and the view of one member.
 
-import { natural, ordinaryTags } from "./cluster.js";
+import { groupBy, keyOf, natural, ordinaryTags } from "./cluster.js";
 import { html } from "./dom.js";
 import { href } from "./route.js";
-import { causeColumns, INSTANCE, localChecks } from "./services.js";
+import { causeColumns, INSTANCE, idColumns, labelColumns, localChecks } from "./services.js";
 import { pagedTable, table } from "./table.js";
 import { recentTable } from "./timeline.js";
 import * as ui from "./widgets.js";
 
 function tagChips(member) {
-  const chip = (text) => html("span", { class: "tag" }, text);
-  return ui.chips(ordinaryTags(member).map(([key, value]) => chip(`${key}=${value}`)));
+  return ui.tags(ordinaryTags(member).map(([key, value]) => `${key}=${value}`));
 }
 
 function serviceChips(member) {
-  const chip = ({ service, state }) => ui.state(state, `${service} ${state}`);
-  return ui.chips([...member.instances.values()].map(chip));
+  const groups = groupBy(member.instances.values(), ({ service, state }) => `${service} ${state}`);
+  const chip = ([text, those]) => ui.state(those[0].state, those.length > 1 ? `${those.length} × ${text}` : text);
+  return ui.chips([...groups].map(chip));
 }
 
 function searchText(member) {
@@ -26,7 +26,7 @@ function searchText(member) {
 function describe(member) {
   let text = `${member.name} ${member.addr} ${member.status}`;
   for (const key in member.tags) text += ` ${key}=${member.tags[key]}`;
-  for (const instance of member.instances.values()) text += ` ${instance.state}`;
+  for (const instance of member.instances.values()) text += ` ${instance.service} ${instance.state}`;
   return text.toLowerCase();
 }
 
@@ -114,20 +114,17 @@ export function memberView({ cluster, agent, route }) {
   const why = agent.poll(`why?${new URLSearchParams({ node: name })}`);
   const columns = [
     INSTANCE.service,
+    ...idColumns(instances),
     INSTANCE.state,
     INSTANCE.address,
+    ...labelColumns(instances),
     ...causeColumns(agent, instances, { node: name }),
   ];
   return [
     html("h1", {}, name, " ", ui.state(member.status)),
     ui.card(null, null, ui.body(facts)),
     ui.card(`What ${cluster.node} has observed`, null, ui.answer(why, explanation)),
-    instances.length > 0 &&
-      ui.card(
-        "Services",
-        null,
-        table(columns, instances, (instance) => instance.service),
-      ),
+    instances.length > 0 && ui.card("Services", null, table(columns, instances, keyOf)),
     isLocal && instances.length > 0 && localChecks(cluster, agent),
     recent.length > 0 && ui.card("Recent changes", null, recentTable(recent)),
   ];

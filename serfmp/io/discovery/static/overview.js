@@ -1,11 +1,11 @@
 // The first view: a verdict, and then what is wrong.
 
-import { groupBy } from "./cluster.js";
+import { groupBy, keyOf } from "./cluster.js";
 import { html } from "./dom.js";
 import { MEMBER } from "./members.js";
 import { rolloutTable } from "./rollouts.js";
 import { href } from "./route.js";
-import { causeColumns, departedCard, INSTANCE } from "./services.js";
+import { causeColumns, departedCard, INSTANCE, idColumns } from "./services.js";
 import { table } from "./table.js";
 import { recentTable } from "./timeline.js";
 import * as ui from "./widgets.js";
@@ -66,6 +66,7 @@ export function overviewView({ cluster, agent }) {
     [pick(rollouts, "running"), "rollout", "is running", "are running"],
     [pick(rollouts, "paused"), "rollout", "is paused", "are paused"],
     [pick(instances, "draining"), "service instance", "is draining", "are draining"],
+    [warned, "service instance", "has a warning", "have a warning"],
   );
   const lost = cluster.outages.map(({ service }) => service);
   const outage = lost.length > 0 && `${ui.listed(lost)} ${lost.length === 1 ? "has" : "have"} no passing instance`;
@@ -84,19 +85,23 @@ export function overviewView({ cluster, agent }) {
   else if (cluster.doubt)
     banner = verdict(cluster.kept.length ? "bad" : "warn", unsure, others || "See serfmp doctor.");
   else if (wrong.length) banner = verdict("bad", wrong.join(", "), going.join(", ") || `As ${cluster.node} sees it.`);
-  else if (going.length) banner = verdict("busy", going.join(", "), "Nothing has failed.");
+  else if (going.length) banner = verdict(warned.length ? "warn" : "busy", going.join(", "), "Nothing has failed.");
   else if (poll && (!poll.data || poll.error))
     banner = verdict("idle", "Nothing has failed", "Rollouts are not known yet.");
 
   const memberTable = (rows) => table(Object.values(MEMBER), rows, (member) => member.name);
-  const instanceTable = (rows) =>
-    table([...Object.values(INSTANCE), ...causeColumns(agent, rows)], rows, (one) => `${one.service} ${one.node}`);
+  const instanceTable = (rows) => {
+    const { service, ...others } = INSTANCE;
+    return table([service, ...idColumns(rows), ...Object.values(others), ...causeColumns(agent, rows)], rows, keyOf);
+  };
+  const warned = pick(instances, "warning");
   const down = pick(instances, "failing", "unreachable", "draining");
   const advice = ["Add a member with ", ui.code("serfmp join ADDRESS"), "."];
   return [
     banner,
     problemCard("Failed members", failed, href("members", { state: "failed" }), memberTable),
     problemCard("Instances out of service", down, href("services", { sort: "state" }), instanceTable),
+    problemCard("Instances with a warning", warned, href("services", { sort: "state" }), instanceTable),
     departedCard(cluster.outages),
     problemCard("Rollouts", [...open, ...ended], href("rollouts"), rolloutTable),
     html(

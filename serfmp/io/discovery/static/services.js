@@ -1,12 +1,31 @@
 // The list of services, the instances of one, why instances are down, and the results of the local checks.
 
-import { groupBy, natural } from "./cluster.js";
+import { groupBy, idOf, keyOf, natural } from "./cluster.js";
 import { html } from "./dom.js";
 import { href } from "./route.js";
 import { pagedTable, table } from "./table.js";
 import * as ui from "./widgets.js";
 
-const hostAndPort = ({ address, port }) => `${address.includes(":") ? `[${address}]` : address}:${port}`;
+function hostAndPort({ address, port }) {
+  if (!port) return address;
+  return `${address.includes(":") ? `[${address}]` : address}:${port}`;
+}
+
+/** Return the tags of an instance, and its meta as `key=value`. */
+function labelsOf({ tags = [], meta = {} }) {
+  return [...tags, ...Object.entries(meta).map(([key, value]) => `${key}=${value}`)];
+}
+
+/** Return the column with the IDs, or none if each is the name of its service. */
+export function idColumns(rows) {
+  return rows.some((row) => idOf(row) !== row.service) ? [{ title: "ID", cell: (row) => ui.tags([idOf(row)]) }] : [];
+}
+
+/** Return the column with tags and meta, or none if no instance has any. */
+export function labelColumns(instances) {
+  const column = { title: "Tags and meta", cell: (instance) => ui.tags(labelsOf(instance)) };
+  return instances.some((instance) => labelsOf(instance).length) ? [column] : [];
+}
 
 export const INSTANCE = {
   service: { title: "Service", cell: (instance) => ui.serviceLink(instance.service) },
@@ -17,6 +36,12 @@ export const INSTANCE = {
 
 const hasCause = ({ state }) => state === "failing" || state === "draining";
 
+/** Return the checks that are not passing, as the record of the instance has them. */
+function recordedCauses({ checks = [] }) {
+  const line = ({ name, state, notes }) => html("div", {}, ui.code(name), ` ${state}`, notes && `: ${notes}`);
+  return checks.filter(({ state }) => state !== "passing").map(line);
+}
+
 /** Return the column that says why instances are down, or none if all pass. `filter` has the options of `/causes`. */
 export function causeColumns(agent, instances, filter = {}) {
   if (instances.every(({ state }) => state === "passing")) return [];
@@ -26,13 +51,17 @@ export function causeColumns(agent, instances, filter = {}) {
     html("div", {}, ui.code(check), " ", text, output.trim() && html("pre", {}, output.trimEnd()));
   const cell = (instance) => {
     if (instance.state === "unreachable") return unknown("its node has failed");
-    if (!hasCause(instance)) return null;
+    const recorded = recordedCauses(instance);
+    if (!hasCause(instance)) return recorded;
     const causes = !poll.error && poll.data?.nodes.find(({ node }) => node === instance.node);
     const problem = poll.error || poll.data?.error;
-    if (!causes) return problem ? unknown(problem) : ui.faint("Asking its node…");
-    const checks = causes.checks.filter(({ service }) => service === instance.service);
-    if (!causes.drain && !causes.error && !checks.length) return unknown("its node reports no failing check or drain");
-    return [causes.drain && html("div", {}, causes.drain), checks.map(result), causes.error && unknown(causes.error)];
+    if (!causes) return [recorded, problem ? unknown(problem) : ui.faint("Asking its node…")];
+    const checks = causes.checks.filter((check) => idOf(check) === idOf(instance));
+    if (!causes.drain && !causes.error && !checks.length && !recorded.length)
+      return unknown("its node reports no failing check or drain");
+    // The results from its node say more than the states in its record.
+    const lines = checks.length ? checks.map(result) : recorded;
+    return [causes.drain && html("div", {}, causes.drain), lines, causes.error && unknown(causes.error)];
   };
   return [{ title: "Cause", class: "wide", cell }];
 }
@@ -59,7 +88,6 @@ export function localChecks(cluster, agent, service) {
   ];
   const output = ({ error, output: text }) => html("pre", {}, [error, text.trimEnd()].filter(Boolean).join("\n"));
   const columns = [
-    INSTANCE.service,
     { title: "Result", cell: result },
     { title: "Check", cell: (check) => ui.code(check.check) },
     { title: "Last run", class: "narrow", cell: ({ at, seconds }) => at > 0 && [ui.time(at), " ", took(seconds)] },
@@ -72,7 +100,8 @@ export function localChecks(cluster, agent, service) {
   const show = ({ error, checks }) => {
     const rows = checks.filter((check) => check.check && (!service || check.service === service));
     if (error) return ui.body(ui.paragraph(error));
-    if (rows.length) return table(columns, rows, (check) => `${check.service} ${check.check}`);
+    const all = [INSTANCE.service, ...idColumns(rows), ...columns];
+    if (rows.length) return table(all, rows, (check) => `${idOf(check)} ${check.check}`);
     return ui.empty("No check runs here", "Give a service the key ", ui.code("check"), " in the configuration.");
   };
   return ui.card(`Checks on ${cluster.node}`, null, ui.answer(agent.poll("checks"), show));
@@ -121,7 +150,7 @@ export function servicesView({ cluster, agent, route }) {
 }
 
 export function serviceView({ cluster, agent, route }) {
-  const name = route.get("name");
+  const name = route.get("name").toLowerCase();
   const instances = cluster.instances().filter((instance) => instance.service === name);
   const title = html("h1", {}, name || "Service");
   if (!instances.length) {
@@ -130,13 +159,20 @@ export function serviceView({ cluster, agent, route }) {
     return [title, departedCard(cluster.outages.filter(({ service }) => service === name)) || none];
   }
   const node = { ...INSTANCE.node, sort: "node", key: (instance) => cluster.members.get(instance.node).order };
-  const rows = route.filter(instances, (instance) => `${instance.node} ${instance.state} ${hostAndPort(instance)}`);
-  const columns = [node, INSTANCE.state, INSTANCE.address, ...causeColumns(agent, instances, { service: name })];
-  const listed = pagedTable(route, columns, rows, (row) => row.node, "state");
+  const text = (one) => [one.node, one.id, one.state, hostAndPort(one), ...labelsOf(one)].join(" ");
+  const columns = [
+    node,
+    ...idColumns(instances),
+    INSTANCE.state,
+    INSTANCE.address,
+    ...labelColumns(instances),
+    ...causeColumns(agent, instances, { service: name }),
+  ];
+  const listed = pagedTable(route, columns, route.filter(instances, text), keyOf, "state");
   return [
     title,
-    ui.controls(ui.search(route, "node, state or address")),
+    ui.controls(ui.search(route, "node, ID, state, address or tag")),
     ui.card("Instances", ui.tally(countStates(instances)), listed),
-    cluster.members.get(cluster.node)?.instances.has(name) && localChecks(cluster, agent, name),
+    instances.some((instance) => instance.node === cluster.node) && localChecks(cluster, agent, name),
   ];
 }

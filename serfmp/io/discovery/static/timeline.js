@@ -13,9 +13,10 @@ const WORDS = new Map([
 ]);
 const word = ({ kind, state }) => state || (WORDS.get(kind) ?? kind);
 
-function subject({ kind, node, name }) {
+function subject({ kind, node, name, id }) {
   if (kind === "event") return ["User event ", ui.code(name)];
-  if (kind === "service") return ["Service ", ui.serviceLink(name), " on ", ui.memberLink(node)];
+  const instance = id && id !== name && [" ", ui.code(id)];
+  if (kind === "service") return ["Service ", ui.serviceLink(name), instance, " on ", ui.memberLink(node)];
   return ["Member ", ui.memberLink(node)];
 }
 
@@ -41,7 +42,7 @@ export function timelineView({ cluster, route }) {
   }
   const kind = route.get("kind");
   const entries = cluster.timeline.filter((entry) => !kind || entry.kind === kind).reverse();
-  const rows = route.filter(entries, (entry) => `${entry.node} ${entry.name} ${word(entry)}`);
+  const rows = route.filter(entries, (entry) => `${entry.node} ${entry.name} ${entry.id} ${word(entry)}`);
   return [
     title,
     ui.controls(

@@ -6,7 +6,7 @@ import { href } from "./route.js";
 /** States by their tone, the worst first. */
 const TONES = {
   bad: ["failed", "failing", "unreachable", "unhealthy", "interrupted", "stopped", "lost"],
-  warn: ["unknown", "draining", "leaving", "ended", "paused"],
+  warn: ["unknown", "draining", "warning", "leaving", "ended", "paused"],
   busy: ["running", "checking", "starting", "connecting", "event"],
   good: ["alive", "passing", "ok", "joined", "live"],
   idle: ["waiting", "skipped", "left", "removed", "locked"],
@@ -69,6 +69,8 @@ export function state(name, label = name) {
 export function chips(children) {
   return children.length > 0 && html("div", { class: "chips" }, children);
 }
+
+export const tags = (texts) => chips(texts.map((text) => html("span", { class: "tag" }, text)));
 
 /** Return "2 failing", "3 passing" and so on for pairs of a state and a number. */
 export function tally(pairs) {
