@@ -33,7 +33,7 @@ COMMANDS: Final = {
     "render": "Write configuration files from members, services and values",
     "rollout": "Run a handler on the nodes, a few at a time",
     "rtt": "Estimate the round-trip time between two nodes",
-    "services": "List the instances of services with their health",
+    "services": "List the instances of services with their health, and register them",
     "tags": "Change the tags of the agent's node",
     "top": "Show a live view of an agent",
     "undrain": "End the drain of the agent's node",

@@ -81,7 +81,7 @@ class Command(click.Command):
     @property
     def flags(self) -> dict[str, click.Option]:
         """The flags by their names without a dash, in the order of the help."""
-        return _flags_of(self)
+        return flags_of(self)
 
     def split(self, args: Sequence[str]) -> Line:
         """Sort the arguments of this command into flags and words."""
@@ -197,7 +197,7 @@ class Group(Command, click.Group):
     @property
     def flags(self) -> dict[str, click.Option]:
         """The flags of all operations, sorted by name."""
-        found = {name: option for operation in self.commands.values() for name, option in _flags_of(operation).items()}
+        found = {name: option for operation in self.commands.values() for name, option in flags_of(operation).items()}
         return dict(sorted(found.items()))
 
     def operation_names(self) -> list[str]:
@@ -219,13 +219,13 @@ class Group(Command, click.Group):
         operation, words = self.find_operation(line.words)
         if operation is None:
             raise UsageError(self._explain_unknown(words[0] if words else ""))
-        own = _flags_of(operation)
+        own = flags_of(operation)
         last_values = {name: value for name, _equals, value in map(split_flag, line.flags)}
         for name, value in last_values.items():
             # Scripts may pass the same `-wait=false` to every operation.
             is_off = is_boolean(self.flags[name]) and not boolean(value)
             if name not in own and not is_off:
-                owners = [word for word in self.operation_names() if name in _flags_of(self.commands[word])]
+                owners = [word for word in self.operation_names() if name in flags_of(self.commands[word])]
                 raise UsageError(f"-{name} is for {_listed(owners, 'and')}.")
         return [str(operation.name), *(flag for flag in line.flags if split_flag(flag)[0] in own), "--", *words]
 
@@ -247,7 +247,8 @@ def describe(option: click.Option) -> str:
     return f"{option.help}; also ${option.envvar}." if option.envvar else option.help or ""
 
 
-def _flags_of(command: click.Command) -> dict[str, click.Option]:
+def flags_of(command: click.Command) -> dict[str, click.Option]:
+    """Return the flags of a command by their names without a dash."""
     options = [parameter for parameter in command.params if isinstance(parameter, click.Option)]
     return {name.removeprefix("-"): option for option in options for name in option.opts}
 

@@ -102,14 +102,15 @@ def _words(command: Command, args: list[str], typed: str) -> list[CompletionItem
     """Return the operations or the values of an argument that can follow `args`."""
     words = command.split(args).words
     target: click.Command | None = command
+    items: list[CompletionItem[str]] = []
     if isinstance(command, Group):
         if not words:
-            return [CompletionItem(name) for name in command.operation_names() if name.startswith(typed)]
+            items = [CompletionItem(name) for name in command.operation_names() if name.startswith(typed)]
         target, words = command.find_operation(words)
     for position, argument in enumerate(arguments_of(target) if target else []):
         if position == len(words) or argument.nargs == -1:
-            return _values(command, args, argument, typed)
-    return []
+            return items + _values(command, args, argument, typed)
+    return items
 
 
 def _values(command: Command, args: list[str], parameter: click.Parameter, typed: str) -> list[CompletionItem[str]]:

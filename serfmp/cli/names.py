@@ -34,6 +34,13 @@ def service_names(context: click.Context, _parameter: click.Parameter, _typed: s
     return []
 
 
+def registered_ids(context: click.Context, _parameter: click.Parameter, _typed: str) -> list[str]:
+    """Return the IDs of the instances that are registered with the agent."""
+    with suppress(SerfmpError), _connected(context) as client:
+        return _safe(row.id for row in client.registrations())
+    return []
+
+
 def value_keys(context: click.Context, _parameter: click.Parameter, _typed: str) -> list[str]:
     """Return the keys of all retained values."""
     with suppress(SerfmpError), _connected(context) as client:

@@ -16,6 +16,7 @@ from serfmp.cli.connection import RpcOptions, connected, explained, require_form
 from serfmp.cli.flags import UsageError, format_flag, switch
 from serfmp.cli.names import service_names
 from serfmp.cli.output import complain, iso_time, say, show, table
+from serfmp.cli.registrations import with_operations
 from serfmp.client import AgentError, ClientError, UnsupportedError
 from serfmp.client.calls import CommandCall
 from serfmp.client.protocol import is_serf
@@ -203,3 +204,6 @@ def _explain(instance: Instance, causes: Causes | None) -> tuple[list[CheckStatu
 def _check_map(check: CheckStatus) -> Plain:
     names = ("check", "is_passing", "successes", "failures", "held_for", "seconds", "error", "output")
     return {**{name: getattr(check, name) for name in names}, "at": iso_time(check.at) if check.at else None}
+
+
+run = with_operations(run)

@@ -26,8 +26,10 @@ from serfmp.client.errors import (
 if TYPE_CHECKING:
     from serfmp.client.asyncio_bus import AsyncBusMonitor
     from serfmp.client.asyncio_client import AsyncClient, AsyncQuery, AsyncRecords
+    from serfmp.client.asyncio_services import AsyncRegistration, AsyncServiceWatch
     from serfmp.client.blocking_client import Client, Monitor, Query, Stream, ValueWatch
     from serfmp.client.bus_monitor import BusMessage, BusMonitor, Gap
+    from serfmp.client.held_registration import Registration
     from serfmp.client.members import Member
     from serfmp.client.records import (
         Event,
@@ -45,6 +47,7 @@ if TYPE_CHECKING:
     from serfmp.client.registry_records import RegisteredCheck, RegisteredService
     from serfmp.client.rollouts import Rollouts
     from serfmp.client.service_records import CheckStatus, Drain, Instance, ServiceReport, ServiceState
+    from serfmp.client.service_watch import ServiceWatch
     from serfmp.client.tls import Tls
     from serfmp.client.value_records import MemberValue, ValueEntry, ValueState, ValueStatus, ValueWrite
     from serfmp.rollout.planning import RolloutOptions
@@ -58,6 +61,8 @@ __all__ = [
     "AsyncClient",
     "AsyncQuery",
     "AsyncRecords",
+    "AsyncRegistration",
+    "AsyncServiceWatch",
     "BusMessage",
     "BusMonitor",
     "CheckStatus",
@@ -88,6 +93,7 @@ __all__ = [
     "QueryEvent",
     "RegisteredCheck",
     "RegisteredService",
+    "Registration",
     "ReloadResult",
     "RolloutError",
     "RolloutOptions",
@@ -96,6 +102,7 @@ __all__ = [
     "Rollouts",
     "ServiceReport",
     "ServiceState",
+    "ServiceWatch",
     "Setting",
     "Stream",
     "Tls",
@@ -112,12 +119,15 @@ __all__ = [
 _MODULES = {
     "asyncio_bus": {"AsyncBusMonitor"},
     "asyncio_client": {"AsyncClient", "AsyncQuery", "AsyncRecords"},
+    "asyncio_services": {"AsyncRegistration", "AsyncServiceWatch"},
     "blocking_client": {"Client", "Monitor", "Query", "Stream", "ValueWatch"},
     "bus_monitor": {"BusMessage", "BusMonitor", "Gap"},
+    "held_registration": {"Registration"},
     "members": {"Member"},
     "registry_records": {"RegisteredCheck", "RegisteredService"},
     "rollouts": {"Rollouts", "RolloutOptions", "RolloutOutcome", "RolloutReport"},
     "service_records": {"CheckStatus", "Drain", "Instance", "ServiceReport", "ServiceState"},
+    "service_watch": {"ServiceWatch"},
     "tls": {"Tls"},
     "value_records": {"MemberValue", "ValueEntry", "ValueState", "ValueStatus", "ValueWrite"},
 }

@@ -13,8 +13,9 @@ import asyncio
 import contextlib
 import socket
 import ssl
-from typing import ClassVar, Final, Self, TypeVar
+from typing import Any, ClassVar, Final, Self, TypeVar
 
+import serfmp.client
 from serfmp.client import calls
 from serfmp.client.calls import CALL_LIMIT_S, CommandCall
 from serfmp.client.dial import DEFAULT_ADDRESS, DIAL_TIMEOUT_S, dial
@@ -118,14 +119,36 @@ class AsyncClient(BaseClient):
         await self.close()
 
     async def close(self) -> None:
-        """Close the connection, which ends all calls and subscriptions."""
+        """Close the connection, which ends all calls and subscriptions, and the results of the next two methods."""
         self._lose(ConnectionLostError("client closed"))
+        for link in self._links:
+            link.stop()
         if self._reader is not None:
             self._reader.cancel()
             await asyncio.gather(self._reader, return_exceptions=True)
         if self._writer is not None:
             with contextlib.suppress(OSError):
                 await self._writer.wait_closed()
+        for link in self._links:
+            await asyncio.to_thread(link.close)
+
+    def register(self, name: str, **keys: Any) -> serfmp.client.AsyncRegistration:
+        """See `Client.register`. Use the result with `async with`, or await it."""
+        from serfmp.client.asyncio_services import AsyncRegistration
+        from serfmp.client.held_registration import RegistrationLink
+
+        link = RegistrationLink(self._connect_again, name, keys)
+        self._add_link(link)
+        return AsyncRegistration(link)
+
+    def watch_service(self, name: str, *, passing: bool = True) -> serfmp.client.AsyncServiceWatch:
+        """See `Client.watch_service`. Use the result with `async with`, or await it."""
+        from serfmp.client.asyncio_services import AsyncServiceWatch
+        from serfmp.client.service_watch import WatchLink
+
+        link = WatchLink(self._connect_again, name, passing=passing)
+        self._add_link(link)
+        return AsyncServiceWatch(link)
 
     async def do(self, request: CommandCall[object, A]) -> A:
         """Send a request and return its result."""

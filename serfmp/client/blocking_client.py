@@ -95,6 +95,7 @@ class Client(BaseClient):
         "monitor": Monitor,
         "query": Query,
         "value-watch": ValueWatch,
+        "service-watch": _Records,
     }
 
     def __init__(
@@ -106,6 +107,7 @@ class Client(BaseClient):
         tls: serfmp.client.tls.TlsSettings | None = None,
     ) -> None:
         super().__init__(address, limit_s, tls)
+        self._auth = auth
         self._socket = self._connect()
         try:
             self.do(calls.handshake())
@@ -126,9 +128,35 @@ class Client(BaseClient):
         return self._socket.fileno()
 
     def close(self) -> None:
-        """Close the connection, which ends all subscriptions."""
+        """Close the connection, which ends all subscriptions, and the results of `register` and `watch_service`."""
         self.lost = self.lost or ConnectionLostError("client closed")
         self._socket.close()
+        for link in self._links:
+            link.stop()  # all at once, so that one announcement has them
+        for link in self._links:
+            link.close()
+
+    def register(self, name: str, **keys: Any) -> serfmp.client.Registration:
+        """Register an instance until the end of the `with` block, of this client or of the process.
+
+        `keys` are those of a service in the configuration, such as `port`, `tags` and `check`. The default of `id` is
+        `name:port`. The registration survives restarts of the agent, which needs the setting `registration`.
+        """
+        from serfmp.client.held_registration import Registration, RegistrationLink
+
+        link = RegistrationLink(self._connect_again, name, keys)
+        link.start()
+        self._add_link(link)
+        return Registration(link)
+
+    def watch_service(self, name: str, *, passing: bool = True) -> serfmp.client.ServiceWatch:
+        """Return the usable instances of a service, or all without `passing`, as a list that stays current."""
+        from serfmp.client.service_watch import ServiceWatch, WatchLink
+
+        link = WatchLink(self._connect_again, name, passing=passing)
+        link.start()
+        self._add_link(link)
+        return ServiceWatch(link)
 
     def either(self, stream: Stream, monitor: Monitor) -> Iterator[serfmp.client.Event | str]:
         """Iterate over the events and log lines of two subscriptions in the order of their arrival."""

@@ -43,7 +43,7 @@ class UnsupportedError(AgentError):
 
 
 class UnsureError(AgentError):
-    """The agent cannot say which retained values exist, because it has not compared them with another member."""
+    """It is not known which retained values or instances exist, because the agent may lack those of other members."""
 
 
 class JoinError(AgentError):

@@ -9,7 +9,7 @@ from __future__ import annotations
 import functools
 from collections import deque
 from collections.abc import Callable, Coroutine, Mapping
-from typing import Any, ClassVar, Final, Generic, ParamSpec, Self, TypeVar, overload
+from typing import TYPE_CHECKING, Any, ClassVar, Final, Generic, ParamSpec, Self, TypeVar, overload
 
 import msgpack
 
@@ -22,6 +22,9 @@ from serfmp.errors import RemoteError
 from serfmp.model.rpc_commands import COMMANDS, HEADER, REQUEST_HEADER
 from serfmp.text.addresses import TLS_SCHEME
 from serfmp.wire.msgpack_raw import Decoded
+
+if TYPE_CHECKING:
+    from serfmp.client.link import Link
 
 READ_SIZE: Final = 256 * 1024
 """Maximum number of bytes that a client reads at once."""
@@ -127,6 +130,9 @@ class BaseClient:
         """Open subscriptions by the sequence numbers of their requests."""
         self.lost: ClientError | None = None
         """The error that all further calls raise. None while the connection works."""
+        self._links: list[Link] = []
+        """The registrations and watches of services, which end with the client."""
+        self._auth = ""
         self._address = address
         self._limit_s = limit_s
         self._tls = tls
@@ -185,7 +191,15 @@ class BaseClient:
     heartbeat = Method(registry_calls.heartbeat)
     begin_maintenance = Method(registry_calls.begin_maintenance)
     end_maintenance = Method(registry_calls.end_maintenance)
+    await_announcement = Method(registry_calls.await_announcement)
     registrations = Method(registry_calls.registrations)
+
+    def _connect_again(self) -> serfmp.client.Client:
+        """Return another blocking connection to the agent."""
+        return serfmp.client.Client(self._address, auth=self._auth, limit_s=self._limit_s, tls=self._tls)
+
+    def _add_link(self, link: Link) -> None:
+        self._links = [*(other for other in self._links if not other.is_closed), link]
 
     def _begin(self, request: CommandCall[object, object]) -> bytes:
         """Register a request and return its bytes. Raise `lost` if the connection has ended."""

@@ -18,7 +18,11 @@ def register_service(service: Mapping[str, Any], *, held: bool = False) -> Call[
     """
     if not isinstance(service, Mapping):
         raise ArgumentError(f"a service must be a mapping with the key 'name', not {type(service).__name__}")
-    return CommandCall("register", dict(service), held, make=str)
+    return CommandCall("register", dict(service), held, make=_take_id)
+
+
+def _take_id(id: str, _node: str) -> str:
+    return id
 
 
 def deregister_service(id: str) -> Call[None]:
@@ -42,6 +46,11 @@ def begin_maintenance(id: str, reason: str = "") -> Call[None]:
 def end_maintenance(id: str) -> Call[None]:
     """End the maintenance of a registered instance, if it has one."""
     return CommandCall("end-maintenance", id)
+
+
+def await_announcement() -> Call[None]:
+    """Wait until the agent has announced all earlier changes, and lists them itself. This takes up to a second."""
+    return CommandCall("await-announcement")
 
 
 def registrations() -> Call[tuple[serfmp.client.RegisteredService, ...]]:

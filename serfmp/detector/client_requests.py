@@ -25,6 +25,7 @@ from serfmp.model.offers import NEEDS_REGISTRATION
 from serfmp.model.registry_requests import RegistryRequest
 from serfmp.model.requests import (
     AddressRequest,
+    AnnouncementRequest,
     AwaitValueRequest,
     CausesRequest,
     CoordinateRequest,
@@ -131,6 +132,8 @@ class ClientRequests:
                 self._answer(id)
             case TagsRequest() | HealthRequest() | DrainRequest() | RestartRequest():
                 self._announce(id, request)
+            case AnnouncementRequest():
+                self._tags.after_update(lambda: self._answer(id))
             case SetValueRequest() | AwaitValueRequest() | HandledValuesRequest():
                 self._require_values().request(id, request)
             case AddressRequest(address):

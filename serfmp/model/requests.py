@@ -152,6 +152,10 @@ class HoldRequest(Question[list[str]], frozen=True, tag="hold"):
     """Seconds since the last fall, by service."""
 
 
+class AnnouncementRequest(Question[None], frozen=True, tag="announcement"):
+    """Answer when all earlier changes of the local node's services are announced."""
+
+
 class DrainRequest(Question[None], frozen=True, tag="drain"):
     """Begin or end the drain of an owner. The operator, whose `owner` is empty, ends all drains.
 
@@ -230,6 +234,7 @@ SerfRequest = (
     | RoundTripsRequest
     | HealthRequest
     | HoldRequest
+    | AnnouncementRequest
     | DrainRequest
     | SetValueRequest
     | AwaitValueRequest

@@ -149,6 +149,9 @@ CAUSES: Final = Fields(Checks=list_of(CHECK), Drains=list_of(DRAIN), Error=TEXT,
 VALUE: Final = Fields(Deleted=BOOLEAN, Digest=BYTES, Key=TEXT, Value=BYTES, Version=UNSIGNED, Writer=TEXT, By=TEXT)
 """A retained value, in answers and as the record after `value-watch`."""
 
+SERVICE_CHANGE: Final = Fields(Changed=list_of(map_of(ANY)), Removed=list_of(list_of(TEXT)), Doubt=TEXT)
+"""The record after `service-watch`: the fields of each new or changed `Instance`, and node and ID of each removed."""
+
 REGISTERED_CHECK: Final = Fields(ID=TEXT, Name=TEXT, Kind=TEXT, State=TEXT, Output=TEXT, Notes=TEXT, TTL=REAL)
 TAGGED_ADDRESS: Final = Fields(Address=TEXT, Port=INTEGER)
 REGISTRATION: Final = Fields(
@@ -191,11 +194,12 @@ _KEY_RESULT: Final = Fields(
 
 _REGISTRATION: Final = f"{_THIRD_RELEASE}, with the setting registration = true"
 REGISTRATION_COMMANDS: Final = {
-    "register": RpcCommand(Fields(Service=map_of(ANY), Held=BOOLEAN), Fields(ID=TEXT), needs=_REGISTRATION),
+    "register": RpcCommand(Fields(Service=map_of(ANY), Held=BOOLEAN), Fields(ID=TEXT, Node=TEXT), needs=_REGISTRATION),
     "deregister": RpcCommand(Fields(ID=TEXT), needs=_REGISTRATION),
     "heartbeat": RpcCommand(Fields(ID=TEXT, State=TEXT, Output=TEXT), needs=_REGISTRATION),
     "begin-maintenance": RpcCommand(Fields(ID=TEXT, Reason=TEXT), needs=_REGISTRATION),
     "end-maintenance": RpcCommand(Fields(ID=TEXT), needs=_REGISTRATION),
+    "await-announcement": RpcCommand(needs=_REGISTRATION),
     "registrations": RpcCommand(answer=Fields(Registrations=list_of(REGISTRATION)), needs=_REGISTRATION),
 }
 """The commands that a token for registering may use."""
@@ -245,6 +249,7 @@ COMMANDS: Final = {
         Fields(Node=TEXT), Fields(Entries=list_of(EVIDENCE), Node=TEXT, Now=REAL, Status=TEXT), is_extension=True
     ),
     "services": RpcCommand(Fields(Name=TEXT, Ask=list_of(TEXT)), SERVICES, needs=_SECOND_RELEASE),
+    "service-watch": RpcCommand(Fields(Name=TEXT), needs=_THIRD_RELEASE),
     "versions": RpcCommand(answer=Fields(Versions=map_of(TEXT)), needs=_THIRD_RELEASE),
     "drain": RpcCommand(Fields(Reason=TEXT), needs=_SECOND_RELEASE),
     "undrain": RpcCommand(needs=_SECOND_RELEASE),

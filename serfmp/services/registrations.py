@@ -79,7 +79,9 @@ def list_probes(registrations: Iterable[Registration]) -> dict[str, ServiceSpec]
         offer = registration.offer
         for check in registration.checks:
             if check.probe:
-                spec = aim_check(_read_probe(msgspec.msgpack.encode(check.probe)), f"check {check.id}", offer)
+                # The worker tells runs apart by this name. That of a configured check begins with "check".
+                name = f"registered check {check.id}"
+                spec = aim_check(_read_probe(msgspec.msgpack.encode(check.probe)), name, offer)
                 services[REGISTERED_PREFIX + check.id] = ServiceSpec(offer.name.lower(), offer.port, (spec,), offer)
     return services
 

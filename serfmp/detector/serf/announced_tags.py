@@ -399,6 +399,11 @@ class AnnouncedTags:
 
     # --- announcing ---------------------------------------------------------------------------------------------------
 
+    def after_update(self, action: Callable[[], None]) -> None:
+        """Call `action` when the present state is announced."""
+        self._after_update.append(action)
+        self._plan_update()
+
     def _plan_update(self) -> None:
         self._update_timer.cancel()
         due = self._context.now

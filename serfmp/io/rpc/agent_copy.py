@@ -34,8 +34,11 @@ class AgentCopy(Replica):
         self.drains = drains.rows
         self.values: dict[str, ValueEntry] = {}
         """Retained values by key, with their tombstones."""
-        self._outlook = TableCopy(OUTLOOK_TABLE, Outlook)
-        self._remembered = TableCopy(REMEMBERED_TABLE, Remembered)
+        self.on_outlook: list[Callable[[], None]] = []
+        self.on_remembered: list[Callable[[str, Remembered | None], None]] = []
+        self._outlook = TableCopy(OUTLOOK_TABLE, Outlook, self._report_outlook)
+        self._remembered = TableCopy(REMEMBERED_TABLE, Remembered, self._report_remembered)
+        self.remembered = self._remembered.rows
         self._values_doubt = TableCopy(VALUES_DOUBT_TABLE, ValuesDoubt)
         self.tables: list[TableReceiver] = [drains, self._outlook, self._remembered]
         if has_values:
@@ -49,9 +52,14 @@ class AgentCopy(Replica):
             self.tables.append(registrations)
 
     @property
+    def outlook(self) -> Outlook:
+        """How sure the agent is of its answers about services."""
+        return self._outlook.rows.get("", Outlook())
+
+    @property
     def doubt(self) -> str:
         """Why the agent may not know all instances; empty if it is sure."""
-        return self._outlook.rows.get("", Outlook()).reason
+        return self.outlook.reason
 
     @property
     def values_doubt(self) -> ValuesDoubt:
@@ -75,6 +83,14 @@ class AgentCopy(Replica):
     def _report_drain(self, _owner: str, _drain: Drain | None) -> None:
         for callback in self.on_drain:
             callback()
+
+    def _report_outlook(self, _key: str, _outlook: Outlook | None) -> None:
+        for callback in self.on_outlook:
+            callback()
+
+    def _report_remembered(self, node: str, row: Remembered | None) -> None:
+        for callback in self.on_remembered:
+            callback(node, row)
 
     def _report_value(self, key: str, _entry: ValueEntry | None) -> None:
         for callback in self.on_value:

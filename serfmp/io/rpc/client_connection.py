@@ -108,7 +108,7 @@ class Connection:
         self.queries: dict[int, RecordQueue] = {}
         """Records of sent queries, likewise."""
         self.watches: dict[int, ChangeQueue] = {}
-        """Watches of retained values, likewise."""
+        """Watches of retained values and of services, likewise."""
         self.monitor: LogMonitor | None = None
         self.answerable = AnswerableQueries()
         self.on_close: Callable[[], None] | None = None
@@ -118,6 +118,7 @@ class Connection:
         """Approximate memory of its requests, in bytes. Set by the server."""
         self._loop = loop
         self._channel = channel
+        self.fileno = channel.fileno
         self._server = server
         self._reader = RequestReader(PREAUTH_VALUE_LIMIT)
         self._in_flight: ClientRequest | None = None
@@ -197,6 +198,10 @@ class Connection:
         """Queue the last record, even if the queue is full: the client would wait for it for ever."""
         queue.records.append(record)
         queue.ended = True
+        self._server.schedule_flush(self)
+
+    def flush_soon(self) -> None:
+        """Write the records of a watch at the end of the iteration."""
         self._server.schedule_flush(self)
 
     def end(self) -> None:

@@ -12,8 +12,10 @@ from serfmp.io.rpc.command_group import DETECTOR_TIMEOUT, CommandGroup
 from serfmp.io.rpc.holders import Holders
 from serfmp.model import registry_requests as requests
 from serfmp.model.offers import Verdict
+from serfmp.model.requests import AnnouncementRequest
 from serfmp.model.rpc_commands import REGISTERED_CHECK, REGISTRATION, TAGGED_ADDRESS
 from serfmp.services.registrations import parse_registration
+from serfmp.system.keepalive import keep_alive
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -43,10 +45,11 @@ class RegistryCommands(CommandGroup):
         if is_held:
             # Before the answer: an earlier holder that ends meanwhile must not remove the instance.
             registration = self._holders.add(client, registration)
+            keep_alive(client.fileno())  # the program may run on another host, such as a virtual machine
 
         def respond(_value: None, error: str) -> None:
             if not error:
-                client.answer_with(request, id)
+                client.answer_with(request, id, self._child.config.node)
                 return
             if is_held:
                 self._holders.release(client, id)
@@ -70,6 +73,9 @@ class RegistryCommands(CommandGroup):
 
     def _do_end_maintenance(self, client: Connection, request: ClientRequest, id: str) -> None:
         self._forward(client, request, requests.MaintenanceRequest(id, None), broadcasts=0)
+
+    def _do_await_announcement(self, client: Connection, request: ClientRequest) -> None:
+        self._forward(client, request, AnnouncementRequest(), broadcasts=0)
 
     def _do_registrations(self, client: Connection, request: ClientRequest) -> None:
         rows = self._replica.registrations

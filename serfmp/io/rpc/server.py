@@ -27,6 +27,7 @@ from serfmp.io.rpc.commands import LINES, Commands
 from serfmp.io.rpc.encoding import encode_event, encode_query_event
 from serfmp.io.rpc.forwarded_commands import ForwardedCommands
 from serfmp.io.rpc.service_commands import ServiceCommands
+from serfmp.io.rpc.service_watches import ServiceWatches
 from serfmp.io.rpc.subscriptions import LogReceiver, encode_line
 from serfmp.io.rpc.transport import Channel, Peer, PlainChannel
 from serfmp.model.events import QueryReceived
@@ -124,7 +125,7 @@ class Server:
         self._logs.on_line.append(self._on_line)
         shared = child, self._detector, self._replica, self._limited_log
         self._cluster_commands = ClusterCommands(*shared)
-        groups = [self._cluster_commands, ForwardedCommands(*shared), ServiceCommands(*shared)]
+        groups = [self._cluster_commands, ForwardedCommands(*shared), ServiceCommands(*shared), ServiceWatches(*shared)]
         if child.config.orchestration:
             from serfmp.io.rpc.value_commands import ValueCommands
 

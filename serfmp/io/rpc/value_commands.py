@@ -6,12 +6,11 @@ before the detector's answer arrives, so a client always reads its own writes.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import TYPE_CHECKING, Final
 
-from serfmp.bound import Bound
 from serfmp.errors import UserError
 from serfmp.io.rpc.command_group import DETECTOR_TIMEOUT, CommandGroup
-from serfmp.io.rpc.subscriptions import ChangeQueue
+from serfmp.io.rpc.subscriptions import ChangeQueue, require_room_for_watch
 from serfmp.model.requests import AwaitValueRequest, SetValueRequest
 from serfmp.model.rpc_commands import MEMBER_VALUE, UNSURE, VALUE, WAIT_LIMIT_S
 from serfmp.model.value_status import Goal, ValueStatus
@@ -25,9 +24,6 @@ if TYPE_CHECKING:
     from serfmp.io.rpc.request_reader import ClientRequest
     from serfmp.model.questions import Body
     from serfmp.model.values import ValueEntry
-
-WATCH_LIMIT: Final[Annotated[int, Bound("the next one fails with an error")]] = 64
-"""Maximum number of watches of retained values that a client has."""
 
 DOUBT_WAIT: Final = 2.0
 """Seconds for which a read waits for an agent in doubt. A comparison after a join takes less."""
@@ -115,10 +111,7 @@ class ValueCommands(CommandGroup):
         attempt()
 
     def _do_value_watch(self, client: Connection, request: ClientRequest, prefix: str) -> None:
-        if client.has_sequence(request.sequence):
-            raise UserError("Stream with given sequence exists")
-        if len(client.watches) >= WATCH_LIMIT:
-            raise UserError(f"Too many watches: one connection can have {WATCH_LIMIT}")
+        require_room_for_watch(client, request.sequence)
         client.watches[request.sequence] = ValueQueue(request.sequence, prefix, self._replica.values)
         client.answer(request)
 

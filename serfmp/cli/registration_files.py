@@ -1,0 +1,58 @@
+"""Reads the file of `serfmp services register` and `deregister`."""
+
+from __future__ import annotations
+
+import sys
+import tomllib
+from collections.abc import Callable
+from typing import Any
+
+from serfmp.config.json_text import parse_json
+from serfmp.config.text_files import TextFileError, decode_text, read_bytes, read_stream
+from serfmp.errors import UserError, system_error_text
+from serfmp.services.registrations import parse_registration
+
+
+def read_services(path: str, warn: Callable[[str], None]) -> list[dict[str, Any]]:
+    """Return the services of a file, or of standard input for `-`. Raise `UserError` with the mistakes of all."""
+    entries = _find_entries(_parse(path, warn))
+    if not entries:
+        raise UserError(f"Error in '{path}': it has no service")
+    faults: list[str] = []
+    ids: set[str] = set()
+    for number, entry in enumerate(entries):
+        place = f"services[{number}]: " if len(entries) > 1 else ""
+        try:
+            id = parse_registration(entry).offer.id
+        except UserError as error:
+            faults += [place + line for line in str(error).split("\n")]
+            continue
+        if id in ids:
+            faults.append(f"{place}an earlier service has the ID {id!r}; give each an 'id' of its own")
+        ids.add(id)
+    if faults:
+        raise UserError("\n".join(f"Error in '{path}': {fault}" for fault in faults))
+    return entries
+
+
+def _parse(path: str, warn: Callable[[str], None]) -> object:
+    try:
+        text = decode_text(read_stream(sys.stdin.buffer, path) if path == "-" else read_bytes(path), path, warn)
+        # TOML can begin with a bracket too, but not with a list of objects.
+        is_json = "".join(text.split()).startswith(("{", "[{", "[]")) or path.lower().endswith(".json")
+        return parse_json(text, path, warn, refuse_rest=True) if is_json else tomllib.loads(text)
+    except OSError as error:
+        raise UserError(f"Error reading '{path}': {system_error_text(error)}") from None
+    except TextFileError as error:
+        raise UserError(f"Error reading '{path}': {error.cause}") from None
+    except (ValueError, RecursionError) as error:
+        raise UserError(f"Error reading '{path}': it is neither JSON nor TOML: {error}") from None
+
+
+def _find_entries(content: object) -> list[Any]:
+    """Return the services of a file: the file itself, or its only key `service` or `services`."""
+    if isinstance(content, dict) and content.keys() in ({"service"}, {"services"}):
+        (content,) = content.values()
+    if isinstance(content, list):
+        return content
+    return [content] if content else []

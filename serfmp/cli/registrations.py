@@ -1,0 +1,280 @@
+"""The operations of `serfmp services` that register instances with the agent, and change them.
+
+`serfmp services NAME` lists a service of any name. So a word is an operation only with a further word, or with a flag
+that the listing lacks.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final
+
+import click
+
+from serfmp.cli.command import Command, Group, Operation, flags_of
+from serfmp.cli.connection import RpcOptions, connected, explained, require_format, rpc_options
+from serfmp.cli.flags import Line, UsageError, boolean, format_flag, integer, offer, offer_paths, split_flag, switch
+from serfmp.cli.names import registered_ids
+from serfmp.cli.output import complain, say, show, table
+from serfmp.client.protocol import is_serf
+from serfmp.errors import UserError, suggestion
+from serfmp.text.escaping import visible
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from serfmp.cli.output import Plain
+    from serfmp.client import Client, RegisteredService
+
+COLUMNS: Final = ("id", "service", "address", "port", "state", "notes")
+
+_HELP: Final = """The operations need an agent with -registration. register adds an instance, or replaces the one with its
+ID. It stays until deregister, also after a restart of the agent. heartbeat renews a check with -ttl, and takes the ID of
+the instance or of the check. maintenance takes an instance out of all answers. Without a further word or a flag of its
+own, the name of an operation is that of a service to list."""
+
+_EXAMPLES: Final = (
+    "serfmp services register web -port=8080 -tag=v2 -http=/health",
+    "serfmp services register -file=web.json",
+    "serfmp services heartbeat worker",
+    "serfmp services maintenance web -reason='new index'",
+    "serfmp services deregister web",
+    "serfmp services -registered",
+)
+
+_CHECK_KINDS: Final = ("http", "tcp", "ttl")
+
+_id_argument = click.argument("id", shell_complete=registered_ids)
+_file_flag = click.option(
+    "-file",
+    metavar="path",
+    shell_complete=offer_paths,
+    help="With register and deregister: a JSON or TOML file with a service or a list 'services'; - for standard input.",
+)
+
+
+@click.command("register", cls=Operation, acts=True)
+@click.option("-port", metavar="8080", type=integer, help="With register: the port of the instance.")
+@click.option("-id", metavar="web-1", help="With register: its ID, which is unique on the node. Default: the name.")
+@click.option("-address", metavar="host", help="With register: its address. Default: that of the node.")
+@click.option("-tag", "tags", metavar="text", multiple=True, help="With register: a tag. Can be repeated.")
+@click.option("-meta", metavar=" key=value", multiple=True, help="With register: a pair of its meta. Can be repeated.")
+@click.option("-http", metavar="/health", help="With register: check it with a request for this path or URL.")
+@switch("-tcp", help="With register: check that it accepts connections.")
+@click.option("-ttl", metavar="30s", help="With register: it fails when its last heartbeat is this old.")
+@click.option("-every", metavar="2s", help="With -http and -tcp: the time between two checks.")
+@click.option("-remove-after", metavar="10m", help="With a check: remove the instance when it has failed for so long.")
+@_file_flag
+@rpc_options
+@click.argument("name", required=False)
+def _register(rpc: RpcOptions, name: str | None, file: str | None, **flags: Any) -> None:
+    given = {key: value for key, value in flags.items() if value not in {None, ()} and value is not False}
+    if (name is None) == (file is None) or (file is not None and given):
+        raise UsageError("Expected: serfmp services register NAME with flags, or only with -file=PATH")
+    if name is not None and not given and name.endswith((".json", ".toml", ".hcl")):
+        raise UsageError(visible(f"{name} looks like a file; write -file={name}"))
+    services = [_from_flags(name, given)] if name is not None else _read_file(str(file))
+    with _connected(rpc) as client, explained("Error registering"):
+        ids = []
+        for service in services:
+            done = f" ({', '.join(ids)} stayed registered)" if ids else ""
+            with explained(f"Error registering {service.get('id') or service['name']}{done}"):
+                ids.append(client.register_service(service))
+        client.await_announcement()
+        for row in client.registrations():
+            if row.id in ids:
+                say(visible(f"Registered {row.id}{_describe_wait(row)}"))
+
+
+@click.command("deregister", cls=Operation, acts=True)
+@_file_flag
+@rpc_options
+@click.argument("words", metavar="ID", nargs=-1, shell_complete=registered_ids)
+def _deregister(rpc: RpcOptions, file: str | None, words: tuple[str, ...]) -> None:
+    if bool(words) == (file is not None):
+        raise UsageError("Expected: serfmp services deregister ID..., or with -file=PATH")
+    ids = words or [service.get("id") or service["name"] for service in _read_file(str(file))]
+    with _connected(rpc) as client, explained("Error deregistering"):
+        rows = client.registrations()
+        known = {row.id for row in rows}
+        for id in ids:
+            if id not in known:
+                _refuse_unless_absent(client, id, rows)
+        for id in ids:
+            client.deregister_service(id)
+            # No error, so that a script can stop a service twice.
+            say(visible(f"Deregistered {id}" if id in known else f"{id} was not registered{suggestion(id, known)}"))
+        client.await_announcement()
+
+
+@click.command("heartbeat", cls=Operation, acts=True)
+@click.option(
+    "-state",
+    metavar="passing",
+    default="passing",
+    shell_complete=offer(("passing", "warning", "critical")),
+    help="With heartbeat: passing, warning or critical.",
+)
+@click.option("-output", metavar="text", default="", help="With heartbeat: a text that serfmp services shows.")
+@rpc_options
+@_id_argument
+def _heartbeat(rpc: RpcOptions, id: str, state: str, output: str) -> None:
+    with _connected(rpc) as client, explained("Error sending the heartbeat"):
+        client.heartbeat(id, state, output)
+
+
+@click.command("maintenance", cls=Operation, acts=True)
+@click.option("-reason", metavar="text", default="", help="With maintenance: why the instance is out of service.")
+@switch("-end", help="With maintenance: end it.")
+@rpc_options
+@_id_argument
+def _maintenance(rpc: RpcOptions, id: str, reason: str, end: bool) -> None:
+    if end and reason:
+        raise UsageError("-reason is for the beginning of a maintenance, not for -end.")
+    with _connected(rpc) as client, explained("Error changing the maintenance"):
+        if end:
+            client.end_maintenance(id)
+        else:
+            client.begin_maintenance(id, reason)
+        client.await_announcement()
+    say(visible(f"{id} is not in maintenance" if end else f"{id} is in maintenance; -end ends that"))
+
+
+@click.command("registered", cls=Operation, hidden=True)
+@switch("-registered", expose_value=False, help="List the registrations of the agent's node, with their checks.")
+@format_flag()
+@rpc_options
+def _registered(rpc: RpcOptions, form: str) -> None:
+    require_format(form)
+    with _connected(rpc) as client, explained("Error listing the registrations"):
+        rows = client.registrations()
+    cells: list[list[Plain]] = [[row.id, row.name, row.address, row.port, _state(row), _notes(row)] for row in rows]
+    if form != "text":
+        maps = [_map(row) for row in rows]
+        show(form, {"registrations": maps}, COLUMNS, cells, maps)
+    elif rows:
+        say(table([COLUMNS, *([visible(str(cell or "-")).replace("|", "¦") for cell in line] for line in cells)]))
+    else:
+        say("No instance is registered with this agent.")
+
+
+class _Services(Group):
+    """The listing, the list of registrations, and the operations."""
+
+    def is_action(self, args: Sequence[str]) -> bool:
+        """Return whether these arguments name an operation."""
+        return not self._choose(self.split(args))[0].hidden
+
+    def _choose(self, line: Line) -> tuple[click.Command, list[str]]:
+        """Return the command for a line, and its words."""
+        listing = self.commands["services"]
+        values = {name: value for name, _equals, value in map(split_flag, line.flags)}
+        if boolean(values.get("registered", False)):
+            return _registered, line.words
+        is_listing = len(line.words) < 2 and values.keys() <= {"registered", *flags_of(listing)}
+        if is_listing or not line.words or line.words[0] not in self.operation_names():
+            return listing, line.words
+        return self.commands[line.words[0]], line.words[1:]
+
+    def _for_click(self, args: list[str], line: Line) -> list[str]:  # noqa: ARG002  only for warnings
+        command, words = self._choose(line)
+        if command is _registered and words:
+            raise UsageError("-registered lists all registrations, and takes no word.")
+        flags = [flag for flag in line.flags if split_flag(flag)[0] != "registered"]
+        for name, _equals, _value in map(split_flag, flags):
+            if name not in flags_of(command):
+                owners = [word for word in self.operation_names() if name in flags_of(self.commands[word])]
+                raise UsageError(f"-{name} is for {' and '.join(owners) or 'the list of instances'}.")
+        return [str(command.name), *flags, "--", *words]
+
+
+def with_operations(listing: Command) -> Command:
+    """Return the whole command `services`, given the command that lists instances."""
+    listing.hidden = True
+    return _Services(
+        "services",
+        commands=[listing, _registered, _register, _deregister, _heartbeat, _maintenance],
+        usage="[options] [name] | register|deregister|heartbeat|maintenance ...",
+        uses_stderr=True,
+        examples=[*listing.examples, *_EXAMPLES],
+        help=f"{listing.help}\n\n{_HELP}",
+    )
+
+
+def _connected(rpc: RpcOptions) -> Client:
+    """Return a connection to a serfmp agent. Serf would log an unknown command."""
+    client = connected(rpc)
+    with explained("Error connecting to Serf agent"):
+        if is_serf(client.stats()):
+            client.close()
+            raise UserError("The agent is Serf, which takes no registrations")
+    return client
+
+
+def _from_flags(name: str, given: dict[str, Any]) -> dict[str, Any]:
+    """Return the service that the flags describe. The agent checks the values."""
+    service = {"name": name} | {key: given[key] for key in ("id", "port", "address", "tags") if key in given}
+    for pair in given.get("meta", ()):
+        if "=" not in pair:
+            raise UserError(f"Invalid -meta: {pair!r} is not key=value")
+    service["meta"] = dict(pair.split("=", 1) for pair in given.get("meta", ()))
+    checks = [{kind: given[kind]} for kind in _CHECK_KINDS if kind in given]
+    probes = [check for check in checks if "ttl" not in check]
+    if "every" in given and not probes:
+        raise UsageError("-every needs -http or -tcp.")
+    if "remove_after" in given and not checks:
+        raise UsageError("-remove-after needs -http, -tcp or -ttl.")
+    for key, takers in ("every", probes), ("remove_after", checks):
+        for check in takers if key in given else ():
+            check[key] = given[key]
+    return service | {"checks": checks}
+
+
+def _read_file(path: str) -> list[dict[str, Any]]:
+    from serfmp.cli.registration_files import read_services
+
+    def warn(text: str) -> None:
+        complain(visible(f"Warning: {text}"))
+
+    return read_services(path, warn)
+
+
+def _refuse_unless_absent(client: Client, id: str, rows: tuple[RegisteredService, ...]) -> None:
+    """Raise `UserError` if the node goes on offering what the user means by a word that is no registered ID."""
+    if meant := [row.id for row in rows if row.name.lower() == id.lower()]:
+        raise UserError(f"{id} is the name of a service; deregister takes the IDs of its instances: {', '.join(meant)}")
+    client.await_announcement()  # an instance that was just deregistered is still in the list
+    report = client.service_report()
+    if any(instance.node == report.node and instance.id == id for instance in report.instances):
+        raise UserError(f"{id} is not registered, but configured; remove it from the configuration, or drain it")
+
+
+def _describe_wait(row: RegisteredService) -> str:
+    """Return why clients do not get an instance yet, to follow its ID."""
+    waiting = {check.kind for check in row.checks if check.state == "critical"}
+    if row.maintenance is not None:
+        return "; it is still in maintenance"
+    if "ttl" in waiting:
+        return f"; it is failing until serfmp services heartbeat {row.id}"
+    return "; it is failing until its check passes" if waiting else ""
+
+
+def _state(row: RegisteredService) -> str:
+    states = {check.state for check in row.checks}
+    if row.maintenance is not None:
+        return "maintenance"
+    if "critical" in states:
+        return "failing"
+    return "warning" if "warning" in states else "passing"
+
+
+def _notes(row: RegisteredService) -> str:
+    notes = [row.maintenance or "", "held by a program" if row.is_held else ""]
+    for check in row.checks:
+        notes.append(f"{check.kind} {check.id}: {check.state}{check.output and f' ({check.output})'}")
+    return "; ".join(filter(None, notes))
+
+
+def _map(row: RegisteredService) -> dict[str, Plain]:
+    from dataclasses import asdict
+
+    return asdict(row) | {"state": _state(row)}

@@ -1,0 +1,179 @@
+"""Answers `service-watch`: sends a client the instances of one service, and then their changes.
+
+A record has the difference between the last list that the client got and the present one. So a client that reads slowly
+skips lists, but never gets a mixture of two, and its queue needs no limit. All clients that watch a service share one
+`_Feed`. The list is that of DNS and HTTP (`serfmp.services.answers`).
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final, TypeAlias
+
+import msgspec
+
+from serfmp.errors import UserError
+from serfmp.io.rpc.command_group import CommandGroup
+from serfmp.io.rpc.subscriptions import ChangeQueue, require_room_for_watch
+from serfmp.model.rpc_commands import SERVICE_CHANGE
+from serfmp.process.packing import pack
+from serfmp.services.answers import may_deny, stands_in
+from serfmp.services.instances import Instance, instances_of
+from serfmp.services.offer_rules import NAME_RULE, is_offered_name
+
+if TYPE_CHECKING:
+    from serfmp.io.rpc.agent_copy import AgentCopy
+    from serfmp.io.rpc.client_connection import Connection
+    from serfmp.io.rpc.request_reader import ClientRequest
+    from serfmp.model.members import Member
+    from serfmp.process.child import Child
+    from serfmp.process.detector_channel import DetectorChannel
+    from serfmp.process.log import LimitedLog
+
+NODES_PER_STEP: Final = 64
+"""Nodes whose instances are read in one loop iteration. All of a large cluster take over a second."""
+
+JUST_STARTED: Final = "the agent has just started, and other members may still find it"
+
+_List: TypeAlias = dict[tuple[str, str], Instance]
+"""Instances by node and ID."""
+
+
+class _Feed:
+    """The list of one service."""
+
+    def __init__(self, name: str, replica: AgentCopy) -> None:
+        self._name = name
+        self._replica = replica
+        self.watchers: dict[_ListQueue, Connection] = {}
+        self.unread = {*replica.rows, *replica.remembered}
+        """The nodes that may have changed since `read_node`."""
+        self._known: dict[str, list[Instance]] = {}
+        self._remembered: dict[str, list[Instance]] = {}
+        """Both by node, and only for those with instances."""
+        self._is_known = False
+        """Whether the list has had an instance. The end of the last one is then a fact, also for a new agent."""
+
+    def read_node(self, node: str, known: list[Instance], remembered: list[Instance]) -> None:
+        """Take those of a node's instances that belong to the service."""
+        self.unread.discard(node)
+        for by_node, instances in (self._known, known), (self._remembered, remembered):
+            by_node[node] = [one for one in instances if one.service == self._name]
+            if not by_node[node]:
+                del by_node[node]
+
+    def make_list(self) -> tuple[_List, str]:
+        """Return the instances, and why they may be incomplete or old. No node may be unread."""
+        found = {(one.node, one.id): one for instances in self._known.values() for one in instances}
+        has_passing = any(one.state.is_usable for one in found.values())
+        for node, instances in self._remembered.items():
+            row = self._replica.remembered[node]
+            found |= {(node, one.id): one for one in instances if stands_in(row, one, has_passing=has_passing)}
+        outlook = self._replica.outlook
+        self._is_known = self._is_known or bool(found)
+        is_sure = may_deny(outlook, is_known=self._is_known)
+        return found, "" if is_sure else outlook.reason or JUST_STARTED
+
+
+class _ListQueue(ChangeQueue):
+    """The subscription of a client."""
+
+    __slots__ = ("_sent", "present")
+
+    def __init__(self, sequence: int) -> None:
+        super().__init__(sequence)
+        self.present: tuple[_List, str] | None = None
+        """The last result of `_Feed.make_list` that the client has not got."""
+        self._sent: tuple[_List, str] | None = None
+
+    @property
+    def has_records(self) -> bool:
+        """Whether the client lacks the present list."""
+        return self.present is not None
+
+    def note_change(self, key: str) -> bool:  # noqa: ARG002  the name of the base class
+        """Ignore the change of a retained value."""
+        return False
+
+    def offer(self, present: tuple[_List, str]) -> None:
+        """Queue a list in the place of an earlier one, unless the client has it."""
+        self.present = None if present == self._sent else present
+
+    def take(self) -> bytes:
+        """Return the record that leads to the present list."""
+        before, _doubt = self._sent or ({}, "")
+        instances, doubt = self._sent = self.present or ({}, "")
+        self.present = None
+        changed = [msgspec.to_builtins(one) for key, one in instances.items() if before.get(key) != one]
+        removed = [list(key) for key in before if key not in instances]
+        return pack(SERVICE_CHANGE.write(changed, removed, doubt))
+
+
+class ServiceWatches(CommandGroup):
+    """The command `service-watch`. It costs nothing while no client watches."""
+
+    def __init__(self, child: Child, detector: DetectorChannel, replica: AgentCopy, limited_log: LimitedLog) -> None:
+        super().__init__(child, detector, replica, limited_log)
+        self._feeds: dict[str, _Feed] = {}
+        self._is_planned = False
+        replica.on_change.append(self._on_node)
+        replica.on_remembered.append(self._on_node)
+        replica.on_outlook.append(self._plan_step)
+        replica.on_table.append(self._plan_step)
+
+    def _do_service_watch(self, client: Connection, request: ClientRequest, name: str) -> None:
+        if not is_offered_name(name):
+            raise UserError(f"invalid service name {name!r}: a name has {NAME_RULE}")
+        require_room_for_watch(client, request.sequence)
+        name = name.lower()
+        if name not in self._feeds:
+            self._feeds[name] = _Feed(name, self._replica)
+        queue = client.watches[request.sequence] = _ListQueue(request.sequence)
+        self._feeds[name].watchers[queue] = client
+        client.answer(request)
+        self._plan_step()
+
+    def _on_node(self, node: str, _row: object) -> None:
+        for feed in self._feeds.values():
+            feed.unread.add(node)
+        self._plan_step()
+
+    def _plan_step(self) -> None:
+        # Not at once: a lost member and its remembered row arrive in two frames of one message.
+        if self._feeds and not self._is_planned:
+            self._is_planned = True
+            self._child.loop.call_soon(self._step)
+
+    def _step(self) -> None:
+        """Read some nodes. Offer the lists to the clients when all are read."""
+        self._is_planned = False
+        self._forget_ended()
+        unread = {node for feed in self._feeds.values() for node in feed.unread}
+        for node in list(unread)[:NODES_PER_STEP]:
+            row = self._replica.remembered.get(node)
+            known = _instances(self._replica.member(node))
+            remembered = _instances(None if row is None else row.member)
+            for feed in self._feeds.values():
+                feed.read_node(node, known, remembered)
+        if len(unread) > NODES_PER_STEP:
+            self._plan_step()
+        if self._replica.is_loading:
+            return
+        for feed in self._feeds.values():
+            if not feed.unread:
+                present = feed.make_list()
+                for queue, client in feed.watchers.items():
+                    queue.offer(present)
+                    if queue.has_records:
+                        client.flush_soon()
+
+    def _forget_ended(self) -> None:
+        for name, feed in list(self._feeds.items()):
+            for queue, client in list(feed.watchers.items()):
+                if client.watches.get(queue.sequence) is not queue:
+                    del feed.watchers[queue]
+            if not feed.watchers:
+                del self._feeds[name]
+
+
+def _instances(member: Member | None) -> list[Instance]:
+    return [] if member is None else instances_of(member)
