@@ -34,7 +34,7 @@ _MARKS: Final = """\
 from serfmp.handlers import user_event
 
 @user_event("e", "gate", "end")
-def handle(event):
+{keyword} handle(event):
     if event.name != "e":
         import subprocess
         subprocess.run(["sh", {script!r}, event.name])
@@ -66,6 +66,9 @@ def works(event):
 
 def measure(bench: Bench) -> None:
     """Let each kind of handler work off a backlog, then load an agent with faulty handlers."""
+    if bench.against is not None:
+        _compare(bench)
+        return
     bench.require("serf")
     costs = bench.table(FUNCTION, TRUE, SCRIPT, SERF_TRUE)
     rates: dict[str, list[float]] = {column: [] for column in costs.columns}
@@ -86,7 +89,16 @@ def measure(bench: Bench) -> None:
     _measure_faults(bench, table)
 
 
-def _work_off(bench: Bench, column: str) -> tuple[float, float]:
+def _compare(bench: Bench) -> None:
+    """Measure a call in this checkout and in another one."""
+    table = bench.table()
+    for kind in bench.turns(bench.choose(5, short=1), bench.kinds):
+        for keyword in ("def", "async def"):
+            _, seconds = _work_off(bench, FUNCTION, kind, keyword)
+            table.add(f"CPU time of a call of `{keyword}`, µs", kind, seconds * 1e6)
+
+
+def _work_off(bench: Bench, column: str, kind: str = OURS, keyword: str = "def") -> tuple[float, float]:
     """Return the calls a second, and the CPU seconds of a call in all processes.
 
     The event `gate` holds up the queue until the backlog is complete. The event `end` follows the backlog.
@@ -97,7 +109,7 @@ def _work_off(bench: Bench, column: str) -> tuple[float, float]:
     script.write_text(f'[ "$1" = gate ] && read -r line < {directory}/go\ndate +%s.%N >> {marks}\n')
     os.mkfifo(directory / "go")
     count = bench.choose(BACKLOG // 10 if column == SCRIPT else BACKLOG, short=10)
-    agent = _start(bench, column, script)
+    agent = _start(bench, column, script, kind, keyword)
     for name in ("gate", *["e"] * count, "end"):
         agent.event(name)
     time.sleep(bench.choose(1.5, short=0.2))  # until the agent has no other work with these events
@@ -110,11 +122,11 @@ def _work_off(bench: Bench, column: str) -> tuple[float, float]:
     return count / (ended - began), used / count
 
 
-def _start(bench: Bench, column: str, script: Path) -> Agent:
+def _start(bench: Bench, column: str, script: Path, kind: str, keyword: str) -> Agent:
     if column == FUNCTION:
         module = script.with_name("marks.py")
-        module.write_text(_MARKS.format(script=str(script)))
-        return bench.start(OURS, "function", extra=[f"-handlers={module}"])
+        module.write_text(_MARKS.format(script=str(script), keyword=keyword))
+        return bench.start(kind, "function", extra=[f"-handlers={module}"])
     commands = {"e": f"{sys.executable} -c pass" if column == SCRIPT else "true"}
     commands |= {name: f"sh {script} {name}" for name in ("gate", "end")}
     if column == SERF_TRUE:

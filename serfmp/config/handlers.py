@@ -43,7 +43,7 @@ from serfmp.model.handler_specs import (
     tag_filter,
     to_json,
 )
-from serfmp.model.run_policy import HOST_KEYS, Order, Overflow, QueuePolicy, RunPolicy
+from serfmp.model.run_policy import DEFAULT, HOST_KEYS, Order, Overflow, QueuePolicy, RunPolicy
 from serfmp.text.objects import Option, build, describe, read_object, read_text, read_texts, readers
 
 HANDLERS_LIMIT: Final[Annotated[int, Bound("the start or the reload fails", process="supervisor")]] = 1024
@@ -144,7 +144,9 @@ def _find_faults(found: Mapping[str, object], given: Collection[str]) -> Iterato
         if found.get("output.separate") is False:
             yield ".output.separate: what a function prints is always separate from its response"
     else:
-        yield from (f".{key}: only a handler with 'python' has this key" for key in HOST_KEYS if found.get(key))
+        for key in HOST_KEYS:
+            if found.get(key, 0) not in {0, getattr(DEFAULT, key)}:
+                yield f".{key}: only a handler with 'python' has this key"
         if not is_template and "run" not in given:
             yield f".run: {NO_COMMAND}"
 

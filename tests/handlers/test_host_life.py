@@ -140,20 +140,22 @@ def test_a_process_pool_serves_several_calls_and_ends_with_its_host(start):
 
 def test_the_loop_runs_between_calls_without_the_work_of_a_failed_call(start, tmp_path):
     node = start("""
+        from asyncio import sleep
+
         async def step(name):
             try:
                 while not (HERE / "go").exists():
-                    await asyncio.sleep(0.01)
+                    await sleep(0.01)
                 note(name)
             except asyncio.CancelledError:
-                await asyncio.sleep(0.01)
+                await sleep(0.01)
                 note(f"cancelled {name}")
 
         async def nested():
             await asyncio.create_task(step("failed"))
 
         async def fail():
-            await asyncio.sleep(0.01)
+            await sleep(0.01)
             raise KeyError
 
         @query("work", timeout=3)

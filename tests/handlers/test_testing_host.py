@@ -11,6 +11,7 @@ from tests.harness import eventually
 
 MODULE = """
 import asyncio, sqlite3
+from asyncio import sleep
 from serfmp.handlers import *
 
 notes, tasks, connection, go = [], [], sqlite3.connect(":memory:"), []
@@ -32,7 +33,7 @@ def around(event):
 async def step(name):
     try:
         while not go:
-            await asyncio.sleep(0.001)
+            await sleep(0.001)
         notes.append(f"done {name}")
     except asyncio.CancelledError:
         notes.append(f"cancelled {name}")
@@ -42,13 +43,13 @@ async def work(event):
     if event.name == "sqlite":
         connection.execute("SELECT 1")
     tasks.append(asyncio.create_task(step(event.name)))
-    await asyncio.sleep(0)
+    await sleep(0)
     assert event.name != "fail"
     return str(id(asyncio.get_running_loop()))
 
 @query
 def blocking(event):
-    return asyncio.run(asyncio.sleep(0, "slept"))
+    return asyncio.run(sleep(0, "slept"))
 """
 
 
