@@ -11,6 +11,9 @@ UNKNOWN_INSTANCE: Final = "unknown instance"
 UNKNOWN_CHECK: Final = "unknown check"
 """Beginnings of the errors upon which an application registers again."""
 
+NOT_STORED: Final = "the change is made, but a restart may undo it"
+"""Beginning of the error that is the fault of the agent, and not of the request."""
+
 
 class RegisterRequest(Question[None], frozen=True, tag="register"):
     """Add an instance, or replace the one with its ID. Its maintenance and the states of known checks stay."""

@@ -126,11 +126,12 @@ def read_instances(
     recorded = read_record(record)
     described = {one.offer.name.lower() for one in recorded if one.has_tag} | {one.offer.id for one in recorded}
     instances = [instance for instance in tagged if instance.service not in described]
-    instances += [_from_record(node, address, status, one) for one in recorded]
+    instances += [read_recorded(node, address, status, one) for one in recorded]
     return sorted(instances, key=attrgetter("key"))
 
 
-def _from_record(node: str, address: str, status: str, recorded: RecordedInstance) -> Instance:
+def read_recorded(node: str, address: str, status: str, recorded: RecordedInstance) -> Instance:
+    """Return the instance of one entry of a member's record."""
     offer, verdicts = recorded.offer, {check.verdict for check in recorded.checks}
     if status == "failed":
         state = ServiceState.UNREACHABLE

@@ -52,5 +52,6 @@ def find_offer_faults(offer: Offer) -> Iterator[str]:
         elif not value.isprintable():
             yield f".meta.{key}: it contains a line break or another invisible character"
     for key, (address, port) in offer.tagged_addresses.items():
-        if not (_KEY.fullmatch(key) and _ADDRESS.fullmatch(address) and 0 <= port <= 65535):
-            yield f".tagged_addresses: {key!r} needs a plain word as its key, an IP address or a host name, and a port"
+        # Only Consul's clients read these, and kratos keeps its URLs here.
+        if not (_KEY.fullmatch(key) and (not address or is_id(address)) and 0 <= port <= 65535):
+            yield f".tagged_addresses: {key!r} needs a plain word as its key, an address without spaces, and a port"

@@ -16,7 +16,7 @@ from typing import Annotated, Final
 import msgspec
 
 from serfmp.bound import Bound
-from serfmp.model.offers import Offer, Verdict
+from serfmp.model.offers import MAINTENANCE_PREFIX, Offer, Registration, Verdict
 from serfmp.services.offer_rules import find_offer_faults
 from serfmp.wire.errors import WireError
 
@@ -104,3 +104,16 @@ def make_record(instances: list[RecordedInstance]) -> bytes:
     """Return the compressed record of these instances; empty for none."""
     entries = {instance.offer.id: encode_entry(instance) for instance in instances}
     return zlib.compress(join_entries(entries)) if entries else b""
+
+
+def describe_registered(registration: Registration) -> RecordedInstance:
+    """Return a registered instance. Its maintenance appears as a check, as clients of Consul expect."""
+    checks = [
+        InstanceCheck(check.id, check.name, check.verdict or Verdict.CRITICAL, check.kind, check.notes)
+        for check in registration.checks
+    ]
+    if registration.maintenance is not None:
+        id = MAINTENANCE_PREFIX + registration.offer.id
+        reason = registration.maintenance
+        checks.append(InstanceCheck(id, "Service Maintenance Mode", Verdict.CRITICAL, "maintenance", reason))
+    return RecordedInstance(registration.offer, tuple(checks))

@@ -21,7 +21,8 @@ def validate_registration(registration: Registration, own_address: str) -> None:
     if len(registration.checks) > CHECKS_LIMIT:
         faults.append(f"{len(registration.checks)} checks are more than the maximum of {CHECKS_LIMIT}")
     for check in registration.checks:
-        if not is_id(check.id) or check.id.startswith(MAINTENANCE_PREFIX):
+        # The ID of a check that Consul's clients add is by default its name, which has spaces.
+        if not is_id(check.id.replace(" ", "_")) or check.id.startswith(MAINTENANCE_PREFIX):
             faults.append(f"the ID of the check {check.id!r} is invalid; an ID has {ID_RULE}")
         elif not (check.name + check.notes).replace("\n", " ").isprintable():
             faults.append(f"name or notes of the check {check.id!r} contain an invisible character")

@@ -35,7 +35,6 @@ from serfmp.detector.effects import (
     StoreState,
 )
 from serfmp.detector.records import Recovered, SavedNode, SerfMember
-from serfmp.detector.services.own_record import describe_registered
 from serfmp.detector.swim.node_table import NodeState
 from serfmp.detector.swim.push_pull import interval_factor
 from serfmp.errors import InternalError
@@ -47,7 +46,7 @@ from serfmp.model.owned_tags import OfferedService
 from serfmp.services.announcing import derive_tags
 from serfmp.services.instances import DRAIN_TAG
 from serfmp.services.record_versions import NO_RECORD, RecordVersion, make_version
-from serfmp.services.records import encode_entry
+from serfmp.services.records import describe_registered, encode_entry
 from serfmp.sim.cluster import PORT, Cluster, nth_address
 from serfmp.sim.host import SimulatedHost
 from serfmp.sim.network import Conditions, Rule

@@ -7,7 +7,7 @@ from collections.abc import Collection, Iterable, Mapping
 from msgspec.structs import replace
 
 from serfmp.errors import UserError
-from serfmp.model.offers import MAINTENANCE_PREFIX, Offer, Registration, Verdict
+from serfmp.model.offers import Offer, Verdict
 from serfmp.model.owned_tags import OfferedService
 from serfmp.services.record_versions import RecordVersion, make_version
 from serfmp.services.records import (
@@ -92,16 +92,3 @@ def describe_configured(service: OfferedService, *, is_passing: bool, has_tag: b
     verdict = Verdict.PASSING if is_passing else Verdict.CRITICAL
     check = InstanceCheck(f"service:{offer.id}", f"Service '{offer.name}' check", verdict)
     return RecordedInstance(offer, (check,) if service.is_checked else (), has_tag=has_tag)
-
-
-def describe_registered(registration: Registration) -> RecordedInstance:
-    """Return a registered instance. Its maintenance appears as a check, as clients of Consul expect."""
-    checks = [
-        InstanceCheck(check.id, check.name, check.verdict or Verdict.CRITICAL, check.kind, check.notes)
-        for check in registration.checks
-    ]
-    if registration.maintenance is not None:
-        id = MAINTENANCE_PREFIX + registration.offer.id
-        reason = registration.maintenance
-        checks.append(InstanceCheck(id, "Service Maintenance Mode", Verdict.CRITICAL, "maintenance", reason))
-    return RecordedInstance(registration.offer, tuple(checks))

@@ -21,7 +21,6 @@ from msgspec.structs import replace
 from serfmp.bound import Bound
 from serfmp.detector.effects import Answer, RowChanged
 from serfmp.detector.records import Recovered
-from serfmp.detector.services.own_record import describe_registered
 from serfmp.detector.stored_state import REGISTRATIONS_FILE, StoredState
 from serfmp.detector.swim.context import Context
 from serfmp.detector.swim.timers import NO_TIMER
@@ -29,7 +28,7 @@ from serfmp.errors import UserError
 from serfmp.model import registry_requests as requests
 from serfmp.model.offers import REGISTERED_PREFIX, REGISTRATIONS_TABLE, RegisteredCheck, Registration, Verdict
 from serfmp.model.requests import HealthRequest, RequestId
-from serfmp.services.records import RecordedInstance
+from serfmp.services.records import RecordedInstance, describe_registered
 from serfmp.services.registry_rules import validate_registration
 from serfmp.wire.address import to_text
 
@@ -101,7 +100,7 @@ class Registry:
             return
 
         def answer(error: str) -> None:
-            failure = f"the change is made, but a restart may undo it: state_dir cannot be written: {error}"
+            failure = f"{requests.NOT_STORED}: state_dir cannot be written: {error}"
             self._context.effects.append(Answer(id, None, failure if error else ""))
 
         self._file.store(answer)
