@@ -124,7 +124,7 @@ def _watch(rpc: RpcOptions, name: str, status: str, tags: dict[str, str], form: 
             with contextlib.suppress(ClientError):  # `wait` connects again
                 for change in watch.refresh():
                     member = change.after or change.before
-                    if member is None or not matches(member):
+                    if member is None or not matches(member) or change.before == change.after:
                         continue
                     if form == "text":
                         row = [f"{change.kind:13}", *next(_rows([member], detailed=detailed))]

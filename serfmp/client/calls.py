@@ -338,21 +338,41 @@ def _read_query_answer(record: Decoded) -> serfmp.client.QueryAnswer:
 
 
 def services(name: str = "", *, passing: bool = False) -> Call[tuple[serfmp.client.Instance, ...]]:
-    """Return the instances of a service, or of all services, sorted by service and node.
+    """Return the instances of a service, or of all services, sorted by service, node and ID.
 
-    With `passing`, return only the usable ones. They are read from the members' tags, so any agent can be asked.
+    With `passing`, return only the usable ones, which includes those with a warning. Any agent can be asked, but Serf
+    and agents before version 0.3.0 know only the instances that are tags.
     """
-    from serfmp.client.members import make_members
-    from serfmp.client.service_records import find_instances, tag_filter
+    from serfmp.client.members import pair_with_records
+    from serfmp.client.service_records import checked_service, find_instances
+    from serfmp.services.instances import TAG_PREFIX
 
-    return CommandCall(
-        "members-filtered",
-        tag_filter(name),
-        "",
-        "",
-        True,  # with kept lists; other agents ignore the field
-        make=lambda rows: find_instances(make_members(rows), name, passing=passing),
-    )
+    service = checked_service(name)
+
+    def make(*answer: Any) -> tuple[serfmp.client.Instance, ...]:
+        return find_instances(pair_with_records(*answer), service, passing=passing)
+
+    has_tag = {TAG_PREFIX + service: "(?s).+"} if service else {}
+    with_kept = with_records = True
+    return CommandCall("members-filtered", has_tag, "", "", with_kept, with_records, service, make=make)
+
+
+def members_with_records(
+    *, name: str = "", status: str = "", with_kept: bool = False
+) -> Call[list[tuple[serfmp.client.Member, bytes]]]:
+    """Return the members that match the expressions, each with its record of services. The clients have no method."""
+    from serfmp.client.members import pair_with_records
+
+    with_records = True
+    return CommandCall("members-filtered", {}, status, name, with_kept, with_records, make=pair_with_records)
+
+
+def stream_with_records(filters: str) -> Call[serfmp.client.Stream]:
+    """Subscribe like `stream`, with a further `member-update` when a record changes. The clients have no method."""
+    from serfmp.client.records import read_event
+
+    with_records = True
+    return CommandCall("stream", filters, with_records, make=read_event)
 
 
 def service_report(name: str = "") -> Call[serfmp.client.ServiceReport]:

@@ -28,7 +28,7 @@ class MemberRow(NamedTuple):
     delegate_cur: int
 
 
-def make_member_rows(rows: Sequence[MemberValues]) -> list[MemberRow]:
+def make_member_rows(rows: Sequence[MemberValues], _records: Sequence[bytes] = ()) -> list[MemberRow]:
     """Return the members of an answer or an event, in the same order."""
     make = MemberRow._make
     return [

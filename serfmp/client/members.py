@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from itertools import chain, repeat
 
 from serfmp.client.member_rows import MemberValues, make_member_rows
 
@@ -27,6 +28,11 @@ class Member:
     delegate_cur: int
 
 
-def make_members(rows: Sequence[MemberValues]) -> tuple[Member, ...]:
+def make_members(rows: Sequence[MemberValues], _records: Sequence[bytes] = ()) -> tuple[Member, ...]:
     """Return the members of an answer or an event, in the same order."""
     return tuple([Member(*row) for row in make_member_rows(rows)])
+
+
+def pair_with_records(rows: Sequence[MemberValues], records: Sequence[bytes]) -> list[tuple[Member, bytes]]:
+    """Return the members of an answer, each with its record of services, which is empty if it has none."""
+    return list(zip(make_members(rows), chain(records, repeat(b"")), strict=False))

@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
+
+import msgspec
 
 from serfmp.client.errors import AgentError
 from serfmp.client.members import Member
 from serfmp.client.records import Rows, make_all
+from serfmp.errors import UserError
 from serfmp.model.check_status import Causes, CheckStatus
 from serfmp.model.owned_tags import Drain
 from serfmp.model.rpc_commands import CHECK, DRAIN
-from serfmp.services.instances import NAME_RULE, TAG_PREFIX, Instance, ServiceState, is_service_name, read_instances
+from serfmp.services.instances import Instance, ServiceState, read_instances, service_key
 
 __all__ = ["CheckStatus", "Drain", "Instance", "ServiceReport", "ServiceState"]
 
@@ -36,25 +39,28 @@ class ServiceReport:
     """The services whose instances are, in part or all, those of their last list."""
 
 
-def tag_filter(name: str) -> dict[str, str]:
-    """Return the filter for the members that offer a service; for no name, that for all members."""
-    if name and not is_service_name(name):
-        raise AgentError(f"invalid service name {name!r}: a name has {NAME_RULE}")
-    return {TAG_PREFIX + name: "(?s).+"} if name else {}
+def checked_service(name: str) -> str:
+    """Return the name of a service in lower case, or none. For an invalid one, raise the error of an agent."""
+    try:
+        return name and service_key(name)
+    except UserError as error:
+        raise AgentError(str(error)) from None
 
 
-def find_instances(members: Iterable[Member], name: str = "", *, passing: bool = False) -> tuple[Instance, ...]:
-    """Return the instances that the tags of these members announce, sorted by service and node.
+def find_instances(
+    members: Iterable[tuple[Member, bytes]], name: str = "", *, passing: bool = False
+) -> tuple[Instance, ...]:
+    """Return the instances in the tags and records of these members, sorted by service, node and ID.
 
-    A later row of a member, such as one with the status `kept`, replaces its instances of the same services.
+    A later row of a member, such as one with the status `kept`, replaces its instances with the same IDs.
     """
     found = {
-        (instance.service, instance.node): instance
-        for member in members
-        for instance in read_instances(member.name, member.address, member.status, member.tags)
+        instance.key: instance
+        for member, record in members
+        for instance in read_instances(member.name, member.address, member.status, member.tags, record)
         if name in {"", instance.service}
     }
-    return tuple(found[key] for key in sorted(found) if found[key].state is ServiceState.PASSING or not passing)
+    return tuple(found[key] for key in sorted(found) if found[key].state.is_usable or not passing)
 
 
 def make_service_report(
@@ -64,16 +70,22 @@ def make_service_report(
     node: str,
     doubt: str,
     kept: tuple[str, ...],
-    rows: Sequence[tuple[str, str, int, str, str]],
+    rows: Sequence[tuple[str, str, int, str, str, Mapping[str, object]]],
     _causes: Rows,
 ) -> ServiceReport:
     """Return the answer to `services`."""
-    instances = tuple(
-        [Instance(service, name, address, port, ServiceState(state)) for address, name, port, service, state in rows]
-    )
+    instances = tuple([_make_instance(*row) for row in rows])
     return ServiceReport(
         node, instances, make_all(CheckStatus, CHECK, checks), make_all(Drain, DRAIN, drains), checks_error, doubt, kept
     )
+
+
+def _make_instance(
+    address: str, node: str, port: int, service: str, state: str, details: Mapping[str, object]
+) -> Instance:
+    if details:
+        return msgspec.convert(details, Instance)
+    return Instance(service, node, address, port, ServiceState(state))
 
 
 def make_causes(*answer: Any) -> list[Causes]:

@@ -4,7 +4,8 @@ Events only show that something changed. `MemberWatch.refresh` then reads the me
 repeated events do no harm, and the copy is complete after every gap. All members are read again after a new connection
 and every `FULL_READ_PERIOD_S`, because an agent drops events for a client that reads too slowly.
 
-Services are tags, so they follow the members. Retained values are followed from the first call of `MemberWatch.values`.
+Services are in the tags and records of the members, so they follow these. Retained values are followed from the first
+call of `MemberWatch.values`.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
 
 from serfmp.backoff import doubled
+from serfmp.client import calls
 from serfmp.client.errors import AgentError, ClientError, UnsupportedError
 from serfmp.client.protocol import is_serf
 from serfmp.system.terminal import LONGEST_WAIT_S
@@ -43,7 +45,10 @@ _KINDS: Final = {"alive": "member-join", "left": "member-leave", "failed": "memb
 
 
 class Change(NamedTuple):
-    """A member before and after a change. `before` is None for a new member, `after` for one that was removed."""
+    """A member before and after a change. `before` is None for a new member, `after` for one that was removed.
+
+    Both are equal if only the member's instances have changed, which can arrive after its tags.
+    """
 
     before: Member | None
     after: Member | None
@@ -83,6 +88,8 @@ class MemberWatch:
         self._pause = RETRY_S
         self.members: dict[str, Member] = {}
         """All members by name, as of the last `refresh`."""
+        self.records: dict[str, bytes] = {}
+        """The encoded records of services by name, for the members that have one. `services` reads them."""
         self.error: ClientError | None = None
         """Why there is no connection; None if there is one."""
         self.connections = 0
@@ -103,7 +110,7 @@ class MemberWatch:
         """Connect now. Raise `ClientError`."""
         client = self._connect()
         try:
-            self._stream = client.stream(EVENTS)
+            self._stream = client.do(calls.stream_with_records(EVENTS))
         except ClientError:
             client.close()
             raise
@@ -151,20 +158,20 @@ class MemberWatch:
         """Read what may have changed, or all members, and return the changes by name. Raise `ClientError`."""
         names, self._changed = self._changed, set()
         if everything or self._read_all or len(names) > NAMES_PER_READ or not all(map(str.isprintable, names)):
-            found = self.ask(lambda client: client.members())
-            names = {*self.members, *(member.name for member in found)}
+            found = self.ask(lambda client: client.do(calls.members_with_records()))
+            names = {*self.members, *(member.name for member, _ in found)}
             self._read_all, self._pause = False, RETRY_S
             self._next_full_read = time.monotonic() + FULL_READ_PERIOD_S
         else:
-            pattern = "|".join(map(re.escape, names))
-            found = self.ask(lambda client: client.members_filtered(name=pattern) if names else ())
+            request = calls.members_with_records(name="|".join(map(re.escape, names)))
+            found = self.ask(lambda client: client.do(request) if names else [])
         return self._apply(names, found)
 
     def services(self) -> list[Instance]:
-        """Return the instances of all services, sorted by service and node, as of the last `refresh`."""
+        """Return the instances of all services, sorted by service, node and ID, as of the last `refresh`."""
         from serfmp.client.service_records import find_instances
 
-        return list(find_instances(self.members.values()))
+        return list(find_instances((member, self.records.get(name, b"")) for name, member in self.members.items()))
 
     def values(self) -> Mapping[str, ValueEntry]:
         """Return the retained values by key, and follow them from now on. Raise `ClientError`.
@@ -237,13 +244,17 @@ class MemberWatch:
         """Return the name of the agent. Raise `ClientError`."""
         return self.ask(lambda client: client.stats()).get("agent", {}).get("name", "")
 
-    def _apply(self, names: Iterable[str], found: Iterable[Member]) -> list[Change]:
-        rows = {member.name: member for member in found}
+    def _apply(self, names: Iterable[str], found: Iterable[tuple[Member, bytes]]) -> list[Change]:
+        rows = {member.name: (member, record) for member, record in found}
         changes = []
         for name in sorted(names):
-            before, after = self.members.get(name), rows.get(name)
-            if before == after:
+            before = self.members.get(name)
+            after, record = rows.get(name, (None, b""))
+            if before == after and record == self.records.get(name, b""):
                 continue
+            self.records.pop(name, None)
+            if record:
+                self.records[name] = record
             changes.append(Change(before, after))
             if after is None:
                 del self.members[name]

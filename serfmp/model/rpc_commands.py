@@ -129,7 +129,11 @@ HANDLER: Final = Fields(
     error=TEXT,
 )
 
-INSTANCE: Final = Fields(Address=TEXT, Node=TEXT, Port=INTEGER, Service=TEXT, State=TEXT)
+INSTANCE: Final = Fields(Address=TEXT, Node=TEXT, Port=INTEGER, Service=TEXT, State=TEXT, Details=map_of(ANY))
+"""Only an instance from a record has `Details`: all fields of `serfmp.services.instances.Instance`.
+
+A warning shows only there. `State` is `passing` then, because clients of version 0.2.0 raise for an unknown state.
+"""
 DRAIN: Final = Fields(Owner=TEXT, Reason=TEXT, Since=REAL, Service=TEXT)
 CHECK: Final = Fields(
     at=REAL,
@@ -186,7 +190,9 @@ _VALUES: Final = Fields(Values=list_of(VALUE))
 MEMBER_VALUE: Final = Fields(Node=TEXT, Stored=BOOLEAN, State=TEXT, Detail=TEXT)
 _WRITE: Final = Fields(Missing=list_of(TEXT), Version=UNSIGNED, Members=list_of(MEMBER_VALUE))
 _VALUE_STATUS: Final = Fields(Version=UNSIGNED, Members=list_of(MEMBER_VALUE), Doubt=TEXT)
-_MEMBERS: Final = Fields(Members=list_of(MEMBER))
+_MEMBERS: Final = Fields(Members=list_of(MEMBER), Records=list_of(BYTES))
+_MEMBER_FILTER: Final = Fields(Tags=map_of(TEXT), Status=TEXT, Name=TEXT, Kept=BOOLEAN, Records=BOOLEAN, Service=TEXT)
+"""Other agents ignore the last three (`serfmp.io.rpc.member_answers`)."""
 _KEY: Final = Fields(Key=TEXT, Force=BOOLEAN)
 _KEY_RESULT: Final = Fields(
     Keys=map_of(INTEGER), Messages=map_of(TEXT), NumErr=INTEGER, NumNodes=INTEGER, NumResp=INTEGER
@@ -211,9 +217,10 @@ COMMANDS: Final = {
     "force-leave": RpcCommand(Fields(Node=TEXT, Prune=BOOLEAN)),
     "join": RpcCommand(Fields(Existing=list_of(TEXT), Replay=BOOLEAN), Fields(Num=INTEGER), answer_with_error=True),
     "members": RpcCommand(answer=_MEMBERS),
-    "members-filtered": RpcCommand(Fields(Tags=map_of(TEXT), Status=TEXT, Name=TEXT, Kept=BOOLEAN), _MEMBERS),
+    "members-filtered": RpcCommand(_MEMBER_FILTER, _MEMBERS),
     "tags": RpcCommand(Fields(Tags=map_of(TEXT), DeleteTags=list_of(TEXT))),
-    "stream": RpcCommand(Fields(Type=TEXT)),
+    # With `Records`, a further `member-update` follows each change of a member's record. Other agents ignore it.
+    "stream": RpcCommand(Fields(Type=TEXT, Records=BOOLEAN)),
     "monitor": RpcCommand(Fields(LogLevel=TEXT)),
     "stop": RpcCommand(Fields(Stop=UNSIGNED)),
     "leave": RpcCommand(),

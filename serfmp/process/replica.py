@@ -43,6 +43,8 @@ class Replica:
         """Record of services by name, for the members that have one."""
         self.on_change: list[Callable[[str, Member | None], None]] = []
         """Called with the name and the new state of each member that has changed; None if it was removed."""
+        self.on_record: list[Callable[[Member], None]] = []
+        """Called after `on_change` if the member's record has changed."""
         self.on_table: list[Callable[[], None]] = []
         """Called when a whole member table has arrived."""
         self._stats: dict[str, str] = {}
@@ -106,7 +108,8 @@ class Replica:
 
     def _set(self, member: Member) -> None:
         row = pack(member_map(member)), member.status, _share(pack(dict(sorted(member.tags.items()))))
-        known = self.rows.get(member.name), self.versions.get(member.name, ""), self.records.get(member.name, b"")
+        former_record = self.records.get(member.name, b"")
+        known = self.rows.get(member.name), self.versions.get(member.name, ""), former_record
         if known != (row, member.version, member.record):
             self.rows[member.name] = row
             self.versions.pop(member.name, None)
@@ -116,6 +119,9 @@ class Replica:
             if member.record:
                 self.records[member.name] = member.record
             self._report(member.name, member)
+        if member.record != former_record:
+            for callback in self.on_record:
+                callback(member)
 
     def _remove(self, name: str) -> None:
         self.versions.pop(name, None)

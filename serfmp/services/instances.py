@@ -15,14 +15,19 @@ import re
 from collections.abc import Mapping
 from enum import StrEnum
 from operator import attrgetter
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 
+from serfmp.errors import UserError
 from serfmp.model.members import Member
 from serfmp.model.offers import MAINTENANCE_PREFIX, RECORD_TAG, Verdict
+from serfmp.services import offer_rules
 from serfmp.services.records import InstanceCheck, RecordedInstance, read_record
 from serfmp.wire.address import to_text
+
+if TYPE_CHECKING:
+    from serfmp.model.questions import Body
 
 TAG_PREFIX: Final = "svc."
 DOWN_SUFFIX: Final = ":down"
@@ -94,6 +99,29 @@ class Instance(msgspec.Struct, frozen=True, gc=False):
     def key(self) -> tuple[str, str, str]:
         """Service, node and ID: its identity in the cluster, and its place in every list."""
         return self.service, self.node, self.id
+
+
+def instance_map(instance: Instance) -> dict[str, Body]:
+    """Return an instance as every output in JSON has it."""
+    passing_weight, warning_weight = instance.weights
+    return {
+        "service": instance.service,
+        "node": instance.node,
+        "address": instance.address,
+        "port": instance.port,
+        "state": instance.state.value,
+        "id": instance.id,
+        "tags": list(instance.tags),
+        "meta": dict(instance.meta),
+        "weights": {"passing": passing_weight, "warning": warning_weight},
+    }
+
+
+def service_key(name: str) -> str:
+    """Return `Instance.service` for a name that a user asks for, in any case. Raise `UserError` if it is invalid."""
+    if not offer_rules.is_offered_name(name):
+        raise UserError(f"invalid service name {name!r}: a name has {offer_rules.NAME_RULE}")
+    return name.lower()
 
 
 def may_offer(encoded_tags: bytes) -> bool:

@@ -100,6 +100,11 @@ def read_record(record: bytes) -> list[RecordedInstance]:
     return instances
 
 
+def may_name(record: bytes, service: str) -> bool:
+    """Return False for a record without any instance of a service, which then need not be decoded."""
+    return bool(record) and service.encode(errors="replace") in zlib.decompress(record).lower()
+
+
 def make_record(instances: list[RecordedInstance]) -> bytes:
     """Return the compressed record of these instances; empty for none."""
     entries = {instance.offer.id: encode_entry(instance) for instance in instances}

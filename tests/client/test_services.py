@@ -44,9 +44,10 @@ def test_both_kinds_of_agent_list_the_same_instances(launch):
     with Client(str(ours.options.rpc)) as client:
         assert client.service_report().instances == everything
         assert client.service_report("web").instances == web
+        assert client.services("Web") == client.service_report("Web").instances == web
         for call in (client.services, client.service_report):
-            with pytest.raises(AgentError, match="invalid service name 'Web'"):
-                call("Web")
+            with pytest.raises(AgentError, match="invalid service name 'web 1'"):
+                call("web 1")
     with Client(str(serf.options.rpc)) as client, pytest.raises(UnsupportedError, match=r"version 0\.2\.0"):
         client.service_report()
     with Client(str(serf.options.rpc)) as client, pytest.raises(UnsupportedError, match="orchestration = true"):

@@ -132,8 +132,11 @@ class Commands(CommandGroup):
         status: str,
         name: str,
         with_kept: bool,
+        with_records: bool,
+        service: str,
     ) -> None:
-        client.answer(request, body=self._members.encode(tags, status, name, with_kept=with_kept))
+        body = self._members.encode(tags, status, name, with_kept=with_kept, with_records=with_records, service=service)
+        client.answer(request, body=body)
 
     def _do_versions(self, client: Connection, request: ClientRequest) -> None:
         client.answer_with(request, self._replica.versions)
@@ -176,7 +179,7 @@ class Commands(CommandGroup):
 
     # --- subscriptions ------------------------------------------------------------------------------------------------
 
-    def _do_stream(self, client: Connection, request: ClientRequest, filters_text: str) -> None:
+    def _do_stream(self, client: Connection, request: ClientRequest, filters_text: str, with_records: bool) -> None:
         filters = parse_filters(filters_text)
         if client.has_sequence(request.sequence):
             client.answer(request, "Stream with given sequence exists")
@@ -185,7 +188,9 @@ class Commands(CommandGroup):
         elif len(client.streams) >= STREAM_LIMIT:
             client.answer(request, f"Too many streams: one connection can have {STREAM_LIMIT}")
         else:
-            stream = client.streams[request.sequence] = EventStream(request.sequence, filters)
+            stream = client.streams[request.sequence] = EventStream(
+                request.sequence, filters, with_records=with_records
+            )
 
             def start(_value: object, _error: str) -> None:
                 self.events_may_delay = False

@@ -11,6 +11,7 @@ from typing import Final
 import msgpack
 
 from serfmp.model.events import MembersChanged, QueryReceived, UserEventReceived
+from serfmp.model.members import Member
 from serfmp.model.questions import Body
 from serfmp.model.rpc_commands import (
     COMMANDS,
@@ -51,6 +52,11 @@ def encode_event(event: MembersChanged | UserEventReceived) -> bytes:
     if isinstance(event, MembersChanged):
         return pack(MEMBER_EVENT.write(label, [member_map(member) for member in event.members]))
     return pack(USER_EVENT.write(event.coalesce, label, event.ltime, event.name, event.payload or None))
+
+
+def encode_update(member: Member) -> bytes:
+    """Encode a `member-update` that is no event of the detector."""
+    return pack(MEMBER_EVENT.write("member-update", [member_map(member)]))
 
 
 def encode_query_event(event: QueryReceived, id: int) -> bytes:

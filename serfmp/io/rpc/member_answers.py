@@ -10,6 +10,7 @@ from serfmp.model.members import Member, MemberStatus
 from serfmp.model.rpc_commands import member_map
 from serfmp.process.packing import pack, unpack
 from serfmp.services.instances import KEPT_STATUS
+from serfmp.services.records import may_name
 from serfmp.text.filters import member_filter
 
 if TYPE_CHECKING:
@@ -27,13 +28,25 @@ class MemberAnswers:
         self._all = b""
         replica.on_change.append(self._forget)
 
-    def encode(self, tags: Mapping[str, str], status: str, name: str, *, with_kept: bool = False) -> bytes:
+    def encode(
+        self,
+        tags: Mapping[str, str],
+        status: str,
+        name: str,
+        *,
+        with_kept: bool = False,
+        with_records: bool = False,
+        service: str = "",
+    ) -> bytes:
         """Return the members that match all expressions. Raise `UserError` for an invalid one.
 
         `with_kept`: all remembered members that stand in for instances follow, with the status `kept`.
+        `with_records`: `Records` has the record of each member, in the same order. It is missing if none has one.
+        `service`: a member whose record may have this service need not match `tags`.
         """
-        kept = [_encode_kept(member) for member in self._replica.kept()] if with_kept else []
-        if not (tags or status or name or kept):
+        kept = self._replica.kept() if with_kept else []
+        records = self._replica.records if with_records else {}
+        if not (tags or status or name or kept or records):
             self._all = self._all or encode_with_rows({}, "Members", [encoded for encoded, _, _ in self._rows.values()])
             return self._all
         name_pattern = member_filter(name) if name else None
@@ -46,18 +59,17 @@ class MemberAnswers:
             found = unpack(encoded)
             return all(pattern.matches(found.get(key, "")) for key, pattern in tag_patterns)
 
-        return encode_with_rows(
-            {},
-            "Members",
-            [
-                encoded
-                for node, (encoded, node_status, node_tags) in self._rows.items()
-                if node_status in statuses
-                and (not tag_patterns or has_tags(node_tags))
-                and (name_pattern is None or name_pattern.matches(node))
-            ]
-            + kept,
-        )
+        nodes = [
+            node
+            for node, (_, node_status, node_tags) in self._rows.items()
+            if node_status in statuses
+            and (not tag_patterns or has_tags(node_tags) or (service and may_name(records.get(node, b""), service)))
+            and (name_pattern is None or name_pattern.matches(node))
+        ]
+        rows = [self._rows[node][0] for node in nodes] + [_encode_kept(member) for member in kept]
+        their_records = [records.get(node, b"") for node in nodes] + [member.record for member in kept]
+        body = {"Records": their_records} if with_records and any(their_records) else {}
+        return encode_with_rows(body, "Members", rows)
 
     def _forget(self, _name: str, _member: Member | None) -> None:
         self._all = b""

@@ -24,7 +24,7 @@ from serfmp.io.rpc.agent_copy import AgentCopy
 from serfmp.io.rpc.client_connection import PREAUTH_TIMEOUT_S, Connection
 from serfmp.io.rpc.cluster_commands import ClusterCommands
 from serfmp.io.rpc.commands import LINES, Commands
-from serfmp.io.rpc.encoding import encode_event, encode_query_event
+from serfmp.io.rpc.encoding import encode_event, encode_query_event, encode_update
 from serfmp.io.rpc.forwarded_commands import ForwardedCommands
 from serfmp.io.rpc.service_commands import ServiceCommands
 from serfmp.io.rpc.service_watches import ServiceWatches
@@ -47,6 +47,7 @@ if TYPE_CHECKING:
     from serfmp.io.rpc.request_reader import ClientRequest
     from serfmp.io.rpc.tls_handshakes import Handshakes, TlsChannel
     from serfmp.model.events import Event
+    from serfmp.model.members import Member
     from serfmp.process.child import Child
     from serfmp.process.frames import LogLine
 
@@ -111,6 +112,7 @@ class Server:
         self._limited_log = LimitedLog(self._log, self._loop.clock)
         self._replica = AgentCopy(has_values=child.config.orchestration, has_registry=child.config.registration)
         self._replica.on_value.append(self._on_value)
+        self._replica.on_record.append(self._on_record)
         self._detector = DetectorChannel(
             child,
             members=True,
@@ -192,6 +194,12 @@ class Server:
                     elif not record:
                         record = encode_event(event)
                     client.add_record(stream, record, "event")
+
+    def _on_record(self, member: Member) -> None:
+        for client in self._clients:
+            for stream in client.streams.values():
+                if stream.with_records and not stream.is_waiting:
+                    client.add_record(stream, encode_update(member), "event")
 
     def _on_value(self, key: str) -> None:
         for client in self._clients:

@@ -4,14 +4,16 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from serfmp.errors import UserError
+import msgspec
+
 from serfmp.io.rpc.command_group import CommandGroup
 from serfmp.io.rpc.encoding import encode_with_rows
 from serfmp.model.check_status import CHECKS_PROCESS, ShowChecks
 from serfmp.model.requests import CausesRequest, DrainRequest
 from serfmp.model.rpc_commands import CAUSES, DRAIN, INSTANCE, SERVICES
 from serfmp.process.packing import pack
-from serfmp.services.instances import NAME_RULE, TAG_PREFIX, Instance, instances_of, is_service_name
+from serfmp.services.instances import TAG_PREFIX, Instance, ServiceState, instances_of, service_key
+from serfmp.services.records import may_name
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
@@ -21,8 +23,8 @@ if TYPE_CHECKING:
     from serfmp.model.check_status import Causes, CheckStatus
     from serfmp.model.questions import Body
 
-MEMBERS_PER_STEP: Final = 128
-"""Members whose instances are encoded in one loop iteration. All instances of a large cluster take over a second."""
+INSTANCES_PER_STEP: Final = 512
+"""Instances that are encoded in one loop iteration. Those of a large cluster take over a second."""
 
 CHECKS_TIMEOUT: Final = 1.0
 """Seconds for the worker to describe its checks. If it hangs, the client gets the instances without them."""
@@ -40,8 +42,7 @@ class ServiceCommands(CommandGroup):
     """The commands about the services of the cluster, and about the checks and drains of the local node."""
 
     def _do_services(self, client: Connection, request: ClientRequest, name: str, ask: tuple[str, ...]) -> None:
-        if name and not is_service_name(name):
-            raise UserError(f"invalid service name {name!r}: a name has {NAME_RULE}")
+        name = name and service_key(name)
 
         def respond(found: list[Causes] | None, error: str) -> None:
             if found is None:
@@ -100,20 +101,27 @@ class ServiceCommands(CommandGroup):
     def _encode_instances(self, name: str, kept: list[Instance], body: Mapping[str, Body]) -> Iterator[bytes]:
         """Yield empty steps, and then `body` with the instances of one or all services, sorted by service and node."""
         prefix = (TAG_PREFIX + name).encode()
-        nodes = sorted(node for node, (_, _, tags) in self._replica.rows.items() if prefix in tags)
-        by_service: dict[str, dict[str, bytes]] = {}
-        for start in range(0, len(nodes), MEMBERS_PER_STEP):
-            if start:
+        records = self._replica.records
+        nodes = [
+            node
+            for node, (_, _, tags) in self._replica.rows.items()
+            if prefix in tags or may_name(records.get(node, b""), name)
+        ]
+        rows: dict[tuple[str, str, str], bytes] = {}
+        read_in_step = 0
+        for node in nodes:
+            if read_in_step >= INSTANCES_PER_STEP:
+                read_in_step = 0
                 yield b""
-            for member in filter(None, map(self._replica.member, nodes[start : start + MEMBERS_PER_STEP])):
-                for row in instances_of(member):
-                    if name in {"", row.service}:
-                        by_service.setdefault(row.service, {})[row.node] = _encode(row)
-        for row in kept:
-            by_service.setdefault(row.service, {})[row.node] = _encode(row)
-        rows = [row for service in sorted(by_service) for _, row in sorted(by_service[service].items())]
-        yield encode_with_rows(body, "Services", rows)
+            member = self._replica.member(node)
+            instances = instances_of(member) if member else []
+            read_in_step += max(1, len(instances))
+            rows |= {one.key: _encode(one) for one in instances if name in {"", one.service}}
+        rows |= {one.key: _encode(one) for one in kept}
+        yield encode_with_rows(body, "Services", [rows[key] for key in sorted(rows)])
 
 
 def _encode(row: Instance) -> bytes:
-    return pack(INSTANCE.write(row.address, row.node, row.port, row.service, row.state.value))
+    state = ServiceState.PASSING if row.state.is_usable else row.state
+    details = [msgspec.to_builtins(row)] if row.is_recorded else []
+    return pack(INSTANCE.write(row.address, row.node, row.port, row.service, state.value, *details))

@@ -114,10 +114,12 @@ class ChangeQueue(RecordQueue):
 class EventStream(RecordQueue):
     """A subscription to events. An event that matches several filters is delivered once."""
 
-    __slots__ = ("_filters", "is_waiting")
+    __slots__ = ("_filters", "is_waiting", "with_records")
 
-    def __init__(self, sequence: int, filters: tuple[Pattern, ...]) -> None:
+    def __init__(self, sequence: int, filters: tuple[Pattern, ...], *, with_records: bool = False) -> None:
         super().__init__(sequence)
+        self.with_records = with_records
+        """Whether a change of a member's record of services is a `member-update` too."""
         self._filters = filters
         self.is_waiting = False
         """Whether the client has no answer yet, and gets no events."""

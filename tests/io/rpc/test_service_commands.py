@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from serfmp.io.rpc.service_commands import MEMBERS_PER_STEP
+from serfmp.io.rpc.service_commands import INSTANCES_PER_STEP
 from tests.io.rpc.stage import RpcStage, member
 
 
 def test_all_instances_are_listed_by_service_and_node():
-    names = [f"n{number}" for number in range(3 * MEMBERS_PER_STEP + 1)]
+    names = [f"n{number}" for number in range(3 * INSTANCES_PER_STEP + 1)]
     with RpcStage(*(member(name, **{"svc.web": "80", "svc.db": "5432:down"}) for name in names)) as stage:
         _, body = stage.client().ask("services", {}, values=2)
     expected = [
