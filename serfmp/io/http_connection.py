@@ -4,8 +4,8 @@
                       -> STREAMING
 
 Each request gets a new h11 parser, which sees at most `HEAD_LIMIT` bytes; what follows the request stays in our buffer.
-Bodies are never read, so a request with a body ends its connection. A stream ends with its connection, too. Every
-state but STREAMING has a timer.
+Only the body of a PUT is read, and only by a server with a limit for it. A request with any other body ends its
+connection. A stream ends with its connection, too. Every state but STREAMING has a timer.
 
 Responses are written without h11, which would double the time until hundreds of waiting clients have a change. Their
 headers contain no text of clients or members.
@@ -29,7 +29,7 @@ from serfmp.io.http_messages import HttpRequest, HttpResponse, text_response
 from serfmp.process.loop import READ, WRITE, Loop
 
 HEAD_LIMIT: Final[Annotated[int, Bound("the answer is 431")]] = 16384
-"""Maximum number of bytes of an HTTP request. Bodies are not read."""
+"""Maximum number of bytes of an HTTP request, without its body."""
 
 TIME_LIMIT: Final[Annotated[float, Bound("the connection is closed; an incomplete request gets 408")]] = 10.0
 """Maximum seconds to send an HTTP request, and to read its response."""
@@ -52,7 +52,17 @@ class HttpLimits(Struct, frozen=True):
     idle: float = 0.0
     """Seconds within which a further request must begin. 0: a connection has only one request."""
     takes_any_method: bool = False
-    """Whether the handler also gets other requests than GET and HEAD, so that it can say why it refuses them."""
+    """Whether the handler also gets other methods than GET and HEAD."""
+    body: int = 0
+    """Maximum bytes of the body of a PUT. 0: it is not read."""
+
+
+class _Upload(Struct):
+    """A request whose body is arriving."""
+
+    request: HttpRequest
+    parser: h11.Connection
+    body: bytearray
 
 
 class _Phase(Enum):
@@ -81,11 +91,15 @@ class HttpOwner(Protocol):
 class HttpConnection:
     """A client's connection. No method raises for anything that the client does."""
 
-    def __init__(self, loop: Loop, sock: socket.socket, limits: HttpLimits, owner: HttpOwner) -> None:
+    def __init__(
+        self, loop: Loop, sock: socket.socket, limits: HttpLimits, owner: HttpOwner, *, is_local: bool
+    ) -> None:
         self._loop = loop
         self._sock = sock
         self._limits = limits
         self._owner = owner
+        self._is_local = is_local
+        self._upload: _Upload | None = None
         self._phase = _Phase.READING
         self._events = READ
         self._request: HttpRequest | None = None
@@ -116,10 +130,13 @@ class HttpConnection:
         """Return the request to handle, or the response to an invalid one, or None if there is nothing to do."""
         if self._phase is not _Phase.QUEUED:
             return None
+        if self._upload is not None:
+            return self._parse_body(self._upload)
         return self._request or self._parse()
 
     def respond(self, response: HttpResponse) -> None:
         """Send the response to the request."""
+        self._upload = None
         self._enter(_Phase.WRITING, TIME_LIMIT)
         self._send(
             self._head(response, f"Content-Length: {len(response.body)}"), b"" if self._is_head else response.body
@@ -185,7 +202,7 @@ class HttpConnection:
         elif self._phase is _Phase.WAITING:
             self._in += data
         elif self._phase is _Phase.READING:
-            self._on_request_bytes(self._in + data, is_first=not self._in)
+            self._on_request_bytes(self._in + data, is_first=not self._in and self._upload is None)
 
     def _on_request_bytes(self, data: bytes, *, is_first: bool) -> None:
         self._in = data
@@ -213,16 +230,52 @@ class HttpConnection:
             return text_response(400, "This is no HTTP request.")
         if event.method not in {b"GET", b"HEAD"} and not self._limits.takes_any_method:
             return text_response(405, "Only GET and HEAD are served here.", ("Allow", "GET, HEAD"))
-        with suppress(h11.RemoteProtocolError):
-            parser.next_event()  # the end of the message, unless it has a body
-        self._is_last = parser.their_state is not h11.DONE
-        self._in = self._in[len(data) - len(parser.trailing_data[0]) :]
         path, _, query = event.target.decode("ascii").partition("?")
         headers = {name.decode("ascii"): value.decode("utf-8", "surrogateescape") for name, value in event.headers}
-        self._request = HttpRequest(
-            path, query, headers, is_http_1_0=event.http_version == b"1.0", method=event.method.decode("ascii")
-        )
-        return self._request
+        method, is_http_1_0 = event.method.decode("ascii"), event.http_version == b"1.0"
+        request = HttpRequest(path, query, headers, is_http_1_0=is_http_1_0, method=method, is_local=self._is_local)
+        self._in = self._in[len(data) :]
+        if method == "PUT" and self._limits.body:
+            return self._begin_body(_Upload(request, parser, bytearray()))
+        with suppress(h11.RemoteProtocolError):
+            parser.next_event()  # the end of the message, unless it has a body
+        return self._complete(request, parser)
+
+    def _begin_body(self, upload: _Upload) -> HttpRequest | HttpResponse | None:
+        if int(upload.request.headers.get("content-length", "0")) > self._limits.body:
+            return self._refuse_body()
+        self._upload = upload
+        result = self._parse_body(upload)
+        if result is None and upload.parser.they_are_waiting_for_100_continue:
+            self._send(b"HTTP/1.1 100 Continue\r\n\r\n", b"")
+        return result
+
+    def _parse_body(self, upload: _Upload) -> HttpRequest | HttpResponse | None:
+        if self._in:  # h11 takes no bytes for the end of the connection
+            upload.parser.receive_data(self._in)
+            self._in = b""
+        try:
+            while isinstance(event := upload.parser.next_event(), h11.Data):
+                upload.body += event.data
+        except h11.RemoteProtocolError:
+            return text_response(400, "The chunks of the body are invalid.")
+        if len(upload.body) > self._limits.body:
+            return self._refuse_body()
+        if not isinstance(event, h11.EndOfMessage):
+            self._phase = _Phase.READING
+            return None
+        self._upload = None
+        upload.request.body = bytes(upload.body)
+        return self._complete(upload.request, upload.parser)
+
+    def _refuse_body(self) -> HttpResponse:
+        return text_response(413, f"The body has more than the maximum of {self._limits.body} bytes.")
+
+    def _complete(self, request: HttpRequest, parser: h11.Connection) -> HttpRequest:
+        self._is_last = parser.their_state is not h11.DONE
+        self._in = parser.trailing_data[0] + self._in
+        self._request = request
+        return request
 
     def _enter(self, phase: _Phase, seconds: float | None = None) -> None:
         self._phase = phase
@@ -234,7 +287,7 @@ class HttpConnection:
         if self._request is not None and self._phase in {_Phase.WAITING, _Phase.QUEUED}:
             self._request.may_wait = False
             self.resume()
-        elif self._in and self._phase in {_Phase.READING, _Phase.QUEUED}:
+        elif (self._in or self._upload) and self._phase in {_Phase.READING, _Phase.QUEUED}:
             self._is_head, self._is_last = False, True
             self.respond(text_response(408, f"The request was not complete after {TIME_LIMIT:g} s."))
         else:

@@ -10,7 +10,7 @@ PLAIN: Final = "text/plain; charset=utf-8"
 
 
 class HttpRequest(Struct):
-    """A request, without its body."""
+    """A request. Only a server that `takes_any_method` has other methods than GET and HEAD."""
 
     path: str
     """As it was sent, with its percent signs."""
@@ -21,12 +21,12 @@ class HttpRequest(Struct):
     """Whether the handler may return a `Wait`. False once the time of its first one is over."""
     is_http_1_0: bool = False
     method: str = "GET"
-    """Another one than GET and HEAD only with `HttpLimits.takes_any_method`."""
-
-    @property
-    def is_read(self) -> bool:
-        """Whether the method is GET or HEAD."""
-        return self.method in {"GET", "HEAD"}
+    body: bytes = b""
+    """Only of a PUT, and only if the server has a limit for bodies."""
+    is_local: bool = False
+    """Whether the client has connected from loopback or through a unix socket."""
+    result: HttpResponse | None = None
+    """Where a handler that returns a `Wait` can leave the response for its next call."""
 
 
 class HttpResponse(Struct, frozen=True):

@@ -1,6 +1,6 @@
 """An HTTP/1.1 server in a process's event loop, for `metrics_addr` and `http_addr`.
 
-The server calls a *handler* with each GET or HEAD request. The handler returns at once, with one of:
+The server calls a *handler* with each complete request. The handler returns at once, with one of:
 
 * an `HttpResponse`;
 * a `Wait`: the handler gets the request again after `wake(topic)`, and for the last time when the wait is over;
@@ -117,9 +117,10 @@ class HttpServer:
 
     # --- internals ----------------------------------------------------------------------------------------------------
 
-    def _accept(self, sock: socket.socket, _address: object) -> None:
+    def _accept(self, sock: socket.socket, address: object) -> None:
         if self._clients.make_room(local=True):
-            self._clients.add(HttpConnection(self._loop, sock, self._limits, self), local=True)
+            connection = HttpConnection(self._loop, sock, self._limits, self, is_local=_is_local(address))
+            self._clients.add(connection, local=True)
             return
         self._counters[self._refused] += 1
         with sock, suppress(OSError):
@@ -177,3 +178,8 @@ class HttpServer:
             self._waiting[topic].remove(connection)
             if not self._waiting[topic]:
                 del self._waiting[topic]
+
+
+def _is_local(address: object) -> bool:
+    """Return whether the address of a client is loopback. That of a unix socket is no tuple."""
+    return not isinstance(address, tuple) or address[0] == "::1" or address[0].startswith(("127.", "::ffff:127."))
