@@ -28,6 +28,11 @@ class HttpRequest(Struct):
     result: HttpResponse | None = None
     """Where a handler that returns a `Wait` can leave the response for its next call."""
 
+    @property
+    def is_read(self) -> bool:
+        """Whether the method is GET or HEAD."""
+        return self.method in {"GET", "HEAD"}
+
 
 class HttpResponse(Struct, frozen=True):
     """A complete response. Responses to several clients should share one `body`, which is then stored once."""

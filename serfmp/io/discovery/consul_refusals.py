@@ -21,6 +21,7 @@ _BY_PATH: Final = {
     "txn": _CAS,
     "catalog/register": _CATALOG,
     "catalog/deregister": _CATALOG,
+    "agent/maintenance": "The maintenance of a whole node is a drain. Use serfmp drain.",
     "connect": _MESH,
     "agent/connect": _MESH,
     "catalog/connect": _MESH,

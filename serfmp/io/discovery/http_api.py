@@ -23,7 +23,9 @@ from serfmp.io.discovery.cause_route import CauseRoute
 from serfmp.io.discovery.consul import ConsulRoutes
 from serfmp.io.discovery.consul_agent import ConsulAgentRoutes
 from serfmp.io.discovery.consul_kv import KeyValueRoute
+from serfmp.io.discovery.consul_local import LocalRoutes
 from serfmp.io.discovery.consul_refusals import find_refusal
+from serfmp.io.discovery.consul_writes import WriteRoutes
 from serfmp.io.discovery.outage_watch import OutageWatch
 from serfmp.io.discovery.page_files import PageFiles
 from serfmp.io.discovery.page_routes import PageRoutes
@@ -32,6 +34,7 @@ from serfmp.io.discovery.timeline import Timeline
 from serfmp.io.http_connection import HttpLimits
 from serfmp.io.http_messages import HttpRequest, HttpResponse, HttpStream, Wait, text_response
 from serfmp.io.http_server import HttpServer
+from serfmp.model.offers import Registration
 from serfmp.model.values import NEEDS_ORCHESTRATION, ValueEntry
 from serfmp.process.child import Child
 from serfmp.process.detector_channel import DetectorChannel
@@ -49,6 +52,9 @@ FIRST_BYTES_TIME: Final[Annotated[float, Bound("the connection is closed")]] = 1
 
 IDLE_TIME: Final[Annotated[float, Bound("the connection is closed")]] = 120.0
 """Maximum seconds between two requests of a connection to `http_addr`. Go's clients keep it for 90."""
+
+BODY_LIMIT: Final[Annotated[int, Bound("the answer is 413", memory="it * io.discovery.http_api:CLIENT_LIMIT")]] = 131072
+"""Maximum bytes of the body of a registration over HTTP. Without `registration`, no body is read."""
 
 KEEP_ALIVE_PERIOD: Final = 15.0
 """Seconds between comments in streams of events, by which proxies and both ends notice a lost connection."""
@@ -75,11 +81,13 @@ class HttpApi:
         catalog: Catalog,
         detector: DetectorChannel,
         values: Mapping[str, ValueEntry],
+        registered: Mapping[str, Registration],
     ) -> None:
         self._child = child
         self._files = PageFiles(needs_token=bool(child.config.rpc_auth))
         self._checks_host = listener.family in {socket.AF_INET, socket.AF_INET6}
-        limits = HttpLimits(CLIENT_LIMIT, FIRST_BYTES_TIME, IDLE_TIME, takes_any_method=True)
+        body_limit = BODY_LIMIT if child.config.registration else 0
+        limits = HttpLimits(CLIENT_LIMIT, FIRST_BYTES_TIME, IDLE_TIME, takes_any_method=True, body=body_limit)
         self._server = server = HttpServer(
             child.loop, listener, self._handle, limits, child.metrics.counters, "serfmp.api"
         )
@@ -92,6 +100,8 @@ class HttpApi:
         agent = ConsulAgentRoutes(catalog, bodies)
         self.page = page = PageRoutes(child, detector, catalog, values, server.wake)
         self.values = KeyValueRoute(catalog, bodies, server.wake)
+        local = LocalRoutes(child, catalog, registered)
+        self._writes = WriteRoutes(child, detector, catalog, registered, local, server.wake)
         self._routes: dict[str, Route] = {
             "/members": own.members,
             "/services": own.services,
@@ -108,6 +118,11 @@ class HttpApi:
             "/rollouts/": page.rollouts if is_orchestrated else _refuse_rollouts,
             "/v1/agent/self": agent.describe,
             "/v1/agent/members": agent.members,
+            "/v1/agent/services": local.services,
+            "/v1/agent/checks": local.checks,
+            "/v1/agent/service/": local.service,
+            "/v1/agent/health/service/id/": local.health_by_id,
+            "/v1/agent/health/service/name/": local.health_by_name,
             "/v1/status/leader": agent.leader,
             "/v1/status/peers": agent.peers,
             "/v1/catalog/datacenters": agent.datacenters,
@@ -144,6 +159,9 @@ class HttpApi:
 
     def _handle(self, request: HttpRequest) -> HttpResponse | Wait | HttpStream:
         try:
+            if self._writes.has_path(request.path):
+                self._check_access(request, is_public=False)
+                return self._writes.answer(request)
             refusal = find_refusal(request)
             if not request.is_read:
                 raise RequestError(405, refusal or "Only GET and HEAD are served here.")

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Final
 
 from serfmp.io.discovery.catalog import Catalog
 from serfmp.io.discovery.round_trips import RoundTrips
+from serfmp.model.offers import REGISTRATIONS_TABLE, Registration
 from serfmp.model.outlook import OUTLOOK_TABLE, REMEMBERED_TABLE, Outlook, Remembered
 from serfmp.model.values import VALUES_DOUBT_TABLE, VALUES_TABLE, ValueEntry, ValuesDoubt
 from serfmp.process import frames
@@ -54,6 +55,9 @@ class Discovery:
         ]
         if child.config.orchestration and "http" in child.descriptors:
             tables += [self._values, TableCopy(VALUES_DOUBT_TABLE, ValuesDoubt, self._on_values_doubt)]
+        self._registrations = TableCopy(REGISTRATIONS_TABLE, Registration)
+        if child.config.registration and "http" in child.descriptors:
+            tables.append(self._registrations)
         self._api: HttpApi | None = None
         self._is_serving = False
         self._detector = DetectorChannel(
@@ -133,7 +137,8 @@ class Discovery:
         from serfmp.io.discovery.http_api import HttpApi
 
         listener = socket.socket(fileno=self._child.descriptors["http"])
-        self._api = HttpApi(self._child, listener, self._catalog, self._detector, self._values.rows)
+        values, registered = self._values.rows, self._registrations.rows
+        self._api = HttpApi(self._child, listener, self._catalog, self._detector, values, registered)
         for key, entry in self._values.rows.items():
             self._on_value(key, entry)
 

@@ -1,0 +1,106 @@
+"""Consul's routes that read the instances of the local node: `/v1/agent/services`, `checks`, `service/ID` and `health`.
+
+Nomad compares these answers with what it has written, and repairs each difference. So registered instances come from
+the detector's table, which has a change before its writer gets the answer, and not from the gossiped record.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Final
+
+from msgspec.structs import replace
+
+from serfmp.io.discovery import consul_objects as objects
+from serfmp.io.discovery.answers import RequestError, json_response, to_json
+from serfmp.io.discovery.consul_query import ConsulQuery, Selection
+from serfmp.model.offers import Registration, Verdict
+from serfmp.services.instances import Instance, instances_of, read_recorded
+from serfmp.services.records import describe_registered, read_record
+from serfmp.text.escaping import visible
+
+if TYPE_CHECKING:
+    from serfmp.io.discovery.catalog import Catalog
+    from serfmp.io.http_messages import HttpRequest, HttpResponse
+    from serfmp.process.child import Child
+
+_HEALTH_STATUS: Final = {Verdict.PASSING: 200, Verdict.WARNING: 429, Verdict.CRITICAL: 503}
+"""Status of the answer about an instance's health, from best to worst. Load balancers read only this."""
+
+
+class LocalRoutes:
+    """Each route takes the request and the rest of its path, and raises `RequestError`."""
+
+    def __init__(self, child: Child, catalog: Catalog, registered: Mapping[str, Registration]) -> None:
+        self._child = child
+        self._catalog = catalog
+        self._registered = registered
+
+    def services(self, request: HttpRequest, _rest: str) -> HttpResponse:
+        """Return the instances by ID."""
+        selection = Selection(ConsulQuery(request, self._catalog, "filter").options, objects.SERVICE_SHAPE)
+        services = selection.keep([self._service_fields(instance) for instance in self._instances().values()])
+        return json_response(to_json({service["ID"]: service for service in services}))
+
+    def checks(self, request: HttpRequest, _rest: str) -> HttpResponse:
+        """Return the checks by ID."""
+        selection = Selection(ConsulQuery(request, self._catalog, "filter").options, objects.CHECK_SHAPE)
+        checks = [check for instance in self._instances().values() for check in self._check_fields(instance)]
+        return json_response(to_json({check["CheckID"]: check for check in selection.keep(checks)}))
+
+    def service(self, request: HttpRequest, id: str) -> HttpResponse:
+        """Return one instance."""
+        ConsulQuery(request, self._catalog)
+        return json_response(to_json(self._service_fields(self._require(id))))
+
+    def health_by_id(self, request: HttpRequest, id: str) -> HttpResponse:
+        """Return an instance with its checks."""
+        ConsulQuery(request, self._catalog)
+        status, fields = self._health(self._require(id))
+        return replace(json_response(to_json(fields)), status=status)
+
+    def health_by_name(self, request: HttpRequest, name: str) -> HttpResponse:
+        """Return the instances of a service with their checks, and with the status of the worst."""
+        ConsulQuery(request, self._catalog)
+        found = [self._health(one) for one in self._instances().values() if one.service == name.lower()]
+        status = max((status for status, _ in found), default=404)
+        return replace(json_response(to_json([fields for _, fields in found])), status=status)
+
+    def configured(self) -> dict[str, Instance]:
+        """Return the instances from the configuration and from the node's tags, by ID."""
+        ids = {service.id for service in self._child.config.services}
+        announced = instances_of(self._catalog.hosts[self._catalog.local].member)
+        return {one.id: one for one in announced if one.id in ids or not one.is_recorded}
+
+    def _instances(self) -> dict[str, Instance]:
+        host = self._catalog.hosts[self._catalog.local]
+        drained = {one.offer.id for one in read_record(host.member.record) if one.is_drained}
+        instances = {}
+        for id, registration in self._registered.items():
+            recorded = replace(describe_registered(registration), is_drained=id in drained)
+            instances[id] = read_recorded(host.member.name, host.address_text, "alive", recorded)
+        return dict(sorted((instances | self.configured()).items()))
+
+    def _require(self, id: str) -> Instance:
+        instance = self._instances().get(id)
+        if instance is None:
+            raise RequestError(404, f"unknown service ID: {visible(id)}")
+        return instance
+
+    def _service_fields(self, instance: Instance) -> objects.Fields:
+        return objects.service_fields(instance, self._catalog.hosts[self._catalog.local])
+
+    def _check_fields(self, instance: Instance) -> list[objects.Fields]:
+        checks = objects.service_checks(instance, self._catalog.hosts[self._catalog.local])
+        if instance.id in self._registered:
+            outputs = {check.id: check.output for check in self._registered[instance.id].checks}
+            for fields in checks:
+                fields["Output"] = outputs.get(str(fields["CheckID"]), "")
+        return checks
+
+    def _health(self, instance: Instance) -> tuple[int, objects.Fields]:
+        checks = self._check_fields(instance)
+        verdicts = [Verdict(str(check["Status"])) for check in checks]
+        worst = max(verdicts, key=_HEALTH_STATUS.__getitem__, default=Verdict.PASSING)
+        fields = {"AggregatedStatus": worst, "Service": self._service_fields(instance), "Checks": checks}
+        return _HEALTH_STATUS[worst], dict(fields)

@@ -1,0 +1,232 @@
+"""Converts Consul's form of a service and of a check into ours, for its HTTP API and for its service files.
+
+The result is an object for `serfmp.services.registrations` or `serfmp.services.specs`, which check the values of keys
+that both forms share. Consul's API writes `TLSSkipVerify` and its files `tls_skip_verify`, so keys are compared without
+case and underscores. Clients send every field of their structs, so an empty value counts as a missing key.
+
+A key is converted, or refused with the reason, or dropped because it cannot change what a client sees.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping
+from contextlib import contextmanager
+from typing import Any, Final, TypeAlias
+
+from serfmp.errors import UserError, suggestion
+from serfmp.services.specs import SHORTEST_PERIOD
+from serfmp.text.objects import describe, read_seconds, read_text, read_texts, read_whole
+
+Fields: TypeAlias = dict[str, Any]
+"""A JSON object."""
+
+NO_MESH: Final = "serfmp has no service mesh (Connect)"
+NO_NODE_CHECKS: Final = "serfmp has no checks of a whole node; give the check to a service, or use serfmp drain"
+
+SHORTEST_INTERVAL: Final = 1.0
+SHORTEST_REMOVAL: Final = 60.0
+"""Seconds to which Consul raises shorter times. A new check is critical, so an instance could vanish as it starts."""
+
+_SHARED_KEYS: Final = ("name", "id", "port", "address", "tags", "meta")
+_SERVICE_KEYS: Final = (*_SHARED_KEYS, "weights", "tagged_addresses", "check", "checks")
+_CHECK_KEYS: Final = (
+    *("id", "check_id", "name", "notes", "service_id", "status", "deregister_critical_service_after"),
+    *("http", "tcp", "ttl", "args", "script_args", "script"),
+    *("interval", "timeout", "success_before_passing", "failures_before_critical"),
+    *("header", "method", "tls_server_name", "tls_skip_verify", "disable_redirects"),
+)
+_DROPPED_KEYS: Final = (
+    *("token", "enable_tag_override", "locality", "output_max_size", "failures_before_warning"),
+    *("shell", "grpc_use_tls", "h2ping_use_tls"),  # options of kinds that are refused
+)
+_DEFAULT_ONLY: Final = {"kind": "typical", "namespace": "default", "partition": "default"}
+"""Keys that are dropped if they have this value, and refused otherwise."""
+
+_REFUSED_KEYS: Final = {
+    "kind": NO_MESH,
+    "connect": NO_MESH,
+    "proxy": NO_MESH,
+    "namespace": "serfmp has no namespaces",
+    "partition": "serfmp has no partitions",
+    "socket_path": "an instance has an address and a port, and no unix socket",
+    "ports": "an instance has one port; define one for each port",
+    "grpc": "serfmp has no gRPC checks; use a tcp check of that port",
+    "h2ping": "serfmp has no HTTP/2 checks; use a tcp check of that port",
+    "udp": "serfmp has no UDP checks",
+    "os_service": "serfmp has no checks of Windows services",
+    "docker_container_id": "serfmp runs no checks in containers; use an http or tcp check of a published port",
+    "alias_node": "serfmp has no alias checks; repeat the check of the other service",
+    "alias_service": "serfmp has no alias checks; repeat the check of the other service",
+    "tcp_use_tls": "a tcp check only connects; remove the key, or use an http check with https://",
+    "body": "an http check sends GET without a body",
+}
+
+_HTTP_TIMEOUT: Final = 10.0
+_SCRIPT_TIMEOUT: Final = 30.0
+"""Consul's defaults, in seconds."""
+
+
+def plain_key(key: str) -> str:
+    """Return the same text for all spellings of a key."""
+    return key.lower().replace("_", "")
+
+
+def convert_service(value: object) -> Fields:
+    """Return a service, with its checks in `checks`. Raise `UserError`, whose lines begin with a path: `.port: …`."""
+    given = read_keys(value, _SERVICE_KEYS)
+    service = {key: given[key] for key in _SHARED_KEYS if key in given}
+    if "weights" in given:
+        with at(".weights"):
+            weights = read_keys(given["weights"], ("passing", "warning"))
+        service["weights"] = {"passing": 1, "warning": 0} | weights
+    if "tagged_addresses" in given:
+        with at(".tagged_addresses"):
+            service["tagged_addresses"] = _convert_addresses(given["tagged_addresses"])
+    checks = []
+    for place, entry in list_entries(given, "check", "checks"):
+        with at(f".{place}"):
+            if check := convert_check(entry):
+                checks.append(check)
+    if checks:
+        service["checks"] = checks
+    return service
+
+
+def convert_check(value: object) -> Fields:
+    """Return a check; empty if it has no key. `service_id` is left out. Raise `UserError` as `convert_service` does."""
+    given = read_keys(value, _CHECK_KEYS)
+    check = {key: given[key] for key in ("id", "name", "notes", "tcp") if key in given}
+    if "check_id" in given:
+        check["id"] = given["check_id"]
+    if "status" in given:
+        check["initial"] = given["status"]
+    if ttl := _seconds(given, "ttl"):
+        check["ttl"] = ttl
+    if remove_after := _seconds(given, "deregister_critical_service_after"):
+        check["remove_after"] = max(remove_after, SHORTEST_REMOVAL)
+    if "http" in given:
+        check |= _convert_http(given)
+    if command := given.get("args") or given.get("script_args") or given.get("script"):
+        check["run"] = command
+    if check.keys() & {"http", "tcp", "run"}:
+        check |= _convert_timing(given, _SCRIPT_TIMEOUT if command else _HTTP_TIMEOUT)
+    elif check and not ttl:
+        raise UserError(": a check needs one of the keys http, tcp, ttl and args")
+    return check
+
+
+def find_service_id(check: object) -> object:
+    """Return the ID of the service to which a check on its own belongs. Raise `UserError` if it names none."""
+    given = read_keys(check, _CHECK_KEYS)
+    if "service_id" not in given:
+        raise UserError(f": it has no service_id, and {NO_NODE_CHECKS}")
+    return given["service_id"]
+
+
+def read_keys(value: object, known: Collection[str]) -> Fields:
+    """Return the values of an object that are not empty, by their keys as `known` spells them. Raise `UserError`."""
+    if not isinstance(value, Mapping):
+        raise UserError(f": an object is expected, not {describe(value)}")
+    spellings = {plain_key(key): key for key in (*known, *_DROPPED_KEYS, *_REFUSED_KEYS)}
+    given: Fields = {}
+    faults = []
+    for written, item in value.items():
+        key = spellings.get(plain_key(written), "")
+        if not item or key in _DROPPED_KEYS or item == _DEFAULT_ONLY.get(key):
+            continue
+        if key in _REFUSED_KEYS:
+            if _asks_for_something(item):
+                faults.append(f".{written}: {_REFUSED_KEYS[key]}")
+        elif not key:
+            faults.append(f".{written}: unknown key{suggestion(written.lower()[:64], known)}")
+        elif key in given:
+            faults.append(f".{written}: the key is given twice")
+        else:
+            given[key] = item
+    if faults:
+        raise UserError("\n".join(faults))
+    return given
+
+
+def list_entries(given: Fields, single: str, several: str) -> list[tuple[str, object]]:
+    """Return place and value of the entry under one key, and of those in the list under another. Raise `UserError`."""
+    listed = given.get(several) or []
+    if not isinstance(listed, list):
+        raise UserError(f".{several}: a list is expected, not {describe(listed)}")
+    entries = [(single, given[single])] if given.get(single) else []
+    return entries + [(f"{several}[{number}]", entry) for number, entry in enumerate(listed)]
+
+
+@contextmanager
+def at(place: str) -> Iterator[None]:
+    """Begin each line of a `UserError` with this place."""
+    try:
+        yield
+    except UserError as error:
+        lines = [line if line.startswith((".", ":")) else f": {line}" for line in str(error).split("\n")]
+        raise UserError("\n".join(place + line for line in lines)) from None
+
+
+def _asks_for_something(value: object) -> bool:
+    """Return False for an object whose values are all empty. An empty `sidecar_service` asks for a default one."""
+    if not isinstance(value, Mapping):
+        return True
+    return any(item or (plain_key(key) == "sidecarservice" and item is not None) for key, item in value.items())
+
+
+def _convert_addresses(value: object) -> Fields:
+    if not isinstance(value, Mapping):
+        raise UserError(f"an object with an address and a port for each key is expected, not {describe(value)}")
+    addresses = {}
+    for purpose, entry in value.items():
+        with at(f".{purpose}"):
+            addresses[purpose] = read_keys(entry, ("address", "port"))
+    return addresses
+
+
+def _convert_http(given: Fields) -> Fields:
+    check = {"http": given["http"]}
+    with at(".method"):
+        # The status of GET is that of HEAD, and a check reads no more.
+        if read_text(given.get("method", "GET")).upper() not in {"GET", "HEAD"}:
+            raise UserError(f"an http check sends GET, and cannot send {describe(given['method'])}")
+    if "header" in given:
+        with at(".header"):
+            check["headers"] = _convert_headers(given["header"])
+    if "disable_redirects" in given:  # then Consul counts a redirect as a failure
+        check["status"] = "2xx"
+    if str(given["http"]).lower().startswith("https:"):  # clients send these with any URL
+        check |= {key: given[key] for key in ("tls_server_name", "tls_skip_verify") if key in given}
+    return check
+
+
+def _convert_headers(value: object) -> dict[str, str]:
+    # No message shows a value, which may be a secret.
+    if not isinstance(value, Mapping) or not all(isinstance(texts, list | None) for texts in value.values()):
+        raise UserError('an object with a list of texts for each name is expected, as in {"Host": ["example.com"]}')
+    return {name: ", ".join(read_texts(texts)) for name, texts in value.items() if texts}
+
+
+def _convert_timing(given: Fields, default_timeout: float) -> Fields:
+    interval = _seconds(given, "interval")
+    if not interval:
+        raise UserError(": the key 'interval' is missing; write the time between two runs, such as 10s")
+    timing = {
+        "every": max(interval, SHORTEST_INTERVAL),
+        "timeout": max(_seconds(given, "timeout") or default_timeout, SHORTEST_PERIOD),
+    }
+    for theirs, ours in ("success_before_passing", "rise"), ("failures_before_critical", "fall"):
+        with at(f".{theirs}"):
+            timing[ours] = read_whole(given.get(theirs, 1), 1, 100)
+    return timing
+
+
+def _seconds(given: Fields, key: str) -> float:
+    """Return a duration, or 0 if it is missing. A number counts nanoseconds, as Go's clients write it."""
+    value = given.get(key, 0)
+    if isinstance(value, int) and not isinstance(value, bool) and value >= 1_000_000:
+        value = f"{value}ns"
+    with at(f".{key}"):
+        if value and not isinstance(value, str):
+            raise UserError(f'a duration with a unit, such as "10s", is expected, not {describe(value)}')
+        return read_seconds(value)
