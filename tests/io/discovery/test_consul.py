@@ -3,13 +3,16 @@
 import json
 
 import pytest
+from msgspec.structs import replace
 
 from serfmp.io.discovery.answers import RequestError
 from serfmp.io.discovery.bodies import BodyCache
 from serfmp.io.discovery.catalog import Catalog
 from serfmp.io.discovery.consul import ConsulRoutes
 from serfmp.io.http_messages import HttpRequest, Wait
+from serfmp.model.offers import Offer
 from serfmp.model.outlook import Doubt, Outlook
+from serfmp.services.records import RecordedInstance, make_record
 from tests.model.samples import member
 
 
@@ -37,6 +40,14 @@ def test_an_answer_has_the_new_tags_of_a_member(catalog, health):
     catalog.update("a", member("a", {"svc.web": "80", "zone": "north"}))
     row = json.loads(health().body)[0]
     assert (row["Service"]["Tags"], row["Node"]["Meta"]) == (["zone=north"], {"zone": "north"})
+
+
+def test_an_instance_with_tags_of_its_own_has_the_new_tags_of_its_node(catalog, health):
+    record = make_record([RecordedInstance(Offer("db", "db", 5432, tags=("primary",)))])
+    for zone in ("east", "north"):
+        catalog.update("c", replace(member("c", {"zone": zone}), record=record))
+        (row,) = json.loads(health(name="db").body)
+        assert row["Node"]["Meta"] == {"zone": zone}
 
 
 def test_a_blocking_query_waits_until_its_own_service_changes(catalog, health):
