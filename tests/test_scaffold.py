@@ -1,5 +1,6 @@
 """Rules of the project that no linter knows (packages, locks, sleeps), and the programs for developers."""
 
+import ast
 import os
 import re
 import subprocess
@@ -18,16 +19,25 @@ def test_every_folder_is_a_package_with_types() -> None:
     assert (PACKAGE / "py.typed").exists()
 
 
+def is_sleep(node: ast.AST) -> bool:
+    """Return whether code uses `sleep`. A sleeping program in quotes is a handler, not the test."""
+    match node:
+        case ast.Attribute(ast.Name("time" | "asyncio"), "sleep"):
+            return True
+        case ast.ImportFrom("time" | "asyncio", names):
+            return any(alias.name == "sleep" for alias in names)
+    return False
+
+
 def test_no_test_sleeps() -> None:
-    sleeping = re.compile(r"(?:time|asyncio)\.sleep\(|from time import .*\bsleep\b")
     harness = set((ROOT / "tests/harness").glob("*.py")) - set((ROOT / "tests/harness").glob("test_*.py"))
-    files = set((ROOT / "tests").rglob("*.py")) - harness
+    texts = {path: path.read_text() for path in set((ROOT / "tests").rglob("*.py")) - harness}
     offenders = {
-        f"{path.relative_to(ROOT)}:{number}"
-        for path in files
-        for number, line in enumerate(path.read_text().splitlines(), 1)
-        # A sleeping program in quotes is a handler, not the test.
-        if sleeping.search(re.sub(r"""(["']).*\1""", "", line))
+        f"{path.relative_to(ROOT)}:{node.lineno}"
+        for path, text in texts.items()
+        if "sleep" in text
+        for node in ast.walk(ast.parse(text))
+        if is_sleep(node)
     }
     assert offenders == set()
 
