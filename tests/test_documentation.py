@@ -109,7 +109,7 @@ def test_the_commands_of_a_page_work(launch: Launcher, tmp_path: Path, page: Pat
         keyring = tmp_path / f"{name}-keyring.json"
         keyring.write_text('["HvY8ubRZMgafUOWvrOadwOckVa1wN3QWAo46FVKbVN8="]')
         flags = [f"-keyring-file={keyring}", f"-config-file={tmp_path}/agent.json", "-tag=role=web"]
-        flags += ["-orchestration", f"-state-dir={tmp_path}/{name}-state"]
+        flags += ["-orchestration", "-registration", f"-state-dir={tmp_path}/{name}-state"]
         agents.append(launch.serfmp(name, extra=flags, join=agents))
     web1, web2 = agents
     web1.wait_statuses({"web1": "alive", "web2": "alive"}, 60)

@@ -27,10 +27,12 @@ if TYPE_CHECKING:
 
 COLUMNS: Final = ("id", "service", "address", "port", "state", "notes")
 
-_HELP: Final = """The operations need an agent with -registration. register adds an instance, or replaces the one with its
-ID. It stays until deregister, also after a restart of the agent. heartbeat renews a check with -ttl, and takes the ID of
-the instance or of the check. maintenance takes an instance out of all answers. Without a further word or a flag of its
-own, the name of an operation is that of a service to list."""
+_HELP: Final = (
+    "The operations need an agent with -registration. register NAME adds an instance, or replaces the one with its ID. "
+    "It stays until deregister ID, also after a restart of the agent. heartbeat ID renews a check with -ttl. "
+    "maintenance ID takes an instance out of all answers. Without a further word or a flag of its own, the name of an "
+    "operation is that of a service to list."
+)
 
 _EXAMPLES: Final = (
     "serfmp services register web -port=8080 -tag=v2 -http=/health",
@@ -96,7 +98,7 @@ def _deregister(rpc: RpcOptions, file: str | None, words: tuple[str, ...]) -> No
     with _connected(rpc) as client, explained("Error deregistering"):
         rows = client.registrations()
         known = {row.id for row in rows}
-        for id in ids:
+        for id in words:
             if id not in known:
                 _refuse_unless_absent(client, id, rows)
         for id in ids:
@@ -179,6 +181,8 @@ class _Services(Group):
         command, words = self._choose(line)
         if command is _registered and words:
             raise UsageError("-registered lists all registrations, and takes no word.")
+        if command.hidden and len(words) > 1 and suggestion(words[0], self.operation_names()):
+            raise UsageError(self._explain_unknown(words[0]))
         flags = [flag for flag in line.flags if split_flag(flag)[0] != "registered"]
         for name, _equals, _value in map(split_flag, flags):
             if name not in flags_of(command):
@@ -270,7 +274,8 @@ def _state(row: RegisteredService) -> str:
 def _notes(row: RegisteredService) -> str:
     notes = [row.maintenance or "", "held by a program" if row.is_held else ""]
     for check in row.checks:
-        notes.append(f"{check.kind} {check.id}: {check.state}{check.output and f' ({check.output})'}")
+        output = f" ({check.output})" if check.output else ""
+        notes.append(f"{check.kind} {check.id}: {check.state}{output}")
     return "; ".join(filter(None, notes))
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import threading
 from collections.abc import Callable, Mapping
 from typing import Any, Self
@@ -17,7 +18,7 @@ class RegistrationLink(Link):
     """Holds a registration with each of its connections."""
 
     def __init__(self, connect: Callable[[], Client], name: str, keys: Mapping[str, Any]) -> None:
-        self._service = {"name": name, **keys}
+        self._service = {"name": name, **copy.deepcopy(keys)}  # they are sent again after each restart
         # Processes on other ports or addresses are other instances, and must not replace each other.
         parts = [name, keys.get("address"), keys.get("port")]
         self.id: str = keys.get("id") or ":".join(str(part) for part in parts if part)

@@ -163,6 +163,9 @@ class Link:
                     self.finish(self._client)
         finally:
             self._release()
+            if not self.is_closed:  # an unexpected exception, after which the link must not look connected
+                self.error = ClientError(f"the thread of the {self._subject} has failed")
+                self.on_loss()
 
     def _follow(self, client: Client) -> None:
         while not self.is_closed:

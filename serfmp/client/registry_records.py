@@ -18,7 +18,7 @@ class RegisteredCheck:
     state: str
     """`passing`, `warning` or `critical`."""
     output: str
-    """The text of the last heartbeat, or why the check is critical."""
+    """The text of the last heartbeat, or that it is overdue. `Client.service_report` has the errors of other checks."""
     notes: str
     ttl_s: float
 

@@ -14,7 +14,7 @@ from serfmp.client.calls import CALL_LIMIT_S, CommandCall
 from serfmp.client.errors import ArgumentError, DeadlineError, ProtocolError, UnsureError
 from serfmp.client.link import Link
 from serfmp.client.protocol import Records
-from serfmp.model.rpc_commands import SERVICE_CHANGE, UNSURE
+from serfmp.model.rpc_commands import SERVICE_CHANGE
 from serfmp.services.instances import Instance, ServiceState
 
 _Change = tuple[list[Instance], tuple[tuple[str, str], ...], str]
@@ -65,7 +65,9 @@ class WatchLink(Link):
         self._changes: Records[_Change] | None = None
         self._all: dict[tuple[str, str], Instance] = {}
         """The agent's list, by node and ID."""
-        self.view = View((), "")
+        self._unconfirmed: set[tuple[str, str]] = set()
+        """The keys from earlier connections. They stay until the agent is sure, because it may have lost its state."""
+        self.view = View((), "the watch has not started; await it")
         self.waiters: set[Callable[[], object]] = set()
         """Called in the link's thread after `view` has changed, and at the end."""
         self._restart_lock = threading.Lock()
@@ -73,7 +75,7 @@ class WatchLink(Link):
     def begin(self, client: Client) -> None:
         """Subscribe, and take the first list."""
         request: CommandCall[Records[_Change], object] = CommandCall("service-watch", self.name, make=_read_change)
-        self._changes, self._all = client.do(request), {}
+        self._changes, self._unconfirmed = client.do(request), set(self._all)
         if not client.wait(self._changes, CALL_LIMIT_S):
             raise DeadlineError(f"the agent did not send the instances of {self.name} within {CALL_LIMIT_S:g} s")
         self.receive(client)
@@ -82,16 +84,18 @@ class WatchLink(Link):
         """Apply the changes that have arrived."""
         changes = self._changes
         while changes is not None and client.wait(changes, 0.0) and (change := changes.take()):
-            changed, removed, doubt = change
-            for key in removed:
-                self._all.pop(key, None)
-            self._all |= {(instance.node, instance.id): instance for instance in changed}
-            instances = tuple(self._all[key] for key in sorted(self._all))
-            if self._passing:
-                instances = tuple(instance for instance in instances if instance.state.is_usable)
-            if doubt and not self._all and not removed:  # an agent that has restarted without its state knows less
-                instances = self.view.instances
-            self._show(View(instances, doubt))
+            self._apply(*change)
+
+    def _apply(self, changed: list[Instance], removed: Iterable[tuple[str, str]], doubt: str) -> None:
+        for instance in changed:
+            self._all[instance.node, instance.id] = instance
+            self._unconfirmed.discard((instance.node, instance.id))
+        if not doubt:
+            removed, self._unconfirmed = [*removed, *self._unconfirmed], set()
+        for key in removed:
+            self._all.pop(key, None)
+        instances = [self._all[key] for key in sorted(self._all)]
+        self._show(View(tuple(one for one in instances if one.state.is_usable or not self._passing), doubt))
 
     def on_loss(self) -> None:
         """Keep the last list, with a doubt."""
@@ -100,7 +104,7 @@ class WatchLink(Link):
     def stop(self) -> None:
         """Also end all waits."""
         super().stop()
-        self._show(View(self.view.instances, "the watch is closed"))
+        self._wake_waiters()
 
     def disown(self) -> None:
         """Also mark the list as old. The child connects when it first reads the list."""
@@ -110,7 +114,9 @@ class WatchLink(Link):
 
     def current(self) -> View:
         """Return the present view."""
-        if self.is_inherited and not self.is_closed:
+        if self.is_closed:
+            return View(self.view.instances, "the watch is closed")
+        if self.is_inherited:
             with self._restart_lock:
                 if self.is_inherited:
                     self.start_thread()
@@ -119,8 +125,11 @@ class WatchLink(Link):
     def _show(self, view: View) -> None:
         if view != self.view:
             self.view = view
-            for wake in list(self.waiters):
-                wake()
+            self._wake_waiters()
+
+    def _wake_waiters(self) -> None:
+        for wake in list(self.waiters):
+            wake()
 
 
 class BaseServiceWatch:
@@ -136,7 +145,7 @@ class BaseServiceWatch:
         """The instances, sorted by node and ID. Raise `UnsureError` if there is none while there is a `doubt`."""
         instances, doubt = self._link.current()
         if doubt and not instances:
-            raise UnsureError(f"{UNSURE} for the service {self._link.name}: {doubt}")
+            raise self._unsure(doubt)
         return instances
 
     @property
@@ -159,8 +168,11 @@ class BaseServiceWatch:
         instances, doubt = self._link.current()
         owner = choose_owner(instances, key)
         if doubt and owner is None:
-            raise UnsureError(f"{UNSURE} for the service {self._link.name}: {doubt}")
+            raise self._unsure(doubt)
         return owner
+
+    def _unsure(self, doubt: str) -> UnsureError:
+        return UnsureError(f"it is not known whether {self._link.name} has a usable instance: {doubt}")
 
     def _is_wait_needed(self) -> bool:
         """Return whether nothing has changed since the last wait. Add the waiter first, or a change may be missed."""

@@ -311,7 +311,7 @@ class Checks:
         if health.is_passing != before:
             self._report_soon()
             if health.is_passing:
-                self._child.log("INFO", "agent", f"Service '{service.checks[0].status.id}' is passing")
+                self._child.log("INFO", "agent", f"{_subject(service.checks[0])} is passing")
             else:
                 self._ask_holds()
             if health.held_for(now):  # the log must not name a hold that the detector is about to end
@@ -330,7 +330,7 @@ class Checks:
         self._child.reporter.publish("check.changed", structs.asdict(status))
         if status.is_passing:
             return
-        text = f"Service '{status.id}' is failing: {_prefix(check)}{status.error}"
+        text = f"{_subject(check)} is failing: {_prefix(check)}{status.error}"
         if last_line := status.output.strip().rpartition("\n")[2]:
             text += f" (output: {last_line})"
         if status.held_for:
@@ -416,6 +416,13 @@ def _unique_texts(checks: tuple[CheckSpec, ...]) -> list[str]:
 
 def _describe_timeout(check: _Check) -> str:
     return f"timed out after {check.spec.timing.timeout:g} s"
+
+
+def _subject(check: _Check) -> str:
+    """Return whose state the log reports. A registered check says nothing about the other checks of its instance."""
+    if check.key.startswith(REGISTERED_PREFIX):
+        return f"Check {check.key.removeprefix(REGISTERED_PREFIX)}"
+    return f"Service '{check.status.id}'"
 
 
 def _prefix(check: _Check) -> str:

@@ -11,14 +11,12 @@ from typing import TYPE_CHECKING, Final, TypeAlias
 
 import msgspec
 
-from serfmp.errors import UserError
 from serfmp.io.rpc.command_group import CommandGroup
 from serfmp.io.rpc.subscriptions import ChangeQueue, require_room_for_watch
 from serfmp.model.rpc_commands import SERVICE_CHANGE
 from serfmp.process.packing import pack
 from serfmp.services.answers import may_deny, stands_in
-from serfmp.services.instances import Instance, instances_of
-from serfmp.services.offer_rules import NAME_RULE, is_offered_name
+from serfmp.services.instances import Instance, instances_of, service_key
 
 if TYPE_CHECKING:
     from serfmp.io.rpc.agent_copy import AgentCopy
@@ -121,10 +119,8 @@ class ServiceWatches(CommandGroup):
         replica.on_table.append(self._plan_step)
 
     def _do_service_watch(self, client: Connection, request: ClientRequest, name: str) -> None:
-        if not is_offered_name(name):
-            raise UserError(f"invalid service name {name!r}: a name has {NAME_RULE}")
+        name = service_key(name)
         require_room_for_watch(client, request.sequence)
-        name = name.lower()
         if name not in self._feeds:
             self._feeds[name] = _Feed(name, self._replica)
         queue = client.watches[request.sequence] = _ListQueue(request.sequence)

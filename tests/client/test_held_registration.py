@@ -1,0 +1,172 @@
+"""`register` of both clients, with real agents and real programs."""
+
+import asyncio
+import os
+import re
+import signal
+import subprocess
+import sys
+from contextlib import contextmanager
+
+import pytest
+
+from serfmp.client import AgentError, ArgumentError, AsyncClient
+from serfmp.io.rpc.holders import LEASE
+from tests.harness import Launcher, eventually
+from tests.harness.addresses import LoopbackAllocator
+from tests.harness.commands import ROOT
+from tests.harness.registering import DEADLINE_S, connect, restart, start_registry, states
+
+
+@pytest.fixture(scope="module")
+def agent(tmp_path_factory):
+    with LoopbackAllocator() as loopback, Launcher(tmp_path_factory.mktemp("agents"), loopback) as launch:
+        yield start_registry(launch, "a")
+
+
+def tags(client):
+    return {row.id: row.tags for row in client.registrations()}
+
+
+@contextmanager
+def program(agent, text):
+    """Run a program until its standard input ends, which also ends its children."""
+    command = [sys.executable, "-c", f"import os, sys\nfrom serfmp.client import Client\n{text}"]
+    environment = os.environ | {"SERF_RPC_ADDR": str(agent.options.rpc)}
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    with subprocess.Popen(command, cwd=ROOT, env=environment, text=True, **pipes) as process:
+        yield process
+
+
+def test_an_instance_is_in_the_list_within_its_block_and_only_then(agent):
+    with connect(agent) as client:
+        with client.register("Web", port=80, tags=["v2"], check={"ttl": "1h", "initial": "passing"}) as own:
+            peers = client.watch_service("web")
+            assert peers.owner("customer-17").key == own.key == ("web", "a", "Web:80")
+            assert own.heartbeat("passing", "fine")
+            assert client.registrations()[0].checks[0].output == "fine"
+            with pytest.raises(AgentError, match="a program holds the instance"):
+                client.deregister_service(own.id)
+        assert client.registrations() == ()
+        assert not own.heartbeat()
+        assert peers.wait(DEADLINE_S)
+        assert (list(peers), peers.owner("customer-17")) == ([], None)
+
+
+def test_an_id_stays_until_its_last_holder_ends(agent):
+    with connect(agent) as observer:
+        clients = {tag: connect(agent) for tag in ("first", "second", "third")}
+        for tag, client in clients.items():
+            client.register_service({"name": "web", "tags": [tag]}, held=True)
+        clients["first"].deregister_service("web")
+        assert tags(observer) == {"web": ("third",)}
+        clients["third"].close()
+        eventually(lambda: tags(observer) == {"web": ("second",)}, DEADLINE_S, "the earlier registration is back")
+        observer.register_service({"name": "web", "tags": ["lasting"]})
+        clients["second"].deregister_service("web")
+        assert tags(observer) == {"web": ("lasting",)}
+        observer.deregister_service("web")
+        for client in clients.values():
+            client.close()
+
+
+def test_mistakes_are_raised_by_the_call(agent):
+    with connect(agent) as client:
+        with pytest.raises(AgentError, match="prot"):
+            client.register("web", prot=80)
+        with pytest.raises(ArgumentError):
+            client.register("web", meta={"a": object()})
+        with pytest.raises(AgentError, match="removed only when that program ends"):
+            client.register("web", check={"ttl": "1s", "remove_after": "1m"})
+        assert client.registrations() == ()
+
+
+FORKING = """
+with Client.from_environment() as client, client.register("web", port=80), client.watch_service("web") as peers:
+    if not os.fork():
+        sys.exit()  # through the block
+    os.wait()
+    if not os.fork():
+        while peers.doubt:
+            peers.wait()
+        print(len(peers), flush=True)
+        while peers.doubt or peers:
+            peers.wait()
+        print(len(peers), flush=True)
+    sys.stdin.read()
+"""
+
+
+@pytest.mark.skipif(not hasattr(os, "fork"), reason="the system has no fork")
+def test_a_child_neither_ends_the_registration_nor_hides_the_death_of_its_parent(agent):
+    with connect(agent) as client, program(agent, FORKING) as parent:
+        assert parent.stdout.readline() == "1\n"
+        assert tags(client) == {"web:80": ()}
+        parent.kill()
+        eventually(lambda: not tags(client), DEADLINE_S, "the instance is removed")
+        assert parent.stdout.readline() == "0\n", "the child lives, and has a watch of its own"
+    assert "has not returned" not in agent.log()
+
+
+def test_the_asyncio_client_registers_and_watches(agent):
+    async def main():
+        async with AsyncClient(str(agent.options.rpc)) as client:
+            async with client.register("web", port=80, check={"ttl": "1h"}) as own:
+                peers = await client.watch_service("web")
+                assert (list(peers), await peers.wait(0.01)) == ([], False)
+                assert await own.heartbeat()
+                assert await peers.wait(DEADLINE_S)
+                assert peers.owner(b"key").key == own.key
+            assert await client.registrations() == ()
+            await client.register("db")
+            waiting = asyncio.create_task((await client.watch_service("other")).wait())
+        assert not await waiting
+
+    asyncio.run(main())
+    with connect(agent) as client:
+        assert client.registrations() == ()
+
+
+def test_the_examples_of_the_page_run(agent):
+    examples = re.findall(r"```python\n(.*?)```", (ROOT / "docs/registration.md").read_text(), flags=re.DOTALL)
+    outputs = []
+    for example in examples:
+        with program(agent, example.replace("127.0.0.1:7373", str(agent.options.rpc))) as process:
+            outputs.append(process.communicate(timeout=DEADLINE_S)[0])
+    assert outputs == ["customer-17 is mine\n", "['worker']\n"]
+
+
+def test_a_program_registers_again_with_an_agent_that_has_lost_its_state(launch):
+    agent = start_registry(launch, "a")
+    with connect(agent) as client, client.register("web", check={"ttl": "1h"}) as own:
+        assert own.heartbeat()
+        agent.kill()
+        assert not own.heartbeat()
+        eventually(lambda: own.error, DEADLINE_S, "the loss is shown")
+        (agent.options.directory / "state/registrations").unlink()
+        agent = restart(launch, agent)
+        eventually(own.heartbeat, DEADLINE_S, "the agent takes heartbeats again")
+
+
+@pytest.mark.soak
+@pytest.mark.linux
+def test_a_lease_outlasts_a_stopped_program_and_ends_for_one_that_died_unnoticed(launch):
+    agent = start_registry(launch, "a")
+    text = "Client.from_environment().register('web', id='{}')\nprint(flush=True)\nsys.stdin.read()"
+    with program(agent, text.format("dead")) as dead:
+        dead.stdout.readline()
+        dead.send_signal(signal.SIGSTOP)
+        agent.kill()
+        dead.kill()
+    agent = restart(launch, agent)
+    with connect(agent) as client, program(agent, text.format("stopped")) as stopped:
+        stopped.stdout.readline()
+        stopped.send_signal(signal.SIGSTOP)
+        try:
+            watch = client.watch_service("web")
+            assert states(watch).keys() == {"dead", "stopped"}
+            assert watch.wait(DEADLINE_S)
+            assert not watch.wait(LEASE)
+            assert states(watch).keys() == {"stopped"}
+        finally:
+            stopped.kill()
