@@ -15,7 +15,7 @@ from msgspec import structs
 
 from serfmp.backoff import doubled
 from serfmp.bound import Bound
-from serfmp.events.executors import ShortageError, StartError
+from serfmp.events.executors import PreparedRun, ShortageError, StartError
 from serfmp.events.executors.environment_file import read_variables
 from serfmp.events.handlers.history import DropLog, Histories
 from serfmp.events.handlers.invocation import Invocation, Job, create_cause
@@ -211,7 +211,7 @@ class Dispatcher:
                 return
             self._ledger.begin(invocation)
             try:
-                self._runner.start(invocation, partial(self._on_result, invocation))
+                run = self._runner.start(invocation, partial(self._on_result, invocation))
             except ShortageError as error:
                 self._wait_for_host(invocation, error)
                 return
@@ -222,7 +222,8 @@ class Dispatcher:
                 self._shortage_delay = 0.0
                 self._log("WARN", "Scripts can be started again")
             # Starting a script takes about as long as a short one runs: others may have ended.
-            self._runner.children.collect()
+            if not isinstance(run, PreparedRun):
+                self._runner.children.collect()
         self._loop.skip_wait()  # there may be more to start
 
     def _wait_for_host(self, invocation: Invocation, error: ShortageError) -> None:

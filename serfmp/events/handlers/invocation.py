@@ -103,11 +103,10 @@ class Invocation(msgspec.Struct):
             return self.cause.job.event
         if self.cause.tick is not None:
             return self.cause.tick
-        events = [msgspec.convert([unpack(one.packed)], _Packed, builtin_types=(bytes,)).event for one in self.causes]
-        events = [self.spec.narrow(event) for event in events]
-        first = events[0]
-        if len(events) == 1 or not isinstance(first, MembersChanged):
+        first = self._decode(self.cause)
+        if len(self.causes) == 1 or not isinstance(first, MembersChanged):
             return first
+        events = [first, *map(self._decode, self.causes[1:])]
         members = [member for event in events if isinstance(event, MembersChanged) for member in event.members]
         return MembersChanged(first.sequence, first.kind, tuple(members))
 
@@ -118,6 +117,9 @@ class Invocation(msgspec.Struct):
         # One byte more, so that a response that is too long is refused, and not sent without its beginning.
         for_response = policy.response_limit + 1 if policy.response_limit and self.cause.query else 0
         return max(policy.output_limit, for_response, job.output_limit if job else 0)
+
+    def _decode(self, cause: Cause) -> HandlerEvent:
+        return self.spec.narrow(msgspec.convert([unpack(cause.packed)], _Packed, builtin_types=(bytes,)).event)
 
 
 def create_cause(source: HandlerEvent | Job, *, responds: bool = False) -> Cause:

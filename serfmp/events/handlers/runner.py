@@ -98,11 +98,14 @@ class Runner:
 
         def warn() -> None:
             self._log(f"Script '{spec.title}' slow, execution exceeding {SLOW_RUN:g}s")
+            if spec.run.timeout > SLOW_RUN:
+                watched.timers.append(self._loop.call_later(spec.run.timeout - SLOW_RUN, time_out))
 
         def start_timers() -> None:
             if invocation.cause.tick is None:
                 watched.timers.append(self._loop.call_later(SLOW_RUN, warn))
-            if spec.run.timeout:
+            # Nearly all runs end before they are slow, so `warn` sets the timer of a longer timeout.
+            if spec.run.timeout and not (watched.timers and spec.run.timeout > SLOW_RUN):
                 watched.timers.append(self._loop.call_later(spec.run.timeout, time_out))
 
         run = self._executor(spec.action).start(invocation, end)
