@@ -61,6 +61,8 @@ class Caller:
         if self._asynchronous:
             return wait(self.call_in_task(function, event))
         returned = function(event)
+        if returned is None:  # the most frequent result, for which the test of an abstract class is too slow
+            return b""
         return wait(_finish(event, returned)) if isinstance(returned, Awaitable) else to_output(event, returned)
 
 

@@ -58,12 +58,14 @@ class Channel:
     def reply(self, code: int, flags: int, failure: str = "", output: bytes = b"", limit: int = 0) -> None:
         """Send the result of the import or of a call, with the last `limit` bytes of what the function has returned."""
         start = max(0, len(output) - limit)
-        with suppress(ConnectionError):  # `receive` notices that the worker has gone
+        try:
             while len(output) - start > BODY_SIZE:
                 self._write(HEADER.pack(MAGIC, PART, 0, 0, 0, 0, BODY_SIZE) + output[start : start + BODY_SIZE])
                 start += BODY_SIZE
             reason, body = failure.encode(errors="replace")[:255], output[start:]
             self._write(HEADER.pack(MAGIC, REPLY, code, flags, len(output), len(reason), len(body)) + reason + body)
+        except ConnectionError:  # `receive` notices that the worker has gone
+            return
 
     def forward_records(self) -> None:
         """Send the records of all loggers to the worker from now on, from the level INFO unless a module sets one."""

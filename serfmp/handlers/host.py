@@ -107,7 +107,8 @@ class _Host:
         step = "the import"
         try:
             self._is_calling = True
-            self._allow_cpu_time()
+            if self._cpu_seconds:
+                self._allow_cpu_time()
             self._import()
             step = "a host_start hook"
             for hook in hooks.declared.values():
@@ -137,7 +138,8 @@ class _Host:
         try:
             try:
                 self._is_calling = True
-                self._allow_cpu_time()
+                if self._cpu_seconds:
+                    self._allow_cpu_time()
                 function = self._functions.get(name) or self._find_function(name)
                 output = self._caller.call(function, self._make_event(call), self._wait_for)
             finally:
@@ -188,10 +190,9 @@ class _Host:
             self._loop.keep()
 
     def _allow_cpu_time(self) -> None:
-        if self._cpu_seconds:
-            from serfmp.system.host import allow_cpu_seconds
+        from serfmp.system.host import allow_cpu_seconds
 
-            allow_cpu_seconds(self._cpu_seconds)
+        allow_cpu_seconds(self._cpu_seconds)
 
     def _make_event(self, call: Call) -> Event:
         kind, _, rows, _ = call

@@ -23,6 +23,9 @@ if TYPE_CHECKING:
 Moment = tuple[float, int]
 """A time, and a pid. Linux records starts in ticks of 10 ms, within which only the pids show the order."""
 
+Reading = tuple[float, bytes]
+"""A time, and on Linux the text of `/proc/loadavg`, which ends with the last pid."""
+
 
 class Program(NamedTuple):
     """A running process."""
@@ -38,25 +41,33 @@ class _Process(NamedTuple):
 
 
 class StartClock:
-    """Returns moments that can be compared with `Program.origin`. It keeps one descriptor open."""
+    """The clock by which the system records the starts of processes. It keeps one descriptor open."""
 
     def __init__(self) -> None:
         self._loads = -1
         if sys.platform == "linux":
-            self._ticks = os.sysconf("SC_CLK_TCK")
             with suppress(OSError):
                 self._loads = os.open("/proc/loadavg", os.O_RDONLY)
 
-    def now(self) -> Moment:
-        """Return a moment that is less than the origin of all later programs, and of no earlier one."""
+    def read(self) -> Reading:
+        """Return the present time. Each call of a handler does this, so `to_moment` does the rest only if needed."""
         if sys.platform == "linux":
             try:
-                last_pid = int(os.pread(self._loads, 128, 0).rpartition(b" ")[2])
-            except (OSError, ValueError):
-                last_pid = 0
-            return int(time.clock_gettime(time.CLOCK_BOOTTIME) * self._ticks), last_pid
+                loads = os.pread(self._loads, 128, 0)
+            except OSError:
+                loads = b""
+            return time.clock_gettime(time.CLOCK_BOOTTIME), loads
         else:  # noqa: RET505  mypy skips only branches
-            return time.time(), 0
+            return time.time(), b""
+
+
+def to_moment(reading: Reading) -> Moment:
+    """Return a moment that is less than the origin of all programs started after a reading, and of no earlier one."""
+    seconds, loads = reading
+    last_pid = loads.rpartition(b" ")[2].strip()
+    if sys.platform == "linux":
+        seconds = int(seconds * os.sysconf("SC_CLK_TCK"))
+    return seconds, int(last_pid) if last_pid.isdigit() else 0
 
 
 if sys.platform == "win32":

@@ -73,7 +73,7 @@ class PythonExecutor:
         spec = self._handlers.get(queued.identity, queued)
         call = _make_call(invocation, self._child.config)
         pool = self._find_pool(spec)
-        run = PythonRun(pool, spec, invocation, frame((_action(spec).function, call)), on_end)
+        run = PythonRun(pool, spec, invocation, frame((_action(spec).function, call)), call[3], on_end)
         run.variables, invocation.variables = invocation.variables, None
         file = spec.run.environment_file
         # The dispatcher has read the file that the handler had when the event came, and none for a check.

@@ -13,19 +13,25 @@ from __future__ import annotations
 import marshal
 import os
 import socket
-import time
 from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 import msgspec
-from msgspec.structs import replace
 
 from serfmp.events.handlers.results import Result
 from serfmp.process.loop import READ, WRITE, Timer
-from serfmp.system.programs import Moment, Program, StartClock, list_programs, signal_programs, terminate_host
+from serfmp.system.programs import (
+    Moment,
+    Program,
+    StartClock,
+    list_programs,
+    signal_programs,
+    terminate_host,
+    to_moment,
+)
 from serfmp.system.script_types import READ_SIZE
 from serfmp.system.scripts import Group, Output, open_channel
 from serfmp.wire import host_protocol as protocol
@@ -69,6 +75,11 @@ class _Interruption(msgspec.Struct):
     def includes(self, program: Program) -> bool:
         return self.since < program.origin and (self.until is None or program.origin <= self.until)
 
+    def is_survived(self, flags: int) -> bool:
+        """Return whether the host stays, given the flags of its reply."""
+        # Without the first flag the signal came after the call, and may be ending the host.
+        return bool(flags & WAS_INTERRUPTED and (self.spares_host or flags & HAS_TASKS))
+
 
 class HostProcess:
     """A host. `spawn(channel, pipe)` starts the process. The constructor raises `OSError`."""
@@ -101,8 +112,8 @@ class HostProcess:
         self._handler = title
         """The name for records of `logging`."""
         self._limit = policy.output_limit
-        self._began_at = time.monotonic()
-        self._began = clock.now()
+        self._began_at = self.started_at
+        self._began = clock.read()
         self._unsent = memoryview(b"")
         self._received = bytearray()
         self._returned = bytearray()
@@ -125,33 +136,37 @@ class HostProcess:
     def send(self, message: bytes) -> bool:
         """Begin to send a message. Return False if the host has certainly not got it, because it has ended."""
         # Before the host can start a program for this call.
-        began = self._clock.now()
-        self._unsent = memoryview(message)
-        if not self._write():
+        began = self._clock.read()
+        try:
+            sent = self._socket.send(message)
+        except BlockingIOError:
+            sent = 0
+        except OSError:
             return False
         self._began = began
-        if self._unsent:
+        if sent < len(message):
+            self._unsent = memoryview(message)[sent:]
             self._loop.change(self._socket, READ | WRITE)
         return True
 
     def begin(self, handler: str, limit: int, on_end: Callable[[Result], None]) -> None:
         """Wait for the reply to the call that was just sent. `limit` is the number of bytes of output to keep."""
         if self._interruption is not None:
-            self._interruption.until, self._interruption = self._began, None
+            self._interruption.until, self._interruption = to_moment(self._began), None
         self.runs += 1
         self.is_idle = False
-        self._handler, self._limit, self._on_reply, self._began_at = handler, limit, on_end, time.monotonic()
+        self._handler, self._limit, self._on_reply, self._began_at = handler, limit, on_end, self._loop.clock()
         self._output.restart(limit)
 
     def progress(self) -> Result:
         """Return what the import or the call has printed, and its duration until now."""
         output = self._output
-        return Result(errors=output.tail, errors_size=output.size, seconds=time.monotonic() - self._began_at)
+        return Result(errors=output.tail, errors_size=output.size, seconds=self._loop.clock() - self._began_at)
 
     def interrupt(self, grace: float, reason: str) -> None:
         """Send SIGTERM to the host and the programs of the call, and SIGKILL after `grace` seconds. Log `reason`."""
         if self._interruption is None:
-            interruption = self._interruption = _Interruption(self._began, reason)
+            interruption = self._interruption = _Interruption(to_moment(self._began), reason)
             programs = list_programs(self.group)
             started = list(filter(interruption.includes, programs))
             interruption.spares_host = self._policy.shares_host or len(started) < len(programs)
@@ -270,15 +285,13 @@ class HostProcess:
         if events & ~WRITE:
             self._read()
 
-    def _write(self) -> bool:
+    def _write(self) -> None:
         try:
             self._unsent = self._unsent[self._socket.send(self._unsent) :]
         except BlockingIOError:
-            return True
-        except OSError:
+            return
+        except OSError:  # the exit of the host ends its call
             self._unsent = memoryview(b"")
-            return False
-        return True
 
     def _read(self) -> bool:
         """Read from the socket. Return whether there was something."""
@@ -321,10 +334,18 @@ class HostProcess:
             output = bytes(self._returned)
             self._returned.clear()
             self._output.read_available()
-            self._end(flags, code=code, failure=failure.decode(errors="replace"), output=output, output_size=size)
+            self._end(flags, code, failure.decode(errors="replace"), output, size)
         return True
 
-    def _end(self, flags: int, **fields: Any) -> None:
+    def _end(
+        self,
+        flags: int,
+        code: int | None = None,
+        failure: str = "",
+        output: bytes = b"",
+        size: int = 0,
+        signal: int = 0,
+    ) -> None:
         """Report the result of the import or the call, if one is running."""
         on_reply, self._on_reply = self._on_reply, None
         if on_reply is None:
@@ -332,18 +353,24 @@ class HostProcess:
         if self._import_timer is not None:
             self._import_timer.cancel()
             self._import_timer = None
-            fields["failure"] = self._import_fault or fields.get("failure", "")
+            failure = self._import_fault or failure
         self.is_starting, self.is_idle, self._handler = False, not self._has_exited, self.title
         self.used_at = self._loop.clock()
-        if flags & IS_LAST or not self._survives_interruption(flags):
+        if flags & IS_LAST or (self._interruption and not self._interruption.is_survived(flags)):
             self.retire()
-        on_reply(replace(self.progress(), **fields))
-
-    def _survives_interruption(self, flags: int) -> bool:
-        if self._interruption is None:
-            return True
-        # Without the flag the signal came after the call, and may be ending the host.
-        return bool(flags & WAS_INTERRUPTED and (self._interruption.spares_host or flags & HAS_TASKS))
+        printed = self._output
+        on_reply(
+            Result(
+                code,
+                signal,
+                output=output,
+                output_size=size,
+                seconds=self.used_at - self._began_at,
+                errors=printed.tail,
+                errors_size=printed.size,
+                failure=failure,
+            )
+        )
 
     def _give_up(self) -> None:
         """Stop using a host without a call whose socket has ended."""

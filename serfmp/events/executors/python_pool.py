@@ -46,12 +46,14 @@ class PythonRun(PreparedRun):
         spec: HandlerSpec,
         invocation: Invocation,
         message: bytes,
+        output_limit: int,
         on_end: Callable[[Result], None],
     ) -> None:
         super().__init__()
         self.spec = spec
         self.invocation = invocation
         self.message = message
+        self.output_limit = output_limit
         self.variables: Variables = None
         self.pid = 0
         self.host: HostProcess | None = None
@@ -113,6 +115,9 @@ class HostPool:
 
     def submit(self, run: PythonRun) -> None:
         """Give a run to a host, or let it wait for one. Raise `ShortageError` or `StartError`."""
+        # Nearly all calls find an idle host, and the dispatcher has just looked at their deadline.
+        if not self._waiting and (host := self._find_host(run)) and self._give(run, host):
+            return
         self._waiting.append(run)
         try:
             self._dispatch()
@@ -178,12 +183,17 @@ class HostPool:
             elif host is None:
                 self._provide_hosts(run)
                 return
-            elif host.send(run.message):
+            elif self._give(run, host):
                 self._waiting.popleft()
-                host.begin(run.spec.title, run.invocation.output_limit, partial(self._on_result, host, run))
-                run.begin(host)
-            else:
-                host.retire()
+
+    def _give(self, run: PythonRun, host: HostProcess) -> bool:
+        """Send a call to an idle host. Return False if the host has ended."""
+        if not host.send(run.message):
+            host.retire()
+            return False
+        host.begin(run.spec.title, run.output_limit, partial(self._on_result, host, run))
+        run.begin(host)
+        return True
 
     def _find_host(self, run: PythonRun) -> HostProcess | None:
         for host in self.hosts:
@@ -238,17 +248,18 @@ class HostPool:
 
     def _on_result(self, host: HostProcess, run: PythonRun, result: Result) -> None:
         policy, handler = run.spec.run, run.spec.identity
-        if result.reason:
+        if result.code or result.failure or result.signal:
             host.failures[handler] += 1
             # The worker repeats the run of a value until it succeeds, each time as a first attempt.
             if host.failures[handler] == policy.max_failures or run.invocation.cause.kind == "value":
                 host.retire()
         elif host.failures:
-            del host.failures[handler]
+            host.failures.pop(handler, None)
         if host.runs == policy.max_runs:
             host.retire()
         run.end(result)
-        self._go_on()
+        if self._waiting:
+            self._go_on()
 
     def _on_gone(self, host: HostProcess, was_retired: bool) -> None:
         self.hosts.remove(host)
