@@ -20,6 +20,7 @@ from serfmp.cli.connection import RpcOptions, connected, require_format, rpc_opt
 from serfmp.cli.flags import format_flag, integer, offer_paths
 from serfmp.cli.output import say, show
 from serfmp.client import Client, ClientError
+from serfmp.client.record_calls import find_outdated, members_with_records
 from serfmp.config.source import ConfigSource, read_files
 from serfmp.doctor.cluster import Subject, diagnose_cluster, query_agent
 from serfmp.doctor.discovery import diagnose_discovery
@@ -28,7 +29,7 @@ from serfmp.doctor.handlers import diagnose_all_runs
 from serfmp.doctor.host import diagnose_host
 from serfmp.doctor.orchestration import diagnose_rollouts, diagnose_values
 from serfmp.doctor.seeds import diagnose_configured_seeds, diagnose_seeds
-from serfmp.doctor.services import diagnose_own_services, diagnose_service_tags, diagnose_services
+from serfmp.doctor.services import diagnose_own_services, diagnose_records, diagnose_service_tags, diagnose_services
 from serfmp.doctor.start import diagnose_start
 from serfmp.doctor.systems import diagnose_system
 from serfmp.errors import UserError
@@ -109,9 +110,11 @@ def run(rpc: RpcOptions, config_file: tuple[str, ...], form: str, keyring_file: 
 def _add_services(findings: Sequence[Finding], subject: Subject, client: Client) -> list[Finding]:
     """Return the findings with those about services. An outage comes first, because it is what users notice."""
     details = list(diagnose_service_tags(subject.members))
+    details += diagnose_records(find_outdated(client), client.stats().get("serf", {}))
     if "services" in (subject.settings or {}):  # older agents close the connection after the request
         report = client.service_report()
-        services = list(diagnose_services(subject.members, report.instances, report.doubt, report.kept))
+        records = {member.name: record for member, record in client.do(members_with_records(status="leaving|left"))}
+        services = list(diagnose_services(subject.members, report.instances, report.doubt, report.kept, records))
         details += diagnose_own_services(report)
     else:
         services = list(diagnose_services(subject.members, client.services()))

@@ -29,7 +29,7 @@ def run(rpc: RpcOptions, reason: str, service: str | None) -> None:
         client.drain(reason, service)
         report = client.service_report(service)
         is_kept = any(setting.key == "state_dir" and setting.value for setting in client.config())
-    names = ", ".join(found.service for found in report.instances if found.node == report.node)
+    names = ", ".join(dict.fromkeys(found.service for found in report.instances if found.node == report.node))
     say(f"Drained {visible(report.node)}; {f'down until serfmp undrain: {names}' if names else 'it offers no service'}")
     if not is_kept:
         complain("Warning: a restart of the agent ends the drain; set state_dir to keep it")

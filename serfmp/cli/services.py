@@ -1,12 +1,13 @@
 """`serfmp services`.
 
-Instances come from the tags of the members, so any agent can list them. Results of checks and reasons of drains are on
-their node. If instances of other nodes are failing or draining, a second request makes the agent ask those.
+Instances come from the tags and records of the members, which every agent has. Results of checks and reasons of drains
+are on their node. If instances of other nodes do not pass, a second request makes the agent ask those.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
 import click
@@ -20,11 +21,21 @@ from serfmp.cli.registrations import with_operations
 from serfmp.client import AgentError, ClientError, UnsupportedError
 from serfmp.client.calls import CommandCall
 from serfmp.client.protocol import is_serf
+from serfmp.client.record_calls import find_outdated
 from serfmp.client.service_records import ServiceReport, make_causes
 from serfmp.errors import UserError, suggestion
 from serfmp.model.check_status import Causes, CheckStatus
-from serfmp.services.instances import Instance
-from serfmp.services.texts import NO_CAUSE, describe_check, describe_doubt, describe_drains, nodes_to_ask
+from serfmp.services.instances import Instance, instance_map
+from serfmp.services.texts import (
+    NO_CAUSE,
+    describe_check,
+    describe_doubt,
+    describe_drains,
+    describe_maintenance,
+    describe_outdated,
+    name_instance,
+    nodes_to_ask,
+)
 from serfmp.text.escaping import visible
 
 if TYPE_CHECKING:
@@ -56,9 +67,9 @@ _CANNOT_ASK: Final = "this agent is Serf or an older serfmp, which cannot ask fo
 @rpc_options
 @click.argument("words", nargs=-1, shell_complete=service_names)
 def run(rpc: RpcOptions, form: str, near: bool, passing: bool, words: tuple[str, ...]) -> int:
-    """List the instances of all services, or of one. Their state is passing, failing, draining, or unreachable if the
-    node has failed. Those of the agent's own node have the last results of their checks. Other nodes are asked why
-    theirs are failing or draining.
+    """List the instances of all services, or of one. Their state is passing, warning, failing, draining, or
+    unreachable if the node has failed. Those of the agent's own node have the last results of their checks. Other nodes
+    are asked why theirs do not pass.
 
     If no instance is listed, the exit code is 1 with a name, and also without one if the agent may not know all.
     """
@@ -69,7 +80,7 @@ def run(rpc: RpcOptions, form: str, near: bool, passing: bool, words: tuple[str,
     if words == ("",):
         raise UserError("The name of the service is empty")
     report, is_from_tags = _read_report(rpc, name)
-    instances = [found for found in report.instances if found.state == "passing" or not passing]
+    instances = [found for found in report.instances if found.state.is_usable or not passing]
     trips: dict[str, float | None] = {}
     if near:
         with connected(rpc) as client, explained("Error getting coordinates"):
@@ -101,14 +112,22 @@ def _read_report(rpc: RpcOptions, name: str) -> tuple[ServiceReport, bool]:
         with connected(rpc) as client:
             stats = client.stats()
             node = stats.get("agent", {}).get("name", "")
-            if is_serf(stats):
-                return ServiceReport(node, client.services(name), (), ()), True  # Serf would log an unknown command
+            # An agent without records does not count those that it lacks.
+            may_lack_records = (
+                "version" not in stats.get("agent", {}) or stats["serf"].get("records_outdated", "0") != "0"
+            )
+            outdated = find_outdated(client) if may_lack_records else []
+            doubt = describe_outdated(outdated) if outdated else ""
+            if is_serf(stats):  # it would log an unknown command
+                return ServiceReport(node, client.services(name), (), (), doubt=doubt), True
             try:
-                return client.service_report(name), False
+                report = client.service_report(name)
             except UnsupportedError:
                 pass  # an older serfmp, which has closed the connection
+            else:
+                return replace(report, doubt=report.doubt or doubt), False
         with connected(rpc) as client:
-            return ServiceReport(node, client.services(name), (), ()), True
+            return ServiceReport(node, client.services(name), (), (), doubt=doubt), True
 
 
 def _read_causes(
@@ -170,22 +189,36 @@ def _print(
         fields: dict[str, Plain] = {**dict(zip(COLUMNS, cells, strict=True)), **({"rtt": trip} if near else {})}
         worst = min(checks, key=lambda check: (check.is_passing, not check.error), default=None)
         fields |= {"check": None if worst is None else _check_map(worst), "drain": drain or None}
-        maps.append(fields | {"checks": [_check_map(check) for check in checks], "unknown": unknown or None})
+        fields |= {"checks": [_check_map(check) for check in checks], "unknown": unknown or None}
+        maps.append({**fields, **instance_map(found)})
         results = [f"{check.check}: {describe_check(check)}" for check in checks]
         notes = "; ".join(filter(None, [drain, *results, unknown and f"not known: {unknown}"]))
         rows.append([*cells, *([None if trip is None else f"{trip * 1000:.1f} ms"] if near else []), notes])
-        title = found.service if found.node == own else f"{found.service} on {found.node}"
+        rows[-1] += [found.id, ",".join(found.tags)]
+        title = name_instance(found.service, found.id) + ("" if found.node == own else f" on {found.node}")
         outputs += [(f"{title} ({check.check})" if checks[1:] else title, check.output.strip()) for check in checks]
-    columns = (*COLUMNS, *(["rtt"] if near else []), "check")
+    columns = (*COLUMNS, *(["rtt"] if near else []), "check", "id", "tags")
     if form != "text":
         show(form, {"services": maps}, columns, rows, maps)
         return
-    say(table([columns, *([visible(str(cell or "-")).replace("|", "¦") for cell in row] for row in rows)]))
+    shown = _choose_columns(instances, near=near)
+    lines = [[visible(str(row[columns.index(name)] or "-")).replace("|", "¦") for name in shown] for row in rows]
+    say(table([shown, *lines]))
     for title, output in outputs:
         if output:
             say(f"\nLast output of the check of {visible(title)}:")
             for line in output.split("\n")[-OUTPUT_LINES:]:
                 say(f"    {visible(line.rstrip())}")
+
+
+def _choose_columns(instances: list[Instance], *, near: bool) -> list[str]:
+    """Return the columns of the text format. It has IDs and tags only where they exist, and long texts last."""
+    columns = [*COLUMNS, "rtt"] if near else list(COLUMNS)
+    if any(found.id.lower() != found.service for found in instances):
+        columns.insert(columns.index("node") + 1, "id")
+    if any(found.tags for found in instances):
+        columns.append("tags")
+    return [*columns, "check"]
 
 
 def _explain(instance: Instance, causes: Causes | None) -> tuple[list[CheckStatus], str, str]:
@@ -194,8 +227,9 @@ def _explain(instance: Instance, causes: Causes | None) -> tuple[list[CheckStatu
         return [], "", "its node has failed; see serfmp why"
     if causes is None:
         return [], "", ""
-    checks = [check for check in causes.checks if check.service == instance.service]
-    drain = describe_drains(causes.drains, instance.service)
+    # The checks of agents before 0.3.0 have no ID.
+    checks = [check for check in causes.checks if check.service == instance.service and check.id in {"", instance.id}]
+    drain = "; ".join(filter(None, [describe_drains(causes.drains, instance.service), describe_maintenance(instance)]))
     if instance.state == "passing":
         return checks, drain, ""
     return checks, drain, causes.error or ("" if checks or drain else NO_CAUSE)

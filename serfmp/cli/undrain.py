@@ -9,6 +9,7 @@ from serfmp.cli.connection import RpcOptions, connected, explained, rpc_options
 from serfmp.cli.flags import UsageError
 from serfmp.cli.output import say
 from serfmp.errors import UserError
+from serfmp.services.texts import describe_maintenance, name_instance
 from serfmp.text.escaping import visible
 
 
@@ -24,7 +25,11 @@ def run(rpc: RpcOptions, service: str | None) -> None:
         before = client.service_report()
         client.undrain(service)
         after = client.service_report()
-    states = ", ".join(f"{found.service} is {found.state}" for found in after.instances if found.node == after.node)
+    states = ", ".join(
+        visible(f"{name_instance(found.service, found.id)} is {describe_maintenance(found) or found.state}")
+        for found in after.instances
+        if found.node == after.node
+    )
     subject = visible(f"{service} on {after.node}" if service else after.node)
     if service and any(not drain.service for drain in after.drains):
         raise UserError(f"{subject} stays drained with the whole node; serfmp undrain without -service ends that")

@@ -357,24 +357,6 @@ def services(name: str = "", *, passing: bool = False) -> Call[tuple[serfmp.clie
     return CommandCall("members-filtered", has_tag, "", "", with_kept, with_records, service, make=make)
 
 
-def members_with_records(
-    *, name: str = "", status: str = "", with_kept: bool = False
-) -> Call[list[tuple[serfmp.client.Member, bytes]]]:
-    """Return the members that match the expressions, each with its record of services. The clients have no method."""
-    from serfmp.client.members import pair_with_records
-
-    with_records = True
-    return CommandCall("members-filtered", {}, status, name, with_kept, with_records, make=pair_with_records)
-
-
-def stream_with_records(filters: str) -> Call[serfmp.client.Stream]:
-    """Subscribe like `stream`, with a further `member-update` when a record changes. The clients have no method."""
-    from serfmp.client.records import read_event
-
-    with_records = True
-    return CommandCall("stream", filters, with_records, make=read_event)
-
-
 def service_report(name: str = "") -> Call[serfmp.client.ServiceReport]:
     """Return what `services` returns, with the checks and drains of the agent's node. Only for serfmp agents."""
     from serfmp.client.service_records import make_service_report

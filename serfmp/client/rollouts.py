@@ -17,10 +17,11 @@ from typing import Final, TypeVar
 from serfmp.client.blocking_client import Client, Query
 from serfmp.client.calls import as_list
 from serfmp.client.errors import ArgumentError, ClientError, RolloutError
+from serfmp.client.record_calls import find_outdated, members_with_records
 from serfmp.errors import UserError
 from serfmp.model.owned_tags import ORCHESTRATION_FILTER, has_orchestration
 from serfmp.rollout import inquiries, planning, procedures
-from serfmp.rollout.cluster import ClusterView
+from serfmp.rollout.cluster import ClusterView, KnownMember
 from serfmp.rollout.messages import ID_PATTERN, QUERY, QUERY_TIME, RolloutPlan, unpack_plan
 from serfmp.rollout.planning import RolloutOptions
 from serfmp.rollout.progress import RolloutOutcome, RolloutProgress, RolloutReport, RolloutStatus, RolloutSummary
@@ -28,6 +29,8 @@ from serfmp.rollout.steps import TICK, Procedure, RolloutDriver, RolloutQuery
 from serfmp.rollout.texts import grouped, names
 from serfmp.rollout.window import DOUBT_TIME
 from serfmp.services.instances import ServiceState as ServiceState  # noqa: PLC0414  programs import it from here
+from serfmp.services.instances import lacks_record
+from serfmp.services.texts import describe_outdated
 from serfmp.system.user import user_at_host
 
 T = TypeVar("T")
@@ -59,12 +62,15 @@ class _ClientHost:
     def view(self) -> ClusterView:
         return self._view
 
-    def read_view(self, client: Client) -> None:
-        """Read the members, unless the view is recent."""
+    def read_view(self, client: Client, *, needs_records: bool) -> None:
+        """Read the members, unless the view is recent. With `needs_records`, an outdated record is a doubt."""
         began = time.monotonic()
         if began < self._next_read:
             return
-        doubt, members = _find_doubt(client), client.members()
+        doubt, members = _find_doubt(client), _read_members(client)
+        if needs_records and not doubt:
+            outdated = [one.name for one in members if one.status == "alive" and lacks_record(one.tags, one.record)]
+            doubt = describe_outdated(outdated) if outdated else ""
         self._expected.difference_update(member.name for member in members)
         if self._expected and began < self._expected_until:
             doubt = doubt or "the agent has not found its cluster since its restart"
@@ -75,6 +81,10 @@ class _ClientHost:
         """Distrust the new agent until it knows the members of the old one."""
         self._expected |= {name for name, status in self._view.statuses.items() if status == "alive"}
         self._expected_until, self._next_read = time.monotonic() + DOUBT_TIME, 0.0
+
+
+def _read_members(client: Client) -> list[KnownMember]:
+    return [KnownMember(one.name, one.status, one.tags, record) for one, record in client.do(members_with_records())]
 
 
 def _find_doubt(client: Client) -> str:
@@ -125,8 +135,13 @@ class Rollouts:
         stats = self.client.stats()
         if doubt := stats["serf"].get("doubt"):
             raise UserError(f"Cannot choose the targets, because {doubt}; wait, or use another agent with -rpc-addr")
-        members, origin = self.client.members(), stats["agent"]["name"]
         options = options or RolloutOptions()
+        if (options.drain or options.service) and (outdated := find_outdated(self.client)):
+            if not options.force:
+                advice = "see serfmp doctor, use another agent with -rpc-addr, or accept an outage with -force"
+                raise UserError(f"Cannot choose the targets, because {describe_outdated(outdated)}; {advice}")
+            self._warn([f"targets may be missing, because {describe_outdated(outdated)}"])
+        members, origin = _read_members(self.client), stats["agent"]["name"]
         payload = payload.encode(errors="surrogateescape") if isinstance(payload, str) else bytes(payload)
         user, _, host = user_at_host().rpartition("@")
         rollout = secrets.token_hex(4)
@@ -138,7 +153,7 @@ class Rollouts:
     def check(self, plan: RolloutPlan, *, replace: bool = False) -> tuple[str, ...]:
         """Return the problems for which `run` would be refused. It changes nothing."""
         progress, host = RolloutProgress(plan), _ClientHost()
-        host.read_view(self.client)
+        host.read_view(self.client, needs_records=False)  # `plan` has waited for them
         self._drive(procedures.rehearse(progress, host, replace=replace))
         self._warn(progress.warnings)
         return tuple(progress.problems)
@@ -222,7 +237,7 @@ class Rollouts:
                 pass
 
     def _tagged_members(self) -> Collection[str]:
-        members = planning.tagged_members(self.client.members())
+        members = planning.tagged_members(_read_members(self.client))
         if not members:
             raise UserError(
                 "No living member keeps records of rollouts: start agents with -orchestration, "
@@ -235,7 +250,7 @@ class Rollouts:
             self._on_warning(text)
 
     def _absent(self, plan: RolloutPlan) -> set[str]:
-        return ClusterView(self.client.members(), _find_doubt(self.client)).find_absent(plan.participants)
+        return ClusterView(_read_members(self.client), _find_doubt(self.client)).find_absent(plan.participants)
 
     def _find(self, rollout: str, *, must_be_unique: bool = False) -> RolloutPlan:
         if not re.match(ID_PATTERN, rollout):
@@ -261,7 +276,7 @@ class Rollouts:
         return found[-1] if found else named[-1].task.id
 
     def _with_newcomers(self, report: RolloutReport) -> RolloutReport:
-        return dataclasses.replace(report, newcomers=planning.find_newcomers(report.plan, self.client.members()))
+        return dataclasses.replace(report, newcomers=planning.find_newcomers(report.plan, _read_members(self.client)))
 
     def _follow(self, progress: RolloutProgress, procedure: Procedure[None]) -> RolloutReport:
         task, warned = progress.plan.task, set[str]()
@@ -274,10 +289,12 @@ class Rollouts:
             warned.update(report.warnings)
 
         driver, patience = RolloutDriver(procedure), task.timeout if task.restart else 0.0
+        # Only the search for the last instance needs them. Targets say themselves whether they are healthy.
+        needs_records = bool(task.drain or task.service) and not progress.force
         try:
             while True:
                 try:
-                    self._run(driver, lambda: self._host.read_view(self.client), publish)
+                    self._run(driver, lambda: self._host.read_view(self.client, needs_records=needs_records), publish)
                     return self._with_newcomers(progress.report())
                 except ClientError as error:
                     patience -= self._connect_again(error, patience)

@@ -17,9 +17,9 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
 
 from serfmp.backoff import doubled
-from serfmp.client import calls
 from serfmp.client.errors import AgentError, ClientError, UnsupportedError
 from serfmp.client.protocol import is_serf
+from serfmp.client.record_calls import members_with_records, stream_with_records
 from serfmp.system.terminal import LONGEST_WAIT_S
 
 if TYPE_CHECKING:
@@ -110,7 +110,7 @@ class MemberWatch:
         """Connect now. Raise `ClientError`."""
         client = self._connect()
         try:
-            self._stream = client.do(calls.stream_with_records(EVENTS))
+            self._stream = client.do(stream_with_records(EVENTS))
         except ClientError:
             client.close()
             raise
@@ -158,12 +158,12 @@ class MemberWatch:
         """Read what may have changed, or all members, and return the changes by name. Raise `ClientError`."""
         names, self._changed = self._changed, set()
         if everything or self._read_all or len(names) > NAMES_PER_READ or not all(map(str.isprintable, names)):
-            found = self.ask(lambda client: client.do(calls.members_with_records()))
+            found = self.ask(lambda client: client.do(members_with_records()))
             names = {*self.members, *(member.name for member, _ in found)}
             self._read_all, self._pause = False, RETRY_S
             self._next_full_read = time.monotonic() + FULL_READ_PERIOD_S
         else:
-            request = calls.members_with_records(name="|".join(map(re.escape, names)))
+            request = members_with_records(name="|".join(map(re.escape, names)))
             found = self.ask(lambda client: client.do(request) if names else [])
         return self._apply(names, found)
 

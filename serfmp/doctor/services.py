@@ -6,26 +6,35 @@ A cluster without services gets no findings, if the agent is sure of that.
 from __future__ import annotations
 
 import time
-from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 
 from serfmp.client import Member, ServiceReport
 from serfmp.doctor.finding import SHOWN, Finding, Status, list_some
-from serfmp.services.instances import Instance, ServiceState, invalid_tags
+from serfmp.services.instances import Instance, invalid_tags, states_by_service
 from serfmp.services.outages import Outage, find_outages, services_before_leave
-from serfmp.services.texts import describe_check, describe_doubt, describe_drains
+from serfmp.services.records import RECORD_LIMIT
+from serfmp.services.texts import (
+    describe_check,
+    describe_doubt,
+    describe_drains,
+    describe_maintenance,
+    describe_outdated,
+    name_instance,
+)
 from serfmp.text.plurals import counted
 
 
 def diagnose_services(
-    members: Sequence[Member], instances: Sequence[Instance], doubt: str = "", kept: Sequence[str] = ()
+    members: Sequence[Member],
+    instances: Sequence[Instance],
+    doubt: str = "",
+    kept: Sequence[str] = (),
+    records: Mapping[str, bytes] | None = None,
 ) -> Iterator[Finding]:
     """Yield whether each service has a passing instance. See `ServiceReport` for `doubt` and `kept`."""
-    states: dict[str, list[ServiceState]] = defaultdict(list)
-    for instance in instances:
-        states[instance.service].append(instance.state)
-    departed = {member.name: services_before_leave(member.status, member.tags) for member in members}
+    states, records = states_by_service(instances), records or {}
+    departed = {one.name: services_before_leave(one.status, one.tags, records.get(one.name, b"")) for one in members}
     found = partial(Finding, "services", f"read the services of {counted(len(members), 'member')}")
     if outages := find_outages(states, departed):
         seen = {outage.service: f"no instance is passing{_describe_departure(outage)}" for outage in outages}
@@ -37,7 +46,7 @@ def diagnose_services(
         advice = "see the checks of seeds, failed members and ports; for a member that is gone: serfmp force-leave NODE"
         yield found(status, f"they are not known for sure: {describe_doubt(doubt, kept)}", advice)
     elif states and not outages:
-        passing = sum(instance.state is ServiceState.PASSING for instance in instances)
+        passing = sum(instance.state.is_usable for instance in instances)
         total = counted(len(instances), "instance")
         yield found(Status.OK, f"{counted(len(states), 'service')}; {passing} of {total} passing")
 
@@ -56,6 +65,24 @@ def _advise(outages: Sequence[Outage]) -> str:
     if departed:
         advice.append(f"start {departed[0]} again, or if it is retired: serfmp force-leave -prune NODE for its members")
     return "; ".join(advice)
+
+
+def diagnose_records(outdated: Sequence[str], stats: Mapping[str, str]) -> Iterator[Finding]:
+    """Yield why the agent lacks the records of these members. `stats` is its section `serf`."""
+    if not outdated:
+        return
+    from serfmp.detector.services.exchange import RECORDS_LIMIT
+
+    found = partial(Finding, "records", "compared the agent's copies of the members' instances with their tags")
+    seen = describe_outdated(outdated)
+    if "records_bytes" not in stats:
+        advice = "Serf and serfmp before 0.3.0 see only the services that are tags; upgrade it, or ask another agent"
+        yield found(Status.WARNING, seen, advice)
+    elif int(stats["records_bytes"]) > RECORDS_LIMIT - 2 * RECORD_LIMIT:
+        seen += f"; it refuses larger records, because it has {stats['records_bytes']} of {RECORDS_LIMIT} bytes"
+        yield found(Status.ERROR, seen, "remove instances, shorten their tags and meta, or prune failed members")
+    else:
+        yield found(Status.ERROR, seen, "large records arrive by TCP: allow it from all members to this gossip port")
 
 
 def diagnose_service_tags(members: Sequence[Member]) -> Iterator[Finding]:
@@ -78,7 +105,7 @@ def diagnose_own_services(report: ServiceReport) -> Iterator[Finding]:
         advice = "checked services go down without their worker: see the agent's log, and serfmp top"
         yield found(Status.ERROR, report.checks_error, advice)
     wrong = {
-        f"{check.service} ({check.check})": describe_check(check)
+        f"{name_instance(check.service, check.id)} ({check.check})": describe_check(check)
         for check in report.checks
         if check.error or not check.is_passing
     }
@@ -87,6 +114,13 @@ def diagnose_own_services(report: ServiceReport) -> Iterator[Finding]:
         yield found(Status.WARNING, list_some(wrong), advice)
     elif report.checks:
         yield found(Status.OK, f"{counted(len(report.checks), 'check passes', 'checks pass')}")
+    own = [one for one in report.instances if one.node == report.node]
+    if in_maintenance := {one.id: text for one in own if (text := describe_maintenance(one))}:
+        tried, advice = (
+            "read the instances of this node",
+            "they are down until their maintenance is ended, also after serfmp undrain",
+        )
+        yield Finding("maintenance", tried, Status.WARNING, list_some(in_maintenance), advice)
     if report.drains:
         since = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(min(drain.since for drain in report.drains)))
         seen = f"since {since} it is {describe_drains(report.drains)}"

@@ -100,6 +100,8 @@ class Checks:
         self._needs_report = False
         self._is_asking_holds = False
         self._hold_timer: Timer | None = None
+        self.heartbeats: list[CheckStatus] = []
+        """The registered checks that the worker does not run. They appear in `rows`."""
         self.on_result: list[Callable[[], None]] = []
         """Called after each result."""
         self._loop.call_every(RENEWAL_PERIOD, self._report_soon)
@@ -129,7 +131,7 @@ class Checks:
 
     def rows(self) -> list[CheckStatus]:
         """Return the status of each check."""
-        return list(map(self._row, self._checks()))
+        return [*map(self._row, self._checks()), *self.heartbeats]
 
     def run_now(self, services: Collection[str]) -> None:
         """Run the checks of these services at once and end their holds, because a rollout has restarted them."""
@@ -146,20 +148,26 @@ class Checks:
                 self._restart(check)
 
     def failing(self) -> dict[str, str]:
-        """Return the services that their checks have set down, each with the reason."""
+        """Return the configured services that their checks have set down, each with the reason."""
         return self._describe(lambda health: health.has_result and not health.is_passing)
 
     def unverified(self, since: float) -> dict[str, str]:
-        """Return the services with a check that has not passed `rise` runs in a row since this time, with reasons."""
+        """Return the configured services with a check that has not passed `rise` runs in a row since this time."""
         return self._describe(lambda health: not health.is_verified(since))
+
+    def unverified_registered(self, check_id: str, since: float) -> str:
+        """Return why a registered check has not passed `rise` runs in a row since this time; empty if it has."""
+        service = self._services.get(REGISTERED_PREFIX + check_id)
+        if service is None:
+            return "the check has not run yet"
+        return "" if service.checks[0].health.is_verified(since) else _describe_unverified(service.checks[0])
 
     def _describe(self, is_meant: Callable[[CheckHealth], bool]) -> dict[str, str]:
         """Return the reason of the first check that is meant, for each service that has one."""
         reasons: dict[str, str] = {}
         for check in self._checks():
-            if is_meant(check.health):
-                error = check.status.error or f"the check has not passed {check.spec.timing.rise} times in a row yet"
-                reasons.setdefault(check.status.service, _prefix(check) + error)
+            if is_meant(check.health) and not check.key.startswith(REGISTERED_PREFIX):
+                reasons.setdefault(check.status.service, _prefix(check) + _describe_unverified(check))
         return reasons
 
     def _checks(self) -> Iterator[_Check]:
@@ -412,6 +420,10 @@ def _unique_texts(checks: tuple[CheckSpec, ...]) -> list[str]:
         seen[check.text] += 1
         texts.append(check.text if seen[check.text] == 1 else f"{check.text} ({seen[check.text]})")
     return texts
+
+
+def _describe_unverified(check: _Check) -> str:
+    return check.status.error or f"the check has not passed {check.spec.timing.rise} times in a row yet"
 
 
 def _describe_timeout(check: _Check) -> str:

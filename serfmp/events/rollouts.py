@@ -10,7 +10,8 @@ import re
 import time
 from collections import deque
 from collections.abc import Callable, Collection, Mapping
-from typing import Annotated, Final, Protocol
+from functools import partial
+from typing import TYPE_CHECKING, Annotated, Final, Protocol
 
 from serfmp.bound import Bound
 from serfmp.errors import RemoteError, UserError, suggestion
@@ -42,6 +43,10 @@ from serfmp.rollout.records import RunRecord
 from serfmp.rollout.runs import RunEnd
 from serfmp.system.host import boot_id
 
+if TYPE_CHECKING:
+    from serfmp.events.registered_health import RegisteredHealth
+    from serfmp.rollout.registered import InstanceHealth
+
 FILE_PREFIX: Final = "rollout-"
 FILE_VERSION: Final = 1
 
@@ -49,6 +54,9 @@ RESPONSE_LIMIT: Final = 64 * 1024
 
 EARLY_LIMIT: Final[Annotated[int, Bound("the oldest is dropped; its driver repeats it")]] = 64
 """Maximum number of requests of rollouts that wait until the records have been read."""
+
+REGISTRATIONS_POLL: Final = 0.05
+"""Seconds between two looks of a new worker whether the registrations have arrived."""
 
 _SHUTDOWN_CODES: Final = frozenset({128 + 1, 128 + 9, 128 + 15, 0x40010004, 0xC000013A})
 """Exit codes of a shell whose command was ended by a shutdown (SIGHUP, SIGKILL, SIGTERM), and those of Windows."""
@@ -73,11 +81,19 @@ class HealthGate(Protocol):
 class Jobs:
     """The rollouts of this agent."""
 
-    def __init__(self, child: Child, detector: DetectorChannel, dispatcher: Dispatcher, checks: HealthGate) -> None:
+    def __init__(
+        self,
+        child: Child,
+        detector: DetectorChannel,
+        dispatcher: Dispatcher,
+        checks: HealthGate,
+        registered: RegisteredHealth | None,
+    ) -> None:
         self._child = child
         self._detector = detector
+        self._registered = registered
         self._counters = child.metrics.counters
-        self._host = _WorkerHost(child, detector, dispatcher, checks)
+        self._host = _WorkerHost(child, detector, dispatcher, checks, registered)
         self._files = _RecordFiles(child)
         self._node: RolloutNode | None = None
         self._early: deque[QueryReceived] = deque(maxlen=EARLY_LIMIT)
@@ -133,6 +149,9 @@ class Jobs:
             self._files.load(self._on_loaded)
 
     def _on_loaded(self, records: list[RunRecord], error: str) -> None:
+        if self._registered is not None and not self._registered.is_known:
+            self._child.loop.call_later(REGISTRATIONS_POLL, partial(self._on_loaded, records, error))
+            return
         self._is_loading = False
         if not error and not self._is_stopping:
             self._node = RolloutNode(self._host, self._files, records)
@@ -207,9 +226,17 @@ class _RecordFiles:
 class _WorkerHost:
     """The `RunHost` of an agent."""
 
-    def __init__(self, child: Child, detector: DetectorChannel, dispatcher: Dispatcher, checks: HealthGate) -> None:
+    def __init__(
+        self,
+        child: Child,
+        detector: DetectorChannel,
+        dispatcher: Dispatcher,
+        checks: HealthGate,
+        registered: RegisteredHealth | None,
+    ) -> None:
         self._child = child
         self._detector = detector
+        self._registered = registered
         self._dispatcher = dispatcher
         self._checks = checks
         self.name = child.config.node
@@ -277,7 +304,11 @@ class _WorkerHost:
         self._detector.ask(request, lambda _value, error: done(error))
 
     def services(self) -> list[str]:
-        return [service.name for service in self._child.config.services]
+        configured = [service.name for service in self._child.config.services]
+        return list(dict.fromkeys([*configured, *(one.service for one in self.registered())]))
+
+    def registered(self, since: float | None = None) -> list[InstanceHealth]:
+        return [] if self._registered is None else self._registered.instances(since)
 
     def begin_gate(self, services: Collection[str]) -> None:
         self._checks.run_now(services)

@@ -131,7 +131,12 @@ class Worker:
         if self._has_jobs and self._checks is not None:
             from serfmp.events import rollouts
 
-            self._jobs = rollouts.Jobs(child, self._detector, self._dispatcher, self._checks)
+            registered = None
+            if self._registrations is not None:
+                from serfmp.events.registered_health import RegisteredHealth
+
+                registered = RegisteredHealth(self._loop, self._detector, self._registrations, self._checks)
+            self._jobs = rollouts.Jobs(child, self._detector, self._dispatcher, self._checks, registered)
         child.on(frames.Reconfigure, lambda _frame: self._configure_checks())
         child.on(frames.Stop, self._on_stop)
         child.respond_to(ShowChecks, lambda _question: self._checks.rows() if self._checks else [])
@@ -149,9 +154,10 @@ class Worker:
         if self._checks is not None:
             services = {spec.id: spec for spec in config.services}
             if self._registrations is not None:
-                from serfmp.services.registrations import list_probes
+                from serfmp.services.registrations import list_heartbeats, list_probes
 
                 services |= list_probes(self._registrations.rows.values())
+                self._checks.heartbeats = list_heartbeats(self._registrations.rows.values())
             self._checks.configure(services)
         self._retain()
 

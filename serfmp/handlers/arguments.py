@@ -7,7 +7,7 @@ The way to the agent is no field, so none of these sees it.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import InitVar, asdict, dataclass, fields, replace
+from dataclasses import InitVar, asdict, dataclass, field, fields, replace
 from functools import partial
 from typing import Any, NoReturn, Self
 
@@ -171,6 +171,11 @@ class Instance:
     """`passing`, `warning`, `failing`, `draining` or `unreachable`."""
     id: str = ""
     """Unique on its node. An instance that is only a tag has the name of its service."""
+    tags: tuple[str, ...] = ()
+    """Its own tags, not those of its node."""
+    meta: Mapping[str, str] = field(default_factory=dict, hash=False)
+    weights: tuple[int, int] = (1, 1)
+    """While it passes, and while it has a warning."""
 
     @property
     def is_usable(self) -> bool:
@@ -195,8 +200,8 @@ class ServiceChange(Event):
         Event.__post_init__(self, connect)
         for name in ("before", "after"):
             # A host gets the instances as tuples.
-            instances = [one if isinstance(one, Instance) else Instance(*one) for one in getattr(self, name)]
-            object.__setattr__(self, name, tuple(sorted(instances)))
+            instances = [one if isinstance(one, Instance) else _make_instance(*one) for one in getattr(self, name)]
+            object.__setattr__(self, name, tuple(sorted(instances, key=_identify)))
 
     @property
     def usable(self) -> tuple[Instance, ...]:
@@ -215,9 +220,22 @@ class ServiceChange(Event):
 
 
 def _usable_except(instances: Iterable[Instance], others: Iterable[Instance]) -> tuple[Instance, ...]:
-    """Return the usable instances that are not usable in `others`. A warning that comes or goes is no difference."""
-    excluded = {replace(other, state="") for other in others if other.is_usable}
-    return tuple(one for one in instances if one.is_usable and replace(one, state="") not in excluded)
+    """Return the usable instances that are not usable in `others`. Other tags or a warning are no difference."""
+    excluded = {_identify(other) for other in others if other.is_usable}
+    return tuple(one for one in instances if one.is_usable and _identify(one) not in excluded)
+
+
+def _identify(instance: Instance) -> tuple[str, str, int, str]:
+    return instance.node, instance.address, instance.port, instance.id
+
+
+def _make_instance(node: str, address: str, port: int, state: str, id: str, details: str) -> Instance:
+    """Return an instance of `serfmp.model.events.ServiceInstances`."""
+    import json  # most hosts never need it
+
+    found = json.loads(details)
+    weights = found["weights"]["passing"], found["weights"]["warning"]
+    return Instance(node, address, port, state, id, tuple(found["tags"]), found["meta"], weights)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -106,8 +106,11 @@ class ValueChanged(msgspec.Struct, frozen=True, array_like=True, tag="value-even
         return self.entry.value or b""
 
 
-ServiceInstances = tuple[tuple[str, str, int, str, str], ...]
-"""Node, address, port, state and ID of each instance of a service, sorted by node and ID."""
+ServiceInstances = tuple[tuple[str, str, int, str, str, str], ...]
+"""Node, address, port, state, ID and details of each instance of a service, sorted by node and ID.
+
+The details are a JSON object with `tags`, `meta` and `weights`. As text they are easy to compare and to store.
+"""
 
 
 class ServiceChanged(msgspec.Struct, frozen=True, array_like=True, tag="service-event"):

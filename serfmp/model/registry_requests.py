@@ -65,6 +65,10 @@ class RenewRequest(Question[None], frozen=True, tag="renew"):
     ids: tuple[str, ...]
 
 
+class HeartbeatAgesRequest(Question[dict[str, float]], frozen=True, tag="heartbeat-ages"):
+    """Ask for the seconds since the last heartbeat of each check, for the gate of a rollout. It changes nothing."""
+
+
 RegistryRequest = (
     RegisterRequest
     | DeregisterRequest
@@ -73,4 +77,5 @@ RegistryRequest = (
     | MaintenanceRequest
     | HeartbeatRequest
     | RenewRequest
+    | HeartbeatAgesRequest
 )

@@ -147,6 +147,7 @@ CHECK: Final = Fields(
     seconds=REAL,
     service=TEXT,
     successes=INTEGER,
+    id=TEXT,
 )
 CAUSES: Final = Fields(Checks=list_of(CHECK), Drains=list_of(DRAIN), Error=TEXT, Node=TEXT)
 """What a node in `Ask` of the command `services` has responded. Agents of version 0.2.0 ignore `Ask`."""

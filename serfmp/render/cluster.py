@@ -9,16 +9,17 @@ from contextlib import suppress
 from typing import Final
 
 from serfmp.client import AgentError, ClientError, UnsureError
-from serfmp.client.calls import Call, CommandCall
-from serfmp.client.members import Member, make_members
 from serfmp.client.protocol import is_serf
+from serfmp.client.record_calls import members_with_records
 from serfmp.client.watch import MemberWatch
 from serfmp.errors import UserError
+from serfmp.model.offers import RECORD_TAG
 from serfmp.model.owned_tags import has_orchestration
 from serfmp.model.values import NEEDS_ORCHESTRATION
-from serfmp.render.filters import Node, StatusText, TextMap
+from serfmp.render.filters import Node, ServiceMap, StatusText, TextMap, find_services
 from serfmp.render.plan import HeldError, View
 from serfmp.services.instances import KEPT_STATUS
+from serfmp.services.texts import describe_outdated
 from serfmp.text.plurals import first_few
 
 KEPT_POLL: Final = 1.0
@@ -35,8 +36,8 @@ class FollowedCluster:
         self._watch = watch
         self._log = log
         self._nodes: dict[str, Node] = {}
-        self.kept: list[Node] = []
-        """The remembered members that stand in for instances, as of the last `look`."""
+        self.kept: list[tuple[Node, bytes]] = []
+        """The remembered members that stand in for instances, with their records, as of the last `look`."""
         self._next_poll = math.inf
         """When to ask whether `kept` has changed. No event announces that."""
         self._own = ""
@@ -87,6 +88,7 @@ class FollowedCluster:
         # Events come up to 3 s after a join. The list must not be older than the statistics, which show that join.
         failed = sum(str.__eq__(node.status, "failed") for node in self._nodes.values())
         is_old = (serf.get("members"), serf.get("failed")) != (str(len(self._nodes)), str(failed))
+        is_old |= "records" in serf and bool(self._find_unrecorded())
         # Before and after the members: meanwhile the agent may lose contact, or find the members again.
         before = self._read_kept() if is_ours else []
         self._refresh(everything=is_old or bool(self.kept))
@@ -102,9 +104,22 @@ class FollowedCluster:
             statuses,
             self._connected_at[1],
             is_joining,
-            frozenset(node.name for node in self.kept),
+            frozenset(node.name for node, _ in self.kept),
         )
         return view, list(self._nodes.values())
+
+    def services(self) -> ServiceMap:
+        """Return the instances as of the last `look`. Raise `HeldError` while a new agent waits for records."""
+        # Only during its doubt, which ends: otherwise one member whose record never arrives would freeze the file.
+        if "doubt" in self._stats and "records" in self._stats and (unrecorded := self._find_unrecorded()):
+            raise HeldError(describe_outdated(unrecorded))
+        records = self._watch.records
+        return find_services([*((node, records.get(name, b"")) for name, node in self._nodes.items()), *self.kept])
+
+    def _find_unrecorded(self) -> list[str]:
+        """Return the living members that have a record of which there is no copy at all."""
+        alive = [member for member in self._watch.members.values() if member.status == "alive"]
+        return [member.name for member in alive if RECORD_TAG in member.tags and member.name not in self._watch.records]
 
     def values(self, *, accepts_old: bool) -> TextMap:
         """Return the retained values, and follow them. Raise `UserError` if the agent keeps none, or `ClientError`.
@@ -129,12 +144,10 @@ class FollowedCluster:
         """Estimate the round trip from the agent to a member; None if it is unknown. Raise `ClientError`."""
         return self._watch.round_trip_s(name, self._own)
 
-    def _read_kept(self) -> list[Node]:
-        request: Call[tuple[Member, ...]] = CommandCall(
-            "members-filtered", {}, KEPT_STATUS, "", True, make=make_members
-        )
-        found = self._watch.ask(lambda client: client.do(request))
-        return [Node(one.name, one.address, one.port, StatusText("alive"), TextMap(one.tags)) for one in found]
+    def _read_kept(self) -> list[tuple[Node, bytes]]:
+        found = self._watch.ask(lambda client: client.do(members_with_records(status=KEPT_STATUS, with_kept=True)))
+        alive = StatusText("alive")
+        return [(Node(one.name, one.address, one.port, alive, TextMap(one.tags)), record) for one, record in found]
 
     def _refresh(self, *, everything: bool = False) -> None:
         changes = self._watch.refresh(everything=everything)

@@ -33,6 +33,12 @@ _NOT_YAML: Final = re.compile(r"[\x7f-\x9f\u2028\u2029\ufeff\ufffe\uffff]")
 _NOT_UNICODE: Final = re.compile(r"[\ud800-\udfff]")
 
 
+class HostName(str):
+    """The address of an instance, if it is a host name. `serfmp.services.offer_rules` has checked its characters."""
+
+    __slots__ = ()
+
+
 def haproxy_name(value: object) -> str:
     """Return a name for a server, backend or frontend of haproxy."""
     text = str(value)
@@ -80,6 +86,8 @@ def host_port(address: object, port: object) -> str:
     """Return `address:port`, with brackets around an IPv6 address. Raise `UserError` if they are none."""
     if not is_port(port):
         raise UserError(f"{str(port)!r} is not a port number (1 to 65535)")
+    if isinstance(address, HostName):
+        return f"{address}:{int(str(port))}"
     text = str(address)
     host, percent, zone = text.partition("%")
     if not is_ip(host) or (percent and not (":" in host and _ZONE.fullmatch(zone))):

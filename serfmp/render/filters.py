@@ -10,8 +10,9 @@ from typing import Any, Final, TypeVar
 import msgspec
 
 from serfmp.errors import UserError, suggestion
-from serfmp.render.escapes import haproxy_name, is_ip
-from serfmp.services.instances import NAME_RULE, ServiceState, is_service_name, read_instances
+from serfmp.render.escapes import HostName, haproxy_name, is_ip
+from serfmp.services.instances import Instance, ServiceState, read_instances
+from serfmp.services.offer_rules import NAME_RULE, is_offered_name
 from serfmp.text.labels import second_label, zone_label
 
 STATUSES: Final = ("alive", "leaving", "left", "failed", "none")
@@ -85,51 +86,93 @@ class Node(msgspec.Struct, frozen=True):
 
 
 class ServiceNode(Node, frozen=True):
-    """An instance of a service: its member, with the port of the service. All filters for members accept it."""
+    """An instance of a service: its member, with its own address and port. All filters for members accept it."""
 
     service: str
     state: str
     node: str
     """The same as `name`, as in the JSON of `serfmp services`."""
+    id: str
+    service_tags: tuple[str, ...]
+    """The tags of the instance. `tags` are those of its member."""
+    meta: TextMap
+    weight: int
+    """The one for its present state."""
 
 
 class ServiceMap(EntryMap[list[ServiceNode]]):
     """Instances by service. A service that no member offers has none, so that its last instance can leave a file."""
 
     def __missing__(self, name: str) -> list[ServiceNode]:
-        if not is_service_name(str(name)):
+        if not is_offered_name(str(name)):
             raise UserError(f"'{name}' is not the name of a service, which has {NAME_RULE}")
-        return []
+        return super().get(str(name).lower(), [])
+
+    def __contains__(self, name: object) -> bool:
+        return super().__contains__(str(name).lower())
 
     def get(self, name: str, default: Any = None) -> Any:
         """Return the instances of a service. Without any, return the default or an empty list, but never None."""
         return self[name] if name in self or default is None else default
 
 
-def find_services(nodes: Iterable[Node]) -> ServiceMap:
-    """Return the instances that these members offer, with the services in the order of their names.
+def find_services(nodes: Iterable[tuple[Node, bytes]]) -> ServiceMap:
+    """Return the instances in the tags and records of these members, with the services in the order of their names.
 
-    A later row of a member replaces its instances of the same services.
+    A later row of a member replaces its instances with the same IDs.
     """
-    found: dict[str, dict[str, ServiceNode]] = {}
-    for node in nodes:
-        instances = read_instances(node.name, node.address, str.__str__(node.status), node.tags)
-        for it in instances if instances and is_ip(node.address) else ():
-            state = StateText(it.state.value)
-            instance = ServiceNode(node.name, node.address, it.port, node.status, node.tags, it.service, state, it.node)
-            found.setdefault(it.service, {})[it.node] = instance
-    return ServiceMap({name: [found[name][node] for node in sorted(found[name])] for name in sorted(found)})
+    found: dict[tuple[str, str, str], ServiceNode] = {}
+    for node, record in nodes:
+        for instance in read_instances(node.name, node.address, str.__str__(node.status), node.tags, record):
+            if is_ip(instance.address):
+                found[instance.key] = _make_instance(node, instance, instance.address)
+            elif instance.has_own_address and ":" not in instance.address:
+                found[instance.key] = _make_instance(node, instance, HostName(instance.address))
+    services = ServiceMap()
+    for key in sorted(found):
+        services.setdefault(found[key].service, []).append(found[key])
+    return services
+
+
+def _make_instance(node: Node, instance: Instance, address: str) -> ServiceNode:
+    passing_weight, warning_weight = instance.weights
+    return ServiceNode(
+        name=node.name,
+        address=address,
+        port=instance.port,
+        status=node.status,
+        tags=node.tags,
+        service=instance.service,
+        state=StateText(instance.state.value),
+        node=node.name,
+        id=instance.id,
+        service_tags=instance.tags,
+        meta=TextMap(instance.meta),
+        weight=warning_weight if instance.state is ServiceState.WARNING else passing_weight,
+    )
+
+
+def _require_instances(name: str, given: Iterable[object]) -> list[ServiceNode]:
+    instances = []
+    for instance in given:
+        if not isinstance(instance, ServiceNode):
+            raise UserError(f"{name} needs the instances of one service, as in services.web | {name}")
+        instances.append(instance)
+    return instances
 
 
 def passing(instances: Iterable[object]) -> list[ServiceNode]:
     """Return the instances that can be used."""
-    found = []
-    for instance in instances:
-        if not isinstance(instance, ServiceNode):
-            raise UserError("passing needs the instances of one service, as in services.web | passing")
-        if str.__eq__(instance.state, ServiceState.PASSING):
-            found.append(instance)
-    return found
+    usable = [one for one in _require_instances("passing", instances) if ServiceState(str.__str__(one.state)).is_usable]
+    # One registration without a port would make `host_port` fail, and so freeze the file for all others.
+    return [one for one in usable if one.port] or usable
+
+
+def tagged(instances: Iterable[object], *tags: object) -> list[ServiceNode]:
+    """Return the instances that have all these tags of their own."""
+    if not tags or not all(isinstance(tag, str) for tag in tags):
+        raise UserError("tagged needs one or more texts, as in services.web | tagged('v2', 'blue')")
+    return [one for one in _require_instances("tagged", instances) if all(tag in one.service_tags for tag in tags)]
 
 
 def from_json(text: object) -> object:
@@ -186,20 +229,27 @@ def by_rtt(nodes: Iterable[Node], round_trip_s: RoundTrip) -> list[Node]:
 def labeled(nodes: Iterable[Node], kind: str, taken: Iterable[str] = ()) -> list[tuple[str, Node]]:
     """Return each member with a `haproxy_name` or `zone_label` that no other one has, and that is not `taken`.
 
-    A member whose name needs no change keeps it. Others get a digest if their label is in use.
+    A member whose name needs no change keeps it. Others get a digest if their label is in use. An instance with an ID
+    of its own is named `NODE-ID`, also while it is the only one on its node: a label must not change with the others.
     """
     escape = {"haproxy_name": haproxy_name, "zone_label": zone_label}.get(kind)
     if escape is None:
         raise UserError(f"labeled needs 'haproxy_name' or 'zone_label', not {kind!r}")
-    pairs = [(escape(node.name), node) for node in nodes]
-    used, labels = {taken} if isinstance(taken, str) else set(taken), {}
-    for plain, node in sorted(pairs, key=lambda pair: pair[0] != pair[1].name):
-        label = plain
-        while label in used:
-            label = second_label(node.name, label)
-        used.add(label)
-        labels[node.name] = label
-    return [(labels[node.name], node) for _, node in pairs]
+    rows = list(nodes)
+    names = [_name_with_id(node) for node in rows]
+    labels = [escape(name) for name in names]
+    used = {taken} if isinstance(taken, str) else set(taken)
+    for index in sorted(range(len(rows)), key=lambda index: labels[index] != rows[index].name):
+        while labels[index] in used:
+            labels[index] = second_label(names[index], labels[index])
+        used.add(labels[index])
+    return list(zip(labels, rows, strict=True))
+
+
+def _name_with_id(node: Node) -> str:
+    if isinstance(node, ServiceNode) and node.id.lower() != node.service:
+        return f"{node.name}-{node.id}"
+    return node.name
 
 
 FILTERS: Final[Mapping[str, Callable[..., object]]] = {
@@ -208,6 +258,7 @@ FILTERS: Final[Mapping[str, Callable[..., object]]] = {
     "group_by_tag": group_by_tag,
     "labeled": labeled,
     "passing": passing,
+    "tagged": tagged,
     "where": where,
 }
 """The filters by their names in templates, except `by_rtt`, which needs an agent."""

@@ -140,7 +140,9 @@ class Renderer:
             for template, source, file in group.parts:
                 accepts_old = view.now >= view.started + template.join_timeout or not Path(file.path).exists()
                 read_values = partial(values, accepts_old=accepts_old)
-                render = partial(source.render, nodes, view.own, read_values=read_values, kept=self._cluster.kept)
+                render = partial(
+                    source.render, nodes, view.own, read_values=read_values, read_services=self._cluster.services
+                )
                 try:
                     drafts.append(draft(template, file, render, view.now))
                 except HeldError as error:

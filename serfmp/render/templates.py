@@ -16,7 +16,7 @@ from __future__ import annotations
 import os
 import traceback
 from collections.abc import Callable, Mapping, Sequence
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 from typing import Final
 
@@ -27,7 +27,7 @@ from serfmp.client import ClientError
 from serfmp.config.template import LineEnds
 from serfmp.config.text_files import read_text
 from serfmp.errors import UserError
-from serfmp.render.filters import Node, RoundTrip, TextMap, find_services, require_status, warn_of_status
+from serfmp.render.filters import Node, RoundTrip, ServiceMap, TextMap, find_services, require_status, warn_of_status
 from serfmp.render.plan import HeldError
 from serfmp.render.sandbox import SELF, Sandbox
 
@@ -117,22 +117,20 @@ class Source:
         own: str,
         serial: int,
         read_values: Callable[[], TextMap] = TextMap,
-        kept: Sequence[Node] = (),
+        read_services: Callable[[], ServiceMap] | None = None,
     ) -> bytes:
         """Return the content of the file. Raise a `UserError` that names file and line, or `ClientError`.
 
-        `read_values` returns the retained values, and raises `UserError` if the agent keeps none. `kept`: the
-        remembered members that stand in for instances.
+        `read_values` returns the retained values, and raises `UserError` if the agent keeps none. Without
+        `read_services`, the services are those in the tags of `members`.
         """
         if self.error is not None:
             raise UserError(str(self.error))
         me = next((member for member in members if member.name == own), None)
         # A copy of the list, because a template may change it.
         values = {"members": list(members), SELF: me, "env": TextMap(os.environ), "serial": serial}
-        self._environment.lazy = {
-            "services": cache(lambda: find_services([*members, *kept])),
-            "values": read_values,
-        }
+        read_services = read_services or partial(find_services, [(member, b"") for member in members])
+        self._environment.lazy = {"services": cache(read_services), "values": read_values}
         token = warn_of_status.set(self._warn_once)
         try:
             return self._environment.get_template(self._path.name).render(values).encode(errors="surrogateescape")

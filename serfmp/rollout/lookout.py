@@ -44,6 +44,8 @@ class Lookout:
         self.excused: dict[str, set[str]] = {}
         self._started: dict[str, dict[str, ServiceState]] = {}
         """The services of each target before this driver started it."""
+        self._healthy_before: dict[tuple[str, str], int] = {}
+        """The number of its instances that were not failing then, by target and service."""
 
     def look(self, view: ClusterView, now: float) -> None:
         """Take a new view into account: update `unsure`, and judge the finished targets that have failed since."""
@@ -70,6 +72,8 @@ class Lookout:
         failing = {name for name, state in services.items() if state is not ServiceState.PASSING}
         self.excused[target] = failing if len(failing) < len(services) else set()
         self._started[target] = self.view.services(target)
+        for name in services:
+            self._healthy_before[target, name], _ = self.view.count_instances(target, name)
 
     def find_trouble(self, target: str, tolerated: ServiceState = ServiceState.PASSING) -> str:
         """Return why a target is not alive with the services of its gate up; empty if it is."""
@@ -82,10 +86,16 @@ class Lookout:
         else:
             before = {name for name in self._started.get(target, ()) if self._task.service in {"", name}}
             gated = before.union(services).difference(self.excused.get(target, ()))
-        good = {ServiceState.PASSING, tolerated}
-        return "; ".join(
-            f"{name} is {services.get(name, 'gone')}" for name in sorted(gated) if services.get(name) not in good
-        )
+        troubles = []
+        for name in sorted(gated):
+            healthy, total = self.view.count_instances(target, name)
+            # Counted, because a deploy may replace instances, and leave the old ones behind as failing.
+            expected = self._healthy_before.get((target, name), total)
+            if services.get(name) not in {ServiceState.PASSING, tolerated}:
+                troubles.append(f"{name} is {services.get(name, 'gone')}")
+            elif healthy < expected:
+                troubles.append(f"{name} has {healthy} of {expected} instances")
+        return "; ".join(troubles)
 
     def count_down(self, target: str, busy: Collection[str]) -> int | None:
         """Return how many targets that are not `busy` have a service down that passes on this one.

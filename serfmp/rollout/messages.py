@@ -137,7 +137,7 @@ class RolloutTask(msgspec.Struct, frozen=True, array_like=True):
     """The node through whose agent the rollout was created."""
     size: Count
     """Number of targets."""
-    service: Annotated[str, Meta(max_length=63)] = ""
+    service: Annotated[str, Meta(max_length=128)] = ""
     """The only service that is drained and checked; empty: all."""
     restart: bool = False
     """Whether a new agent is enough for `reboot`, without a new boot."""

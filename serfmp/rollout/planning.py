@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Annotated, Final, TypeVar
 
 from serfmp.bound import Bound
@@ -77,6 +77,7 @@ def make_plan(
     Targets with a service that is down come first, and otherwise they are in the order of their names.
     """
     _validate_options(name, payload, options)
+    options = replace(options, service=options.service.lower())
     nodes = [options.nodes] if isinstance(options.nodes, str) else list(options.nodes)
     skip = [options.skip] if isinstance(options.skip, str) else list(options.skip)
     chosen = _choose(members, nodes, options, skip)

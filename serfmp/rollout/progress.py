@@ -189,7 +189,7 @@ class RolloutProgress:
 
     def warn_of_drains(self, drained: Mapping[str, list[str]]) -> None:
         """Name the drained services of targets that have ended the drain of this rollout."""
-        remedy = "by 'serfmp drain' or another rollout; 'serfmp undrain' there ends that"
+        remedy = "by 'serfmp drain' or another rollout; 'serfmp undrain' there ends that, but no maintenance"
         for text in grouped({node: f"still has {', '.join(drained[node])} drained, {remedy}" for node in drained}):
             self.warn(text)
 

@@ -59,6 +59,10 @@ class RunRecord(msgspec.Struct, frozen=True, array_like=True):
     offered: tuple[str, ...] = ()
     """The services of the node at the start of the run."""
     pause: Pause | None = None
+    registered: tuple[str, ...] = ()
+    """The IDs of the registered instances at the start of the run."""
+    healthy: dict[str, int] = {}
+    """The number of those that were not critical, by service."""
 
     @property
     def state(self) -> RunState:

@@ -24,6 +24,7 @@ from msgspec.structs import replace
 from serfmp.errors import UserError
 from serfmp.rollout.messages import ACTIVE, OUTPUT_LIMIT, RELAPSE, NodeStatus, RolloutTask, RunState, describe_end
 from serfmp.rollout.records import RunRecord, RunRecords
+from serfmp.rollout.registered import InstanceHealth, count_healthy, find_obstacles, find_shortages
 
 GATE_POLL: Final = 0.05
 """Seconds between two looks at the health checks during a gate."""
@@ -96,7 +97,10 @@ class RunHost(Protocol):
         """Begin or end the drain that belongs to rollouts with this name, then call `done(error)`."""
 
     def services(self) -> Collection[str]:
-        """Return the names of the node's services."""
+        """Return the names of the node's services, configured and registered."""
+
+    def registered(self, since: float | None = None) -> Collection[InstanceHealth]:
+        """Return the registered instances. With `since`, say which checks have not confirmed them since that time."""
 
     def begin_gate(self, services: Collection[str]) -> None:
         """Run the checks of these services now."""
@@ -105,10 +109,10 @@ class RunHost(Protocol):
         """Run those checks of these services that have not begun within `every` seconds."""
 
     def failing(self) -> Mapping[str, str]:
-        """Return the services that their checks have set down, each with the reason."""
+        """Return the configured services that their checks have set down, each with the reason."""
 
     def unverified(self, since: float) -> Mapping[str, str]:
-        """Return the services whose checks have not passed often enough since this time, each with the reason."""
+        """Return the configured services whose checks have not passed often enough since this time, with reasons."""
 
     def on_state(self, task: RolloutTask, status: NodeStatus) -> None:
         """Log and count a new state of the run."""
@@ -160,7 +164,9 @@ class OwnRuns:
             status = NodeStatus(state, version, None, self._host.wall_time())
             record = replace(record, status=status, boot=self._host.boot, agent=self._host.agent)
             record = replace(record, offered=tuple(self._host.services()))
-            return replace(record, failing=tuple(self._host.failing()), excused=self._find_excused(task))
+            instances = self._host.registered()
+            record = replace(record, registered=tuple(one.id for one in instances), healthy=count_healthy(instances))
+            return replace(record, failing=tuple(self._find_failing({})), excused=self._find_excused(task))
 
         def on_saved(error: str) -> None:
             if is_new and not error:
@@ -256,9 +262,13 @@ class OwnRuns:
                     break
         return found
 
+    def _find_failing(self, healthy_before: Mapping[str, int]) -> dict[str, str]:
+        """Return the services that are down or have lost registered instances, each with the reason."""
+        return {**find_shortages(self._host.registered(), healthy_before), **self._host.failing()}
+
     def _find_excused(self, task: RolloutTask) -> tuple[str, ...]:
         """Return the failing services that are not what this rollout is about, as far as the node can know."""
-        excused, earlier = set(self._host.failing()), self._find_earlier(task)
+        excused, earlier = set(self._find_failing({})), self._find_earlier(task)
         for record in earlier:
             if record.task and record.state is not RunState.OK:  # this run is to repair what that one has broken
                 excused -= {record.task.service} if record.task.service else excused.difference(record.failing)
@@ -289,7 +299,8 @@ class OwnRuns:
                 return "the agent has not restarted"
         elif task.reboot and record.boot == self._host.boot:
             return "the host has not rebooted"
-        return self._describe(self._host.unverified(since), self._gated(task))
+        obstacles = find_obstacles(self._host.registered(since), record.healthy, record.registered)
+        return self._describe({**obstacles, **self._host.unverified(since)}, self._gated(task))
 
     def _describe(self, reasons: Mapping[str, str], services: Collection[str]) -> str:
         """Return what is wrong with these services. One that has vanished has no check that could fail."""
@@ -312,7 +323,7 @@ class OwnRuns:
             self._host.call_later(GATE_POLL, lambda: self._judge(task, since, kept_until))
 
     def _pass(self, task: RolloutTask, end: RunEnd | None) -> None:
-        ignored = [name for name in self._records.get(task.id).excused if name in self._host.failing()]
+        ignored = [name for name in self._records.get(task.id).excused if name in self._find_failing({})]
         note = (
             f"not verified, because it failed before the start: {', '.join(ignored)}" if task.gate and ignored else ""
         )
@@ -339,7 +350,8 @@ class OwnRuns:
         """Return the reason if the node has a relapse, and begin to store it."""
         record = self._records.get(rollout)
         task, verified = record.task, _watched(record)
-        trouble = self._describe(self._host.failing(), verified) if verified and not self.is_stopping else ""
+        is_watching = bool(verified) and not self.is_stopping
+        trouble = self._describe(self._find_failing(record.healthy), verified) if is_watching else ""
         if task is None or not trouble:
             return ""
         reason = describe_end(f"{RELAPSE}: {trouble}")

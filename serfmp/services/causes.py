@@ -44,16 +44,21 @@ class Audience(Enum):
 
 
 def disclose(checks: Sequence[CheckStatus], service: str, audience: Audience) -> list[CheckStatus]:
-    """Return what the audience may know about the checks of a service if it fails; for no name, of each that fails."""
-    failing = {check.service for check in checks if not check.is_passing and service in {"", check.service}}
-    shown = [_disclose_check(check, audience) for check in checks if check.service in failing]
-    # Without their paths, checks of one service can look the same. Their place in its list tells them apart.
-    alike, places = Counter((check.service, check.check) for check in shown), Counter[str]()
+    """Return what the audience may know about the checks of the instances that do not pass, of one service or all."""
+    failing = {(check.service, check.id) for check in checks if _is_cause(check) and service in {"", check.service}}
+    shown = [_disclose_check(check, audience) for check in checks if (check.service, check.id) in failing]
+    # Without their paths, checks of one instance can look the same. Their place in its list tells them apart.
+    alike, places = Counter((check.service, check.id, check.check) for check in shown), Counter[tuple[str, str]]()
     for index, check in enumerate(shown):
-        places[check.service] += 1
-        if alike[check.service, check.check] > 1:
-            shown[index] = replace(check, check=f"{check.check} (check {places[check.service]})")
+        places[check.service, check.id] += 1
+        if alike[check.service, check.id, check.check] > 1:
+            shown[index] = replace(check, check=f"{check.check} (check {places[check.service, check.id]})")
     return shown
+
+
+def _is_cause(check: CheckStatus) -> bool:
+    has_warning = check.check.startswith("ttl ") and bool(check.error)
+    return has_warning or not check.is_passing
 
 
 def _disclose_check(check: CheckStatus, audience: Audience) -> CheckStatus:

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
+import msgspec
+
 from serfmp.model.events import ServiceInstances
 from serfmp.model.members import Member
 from serfmp.model.outlook import Outlook, Remembered
 from serfmp.services.answers import may_deny, stands_in
-from serfmp.services.instances import Instance, instances_of
+from serfmp.services.instances import Instance, instance_map, instances_of
 from serfmp.wire.errors import WireError
 
 
@@ -81,7 +83,13 @@ class ServiceIndex:
         }
         if not _has_usable(found.values()) and not may_deny(outlook, is_known=bool(found)):
             return None
-        return tuple((one.node, one.address, one.port, one.state.value, one.id) for _, one in sorted(found.items()))
+        instances = [found[key] for key in sorted(found)]
+        return tuple((one.node, one.address, one.port, one.state.value, one.id, _details(one)) for one in instances)
+
+
+def _details(instance: Instance) -> str:
+    fields = instance_map(instance)
+    return msgspec.json.encode({key: fields[key] for key in ("tags", "meta", "weights")}).decode()
 
 
 def _has_usable(instances: Collection[Instance]) -> bool:

@@ -12,10 +12,10 @@ Instances with more than a name and a port are in the member's record (`serfmp.s
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from enum import StrEnum
 from operator import attrgetter
-from typing import TYPE_CHECKING, Final
+from typing import Any, Final
 
 import msgspec
 
@@ -25,9 +25,6 @@ from serfmp.model.offers import MAINTENANCE_PREFIX, RECORD_TAG, Verdict
 from serfmp.services import offer_rules
 from serfmp.services.records import InstanceCheck, RecordedInstance, read_record
 from serfmp.wire.address import to_text
-
-if TYPE_CHECKING:
-    from serfmp.model.questions import Body
 
 TAG_PREFIX: Final = "svc."
 DOWN_SUFFIX: Final = ":down"
@@ -101,7 +98,7 @@ class Instance(msgspec.Struct, frozen=True, gc=False):
         return self.service, self.node, self.id
 
 
-def instance_map(instance: Instance) -> dict[str, Body]:
+def instance_map(instance: Instance) -> dict[str, Any]:
     """Return an instance as every output in JSON has it."""
     passing_weight, warning_weight = instance.weights
     return {
@@ -209,6 +206,23 @@ def _read_tags(node: str, address: str, status: str, tags: Mapping[str, str]) ->
 def instances_of(member: Member) -> list[Instance]:
     """Return the instances of a row of the member table."""
     return read_instances(member.name, to_text(member.address), member.status.label, member.tags, member.record)
+
+
+def lacks_record(tags: Mapping[str, str], record: bytes) -> bool:
+    """Return whether a member's tags name another record than this copy, so that its instances may be others."""
+    if not record or RECORD_TAG not in tags:
+        return bool(tags.get(RECORD_TAG))
+    from serfmp.services.record_versions import hash_record
+
+    return hash_record(record) != tags[RECORD_TAG]
+
+
+def states_by_service(instances: Iterable[Instance]) -> dict[str, list[ServiceState]]:
+    """Return the states of the instances of each service."""
+    states: dict[str, list[ServiceState]] = {}
+    for instance in instances:
+        states.setdefault(instance.service, []).append(instance.state)
+    return states
 
 
 def invalid_tags(tags: Mapping[str, str]) -> dict[str, str]:

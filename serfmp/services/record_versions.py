@@ -3,7 +3,7 @@
 A difference has the form of a record. It has the new and changed entries, and an empty entry for each removed one. So
 the difference from no record is the record itself.
 
-Only a detector that meets records imports this module, because `hashlib` loads OpenSSL.
+Only a process that meets records imports this module, because `hashlib` loads OpenSSL.
 """
 
 from __future__ import annotations
@@ -37,8 +37,16 @@ def make_version(entries: Mapping[str, bytes]) -> RecordVersion:
         return NO_RECORD
     # The hash is that of the plain bytes, because two builds of zlib may compress them differently.
     joined = join_entries(entries)
-    digest = blake2b(joined, digest_size=8).hexdigest()
-    return RecordVersion(digest, zlib.compress(joined), sum(map(len, entries.values())))
+    return RecordVersion(_hash(joined), zlib.compress(joined), sum(map(len, entries.values())))
+
+
+def hash_record(record: bytes) -> str:
+    """Return the hash of a compressed record that `make_version` has made."""
+    return _hash(zlib.decompress(record))
+
+
+def _hash(joined: bytes) -> str:
+    return blake2b(joined, digest_size=8).hexdigest()
 
 
 def find_difference(old: RecordVersion, new: RecordVersion) -> bytes:

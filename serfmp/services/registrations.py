@@ -11,10 +11,12 @@ from typing import Annotated, Any, Final
 import msgspec
 
 from serfmp.errors import UserError
+from serfmp.model.check_status import CheckStatus
 from serfmp.model.handler_specs import SocketProbe
 from serfmp.model.offers import REGISTERED_PREFIX, Offer, RegisteredCheck, Registration, Verdict
 from serfmp.services.offer_keys import OfferKeys, build_offer
 from serfmp.services.specs import SHORTEST_PERIOD, CheckSpec, ServiceSpec, aim_check, read_check
+from serfmp.services.texts import describe_heartbeat
 from serfmp.text.objects import Option, build, describe, read_object, read_seconds, read_text, readers
 
 _PROBE_KEYS: Final = (
@@ -84,6 +86,21 @@ def list_probes(registrations: Iterable[Registration]) -> dict[str, ServiceSpec]
                 spec = aim_check(_read_probe(msgspec.msgpack.encode(check.probe)), name, offer)
                 services[REGISTERED_PREFIX + check.id] = ServiceSpec(offer.name.lower(), offer.port, (spec,), offer)
     return services
+
+
+def list_heartbeats(registrations: Iterable[Registration]) -> list[CheckStatus]:
+    """Return the states of the checks that take heartbeats. They have no time, because a heartbeat is not stored."""
+    rows = []
+    for registration in registrations:
+        offer, checks = registration.offer, [check for check in registration.checks if not check.probe]
+        for check in checks:
+            text = f"ttl {check.ttl:g}s" + (f" ({check.id})" if len(checks) > 1 else "")
+            is_passing, error = check.verdict is not Verdict.CRITICAL, describe_heartbeat(check)
+            output = "" if check.output == error else check.output
+            rows.append(
+                CheckStatus(offer.name.lower(), offer.port, text, is_passing, error=error, output=output, id=offer.id)
+            )
+    return rows
 
 
 @lru_cache(maxsize=_SPECS_CACHED)  # every change of a registration lists all probes again

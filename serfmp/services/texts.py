@@ -5,8 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING
 
+from serfmp.model.offers import MAINTENANCE_PREFIX, Verdict
+from serfmp.text.plurals import first_few
+
 if TYPE_CHECKING:
     from serfmp.model.check_status import CheckStatus
+    from serfmp.model.offers import RegisteredCheck
     from serfmp.model.owned_tags import Drain
     from serfmp.services.instances import Instance
 
@@ -14,30 +18,69 @@ NO_CAUSE = "its node has no failing check for it and no drain; the state has jus
 
 
 def nodes_to_ask(instances: Iterable[Instance]) -> list[str]:
-    """Return the nodes that can say why their instances are down. Failing ones come first: not all are asked."""
-    down = [instance for instance in instances if instance.state in {"failing", "draining"}]
+    """Return the nodes that can say why their instances do not pass. Failing ones come first: not all are asked."""
+    down = [instance for instance in instances if instance.state in {"failing", "draining", "warning"}]
     down.sort(key=lambda instance: instance.state != "failing")
     return list(dict.fromkeys(instance.node for instance in down))
 
 
 def describe_check(check: CheckStatus) -> str:
     """Return the last result of a check, and why its service is still down if that result is good."""
-    if not check.at:
-        return "no result yet"
     if check.error:
         return check.error + (f" ({check.failures} times in a row)" if check.failures > 1 else "")
     if check.is_passing:
         return "ok"
+    if not check.at:
+        return "no result yet"
     if check.held_for > 0:
         return f"ok, but held down for {max(1, round(check.held_for))} s, because it fails often"
     return "ok, but not yet often enough in a row"
+
+
+def describe_silence(ttl: float) -> str:
+    """Return the output of a check whose heartbeat is overdue."""
+    return f"no heartbeat for {ttl:g}s"
+
+
+def describe_heartbeat(check: RegisteredCheck) -> str:
+    """Return why a check with a `ttl` does not pass, without the application's own text; empty if it passes."""
+    if check.verdict is Verdict.PASSING:
+        return ""
+    if check.verdict is Verdict.WARNING:
+        return "the application reports a warning"
+    if check.output == describe_silence(check.ttl):
+        return check.output
+    return "the application reports a failure" if check.output else "critical until a heartbeat passes"
+
+
+def describe_maintenance(instance: Instance) -> str:
+    """Return the maintenance of an instance with its reason; an empty text without one."""
+    for check in instance.checks:
+        if check.id.startswith(MAINTENANCE_PREFIX):
+            return f"in maintenance: {check.notes}" if check.notes else "in maintenance"
+    return ""
+
+
+def name_instance(service: str, id: str) -> str:
+    """Return the name of a service, with the ID of its instance if that says more."""
+    return service if id.lower() in {"", service} else f"{service} ({id})"
+
+
+def describe_outdated(nodes: Sequence[str]) -> str:
+    """Return the doubt of an agent that lacks the records of these members."""
+    return f"the agent lacks the present instances of {first_few(nodes, 5)}"
 
 
 def describe_checks(checks: Sequence[CheckStatus]) -> str:
     """Return the results of the checks of one service in a line: `ok`, or those that are not, each with its name."""
     if len(checks) == 1:
         return describe_check(checks[0])
-    wrong = [f"{check.check}: {describe_check(check)}" for check in checks if check.error or not check.is_passing]
+    has_several_instances = len({check.id for check in checks}) > 1
+    wrong = [
+        f"{check.id if has_several_instances else check.check}: {describe_check(check)}"
+        for check in checks
+        if check.error or not check.is_passing
+    ]
     return "; ".join(wrong) or ("ok" if checks else "")
 
 

@@ -148,6 +148,11 @@ class SimulatedTarget(SimulatedClocks):
         """The tags that it announces."""
         return {}
 
+    @property
+    def record(self) -> bytes:
+        """No record: its services are tags."""
+        return b""
+
     def receive(self, query: RolloutQuery, respond: Callable[[bytes], None]) -> None:
         """Handle a query. The payload of a plain one is the ID of its rollout."""
         if query.name == QUERY:
@@ -303,6 +308,11 @@ class SimulatedTagged(SimulatedTarget):
     def services(self) -> tuple[str, ...]:
         """Return the names of the services."""
         return self.offers
+
+    def registered(self, since: float | None = None) -> tuple[()]:
+        """Return no instance: its services are configured."""
+        del since
+        return ()
 
     def begin_gate(self, services: Collection[str]) -> None:
         """Do nothing: the health of the services is known."""

@@ -1,11 +1,9 @@
 """The members as a driver sees them."""
 
-from types import SimpleNamespace
-
-from serfmp.rollout.cluster import ClusterView
+from serfmp.rollout.cluster import ClusterView, KnownMember
 
 NODES = ["alive", "failed", "leaving", "left", "removed"]
-MEMBERS = [SimpleNamespace(name=status, status=status, tags={"svc.web": "80"}) for status in NODES[:-1]]
+MEMBERS = [KnownMember(name=status, status=status, tags={"svc.web": "80"}) for status in NODES[:-1]]
 
 
 def test_a_failed_member_is_absent_but_has_not_left():
@@ -25,5 +23,5 @@ def test_only_the_instances_of_living_members_pass():
 
 
 def test_drained_services_are_found_among_failing_ones():
-    view = ClusterView([SimpleNamespace(name="a", status="alive", tags={"svc.web": "80:out", "svc.db": "1:down"})])
+    view = ClusterView([KnownMember(name="a", status="alive", tags={"svc.web": "80:out", "svc.db": "1:down"})])
     assert (view.find_drained(["a", "b"]), view.services("a", "db")) == ({"a": ["web"]}, {"db": "failing"})

@@ -1,11 +1,10 @@
 """What a driver concludes from the tags of the targets."""
 
 import math
-from types import SimpleNamespace
 
 import pytest
 
-from serfmp.rollout.cluster import ClusterView
+from serfmp.rollout.cluster import ClusterView, KnownMember
 from serfmp.rollout.lookout import SETTLE, Lookout
 from serfmp.rollout.messages import LEVEL, NodeStatus, Reply, RunState
 from serfmp.rollout.progress import RolloutProgress
@@ -68,8 +67,8 @@ def look_at(tags, **options):
     progress = RolloutProgress(plan_for(make_world("ab"), 0, **options))
     progress.absorb("a", Reply(has_plan=True, status=NodeStatus(RunState.OK, 2, verified=("web",)), level=LEVEL))
     members = [
-        SimpleNamespace(name="a", status="alive", tags=tags),
-        SimpleNamespace(name="b", status="alive", tags={"svc.web": "80"}),
+        KnownMember(name="a", status="alive", tags=tags),
+        KnownMember(name="b", status="alive", tags={"svc.web": "80"}),
     ]
     return progress, Lookout(progress), ClusterView(members)
 

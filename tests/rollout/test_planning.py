@@ -1,17 +1,17 @@
 """The plan of a rollout: which members, how many at once, and what is refused."""
 
 from random import Random
-from types import SimpleNamespace
 
 import pytest
 
 from serfmp.errors import UserError
+from serfmp.rollout.cluster import KnownMember
 from serfmp.rollout.messages import TARGETS_LIMIT, UNTAGGED_LIMIT
 from serfmp.rollout.planning import RolloutOptions, find_newcomers, find_warnings, make_plan
 
 
 def member(name, status="alive", *, tagged=True, **tags):
-    return SimpleNamespace(name=name, status=status, tags={**tags, **({"serfmp": "1"} if tagged else {})})
+    return KnownMember(name=name, status=status, tags={**tags, **({"serfmp": "1"} if tagged else {})})
 
 
 MEMBERS = [

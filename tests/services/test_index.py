@@ -13,6 +13,8 @@ from serfmp.services.index import ServiceIndex
 from serfmp.services.instances import instances_of
 from serfmp.services.records import RecordedInstance, make_record
 
+NO_DETAILS = '{"tags":[],"meta":{},"weights":{"passing":1,"warning":1}}'
+
 
 def member(name, tags, status=MemberStatus.ALIVE):
     return Member(name, bytes([127, 0, 0, 1]), 7946, tags, status, (1, 5, 2, 2, 5, 5))
@@ -35,7 +37,7 @@ def test_the_answer_is_that_of_rpc_and_each_change_is_reported(seed):
         for service, before in answers.items():
             found = {one.node: one for row in rows for one in instances_of(row) if one.service == service}
             expected = tuple((node, one.address, one.port, one.state, one.id) for node, one in sorted(found.items()))
-            assert index.answer(service, Outlook()) == expected
+            assert tuple(row[:5] for row in index.answer(service, Outlook())) == expected
             assert service in changed or expected == before
             answers[service] = expected
 
@@ -45,7 +47,17 @@ def test_an_agent_in_doubt_has_no_answer_without_a_passing_instance(doubt):
     index = ServiceIndex()
     index.set_member("x", member("x", {"svc.up": "1", "svc.down": "1:down"}))
     assert [index.answer(name, Outlook(doubt)) for name in ("unknown", "down")] == [None, None]
-    assert index.answer("up", Outlook(doubt)) == (("x", "127.0.0.1", 1, "passing", "up"),)
+    assert index.answer("up", Outlook(doubt)) == (("x", "127.0.0.1", 1, "passing", "up", NO_DETAILS),)
+
+
+@pytest.mark.parametrize("change", [{"tags": ("v2",)}, {"meta": {"zone": "a"}}, {"weights": (5, 1)}])
+def test_other_tags_meta_or_weights_are_another_answer(change):
+    index, answers = ServiceIndex(), set()
+    for offer in (Offer("w", "web", 1), Offer("w", "web", 1, **change)):
+        row = structs.replace(member("x", {}), record=make_record([RecordedInstance(offer)]))
+        assert index.set_member("x", row) == {"web"}
+        answers.add(index.answer("web", Outlook()))
+    assert len(answers) == 2
 
 
 def test_a_member_can_have_several_instances_of_a_service():
@@ -54,4 +66,4 @@ def test_a_member_can_have_several_instances_of_a_service():
     for count in (2, 1):
         record = make_record([RecordedInstance(offer) for offer in offers[:count]])
         assert index.set_member("x", structs.replace(row, record=record)) == {"web"}
-        assert [instance[-1] for instance in index.answer("web", Outlook())] == ["web-1", "web-2"][:count]
+        assert [instance[4] for instance in index.answer("web", Outlook())] == ["web-1", "web-2"][:count]

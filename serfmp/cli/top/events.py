@@ -8,8 +8,10 @@ from serfmp.client import Evidence
 from serfmp.text.observations import sentence
 from serfmp.text.plurals import first_few
 
+from serfmp.services.texts import name_instance
+
 if TYPE_CHECKING:
-    from serfmp.cli.top.rows import ShownEvent
+from serfmp.cli.top.rows import ShownEvent
 
 NAMES_SHOWN: Final = 3
 """Maximum number of members that an event names."""
@@ -62,9 +64,11 @@ def summary(item: ShownEvent) -> str:
             result = f"failed ({body['error']})" if body["error"] else "succeeded"
             return f"handler for {body['event']} {result} after {body['seconds']:.2f} s: {body['handler']}"
         case "service":
-            return f"service {body['service']} on {body['node']} is {body['state'] or 'gone'}"
+            subject = name_instance(body["service"], body.get("id", ""))
+            return f"service {subject} on {body['node']} is {body['state'] or 'gone'}"
         case "check":
-            return f"check of {body['service']} {'passes' if body['is_passing'] else 'fails: ' + body['error']}"
+            subject = name_instance(body["service"], body.get("id", ""))
+            return f"check of {subject} {'passes' if body['is_passing'] else 'fails: ' + body['error']}"
         case "value":
             return f"value {body['key']} {rest} by {body['writer']}"
         case "rollout":

@@ -8,6 +8,9 @@ from typing import TYPE_CHECKING, Final
 
 from msgspec import structs
 
+from serfmp.client.record_calls import members_with_records
+from serfmp.services.instances import read_instances, states_by_service
+
 if TYPE_CHECKING:
     from serfmp.client import Client, Handler, Member
     from serfmp.client.bus_monitor import Body
@@ -36,16 +39,20 @@ class PolledState:
     def _read(self) -> None:
         stats, report = self._client.stats(), self._client.service_report()
         self.table: Body = {"node": report.node, "stats": stats.get("serf", {})}
-        self.members = {member.name: _member_row(member) for member in self._client.members()}
+        members = self._client.do(members_with_records())
+        self.members = {member.name: _member_row(member, record) for member, record in members}
         self.handlers = [_handler_row(handler) for handler in self._client.handlers()]
         self.checks = [structs.asdict(check) for check in report.checks]
         self.drains = [structs.asdict(drain) for drain in report.drains]
         self._read_at = time.monotonic()
 
 
-def _member_row(member: Member) -> Body:
+def _member_row(member: Member, record: bytes) -> Body:
     row = asdict(member)
     versions = [row.pop(f"{layer}_{kind}") for layer in ("protocol", "delegate") for kind in ("min", "max", "cur")]
+    if record:
+        states = states_by_service(read_instances(member.name, "", member.status, member.tags, record))
+        row["services"] = {service: [state.value for state in found] for service, found in states.items()}
     return {**row, "versions": versions, "since": None}
 
 

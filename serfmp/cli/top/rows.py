@@ -28,6 +28,8 @@ class ShownMember(Struct, frozen=True):
     versions: list[int]
     since: float | None
     probe: LastProbe | None = None
+    services: dict[str, list[str]] | None = None
+    """The states of its instances by service. None: its tags say all."""
 
     @property
     def round_trip(self) -> float | None:

@@ -14,7 +14,7 @@ from serfmp.cli.top.rows import ShownEvent, ShownHandler, ShownMember, ShownProc
 from serfmp.client.bus_monitor import BusMessage
 from serfmp.model.check_status import CheckStatus
 from serfmp.model.owned_tags import Drain
-from serfmp.services.instances import ServiceState, read_instances
+from serfmp.services.instances import ServiceState, read_instances, states_by_service
 from serfmp.services.texts import describe_checks, describe_drains
 from serfmp.wire.address import join_host_port
 
@@ -92,10 +92,11 @@ class TopState:
 
     def services(self) -> list[ShownService]:
         """Return the services of all members, by name."""
-        counts: defaultdict[str, Counter[ServiceState]] = defaultdict(Counter)
+        counts: defaultdict[str, Counter[str]] = defaultdict(Counter)
         for row in self.members():
-            for instance in read_instances(row.name, row.address, row.status, row.tags):
-                counts[instance.service][instance.state] += 1
+            tagged = states_by_service(read_instances(row.name, row.address, row.status, row.tags))
+            for service, states in (tagged if row.services is None else row.services).items():
+                counts[service].update(states)
         rows = [_read(CheckStatus, row) for row in self.monitor.checks]
         checks = {row.service: describe_checks([one for one in rows if one.service == row.service]) for row in rows}
         return [

@@ -256,12 +256,20 @@ def _members(members: list[ShownMember], state: TopState, room: int) -> _Table:
 
 def _services(services: list[ShownService], room: int) -> _Table:
     title = _list_title("Services", room, len(services))
-    order = (title, "passing", "failing", "check here", "unreachable", "draining")
-    table = _Table("", (title, ">passing", ">failing", ">draining", ">unreachable", "check here"), order)
-    for row in _most_important(services, room, lambda row: (not row.passing, bool(row.failing or row.unreachable))):
+    has_warnings = any(row.warning for row in services)  # only registered instances can have one
+    warning = ["warning"] if has_warnings else []
+    order = (title, "passing", *warning, "failing", "check here", "unreachable", "draining")
+    counts = [f">{state}" for state in ("passing", *warning, "failing", "draining", "unreachable")]
+    table = _Table("", (title, *counts, "check here"), order)
+
+    def urgency(row: ShownService) -> tuple[bool, bool]:
+        return not (row.passing or row.warning), bool(row.failing or row.unreachable)
+
+    for row in _most_important(services, room, urgency):
         table.add_row(
             _text(row.name),
-            _text(str(row.passing), "" if row.passing else "bold red"),
+            _text(str(row.passing), "" if row.passing or row.warning else "bold red"),
+            *([_text(str(row.warning), "yellow" if row.warning else "")] if has_warnings else []),
             _count(row.failing, bad=True),
             _text(str(row.draining), "yellow" if row.draining else ""),
             _count(row.unreachable, bad=True),

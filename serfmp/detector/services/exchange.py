@@ -32,6 +32,7 @@ from serfmp.errors import RemoteError
 from serfmp.model.offers import RECORD_TAG
 from serfmp.services.record_versions import NO_RECORD, RecordVersion, apply_difference, find_difference, make_version
 from serfmp.services.records import split_entries
+from serfmp.services.texts import describe_outdated
 from serfmp.wire.address import to_text
 from serfmp.wire.messages import User, encode
 from serfmp.wire.record_messages import RecordSent, RecordWanted, decode_records, encode_records
@@ -125,7 +126,11 @@ class RecordExchange:
     def stats(self) -> Mapping[str, str]:
         """Return the statistics for the RPC command `stats`."""
         outdated = sum(map(self._members.is_there, self._fetches))
-        return {"records": str(len(self._copies)), "records_bytes": str(self._size), "records_outdated": str(outdated)}
+        stats = {"records": str(len(self._copies)), "records_bytes": str(self._size), "records_outdated": str(outdated)}
+        slow = [name for name, fetch in self._fetches.items() if fetch.questions > QUICK_QUESTIONS]
+        if overdue := sorted(filter(self._members.is_there, slow)):
+            stats["records_doubt"] = describe_outdated(overdue)
+        return stats
 
     # --- copies -------------------------------------------------------------------------------------------------------
 

@@ -30,6 +30,7 @@ from serfmp.model.offers import REGISTERED_PREFIX, REGISTRATIONS_TABLE, Register
 from serfmp.model.requests import HealthRequest, RequestId
 from serfmp.services.records import RecordedInstance, describe_registered
 from serfmp.services.registry_rules import validate_registration
+from serfmp.services.texts import describe_silence
 from serfmp.wire.address import to_text
 
 RESTORED_TIME: Final = 10.0
@@ -67,6 +68,8 @@ class Registry:
         self._owners = {check.id: id for id, row in self.rows.items() for check in row.checks}
         """ID of the instance, by the ID of its check."""
         self._deadlines = saved.registry_deadline
+        self._heartbeats: dict[str, float] = {}
+        """Time of the last heartbeat that this detector got, by check. A deadline also begins without one."""
         self._timer = NO_TIMER
         self._file = StoredState(context, REGISTRATIONS_FILE, self._encode)
         if file:
@@ -93,6 +96,10 @@ class Registry:
                 self._take_heartbeat(request)
             case requests.RenewRequest():
                 self._renew(request.ids)
+            case requests.HeartbeatAgesRequest():
+                ages = {check_id: self._context.now - at for check_id, at in self._heartbeats.items()}
+                self._context.effects.append(Answer(id, {**ages}))
+                return
         self._plan()
         is_frequent = isinstance(request, requests.HeartbeatRequest | requests.RenewRequest)
         if is_frequent or (before == self.rows and not self._file.error):
@@ -176,6 +183,7 @@ class Registry:
             raise UserError(f"{requests.UNKNOWN_CHECK} {request.check_id!r}; register its instance again")
         if check.probe:
             raise UserError(f"the check {check.id!r} takes no heartbeats, because the agent runs it")
+        self._heartbeats[check.id] = self._context.now
         self._set_result(check, request.verdict, request.output[:OUTPUT_LIMIT], check.ttl)
 
     def _renew(self, ids: tuple[str, ...]) -> None:
@@ -218,6 +226,7 @@ class Registry:
         for check in () if former is None else former.checks:
             if check.id not in kept:
                 del self._owners[check.id]
+                self._heartbeats.pop(check.id, None)
                 self._set_deadline(_Deadline.RESULT, check.id, None)
                 self._set_deadline(_Deadline.REMOVAL, check.id, None)
         self._owners.update(dict.fromkeys(kept, id))
@@ -271,7 +280,7 @@ class Registry:
                 self._context.log("WARN", "agent", f"Check {id} is critical: the worker has not reported a result")
                 self._set_result(check, Verdict.CRITICAL, "", 0.0)
             elif check is not None:
-                self._set_result(check, Verdict.CRITICAL, f"no heartbeat for {check.ttl:g}s", 0.0)
+                self._set_result(check, Verdict.CRITICAL, describe_silence(check.ttl), 0.0)
         self._plan()
 
     def _find_due(self) -> Iterator[tuple[str, str]]:

@@ -27,7 +27,7 @@ from serfmp.model.members import Member, MemberStatus
 from serfmp.process.child import Child
 from serfmp.process.packing import unpack
 from serfmp.process.replica import Row
-from serfmp.services.instances import ServiceState, read_instances
+from serfmp.services.instances import Instance, ServiceState, read_instances
 from serfmp.text.addresses import split_host_port
 
 STALE: Final = 5.0
@@ -57,8 +57,8 @@ class MetricsOutlets:
         self._replica = replica
         self._instances: Counter[tuple[str, ServiceState]] = Counter()
         """Number of instances by service and state. Counting all of a large cluster for each request takes too long."""
-        self._counted: dict[str, Row] = {}
-        """The members in `_instances`."""
+        self._counted: dict[str, tuple[Row, bytes]] = {}
+        """The members in `_instances`, with their records."""
         counters = child.metrics.counters
         if child.config.statsd_addr:
             state.on_report.append(_start_sink(child, "statsd", child.config.statsd_addr).take)
@@ -73,14 +73,14 @@ class MetricsOutlets:
     def _count_instances(self, name: str, member: Member | None) -> None:
         before = self._counted.pop(name, None)
         if before is not None:
-            _, status, tags = before
-            for instance in read_instances(name, "", status.label, unpack(tags)):
+            (_, status, tags), record = before
+            for instance in read_instances(name, "", status.label, unpack(tags), record):
                 key = instance.service, instance.state
                 self._instances[key] -= 1
                 if not self._instances[key]:
                     del self._instances[key]
-        if member is not None and (instances := read_instances(name, "", member.status.label, member.tags)):
-            self._counted[name] = self._replica.rows[name]
+        if member is not None and (instances := _read_instances(member)):
+            self._counted[name] = self._replica.rows[name], member.record
             self._instances.update((instance.service, instance.state) for instance in instances)
 
     # --- pages --------------------------------------------------------------------------------------------------------
@@ -108,7 +108,9 @@ class MetricsOutlets:
     def _services(self) -> Iterator[Family]:
         counts = self._instances
         # Peers choose the names, so the local services come first.
-        own = {spec.name for spec in self._child.config.services}
+        member = self._replica.member(self._child.config.node)
+        announced = _read_instances(member) if member else []
+        own = {instance.service for instance in announced}
         names = sorted({name for name, _ in counts}, key=lambda name: (name not in own, name))
         instances = [
             (counts[name, state], {"service": name, "state": state.value})
@@ -117,8 +119,6 @@ class MetricsOutlets:
         ]
         omitted = len(names[SERVICE_LIMIT:])
         # The last result of a stuck worker may be "passing", but the detector then announces the service as failing.
-        member = self._replica.member(self._child.config.node)
-        announced = read_instances("", "", member.status.label, member.tags) if member else []
         failing = {instance.service for instance in announced if instance.state is ServiceState.FAILING}
         rows = [row for row in self._state.checks if isinstance(row, dict)]
         failing |= {str(row["service"]) for row in rows if not row["is_passing"]}
@@ -165,6 +165,10 @@ class MetricsOutlets:
 
 def _health_page(problems: list[str]) -> Page:
     return Page(503, "".join(f"{line}\n" for line in problems)) if problems else Page(200, "ok\n")
+
+
+def _read_instances(member: Member) -> list[Instance]:
+    return read_instances(member.name, "", member.status.label, member.tags, member.record)
 
 
 def _start_sink(child: Child, server: str, text: str) -> StatsdSink | StatsiteSink:

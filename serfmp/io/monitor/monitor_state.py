@@ -30,7 +30,7 @@ from serfmp.process import frames
 from serfmp.process.child import Child
 from serfmp.process.frames import Message
 from serfmp.process.packing import pack, unpack
-from serfmp.services.instances import Instance, may_offer, read_instances
+from serfmp.services.instances import Instance, instance_map, instances_of, may_offer, read_instances, states_by_service
 from serfmp.wire.address import to_text
 
 HISTORY_LENGTH: Final = 50
@@ -118,6 +118,8 @@ class MonitorState:
         """Status of each member, and since when it has it."""
         self._rows: dict[str, bytes] = {}
         """Members as in a snapshot. Encoding ten thousand of them at once would take too long."""
+        self._records: dict[str, bytes] = {}
+        """The records of services that belong to `_rows`. The replica has replaced one when it reports a change."""
         self._history = MessageHistory()
         self.on_report: list[Callable[[frames.Report], None]] = []
         """Called with each report: sends it to statsd or statsite."""
@@ -156,7 +158,7 @@ class MonitorState:
         self._publish(f"{event.kind.label}.{event.name}", body, event.ltime)
 
     def _on_member(self, name: str, member: Member | None) -> None:
-        before = self._rows.get(name, b"")
+        before = self._rows.get(name, b""), self._records.get(name, b"")
         if member is None:
             self._forget_member(name)
             if not self._replica.is_loading:
@@ -166,7 +168,8 @@ class MonitorState:
             if self._bus is not None and not self._replica.is_loading:
                 self._bus.publish("member.row", row)
         if self._replica.complete:
-            for body in _changed_instances(before, self._rows.get(name, b"")):
+            after = self._rows.get(name, b""), self._records.get(name, b"")
+            for body in _changed_instances(_read_instances(*before), _read_instances(*after)):
                 self._publish("service.changed", body)
 
     def _on_value(self, key: str) -> None:
@@ -186,6 +189,11 @@ class MonitorState:
             since = self._since[name] = status, time.time()
         row = _describe_member(member)
         row["since"] = since[1]
+        self._records.pop(name, None)
+        if member.record:
+            self._records[name] = member.record
+            states = states_by_service(instances_of(member))
+            row["services"] = {service: [state.value for state in found] for service, found in states.items()}
         self._rows[name] = pack({**row, "probe": self._probes.get(name)})
         return row
 
@@ -193,6 +201,7 @@ class MonitorState:
         self._since.pop(name, None)
         self._probes.pop(name, None)
         self._rows.pop(name, None)
+        self._records.pop(name, None)
 
     def _handle_line(self, line: frames.LogLine) -> None:
         """Publish a line of the agent's log."""
@@ -338,23 +347,19 @@ def _describe_value(entry: ValueEntry) -> dict[str, Body]:
     return {"key": entry.key, "value_version": entry.version, "writer": entry.writer, "size": len(entry.value or b"")}
 
 
-def _changed_instances(before: bytes, after: bytes) -> Iterator[dict[str, Body]]:
-    """Yield the instances that differ between two encoded results of `_describe_member`, which may be empty.
-
-    An instance that is gone has an empty state.
-    """
-    if not may_offer(before) and not may_offer(after):
-        return
-    old, new = _read_instances(before), _read_instances(after)
-    for name in sorted(old.keys() | new.keys()):
-        if name not in new:
-            yield asdict(old[name]) | {"state": ""}
-        elif old.get(name) != new[name]:
-            yield asdict(new[name]) | {"state": new[name].state.value}
+def _changed_instances(old: Mapping[str, Instance], new: Mapping[str, Instance]) -> Iterator[dict[str, Body]]:
+    """Yield the instances of a member that differ. One that is gone has an empty state."""
+    for id in sorted(old.keys() | new.keys()):
+        # An ID can pass to another service.
+        if id in old and (id not in new or new[id].service != old[id].service):
+            yield instance_map(old[id]) | {"state": ""}
+        if id in new and (id not in old or instance_map(old[id]) != instance_map(new[id])):
+            yield instance_map(new[id])
 
 
-def _read_instances(encoded: bytes) -> dict[str, Instance]:
-    if not encoded:
+def _read_instances(encoded: bytes, record: bytes) -> dict[str, Instance]:
+    """Return the instances by ID. `encoded` is a result of `_describe_member`, or empty."""
+    if not may_offer(encoded):
         return {}
     row = unpack(encoded)
-    return {found.service: found for found in read_instances(row["name"], row["address"], row["status"], row["tags"])}
+    return {one.id: one for one in read_instances(row["name"], row["address"], row["status"], row["tags"], record)}

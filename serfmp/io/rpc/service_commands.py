@@ -56,7 +56,9 @@ class ServiceCommands(CommandGroup):
             respond([], "")
 
     def _report(self, client: Connection, request: ClientRequest, name: str, causes: list[Body]) -> None:
-        has_checks = any(spec.checks and name in {"", spec.name} for spec in self._child.config.services)
+        checked = {spec.name for spec in self._child.config.services if spec.checks}
+        checked |= {row.offer.name.lower() for row in self._replica.registrations.values() if row.checks}
+        has_checks = name in checked if name else bool(checked)
 
         def respond(rows: list[CheckStatus] | None, error: str) -> None:
             checks = [row for row in rows or () if name in {"", row.service}]
@@ -65,7 +67,8 @@ class ServiceCommands(CommandGroup):
             ]
             kept = [one for member in self._replica.kept() for one in instances_of(member) if name in {"", one.service}]
             names = sorted({one.service for one in kept})
-            body = SERVICES.write(checks, error, drains, self._child.config.node, self._replica.doubt, names)
+            doubt = self._replica.doubt or self._replica.serf_stats().get("records_doubt", "")
+            body = SERVICES.write(checks, error, drains, self._child.config.node, doubt, names)
             self._answer_in_steps(client, request, self._encode_instances(name, kept, {**body, "Why": causes}))
 
         if has_checks:
@@ -83,11 +86,11 @@ class ServiceCommands(CommandGroup):
 
     def _do_drain_service(self, client: Connection, request: ClientRequest, reason: str, service: str) -> None:
         self._child.log("INFO", "agent.ipc", f"Drain of a service requested by {client.name}")
-        self._forward(client, request, DrainRequest(drain=True, reason=reason, service=service))
+        self._forward(client, request, DrainRequest(drain=True, reason=reason, service=service.lower()))
 
     def _do_undrain_service(self, client: Connection, request: ClientRequest, service: str) -> None:
         self._child.log("INFO", "agent.ipc", f"Undrain of a service requested by {client.name}")
-        self._forward(client, request, DrainRequest(drain=False, service=service))
+        self._forward(client, request, DrainRequest(drain=False, service=service.lower()))
 
     def _answer_in_steps(self, client: Connection, request: ClientRequest, steps: Iterator[bytes]) -> None:
         """Take a step in each loop iteration, until one yields the body of the answer or the client has gone."""

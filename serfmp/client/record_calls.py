@@ -1,0 +1,52 @@
+"""Requests for the members' records of services (`serfmp.services.records`). The clients have no methods for them.
+
+Serf and agents before 0.3.0 ignore the further fields, and answer as if no member had a record.
+"""
+
+from __future__ import annotations
+
+import time
+from typing import TYPE_CHECKING, Final
+
+from serfmp.client.calls import Call, CommandCall
+from serfmp.client.members import pair_with_records
+
+if TYPE_CHECKING:
+    from serfmp.client import Client, Member, Stream
+
+PATIENCE_S: Final = 2.0
+"""Seconds after which a record is not merely on its way. The agent has asked for it five times by then."""
+
+_POLL_S: Final = 0.1
+
+
+def members_with_records(
+    *, name: str = "", status: str = "", with_kept: bool = False
+) -> Call[list[tuple[Member, bytes]]]:
+    """Return the members that match the expressions, each with its record."""
+    with_records = True
+    return CommandCall("members-filtered", {}, status, name, with_kept, with_records, make=pair_with_records)
+
+
+def stream_with_records(filters: str) -> Call[Stream]:
+    """Subscribe like `stream`, with a further `member-update` when a record changes."""
+    from serfmp.client.records import read_event
+
+    with_records = True
+    return CommandCall("stream", filters, with_records, make=read_event)
+
+
+def find_outdated(client: Client) -> list[str]:
+    """Return the living members whose present record the agent lacks, and does not get within `PATIENCE_S`."""
+    from serfmp.services.instances import lacks_record
+
+    def read_outdated() -> set[tuple[str, bytes]]:
+        rows = client.do(members_with_records(status="alive"))
+        return {(member.name, record) for member, record in rows if lacks_record(member.tags, record)}
+
+    # With their copies: a member whose record keeps changing and arriving is not stuck.
+    outdated, until = read_outdated(), time.monotonic() + PATIENCE_S
+    while outdated and time.monotonic() < until:
+        time.sleep(_POLL_S)
+        outdated &= read_outdated()
+    return sorted(name for name, _ in outdated)

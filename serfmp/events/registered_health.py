@@ -1,0 +1,77 @@
+"""Tells the gate of a rollout how the registered instances of the node are (`serfmp.rollout.registered`).
+
+Their states are in the worker's copy of the registrations. A heartbeat that changes no state does not reach that copy,
+so the detector is asked for the last heartbeats while a gate waits for one.
+"""
+
+from __future__ import annotations
+
+import math
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+from serfmp.model.offers import Verdict
+from serfmp.model.registry_requests import HeartbeatAgesRequest
+from serfmp.rollout.registered import InstanceHealth
+from serfmp.services.texts import describe_heartbeat
+
+if TYPE_CHECKING:
+    from serfmp.events.checks import Checks
+    from serfmp.model.offers import RegisteredCheck, Registration
+    from serfmp.process.detector_channel import DetectorChannel
+    from serfmp.process.loop import Loop
+    from serfmp.process.table_copy import TableCopy
+
+HEARTBEAT_POLL: Final = 0.1
+"""Minimum seconds between two questions to the detector."""
+
+
+class RegisteredHealth:
+    """The registered instances, as the first worker knows them."""
+
+    def __init__(
+        self, loop: Loop, detector: DetectorChannel, registrations: TableCopy[Registration], checks: Checks
+    ) -> None:
+        self._loop = loop
+        self._detector = detector
+        self._registrations = registrations
+        self._checks = checks
+        self._heartbeats: dict[str, float] = {}
+        """The time of the last heartbeat, by the ID of its check."""
+        self._next_question = 0.0
+
+    @property
+    def is_known(self) -> bool:
+        """Whether the registrations have arrived. Until then every registered service would seem to have vanished."""
+        return self._registrations.complete
+
+    def instances(self, since: float | None) -> list[InstanceHealth]:
+        """Return the instances. With `since`, also say which checks have not confirmed them since that time."""
+        found = []
+        for id, row in sorted(self._registrations.rows.items()):
+            failures = [self._explain(check) for check in row.checks if check.verdict is Verdict.CRITICAL]
+            missing = [] if since is None else [self._find_missing(check, since) for check in row.checks]
+            failure, unverified = next(iter(failures), ""), next(filter(None, missing), "")
+            found.append(InstanceHealth(row.offer.name.lower(), id, failure, unverified))
+        return found
+
+    def _explain(self, check: RegisteredCheck) -> str:
+        if not check.probe:
+            return describe_heartbeat(check)
+        return self._checks.unverified_registered(check.id, -math.inf) or "its check is critical"
+
+    def _find_missing(self, check: RegisteredCheck, since: float) -> str:
+        if check.probe:
+            return self._checks.unverified_registered(check.id, since)
+        if self._heartbeats.get(check.id, -math.inf) >= since:
+            return ""
+        now = self._loop.clock()
+        if now >= self._next_question:
+            self._next_question = math.inf  # one at a time: they would pile up while the detector is restarted
+            self._detector.ask(HeartbeatAgesRequest(), partial(self._on_ages, now))
+        return "no heartbeat since the handler has ended"
+
+    def _on_ages(self, asked_at: float, ages: dict[str, float] | None, _error: str) -> None:
+        self._next_question = self._loop.clock() + HEARTBEAT_POLL
+        # From the time of the question, so that a slow answer cannot make a heartbeat seem later than it was.
+        self._heartbeats = {id: asked_at - age for id, age in (ages or {}).items()}
