@@ -1,0 +1,54 @@
+"""`serfmp containers`: registers the labeled containers of Docker or Podman."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from functools import partial
+from pathlib import Path
+
+import click
+
+from serfmp.cli.command import Command
+from serfmp.cli.connection import RpcOptions, connect, rpc_options
+from serfmp.cli.flags import offer_paths, switch
+from serfmp.cli.output import log_line
+from serfmp.errors import UserError
+from serfmp.system.sockets import HAS_UNIX_SOCKETS
+
+
+@click.command("containers", cls=Command, acts=True, examples=["serfmp containers -engine=engine.sock"])
+@click.option(
+    "-engine",
+    metavar="path",
+    default="",
+    shell_complete=offer_paths,
+    help="Unix socket of Docker or Podman, such as /run/docker.sock or /run/podman/podman.sock. Required.",
+)
+@switch("-once", help="Register and remove once, then exit: with code 1 if anything has failed.")
+@rpc_options
+def run(rpc: RpcOptions, engine: str, once: bool) -> int:
+    """Register the containers that have the label serfmp.service at their published ports, and remove them when they
+    end. Runs until interrupted; the instances then stay. Needs an agent on the same host, with -registration.
+    """
+    path = _socket_path(engine)
+    from serfmp.containers.registrar import Registrar
+
+    with closing(Registrar(path, partial(connect, rpc), partial(log_line, "containers"))) as registrar:
+        if once:
+            return 0 if registrar.run_round() else 1
+        registrar.follow()
+    return 0
+
+
+def _socket_path(text: str) -> str:
+    """Return one spelling for a socket, because its path marks the instances of this engine."""
+    name = text.removeprefix("unix://")
+    if not name or "://" in name:
+        raise UserError(
+            f"Invalid -engine: '{text}'; give the unix socket of Docker or Podman, such as /run/docker.sock"
+        )
+    if not HAS_UNIX_SOCKETS:
+        raise UserError("This command needs unix sockets, which this system does not have")
+    path = Path(name)
+    # Only the directory, as /var/run for /run: a link in place of the socket may be missing while the engine is down.
+    return str(path.parent.resolve() / path.name)

@@ -1,0 +1,157 @@
+"""Turns a container into its registration: by its labels, its published ports and its health.
+
+The agent itself checks the published port. So the state of an instance needs no heartbeats, and stays true while the
+engine or `serfmp containers` is away. What only the engine knows, such as "unhealthy", is a further check that exists
+only while it fails.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any, Final, NamedTuple
+
+from serfmp.errors import UserError
+
+SERVICE_LABEL: Final = "serfmp.service"
+
+ENGINE_KEY: Final = "container_engine"
+"""Key of the meta with the engine's socket. It marks the instances that `serfmp containers` may replace and remove."""
+
+CONTAINER_KEY: Final = "container_id"
+
+_META_PREFIX: Final = "serfmp.meta."
+_LABELS: Final = (SERVICE_LABEL, "serfmp.port", "serfmp.address", "serfmp.tags", "serfmp.check")
+_PORT: Final = re.compile(r"([0-9]{1,5})(?:/(tcp|udp))?")
+_TRAEFIK_PORT: Final = re.compile(r"traefik\.(http|tcp|udp)\.services\.[^.]+\.loadbalancer\.server\.port", re.I)
+_CHECK_TIMES: Final = {"every": "2s", "timeout": "2s", "fall": 2}
+
+
+class Binding(NamedTuple):
+    """Where the host accepts connections for a port of a container."""
+
+    host: str
+    """An IP address. Empty, `0.0.0.0` or `::`: all addresses."""
+    port: int
+
+
+@dataclass(frozen=True, slots=True)
+class Container:
+    """A container that runs or is paused."""
+
+    id: str
+    name: str
+    labels: Mapping[str, str]
+    bindings: Mapping[str, tuple[Binding, ...]]
+    """By the container's own port, such as `80/tcp`."""
+    uses_host_network: bool = False
+    trouble: str = ""
+    """Why it must get no requests: `starting`, `unhealthy` or `paused`."""
+
+    @property
+    def short_id(self) -> str:
+        """The ID as `docker ps` shows it."""
+        return self.id[:12]
+
+
+def make_registration(container: Container, engine: str, node_address: str) -> dict[str, Any]:
+    """Return the argument of `register_service`. Raise `UserError` if the labels name nothing that clients can reach."""
+    labels = container.labels
+    for key in labels:
+        if key.startswith("serfmp.") and key not in _LABELS and not key.startswith(_META_PREFIX):
+            raise UserError(f"the label {key} is unknown; there are {', '.join(_LABELS)} and {_META_PREFIX}KEY")
+    name = labels.get(SERVICE_LABEL, "")
+    id = f"{name}-{container.short_id}"
+    own_port = _choose_port(container)
+    binding = _find_binding(container, own_port, node_address)
+    address = labels.get("serfmp.address") or binding.host
+    if _is_loopback(binding.host) and not _is_loopback(node_address) and "serfmp.address" not in labels:
+        raise UserError(
+            f"its port {own_port} is published only on {binding.host}, where other hosts would reach themselves; "
+            f"publish it on another address, or add the label serfmp.address={binding.host}"
+        )
+    tags = [tag.strip() for tag in labels.get("serfmp.tags", "").split(",") if tag.strip()]
+    tags += _make_traefik_tags(container, binding.host, node_address)
+    meta = {key.removeprefix(_META_PREFIX): value for key, value in labels.items() if key.startswith(_META_PREFIX)}
+    meta |= {ENGINE_KEY: engine, CONTAINER_KEY: container.short_id, "container_name": container.name}
+    checks = _make_checks(container, id, own_port)
+    return dict(id=id, name=name, port=binding.port, address=address, tags=tags, meta=meta, checks=checks)
+
+
+def _choose_port(container: Container) -> str:
+    """Return the container's own port of the service, such as `80/tcp`."""
+    labels = container.labels
+    if "serfmp.port" in labels:
+        return _parse_port("serfmp.port", labels["serfmp.port"])
+    ports = {_parse_port(key, value) for key, value in labels.items() if _TRAEFIK_PORT.fullmatch(key)}
+    ports = ports or set(container.bindings)
+    if len(ports) == 1:
+        return ports.pop()
+    if ports:
+        raise UserError(f"it has the ports {', '.join(sorted(ports))}; name one in the label serfmp.port")
+    if container.uses_host_network:
+        raise UserError("it uses the network of the host; name its port in the label serfmp.port")
+    raise UserError("it publishes no port; start it with --publish")
+
+
+def _parse_port(key: str, text: str) -> str:
+    found = _PORT.fullmatch(text.strip())
+    if found is None or not 0 < int(found[1]) < 65536:
+        raise UserError(f"the label {key} is {text!r}; a port of the container is expected, such as 80")
+    default = "udp" if key.lower().startswith("traefik.udp.") else "tcp"
+    return f"{int(found[1])}/{found[2] or default}"
+
+
+def _find_binding(container: Container, own_port: str, node_address: str) -> Binding:
+    """Return where a port is published. The host is empty if the address of the node reaches it."""
+    if container.uses_host_network:
+        return Binding("", int(own_port.partition("/")[0]))
+    bindings = container.bindings.get(own_port)
+    if not bindings:
+        raise UserError(f"its port {own_port} is not published; start it with --publish {own_port}")
+    # Docker can choose different ports for IPv4 and IPv6.
+    all_addresses = "::" if ":" in node_address else "0.0.0.0"  # noqa: S104  compared, not bound
+    for binding in bindings:
+        if binding.host in {"", all_addresses, node_address}:
+            return Binding("", binding.port)
+    single = [binding for binding in bindings if not ipaddress.ip_address(binding.host).is_unspecified]
+    if not single:  # it may accept both families; the check shows that
+        return Binding("", bindings[0].port)
+    return next((binding for binding in single if not _is_loopback(binding.host)), single[0])
+
+
+def _make_traefik_tags(container: Container, host: str, node_address: str) -> list[str]:
+    """Return Traefik's labels as tags. Traefik connects to the host, so it needs published ports."""
+    tags = []
+    for key, value in sorted(container.labels.items()):
+        if _TRAEFIK_PORT.fullmatch(key):
+            binding = _find_binding(container, _parse_port(key, value), node_address)
+            if binding.host not in {"", host}:
+                raise UserError(f"the port in {key} is published only on {binding.host}; publish it like the service's")
+            tags.append(f"{key}={binding.port}")
+        elif key.lower().startswith("traefik."):
+            # Compose files spread long rules over several lines, and a tag has one.
+            one_line = " ".join(line.strip() for line in value.splitlines())
+            tags.append(f"{key}={one_line}")
+    return tags
+
+
+def _make_checks(container: Container, id: str, own_port: str) -> list[dict[str, Any]]:
+    wanted = container.labels.get("serfmp.check") or ("tcp" if own_port.endswith("/tcp") else "none")
+    checks: list[dict[str, Any]] = []
+    if wanted == "tcp":
+        checks.append({"id": f"service:{id}", "name": "Published port", "tcp": True, **_CHECK_TIMES})
+    elif wanted.startswith("/"):
+        checks.append({"id": f"service:{id}", "name": "Published port", "http": wanted, **_CHECK_TIMES})
+    elif wanted != "none":
+        raise UserError(f"the label serfmp.check is {wanted!r}; tcp, none or a path such as /health is expected")
+    if container.trouble:
+        # It gets no heartbeat, so it is critical until a later registration lacks it.
+        checks.append({"id": f"container:{id}", "name": f"Container is {container.trouble}", "ttl": "1h"})
+    return checks
+
+
+def _is_loopback(host: str) -> bool:
+    return bool(host) and ipaddress.ip_address(host).is_loopback

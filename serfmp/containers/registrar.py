@@ -1,0 +1,210 @@
+"""Keeps the agent's registrations equal to the engine's labeled containers.
+
+It stores nothing. Each round lists the containers, reads the agent's registrations, and changes the difference. So the
+same code repairs after a restart of any of the three programs, and leaves the instance of a running container alone.
+Events only say when a round is due, and which containers must be inspected again.
+
+An instance is removed only if it has this engine's mark, and the engine has said that its container has ended.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, Final
+
+from serfmp.client import AgentError, Client, ClientError
+from serfmp.containers.engine import ANSWER_TIME, Engine, EngineError
+from serfmp.containers.labels import CONTAINER_KEY, ENGINE_KEY, Container, make_registration
+from serfmp.errors import UserError
+
+if TYPE_CHECKING:
+    from serfmp.client import RegisteredService
+
+ROUND_PERIOD: Final = 5.0
+"""Seconds between rounds without events."""
+
+RETRY_PERIOD: Final = 1.0
+"""Seconds until the next round after an event or a failure."""
+
+SHORTEST_PAUSE: Final = 0.1
+"""Minimum seconds between rounds, in which further events gather."""
+
+INSPECTION_PERIOD: Final = 30.0
+"""Seconds after which all containers are inspected again, because an engine can drop events or have none."""
+
+
+class Registrar:
+    """Registers the containers of the engine at the socket `path`. `log` gets a level and a text."""
+
+    def __init__(self, path: str, connect: Callable[[], Client], log: Callable[[str, str], None]) -> None:
+        self._path = path
+        self._connect = connect
+        self._log = log
+        self._engine: Engine | None = None
+        self._client: Client | None = None
+        self._containers: dict[str, Container | None] = {}
+        """By ID. None: it is listed, but no inspection has succeeded."""
+        self._outdated: list[str] = []
+        """IDs of the containers to inspect, in this order."""
+        self._repeated: set[str] = set()
+        """IDs to inspect once more in the next round: an event can arrive before the engine shows its change."""
+        self._next_inspection = 0.0
+        self._problems: list[str] = []
+        """What has failed in the last round. A problem is logged only when it appears."""
+
+    def close(self) -> None:
+        """Close both connections. The instances stay, so that a restart leaves no gap."""
+        self._drop_engine()
+        self._drop_client()
+
+    def follow(self) -> None:
+        """Run rounds until the process is interrupted."""
+        while True:
+            self.run_round()
+            time.sleep(SHORTEST_PAUSE)
+            self._wait()
+
+    def run_round(self) -> bool:
+        """Change the registrations once. Return whether every labeled container is registered, and no other."""
+        problems: list[str] = []
+        try:
+            self._read_containers(problems)
+            self._change_registrations(problems)
+        except EngineError as error:
+            self._drop_engine()
+            problems.append(f"Cannot read the containers at {self._path}, so their instances stay: {error}")
+        except ClientError as error:
+            self._drop_client()
+            problems.append(f"Cannot register with the agent: {error}")
+        for problem in problems:
+            if problem not in self._problems:
+                self._log("WARN", problem)
+        if self._problems and not problems:
+            self._log("INFO", "All labeled containers are registered")
+        self._problems = problems
+        return not problems
+
+    def _wait(self) -> None:
+        if self._engine is None:
+            time.sleep(RETRY_PERIOD)
+            return
+        is_settled = self._client is not None and not self._repeated and not self._outdated
+        try:
+            changed = self._engine.wait_for_changes(ROUND_PERIOD if is_settled else RETRY_PERIOD, self._containers)
+        except EngineError as error:
+            self._log("WARN", f"Lost the events at {self._path}: {error}")
+            self._drop_engine()
+            time.sleep(RETRY_PERIOD)
+            return
+        self._outdated = [*(changed | self._repeated).difference(self._outdated), *self._outdated]
+        self._repeated = changed
+
+    # --- the engine ---------------------------------------------------------------------------------------------------
+
+    def _read_containers(self, problems: list[str]) -> None:
+        is_new = self._engine is None
+        engine = self._engine = self._engine or Engine(self._path)
+        self._containers = {id: self._containers.get(id) for id in engine.list_ids()}
+        inspects_all = is_new or time.monotonic() >= self._next_inspection
+        if inspects_all:
+            self._next_inspection = time.monotonic() + INSPECTION_PERIOD
+        if is_new:  # the stream of events may begin only after this round
+            self._repeated = set(self._containers)
+        due = [id for id, known in self._containers.items() if inspects_all or known is None]
+        self._outdated = [id for id in due if id not in self._outdated] + self._outdated
+        self._inspect_outdated(engine, problems)
+
+    def _inspect_outdated(self, engine: Engine, problems: list[str]) -> None:
+        """Inspect containers until the time of a round is used up. Those that fail come last in the next round."""
+        until = time.monotonic() + ANSWER_TIME
+        waiting = [id for id in self._outdated if id in self._containers]
+        failed = []
+        reason = "the engine is too slow"
+        while waiting and time.monotonic() < until:
+            id = waiting.pop(0)
+            try:
+                container = engine.inspect(id)
+            except EngineError as error:
+                failed.append(id)
+                reason = str(error)
+                continue
+            if container is None:
+                del self._containers[id]
+            else:
+                self._containers[id] = container
+        self._outdated = waiting + failed
+        if self._outdated:
+            ids = ", ".join(sorted(id[:12] for id in self._outdated))
+            problems.append(f"Cannot inspect {ids}, whose instances stay as they are: {reason}")
+
+    def _drop_engine(self) -> None:
+        if self._engine is not None:
+            self._engine.close()
+        self._engine = None
+        # What was known may be wrong by the time the engine returns.
+        self._containers.clear()
+
+    # --- the agent ----------------------------------------------------------------------------------------------------
+
+    def _change_registrations(self, problems: list[str]) -> None:
+        client, registered = self._read_registrations()
+        wanted = self._make_registrations(client.node_address(), problems)
+        unknown = {id[:12] for id, container in self._containers.items() if container is None}
+        # Removals come first, because a new container may have the port of one that has ended.
+        for id, row in registered.items():
+            if self._is_own(row) and id not in wanted and row.meta.get(CONTAINER_KEY) not in unknown:
+                try:
+                    client.deregister_service(id)
+                except AgentError as error:
+                    problems.append(f"Cannot remove {id}: {error}")
+                else:
+                    self._log("INFO", f"Removed {id}")
+        for id, service in wanted.items():
+            present = registered.get(id)
+            name = service["meta"]["container_name"]
+            if present is not None and not self._is_own(present):
+                problems.append(f"Cannot register the container {name}: another program has registered {id}")
+            elif present is None or not _is_equal(present, service):
+                try:
+                    client.register_service(service)
+                except AgentError as error:
+                    problems.append(f"Cannot register the container {name}: {error}")
+                else:
+                    self._log("INFO", f"Registered the container {name} as {id}, at port {service['port']}")
+
+    def _read_registrations(self) -> tuple[Client, dict[str, RegisteredService]]:
+        if self._client is not None:
+            # After a restart of the agent, the first request fails on the old connection.
+            with suppress(ClientError):
+                return self._client, {row.id: row for row in self._client.registrations()}
+            self._drop_client()
+        self._client = self._connect()
+        return self._client, {row.id: row for row in self._client.registrations()}
+
+    def _make_registrations(self, node_address: str, problems: list[str]) -> dict[str, dict[str, Any]]:
+        wanted = {}
+        for container in filter(None, self._containers.values()):
+            try:
+                service = make_registration(container, self._path, node_address)
+            except UserError as error:
+                problems.append(f"Cannot register the container {container.name}: {error}")
+            else:
+                wanted[service["id"]] = service
+        return wanted
+
+    def _is_own(self, row: RegisteredService) -> bool:
+        return row.meta.get(ENGINE_KEY) == self._path
+
+    def _drop_client(self) -> None:
+        if self._client is not None:
+            self._client.close()
+        self._client = None
+
+
+def _is_equal(row: RegisteredService, service: dict[str, Any]) -> bool:
+    """Compare what can change while a container has its ID. Its labels cannot."""
+    present = row.port, row.address, list(row.tags), row.meta, [check.name for check in row.checks]
+    checks = [check["name"] for check in service["checks"]]
+    return present == (service["port"], service["address"].strip("[]"), service["tags"], service["meta"], checks)

@@ -1,0 +1,117 @@
+"""A real Podman with its own storage, socket, network, mounts and process IDs. Needs root."""
+
+import contextlib
+import os
+import shutil
+import subprocess
+import tarfile
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+
+import psutil
+import pytest
+
+from tests.harness.discovery import conda_program, own_network
+from tests.harness.programs import require
+from tests.harness.waiting import eventually
+
+DEADLINE_S = 60
+LIFETIME_S = 1200
+
+# Podman writes to these places whatever its flags say. The containers use no cgroups, and crun does not support every
+# layout of them. The shell stays, to reap orphans.
+_HOLDER = f"""
+for directory in /run /var/lib /var/tmp /dev/shm /sys/fs/cgroup; do mount -t tmpfs none $directory || exit; done
+touch "$0/ready"
+sleep {LIFETIME_S} & wait
+"""
+
+_SETTINGS = """
+[containers]
+cgroups = "disabled"
+default_ulimits = []
+default_sysctls = []
+log_driver = "none"
+[engine]
+cgroup_manager = "cgroupfs"
+events_logger = "file"
+runtime = "{runtime}"
+conmon_path = ["{prefix}/bin/conmon"]
+helper_binaries_dir = ["{prefix}/lib/podman"]
+[network]
+firewall_driver = "iptables"
+"""
+
+
+class Podman:
+    """The engine. Its containers run whether or not its API is served at `socket`."""
+
+    def __init__(self, program: str, directory: Path, pid: int) -> None:
+        self.socket = directory / "engine.sock"
+        self._environment = {"PATH": os.environ["PATH"], "CONTAINERS_CONF": str(directory / "containers.conf")}
+        enter = ["nsenter", f"--target={pid}", "--mount", "--pid"]
+        storage = ["--storage-driver=vfs", f"--root={directory}/root", f"--runroot={directory}/run"]
+        self._command = [*enter, program, *storage]
+        self._api: subprocess.Popen[bytes] | None = None
+
+    def run(self, *words: str, check: bool = True) -> str:
+        """Run a command of Podman, and return its output."""
+        done = subprocess.run(
+            [*self._command, *words], env=self._environment, capture_output=True, text=True, timeout=120, check=False
+        )
+        assert done.returncode == 0 or not check, done.stderr
+        return done.stdout.strip()
+
+    def start_web_server(self, name: str, *flags: str) -> str:
+        """Start a container that answers HTTP at its port 80 with its name. Return its short ID."""
+        script = f"echo {name} > /index.html; exec /busybox httpd -f -h /"
+        words = ["run", "--detach", "--pull=never", "--stop-timeout=0", f"--name={name}", *flags]
+        return self.run(*words, "localhost/web", "/busybox", "sh", "-c", script)[:12]
+
+    def start_api(self) -> None:
+        """Serve Docker's API."""
+        command = [*self._command, "system", "service", "--time=0", f"unix://{self.socket}"]
+        self._api = subprocess.Popen(command, env=self._environment)
+        eventually(self.socket.exists, DEADLINE_S, "Podman listens")
+
+    def kill_api(self) -> None:
+        """Kill the process that serves the API, if there is one."""
+        if self._api is not None:
+            for process in psutil.Process(self._api.pid).children():
+                process.kill()
+            self._api.wait(DEADLINE_S)
+            self._api = None
+            self.socket.unlink(missing_ok=True)
+
+
+@contextlib.contextmanager
+def own_podman() -> Iterator[Podman]:
+    """Provide an engine with the image `localhost/web`. The block runs in its network, and all its processes end with it."""
+    if os.geteuid():
+        pytest.skip("needs root")
+    require("busybox", "iptables", "micromamba")
+    program, runtime = conda_program("podman"), conda_program("crun")
+    assert program is not None
+    busybox = shutil.which("busybox")
+    if subprocess.run(["ldd", str(busybox)], capture_output=True, check=False).returncode == 0:
+        pytest.skip("busybox is not the one of busybox-static")
+    # Not pytest's directory: Podman limits the length of its paths.
+    with own_network(), tempfile.TemporaryDirectory(prefix="p", dir="/tmp") as name:
+        directory = Path(name)
+        (directory / "containers.conf").write_text(_SETTINGS.format(prefix=Path(program).parents[1], runtime=runtime))
+        with tarfile.open(directory / "image.tar", "w", dereference=True) as image:
+            image.add(str(busybox), "busybox")
+        unshare = ["unshare", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"]
+        with subprocess.Popen([*unshare, "sh", "-c", _HOLDER, name]) as holder, contextlib.ExitStack() as stack:
+            stack.callback(holder.kill)
+            eventually((directory / "ready").exists, DEADLINE_S, "the namespaces exist")
+            (first,) = psutil.Process(holder.pid).children()
+            # The kernel ends all others with the first process, and `unshare` waits for that.
+            stack.callback(holder.wait, DEADLINE_S)
+            stack.callback(first.kill)
+            podman = Podman(program, directory, first.pid)
+            stack.callback(podman.kill_api)
+            policy = Path(program).parents[1] / "etc/containers/policy.json"
+            podman.run("import", f"--signature-policy={policy}", f"{name}/image.tar", "localhost/web")
+            yield podman
