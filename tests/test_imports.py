@@ -25,7 +25,8 @@ MODULES = {
 BELOW = {
     "serfmp": set[str](),
     "__main__": {"cli"},
-    "cli": {"doctor", "sim", "render", "handlers"},
+    "cli": {"doctor", "sim", "render", "handlers", "containers"},
+    "containers": {"client"},
     "doctor": {"agent", "client"},
     "render": {"client", "config"},
     "handlers": {"client", "config"},

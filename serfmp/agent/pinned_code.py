@@ -23,7 +23,9 @@ if TYPE_CHECKING:
 
 _PACKAGE: Final = Path(__file__).absolute().parent.parent
 
-NOT_IN_AGENTS: Final = frozenset({"cli", "client", "doctor", "handlers", "render", "sim", "system.windows"})
+NOT_IN_AGENTS: Final = frozenset(
+    {"cli", "client", "containers", "doctor", "handlers", "render", "sim", "system.windows"}
+)
 """Packages that forked processes do not import."""
 
 _OF_ORCHESTRATION: Final = frozenset({"rollout", "values", "detector.values", "events.values"})

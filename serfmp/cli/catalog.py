@@ -14,6 +14,7 @@ COMMANDS: Final = {
     "bus": "Print the addresses or the messages of the monitor bus",
     "completion": "Print a script with which the shell completes commands",
     "config": "Show the configuration of the running agent",
+    "containers": "Register the labeled containers of Docker or Podman",
     "doctor": "Find out why an agent cannot reach its cluster",
     "drain": "Announce the services of the agent's node as down",
     "event": "Send a user event to all nodes",

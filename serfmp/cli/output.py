@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Final
 
 from serfmp.errors import UserError
 from serfmp.system.terminal import is_closed_pipe
-from serfmp.text.escaping import json_text
+from serfmp.text.escaping import json_text, log_text
 
 if TYPE_CHECKING:
     from serfmp.cli.formats import Plain as Plain  # noqa: PLC0414  commands need it without that module
@@ -89,6 +89,12 @@ def complain(text: str) -> None:
         sys.stderr.write(text + "\n")
     except OSError:
         return
+
+
+def log_line(command: str, level: str, text: str) -> None:
+    """Write a line to stderr, in the form of the agent's log. It is for commands that run as services."""
+    complain(f"{time.strftime('%Y/%m/%d %H:%M:%S')} [{level}] {command}: {log_text(text)}")
+    sys.stderr.flush()
 
 
 def accept_interrupts() -> None:

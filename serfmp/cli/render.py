@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import sys
-import time
 from contextlib import closing
 from functools import partial
 from typing import TYPE_CHECKING, Final
@@ -13,11 +11,10 @@ import click
 from serfmp.cli.command import Command
 from serfmp.cli.connection import RpcOptions, connect, explained, rpc_options
 from serfmp.cli.flags import switch
-from serfmp.cli.output import complain, write
+from serfmp.cli.output import log_line, write
 from serfmp.client.watch import MemberWatch
 from serfmp.errors import UserError
 from serfmp.system import reload_signal
-from serfmp.text.escaping import log_text
 
 if TYPE_CHECKING:
     from serfmp.config.template import Template
@@ -143,5 +140,4 @@ def _diff(draft: Draft) -> str:
 
 
 def _log(level: str, text: str) -> None:
-    complain(f"{time.strftime('%Y/%m/%d %H:%M:%S')} [{level}] render: {log_text(text)}")
-    sys.stderr.flush()
+    log_line("render", level, text)

@@ -193,6 +193,7 @@ class BaseClient:
     end_maintenance = Method(registry_calls.end_maintenance)
     await_announcement = Method(registry_calls.await_announcement)
     registrations = Method(registry_calls.registrations)
+    node_address = Method(registry_calls.node_address)
 
     def _connect_again(self) -> serfmp.client.Client:
         """Return another blocking connection to the agent."""

@@ -58,3 +58,8 @@ def registrations() -> Call[tuple[serfmp.client.RegisteredService, ...]]:
     from serfmp.client.registry_records import make_registrations
 
     return CommandCall("registrations", make=make_registrations)
+
+
+def node_address() -> Call[str]:
+    """Return the IP address of the agent's node, at which clients reach instances without an address of their own."""
+    return CommandCall("node-address", make=str)

@@ -208,6 +208,7 @@ REGISTRATION_COMMANDS: Final = {
     "end-maintenance": RpcCommand(Fields(ID=TEXT), needs=_REGISTRATION),
     "await-announcement": RpcCommand(needs=_REGISTRATION),
     "registrations": RpcCommand(answer=Fields(Registrations=list_of(REGISTRATION)), needs=_REGISTRATION),
+    "node-address": RpcCommand(answer=Fields(Address=TEXT), needs=_REGISTRATION),
 }
 """The commands that a token for registering may use."""
 

@@ -21,6 +21,7 @@ DEADLINE_S: Final = 60
 KEY: Final = "HvY8ubRZMgafUOWvrOadwOckVa1wN3QWAo46FVKbVN8="
 
 ACTIONS: Final = {"agent", "drain", "event", "force-leave", "join", "keys", "query", "reload", "render", "rollout"} | {
+    "containers",
     "tags",
     "undrain",
 }
@@ -30,6 +31,7 @@ RUNS: Final[dict[str, tuple[tuple[str, ...], ...]]] = {
     "bus": ((),),
     "completion": (("bash",),),
     "config": (("show",),),
+    "containers": ((),),
     "doctor": (("-format=jsonl",),),
     "drain": ((),),
     "event": (("deploy", "v1"),),

@@ -28,7 +28,8 @@ OPTIONAL = {
     "git": ("git", "tests of the distribution"),
     "zsh": ("zsh", "completion in zsh"),
     "fish": ("fish", "completion in fish"),
-    "micromamba": ("", "tests with Traefik and CoreDNS"),
+    "busybox": ("busybox-static", "tests with containers"),
+    "micromamba": ("", "tests with Traefik, CoreDNS and Podman"),
 }
 """Each program with its package in Debian, and what is skipped without it."""
 

@@ -41,8 +41,9 @@ def test_systemd_accepts_the_unit_without_a_warning(tmp_path: Path, with_overrid
 
 
 @needs_systemd
-def test_systemd_accepts_the_unit_of_the_renderer(tmp_path: Path) -> None:
-    unit = tmp_path / "serfmp-render.service"
+@pytest.mark.parametrize("name", ["serfmp-render.service", "serfmp-containers.service"])
+def test_systemd_accepts_the_units_of_clients(tmp_path: Path, name: str) -> None:
+    unit = tmp_path / name
     unit.write_text((UNIT.parent / unit.name).read_text().replace("/usr/bin/serfmp", "/bin/true"))
     done = subprocess.run(["systemd-analyze", "verify", unit], capture_output=True, text=True, check=False)
     own = [line for line in done.stderr.splitlines() if "serfmp" in line]

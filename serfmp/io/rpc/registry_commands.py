@@ -16,6 +16,7 @@ from serfmp.model.requests import AnnouncementRequest
 from serfmp.model.rpc_commands import REGISTERED_CHECK, REGISTRATION, TAGGED_ADDRESS
 from serfmp.services.registrations import parse_registration
 from serfmp.system.keepalive import keep_alive
+from serfmp.wire.address import to_text
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -80,6 +81,12 @@ class RegistryCommands(CommandGroup):
     def _do_registrations(self, client: Connection, request: ClientRequest) -> None:
         rows = self._replica.registrations
         client.answer_with(request, [_registration_map(rows[id]) for id in sorted(rows)])
+
+    def _do_node_address(self, client: Connection, request: ClientRequest) -> None:
+        own = self._replica.member(self._child.config.node)
+        if own is None:
+            raise UserError("the agent does not know its address yet; try again")
+        client.answer_with(request, to_text(own.address))
 
     def _find_check(self, id: str) -> str:
         """Return the ID of the check that a heartbeat means, which may name the check or its instance."""
