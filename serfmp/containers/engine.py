@@ -22,7 +22,6 @@ from serfmp.bound import Bound
 from serfmp.containers.labels import SERVICE_LABEL, Binding, Container
 from serfmp.errors import RemoteError
 
-
 ANSWER_TIME: Final[Annotated[float, Bound("the instances stay as they are, and it asks again")]] = 10.0
 """Maximum seconds for an answer of the container engine."""
 
@@ -216,10 +215,9 @@ def _make_container(id: str, found: _Inspected) -> Container:
         if published  # otherwise the port is only exposed
     }
     health = "" if found.state.health is None else found.state.health.status
+    trouble = health if health in {"starting", "unhealthy"} else ""
     if found.state.status == "paused":
         trouble = "paused"
-    else:
-        trouble = health if health in {"starting", "unhealthy"} else ""
     uses_host_network = found.host_config.network_mode == "host"
     return Container(id, found.name.lstrip("/"), found.config.labels or {}, bindings, uses_host_network, trouble)
 

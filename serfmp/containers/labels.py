@@ -25,7 +25,9 @@ CONTAINER_KEY: Final = "container_id"
 _META_PREFIX: Final = "serfmp.meta."
 _LABELS: Final = (SERVICE_LABEL, "serfmp.port", "serfmp.address", "serfmp.tags", "serfmp.check")
 _PORT: Final = re.compile(r"([0-9]{1,5})(?:/(tcp|udp))?")
-_TRAEFIK_PORT: Final = re.compile(r"traefik\.(http|tcp|udp)\.services\.[^.]+\.loadbalancer\.server\.port", re.I)
+_TRAEFIK_PORT: Final = re.compile(
+    r"traefik\.(http|tcp|udp)\.services\.[^.]+\.loadbalancer\.server\.port", re.IGNORECASE
+)
 _CHECK_TIMES: Final = {"every": "2s", "timeout": "2s", "fall": 2}
 
 
@@ -57,7 +59,7 @@ class Container:
 
 
 def make_registration(container: Container, engine: str, node_address: str) -> dict[str, Any]:
-    """Return the argument of `register_service`. Raise `UserError` if the labels name nothing that clients can reach."""
+    """Return the argument of `register_service`. Raise `UserError` if clients could not reach the instance."""
     labels = container.labels
     for key in labels:
         if key.startswith("serfmp.") and key not in _LABELS and not key.startswith(_META_PREFIX):
@@ -77,7 +79,15 @@ def make_registration(container: Container, engine: str, node_address: str) -> d
     meta = {key.removeprefix(_META_PREFIX): value for key, value in labels.items() if key.startswith(_META_PREFIX)}
     meta |= {ENGINE_KEY: engine, CONTAINER_KEY: container.short_id, "container_name": container.name}
     checks = _make_checks(container, id, own_port)
-    return dict(id=id, name=name, port=binding.port, address=address, tags=tags, meta=meta, checks=checks)
+    return {
+        "id": id,
+        "name": name,
+        "port": binding.port,
+        "address": address,
+        "tags": tags,
+        "meta": meta,
+        "checks": checks,
+    }
 
 
 def _choose_port(container: Container) -> str:
@@ -112,7 +122,7 @@ def _find_binding(container: Container, own_port: str, node_address: str) -> Bin
     if not bindings:
         raise UserError(f"its port {own_port} is not published; start it with --publish {own_port}")
     # Docker can choose different ports for IPv4 and IPv6.
-    all_addresses = "::" if ":" in node_address else "0.0.0.0"  # noqa: S104  compared, not bound
+    all_addresses = "::" if ":" in node_address else "0.0.0.0"
     for binding in bindings:
         if binding.host in {"", all_addresses, node_address}:
             return Binding("", binding.port)

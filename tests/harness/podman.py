@@ -87,7 +87,7 @@ class Podman:
 
 @contextlib.contextmanager
 def own_podman() -> Iterator[Podman]:
-    """Provide an engine with the image `localhost/web`. The block runs in its network, and all its processes end with it."""
+    """Provide an engine with the image `localhost/web`. The block runs in its network. Its processes end with it."""
     if os.geteuid():
         pytest.skip("needs root")
     require("busybox", "iptables", "micromamba")
