@@ -8,6 +8,7 @@ from collections import Counter
 
 import pytest
 
+from serfmp.client import Client
 from serfmp.system.scripts import LIMITS
 from tests.handlers.node import HEAD, wait_gone
 from tests.harness import eventually
@@ -100,6 +101,14 @@ def test_a_rollout_runs_a_function(start, tmp_path):
     node = start(text, {"orchestration": True, "state_dir": f"{tmp_path}/state"})
     done = run_command(node.agent, "rollout", "deploy", "v2")
     assert (done.returncode, node.notes()) == (0, ["('v2', True)"]), done.stdout + done.stderr
+
+
+def test_an_exit_with_256_is_a_failure_although_its_lowest_byte_is_0(start):
+    node = start("@query('quit')\ndef leave(event): raise SystemExit(256)")
+    done = run_command(node.agent, "handlers", "run", "leave")
+    assert (done.returncode, "exit(256)" in done.stdout + done.stderr) == (1, True), done
+    with Client(str(node.agent.options.rpc)) as client:
+        assert [run.code for handler in client.handlers() for run in handler.last] == [1]
 
 
 def test_a_failure_shows_its_traceback_only_on_the_node_and_keeps_the_host(start):

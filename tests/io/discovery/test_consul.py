@@ -12,6 +12,7 @@ from serfmp.io.discovery.consul import ConsulRoutes
 from serfmp.io.http_messages import HttpRequest, Wait
 from serfmp.model.offers import Offer
 from serfmp.model.outlook import Doubt, Outlook
+from serfmp.process.loop import Loop
 from serfmp.services.records import RecordedInstance, make_record
 from tests.model.samples import member
 
@@ -27,7 +28,7 @@ def catalog():
 
 @pytest.fixture
 def health(catalog):
-    routes = ConsulRoutes(catalog, BodyCache(catalog), lambda _topic: None)
+    routes = ConsulRoutes(Loop(), catalog, BodyCache(catalog), lambda _topic: None)
     return lambda query="", name="web": routes.health(HttpRequest("", query, {}), name)
 
 
