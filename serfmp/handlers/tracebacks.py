@@ -17,6 +17,9 @@ _STANDARD_LIBRARY: Final = os.path.dirname(os.path.dirname(importlib.__file__)) 
 _VISIBLE: Final = 400
 """Bytes at the end of a traceback that the agent's log and `report_errors` are sure to show."""
 
+_SHOWN: Final = 160
+"""Characters of the user's line and of the exception that are repeated."""
+
 
 def describe_exception(error: BaseException) -> traceback.TracebackException:
     """Return the traceback of an exception, without the frames of this package and of the import system."""
@@ -31,13 +34,15 @@ def describe_exception(error: BaseException) -> traceback.TracebackException:
 
 
 def format_exception(error: BaseException, own_files: Collection[str]) -> str:
-    """Return a traceback. If libraries fill its end, the user's line is repeated below it."""
+    """Return a traceback. If libraries fill its end, the user's line and the exception are repeated below it."""
     described = describe_exception(error)
     text = "".join(described.format())
     own = [frame for frame in described.stack if frame.filename in own_files] or described.stack[:1]
     if own and f'"{own[-1].filename}", line {own[-1].lineno},'.encode(errors="replace") not in _end(text):
         text += f'Raised through File "{own[-1].filename}", line {own[-1].lineno}, in {own[-1].name}\n'
-        text += f"    {own[-1].line}\n"
+        text += f"    {(own[-1].line or '')[:_SHOWN]}\n"
+        # The log shows the last line as the reason for which a check fails.
+        text += "".join(described.format_exception_only()).partition("\n")[0][:_SHOWN] + "\n"
     return text
 
 

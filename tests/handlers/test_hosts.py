@@ -203,6 +203,7 @@ def test_hosts_are_replaced_at_their_limits_and_when_their_variables_change(star
     (tmp_path / "env").write_text("COLOR=red\n")
     text = """
         kept = []
+        NICE_OF_IMPORT = os.nice(0)
 
         @query("runs", max_runs=2)
         def runs(event):
@@ -215,16 +216,16 @@ def test_hosts_are_replaced_at_their_limits_and_when_their_variables_change(star
 
         @query("env", env_file=HERE / "env", cwd="/", nice=19)
         def env(event):
-            return f"{os.environ['COLOR']} {os.environ.get('MY_TOKEN')} {os.getcwd()} {os.nice(0)}"
+            return f"{os.environ['COLOR']} {os.environ.get('MY_TOKEN')} {os.getcwd()} {os.nice(0)} {NICE_OF_IMPORT}"
     """
     node = start(text, env={"MY_TOKEN": "secret"})
     first, second, third = (node.ask("runs") for _ in range(3))
     assert first == second != third
     wait_gone(first)
     assert [node.ask("memory") for _ in range(3)] == [b"1", b"2", b"1"]
-    assert node.ask("env") == b"red None / 19"
+    assert node.ask("env") == b"red None / 19 %d" % os.nice(0)
     (tmp_path / "env").write_text("COLOR=blue\n")
-    assert node.ask("env") == b"blue None / 19"
+    assert node.ask("env") == b"blue None / 19 %d" % os.nice(0)
 
 
 def test_each_unit_of_concurrency_has_a_host(start, gate):

@@ -186,7 +186,8 @@ class PythonExecutor:
         except OSError as error:
             raise start_error(error) from None
         self._children.watch(host.group, host.on_exit)
-        host.group.add_nice(policy.nice - child.added_nice)
+        # The handler's `nice` begins after the import. On a busy machine it would push that past `import_timeout`.
+        host.group.add_nice(-child.added_nice)
         address, token = rpc_address(config), config.rpc_auth
         setup: Setup = (name, module.code, address, token, policy.limits.cpu_seconds, policy.max_memory)
         host.send(frame(setup))  # if it has died already, its exit ends the import

@@ -354,6 +354,8 @@ class HostProcess:
             self._import_timer.cancel()
             self._import_timer = None
             failure = self._import_fault or failure
+            if not self._has_exited:
+                self.group.add_nice(self._policy.nice - self._child.added_nice)
         self.is_starting, self.is_idle, self._handler = False, not self._has_exited, self.title
         self.used_at = self._loop.clock()
         if flags & IS_LAST or (self._interruption and not self._interruption.is_survived(flags)):
