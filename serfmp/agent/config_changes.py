@@ -96,8 +96,12 @@ def _describe_handlers(old: Sequence[HandlerSpec], new: Sequence[HandlerSpec]) -
         yield "the order of the handlers has changed"
 
 
+def _services_by_id(config: AgentConfig) -> dict[str, object]:
+    return {**{one.id: one for one in config.services}, **{one.offer.id: one for one in config.heartbeat_services}}
+
+
 def _describe_services(running: AgentConfig, new: AgentConfig) -> Iterator[str]:
-    before, after = ({spec.id: spec for spec in config.services} for config in (running, new))
+    before, after = _services_by_id(running), _services_by_id(new)
     for name in sorted({*before, *after}):
         if before.get(name) != after.get(name):
             yield f"service {'added' if name not in before else 'changed' if name in after else 'removed'}: {name}"

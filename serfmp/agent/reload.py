@@ -42,6 +42,7 @@ _RELOADED: Final = {
     "python_code",
     "start_directory",
     "services",
+    "heartbeat_services",
     "rpc_tls_authorities",
     "rpc_tls_identity",
 } | {setting.field for setting in SETTINGS.values() if setting.reload and setting.field not in {"role", "tags"}}
@@ -199,6 +200,7 @@ class Reload:
             {key: value for key, value in given.items() if old.get(key) != value},
             tuple(key for key in old if key not in given),
             None if read.services == running.services else offered_services(read),
+            None if read.heartbeat_services == running.heartbeat_services else read.heartbeat_services,
         )
         tags = {key: value for key, value in running.tags.items() if key not in request.delete} | dict(request.set)
         try:
@@ -212,6 +214,6 @@ class Reload:
         fields = {name: getattr(read, name) for name in _RELOADED} | {"load_id": os.urandom(8).hex()}
         # Workers render all files again when they get their handlers.
         has_handlers = read.handlers != running.handlers or any(spec.template for spec in read.handlers)
-        has_tags = request.set or request.delete or request.services is not None
+        has_tags = request != TagsRequest({}, ())
         has_first_service = bool(read.services and not running.services)
         return Change(fields, request if has_tags else None, has_handlers or has_first_service), changes

@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from serfmp.model.handler_specs import PythonCall
+    from serfmp.model.offers import Registration
     from serfmp.model.owned_tags import OfferedService
     from serfmp.model.questions import Body
     from serfmp.services.specs import ServiceSpec
@@ -40,18 +41,27 @@ _DNS_WORDS: Final = ("service", "near", "node", "addr")
 def build_features(config: AgentConfig) -> dict[str, Body]:
     """Return the checked and derived fields. Raise `SettingError`."""
     services: tuple[ServiceSpec, ...] = ()
+    heartbeat_services: tuple[Registration, ...] = ()
     if config.service_entries:
         from serfmp.config.abilities import validate_limits
+        from serfmp.services.registrations import parse_configured
         from serfmp.services.specs import parse_services
 
         with setting_errors("services"):
             services = parse_services(config.service_entries)
             validate_limits(check.handler for service in services for check in service.checks)
+            heartbeat_services = parse_configured(config.service_entries, services)
+    if heartbeat_services and not config.registration:
+        text = (
+            f"The service {heartbeat_services[0].offer.id!r} has a check with ttl, whose heartbeats need registration"
+        )
+        raise SettingError("services", f"{text}; set -registration")
     validate_value_handlers(config)
     if config.dns_ttl % 1:
         raise SettingError("dns_ttl", f"Invalid dns ttl: {config.dns_ttl:g}s. It must be whole seconds")
     return {
         "services": services,
+        "heartbeat_services": heartbeat_services,
         "dns_addr": config.dns_addr and join_host_port(*_host_and_port("dns_addr", config.dns_addr, DNS_PORT)),
         "datacenter": _datacenter(config.datacenter),
         "dns_domain": _domain(config.dns_domain),

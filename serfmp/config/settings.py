@@ -19,6 +19,7 @@ from serfmp.config.declarations import Setting
 
 if TYPE_CHECKING:
     from serfmp.model.handler_specs import HandlerSpec
+    from serfmp.model.offers import Registration
     from serfmp.model.questions import Body
     from serfmp.services.specs import ServiceSpec
 
@@ -365,6 +366,8 @@ class AgentConfig(Struct, frozen=True):
     datacenter: Annotated[str, Setting(
         "Name of the cluster in Consul's API and in DNS names such as web.service.dc1.serf.",
         flag="datacenter", in_serf=False)] = "dc1"
+    heartbeat_services: "tuple[Registration, ...]" = ()
+    """The parsed `service_entries` that have a check with `ttl`. They are not in `services`."""
     # fmt: on
 
     def __repr__(self) -> str:
@@ -388,6 +391,10 @@ class AgentConfig(Struct, frozen=True):
             from serfmp.services.specs import ServiceSpec
 
             values["services"] = convert(values["services"], tuple[ServiceSpec, ...])
+        if values.get("heartbeat_services"):
+            from serfmp.model.offers import Registration
+
+            values["heartbeat_services"] = convert(values["heartbeat_services"], tuple[Registration, ...])
         return structs.replace(self, **values)
 
 

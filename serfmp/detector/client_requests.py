@@ -152,6 +152,8 @@ class ClientRequests:
         """Carry out a request that changes what the node says about itself."""
         match request:
             case TagsRequest():
+                if self._registry is not None and request.heartbeat_services is not None:
+                    self._registry.configure(request.heartbeat_services)
                 self._local_tags.request(id, request)
             case HealthRequest():
                 self._tags.report_health(request)

@@ -355,6 +355,7 @@ def core_config(child: Child) -> CoreConfig:
         discovers=bool(config.discover),
         services=offered_services(config),
         registration=config.registration,
+        heartbeat_services=config.heartbeat_services,
         boot=_identify_boot() if config.registration else "",
         orchestration=config.orchestration,
         has_state_dir=bool(config.state_dir),

@@ -13,6 +13,7 @@ from msgspec import Struct, field
 
 from serfmp.bound import Bound
 from serfmp.model.check_status import CHECKS_PROCESS
+from serfmp.model.offers import Registration
 from serfmp.model.owned_tags import OfferedService
 from serfmp.wire.crypto import OVERHEAD
 from serfmp.wire.packet import PacketFormat
@@ -271,6 +272,7 @@ class CoreConfig(Struct, frozen=True):
     registration: bool = False
     boot: str = ""
     """ID of the host's present boot, for an agent with `registration`."""
+    heartbeat_services: tuple[Registration, ...] = ()
 
     def __repr__(self) -> str:
         """Return a text without keys."""

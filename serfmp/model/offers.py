@@ -86,3 +86,5 @@ class Registration(msgspec.Struct, frozen=True, array_like=True):
     """The reason, while the instance is in maintenance."""
     lease: float = 0.0
     """Seconds after which it is removed unless it is renewed (`RenewRequest`); 0: it needs no renewal."""
+    is_configured: bool = False
+    """Whether it is a service of the configuration that takes heartbeats. Only a reload changes it."""

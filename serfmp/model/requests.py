@@ -7,6 +7,7 @@ from typing import Annotated, Final, TypedDict
 
 from serfmp.bound import Bound
 from serfmp.model.check_status import Causes
+from serfmp.model.offers import Registration
 from serfmp.model.owned_tags import OfferedService
 from serfmp.model.questions import Body, Question
 from serfmp.model.registry_requests import RegistryRequest
@@ -134,6 +135,8 @@ class TagsRequest(Question[None], frozen=True, tag="tags"):
     delete: tuple[str, ...]
     services: tuple[OfferedService, ...] | None = None
     """The services after a reload. They change together with the tags, because both share the room."""
+    heartbeat_services: tuple[Registration, ...] | None = None
+    """Likewise those with a `ttl`."""
 
 
 class HealthRequest(Question[None], frozen=True, tag="health"):

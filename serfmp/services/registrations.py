@@ -4,18 +4,22 @@ A registered check has `http`, `tcp` or `ttl`. It never runs a command or reads 
 otherwise whoever reaches the agent's port could take over its host.
 """
 
+from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from functools import lru_cache
 from typing import Annotated, Any, Final
 
 import msgspec
+from msgspec.structs import replace
 
 from serfmp.errors import UserError
 from serfmp.model.check_status import CheckStatus
 from serfmp.model.handler_specs import SocketProbe
 from serfmp.model.offers import REGISTERED_PREFIX, Offer, RegisteredCheck, Registration, Verdict
 from serfmp.services.offer_keys import OfferKeys, build_offer
-from serfmp.services.specs import SHORTEST_PERIOD, CheckSpec, ServiceSpec, aim_check, read_check
+from serfmp.services.records import INSTANCES_LIMIT
+from serfmp.services.registry_rules import CHECKS_LIMIT
+from serfmp.services.specs import SHORTEST_PERIOD, CheckSpec, ServiceSpec, aim_check, has_heartbeat, read_check
 from serfmp.services.texts import describe_heartbeat
 from serfmp.text.objects import Option, build, describe, read_object, read_seconds, read_text, readers
 
@@ -63,6 +67,46 @@ def parse_registration(value: object) -> Registration:
     if len({check.id for check in checks}) < len(checks):
         raise UserError("checks: two have the same ID")
     return Registration(offer, tuple(checks))
+
+
+def parse_with_heartbeat(value: object) -> Registration:
+    """Return a service of the configuration that has a `ttl`. Raise `UserError` as `read_object` does.
+
+    The agent registers it itself, because only registrations take heartbeats.
+    """
+    try:
+        registration = parse_registration(value)
+    except UserError as error:
+        lines = str(error).replace("a registered check", "a check beside one with ttl").split("\n")
+        raise UserError("\n".join(f": {line}" for line in lines)) from None
+    if any(check.remove_after for check in registration.checks):
+        raise UserError(": remove_after: a service of the configuration stays while it fails")
+    if len(registration.checks) > CHECKS_LIMIT:
+        raise UserError(f".checks: {len(registration.checks)} checks are more than the maximum of {CHECKS_LIMIT}")
+    return replace(registration, is_configured=True)
+
+
+def parse_configured(entries: Iterable[object], others: Iterable[ServiceSpec]) -> tuple[Registration, ...]:
+    """Return the services of the configuration that have a `ttl`. Raise `UserError` with all mistakes."""
+    registrations = []
+    faults: list[str] = []
+    for number, entry in enumerate(entries):
+        try:
+            if has_heartbeat(entry):
+                registrations.append(parse_with_heartbeat(entry))
+        except UserError as error:
+            faults += [f"services[{number}]{line}" for line in str(error).split("\n")]
+    ids = [one.offer.id for one in registrations] + [service.id for service in others]
+    check_ids = [check.id for one in registrations for check in one.checks]
+    for what, listed in ("services", ids), ("checks", check_ids):
+        for id, count in Counter(listed).items():
+            if count > 1:
+                faults.append(f"services: {count} {what} have the ID '{id}'; give each an 'id' of its own")
+    if len(ids) > INSTANCES_LIMIT:
+        faults.append(f"services: {len(ids)} services are more than the maximum of {INSTANCES_LIMIT}")
+    if faults:
+        raise UserError("\n".join(faults))
+    return tuple(registrations)
 
 
 def parse_check(value: object, offer: Offer) -> RegisteredCheck:

@@ -22,7 +22,7 @@ from serfmp.services.offer_keys import OfferKeys, build_offer
 from serfmp.services.probe_specs import HttpKeys, ProbeKeys, build_probe, find_http_faults
 from serfmp.services.records import INSTANCES_LIMIT, RECORD_LIMIT
 from serfmp.services.registry_rules import CHECKS_LIMIT
-from serfmp.text.objects import Option, build, describe, read_object, read_seconds, readers, whole
+from serfmp.text.objects import Option, build, describe, read_object, read_seconds, read_whole, readers, whole
 
 SHORTEST_PERIOD: Final = 0.1
 """Minimum seconds of `every` and `timeout`."""
@@ -102,12 +102,17 @@ class ServiceSpec(msgspec.Struct, frozen=True):
 
 
 def parse_services(entries: Iterable[object], where: str = "services") -> tuple[ServiceSpec, ...]:
-    """Return the services of these strings and objects. Raise `UserError` with all mistakes, each with its place."""
+    """Return the services of these strings and objects. Raise `UserError` with all mistakes, each with its place.
+
+    Those with a heartbeat are left to `serfmp.services.registrations.parse_configured`.
+    """
     specs: list[ServiceSpec] = []
     faults: list[str] = []
     for number, entry in enumerate(entries):
+        if has_heartbeat(entry):
+            continue
         try:
-            specs.append(_parse_object(_expand(entry) if isinstance(entry, str) else entry))
+            specs.append(parse_service(_expand(entry) if isinstance(entry, str) else entry))
         except UserError as error:
             lines = str(error).split("\n")
             if isinstance(entry, str):
@@ -130,6 +135,15 @@ def parse_services(entries: Iterable[object], where: str = "services") -> tuple[
     return tuple(specs)
 
 
+def has_heartbeat(entry: object) -> bool:
+    """Return whether a service of the configuration has a check with `ttl`."""
+    if not isinstance(entry, Mapping):
+        return False
+    listed = entry.get("checks")
+    checks = [entry.get("check"), *(listed if isinstance(listed, list) else ())]
+    return any(isinstance(check, Mapping) and "ttl" in check for check in checks)
+
+
 def _expand(text: str) -> dict[str, object]:
     """Return the object for a service in string form."""
     parts = re.fullmatch(r"([^:]*):([0-9]{1,9})(?:(/.*)|=(.+))?", text, re.DOTALL)
@@ -139,8 +153,14 @@ def _expand(text: str) -> dict[str, object]:
     return {"name": parts[1], "port": int(parts[2]), "check": {"http": http} if http else {"tcp": True}}
 
 
-def _parse_object(value: object) -> ServiceSpec:
-    keys = readers(OfferKeys, _Checks) | {"port": whole(1, 65535)}
+def _port(value: object) -> int:
+    """Return 0 for `false`. A missing port or 0 is more often a mistake than a service without a port."""
+    return 0 if value is False else read_whole(value, 1, 65535)
+
+
+def parse_service(value: object) -> ServiceSpec:
+    """Return the service of an object. Raise `UserError` as `read_object` does."""
+    keys = readers(OfferKeys, _Checks) | {"port": _port}
     found = read_object(value, keys, ("name", "port"), _find_service_faults)
     offer, given = build_offer(found), build(_Checks, found)
     checks = []

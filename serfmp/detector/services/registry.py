@@ -11,7 +11,7 @@ The file is MessagePack: the ID of the boot, and the list of registrations.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from enum import StrEnum
 from typing import Annotated, Final
 
@@ -76,6 +76,20 @@ class Registry:
             self._restore(file)
         elif saved.services is not None:  # the killed detector may have changed only the journal
             self._file.mark_changed()
+        if saved.services is None:  # a later detector has them in the journal, with the changes by reloads
+            self.configure(context.config.heartbeat_services)
+        self._plan()
+
+    def configure(self, services: Sequence[Registration]) -> None:
+        """Replace the services of the configuration. Its author may name any host, and has had the limits checked."""
+        ids = {service.offer.id for service in services}
+        for id in [id for id, row in self.rows.items() if row.is_configured and id not in ids]:
+            self._remove(id, "INFO", "the configuration no longer has it")
+        for service in services:
+            for check in service.checks:
+                if self._owners.get(check.id, service.offer.id) != service.offer.id:
+                    self._remove_check(check.id)
+            self._register(service, keeps_checks=False)
         self._plan()
 
     def request(self, id: RequestId, request: requests.RegistryRequest) -> None:
@@ -83,12 +97,16 @@ class Registry:
         before = dict(self.rows)
         match request:
             case requests.RegisterRequest():
+                self._require_unconfigured(request.registration.offer.id)
                 self._register(request.registration, keeps_checks=request.keeps_checks)
             case requests.DeregisterRequest():
+                self._require_unconfigured(request.id)
                 self._deregister(request)
             case requests.AddCheckRequest():
+                self._require_unconfigured(request.id)
                 self._register(replace(self._require(request.id), checks=(request.check,)), keeps_checks=True)
             case requests.RemoveCheckRequest():
+                self._require_unconfigured(self._owners.get(request.check_id, ""))
                 self._remove_check(request.check_id)
             case requests.MaintenanceRequest():
                 self._set_maintenance(request.id, request.reason)
@@ -142,8 +160,9 @@ class Registry:
                 fresh.append(checks[check.id])
         maintenance = None if former is None else former.maintenance
         row = replace(wanted, checks=tuple(checks.values()), maintenance=maintenance)
-        validate_registration(row, to_text(self._context.config.address))
-        self.validate_room(describe_registered(row))
+        if not row.is_configured:
+            validate_registration(row, to_text(self._context.config.address))
+            self.validate_room(describe_registered(row))
         self._put(id, row)
         self._start_deadlines(row, fresh)
         if former is None:
@@ -195,6 +214,10 @@ class Registry:
         if id not in self.rows:
             raise UserError(f"{requests.UNKNOWN_INSTANCE} {id!r}; only a registered instance can be changed this way")
         return self.rows[id]
+
+    def _require_unconfigured(self, id: str) -> None:
+        if id in self.rows and self.rows[id].is_configured:
+            raise UserError(f"{id!r} is a service in the agent's configuration; change it there, and reload the agent")
 
     def _find_check(self, check_id: str) -> RegisteredCheck | None:
         checks = self.rows[self._owners[check_id]].checks if check_id in self._owners else ()
