@@ -1,4 +1,4 @@
-"""Reads configuration files: JSON as in Serf, or TOML if the name ends in `.toml`.
+"""Reads configuration files: JSON as in Serf, or TOML if the name ends in `.toml`. JSON can have Consul's services.
 
 Keys are matched ignoring letter case. Unknown keys and wrong values are errors, reported together for each file, with
 the line in files of several lines. A key with the value `null` counts as missing. The wording is that of Serf.
@@ -28,6 +28,11 @@ SECTION: Final = "mdns"
 
 
 _ENDINGS: Final = (".json", ".toml")
+
+_SERVICE_KEYS: Final = frozenset({"service", "services", "check", "checks"})
+"""The keys of Consul's service files."""
+
+HCL_ADVICE: Final = "serfmp does not read HCL; convert it with hcl2json, as in: hcl2json web.hcl > web.json"
 
 _MAY_HAVE_NUL: Final = frozenset({"label", "rpc_auth", "tags"})
 """Settings that are only sent or compared. The system takes no path, name or command with a NUL byte."""
@@ -69,6 +74,8 @@ def find_files(path: str, warn: Callable[[str], None] = _ignore) -> list[str]:
             if not entry.name.endswith(_ENDINGS):
                 if entry.name.lower().removesuffix(".txt").endswith(_ENDINGS):
                     warn(f"{entry}: the file is not read; its name must end in .json or .toml, in lower case")
+                elif entry.name.lower().endswith(".hcl") and not os.path.lexists(entry.with_suffix(".json")):
+                    warn(f"{entry}: the file is not read: {HCL_ADVICE}")
             elif entry.is_file():
                 files.append(str(entry))
             elif not entry.is_dir():
@@ -93,9 +100,17 @@ def read_file(
         raise UserError(f"Error reading '{path}': {error.cause}") from None
     # No TOML begins with a brace.
     is_toml = path.lower().endswith(".toml") and not text.lstrip().startswith("{")
+
+    def warn_here(warning: str) -> None:
+        warn(f"{path}: {warning}")
+
     try:
         content, lines = _parse_toml(text) if is_toml else _parse_json(text, path, warn)
-        values = decode(content, lines, lambda warning: warn(f"{path}: {warning}"))
+        if not is_toml and isinstance(content, dict) and _SERVICE_KEYS & {key.lower() for key in content}:
+            from serfmp.config.consul_files import gather_services  # an agent without services does not load it
+
+            content = gather_services(content, lines, warn_here)
+        values = decode(content, lines, warn_here)
         if isinstance(handlers := values.get("event_handlers"), list):
             for handler in handlers:
                 _anchor_template(handler, Path(path).parent.absolute())
@@ -160,6 +175,12 @@ def _toml_cause(text: str, error: str) -> str:
     return next((f": {cause}" for pattern, cause in causes.items() if re.match(pattern, rest)), "")
 
 
+def is_hcl(text: str, path: str) -> bool:
+    """Return whether a file that is neither JSON nor TOML is probably HCL, the other language of Consul's files."""
+    has_block = re.search(r"(?m)^[ \t]*(?:service|check)s?[ \t=]*\{", text) is not None
+    return not text.lstrip().startswith("{") and (has_block or path.lower().endswith(".hcl"))
+
+
 def _parse_json(text: str, path: str, warn: Callable[[str], None]) -> tuple[Json, dict[str, int]]:
     """Return the value, and the lines of its keys and of their entries, such as `tags.role` and `start_join.0`."""
     from serfmp.config.json_text import UNEXPECTED_END, entry_lines, parse_json
@@ -170,7 +191,9 @@ def _parse_json(text: str, path: str, warn: Callable[[str], None]) -> tuple[Json
         value = parse_json(text, path, warn)
     except TextFileError as error:
         cause = error.cause.replace(UNEXPECTED_END, "unexpected EOF")
-        if not text.lstrip().startswith("{") and re.search(r"(?m)^[ \t]*[\w.]+[ \t]*=", text):
+        if is_hcl(text, path):
+            cause = HCL_ADVICE
+        elif not text.lstrip().startswith("{") and re.search(r"(?m)^[ \t]*[\w.]+[ \t]*=", text):
             cause += "; the file is read as JSON, because its name does not end in .toml"
         raise UserError(cause) from None
     if not isinstance(value, dict) or "\n" not in text.strip():

@@ -20,8 +20,8 @@ from serfmp.text.objects import describe, read_seconds, read_text, read_texts, r
 Fields: TypeAlias = dict[str, Any]
 """A JSON object."""
 
-NO_MESH: Final = "serfmp has no service mesh (Connect)"
-NO_NODE_CHECKS: Final = "serfmp has no checks of a whole node; give the check to a service, or use serfmp drain"
+_NO_MESH: Final = "serfmp has no service mesh (Connect)"
+_NO_NODE_CHECKS: Final = "serfmp has no checks of a whole node; give the check to a service, or use serfmp drain"
 
 SHORTEST_INTERVAL: Final = 1.0
 SHORTEST_REMOVAL: Final = 60.0
@@ -43,9 +43,9 @@ _DEFAULT_ONLY: Final = {"kind": "typical", "namespace": "default", "partition": 
 """Keys that are dropped if they have this value, and refused otherwise."""
 
 _REFUSED_KEYS: Final = {
-    "kind": NO_MESH,
-    "connect": NO_MESH,
-    "proxy": NO_MESH,
+    "kind": _NO_MESH,
+    "connect": _NO_MESH,
+    "proxy": _NO_MESH,
     "namespace": "serfmp has no namespaces",
     "partition": "serfmp has no partitions",
     "socket_path": "an instance has an address and a port, and no unix socket",
@@ -71,6 +71,11 @@ def plain_key(key: str) -> str:
     return key.lower().replace("_", "")
 
 
+def is_consul_key(key: str) -> bool:
+    """Return whether a service or a check of Consul can have this key."""
+    return plain_key(key) in map(plain_key, (*_SERVICE_KEYS, *_CHECK_KEYS, *_DROPPED_KEYS, *_REFUSED_KEYS))
+
+
 def convert_service(value: object) -> Fields:
     """Return a service, with its checks in `checks`. Raise `UserError`, whose lines begin with a path: `.port: …`."""
     given = read_keys(value, _SERVICE_KEYS)
@@ -83,7 +88,7 @@ def convert_service(value: object) -> Fields:
         with at(".tagged_addresses"):
             service["tagged_addresses"] = _convert_addresses(given["tagged_addresses"])
     checks = []
-    for place, entry in list_entries(given, "check", "checks"):
+    for place, entry in list_entries(given, "check"):
         with at(f".{place}"):
             if check := convert_check(entry):
                 checks.append(check)
@@ -119,7 +124,7 @@ def find_service_id(check: object) -> object:
     """Return the ID of the service to which a check on its own belongs. Raise `UserError` if it names none."""
     given = read_keys(check, _CHECK_KEYS)
     if "service_id" not in given:
-        raise UserError(f": it has no service_id, and {NO_NODE_CHECKS}")
+        raise UserError(f": it has no service_id, and {_NO_NODE_CHECKS}")
     return given["service_id"]
 
 
@@ -148,13 +153,14 @@ def read_keys(value: object, known: Collection[str]) -> Fields:
     return given
 
 
-def list_entries(given: Fields, single: str, several: str) -> list[tuple[str, object]]:
-    """Return place and value of the entry under one key, and of those in the list under another. Raise `UserError`."""
-    listed = given.get(several) or []
-    if not isinstance(listed, list):
-        raise UserError(f".{several}: a list is expected, not {describe(listed)}")
-    entries = [(single, given[single])] if given.get(single) else []
-    return entries + [(f"{several}[{number}]", entry) for number, entry in enumerate(listed)]
+def list_entries(given: Fields, single: str) -> Iterator[tuple[str, Any]]:
+    """Yield place and value of the entries under a key and under its plural. Each can have one entry or a list."""
+    for key in single, f"{single}s":
+        value = given.get(key)
+        if isinstance(value, list):
+            yield from ((f"{key}[{number}]", entry) for number, entry in enumerate(value))
+        elif value is not None:
+            yield key, value
 
 
 @contextmanager

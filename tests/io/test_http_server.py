@@ -6,6 +6,7 @@ import time
 from collections import Counter
 
 import pytest
+from msgspec.structs import replace
 
 from serfmp.io import http_server
 from serfmp.io.http_connection import BEHIND_LIMIT, HEAD_LIMIT, TIME_LIMIT, HttpLimits
@@ -15,13 +16,16 @@ from serfmp.process.loop import Loop
 from tests.harness import eventually
 
 LIMITS = HttpLimits(clients=12, first_bytes=100.0, idle=1000.0)
+BODY_LIMIT = 3 * HEAD_LIMIT
+WITH_BODIES = pytest.mark.parametrize("site", [replace(LIMITS, takes_any_method=True, body=BODY_LIMIT)], indirect=True)
+CHUNKED = "Transfer-Encoding: chunked"
 LARGE = bytes(UNSENT_LIMIT // 4 + 1)
 
 
 class Site:
     """A server whose clock the test can advance."""
 
-    def __init__(self, stack):
+    def __init__(self, stack, limits=LIMITS):
         self._stack = stack
         self.skipped = 0.0
         self.loop = Loop(lambda: time.monotonic() + self.skipped)
@@ -29,12 +33,14 @@ class Site:
         self.counters = Counter()
         self.handled = []
         self.is_changed = False
-        self.server = HttpServer(self.loop, self.listener, self._handle, LIMITS, self.counters, "x")
+        self.server = HttpServer(self.loop, self.listener, self._handle, limits, self.counters, "x")
 
     def _handle(self, request):
         self.handled.append(request.path)
         if request.path == "/wait" and request.may_wait and not self.is_changed:
             return Wait("topic", 500.0)
+        if request.method == "PUT":
+            return HttpResponse(200, b"<%s>" % request.body)
         body = {"/shared": LARGE, "/stream": LARGE}.get(request.path, f"<{request.path}>".encode())
         response = HttpResponse(200, LARGE[1:] if request.path == "/own" else body)
         return HttpStream(response) if request.path == "/stream" else response
@@ -80,10 +86,14 @@ def get(path, headers=""):
     return f"GET {path} HTTP/1.1\r\nHost: x\r\n{headers}\r\n".encode()
 
 
+def put(headers):
+    return f"PUT / HTTP/1.1\r\nHost: x\r\n{headers}\r\n\r\n".encode()
+
+
 @pytest.fixture
-def site():
+def site(request):
     with contextlib.ExitStack() as stack:
-        made = Site(stack)
+        made = Site(stack, getattr(request, "param", LIMITS))
         yield made
         for connection in list(made.server._clients):
             connection.close()
@@ -203,3 +213,54 @@ def test_slow_requests_leave_the_loop_time_for_other_work(site):
     assert site.until(lambda: len(site.handled)) == 1
     for client in clients:
         site.read(client, b"</wait>")
+
+
+@WITH_BODIES
+def test_bodies_of_any_framing_reach_the_handler_and_leave_the_connection_open(site):
+    full = b"x" * BODY_LIMIT
+    requests = [
+        put(f"Content-Length: {BODY_LIMIT}") + full,
+        put(CHUNKED) + b"1\r\na\r\n2\r\nbc\r\n0\r\n\r\n",
+        put("Accept: */*"),
+        get("/end"),
+    ]
+    answers = site.read(site.connect(b"".join(requests)), b"</end>").split(b"HTTP/1.1 200 OK\r\n")[1:]
+    assert [answer.partition(b"\r\n\r\n")[2] for answer in answers] == [b"<%s>" % full, b"<abc>", b"<>", b"</end>"]
+
+
+@WITH_BODIES
+def test_a_client_that_expects_100_continue_gets_it(site):
+    client = site.connect(put("Content-Length: 2\r\nExpect: 100-continue"))
+    assert site.read(client, b"\r\n\r\n").startswith(b"HTTP/1.1 100 ")
+    client.send(b"ab")
+    assert site.read(client, b"<ab>").startswith(b"HTTP/1.1 200 ")
+
+
+@WITH_BODIES
+@pytest.mark.parametrize(
+    ("request_bytes", "status"),
+    [
+        (put(f"Content-Length: {BODY_LIMIT + 1}") + get("/smuggled"), 413),
+        (put(CHUNKED) + b"%x\r\n" % (BODY_LIMIT + 1) + bytes(BODY_LIMIT + 1), 413),
+        (put(CHUNKED) + b"junk\r\n" + get("/smuggled"), 400),
+    ],
+    ids=range(3),
+)
+def test_a_body_that_is_too_large_or_invalid_does_not_reach_the_handler(site, request_bytes, status):
+    answer = site.read(site.connect(request_bytes))
+    assert (answer[:12], answer.count(b"HTTP/1.1 "), site.handled) == (b"HTTP/1.1 %d" % status, 1, [])
+
+
+@WITH_BODIES
+def test_further_bytes_of_a_body_do_not_extend_its_time(site):
+    client = site.connect(put("Content-Length: 3\r\nExpect: 100-continue"))
+    site.read(client, b"\r\n\r\n")
+    (connection,) = site.server._clients
+    site.skipped += TIME_LIMIT / 2
+    client.send(b"a")
+    site.until(lambda: connection._upload.body == b"a")
+    site.skipped += TIME_LIMIT / 2
+    site.loop.skip_wait()
+    site.loop.run_once()
+    assert connection._upload is None
+    assert site.read(client).startswith(b"HTTP/1.1 408 ")

@@ -1,4 +1,4 @@
-"""Consul's routes below /v1/agent/ of a running agent. tests/interop/test_consul_agent.py compares them with Consul."""
+"""Consul's routes below /v1/agent/ of a running agent. test_consul_writes_compared.py has the real Consul."""
 
 import contextlib
 import http.client

@@ -1,0 +1,161 @@
+"""Turns the keys `service`, `services`, `check` and `checks` of Consul's JSON files into our `services`.
+
+An entry is in Consul's form if it has a key that only Consul knows, such as `interval`, and none that only we know,
+such as `every`. All other entries stay as they are, so that a mistake in our form is reported in our terms.
+
+Converters from HCL write each block as a list of one object, which is taken for that object.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+from serfmp.errors import UserError
+from serfmp.model.offers import Verdict
+from serfmp.services import consul_form
+from serfmp.services.consul_form import Fields, at, list_entries, plain_key
+from serfmp.services.registrations import parse_with_heartbeat
+from serfmp.services.specs import has_heartbeat, parse_service
+
+_FILE_KEYS: Final = ("service", "services", "check", "checks")
+
+_SHARED_KEYS: Final = frozenset(
+    {"name", "id", "port", "address", "tags", "meta", "weights", "tagged_addresses", "check", "checks"}
+)
+_SHARED_CHECK_KEYS: Final = frozenset({"http", "tcp", "ttl", "timeout", "status", "tls_server_name", "tls_skip_verify"})
+_OWN_CHECK_KEYS: Final = frozenset(
+    {"run", "python", "every", "rise", "fall", "hold", "headers", "tls_ca", "initial", "remove_after"}
+)
+_BLOCKS: Final = frozenset({"weights", "meta", "header", "taggedaddresses", "connect", "proxy", "locality"})
+
+
+def gather_services(content: Fields, lines: dict[str, int], warn: Callable[[str], None]) -> Fields:
+    """Return a file's content with all its services in `services`, in our form, and move their `lines` there.
+
+    Raise `UserError` with the mistakes in Consul's form, each with its place and line.
+    """
+    found = {key.lower(): value for key, value in content.items() if key.lower() in _FILE_KEYS}
+    services = list(list_entries(found, "service"))
+    checks = list(list_entries(found, "check"))
+    if found.keys() == {"services"} and not any(has_consul_form(entry) for _, entry in services):
+        return content
+    faults: list[str] = []
+    entries: list[object] = []
+    for place, entry in services:
+        own_checks = [check for check in checks if _belongs(check[1], entry)]
+        checks = [check for check in checks if check not in own_checks]
+        try:
+            with at(place):
+                if own_checks or has_consul_form(entry) or (place == "service" and not _is_ours(entry)):
+                    entries.append(_convert(entry, [check for _, check in own_checks], warn))
+                else:
+                    entries.append(entry)
+        except UserError as error:
+            faults += _with_line(error, place, lines)
+    for place, check in checks:
+        try:
+            with at(place):
+                _refuse_lone_check(check)
+        except UserError as error:
+            faults += _with_line(error, place, lines)
+    if faults:
+        raise UserError("\n".join(faults))
+    moved = {f"services.{number}": _find_line(place, lines) for number, (place, _) in enumerate(services)}
+    moved["services"] = lines.get("services") or lines.get("service")
+    lines.update({key: line for key, line in moved.items() if line})
+    return {key: value for key, value in content.items() if key.lower() not in _FILE_KEYS} | {"services": entries}
+
+
+def _list_checks(service: Fields) -> list[Fields]:
+    lowered = {key.lower(): value for key, value in service.items()}
+    return [check for _, check in list_entries(lowered, "check") if isinstance(check, dict)]
+
+
+def _list_check_keys(service: Fields) -> set[str]:
+    return {key for check in _list_checks(service) for key in check}
+
+
+def _is_ours(service: object) -> bool:
+    return not isinstance(service, dict) or bool(_list_check_keys(service) & _OWN_CHECK_KEYS)
+
+
+def has_consul_form(service: object) -> bool:
+    """Return whether a service must be converted."""
+    if not isinstance(service, dict) or _is_ours(service):
+        return False
+    if "port" not in service and service.keys() & {"id", "tags", "meta", "address"}:
+        return True
+    if any(check.get("status") in list(Verdict) for check in _list_checks(service)):  # ours is a status of HTTP
+        return True
+    unshared = (service.keys() - _SHARED_KEYS) | (_list_check_keys(service) - _SHARED_CHECK_KEYS)
+    return any(consul_form.is_consul_key(key) for key in unshared)
+
+
+def _look_up(entry: object, key: str) -> object:
+    """Return the value of a key in any spelling, or None."""
+    fields = entry if isinstance(entry, dict) else {}
+    return next((value for written, value in fields.items() if plain_key(written) == plain_key(key)), None)
+
+
+def _belongs(check: object, service: object) -> bool:
+    id = _look_up(service, "id") or _look_up(service, "name")
+    return bool(id) and _look_up(check, "service_id") == id
+
+
+def _refuse_lone_check(check: object) -> None:
+    id = consul_form.find_service_id(check)
+    raise UserError(f"this file has no service with the ID {id!r}; move the check into the file of its service")
+
+
+def _convert(entry: object, further_checks: list[Fields], warn: Callable[[str], None]) -> Fields:
+    """Return a service in our form, which is valid."""
+    service = consul_form.convert_service(unwrap_blocks(entry))
+    checks = service.pop("checks", [])
+    checks += [consul_form.convert_check(unwrap_blocks(check)) for check in further_checks]
+    title = f"service {service.get('id') or service.get('name')!r}"
+    for check in checks:
+        if check.pop("remove_after", None):
+            warn(f"{title}: deregister_critical_service_after has no effect; a service of a file stays while it fails")
+        if "run" in check:
+            warn(f"{title}: exit code 1 of its script counts as a failure, and not as a warning as in Consul")
+    if len(checks) == 1:
+        service["check"] = checks[0]
+    elif checks:
+        service["checks"] = checks
+    if has_heartbeat(service):
+        parse_with_heartbeat(service)
+        return service
+    for check in checks:
+        # The checks of such a service appear as one, which has no state until its first result.
+        for key in "id", "name", "notes", "initial":
+            check.pop(key, None)
+        check["hold"] = 0
+    service.setdefault("port", False)
+    parse_service(service)
+    return service
+
+
+def unwrap_blocks(value: object) -> object:
+    """Return a service or a check without the lists that a converter from HCL has put around its blocks."""
+    if not isinstance(value, dict):
+        return value
+    fields: Fields = {}
+    for key, item in value.items():
+        if plain_key(key) in _BLOCKS and isinstance(item, list) and len(item) == 1:
+            fields[key] = item[0]
+        elif plain_key(key) in {"check", "checks"} and isinstance(item, list):
+            fields[key] = [unwrap_blocks(check) for check in item]
+        else:
+            fields[key] = item
+    return fields
+
+
+def _find_line(place: str, lines: dict[str, int]) -> int | None:
+    key, _, number = place.removesuffix("]").partition("[")
+    return lines.get(f"{key}.{number}", lines.get(key))
+
+
+def _with_line(error: UserError, place: str, lines: dict[str, int]) -> list[str]:
+    line = _find_line(place, lines)
+    return [text if line is None else f"{text} (line {line})" for text in str(error).split("\n")]
