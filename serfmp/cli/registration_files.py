@@ -7,9 +7,12 @@ import tomllib
 from collections.abc import Callable
 from typing import Any
 
+from serfmp.config.consul_files import has_consul_form, unwrap_blocks
+from serfmp.config.files import HCL_ADVICE, is_hcl
 from serfmp.config.json_text import parse_json
 from serfmp.config.text_files import TextFileError, decode_text, read_bytes, read_stream
 from serfmp.errors import UserError, system_error_text
+from serfmp.services.consul_form import convert_service
 from serfmp.services.registrations import parse_registration
 
 
@@ -23,9 +26,11 @@ def read_services(path: str, warn: Callable[[str], None]) -> list[dict[str, Any]
     for number, entry in enumerate(entries):
         place = f"services[{number}]: " if len(entries) > 1 else ""
         try:
-            id = parse_registration(entry).offer.id
+            if has_consul_form(entry):
+                entries[number] = convert_service(unwrap_blocks(entry))
+            id = parse_registration(entries[number]).offer.id
         except UserError as error:
-            faults += [place + line for line in str(error).split("\n")]
+            faults += [place + line.lstrip(".: ") for line in str(error).split("\n")]
             continue
         if id in ids:
             faults.append(f"{place}an earlier service has the ID {id!r}; give each an 'id' of its own")
@@ -36,6 +41,7 @@ def read_services(path: str, warn: Callable[[str], None]) -> list[dict[str, Any]
 
 
 def _parse(path: str, warn: Callable[[str], None]) -> object:
+    text = ""
     try:
         text = decode_text(read_stream(sys.stdin.buffer, path) if path == "-" else read_bytes(path), path, warn)
         # TOML can begin with a bracket too, but not with a list of objects.
@@ -46,7 +52,8 @@ def _parse(path: str, warn: Callable[[str], None]) -> object:
     except TextFileError as error:
         raise UserError(f"Error reading '{path}': {error.cause}") from None
     except (ValueError, RecursionError) as error:
-        raise UserError(f"Error reading '{path}': it is neither JSON nor TOML: {error}") from None
+        cause = HCL_ADVICE if is_hcl(text, path) else f"it is neither JSON nor TOML: {error}"
+        raise UserError(f"Error reading '{path}': {cause}") from None
 
 
 def _find_entries(content: object) -> list[Any]:
