@@ -6,6 +6,7 @@ that the listing lacks.
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
 import click
@@ -15,6 +16,7 @@ from serfmp.cli.connection import RpcOptions, connected, explained, require_form
 from serfmp.cli.flags import Line, UsageError, boolean, format_flag, integer, offer, offer_paths, split_flag, switch
 from serfmp.cli.names import registered_ids
 from serfmp.cli.output import complain, say, show, table
+from serfmp.client import AgentError
 from serfmp.client.protocol import is_serf
 from serfmp.errors import UserError, suggestion
 from serfmp.text.escaping import visible
@@ -76,7 +78,7 @@ def _register(rpc: RpcOptions, name: str | None, file: str | None, **flags: Any)
         raise UsageError(visible(f"{name} looks like a file; write -file={name}"))
     services = [_from_flags(name, given)] if name is not None else _read_file(str(file))
     with _connected(rpc) as client, explained("Error registering"):
-        ids = []
+        ids: list[str] = []
         for service in services:
             done = f" ({', '.join(ids)} stayed registered)" if ids else ""
             with explained(f"Error registering {service.get('id') or service['name']}{done}"):
@@ -207,7 +209,8 @@ def with_operations(listing: Command) -> Command:
 def _connected(rpc: RpcOptions) -> Client:
     """Return a connection to a serfmp agent. Serf would log an unknown command."""
     client = connected(rpc)
-    with explained("Error connecting to Serf agent"):
+    # A token that only registers may not read the statistics, and only serfmp has such tokens.
+    with explained("Error connecting to Serf agent"), suppress(AgentError):
         if is_serf(client.stats()):
             client.close()
             raise UserError("The agent is Serf, which takes no registrations")
@@ -221,7 +224,7 @@ def _from_flags(name: str, given: dict[str, Any]) -> dict[str, Any]:
         if "=" not in pair:
             raise UserError(f"Invalid -meta: {pair!r} is not key=value")
     service["meta"] = dict(pair.split("=", 1) for pair in given.get("meta", ()))
-    checks = [{kind: given[kind]} for kind in _CHECK_KINDS if kind in given]
+    checks: list[dict[str, Any]] = [{kind: given[kind]} for kind in _CHECK_KINDS if kind in given]
     probes = [check for check in checks if "ttl" not in check]
     if "every" in given and not probes:
         raise UsageError("-every needs -http or -tcp.")
@@ -247,7 +250,10 @@ def _refuse_unless_absent(client: Client, id: str, rows: tuple[RegisteredService
     if meant := [row.id for row in rows if row.name.lower() == id.lower()]:
         raise UserError(f"{id} is the name of a service; deregister takes the IDs of its instances: {', '.join(meant)}")
     client.await_announcement()  # an instance that was just deregistered is still in the list
-    report = client.service_report()
+    try:
+        report = client.service_report()
+    except AgentError:  # a token that only registers
+        return
     if any(instance.node == report.node and instance.id == id for instance in report.instances):
         raise UserError(f"{id} is not registered, but configured; remove it from the configuration, or drain it")
 

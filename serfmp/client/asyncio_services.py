@@ -8,14 +8,14 @@ from contextlib import suppress
 from typing import Any, Self
 
 from serfmp.client.held_registration import BaseRegistration
-from serfmp.client.link import Link
 from serfmp.client.service_watch import BaseServiceWatch
 
 
 class _Started:
     """Starts its link when it is first awaited or entered."""
 
-    _link: Link
+    _link: Any
+    """A `Link`, whose kind the other base class declares."""
     _is_started = False
 
     def __await__(self) -> Generator[Any, None, Self]:

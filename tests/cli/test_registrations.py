@@ -71,7 +71,7 @@ def test_a_service_with_the_name_of_an_operation_is_listed(agent):
         ("register web -near", "-near is for the list of instances"),
         ("web -port=80", "-port is for register"),
         ("web -registered", "takes no word"),
-        ("registr web", "Unknown operation: registr"),
+        ("registers web", "Unknown operation: registers"),
         ("web db", "at most one service"),
         ("heartbeat -state=passing", "Expected: .*heartbeat ID"),
         ("maintenance web -end -reason=why", "not for -end"),

@@ -6,8 +6,10 @@ import pytest
 
 from serfmp.client import AgentError, ArgumentError, Instance, ServiceState, UnsureError
 from serfmp.client.service_watch import choose_owner
+from serfmp.io.rpc.service_watches import NODES_PER_STEP
 from tests.harness import eventually
 from tests.harness.registering import DEADLINE_S, connect, restart, start_registry, states, wait_states
+from tests.harness.web_farm import announce
 
 KEYS = [f"customer-{number}" for number in range(2000)]
 
@@ -72,6 +74,17 @@ def test_an_unknown_list_is_never_empty_and_a_known_one_outlasts_the_agent(launc
     assert (watch.wait(), watch.doubt) == (False, "the watch is closed")
 
 
+@pytest.mark.linux
+def test_the_first_list_of_a_large_cluster_is_whole(launch):
+    agent = launch.serfmp("a", profile="wan")  # the invented members answer no ping
+    count = 3 * NODES_PER_STEP
+    announce(agent.bind, range(count))
+    eventually(lambda: len(agent.members()) == count + 1, DEADLINE_S, "the members are known")
+    with connect(agent) as client:
+        assert len(client.watch_service("web")) == count
+
+
+@pytest.mark.soak
 def test_a_watch_keeps_the_last_list_of_an_agent_that_is_cut_off(launch):
     reader = launch.serfmp("b")
     others = [launch.serfmp(node, join=[reader], tags={"svc.web": "80"}) for node in "ac"]
