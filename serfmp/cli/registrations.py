@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 COLUMNS: Final = ("id", "service", "address", "port", "state", "notes")
 
 _HELP: Final = (
-    "The operations need an agent with -registration. register NAME adds an instance, or replaces the one with its ID. "
+    "The four operations need an agent with -registration. register NAME adds an instance, or replaces the one with its ID. "
     "It stays until deregister ID, also after a restart of the agent. heartbeat ID renews a check with -ttl. "
     "maintenance ID takes an instance out of all answers. Without a further word or a flag of its own, the name of an "
     "operation is that of a service to list."
@@ -199,7 +199,7 @@ def with_operations(listing: Command) -> Command:
     return _Services(
         "services",
         commands=[listing, _registered, _register, _deregister, _heartbeat, _maintenance],
-        usage="[options] [name] | register|deregister|heartbeat|maintenance ...",
+        usage="[options] [name | operation ...]",
         uses_stderr=True,
         examples=[*listing.examples, *_EXAMPLES],
         help=f"{listing.help}\n\n{_HELP}",
