@@ -31,7 +31,7 @@ def tags(client):
 @contextmanager
 def program(agent, text):
     """Run a program until its standard input ends, which also ends its children."""
-    command = [sys.executable, "-c", f"import os, sys\nfrom serfmp.client import Client\n{text}"]
+    command = [sys.executable, "-c", f"import os, signal, sys\nfrom serfmp.client import Client\n{text}"]
     environment = os.environ | {"SERF_RPC_ADDR": str(agent.options.rpc)}
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
     with subprocess.Popen(command, cwd=ROOT, env=environment, text=True, **pipes) as process:
@@ -87,6 +87,7 @@ with Client.from_environment() as client, client.register("web", port=80), clien
         sys.exit()  # through the block
     os.wait()
     if not os.fork():
+        signal.alarm(90)  # if the test fails, nothing else ends this child
         while peers.doubt:
             peers.wait()
         print(len(peers), flush=True)
