@@ -140,4 +140,5 @@ def test_python_handlers_from_a_loop_get_the_instances(launch, tmp_path):
     agent = launch.serfmp("a", tags={"svc.web": "80"}, extra=[f"-handlers={tmp_path}/ops.py"])
     change = json.loads(eventually(lambda: lines(tmp_path / "web"), 60, "the handler runs")[0])
     instance = {"node": "a", "address": agent.bind.host, "port": 80, "state": "passing", "id": "web"}
+    instance |= {"tags": [], "meta": {}, "weights": [1, 1]}
     assert (change["is_first"], change["before"], change["after"]) == (True, [], [instance])

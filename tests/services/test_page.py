@@ -27,7 +27,13 @@ def parse_check(**check):
 
 def test_the_examples_are_accepted():
     (block,) = re.findall(r"```toml\n(.*?)```", TEXT, re.DOTALL)
-    assert [spec.name for spec in parse_services(tomllib.loads(block)["services"])] == ["web", "shop", "db", "ssh"]
+    assert [spec.name for spec in parse_services(tomllib.loads(block)["services"])] == [
+        "web",
+        "shop",
+        "db",
+        "ssh",
+        "web",
+    ]
     flags = re.findall(r"`-service=(\S+)`", TEXT)
     texts = [parse_services([flag])[0].checks[0].text for flag in flags]
     assert texts == ["tcp", "http /health", "http https://localhost:8443/health"]
