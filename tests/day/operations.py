@@ -5,9 +5,10 @@ A function with `@operation` is in the table. No request may fail, unless the fu
 
 import json
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 
-from tests.day.hosts import BAD_RELEASE, DEADLINE_S, Host, WebHost, read_unit
+from tests.day.hosts import BAD_RELEASE, DEADLINE_S, WEB_PORT, Host, WebHost, read_unit
 from tests.day.judge import RIGHT_AFTER_S, Day
 from tests.day.world import at_once
 from tests.harness import eventually
@@ -119,6 +120,68 @@ def upgrade(day: Day) -> None:
 @operation
 def restart_one_agent(day: Day) -> None:
     day.pick_web().restart_agent()
+
+
+def _register(day: Day, web: WebHost) -> str:
+    """Register the web server of a host, as an application does when it is ready. Return the ID."""
+    id = f"web-{_draw_word(day)}"
+    day.command(web, "services", "register", "web", f"-id={id}", f"-port={WEB_PORT}", "-http=/health", "-tag=day")
+    return id
+
+
+@contextmanager
+def _registering(day: Day, webs: Sequence[WebHost]) -> Iterator[dict[WebHost, str]]:
+    """Replace the configured service of these hosts by a registered instance, whose IDs the block gets and updates."""
+    configured, ids = webs[0].settings["services"], {}
+
+    def await_passing(web: WebHost, id: str) -> None:
+        def passes() -> bool:
+            rows = json.loads(day.world.balancer.command("services", "-passing", "-format=json").stdout)["services"]
+            return any((row["node"], row["id"]) == (web.name, id) for row in rows)
+
+        eventually(passes, DEADLINE_S, f"{id} passes on {web.name}")
+
+    for web in webs:
+        web.configure(registration=True)
+        web.restart_agent()
+        ids[web] = _register(day, web)
+        await_passing(web, ids[web])
+        web.configure(services=[])
+        web.reload_agent()
+    day.settle()
+    yield ids
+    for web in webs:
+        web.configure(services=configured)
+        web.reload_agent()
+        await_passing(web, "web")
+        day.command(web, "services", "deregister", ids[web])
+
+
+@operation
+def registered_instance(day: Day) -> None:
+    """Restart the agent of an instance. Then deregister the instance, restart its server, and register it anew."""
+    web = day.pick_web()
+    with _registering(day, [web]) as ids:
+        web.restart_agent()
+        day.settle()
+        day.command(web, "services", "deregister", ids[web])
+        web.is_drained = True
+        day.settle()
+        web.kill_server()
+        web.start_server()
+        ids[web] = _register(day, web)
+        web.is_drained = False
+        day.settle()
+
+
+@operation
+def only_registered_instances(day: Day) -> None:
+    """No instance is a tag, while all agents restart at once and a release is deployed."""
+    with _registering(day, day.world.webs):
+        at_once(Host.restart_agent, day.world.hosts)
+        day.settle()
+        _roll_out(day, _draw_word(day))
+        day.settle()
 
 
 @operation
