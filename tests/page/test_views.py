@@ -207,3 +207,29 @@ def test_hostile_names_stay_text(fleet, tab, launch, tmp_path):
         assert_legible(page)
     tab.show("members").get_by_role("link", name=HOSTILE).click()
     expect(tab.page.locator("h1")).to_have_text(f"{HOSTILE} alive")
+
+
+def test_instances_of_one_service_on_one_node_are_told_apart_and_their_text_stays_text(fleet, tab, tmp_path):
+    id = HOSTILE.replace(" ", "/")
+    failing = {"run": "echo no disk; false", "every": 0.2, "fall": 1}
+    services = [
+        {"name": "api", "id": id, "port": 1, "tags": [HOSTILE, "x" * 200], "meta": {"__proto__": "<b>"}},
+        {"name": "api", "id": "second", "port": 2, "check": failing},
+        {"name": "api", "id": "third", "port": 3, "address": "host.example"},
+    ]
+    (tmp_path / "api.json").write_text(json.dumps({"services": services}))
+    page = tab.show("service?name=API")
+    fleet.add("many", extra=[f"-config-file={tmp_path}/api.json"])
+    expect(page.locator("tbody tr")).to_have_count(3)
+    expect(row(page, id, HOSTILE, "__proto__=<b>", "passing")).to_be_visible()
+    expect(row(page, "second", "failing", "no disk")).to_be_visible()
+    expect(row(page, "third", "host.example:3")).not_to_contain_text("no disk")
+    for view, text in (
+        ("service?name=api", id),
+        ("member?name=many", id),
+        ("members", "2 × api passing"),
+        ("", "second"),
+    ):
+        expect(tab.show(view).locator("main")).to_contain_text(text)
+        assert (page.locator("main img, main b").count(), "svc-record" in page.content()) == (0, False)
+        assert_legible(page)

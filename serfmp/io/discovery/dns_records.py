@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import socket
 import struct
+from array import array
 from bisect import bisect_right
 from collections.abc import Sequence
 from itertools import accumulate
@@ -49,7 +50,7 @@ class RecordSet:
         # Answers go first: a client can ask for a missing address, but not for a missing instance.
         records = [*answers, *extras]
         self._data = b"".join(records)
-        self._ends = list(accumulate(map(len, records), initial=0))
+        self._ends = array("I", accumulate(map(len, records), initial=0))
         self._rotates = rotates
         self._turn = -1
         self.count = len(answers)
@@ -61,7 +62,7 @@ class RecordSet:
     @property
     def memory(self) -> int:
         """About the bytes that it takes, with its key in a dictionary."""
-        return len(self._data) + 40 * len(self._ends) + 700
+        return len(self._data) + self._ends.itemsize * len(self._ends) + 700
 
     def fit(self, room: int) -> tuple[int, int, bytes]:
         """Return the numbers of answers and of additional records that fit into `room` bytes, and these bytes."""

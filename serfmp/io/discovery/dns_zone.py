@@ -40,7 +40,7 @@ STREAM_SIZE: Final[Annotated[int, Bound("the answer is cut", "serfmp.dns.truncat
 """Maximum bytes of a DNS answer over TCP."""
 
 KEPT_LIMIT: Final[Annotated[int, Bound("all are dropped, and encoded again when they are asked for", memory="it")]] = (
-    4 * 1024 * 1024
+    2 * 1024 * 1024
 )
 """Maximum bytes of the DNS records of services that are kept for further questions."""
 

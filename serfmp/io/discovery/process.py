@@ -22,6 +22,7 @@ from serfmp.process import frames
 from serfmp.process.detector_channel import DetectorChannel
 from serfmp.process.log import LimitedLog
 from serfmp.process.replica import Replica
+from serfmp.process.resources import map_large_blocks
 from serfmp.process.table_copy import TableCopy, TableReceiver
 from serfmp.services.instances import invalid_tags
 
@@ -136,6 +137,7 @@ class Discovery:
     def _serve_http(self) -> None:
         from serfmp.io.discovery.http_api import HttpApi
 
+        map_large_blocks()  # each change replaces bodies of megabytes, which would leave holes in the heap
         listener = socket.socket(fileno=self._child.descriptors["http"])
         values, registered = self._values.rows, self._registrations.rows
         self._api = HttpApi(self._child, listener, self._catalog, self._detector, values, registered)

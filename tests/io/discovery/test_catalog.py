@@ -1,6 +1,8 @@
 """The catalog updates its answers for each change. They must equal those that RPC makes from all rows."""
 
 import random
+import tracemalloc
+import zlib
 
 import pytest
 
@@ -11,6 +13,7 @@ from serfmp.model.outlook import Remembered
 from serfmp.services.answers import find_kept
 from serfmp.services.instances import instances_of
 from serfmp.services.records import InstanceCheck, RecordedInstance, make_record
+from tests.io.discovery import catalogs
 
 NAMES = ["a", "A", "b.example", "c"]
 
@@ -59,3 +62,22 @@ def test_listings_and_their_changes_equal_the_answer_from_all_rows(seed):
         assert {key: one for key, one in followed.items() if one} == expected
         assert set(catalog.kept) == {one.service for row in kept for one in instances_of(row)}
         assert all(one.host.label for one in catalog.select(None, usable=True))
+
+
+def test_an_instance_takes_little_more_memory_than_twice_its_part_of_the_record():
+    def describe(node, number):
+        tags = tuple(f"traefik.http.routers.app{number}.label{label}=value-of-{node}" for label in range(5))
+        meta = {f"key{key}": f"{node}-{number}" for key in range(5)}
+        return catalogs.offer(f"app{number}-{node}", f"app{number}", 8000 + number, "passing", tags=tags, meta=meta)
+
+    nodes = [f"node{number}" for number in range(50)]
+    members = [catalogs.make_member(node, *(describe(node, number) for number in range(20))) for node in nodes]
+    catalog = Catalog("local", lambda: 1.0)
+    tracemalloc.start()
+    try:
+        for member in members:
+            catalog.update(member.name, member)
+        size, _ = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert size < 2.5 * sum(len(zlib.decompress(member.record)) for member in members)

@@ -17,6 +17,8 @@ from serfmp.io.discovery.catalog import Catalog
 from serfmp.io.discovery.dns_zone import LOOPBACK_SIZE, NETWORK_SIZE, STREAM_SIZE, Zone
 from serfmp.model.members import Member, MemberStatus
 from serfmp.model.outlook import Doubt, Outlook
+from serfmp.text.labels import label_digest
+from tests.io.discovery.catalogs import make_member, offer
 
 
 class Server:
@@ -97,6 +99,69 @@ def test_a_name_has_its_records_and_a_negative_answer_the_soa(server, name, kind
     assert dns.flags.to_text(answer.flags) == ("QR RD" if code == "REFUSED" else "QR AA RD")
     is_negative = code != "REFUSED" and not records
     assert [(str(soa.name), soa.ttl, soa[0].minimum) for soa in answer.authority] == [("serf.", 0, 0)] * is_negative
+
+
+@pytest.fixture
+def recorded(server):
+    instances = [
+        offer("a", "API", 1, "warning", tags=("Primary", "v1.2"), weights=(5, 2)),
+        offer("b", "api", 2, address="127.0.0.9", tags=("v1.2",), weights=(7, 1)),
+        offer("c", "api", 3, address="host.example."),
+        offer("d", "api", 4, "critical", tags=("down",)),
+        offer("e", "api", 5, address="127.0.0.7"),
+        offer("f", "api", 5),
+        offer("g", "ext", 6, address="host.example"),
+        offer("h", "odd", 7, address="a..b"),
+        offer("i", "odd", 7, address="x" * 64),
+        offer("j", "odd", 7, address=":::"),
+        offer("k", "a.b_c", 8, address="fd00::1", tags=("t",)),
+    ]
+    server.catalog.update("Db1.Example.com", make_member("Db1.Example.com", *instances, address="127.0.0.7"))
+    return server
+
+
+DB1 = "db1-example-com-{}.node.serf.".format(label_digest("Db1.Example.com"))
+API = [f"1 1 5 {DB1}", "1 1 3 host.example.", f"1 2 1 {DB1}", "1 7 2 7f000009.addr.serf."]
+
+
+@pytest.mark.parametrize(
+    ("name", "kind", "records"),
+    [
+        *[(name, "SRV", API) for name in ["api.service", "api.service.dc1", "_api._tcp.service.dc1", "_api._tcp"]],
+        *[(name, "A", ["127.0.0.7", "127.0.0.9"]) for name in ["api.service", "v1.2.api.service.dc1"]],
+        *[
+            (name, "A", ["127.0.0.7"])
+            for name in ["primary.api.service", "PRIMARY.api.near", "db1.example.com.node.dc1"]
+        ],
+        ("_api._primary.service", "SRV", [f"1 2 1 {DB1}"]),
+        ("role=a.web.service", "A", ["127.0.0.1"]),
+        ("7f000009.addr", "A", ["127.0.0.9"]),
+        *[("ext.service", kind, ["host.example."]) for kind in ["A", "AAAA", "ANY"]],
+        *[(name, "AAAA", ["fd00::1"]) for name in ["a.b_c.service", "t.a.b_c.service", f"fd{'0' * 29}1.addr"]],
+        *[(name, "AAAA", []) for name in ["api.service", "7f000009.addr", "dc1", "service.dc1", "addr"]],
+        *[(name, kind, []) for name in ["down.api.service", "odd.service"] for kind in ["A", "SRV"]],
+        *[(name, "A", None) for name in ["x.api.service", "api.service.dc2", "_api._udp.service", "7f.addr", "_api._"]],
+    ],
+)
+def test_the_names_of_consul_have_the_instances_of_records(recorded, name, kind, records):
+    for _ in range(2):  # the second answer is a kept one
+        answer = recorded.ask(f"{name}.serf", kind)
+        assert answer.rcode() == (dns.rcode.NXDOMAIN if records is None else dns.rcode.NOERROR)
+        assert (sorted(list_data(answer.answer)), bool(answer.authority)) == (sorted(records or ()), not records)
+
+
+def test_each_target_has_its_address_once(recorded):
+    additional = recorded.ask("api.service.serf", "SRV").additional
+    found = sorted((str(one.name), one[0].address) for one in additional)
+    assert found == [("7f000009.addr.serf.", "127.0.0.9"), (DB1, "127.0.0.7")]
+
+
+def test_a_service_with_a_dot_takes_its_name_from_a_tag_while_it_exists(recorded):
+    assert recorded.texts("primary.api.service.serf") == ["127.0.0.7"]
+    recorded.catalog.update("new", make_member("new", offer("a", "primary.api", 1), address="127.0.0.8"))
+    assert recorded.texts("primary.api.service.serf") == ["127.0.0.8"]
+    recorded.catalog.update("new", None)
+    assert recorded.texts("primary.api.service.serf") == ["127.0.0.7"]
 
 
 def test_domain_ttl_and_tags_can_be_configured():

@@ -1,6 +1,7 @@
 """DNS and HTTP of running agents. The services are plain tags of a second agent, as those of Serf are."""
 
 import contextlib
+import http.client
 import json
 import re
 import signal
@@ -16,6 +17,7 @@ import jsonschema
 import psutil
 import pytest
 
+import serfmp
 from serfmp.client import Client
 from serfmp.io.discovery import dns_server
 from tests.harness import Endpoint, Launcher, LoopbackAllocator, eventually, processes
@@ -175,6 +177,8 @@ def test_with_rpc_auth_each_request_needs_the_token(launch, loopback, tmp_path):
         assert [directory.get(path, headers).status for path in ("/members", "/v1/agent/self", "/x")] == [401] * 3
     for headers in ({"Authorization": "bearer secret"}, {"X-Consul-Token": "secret", "Host": "a.example"}):
         assert directory.get("/members", headers).status == 200
+    paths = ("/v1/agent/self?token=secret", "/v1/agent/self?token=wrong", "/members?token=secret")
+    assert [directory.get(path).status for path in paths] == [200, 401, 401]
     assert b"-orchestration" in directory.get("/v1/kv/a", {"X-Consul-Token": "secret"}).body
 
 
@@ -204,6 +208,71 @@ def test_py_consul_reads_catalog_and_health(api, peer):
     assert [one["ServicePort"] for one in api.catalog.service("web", near="_agent")[1]] == [80, 8080]
     assert [(check["ServiceName"], check["Output"]) for check in api.health.state("critical")[1]] == [("db", "failing")]
     assert len(api.health.state("any")[1]) == 3
+
+
+def test_py_consul_reads_about_the_agent_and_one_node(api, directory):
+    assert [api.status.leader()] == api.status.peers() == [str(directory.agent.bind)]
+    assert [(member["Name"], member["Status"]) for member in api.agent.members()] == [("web1", 1), ("web2", 1)]
+    assert api.catalog.node("web1")[1]["Services"]["web"]["Port"] == 8080
+    assert [check["Status"] for check in api.health.node("WEB1")[1]] == ["passing", "critical", "passing"]
+    assert [node["Node"] for node in api.catalog.nodes(node_meta={"role": "web"})[1]] == ["web1"]
+    config = api.agent.self()["Config"]
+    assert (config["Version"], config["SerfmpVersion"]) == ("1.8.0", serfmp.__version__)
+
+
+@pytest.mark.parametrize(
+    ("method", "path", "status", "text"),
+    [
+        ("PUT", "/v1/session/create", 405, "locks need a quorum"),
+        ("GET", "/v1/session/list", 400, "locks need a quorum"),
+        ("PUT", "/v1/kv/a/b?acquire=1", 405, "locks need a quorum"),
+        ("DELETE", "/v1/kv/a?cas=0", 405, "(cas) need a quorum"),
+        ("PUT", "/v1/txn", 405, "(cas) need a quorum"),
+        ("PUT", "/v1/kv/session", 405, "serfmp value"),
+        ("PUT", "/v1/catalog/register", 405, "Register at that agent"),
+        ("GET", "/v1/health/connect/web", 400, "no service mesh"),
+        ("POST", "/members", 405, "Only GET and HEAD"),
+        ("POST", "/", 405, "Only GET and HEAD"),
+    ],
+)
+def test_what_cannot_be_served_is_refused_with_the_reason(directory, method, path, status, text):
+    with contextlib.closing(http.client.HTTPConnection(directory.http.host, directory.http.port, DEADLINE_S)) as client:
+        client.request(method, path, b"{}")
+        response = client.getresponse()
+        assert (response.status, text in response.read().decode()) == (status, True)
+
+
+def test_the_instances_in_the_record_of_another_agent_are_in_every_answer(launch, loopback, tmp_path):
+    services = [
+        {"name": "api", "id": "a", "port": 1, "tags": ["v2", "<b>"], "meta": {"git-sha": "1f"}},
+        {"name": "api", "id": "b", "port": 2, "address": "127.0.0.9"},
+    ]
+    (tmp_path / "a.json").write_text(json.dumps({"services": services}))
+    directory = Directory(launch.serfmp, loopback, "reader", extra=["-datacenter=EU"])
+    schemas = resolve(SPEC["paths"]["/events"]["get"]["responses"]["200"]["content"]["text/event-stream"]["x-events"])
+    with follow(directory) as events:
+        owner = launch.serfmp("owner", join=[directory.agent], extra=[f"-config-file={tmp_path}/a.json"])
+        eventually(lambda: len(directory.resolve("api.service.eu.serf")) == 2, DEADLINE_S, "both instances")
+        assert directory.resolve("v2.api.service.serf") == [owner.bind.host]
+        (entry,) = directory.get("/v1/health/service/api?tag=v2&dc=eu").json()
+        assert (entry["Node"]["Datacenter"], entry["Service"]["Meta"]) == ("eu", {"git-sha": "1f"})
+        assert [(one["id"], one["tags"]) for one in directory.get("/services/API").json()["services"]] == [
+            ("a", ["v2", "<b>"]),
+            ("b", []),
+        ]
+        first, second = targets = directory.get("/prometheus").json()
+        jsonschema.validate(
+            targets,
+            resolve(SPEC["paths"]["/prometheus"]["get"]["responses"]["200"])["content"]["application/json"]["schema"],
+        )
+        labels = [first["labels"][f"__meta_serf_service_{name}"] for name in ("id", "tags", "meta_git_sha")]
+        assert (labels, second["targets"]) == (["a", ",v2,<b>,", "1f"], ["127.0.0.9:2"])
+        owner.client().leave()
+        for kind, data in events:
+            if kind in schemas:
+                jsonschema.validate(data, schemas[kind])
+            if (kind, data.get("id")) == ("service-removed", "b"):
+                break
 
 
 def test_a_blocking_query_waits_for_its_own_service(directory, peer):

@@ -6,6 +6,7 @@ import pytest
 
 from serfmp.io.discovery.timeline import AGE_LIMIT, CHANGES_LIMIT, EVENTS_LIMIT, Timeline
 from serfmp.model.members import Member, MemberStatus
+from tests.io.discovery.catalogs import make_member, offer
 
 WEB = {"svc.web": "80"}
 
@@ -34,6 +35,13 @@ def test_a_change_of_a_member_has_these_entries(old, new, expected):
     timeline = Timeline(lambda: 1.0)
     timeline.add_change(old, new)
     assert [f"{one.kind} {one.name} {one.state}".strip() for one in timeline.entries()] == expected
+
+
+def test_each_instance_of_a_service_has_its_own_entries():
+    timeline, same = Timeline(lambda: 1.0), offer("c", "web", 3)
+    old = make_member("n", offer("a", "web", 1), offer("b", "web", 2), same)
+    timeline.add_change(old, make_member("n", offer("a", "web", 1, "warning"), same))
+    assert [(one.id, one.state) for one in timeline.entries()] == [("a", "warning"), ("b", "removed")]
 
 
 def test_the_oldest_entries_are_dropped_and_user_events_displace_no_change():

@@ -52,6 +52,7 @@ export function overviewView({ cluster, agent }) {
   const rollouts = groupBy(allRollouts, (rollout) => rollout.status);
   const pick = (groups, ...states) => states.flatMap((state) => groups.get(state) ?? []);
   const [alive, failed, passing] = [pick(members, "alive"), pick(members, "failed"), pick(instances, "passing")];
+  const warned = pick(instances, "warning");
 
   const open = pick(rollouts, "stopped", "paused", "running");
   const ended = failedRollouts(allRollouts, poll?.data?.at);
@@ -94,7 +95,6 @@ export function overviewView({ cluster, agent }) {
     const { service, ...others } = INSTANCE;
     return table([service, ...idColumns(rows), ...Object.values(others), ...causeColumns(agent, rows)], rows, keyOf);
   };
-  const warned = pick(instances, "warning");
   const down = pick(instances, "failing", "unreachable", "draining");
   const advice = ["Add a member with ", ui.code("serfmp join ADDRESS"), "."];
   return [
