@@ -112,11 +112,11 @@ paths:
                 service: {$ref: "#/components/schemas/Instance"}
                 service-removed:
                   type: object
-                  required: [service, node]
+                  required: [service, node, id]
                   properties:
                     service: {$ref: "#/components/schemas/ServiceName"}
                     node: {type: string}
-                    id: {type: string, description: Absent if it is the name of the service.}
+                    id: {type: string}
               x-further-events:
                 doubt:
                   type: object
@@ -379,16 +379,14 @@ components:
         version: {type: string, description: Version of serfmp; missing if it is not known.}
     Instance:
       type: object
-      description: One that is only a `svc.` tag has no fields from `id` to `checks`. Its ID is the name of its service.
-      required: [service, node, address, port, state]
+      required: [service, node, address, port, state, id, tags, meta, weights]
       properties:
         service: {$ref: "#/components/schemas/ServiceName"}
         node: {type: string}
         address: {type: string, description: "IP address of the node, or the instance's own IP address or host name."}
         port: {type: integer, minimum: 0, maximum: 65535, description: "0: it has none."}
         state: {$ref: "#/components/schemas/State"}
-        id: {type: string, description: Unique on its node.}
-        name: {type: string, description: The name of the service as it was written.}
+        id: {type: string, description: Unique on its node. By default the name of the service.}
         tags: {type: array, items: {type: string}}
         meta: {type: object, additionalProperties: {type: string}}
         weights:
@@ -399,6 +397,7 @@ components:
             warning: {type: integer}
         checks:
           type: array
+          description: Absent if it has none, or is only a `svc.` tag. The checks of a configured service appear as one.
           items:
             type: object
             required: [id, name, state, notes]

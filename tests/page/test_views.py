@@ -211,7 +211,7 @@ def test_hostile_names_stay_text(fleet, tab, launch, tmp_path):
 
 def test_instances_of_one_service_on_one_node_are_told_apart_and_their_text_stays_text(fleet, tab, tmp_path):
     id = HOSTILE.replace(" ", "/")
-    failing = {"run": "echo no disk; false", "every": 0.2, "fall": 1}
+    failing = {"run": "exit 7", "every": 0.2, "fall": 1}
     services = [
         {"name": "api", "id": id, "port": 1, "tags": [HOSTILE, "x" * 200], "meta": {"__proto__": "<b>"}},
         {"name": "api", "id": "second", "port": 2, "check": failing},
@@ -222,8 +222,8 @@ def test_instances_of_one_service_on_one_node_are_told_apart_and_their_text_stay
     fleet.add("many", extra=[f"-config-file={tmp_path}/api.json"])
     expect(page.locator("tbody tr")).to_have_count(3)
     expect(row(page, id, HOSTILE, "__proto__=<b>", "passing")).to_be_visible()
-    expect(row(page, "second", "failing", "no disk")).to_be_visible()
-    expect(row(page, "third", "host.example:3")).not_to_contain_text("no disk")
+    expect(row(page, "second", "failing", "status 7")).to_be_visible()
+    expect(row(page, "third", "host.example:3")).not_to_contain_text("status 7")
     for view, text in (
         ("service?name=api", id),
         ("member?name=many", id),

@@ -34,7 +34,7 @@ from serfmp.io.discovery.catalog import Catalog
 from serfmp.io.discovery.listings import CatalogNode, InstanceKey, Listing
 from serfmp.io.discovery.timeline import Timeline, TimelineEntry
 from serfmp.io.http_messages import HttpRequest, HttpResponse, HttpStream
-from serfmp.services.instances import ordinary_tags
+from serfmp.services.instances import instance_map, ordinary_tags
 from serfmp.text.escaping import visible
 from serfmp.wire.address import join_host_port
 
@@ -173,8 +173,7 @@ class ChangeFeed:
             return
         if listing is None:
             service, node, id = key
-            fields = {"service": service, "node": node} | ({"id": id} if id != service else {})
-            self._events.append(_event(b"service-removed", to_json(fields)))
+            self._events.append(_event(b"service-removed", to_json({"service": service, "node": node, "id": id})))
         else:
             self._events.append(_event(b"service", _instance_json(listing)))
 
@@ -212,16 +211,10 @@ def _write_array(body: BytesIO, items: Iterable[bytes]) -> None:
 
 
 def _instance_fields(listing: Listing) -> dict[str, object]:
-    """Return an instance as `serfmp services -format=json` prints it."""
+    """Return an instance as `serfmp services -format=json` prints it, and the states of its checks."""
     instance = listing.instance
-    fields = {name: getattr(instance, name) for name in ("service", "node", "address", "port", "state")}
-    if instance.is_recorded:
-        fields |= {name: getattr(instance, name) for name in ("id", "name", "tags", "meta")}
-        fields["weights"] = {"passing": instance.weights[0], "warning": instance.weights[1]}
-        fields["checks"] = [
-            {"id": one.id, "name": one.name, "state": one.verdict, "notes": one.notes} for one in instance.checks
-        ]
-    return fields
+    checks = [{"id": one.id, "name": one.name, "state": one.verdict, "notes": one.notes} for one in instance.checks]
+    return {**instance_map(instance), **({"checks": checks} if checks else {})}
 
 
 def _instance_json(listing: Listing) -> bytes:

@@ -12,7 +12,7 @@ function hostAndPort({ address, port }) {
 }
 
 /** Return the tags of an instance, and its meta as `key=value`. */
-function labelsOf({ tags = [], meta = {} }) {
+function labelsOf({ tags, meta }) {
   return [...tags, ...Object.entries(meta).map(([key, value]) => `${key}=${value}`)];
 }
 
