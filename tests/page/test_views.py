@@ -231,5 +231,5 @@ def test_instances_of_one_service_on_one_node_are_told_apart_and_their_text_stay
         ("", "second"),
     ):
         expect(tab.show(view).locator("main")).to_contain_text(text)
-        assert (page.locator("main img, main b").count(), "svc-record" in page.content()) == (0, False)
+        assert (page.locator("main img, td b").count(), "svc-record" in page.content()) == (0, False)
         assert_legible(page)

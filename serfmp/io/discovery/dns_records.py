@@ -16,6 +16,7 @@ import struct
 from array import array
 from bisect import bisect_right
 from collections.abc import Sequence
+from enum import Enum, auto
 from itertools import accumulate
 from typing import Final
 
@@ -33,10 +34,19 @@ _TARGET_OFFSET: Final = len(dns.encode_record(ASKED_NAME, dns.SRV, 0, b"")) + _S
 """Position of the target's name in an SRV record. RFC 2782 forbids to compress it."""
 
 
+class Lack(Enum):
+    """Why a name of a service has no records of any type."""
+
+    INSTANCES = auto()
+    """No instance has the tag."""
+    USABLE = auto()
+    """None of its instances is usable."""
+
+
 class RecordSet:
     """The encoded answers to one question, and their additional records. `service` is empty for other names."""
 
-    __slots__ = ("_data", "_ends", "_rotates", "_turn", "count", "is_srv", "service", "size")
+    __slots__ = ("_data", "_ends", "_rotates", "_turn", "count", "is_srv", "lack", "service", "size")
 
     def __init__(
         self,
@@ -46,6 +56,7 @@ class RecordSet:
         rotates: bool = False,
         service: str = "",
         is_srv: bool = False,
+        lack: Lack | None = None,
     ) -> None:
         # Answers go first: a client can ask for a missing address, but not for a missing instance.
         records = [*answers, *extras]
@@ -56,6 +67,7 @@ class RecordSet:
         self.count = len(answers)
         self.service = service
         self.is_srv = is_srv
+        self.lack = lack
         self.size = self._ends[self.count]
         """Bytes of all answers, without additional records."""
 

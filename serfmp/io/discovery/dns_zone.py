@@ -26,7 +26,7 @@ from serfmp.bound import Bound
 from serfmp.io.discovery import dns_messages as dns
 from serfmp.io.discovery.catalog import Catalog
 from serfmp.io.discovery.dns_messages import ASKED_NAME, AUTHORITATIVE, ECHOED, HEADER, RESPONSE, DnsQuestion
-from serfmp.io.discovery.dns_records import ADDRESS_TYPES, RecordEncoder, RecordSet
+from serfmp.io.discovery.dns_records import ADDRESS_TYPES, Lack, RecordEncoder, RecordSet
 from serfmp.io.discovery.listings import InstanceKey, Listing
 from serfmp.services.answers import may_deny
 
@@ -229,27 +229,38 @@ class Zone:
     # --- services -----------------------------------------------------------------------------------------------------
 
     def _find_service(self, name: bytes, labels: Sequence[str], kind: int, *, is_near: bool) -> RecordSet | None:
-        if (name, kind) in self._kept:
-            return self._kept[name, kind]
-        service, tag = self._split_subject(labels)
-        listings = self._catalog.select(service)
-        if tag:
-            listings = [one for one in listings if one.has_tags({tag})]
-        if not listings:
+        records = self._kept.get((name, kind))
+        if records is None:
+            service, tag = self._split_subject(labels)
+            if service not in self._catalog.services:
+                return None
+            listings = self._catalog.select(service)
+            if tag:
+                listings = [one for one in listings if one.has_tags({tag})]
+            # For ANY, one kind of records is enough (RFC 8482): the one for which such a name is meant.
+            wanted = dns.SRV if kind == dns.ANY and _is_rfc_2782(labels) else kind
+            records = self._service_records(name, service, listings, wanted, is_near=is_near)
+            # Also if it is empty: to find that out has taken time for each instance.
+            self._keep((name, kind), records, is_near=is_near)
+        # The doubt can change while the records are kept.
+        if records.lack is Lack.INSTANCES or (
+            records.lack is Lack.USABLE and not self._catalog.may_deny(records.service)
+        ):
             return None
+        return records
+
+    def _service_records(
+        self, name: bytes, service: str, listings: Sequence[Listing], kind: int, *, is_near: bool
+    ) -> RecordSet:
         usable = [one for one in listings if one.state.is_usable]
         if not usable:
-            return _NO_RECORDS if self._catalog.may_deny(service) else None
+            return RecordSet((), service=service, lack=Lack.USABLE if listings else Lack.INSTANCES)
         if kind not in _SERVICE_TYPES:
-            return _NO_RECORDS
+            return RecordSet((), service=service)
         ordered = self._catalog.nearest_first(usable) if is_near else sorted(usable, key=attrgetter("order"))
-        # For ANY, one kind of records is enough (RFC 8482): the one for which such a name is meant.
-        if kind == dns.SRV or (kind == dns.ANY and _is_rfc_2782(labels)):
-            records = self._encoder.locations(service, ordered, name, is_near=is_near)
-        else:
-            records = self._encoder.addresses(service, ordered, kind, is_near=is_near)
-        self._keep((name, kind), records, is_near=is_near)
-        return records
+        if kind == dns.SRV:
+            return self._encoder.locations(service, ordered, name, is_near=is_near)
+        return self._encoder.addresses(service, ordered, kind, is_near=is_near)
 
     def _split_subject(self, labels: Sequence[str]) -> tuple[str, str]:
         """Return the service and the tag that a name asks for. Both can have dots, and the longest service wins."""

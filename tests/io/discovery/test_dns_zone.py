@@ -14,7 +14,7 @@ import dns.reversename
 import pytest
 
 from serfmp.io.discovery.catalog import Catalog
-from serfmp.io.discovery.dns_zone import LOOPBACK_SIZE, NETWORK_SIZE, STREAM_SIZE, Zone
+from serfmp.io.discovery.dns_zone import KEPT_LIMIT, LOOPBACK_SIZE, NETWORK_SIZE, STREAM_SIZE, Zone
 from serfmp.model.members import Member, MemberStatus
 from serfmp.model.outlook import Doubt, Outlook
 from serfmp.text.labels import label_digest
@@ -148,6 +148,24 @@ def test_the_names_of_consul_have_the_instances_of_records(recorded, name, kind,
         answer = recorded.ask(f"{name}.serf", kind)
         assert answer.rcode() == (dns.rcode.NXDOMAIN if records is None else dns.rcode.NOERROR)
         assert (sorted(list_data(answer.answer)), bool(answer.authority)) == (sorted(records or ()), not records)
+
+
+def test_a_kept_empty_answer_is_not_given_in_doubt_and_ends_with_a_change(recorded):
+    names = ["down.api.service.serf", "new.api.service.serf"]
+    assert [recorded.ask(name).rcode() for name in names] == [dns.rcode.NOERROR, dns.rcode.NXDOMAIN]
+    recorded.catalog.set_outlook(Outlook(Doubt.CUT_OFF))
+    assert [recorded.ask(name).rcode() for name in names] == [dns.rcode.SERVFAIL] * 2
+    recorded.catalog.update("new", make_member("new", offer("a", "api", 1, tags=("down", "new"))))
+    assert [recorded.texts(name) for name in names] == [["127.0.0.1"]] * 2
+
+
+def test_answers_stay_right_when_the_kept_records_reach_their_limit(recorded):
+    for number in range(KEPT_LIMIT // 600):
+        recorded.zone.answer(header() + b"\5%05d\3api\7service" % number + QUESTION, NETWORK_SIZE)
+        if number % 1000 == 0:
+            assert recorded.texts("primary.api.service.serf") == ["127.0.0.7"]
+    recorded.catalog.update("Db1.Example.com", None)
+    assert recorded.ask("primary.api.service.serf").rcode() == dns.rcode.NXDOMAIN
 
 
 def test_each_target_has_its_address_once(recorded):
