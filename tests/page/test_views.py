@@ -10,6 +10,7 @@ from playwright.sync_api import expect
 from serfmp.system.user import user_at_host
 from tests.harness import needs_serf
 from tests.harness.commands import run_command
+from tests.harness.consul import send
 from tests.harness.rollouts import Fleet, finish
 
 pytestmark = [needs_serf, pytest.mark.interop]
@@ -233,3 +234,16 @@ def test_instances_of_one_service_on_one_node_are_told_apart_and_their_text_stay
         expect(tab.show(view).locator("main")).to_contain_text(text)
         assert (page.locator("main img, td b").count(), "svc-record" in page.content()) == (0, False)
         assert_legible(page)
+
+
+def test_the_warning_of_a_registered_instance_is_no_outage_and_no_verdict_that_all_is_well(fleet, tab, loopback):
+    http, page = loopback.endpoint(), tab.show()
+    fleet.add("app", extra=[f"-http-addr={http}", "-registration"])
+    check = {"Name": "queue", "TTL": "1h", "Status": "warning", "Notes": HOSTILE}
+    assert send(http, "service/register", {"Name": "Jobs", "ID": "jobs:1", "Check": check}).status == 200
+    expect(page.locator("h1")).to_have_text("1 service instance has a warning")
+    expect(row(page, "jobs:1", "app", f"queue warning: {HOSTILE}")).to_be_visible()
+    assert_legible(page)
+    assert send(http, "service/deregister/jobs:1").status == 200
+    expect(page.locator("h1")).to_have_text("All is well")
+    expect(row(page, "removed", "jobs jobs:1 on app")).to_be_visible()

@@ -1,8 +1,5 @@
 """The same instances give the same answers as in Consul, in the fields that clients read."""
 
-import json
-import shutil
-import urllib.request
 from collections import Counter
 from urllib.parse import quote
 
@@ -11,7 +8,8 @@ import pytest
 
 from serfmp.io.discovery.dns_zone import LOOPBACK_SIZE, Zone
 from tests.harness import Endpoint, eventually
-from tests.harness.discovery import DEADLINE_S, ask_dns, conda_program, http_get, own_network, running
+from tests.harness.consul import from_conda, send
+from tests.harness.discovery import DEADLINE_S, ask_dns, http_get, own_network, running
 from tests.io.discovery.catalogs import Reader, offer
 
 pytestmark = pytest.mark.root
@@ -105,10 +103,7 @@ def register(instance):
         "TaggedAddresses": {key: {"Address": host, "Port": port} for key, (host, port) in one.tagged_addresses.items()},
         "Checks": [{"TTL": "1h", "Status": check.verdict} for check in instance.checks],
     }
-    request = urllib.request.Request(
-        f"http://{HTTP}/v1/agent/service/register", json.dumps(body).encode(), method="PUT"
-    )
-    urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request, timeout=DEADLINE_S).close()
+    assert send(HTTP, "service/register", body).status == 200
 
 
 def list_records(answer):
@@ -117,7 +112,7 @@ def list_records(answer):
 
 
 def test_routes_and_names_agree_with_consul(tmp_path):
-    program = shutil.which("consul") or conda_program("consul") or pytest.skip("NO micromamba HERE: no Consul")
+    program = from_conda("consul")
     reader = Reader()
     reader.add("n1", *INSTANCES, tags={"role": "web"})
     zone = Zone(reader.catalog, Counter(), "consul", 0, shows_tags=False)
