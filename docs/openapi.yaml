@@ -4,8 +4,9 @@ info:
   version: "1"
   summary: The members, services, rollouts and values that an agent knows, at its `http_addr`.
   description: >-
-    All routes are read-only and also answer HEAD. Later versions may add fields and kinds of events. The routes below
-    `/v1` have the form of Consul's API and are listed in discovery.md. `/` and `/static/NAME` are the files of the page.
+    These routes are read-only and also answer HEAD. Later versions may add fields and kinds of events. The routes below
+    `/v1` have the form of Consul's API: discovery.md lists those that read, and from-consul.md those that register
+    instances with PUT. `/` and `/static/NAME` are the files of the page.
 servers:
   - url: http://127.0.0.1:8500
 security:

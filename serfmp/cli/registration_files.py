@@ -7,7 +7,7 @@ import tomllib
 from collections.abc import Callable
 from typing import Any
 
-from serfmp.config.consul_files import has_consul_form, unwrap_blocks
+from serfmp.config.consul_files import has_consul_form
 from serfmp.config.files import HCL_ADVICE, is_hcl
 from serfmp.config.json_text import parse_json
 from serfmp.config.text_files import TextFileError, decode_text, read_bytes, read_stream
@@ -27,7 +27,7 @@ def read_services(path: str, warn: Callable[[str], None]) -> list[dict[str, Any]
         place = f"services[{number}]: " if len(entries) > 1 else ""
         try:
             if has_consul_form(entry):
-                entries[number] = convert_service(unwrap_blocks(entry))
+                entries[number] = convert_service(entry)
             id = parse_registration(entries[number]).offer.id
         except UserError as error:
             faults += [place + line.lstrip(".: ") for line in str(error).split("\n")]

@@ -2,8 +2,6 @@
 
 An entry is in Consul's form if it has a key that only Consul knows, such as `interval`, and none that only we know,
 such as `every`. All other entries stay as they are, so that a mistake in our form is reported in our terms.
-
-Converters from HCL write each block as a list of one object, which is taken for that object.
 """
 
 from __future__ import annotations
@@ -27,7 +25,6 @@ _SHARED_CHECK_KEYS: Final = frozenset({"http", "tcp", "ttl", "timeout", "status"
 _OWN_CHECK_KEYS: Final = frozenset(
     {"run", "python", "every", "rise", "fall", "hold", "headers", "tls_ca", "initial", "remove_after"}
 )
-_BLOCKS: Final = frozenset({"weights", "meta", "header", "taggedaddresses", "connect", "proxy", "locality"})
 
 
 def gather_services(content: Fields, lines: dict[str, int], warn: Callable[[str], None]) -> Fields:
@@ -40,6 +37,8 @@ def gather_services(content: Fields, lines: dict[str, int], warn: Callable[[str]
     checks = list(list_entries(found, "check"))
     if found.keys() == {"services"} and not any(has_consul_form(entry) for _, entry in services):
         return content
+    if len(found) < sum(key.lower() in _FILE_KEYS for key in content):
+        raise UserError(f"one of the keys {', '.join(found)} is given twice, in different case")
     faults: list[str] = []
     entries: list[object] = []
     for place, entry in services:
@@ -47,7 +46,8 @@ def gather_services(content: Fields, lines: dict[str, int], warn: Callable[[str]
         checks = [check for check in checks if check not in own_checks]
         try:
             with at(place):
-                if own_checks or has_consul_form(entry) or (place == "service" and not _is_ours(entry)):
+                is_under_consuls_key = not place.startswith("services")
+                if own_checks or has_consul_form(entry) or (is_under_consuls_key and not _is_ours(entry)):
                     entries.append(_convert(entry, [check for _, check in own_checks], warn))
                 else:
                     entries.append(entry)
@@ -84,6 +84,7 @@ def has_consul_form(service: object) -> bool:
     """Return whether a service must be converted."""
     if not isinstance(service, dict) or _is_ours(service):
         return False
+    # With one of these keys, a missing port is hardly a mistake.
     if "port" not in service and service.keys() & {"id", "tags", "meta", "address"}:
         return True
     if any(check.get("status") in list(Verdict) for check in _list_checks(service)):  # ours is a status of HTTP
@@ -110,9 +111,9 @@ def _refuse_lone_check(check: object) -> None:
 
 def _convert(entry: object, further_checks: list[Fields], warn: Callable[[str], None]) -> Fields:
     """Return a service in our form, which is valid."""
-    service = consul_form.convert_service(unwrap_blocks(entry))
+    service = consul_form.convert_service(entry)
     checks = service.pop("checks", [])
-    checks += [consul_form.convert_check(unwrap_blocks(check)) for check in further_checks]
+    checks += [consul_form.convert_check(check) for check in further_checks]
     title = f"service {service.get('id') or service.get('name')!r}"
     for check in checks:
         if check.pop("remove_after", None):
@@ -130,25 +131,10 @@ def _convert(entry: object, further_checks: list[Fields], warn: Callable[[str], 
         # The checks of such a service appear as one, which has no state until its first result.
         for key in "id", "name", "notes", "initial":
             check.pop(key, None)
-        check["hold"] = 0
+        check["hold"] = 0  # Consul holds no service down
     service.setdefault("port", False)
     parse_service(service)
     return service
-
-
-def unwrap_blocks(value: object) -> object:
-    """Return a service or a check without the lists that a converter from HCL has put around its blocks."""
-    if not isinstance(value, dict):
-        return value
-    fields: Fields = {}
-    for key, item in value.items():
-        if plain_key(key) in _BLOCKS and isinstance(item, list) and len(item) == 1:
-            fields[key] = item[0]
-        elif plain_key(key) in {"check", "checks"} and isinstance(item, list):
-            fields[key] = [unwrap_blocks(check) for check in item]
-        else:
-            fields[key] = item
-    return fields
 
 
 def _find_line(place: str, lines: dict[str, int]) -> int | None:

@@ -79,7 +79,7 @@ def is_consul_key(key: str) -> bool:
 def convert_service(value: object) -> Fields:
     """Return a service, with its checks in `checks`. Raise `UserError`, whose lines begin with a path: `.port: …`."""
     given = read_keys(value, _SERVICE_KEYS)
-    service = {key: given[key] for key in _SHARED_KEYS if key in given}
+    service: Fields = {key: given[key] for key in _SHARED_KEYS if key in given}
     if "weights" in given:
         with at(".weights"):
             weights = read_keys(given["weights"], ("passing", "warning"))
@@ -100,7 +100,7 @@ def convert_service(value: object) -> Fields:
 def convert_check(value: object) -> Fields:
     """Return a check; empty if it has no key. `service_id` is left out. Raise `UserError` as `convert_service` does."""
     given = read_keys(value, _CHECK_KEYS)
-    check = {key: given[key] for key in ("id", "name", "notes", "tcp") if key in given}
+    check: Fields = {key: given[key] for key in ("id", "name", "notes", "tcp") if key in given}
     if "check_id" in given:
         check["id"] = given["check_id"]
     if "status" in given:
@@ -135,7 +135,8 @@ def read_keys(value: object, known: Collection[str]) -> Fields:
     spellings = {plain_key(key): key for key in (*known, *_DROPPED_KEYS, *_REFUSED_KEYS)}
     given: Fields = {}
     faults = []
-    for written, item in value.items():
+    for written, wrapped in value.items():
+        item = _unwrap(wrapped)
         key = spellings.get(plain_key(written), "")
         if not item or key in _DROPPED_KEYS or item == _DEFAULT_ONLY.get(key):
             continue
@@ -173,6 +174,13 @@ def at(place: str) -> Iterator[None]:
         raise UserError("\n".join(place + line for line in lines)) from None
 
 
+def _unwrap(value: object) -> object:
+    """Return the object in a list of one. Converters from HCL write each block in that way."""
+    if isinstance(value, list) and len(value) == 1 and isinstance(value[0], Mapping):
+        return value[0]
+    return value
+
+
 def _asks_for_something(value: object) -> bool:
     """Return False for an object whose values are all empty. An empty `sidecar_service` asks for a default one."""
     if not isinstance(value, Mapping):
@@ -186,7 +194,7 @@ def _convert_addresses(value: object) -> Fields:
     addresses = {}
     for purpose, entry in value.items():
         with at(f".{purpose}"):
-            addresses[purpose] = read_keys(entry, ("address", "port"))
+            addresses[purpose] = read_keys(_unwrap(entry), ("address", "port"))
     return addresses
 
 

@@ -17,7 +17,7 @@ from serfmp.model.check_status import CheckStatus
 from serfmp.model.handler_specs import SocketProbe
 from serfmp.model.offers import REGISTERED_PREFIX, Offer, RegisteredCheck, Registration, Verdict
 from serfmp.services.offer_keys import OfferKeys, build_offer
-from serfmp.services.records import INSTANCES_LIMIT
+from serfmp.services.records import INSTANCES_LIMIT, RECORD_LIMIT, describe_registered, encode_entry
 from serfmp.services.registry_rules import CHECKS_LIMIT
 from serfmp.services.specs import SHORTEST_PERIOD, CheckSpec, ServiceSpec, aim_check, has_heartbeat, read_check
 from serfmp.services.texts import describe_heartbeat
@@ -86,7 +86,7 @@ def parse_with_heartbeat(value: object) -> Registration:
     return replace(registration, is_configured=True)
 
 
-def parse_configured(entries: Iterable[object], others: Iterable[ServiceSpec]) -> tuple[Registration, ...]:
+def parse_configured(entries: Iterable[object], others: Collection[ServiceSpec]) -> tuple[Registration, ...]:
     """Return the services of the configuration that have a `ttl`. Raise `UserError` with all mistakes."""
     registrations = []
     faults: list[str] = []
@@ -102,6 +102,10 @@ def parse_configured(entries: Iterable[object], others: Iterable[ServiceSpec]) -
         for id, count in Counter(listed).items():
             if count > 1:
                 faults.append(f"services: {count} {what} have the ID '{id}'; give each an 'id' of its own")
+    size = sum(len(encode_entry(describe_registered(one))) for one in registrations)
+    size += sum(len(msgspec.msgpack.encode(service.offer)) for service in others)
+    if size > RECORD_LIMIT:
+        faults.append(f"services: they have about {size} bytes, and the maximum is {RECORD_LIMIT}")
     if len(ids) > INSTANCES_LIMIT:
         faults.append(f"services: {len(ids)} services are more than the maximum of {INSTANCES_LIMIT}")
     if faults:

@@ -4,8 +4,10 @@ import json
 
 import pytest
 
+from serfmp.cli.registration_files import read_services
 from serfmp.config.source import ConfigSource
 from serfmp.errors import UserError
+from serfmp.services.records import RECORD_LIMIT
 from serfmp.services.specs import parse_services
 from tests.harness import eventually
 from tests.harness.commands import run_command
@@ -45,6 +47,10 @@ def load(directory, flags=None, **files):
             {"service": [WEB | {"check": [TCP], "meta": [{"a": "b"}], "weights": [{"passing": 2, "warning": 1}]}]},
             WEB | {"check": OUR_TCP, "meta": {"a": "b"}, "weights": {"passing": 2}},
         ),
+        (
+            {"service": [{"name": "web", "tagged_addresses": [{"lan": [{"address": "a", "port": 1}]}]}]},
+            {"name": "web", "port": False, "tagged_addresses": {"lan": {"address": "a", "port": 1}}},
+        ),
     ],
 )
 def test_a_file_of_consul_means_what_our_form_does(tmp_path, content, ours):
@@ -79,6 +85,8 @@ def test_a_key_that_acts_differently_gets_a_warning(tmp_path):
         ({"service": WEB | {"check": {"ttl": "10s"}}}, "set -registration"),
         ({"service": WEB | {"checks": [{"ttl": "9s"}, {"args": ["a"], "interval": "1s"}]}}, "beside one with ttl"),
         ({"services": ["web:80", WEB | {"check": {"ttl": "10s"}}]}, "2 services have the ID 'web'"),
+        ({"service": WEB, "Service": WEB}, "given twice"),
+        ({"service": WEB | {"tags": ["x" * RECORD_LIMIT], "check": {"ttl": "10s"}}}, f"maximum is {RECORD_LIMIT}"),
         ({"service": 7}, "an object is expected"),
         ('service {\n  name = "web"\n}\n', "hcl2json"),
     ],
@@ -95,6 +103,14 @@ def test_hcl_in_a_directory_gets_a_warning_until_it_is_converted(tmp_path):
     assert "web.hcl: the file is not read" in warning
     assert "hcl2json" in warning
     assert load(tmp_path, web_json={"service": WEB})[1] == []
+
+
+def test_the_command_that_registers_a_file_reads_consuls_form_too(tmp_path):
+    (tmp_path / "web.json").write_text(json.dumps({"service": {"Name": "web", "Check": {"TTL": "5s"}}}))
+    assert read_services(f"{tmp_path}/web.json", pytest.fail) == [{"name": "web", "checks": [{"ttl": 5.0}]}]
+    (tmp_path / "web.hcl").write_text('service { name = "web" }')
+    with pytest.raises(UserError, match="hcl2json"):
+        read_services(f"{tmp_path}/web.hcl", pytest.fail)
 
 
 def test_a_service_with_a_ttl_takes_heartbeats_and_only_its_file_changes_it(launch, loopback, tmp_path):

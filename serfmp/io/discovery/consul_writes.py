@@ -28,6 +28,7 @@ from serfmp.text.escaping import visible
 if TYPE_CHECKING:
     from serfmp.io.discovery.catalog import Catalog
     from serfmp.io.discovery.consul_local import LocalRoutes
+    from serfmp.model.questions import Question
     from serfmp.process.child import Child
     from serfmp.process.detector_channel import DetectorChannel
 
@@ -88,9 +89,12 @@ class WriteRoutes:
             change = self._changes[route](request, unquote(request.path.removeprefix(route)))
         except UserError as error:
             raise RequestError(400, _in_one_line(str(error))) from None
+        return self._ask(request, change)
+
+    def _ask(self, request: HttpRequest, change: Question[None]) -> HttpResponse | Wait:
         topic = f"write/{next(self._numbers)}"
         self._detector.ask(change, partial(self._on_answer, request, change, topic))
-        return request.result or Wait(topic, ANSWER_TIME)
+        return request.result or Wait(topic, ANSWER_TIME)  # a full channel answers at once
 
     def _require_permission(self, request: HttpRequest) -> None:
         """Raise `RequestError` unless the request may write. The server has checked `Host`, or the token `rpc_auth`."""
@@ -105,9 +109,7 @@ class WriteRoutes:
                 return route
         return None
 
-    def _on_answer(
-        self, request: HttpRequest, change: requests.RegistryRequest, topic: str, _value: None, error: str
-    ) -> None:
+    def _on_answer(self, request: HttpRequest, change: Question[None], topic: str, _value: None, error: str) -> None:
         request.result = _describe_failure(change, error) if error else HttpResponse(200, b"", headers=(NO_SNIFFING,))
         self._wake(topic)
 
@@ -183,7 +185,7 @@ def _require_id(id: str) -> str:
     return id
 
 
-def _describe_failure(change: requests.RegistryRequest, error: str) -> HttpResponse:
+def _describe_failure(change: Question[None], error: str) -> HttpResponse:
     """Return the response for an error of the detector."""
     if isinstance(change, requests.HeartbeatRequest):
         status, text = 500, f'CheckID "{change.check_id}" does not have associated TTL: {error}'
