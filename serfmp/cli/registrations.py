@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 COLUMNS: Final = ("id", "service", "address", "port", "state", "notes")
 
 _HELP: Final = (
-    "The four operations need an agent with -registration. register NAME adds an instance, or replaces the one with its ID. "
+    "The operations need an agent with -registration. register NAME adds an instance, or replaces the one with its ID. "
     "It stays until deregister ID, also after a restart of the agent. heartbeat ID renews a check with -ttl. "
     "maintenance ID takes an instance out of all answers. Without a further word or a flag of its own, the name of an "
     "operation is that of a service to list."

@@ -17,10 +17,17 @@ from itertools import islice
 from typing import TYPE_CHECKING, Annotated, Final, Protocol
 
 from serfmp.bound import Bound
-from serfmp.errors import system_error_text
+from serfmp.errors import UserError, system_error_text
 from serfmp.io.rpc.encoding import encode_answer, encode_header
 from serfmp.io.rpc.request_reader import VALUE_LIMIT, ClientRequest, RequestReader
-from serfmp.io.rpc.subscriptions import AnswerableQueries, ChangeQueue, EventStream, LogMonitor, RecordQueue
+from serfmp.io.rpc.subscriptions import (
+    WATCH_LIMIT,
+    AnswerableQueries,
+    ChangeQueue,
+    EventStream,
+    LogMonitor,
+    RecordQueue,
+)
 from serfmp.process.loop import ERROR, READ, WRITE
 from serfmp.wire.errors import WireError
 
@@ -174,6 +181,13 @@ class Connection:
     def has_sequence(self, sequence: int) -> bool:
         """Return whether a stream, a query or a watch uses this sequence number."""
         return sequence in self.streams or sequence in self.queries or sequence in self.watches
+
+    def require_room_for_watch(self, sequence: int) -> None:
+        """Raise `UserError` unless it can begin a watch with this sequence number."""
+        if self.has_sequence(sequence):
+            raise UserError("Stream with given sequence exists")
+        if len(self.watches) >= WATCH_LIMIT:
+            raise UserError(f"Too many watches: one connection can have {WATCH_LIMIT}")
 
     def awaits(self, request: ClientRequest) -> bool:
         """Return whether this request is in flight."""

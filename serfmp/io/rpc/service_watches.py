@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final, TypeAlias
 import msgspec
 
 from serfmp.io.rpc.command_group import CommandGroup
-from serfmp.io.rpc.subscriptions import ChangeQueue, require_room_for_watch
+from serfmp.io.rpc.subscriptions import ChangeQueue
 from serfmp.model.rpc_commands import SERVICE_CHANGE
 from serfmp.process.packing import pack
 from serfmp.services.answers import may_deny, stands_in
@@ -120,7 +120,7 @@ class ServiceWatches(CommandGroup):
 
     def _do_service_watch(self, client: Connection, request: ClientRequest, name: str) -> None:
         name = service_key(name)
-        require_room_for_watch(client, request.sequence)
+        client.require_room_for_watch(request.sequence)
         if name not in self._feeds:
             self._feeds[name] = _Feed(name, self._replica)
         queue = client.watches[request.sequence] = _ListQueue(request.sequence)

@@ -12,7 +12,6 @@ from collections import deque
 from typing import TYPE_CHECKING, Annotated, Final
 
 from serfmp.bound import Bound
-from serfmp.errors import UserError
 from serfmp.io.rpc.encoding import encode_header
 from serfmp.model.handler_specs import Pattern, parse_pattern
 from serfmp.model.rpc_commands import LOG_RECORD
@@ -25,7 +24,6 @@ from serfmp.process.packing import pack
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
-    from serfmp.io.rpc.client_connection import Connection
     from serfmp.model.events import Event, QueryReceived
     from serfmp.process.child import Child
 
@@ -51,14 +49,6 @@ ANSWERABLE: Final[Annotated[int, Bound("the oldest is forgotten")]] = 1024
 
 WATCH_LIMIT: Final[Annotated[int, Bound("the next one fails with an error")]] = 64
 """Maximum number of watches of retained values and of services that a client has."""
-
-
-def require_room_for_watch(client: Connection, sequence: int) -> None:
-    """Raise `UserError` unless a client can begin a watch with this sequence number."""
-    if client.has_sequence(sequence):
-        raise UserError("Stream with given sequence exists")
-    if len(client.watches) >= WATCH_LIMIT:
-        raise UserError(f"Too many watches: one connection can have {WATCH_LIMIT}")
 
 
 def parse_filters(text: str) -> tuple[Pattern, ...] | None:

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final
 
 from serfmp.errors import UserError
 from serfmp.io.rpc.command_group import DETECTOR_TIMEOUT, CommandGroup
-from serfmp.io.rpc.subscriptions import ChangeQueue, require_room_for_watch
+from serfmp.io.rpc.subscriptions import ChangeQueue
 from serfmp.model.requests import AwaitValueRequest, SetValueRequest
 from serfmp.model.rpc_commands import MEMBER_VALUE, UNSURE, VALUE, WAIT_LIMIT_S
 from serfmp.model.value_status import Goal, ValueStatus
@@ -111,7 +111,7 @@ class ValueCommands(CommandGroup):
         attempt()
 
     def _do_value_watch(self, client: Connection, request: ClientRequest, prefix: str) -> None:
-        require_room_for_watch(client, request.sequence)
+        client.require_room_for_watch(request.sequence)
         client.watches[request.sequence] = ValueQueue(request.sequence, prefix, self._replica.values)
         client.answer(request)
 
