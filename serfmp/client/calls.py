@@ -340,8 +340,7 @@ def _read_query_answer(record: Decoded) -> serfmp.client.QueryAnswer:
 def services(name: str = "", *, passing: bool = False) -> Call[tuple[serfmp.client.Instance, ...]]:
     """Return the instances of a service, or of all services, sorted by service, node and ID.
 
-    With `passing`, return only the usable ones, which includes those with a warning. Any agent can be asked, but Serf
-    and agents before version 0.3.0 know only the instances that are tags.
+    With `passing`, return only the usable ones. Serf and agents before 0.3.0 know only the instances that are tags.
     """
     from serfmp.client.members import pair_with_records
     from serfmp.client.service_records import checked_service, find_instances

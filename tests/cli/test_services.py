@@ -72,7 +72,7 @@ def test_a_name_without_instances_is_an_error_on_stderr(one, ask):
     code, out, errors = ask(one, "services", "db", "-passing", "-format=json")
     assert (code, json.loads(out)) == (1, {"services": []})
     assert errors.startswith("No instance of db is passing")
-    for name, error in (("Web", "invalid service name 'Web'"), ("", "is empty")):
+    for name, error in (("web/1", "invalid service name 'web/1'"), ("", "is empty")):
         code, out, errors = ask(one, "services", name)
         assert (code, out, error in errors) == (1, "", True), errors
 

@@ -47,7 +47,8 @@ def test_a_template_reads_services_and_values(tmp_path, template, result):
 @pytest.mark.parametrize(
     ("template", "error"),
     [
-        ("{{ services.Web }}", "'Web' is not the name of a service"),
+        ("{{ services['web/1'] }}", "'web/1' is not the name of a service"),
+        ("{{ services.web | tagged }}", "tagged needs one or more texts"),
         ("{{ services.web[0].state == 'pasing' }}", "unknown state 'pasing' (did you mean passing?)"),
         ("{{ members | passing }}", "passing needs the instances of one service"),
         ("{{ services | passing }}", "passing needs the instances of one service"),
