@@ -179,31 +179,32 @@ def _print(
     form: str,
     near: bool,
 ) -> None:
+    columns = _choose_columns(instances, form, near=near)
     maps: list[Plain] = []
     rows: list[list[str | int | None]] = []
     outputs: list[tuple[str, str]] = []
     for found in instances:
         checks, drain, unknown = _explain(found, causes.get(found.node))
-        trip = trips.get(found.node)
-        cells: list[str | int] = [found.service, found.node, found.address, found.port, found.state.value]
-        fields: dict[str, Plain] = {**dict(zip(COLUMNS, cells, strict=True)), **({"rtt": trip} if near else {})}
+        trip, plain = trips.get(found.node), instance_map(found)
         worst = min(checks, key=lambda check: (check.is_passing, not check.error), default=None)
+        # The fields of version 0.2.0 keep their places.
+        fields: dict[str, Plain] = {name: plain[name] for name in COLUMNS} | ({"rtt": trip} if near else {})
         fields |= {"check": None if worst is None else _check_map(worst), "drain": drain or None}
         fields |= {"checks": [_check_map(check) for check in checks], "unknown": unknown or None}
-        maps.append({**fields, **instance_map(found)})
+        maps.append(fields | plain)
         results = [f"{check.check}: {describe_check(check)}" for check in checks]
-        notes = "; ".join(filter(None, [drain, *results, unknown and f"not known: {unknown}"]))
-        rows.append([*cells, *([None if trip is None else f"{trip * 1000:.1f} ms"] if near else []), notes])
-        rows[-1] += [found.id, ",".join(found.tags)]
+        cells = plain | {
+            "rtt": None if trip is None else f"{trip * 1000:.1f} ms",
+            "tags": ",".join(found.tags),
+            "check": "; ".join(filter(None, [drain, *results, unknown and f"not known: {unknown}"])),
+        }
+        rows.append([cells[name] for name in columns])
         title = name_instance(found.service, found.id) + ("" if found.node == own else f" on {found.node}")
         outputs += [(f"{title} ({check.check})" if checks[1:] else title, check.output.strip()) for check in checks]
-    columns = (*COLUMNS, *(["rtt"] if near else []), "check", "id", "tags")
     if form != "text":
         show(form, {"services": maps}, columns, rows, maps)
         return
-    shown = _choose_columns(instances, near=near)
-    lines = [[visible(str(row[columns.index(name)] or "-")).replace("|", "¦") for name in shown] for row in rows]
-    say(table([shown, *lines]))
+    say(table([columns, *([visible(str(cell or "-")).replace("|", "¦") for cell in row] for row in rows)]))
     for title, output in outputs:
         if output:
             say(f"\nLast output of the check of {visible(title)}:")
@@ -211,14 +212,14 @@ def _print(
                 say(f"    {visible(line.rstrip())}")
 
 
-def _choose_columns(instances: list[Instance], *, near: bool) -> list[str]:
-    """Return the columns of the text format. It has IDs and tags only where they exist, and long texts last."""
-    columns = [*COLUMNS, "rtt"] if near else list(COLUMNS)
-    if any(found.id.lower() != found.service for found in instances):
-        columns.insert(columns.index("node") + 1, "id")
-    if any(found.tags for found in instances):
-        columns.append("tags")
-    return [*columns, "check"]
+def _choose_columns(instances: list[Instance], form: str, *, near: bool) -> list[str]:
+    """Return the columns of a table. It has IDs and tags only where they exist."""
+    rtt = ["rtt"] if near else []
+    id = ["id"] if any(found.id.lower() != found.service for found in instances) else []
+    tags = ["tags"] if any(found.tags for found in instances) else []
+    if form == "text":
+        return ["service", "node", *id, "address", "port", "state", *rtt, *tags, "check"]
+    return [*COLUMNS, *rtt, "check", *id, *tags]  # scripts count the columns
 
 
 def _explain(instance: Instance, causes: Causes | None) -> tuple[list[CheckStatus], str, str]:
