@@ -50,8 +50,10 @@ def encode_body(command: str, fields: Fields, values: Sequence[Any]) -> bytes:
     return data
 
 
-def checked_payload(payload: bytes) -> bytes:
+def checked_payload(payload: bytes | None) -> bytes:
     """Return a payload that can be sent, or raise an error."""
+    if payload is None:  # programs for version 0.1.0 pass it, as Serf's clients pass nil
+        return b""
     if isinstance(payload, Mapping) or not hasattr(payload, "__len__"):
         raise ArgumentError(f"a payload must be bytes, not {type(payload).__name__}; encode it, for example as JSON")
     if len(payload) > PAYLOAD_LIMIT:
