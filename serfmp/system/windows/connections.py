@@ -16,6 +16,9 @@ _SIO_TCP_INITIAL_RTO: Final = 0x98000011
 _UNSPECIFIED_RTT: Final = 0xFFFF
 _NO_SYN_RETRANSMISSIONS: Final = 0xFE
 
+_FIRST_BUILD: Final = 16299
+"""Windows 10 version 1709. Older ones, such as Server 2016, take `_NO_SYN_RETRANSMISSIONS` for a count of 254."""
+
 _PARAMETERS: Final = struct.pack("HBx", _UNSPECIFIED_RTT, _NO_SYN_RETRANSMISSIONS)
 """`TCP_INITIAL_RTO_PARAMETERS`."""
 
@@ -28,6 +31,8 @@ _control: Final = api.declare("WSAIoctl", ctypes.c_int, *_ARGUMENTS, failure=Non
 
 
 def send_one_syn(descriptor: int) -> None:
-    """Let a TCP socket send its SYN only once. Do nothing before Windows 10 version 1709, which lacks the option."""
+    """Let a TCP socket send its SYN only once, if this Windows can."""
+    if sys.getwindowsversion().build < _FIRST_BUILD:
+        return
     returned = ctypes.byref(wintypes.DWORD())
     _control(descriptor, _SIO_TCP_INITIAL_RTO, _PARAMETERS, len(_PARAMETERS), None, 0, returned, None, None)
