@@ -105,4 +105,13 @@ def run(rpc: RpcOptions, force: bool, form: str, install: str, shows_list: bool,
             show(form, shown, ("node", "message"), messages)
         if failed and form != "json":
             complain(f"{failure}: {visible(failed)}")
-    return 1 if failed else 0
+    if failed:
+        return 1
+    _warn(messages)
+    return 0
+
+
+def _warn(messages: list[tuple[str, str]]) -> None:
+    """Print what nodes have added to a success, such as that they cut their list, which makes the counts too low."""
+    for node, text in messages:
+        complain(visible(f"Warning: {node}: {text}"))
