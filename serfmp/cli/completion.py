@@ -7,8 +7,9 @@ is being typed, because click would not know Serf's syntax, and would import all
 
 from __future__ import annotations
 
+import os
 from collections.abc import Sequence
-from glob import glob
+from contextlib import suppress
 from typing import Final
 
 import click
@@ -84,12 +85,26 @@ def suggest(words: Sequence[str], typed: str, *, can_list_files: bool) -> list[C
         if items and items[0].type == "file":
             if can_list_files:
                 return [CompletionItem(typed, type="file")]
-            items = [CompletionItem(path) for path in glob(f"{value}*")]  # noqa: PTH207  a path as typed
+            items = [CompletionItem(path) for path in _list_paths(value)]
         return [CompletionItem(f"{name}={item.value}") for item in items]
     option = command.flags.get(args[-1].lstrip("-")) if args and args[-1].startswith("-") else None
     if option is not None and not is_boolean(option):
         return _values(command, args[:-1], option, typed)
     return _words(command, args, typed)
+
+
+def _list_paths(typed: str) -> list[str]:
+    """Return the paths that begin with `typed`, directories with a slash. `~` is replaced: no shell does after `=`."""
+    directory, start = os.path.split(os.path.expanduser(typed))  # noqa: PTH111  `Path` would drop a last slash
+    paths = []
+    with suppress(OSError), os.scandir(directory or ".") as entries:
+        for entry in entries:
+            is_hidden = entry.name.startswith(".") and not start
+            if entry.name.startswith(start) and not is_hidden:
+                paths.append(os.path.join(directory, entry.name) + ("/" if entry.is_dir() else ""))  # noqa: PTH118
+    if start and len(paths) == 1 and paths[0].endswith("/"):
+        paths += _list_paths(paths[0])  # after a single match, zsh would end the word with a blank
+    return sorted(paths)
 
 
 def _flag_names(command: Command, typed: str) -> list[CompletionItem[str]]:

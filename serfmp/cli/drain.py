@@ -7,6 +7,7 @@ import click
 from serfmp.cli.command import Command
 from serfmp.cli.connection import RpcOptions, connected, explained, rpc_options
 from serfmp.cli.flags import UsageError
+from serfmp.cli.names import service_names
 from serfmp.cli.output import complain, say
 from serfmp.text.escaping import visible
 
@@ -15,7 +16,7 @@ from serfmp.text.escaping import visible
 @click.option(
     "-reason", metavar="text", default="", help="Why the node is drained. serfmp services and top show it on this node."
 )
-@click.option("-service", metavar="name", help="Drain only this service.")
+@click.option("-service", metavar="name", shell_complete=service_names, help="Drain only this service.")
 @rpc_options
 def run(rpc: RpcOptions, reason: str, service: str | None) -> None:
     """Announce all services of the agent's node as down, or one, until serfmp undrain. The services keep running, and

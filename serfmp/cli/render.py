@@ -10,7 +10,7 @@ import click
 
 from serfmp.cli.command import Command
 from serfmp.cli.connection import RpcOptions, connect, explained, rpc_options
-from serfmp.cli.flags import switch
+from serfmp.cli.flags import offer_paths, switch
 from serfmp.cli.output import log_line, write
 from serfmp.client.watch import MemberWatch
 from serfmp.errors import UserError
@@ -40,7 +40,11 @@ HELD_CODE: Final = 3
     help="A template, its file, and a command that reloads the service. Can be repeated.",
 )
 @click.option(
-    "-config", metavar="render.toml", default="", help="TOML file with a table [[template]] for each template."
+    "-config",
+    metavar="render.toml",
+    default="",
+    shell_complete=offer_paths,
+    help="TOML file with a table [[template]] for each template.",
 )
 @switch("-once", help="Render once, then exit: with code 3 if a file waits for the agent to join, 1 after an error.")
 @switch("-handler", help="The same after the quiet time. The agent starts its handlers so.")

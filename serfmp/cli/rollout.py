@@ -16,7 +16,7 @@ from serfmp.cli.command import Command
 from serfmp.cli.connection import RpcOptions, connect, connected, explained, require_format, rpc_options
 from serfmp.cli.event import name_and_payload, payload_file_flag
 from serfmp.cli.flags import OptionalValue, UsageError, duration, format_flag, parse_tags, switch
-from serfmp.cli.names import member_names
+from serfmp.cli.names import member_names, service_names
 from serfmp.cli.output import OutputError, complain, flush
 from serfmp.cli.rollout_view import ProgressView, print_list, print_outputs, print_plan, print_report
 from serfmp.client import ClientError
@@ -85,12 +85,17 @@ class _Wishes(NamedTuple):
     help="Run only on nodes whose whole tag matches. Can be repeated.",
 )
 @click.option(
-    "-service", metavar="name", default="", help="Run only on nodes with this service, and drain and check only it."
+    "-service",
+    metavar="name",
+    default="",
+    shell_complete=service_names,
+    help="Run only on nodes with this service, and drain and check only it.",
 )
 @click.option(
     "-skip",
     metavar="name",
     multiple=True,
+    shell_complete=member_names,
     help="Leave out this node; with -resume, also ignore its failure. Can be repeated.",
 )
 @click.option("-parallel", metavar="1", default="1", help="Number of nodes that run at once, or a share such as 25%.")

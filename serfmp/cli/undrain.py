@@ -7,6 +7,7 @@ import click
 from serfmp.cli.command import Command
 from serfmp.cli.connection import RpcOptions, connected, explained, rpc_options
 from serfmp.cli.flags import UsageError
+from serfmp.cli.names import service_names
 from serfmp.cli.output import say
 from serfmp.errors import UserError
 from serfmp.services.texts import describe_maintenance, name_instance
@@ -14,7 +15,9 @@ from serfmp.text.escaping import visible
 
 
 @click.command("undrain", cls=Command, acts=True, uses_stderr=True, examples=["serfmp undrain"])
-@click.option("-service", metavar="name", help="End only the drains of this service alone.")
+@click.option(
+    "-service", metavar="name", shell_complete=service_names, help="End only the drains of this service alone."
+)
 @rpc_options
 def run(rpc: RpcOptions, service: str | None) -> None:
     """End the drain of the agent's node, also that of a failed rollout. A service whose check fails stays down."""

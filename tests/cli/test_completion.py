@@ -48,6 +48,23 @@ def test_zsh_and_fish_get_whole_words(tmp_path: Path, monkeypatch: pytest.Monkey
     assert suggested("unknown", "") == []
 
 
+def test_zsh_and_fish_get_paths_that_lead_into_directories(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def suggested(path: str) -> list[str]:
+        items = suggest(["render"], f"-config={path}", can_list_files=False)
+        return [item.value.removeprefix("-config=") for item in items]
+
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("HOME", str(tmp_path))
+    Path("etc[1]").mkdir()
+    Path("etc[1]/a.toml").touch()
+    Path("etc[1]/.a.lock").touch()
+    assert suggested("e") == ["etc[1]/", "etc[1]/a.toml"]
+    assert suggested("etc[1]/") == ["etc[1]/a.toml"]
+    assert suggested("etc[1]/.") == ["etc[1]/.a.lock"]
+    assert suggested("~/etc[1]/a") == [f"{tmp_path}/etc[1]/a.toml"]
+    assert suggested("missing/") == []
+
+
 @needs_bash
 def test_bash_completes_commands_flags_values_and_members(launch: Launcher) -> None:
     agent = launch.serfmp("alpha")
@@ -67,6 +84,7 @@ def test_bash_completes_commands_flags_values_and_members(launch: Launcher) -> N
         f"why -rpc-addr = {host} : {port} al": ["alpha"],
         f"why --rpc-addr {host} : {port} al": ["alpha"],
         f"query -rpc-addr = {host} : {port} -node = ''": ["alpha"],
+        f"rollout -rpc-addr = {host} : {port} -skip = al": ["alpha"],
         "why al": [],
     }.items():
         assert complete_in_bash(f"serfmp {line}", environment) == expected, line
