@@ -34,6 +34,13 @@ def test_each_command_has_examples_that_it_accepts(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", COMMANDS)
+def test_each_flag_takes_one_value_as_the_syntax_of_serf_needs(name: str) -> None:
+    for flag, option in load_command(name).flags.items():
+        assert not option.is_flag, f"declare -{flag} with serfmp.cli.flags.switch"
+        assert option.nargs == 1
+
+
+@pytest.mark.parametrize("name", COMMANDS)
 def test_help_of_a_command_fits_80_columns_and_names_the_page_for_rpc_flags(
     name: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
