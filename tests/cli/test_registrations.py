@@ -103,7 +103,8 @@ def test_a_file_has_one_service_or_a_list(text, tmp_path):
     [
         ("", "it has no service"),
         ('{"name": ', "Error reading"),
-        ('service { name = "web" }', "neither JSON nor TOML"),
+        ('service { name = "web" }', "does not read HCL"),
+        ("name: web", "neither JSON nor TOML"),
         ('[{"name": "web"}, {"name": "web"}]', r"services\[1\]: an earlier service has the ID 'web'"),
         ('[{"name": "web", "port": -1}, {}]', r"(?s)services\[0\]: port.*services\[1\]: .*name"),
     ],
