@@ -192,6 +192,10 @@ class AsyncClient(BaseClient):
                 self._receive(data)
         except (OSError, ProtocolError) as error:
             reason = error
+        except asyncio.CancelledError:
+            # As at the end of `asyncio.run`. Later requests would wait for answers that nobody reads.
+            self._lose(ConnectionLostError("the event loop or the call in which the client has connected has ended"))
+            raise
         self._lose(reason)
 
     def _lose(self, error: Exception | None) -> None:

@@ -14,6 +14,14 @@ if TYPE_CHECKING:
 _T = TypeVar("_T")
 
 
+def running_loop() -> asyncio.AbstractEventLoop | None:
+    """Return the event loop that runs the caller; None in blocking code."""
+    try:
+        return asyncio.get_running_loop()
+    except RuntimeError:
+        return None
+
+
 class HostClient(AsyncClient):
     """Connects at its first request, because the attribute of an event cannot wait."""
 

@@ -35,6 +35,7 @@ from serfmp.handlers.arguments import (
 )
 from serfmp.handlers.calling import Caller, Function
 from serfmp.handlers.channel import Channel, identify
+from serfmp.handlers.host_clients import HostClients
 from serfmp.handlers.interruption import raise_interrupted
 from serfmp.handlers.loading import Code
 from serfmp.handlers.tracebacks import format_exception
@@ -43,8 +44,6 @@ from serfmp.wire.address import to_text
 from serfmp.wire.host_protocol import HAS_TASKS, IS_LAST, VERSION, WAS_INTERRUPTED, Call, Setup
 
 if TYPE_CHECKING:
-    from serfmp.client import AsyncClient, Client
-    from serfmp.handlers.async_client import HostClient
     from serfmp.handlers.host_loop import HostLoop
 
 UPGRADED: Final = "serfmp was upgraded while the agent ran; restart the agent"
@@ -85,14 +84,13 @@ def run(version: int) -> int:
 
 class _Host:
     def __init__(self, channel: Channel, setup: Setup) -> None:
-        module, kept, self._address, self._token, self._cpu_seconds, self._max_memory = setup
+        module, kept, address, token, self._cpu_seconds, self._max_memory = setup
         self._code = Code(module, kept)
         self._channel = channel
         self._pid = os.getpid()
         self._outputs = identify(1), identify(2)
         self._functions: dict[str, Function] = {}
-        self._client: Client | None = None
-        self._async_client: HostClient | None = None
+        self._clients = HostClients(address, token)
         self._loop: HostLoop | None = None
         self._is_calling = False
         self._is_idle = False
@@ -202,7 +200,7 @@ class _Host:
                 Member(name, to_text(ip) if len(ip) in {4, 16} else "", port, freeze_tags(tags), status, *versions)
                 for name, ip, port, tags, status, versions in rows
             )
-        return _ARGUMENTS.get(kind, MemberEvent)(kind=kind, _connect=self._connect, **fields)
+        return _ARGUMENTS.get(kind, MemberEvent)(kind=kind, _connect=self._clients.connect, **fields)
 
     def _wait_for(self, awaitable: Awaitable[_T]) -> _T:
         if self._loop is None:
@@ -210,31 +208,6 @@ class _Host:
 
             self._loop = HostLoop(self._channel)
         return self._loop.run(awaitable)
-
-    def _connect(self, *, is_async: bool = False) -> Client | AsyncClient:
-        return self._connect_async() if is_async else self._connect_blocking()
-
-    def _connect_blocking(self) -> Client:
-        if self._client is None or self._client.lost:
-            from serfmp.client import Client
-
-            self._client = Client(self._address, **self._client_options())
-        return self._client
-
-    def _connect_async(self) -> AsyncClient:
-        if self._async_client is None or self._async_client.is_spent:
-            from serfmp.handlers.async_client import HostClient
-
-            self._async_client = HostClient(self._address, **self._client_options())
-        return self._async_client
-
-    def _client_options(self) -> dict[str, Any]:
-        tls = None
-        if self._address.startswith("tls://"):
-            from serfmp.client import Tls
-
-            tls = Tls(*(os.environ.get(f"SERF_RPC_TLS_{key}", "") for key in ("CA", "CERT", "KEY", "SERVER_NAME")))
-        return {"auth": self._token, "tls": tls}
 
     def _end_started_work(self, earlier: list[threading.Thread]) -> bool:
         """Cancel what a failed call has started. Return False if some of it cannot be ended."""
@@ -252,9 +225,7 @@ class _Host:
         """Prepare for the next call. Return False if a new host must take it."""
         if self._loop:
             self._loop.keep()
-        if self._client is not None:
-            self._client.close()
-            self._client = None
+        self._clients.close_blocking()
         unblock_signal(signal.SIGTERM)
         try:
             sys.stdout.flush()

@@ -280,3 +280,27 @@ def test_users_files_do_not_replace_what_a_host_needs(start, tmp_path):
     """
     node = start(text, {"handlers": [{"module": f"{tmp_path}/ops.py", "path": [f"{tmp_path}/lib"]}]})
     assert node.ask("ask") == b"a own"
+
+
+def test_each_thread_and_each_event_loop_of_a_handler_gets_a_client_that_works(start):
+    node = start("""
+        @query("ask")
+        def ask(event):
+            clients, all_connected = [], threading.Barrier(3)
+
+            def in_thread():
+                clients.append(event.client)
+                all_connected.wait()
+
+            async def in_loop():
+                return (await event.async_client.members())[0].name
+
+            for _ in range(2):
+                threading.Thread(target=in_thread).start()
+            in_thread()
+            names = [client.members()[0].name for client in set(clients)]
+            names += [asyncio.run(in_loop()) for _ in range(2)]
+            names += [asyncio.run(event.async_client.members())[0].name for _ in range(2)]
+            return "".join(names)
+    """)
+    assert [node.ask("ask"), node.ask("ask")] == [b"a" * 7] * 2

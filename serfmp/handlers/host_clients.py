@@ -1,0 +1,67 @@
+"""The clients behind `event.client` and `event.async_client` in a host.
+
+A client belongs to one thread or one event loop: elsewhere it would wait for answers that another reader has taken.
+So each thread, loop and forked process gets its own.
+"""
+
+from __future__ import annotations
+
+import os
+import threading
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from serfmp.client import AsyncClient, Client
+    from serfmp.handlers.async_client import HostClient
+
+
+class HostClients:
+    """Makes clients at their first use, so that a host without one does not import them."""
+
+    def __init__(self, address: str, token: str) -> None:
+        self._address = address
+        self._token = token
+        self._blocking: dict[tuple[int, int], Client] = {}
+        """By process and thread."""
+        self._asynchronous: dict[tuple[int, object], HostClient] = {}
+        """By process and event loop."""
+
+    def connect(self, *, is_async: bool = False) -> Client | AsyncClient:
+        """Return the client of the calling thread, or of its event loop."""
+        return self._connect_async() if is_async else self._connect_blocking()
+
+    def close_blocking(self) -> None:
+        """Close the blocking clients of all threads, at the end of a call."""
+        while self._blocking:
+            _, client = self._blocking.popitem()
+            client.close()
+
+    def _connect_blocking(self) -> Client:
+        owner = os.getpid(), threading.get_ident()
+        client = self._blocking.get(owner)
+        if client is None or client.lost:
+            from serfmp.client import Client
+
+            client = self._blocking[owner] = Client(self._address, **self._options())
+        return client
+
+    def _connect_async(self) -> AsyncClient:
+        from serfmp.handlers.async_client import HostClient, running_loop
+
+        owner = os.getpid(), running_loop()
+        client = self._asynchronous.get(owner)
+        if client is None or client.is_spent:
+            # Each `asyncio.run` has a new loop, and leaves a spent client.
+            for earlier_owner, earlier in self._asynchronous.copy().items():
+                if earlier.is_spent:
+                    self._asynchronous.pop(earlier_owner, None)
+            client = self._asynchronous[owner] = HostClient(self._address, **self._options())
+        return client
+
+    def _options(self) -> dict[str, Any]:
+        tls = None
+        if self._address.startswith("tls://"):
+            from serfmp.client import Tls
+
+            tls = Tls(*(os.environ.get(f"SERF_RPC_TLS_{key}", "") for key in ("CA", "CERT", "KEY", "SERVER_NAME")))
+        return {"auth": self._token, "tls": tls}
