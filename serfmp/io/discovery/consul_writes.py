@@ -21,6 +21,7 @@ from serfmp.io.discovery.consul_query import ConsulQuery
 from serfmp.io.http_messages import HttpRequest, HttpResponse, Wait, text_response
 from serfmp.model import registry_requests as requests
 from serfmp.model.offers import MAINTENANCE_PREFIX, NEEDS_REGISTRATION, Registration, Verdict
+from serfmp.model.questions import Question
 from serfmp.services.consul_form import convert_check, convert_service, find_service_id, read_keys
 from serfmp.services.registrations import parse_check, parse_registration
 from serfmp.text.escaping import visible
@@ -28,14 +29,13 @@ from serfmp.text.escaping import visible
 if TYPE_CHECKING:
     from serfmp.io.discovery.catalog import Catalog
     from serfmp.io.discovery.consul_local import LocalRoutes
-    from serfmp.model.questions import Question
     from serfmp.process.child import Child
     from serfmp.process.detector_channel import DetectorChannel
 
 ANSWER_TIME: Final[Annotated[float, Bound("the answer is 503", process="discovery")]] = 30.0
 """Maximum seconds for which a registration over HTTP waits for the detector and the disk."""
 
-_Change: TypeAlias = Callable[[HttpRequest, str], requests.RegistryRequest]
+_Change: TypeAlias = Callable[[HttpRequest, str], Question[None]]
 
 
 class WriteRoutes:
@@ -115,17 +115,17 @@ class WriteRoutes:
 
     # --- instances ----------------------------------------------------------------------------------------------------
 
-    def _register(self, request: HttpRequest, _rest: str) -> requests.RegistryRequest:
+    def _register(self, request: HttpRequest, _rest: str) -> Question[None]:
         options = ConsulQuery(request, self._catalog, "replace-existing-checks").options
         registration = parse_registration(convert_service(_decode(request)))
         return requests.RegisterRequest(registration, keeps_checks=not options.flag("replace-existing-checks"))
 
-    def _deregister(self, request: HttpRequest, id: str) -> requests.RegistryRequest:
+    def _deregister(self, request: HttpRequest, id: str) -> Question[None]:
         ConsulQuery(request, self._catalog)
         self._require_unconfigured(id, "remove it there, and reload the agent")
         return requests.DeregisterRequest(_require_id(id))
 
-    def _set_maintenance(self, request: HttpRequest, id: str) -> requests.RegistryRequest:
+    def _set_maintenance(self, request: HttpRequest, id: str) -> Question[None]:
         options = ConsulQuery(request, self._catalog, "enable", "reason").options
         if not options.text("enable"):
             raise UserError("Missing value for enable; add ?enable=true or ?enable=false")
@@ -138,7 +138,7 @@ class WriteRoutes:
 
     # --- checks -------------------------------------------------------------------------------------------------------
 
-    def _add_check(self, request: HttpRequest, _rest: str) -> requests.RegistryRequest:
+    def _add_check(self, request: HttpRequest, _rest: str) -> Question[None]:
         ConsulQuery(request, self._catalog)
         body = _decode(request)
         check, id = convert_check(body), str(find_service_id(body))
@@ -149,7 +149,7 @@ class WriteRoutes:
             raise RequestError(500, f'ServiceID "{visible(id)}" does not exist')
         return requests.AddCheckRequest(id, parse_check(check, self._registered[id].offer))
 
-    def _remove_check(self, request: HttpRequest, check_id: str) -> requests.RegistryRequest:
+    def _remove_check(self, request: HttpRequest, check_id: str) -> Question[None]:
         ConsulQuery(request, self._catalog)
         id = check_id.removeprefix(MAINTENANCE_PREFIX)
         if id != check_id and id in self._registered:
@@ -158,11 +158,11 @@ class WriteRoutes:
             self._require_unconfigured(check_id.removeprefix("service:"), "remove the check there")
         return requests.RemoveCheckRequest(_require_id(check_id))
 
-    def _take_note(self, verdict: Verdict, request: HttpRequest, check_id: str) -> requests.RegistryRequest:
+    def _take_note(self, verdict: Verdict, request: HttpRequest, check_id: str) -> Question[None]:
         note = ConsulQuery(request, self._catalog, "note").options.text("note")
         return requests.HeartbeatRequest(_require_id(check_id), verdict, note)
 
-    def _take_update(self, request: HttpRequest, check_id: str) -> requests.RegistryRequest:
+    def _take_update(self, request: HttpRequest, check_id: str) -> Question[None]:
         ConsulQuery(request, self._catalog)
         update = read_keys(_decode(request), ("status", "output"))
         status = update.get("status", "")
