@@ -22,7 +22,7 @@ from serfmp.detector.swim.swim import Swim
 from serfmp.errors import UserError
 from serfmp.model.members import Lifecycle
 from serfmp.model.offers import NEEDS_REGISTRATION
-from serfmp.model.registry_requests import RegistryRequest
+from serfmp.model.registry_requests import HeartbeatAgesRequest, RegistryRequest
 from serfmp.model.requests import (
     AddressRequest,
     AnnouncementRequest,
@@ -106,6 +106,8 @@ class ClientRequests:
         try:
             if isinstance(request, RegistryRequest):
                 self._require_registry().request(id, request)
+            elif isinstance(request, HeartbeatAgesRequest):
+                self._answer(id, {**self._require_registry().heartbeat_ages()})
             else:
                 self._carry_out(id, request)
         except UserError as fault:

@@ -77,5 +77,4 @@ RegistryRequest = (
     | MaintenanceRequest
     | HeartbeatRequest
     | RenewRequest
-    | HeartbeatAgesRequest
 )

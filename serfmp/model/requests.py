@@ -10,7 +10,7 @@ from serfmp.model.check_status import Causes
 from serfmp.model.offers import Registration
 from serfmp.model.owned_tags import OfferedService
 from serfmp.model.questions import Body, Question
-from serfmp.model.registry_requests import RegistryRequest
+from serfmp.model.registry_requests import HeartbeatAgesRequest, RegistryRequest
 from serfmp.model.value_status import Goal, ValueState, ValueStatus
 
 LONG_RESPONSE_LIMIT: Final[Annotated[int, Bound("the response is refused", process="detector")]] = 64 * 1024
@@ -245,4 +245,4 @@ SerfRequest = (
     | RestartRequest
 )
 
-Request = SerfRequest | RegistryRequest
+Request = SerfRequest | RegistryRequest | HeartbeatAgesRequest

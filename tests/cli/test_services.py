@@ -64,7 +64,7 @@ def test_instances_are_listed_with_the_results_of_local_checks(launch, one, ask)
     assert (nearest["node"], nearest["rtt"]) == ("one", 0.0)
     assert ask(one, "services", "web", "-format=csv")[1].splitlines()[2] == f"web,one,{one.bind.host},80,passing,"
     offered = suggest(["services", f"-rpc-addr={one.options.rpc}"], "", can_list_files=True)
-    assert [item.value for item in offered] == ["db", "web"]
+    assert [item.value for item in offered][-2:] == ["db", "web"]  # after the operations
 
 
 def test_a_name_without_instances_is_an_error_on_stderr(one, ask):

@@ -114,10 +114,6 @@ class Registry:
                 self._take_heartbeat(request)
             case requests.RenewRequest():
                 self._renew(request.ids)
-            case requests.HeartbeatAgesRequest():
-                ages = {check_id: self._context.now - at for check_id, at in self._heartbeats.items()}
-                self._context.effects.append(Answer(id, {**ages}))
-                return
         self._plan()
         is_frequent = isinstance(request, requests.HeartbeatRequest | requests.RenewRequest)
         if is_frequent or (before == self.rows and not self._file.error):
@@ -129,6 +125,10 @@ class Registry:
             self._context.effects.append(Answer(id, None, failure if error else ""))
 
         self._file.store(answer)
+
+    def heartbeat_ages(self) -> dict[str, float]:
+        """Return the seconds since the last heartbeat, for each check that has had one."""
+        return {check_id: self._context.now - at for check_id, at in self._heartbeats.items()}
 
     def report_health(self, request: HealthRequest) -> None:
         """Take the worker's results of TCP and HTTP checks. It may still report one that was removed."""
