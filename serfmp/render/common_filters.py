@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import base64
 import hashlib
-import json
+import math
+import operator
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Final
+from typing import Any, Final
 
 from serfmp.errors import UserError
-from serfmp.render.escapes import shell, to_json, to_plain, to_yaml
+from serfmp.render.escapes import shell, to_json, to_yaml
+from serfmp.render.filters import EntryMap
 
 _TRUE: Final = ("1", "on", "true", "yes")
 _FALSE: Final = ("", "0", "false", "no", "none", "off")
@@ -95,10 +97,10 @@ def _ternary(condition: object, if_true: object, if_false: object) -> object:
     return if_true if condition else if_false
 
 
-def _combine(*maps: Mapping[object, object], recursive: bool = False) -> dict[object, object]:
-    """Return the entries of all maps; later ones win."""
-    combined: dict[object, object] = {}
-    for entries in maps:
+def _combine(*maps: Any, recursive: bool = False) -> EntryMap[object]:
+    """Return the entries of all maps, or lists of maps; later ones win."""
+    combined: EntryMap[object] = EntryMap()
+    for entries in _flatten(maps):
         for key, value in entries.items():
             earlier = combined.get(key)
             if recursive and isinstance(earlier, Mapping) and isinstance(value, Mapping):
@@ -112,14 +114,33 @@ def _dict2items(entries: Mapping[object, object]) -> list[dict[str, object]]:
     return [{"key": key, "value": value} for key, value in entries.items()]
 
 
-def _flatten(items: Iterable[object]) -> list[object]:
+def _items2dict(items: Iterable[Any], key_name: str = "key", value_name: str = "value") -> EntryMap[object]:
+    return EntryMap((item[key_name], item[value_name]) for item in items)
+
+
+def _flatten(items: Iterable[object], levels: float = math.inf) -> list[Any]:
     flat: list[object] = []
     for item in items:
-        if isinstance(item, Sequence) and not isinstance(item, str):
-            flat += _flatten(item)
+        if levels > 0 and isinstance(item, Sequence) and not isinstance(item, str):
+            flat += _flatten(item, levels - 1)
         else:
             flat.append(item)
     return flat
+
+
+def _union(items: Iterable[object], others: Iterable[object]) -> list[object]:
+    # This and the next two keep the order. That of a set would differ between processes, and cause reloads.
+    return list(dict.fromkeys([*items, *others]))
+
+
+def _intersect(items: Iterable[object], others: Iterable[object]) -> list[object]:
+    wanted = set(others)
+    return [item for item in dict.fromkeys(items) if item in wanted]
+
+
+def _difference(items: Iterable[object], others: Iterable[object]) -> list[object]:
+    unwanted = set(others)
+    return [item for item in dict.fromkeys(items) if item not in unwanted]
 
 
 def _zip(*lists: Iterable[object]) -> list[tuple[object, ...]]:
@@ -127,7 +148,7 @@ def _zip(*lists: Iterable[object]) -> list[tuple[object, ...]]:
 
 
 def _to_nice_json(value: object, indent: int = 4) -> str:
-    return json.dumps(value, indent=indent, sort_keys=True, default=to_plain)
+    return to_json(value, indent)
 
 
 FILTERS: Final[Mapping[str, Callable[..., object]]] = {
@@ -136,8 +157,11 @@ FILTERS: Final[Mapping[str, Callable[..., object]]] = {
     "bool": _bool,
     "combine": _combine,
     "dict2items": _dict2items,
+    "difference": _difference,
     "flatten": _flatten,
     "hash": _hash,
+    "intersect": _intersect,
+    "items2dict": _items2dict,
     "quote": shell,
     "regex_escape": _regex_escape,
     "regex_findall": _regex_findall,
@@ -148,7 +172,13 @@ FILTERS: Final[Mapping[str, Callable[..., object]]] = {
     "to_json": to_json,
     "to_nice_json": _to_nice_json,
     "to_yaml": to_yaml,
+    "union": _union,
     "zip": _zip,
 }
 
-TESTS: Final[Mapping[str, Callable[..., bool]]] = {"match": _is_match, "regex": _is_found, "search": _is_found}
+TESTS: Final[Mapping[str, Callable[..., bool]]] = {
+    "contains": operator.contains,
+    "match": _is_match,
+    "regex": _is_found,
+    "search": _is_found,
+}

@@ -54,9 +54,9 @@ def shell(value: object) -> str:
     return shlex.quote(text)
 
 
-def to_json(value: object) -> str:
+def to_json(value: object, indent: int | None = None) -> str:
     """Return JSON, with everything but ASCII escaped."""
-    return json.dumps(value, sort_keys=True, default=to_plain)
+    return json.dumps(value, indent=indent, sort_keys=True, default=to_plain)
 
 
 def to_yaml(value: object) -> str:

@@ -29,6 +29,10 @@ _Value = TypeVar("_Value")
 class EntryMap(dict[str, _Value]):
     """A map whose keys come from the network: `map.NAME` is always an entry, and only `map.NAME()` a method."""
 
+    def copy(self) -> EntryMap[_Value]:
+        """Return a copy that a template can change."""
+        return EntryMap(self)
+
 
 class TextMap(EntryMap[str]):
     """Tags, retained values or environment variables. Templates cannot change them."""
@@ -84,6 +88,9 @@ class Node(msgspec.Struct, frozen=True):
     status: str
     tags: TextMap
 
+    def __hash__(self) -> int:
+        return hash(self.name)  # for the filter `unique`; the default would fail on the tags
+
 
 class ServiceNode(Node, frozen=True):
     """An instance of a service: its member, with its own address and port. All filters for members accept it."""
@@ -98,6 +105,9 @@ class ServiceNode(Node, frozen=True):
     meta: TextMap
     weight: int
     """The one for its present state."""
+
+    def __hash__(self) -> int:
+        return hash((self.name, self.id))
 
 
 class ServiceMap(EntryMap[list[ServiceNode]]):

@@ -24,7 +24,8 @@ class LazyList(Sequence[Any]):
             self._items.extend(islice(self._generator, index + 1 - len(self._items)))
         return index < len(self._items)
 
-    def _all(self) -> list[object]:
+    def to_list(self) -> list[object]:
+        """Return all items. A change of the result changes this list."""
         self._items.extend(self._generator)
         return self._items
 
@@ -38,19 +39,19 @@ class LazyList(Sequence[Any]):
         return self._has_item(0)
 
     def __len__(self) -> int:
-        return len(self._all())
+        return len(self.to_list())
 
     def __getitem__(self, index: int | slice) -> Any:
-        return self._all()[index]
+        return self.to_list()[index]
 
     def __eq__(self, other: object) -> bool:
-        return self._all() == other
+        return self.to_list() == other
 
     def __add__(self, other: Iterable[object]) -> list[object]:
         return [*self, *other]
 
     def __radd__(self, other: list[object]) -> list[object]:
-        return other + self._all()
+        return other + self.to_list()
 
     def __repr__(self) -> str:
-        return repr(self._all())
+        return repr(self.to_list())

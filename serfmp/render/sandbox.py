@@ -34,7 +34,7 @@ _CALLED: Final = "()"
 """Suffix that the name of a method of maps has in the compiled template, where it is called."""
 
 _READING_METHODS: Final = frozenset({"copy", "get", "items", "keys", "values"})
-_MAP_METHODS: Final = _READING_METHODS | {"clear", "pop", "popitem", "setdefault", "update"}
+_MAP_METHODS: Final = _READING_METHODS | {"__setitem__", "clear", "pop", "popitem", "setdefault", "update"}
 
 _DEFAULT_FILTERS: Final = frozenset({"d", "default"})
 
@@ -105,6 +105,8 @@ class Sandbox(jinja2.sandbox.SandboxedEnvironment):
         """Return a field, an entry or a method."""
         if isinstance(obj, Node) and attribute in obj.__struct_fields__:
             return getattr(obj, attribute)  # the general checks of the sandbox would take most of the time
+        if isinstance(obj, LazyList):
+            obj = obj.to_list()  # for `append` and `sort`
         if attribute.endswith(_CALLED):
             method = attribute.removesuffix(_CALLED)
             if isinstance(obj, TextMap) and method not in _READING_METHODS:
@@ -115,8 +117,8 @@ class Sandbox(jinja2.sandbox.SandboxedEnvironment):
         return super().getattr(obj, attribute)
 
     def getitem(self, obj: object, argument: str) -> object:
-        """Return an entry. A missing tag, value or service is never a method of the same name."""
-        if not isinstance(obj, EntryMap):
+        """Return an entry. A missing one is never a method of the same name: keys may come from the network."""
+        if not isinstance(obj, dict):
             return super().getitem(obj, argument)
         if isinstance(obj, ServiceMap) or argument in obj:
             return obj[argument]
@@ -124,7 +126,8 @@ class Sandbox(jinja2.sandbox.SandboxedEnvironment):
 
     def is_safe_attribute(self, obj: object, attr: str, value: object) -> bool:
         """Allow `__setitem__` on a template's own lists and dicts, because Jinja has no assignment to an entry."""
-        return (attr == "__setitem__" and type(obj) in {dict, list}) or super().is_safe_attribute(obj, attr, value)
+        is_own = type(obj) in {dict, list, EntryMap}
+        return (attr == "__setitem__" and is_own) or super().is_safe_attribute(obj, attr, value)
 
 
 def _guard(name: str, function: Callable[..., object]) -> Callable[..., object]:
