@@ -6,11 +6,12 @@ Only a host that has met an `async` function imports this module, because asynci
 from __future__ import annotations
 
 import asyncio
+import warnings
 from collections.abc import Awaitable
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from serfmp.handlers.arguments import Interrupted
-from serfmp.handlers.tasks import Scope, cancel_other_tasks, new_loop
+from serfmp.handlers.tasks import Scope, cancel_other_tasks, track_everything
 from serfmp.system.host_socket import IS_SOCKET
 
 if TYPE_CHECKING:
@@ -24,7 +25,7 @@ class HostLoop:
 
     def __init__(self, channel: Channel) -> None:
         self._channel = channel
-        self._loop = new_loop()
+        self._loop = track_everything(_choose_loop())
         asyncio.set_event_loop(self._loop)
         self._task: asyncio.Task[Any] | None = None
         """That of the call or the hook that is running."""
@@ -115,3 +116,15 @@ class HostLoop:
             # During a call this means the end of the socket, which would wake the loop again and again.
             self._is_watching = False
             self._loop.remove_reader(self._channel.descriptor)
+
+
+def _choose_loop() -> asyncio.AbstractEventLoop:
+    """Return the loop that the module has used, or a new one. A client from the import works on no other loop."""
+    try:
+        # Python 3.12 and 3.13 warn if they have to make one, and later versions raise.
+        with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
+            loop = asyncio.get_event_loop()
+    except RuntimeError:
+        return asyncio.new_event_loop()
+    # A thread of the module may run it.
+    return asyncio.new_event_loop() if loop.is_closed() or loop.is_running() else loop

@@ -75,7 +75,11 @@ class Scope:
 
 def new_loop() -> asyncio.AbstractEventLoop:
     """Return an event loop on which scopes know their tasks, timers and jobs."""
-    loop = asyncio.new_event_loop()
+    return track_everything(asyncio.new_event_loop())
+
+
+def track_everything(loop: asyncio.AbstractEventLoop) -> asyncio.AbstractEventLoop:
+    """Let scopes know the tasks, timers and jobs of a loop, and return it."""
     track_tasks(loop)
     loop.set_default_executor(_Executor(thread_name_prefix=THREAD_NAME))
     call_at = loop.call_at

@@ -304,3 +304,19 @@ def test_each_thread_and_each_event_loop_of_a_handler_gets_a_client_that_works(s
             return "".join(names)
     """)
     assert [node.ask("ask"), node.ask("ask")] == [b"a" * 7] * 2
+
+
+def test_a_connection_that_the_import_has_opened_on_its_event_loop_works_in_calls(start):
+    node = start("""
+        import socket
+
+        ours, theirs = socket.socketpair()
+        asyncio.set_event_loop(asyncio.new_event_loop())
+        reader, writer = asyncio.get_event_loop().run_until_complete(asyncio.open_connection(sock=ours))
+
+        @query("ask")
+        async def ask(event):
+            theirs.send(b"hello")
+            return await reader.read(5)
+    """)
+    assert node.ask("ask") == b"hello"
