@@ -89,5 +89,9 @@ def _mark(function: _FunctionT, filters: tuple[str, ...], options: Mapping[str, 
             raise TypeError(f"the decorators of this function give different values for '{key}'")
     user = sys._getframe(2)  # noqa: SLF001  the line of the decorator
     mark = Mark((*filters, *earlier.filters), {**earlier.options, **options}, user.f_code.co_filename, user.f_lineno)
-    set_mark(function, mark)
+    try:
+        set_mark(function, mark)
+    except AttributeError:  # such as a bound method
+        advice = "decorate a function that calls it"
+        raise TypeError(f"a {type(function).__name__} cannot be marked as a handler; {advice}") from None
     return function

@@ -109,6 +109,8 @@ def _describe(error: BaseException, module: str) -> str:
         text = error.msg
     elif isinstance(error, ModuleNotFoundError):
         text += f"; install it for {sys.executable}, or set 'interpreter' or 'path' of the module"
+    elif isinstance(error, ImportError) and "relative import" in text:
+        text += "; name a module of a package as 'package.module', and set 'path' to the directory above the package"
     elif isinstance(error, OSError) and error.strerror and not places:
         return f"{module}: {error.strerror.lower()}"
     first, *others = places or [module]

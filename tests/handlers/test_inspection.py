@@ -49,6 +49,8 @@ def test_files_directories_packages_and_modules_are_searched(inspect):
         ("\ndef broken(:\n", r"ops.py:2: SyntaxError"),
         ("\nimport not_installed", r"ops.py:2: ModuleNotFoundError: .*'interpreter' or 'path'"),
         ("import json\njson.loads('')", r"ops.py:2: JSONDecodeError: .*raised at .*decoder.py"),
+        ("from . import other", r"ops.py:1: ImportError: .*'package.module'"),
+        (HEAD + "class A:\n def a(self, e): pass\nquery(A().a)", r"ops.py:4: TypeError: a method cannot be marked"),
         ("import sys\nsys.exit(0)", r"ops.py:2: SystemExit"),
         ("import os\nos._exit(0)", r"ops.py: the import ended its process"),
         ("import os\nos.kill(os.getpid(), 11)", r"ops.py:2: the import crashed: segmentation fault"),
