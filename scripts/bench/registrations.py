@@ -27,7 +27,7 @@ from serfmp.wire.push_pull import encode_push_pull
 from serfmp.wire.record_messages import RECORDS_TYPE, RecordSent, decode_records, encode_records
 from serfmp.wire.stream import encode_stream_user, seal_stream
 from serfmp.wire.tags import encode_tags
-from tests.harness import Endpoint, eventually
+from tests.harness import Agent, Endpoint, eventually
 from tests.harness.cluster import wait_alive
 from tests.harness.discovery import DEADLINE_S, ask_dns, conda_program, http_get, own_network, running
 from tests.harness.gossip_capture import time_ping
@@ -86,7 +86,7 @@ def _time_registration(owner: str, reader: str, service: str) -> float:
 
 @contextlib.contextmanager
 def _our_cluster(bench: Bench, hosts: list[str]) -> Iterator[None]:
-    agents = []
+    agents: list[Agent] = []
     for host in hosts:
         flags = ["-registration", f"-state-dir={bench.directory / host}", f"-dns-addr={host}", f"-http-addr={host}"]
         agents.append(bench.start(OURS, f"node-{len(agents)}", bind=Endpoint(host, PORT), extra=flags))
@@ -166,7 +166,8 @@ def _measure_memory(bench: Bench) -> None:
         return sum(len(found) for answer in answers for found in answer) == members * INSTANCES
 
     bench.log(f"{members * INSTANCES:,} instances")
-    before, delays = pss_mb(agent.pid), []
+    before = pss_mb(agent.pid)
+    delays: list[float] = []
     with answer_pings(on_user_message=send_record), ThreadPoolExecutor() as pool:
         joined = pool.submit(join)
         while not (delays and joined.done()):
