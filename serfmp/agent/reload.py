@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from serfmp.agent.config_changes import describe_kept, describe_reloaded
 from serfmp.agent.handler_warnings import describe_withheld
-from serfmp.config.features import offered_services, python_calls, validate_tag_room
+from serfmp.config.features import offered_services, python_calls, validate_tag_change
 from serfmp.config.settings import SETTINGS
 from serfmp.errors import UserError
 from serfmp.model.questions import Body, Reloaded
@@ -205,7 +205,7 @@ class Reload:
         tags = {key: value for key, value in running.tags.items() if key not in request.delete} | dict(request.set)
         try:
             encode_tags(tags)
-            validate_tag_room(running.changed({"services": read.services}), tags)
+            validate_tag_change(running, read.services, tags)
         except UserError as error:
             raise UserError(f"Failed to update tags: {error}") from None
         changes = describe_reloaded(running, read, tags) + describe_kept(self._started, read)

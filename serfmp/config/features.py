@@ -175,6 +175,17 @@ def validate_tag_room(config: AgentConfig, tags: Mapping[str, str]) -> None:
         )
 
 
+def validate_tag_change(running: AgentConfig, services: tuple[ServiceSpec, ...], tags: Mapping[str, str]) -> None:
+    """Raise `UserError` unless a running agent can change to these services and tags."""
+    changed = running.changed({"services": services})
+    validate_tag_room(changed, tags)
+    if running.services:
+        from serfmp.services.announcing import validate_kept_tags
+
+        former, wanted = (running.tags, offered_services(running)), (tags, offered_services(changed))
+        validate_kept_tags(former, wanted, running.orchestration, registration=running.registration)
+
+
 def offered_services(config: AgentConfig) -> tuple[OfferedService, ...]:
     """Return the services as the detector announces them."""
     from serfmp.model.owned_tags import OfferedService

@@ -72,6 +72,31 @@ def choose_tagged(
     return tuple(tagged.values())
 
 
+def validate_kept_tags(
+    former: tuple[Mapping[str, str], Sequence[OfferedService]],
+    wanted: tuple[Mapping[str, str], Sequence[OfferedService]],
+    orchestration: bool,
+    *,
+    registration: bool,
+) -> None:
+    """Raise `UserError` if a change of tags and services takes the room of the tag of an unchanged service.
+
+    Serf and older agents would lose that service while it runs.
+    """
+    before = choose_tagged(*former, orchestration, registration=registration)
+    after = choose_tagged(*wanted, orchestration, registration=registration)
+    if after is None:
+        return
+    names = {service.name for service in after}
+    for service in former[1] if before is None else before:
+        if service in wanted[1] and service.name not in names:
+            raise UserError(
+                f"the maximum is {META_MAX} bytes, which leaves no room for the tag {TAG_PREFIX}{service.name}, "
+                "so Serf and agents before 0.3.0 would lose this service; shorten the tags, or to accept that, "
+                "restart the agent with the new configuration"
+            )
+
+
 def _largest(tags: Mapping[str, str], services: Sequence[OfferedService], orchestration: bool) -> dict[str, str]:
     return derive_tags(tags, services, orchestration, is_drained=True)
 

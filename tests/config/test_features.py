@@ -61,7 +61,7 @@ def test_a_value_is_brought_into_one_form(given, field, value):
         ({**LOCAL, "tags": {"serfmp": "0"}}, "the agent sets the tag serfmp itself"),
         ({**LOCAL, "protocol": 2}, "protocol 2 lacks"),
         ({"services": ["web:80"], "tags": {"svc.web": "81"}}, "the agent sets the tag svc.web itself"),
-        ({"services": [f"service{number}:8080" for number in range(30)]}, r"maximum is 512.*svc\.service0 23"),
+        ({"services": ["web:8080"], "tags": {"note": "x" * 490}}, r"maximum is 512.*note 498"),
         ({"event_handlers": ["value:app/=./apply"]}, "which need orchestration"),
     ],
 )

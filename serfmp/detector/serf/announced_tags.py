@@ -37,7 +37,14 @@ from serfmp.errors import UserError, suggestion
 from serfmp.model.offers import RECORD_TAG
 from serfmp.model.owned_tags import DRAINS_TABLE, KEY_SEPARATOR, Drain, OfferedService
 from serfmp.model.requests import DrainRequest, HealthRequest, RequestId
-from serfmp.services.announcing import choose_tagged, derive_tags, drain_services, owned_keys, validate_room
+from serfmp.services.announcing import (
+    choose_tagged,
+    derive_tags,
+    drain_services,
+    owned_keys,
+    validate_kept_tags,
+    validate_room,
+)
 from serfmp.services.instances import DRAIN_TAG, TAG_PREFIX, ordinary_tags, read_instances
 from serfmp.text.plurals import first_few
 from serfmp.wire.msgpack_raw import items, pack, read_value, real, text
@@ -201,11 +208,8 @@ class AnnouncedTags:
             if key in tags or key not in self.tags:
                 raise UserError(f"the agent sets the tag {key} itself; change it with {owned[key]}")
         self._validate_room(tags, services, is_drained=bool(self.drains))
-        tagged = choose_tagged(tags, services, config.orchestration, registration=config.registration)
-        for service in () if tagged is None else self._tagged:
-            if service in services and service not in (tagged or ()) and services == self.services:
-                # Serf and older agents would lose a service that runs.
-                raise UserError(f"the tags leave no room for the tag {TAG_PREFIX}{service.name}; shorten them")
+        former = self.tags, self.services
+        validate_kept_tags(former, (tags, services), config.orchestration, registration=config.registration)
 
     def _validate_room(
         self, tags: Mapping[str, str], services: tuple[OfferedService, ...], *, is_drained: bool
