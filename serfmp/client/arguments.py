@@ -61,6 +61,28 @@ def checked_payload(payload: bytes | None) -> bytes:
     return payload
 
 
+def checked_expressions(tags: Mapping[str, str] | None) -> dict[str, str]:
+    """Return the filter of a query. An agent would read None as the empty expression, which selects all nodes."""
+    expressions = dict(tags or {})
+    if None in expressions.values():
+        raise ArgumentError(f"query: invalid tags ({_describe(expressions)}): each needs an expression as text")
+    return expressions
+
+
+def to_nanoseconds(timeout_s: float) -> int:
+    """Return the timeout of a query as it is sent."""
+    try:
+        return int(timeout_s * 1e9)
+    except (TypeError, ValueError, OverflowError):
+        raise ArgumentError(f"query: timeout_s must be a finite number of seconds, not {timeout_s!r}") from None
+
+
+def check_address(address: object) -> None:
+    """Raise `ArgumentError` unless this is a text."""
+    if not isinstance(address, str):
+        raise ArgumentError(f"the address must be a text such as '127.0.0.1:7373', not {address!r}")
+
+
 def check_limit(limit_s: object) -> None:
     """Raise `ArgumentError` unless this is a time limit. Otherwise a call would fail after its request was sent."""
     if limit_s is not None and not hasattr(limit_s, "__float__"):

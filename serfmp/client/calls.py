@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypeAlias, TypeVar
 
 import serfmp.client
-from serfmp.client.arguments import checked_payload
+from serfmp.client.arguments import checked_expressions, checked_payload, to_nanoseconds
 from serfmp.client.errors import (
     AgentError,
     ArgumentError,
@@ -323,8 +323,8 @@ def query(
     that it has received the query. `timeout_s` 0 is the agent's default. With `failures`, a serfmp node whose handler
     fails answers with the reason.
     """
-    values: list[Body]
-    values = [as_list(nodes), dict(tags or {}), ack, relay_factor, int(timeout_s * 1e9), name, checked_payload(payload)]
+    expressions, timeout_ns = checked_expressions(tags), to_nanoseconds(timeout_s)
+    values: list[Body] = [as_list(nodes), expressions, ack, relay_factor, timeout_ns, name, checked_payload(payload)]
     if failures:  # Serf does not have this field
         values.append(True)
     return CommandCall("query", *values, make=_read_query_answer)

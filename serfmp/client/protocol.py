@@ -15,7 +15,7 @@ import msgpack
 
 import serfmp.client
 from serfmp.client import calls, registry_calls
-from serfmp.client.arguments import check_limit, encode_body
+from serfmp.client.arguments import check_address, check_limit, encode_body
 from serfmp.client.calls import CALL_LIMIT_S, LIMIT_OF_CLIENT, CommandCall, Expected
 from serfmp.client.errors import ClientError, ConnectionLostError, ProtocolError
 from serfmp.errors import RemoteError
@@ -125,6 +125,7 @@ class BaseClient:
     """Whether the methods are coroutine functions."""
 
     def __init__(self, address: str, limit_s: float | None, tls: serfmp.client.tls.TlsSettings | None) -> None:
+        check_address(address)
         check_limit(limit_s)
         self.subscriptions: dict[int, Records[object]] = {}
         """Open subscriptions by the sequence numbers of their requests."""

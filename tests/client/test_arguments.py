@@ -105,6 +105,9 @@ def test_a_wrong_argument_raises_before_anything_is_sent(launch) -> None:
             (client.event, {"name": "\ud800"}, "invalid name"),
             (client.query, {"name": "q", "relay_factor": 256}, "invalid relay_factor"),
             (client.query, {"name": "q", "timeout_s": 1e30}, "invalid timeout_s"),
+            (client.query, {"name": "q", "timeout_s": "1s"}, "timeout_s must be a finite number"),
+            (client.query, {"name": "q", "tags": {"role": None}}, r"invalid tags \('role': NoneType\)"),
+            (Client, {"address": ("127.0.0.1", 1)}, "address must be a text"),
             (client.join, {"addresses": [object()]}, "invalid addresses"),
             (client.leave, {"limit_s": "5"}, "limit_s must be a number"),
         ]:
