@@ -313,7 +313,7 @@ paths:
         default: {$ref: "#/components/responses/Error"}
 components:
   securitySchemes:
-    bearer: {type: http, scheme: bearer, description: "The agent's `rpc_auth`, if it has one."}
+    bearer: {type: http, scheme: bearer, description: "The agent's `read_token` or `rpc_auth`, if it has one."}
     consulToken: {type: apiKey, in: header, name: X-Consul-Token, description: The same token.}
   parameters:
     passing:
@@ -346,7 +346,8 @@ components:
               services: {type: array, items: {$ref: "#/components/schemas/Instance"}}
     Error:
       description: >-
-        400 for an unknown or invalid option, 401 for a missing or wrong token, 403 for a foreign `Host`, and 503 before
+        400 for an unknown or invalid option, 401 for a missing or wrong token, 403 for a foreign `Host` or a token of
+        another purpose, and 503 before
         the first join or if all connections are taken. 202 while the first answer of a route with `at` is being collected.
       content:
         text/plain:

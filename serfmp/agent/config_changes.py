@@ -31,6 +31,7 @@ def describe_reloaded(running: AgentConfig, new: AgentConfig, tags: Mapping[str,
     for key, setting in SETTINGS.items():
         if setting.reload and key not in {"event_handlers", "handlers", "services", "tags"}:
             lines += _describe_setting(setting, running, new)
+    lines += [f"tokens in {key}_file" for key, now in new.file_tokens.items() if now != running.file_tokens.get(key)]
     for field, name in _CERTIFICATES.items():
         if getattr(running, field) != getattr(new, field):
             from serfmp.config.certificates import describe  # imports cryptography

@@ -22,6 +22,7 @@ from serfmp.agent.config_changes import describe_kept, describe_reloaded
 from serfmp.agent.handler_warnings import describe_withheld
 from serfmp.config.features import offered_services, python_calls, validate_tag_change
 from serfmp.config.settings import SETTINGS
+from serfmp.config.tokens import find_kept_tokens
 from serfmp.errors import UserError
 from serfmp.model.questions import Body, Reloaded
 from serfmp.model.requests import TagsRequest
@@ -38,6 +39,7 @@ if TYPE_CHECKING:
     from serfmp.process.loop import Loop
 
 _RELOADED: Final = {
+    "file_tokens",
     "handlers",
     "python_code",
     "start_directory",
@@ -193,6 +195,8 @@ class Reload:
     def _compare(self, read: AgentConfig) -> tuple[Change, list[str]]:
         """Return the change to a new configuration, and its description. Raise `UserError` if it is impossible."""
         running = self._running()
+        kept_key, kept_fields = find_kept_tokens(running, read)
+        read = read.changed(kept_fields)
         # The tags of a tags file change only over RPC.
         old = self._given_tags
         given = old if running.tags_file or read.tags_file else read.tags
@@ -209,6 +213,8 @@ class Reload:
         except UserError as error:
             raise UserError(f"Failed to update tags: {error}") from None
         changes = describe_reloaded(running, read, tags) + describe_kept(self._started, read)
+        if kept_key:
+            changes.append(f"{kept_key} removed, so that clients need no token (needs a restart, not applied)")
         self._given_tags = given
         self._source.apply_reload()
         fields = {name: getattr(read, name) for name in _RELOADED} | {"load_id": os.urandom(8).hex()}

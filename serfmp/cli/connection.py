@@ -10,6 +10,7 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import click
+from click.core import ParameterSource
 
 from serfmp.cli.flags import FORMATS, boolean, duration, offer_paths
 from serfmp.client import Client, ClientError, DeadlineError, Query
@@ -29,6 +30,7 @@ class RpcOptions(NamedTuple):
 
     addr: str
     auth: str
+    auth_file: str
     timeout: float
     tls: bool | None
     """None: as the address and the other flags imply."""
@@ -48,7 +50,14 @@ _RPC_FLAGS: Final = (
         envvar="SERF_RPC_ADDR",
         help="Address of the agent's RPC server: host:port, tls://host:port or unix:///path",
     ),
-    _rpc_flag("-rpc-auth", metavar='""', envvar="SERF_RPC_AUTH", help="Token that the agent requires (its rpc_auth)"),
+    _rpc_flag("-rpc-auth", metavar='""', envvar="SERF_RPC_AUTH", help="Token that the agent requires"),
+    _rpc_flag(
+        "-rpc-auth-file",
+        metavar="path",
+        shell_complete=offer_paths,
+        envvar="SERF_RPC_AUTH_FILE",
+        help="File whose first line is the token. It is read for each connection",
+    ),
     _rpc_flag(
         "-rpc-timeout",
         metavar="2m",
@@ -100,6 +109,10 @@ def rpc_options(run: Callable[..., int | None]) -> Callable[..., int | None]:
     @functools.wraps(run)  # also takes over the parameters that have been declared so far
     def run_with_rpc(**values: Any) -> int | None:
         rpc = take_rpc_options(values)
+        source_of = click.get_current_context().get_parameter_source
+        is_inherited = source_of("rpc_auth") is ParameterSource.ENVIRONMENT
+        if is_inherited and source_of("rpc_auth_file") is ParameterSource.COMMANDLINE:  # a flag wins over a variable
+            rpc = rpc._replace(auth="")
         return run(rpc=rpc, **values)
 
     for declare in reversed(_RPC_FLAGS):  # decorators apply from the bottom up
@@ -150,9 +163,18 @@ def tls_of(rpc: RpcOptions) -> "Tls | None":
     return Tls(*given)
 
 
+def token_of(rpc: RpcOptions) -> str:
+    """Return the token; empty if there is none. Raise `ConnectError` if its file cannot be read."""
+    if not rpc.auth_file:
+        return rpc.auth
+    from serfmp.client.environment import choose_token
+
+    return choose_token(rpc.auth, rpc.auth_file)
+
+
 def connect(rpc: RpcOptions) -> Client:
     """Connect to the agent that the flags name. Raise `ClientError` if that fails."""
-    return Client(rpc.addr, auth=rpc.auth, limit_s=limit_of(rpc), tls=tls_of(rpc))
+    return Client(rpc.addr, auth=token_of(rpc), limit_s=limit_of(rpc), tls=tls_of(rpc))
 
 
 def connected(rpc: RpcOptions) -> Client:

@@ -16,7 +16,7 @@ import click
 
 from serfmp.cli.agent import configure
 from serfmp.cli.command import Command
-from serfmp.cli.connection import RpcOptions, connected, require_format, rpc_options
+from serfmp.cli.connection import RpcOptions, connected, require_format, rpc_options, token_of
 from serfmp.cli.flags import format_flag, integer, offer_paths
 from serfmp.cli.output import say, show
 from serfmp.client import Client, ClientError
@@ -126,7 +126,7 @@ def _add_services(findings: Sequence[Finding], subject: Subject, client: Client)
 def _check_features(subject: Subject, client: Client, rpc: RpcOptions) -> Iterator[Finding]:
     """Yield the findings about those of DNS, HTTP and orchestration that a serfmp agent has."""
     settings = subject.settings or {}
-    yield from diagnose_discovery(subject, rpc.addr, rpc.auth)
+    yield from diagnose_discovery(subject, rpc.addr, token_of(rpc))
     if settings.get("orchestration"):
         yield from diagnose_values(client.stats().get("serf", {}))
         yield from diagnose_rollouts(client)

@@ -6,15 +6,16 @@ import os
 from typing import Any, Final
 
 from serfmp.client.dial import DEFAULT_ADDRESS
-from serfmp.client.errors import ArgumentError
+from serfmp.client.errors import ArgumentError, ConnectError
 from serfmp.text.addresses import TLS_SCHEME
 
+_READ_SIZE: Final = 16384
 _TRUE: Final = frozenset({"1", "t", "true"})
 _FALSE: Final = frozenset({"0", "f", "false"})
 
 
 def read_environment() -> dict[str, Any]:
-    """Return the arguments `address`, `auth` and `tls` of a client. Raise `ArgumentError`."""
+    """Return the arguments `address`, `auth` and `tls` of a client. Raise `ClientError`."""
     address = os.environ.get("SERF_RPC_ADDR") or DEFAULT_ADDRESS
     files = [os.environ.get(f"SERF_RPC_TLS_{key}", "") for key in ("CA", "CERT", "KEY", "SERVER_NAME")]
     switch = os.environ.get("SERF_RPC_TLS", "").lower()
@@ -27,4 +28,26 @@ def read_environment() -> dict[str, Any]:
         from serfmp.client.tls import Tls  # imports OpenSSL
 
         tls = Tls(*files)
-    return {"address": address, "auth": os.environ.get("SERF_RPC_AUTH", ""), "tls": tls}
+    auth = choose_token(os.environ.get("SERF_RPC_AUTH", ""), find_token_file())
+    return {"address": address, "auth": auth, "tls": tls}
+
+
+def find_token_file() -> str:
+    """Return the path of the file with the token; empty if there is none, or if `SERF_RPC_AUTH` takes its place."""
+    return "" if os.environ.get("SERF_RPC_AUTH") else os.environ.get("SERF_RPC_AUTH_FILE", "")
+
+
+def choose_token(token: str, path: str) -> str:
+    """Return the token, or else the first one in the file, if one is named. Raise `ConnectError`."""
+    if token or not path:
+        return token
+    try:
+        with open(path, "rb") as file:  # noqa: PTH123  every command imports this module, and few need pathlib
+            data = file.read(_READ_SIZE)
+    except OSError as error:
+        raise ConnectError(f"cannot read the token in {path}: {error.strerror}") from error
+    is_utf16 = data.startswith((b"\xff\xfe", b"\xfe\xff"))  # as Windows PowerShell writes files
+    text = data.decode("utf-16", "replace") if is_utf16 else data.decode("utf-8-sig", "surrogateescape")
+    if not text.strip():
+        raise ConnectError(f"cannot read the token in {path}: the file is empty")
+    return text.strip().partition("\n")[0].strip()

@@ -134,6 +134,8 @@ class BaseClient:
         self._links: list[Link] = []
         """The registrations and watches of services, which end with the client."""
         self._auth = ""
+        self._auth_file = ""
+        """Where further connections get their token, which may have changed; empty if they use the same."""
         self._address = address
         self._limit_s = limit_s
         self._tls = tls
@@ -149,9 +151,11 @@ class BaseClient:
     @classmethod
     def from_environment(cls, *, limit_s: float | None = CALL_LIMIT_S) -> Self:
         """Return a client for `SERF_RPC_ADDR`, `SERF_RPC_AUTH` and `SERF_RPC_TLS…`, as the commands read them."""
-        from serfmp.client.environment import read_environment
+        from serfmp.client.environment import find_token_file, read_environment
 
-        return cls(**read_environment(), limit_s=limit_s)
+        client = cls(**read_environment(), limit_s=limit_s)
+        client._auth_file = find_token_file()
+        return client
 
     members = Method(calls.members)
     members_filtered = Method(calls.members_filtered)
@@ -198,7 +202,10 @@ class BaseClient:
 
     def _connect_again(self) -> serfmp.client.Client:
         """Return another blocking connection to the agent."""
-        return serfmp.client.Client(self._address, auth=self._auth, limit_s=self._limit_s, tls=self._tls)
+        from serfmp.client.environment import choose_token
+
+        auth = choose_token("", self._auth_file) or self._auth
+        return serfmp.client.Client(self._address, auth=auth, limit_s=self._limit_s, tls=self._tls)
 
     def _add_link(self, link: Link) -> None:
         self._links = [*(other for other in self._links if not other.is_closed), link]

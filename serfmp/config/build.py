@@ -7,6 +7,7 @@ First `build_config`, then `read_secondary_files`, then `validate_config`. Error
 from __future__ import annotations
 
 import importlib.util
+import os
 import re
 import socket
 from collections.abc import Callable, Mapping
@@ -26,6 +27,7 @@ from serfmp.config.settings import DEFAULT_PORT, SETTINGS, AgentConfig
 from serfmp.config.tags_file import read_tags_file
 from serfmp.config.text_files import find_path_fault
 from serfmp.config.timing import timing_profile
+from serfmp.config.tokens import Tokens, own_token, read_token_files
 from serfmp.errors import UserError, missing_package
 from serfmp.model.core_config import (
     NAME_RULE,
@@ -79,6 +81,7 @@ def build_config(given: Mapping[str, Body], warn: Warn) -> AgentConfig:
         is_for_system = SETTINGS[key].value == "path" or key in {"interface", "mdns.interface", "monitor_group"}
         if is_for_system and (fault := find_path_fault(str(given[key]))):
             raise SettingError(key, f"Invalid {key}: {fault}")
+    config = read_token_files(config, warn)
     if config.interface:
         with setting_errors("interface", "Invalid network interface: "):
             require_interface(config.interface)
@@ -98,11 +101,8 @@ def build_config(given: Mapping[str, Body], warn: Warn) -> AgentConfig:
     changes["rpc_tls_identity"], authorities = _read_certificates(config, warn)
     changes["rpc_tls_authorities"] = authorities
     # TLS hides what is sent, but lets every client in unless there are authorities.
-    if addresses.is_exposed(config.rpc_addr) and not (config.rpc_auth or authorities):
-        warn(
-            f"==> Warning: other hosts can reach the RPC server on '{config.rpc_addr}' and control this agent without "
-            "a token: set 'rpc_auth'"
-        )
+    if not (own_token(config) or authorities):
+        _warn_of_open_rpc(config, warn)
     changes["log_level"] = config.log_level.upper()
     changes["syslog_facility"] = config.syslog_facility.upper()
     for key in sorted(given):
@@ -136,6 +136,20 @@ def group_id(name: str) -> int:
         return named_group(name)
     except KeyError:
         raise UserError(f"there is no group '{name}' on this host; name another with monitor_group") from None
+
+
+def _warn_of_open_rpc(config: AgentConfig, warn: Warn) -> None:
+    """Warn if the operator may believe that RPC is protected, although it needs no token."""
+    if addresses.is_exposed(config.rpc_addr):
+        warn(
+            f"==> Warning: other hosts can reach the RPC server on '{config.rpc_addr}' and control this agent without "
+            "a token: set 'rpc_auth'"
+        )
+    elif Tokens(config).protected and not config.rpc_addr.startswith("unix:"):
+        warn("==> Warning: all users of this host can control this agent over RPC without a token: set 'rpc_auth'")
+    for name in ("SERF_RPC_AUTH", "SERF_RPC_AUTH_FILE"):
+        if os.environ.get(name):
+            warn(f"==> Warning: {name} is only for clients, so RPC needs no token: set 'rpc_auth' or -rpc-auth-file")
 
 
 def _node_name(name: str) -> str:

@@ -14,6 +14,8 @@ from typing import TYPE_CHECKING, Final
 from serfmp.config import addresses
 from serfmp.config.declarations import SettingError, setting_errors
 from serfmp.config.settings import AgentConfig
+from serfmp.config.tokens import Tokens
+from serfmp.model.purposes import Purpose
 from serfmp.system.files import state_base
 from serfmp.text.digests import short_digest
 from serfmp.wire.address import join_host_port
@@ -126,11 +128,11 @@ def _http_address(config: AgentConfig) -> str:
             raise SettingError("http_addr", f"Invalid http address: {text}: the path of a unix socket must be absolute")
         return f"unix:/{path.lstrip('/')}"
     host, port = _host_and_port("http_addr", text, HTTP_PORT)
-    if not config.rpc_auth and not ipaddress.ip_address(host).is_loopback:
+    if Purpose.READ not in Tokens(config).protected and not ipaddress.ip_address(host).is_loopback:
         raise SettingError(
             "http_addr",
-            f"Invalid http address: other hosts can reach {text} and read all members and values; set 'rpc_auth' as "
-            f"their token, or use a loopback address such as 127.0.0.1:{HTTP_PORT}, or unix:PATH",
+            f"Invalid http address: other hosts can reach {text} and read all members and values; set 'rpc_auth' or "
+            f"'read_token' as their token, or use a loopback address such as 127.0.0.1:{HTTP_PORT}, or unix:PATH",
         )
     return join_host_port(host, port)
 

@@ -232,8 +232,8 @@ class AgentConfig(Struct, frozen=True):
         "Address of the RPC server: host:port or unix:///path.",
         flag="rpc-addr")] = DEFAULT_RPC_ADDRESS
     rpc_auth: Annotated[str, Setting(
-        "Token that RPC clients must send. Set it if other hosts can reach the RPC server.",
-        secret=True)] = ""
+        "Token that RPC clients must send, and that allows everything. Set it if other hosts can reach the RPC server.",
+        secret=True, reload=True)] = ""
     rpc_tls_cert: Annotated[str, Setting(
         "PEM certificate of the RPC server. Enables TLS and refuses connections without it. SIGHUP reloads the file.",
         flag="rpc-tls-cert", value="path", reload=True, in_serf=False)] = ""
@@ -322,7 +322,7 @@ class AgentConfig(Struct, frozen=True):
         flag="dns-tags", in_serf=False)] = False
     http_addr: Annotated[str, Setting(
         "Address or unix:PATH at which to serve members, services and values over HTTP, such as 127.0.0.1:8500. An "
-        "address that is not loopback needs rpc_auth.",
+        "address that is not loopback needs read_token or rpc_auth.",
         flag="http-addr", value="host[:port]", in_serf=False)] = ""
     orchestration: Annotated[bool, Setting(
         "Take part in rollouts and keep retained values. Needs encrypted gossip, unless -bind is a loopback address.",
@@ -368,6 +368,21 @@ class AgentConfig(Struct, frozen=True):
         flag="datacenter", in_serf=False)] = "dc1"
     heartbeat_services: "tuple[Registration, ...]" = ()
     """The parsed `service_entries` that have a check with `ttl`. They are not in `services`."""
+    rpc_auth_file: Annotated[str, Setting(
+        "File with tokens like rpc_auth, one in each line.",
+        flag="rpc-auth-file", value="path", reload=True, in_serf=False)] = ""
+    read_token: Annotated[str, Setting(
+        "Token that only reads, over RPC and HTTP.", secret=True, reload=True, in_serf=False)] = ""
+    read_token_file: Annotated[str, Setting(
+        "File with tokens that only read, one in each line.",
+        flag="read-token-file", value="path", reload=True, in_serf=False)] = ""
+    register_token: Annotated[str, Setting(
+        "Token that only registers instances, over RPC and HTTP.", secret=True, reload=True, in_serf=False)] = ""
+    register_token_file: Annotated[str, Setting(
+        "File with tokens that only register, one in each line.",
+        flag="register-token-file", value="path", reload=True, in_serf=False)] = ""
+    file_tokens: dict[str, list[str]] = {}
+    """The tokens in these files, by the key without `_file`. Read them with `serfmp.config.tokens`."""
     # fmt: on
 
     def __repr__(self) -> str:

@@ -21,6 +21,7 @@ from typing import Final
 import msgspec
 from msgspec import structs
 
+from serfmp.config.tokens import Tokens
 from serfmp.events.executors import Run, ShortageError, StartError, after_begin
 from serfmp.events.handlers.invocation import Cause, Invocation, Tick
 from serfmp.events.handlers.results import Result
@@ -130,8 +131,12 @@ class Checks:
             self._cancel(check)
 
     def rows(self) -> list[CheckStatus]:
-        """Return the status of each check."""
-        return [*map(self._row, self._checks()), *self.heartbeats]
+        """Return the status of each check. Clients that only read get it, and a command line can have a token."""
+        hide = Tokens(self._child.config).hide
+        return [
+            structs.replace(row, check=hide(row.check), error=hide(row.error), output=hide(row.output))
+            for row in (*map(self._row, self._checks()), *self.heartbeats)
+        ]
 
     def run_now(self, services: Collection[str]) -> None:
         """Run the checks of these services at once and end their holds, because a rollout has restarted them."""

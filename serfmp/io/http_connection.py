@@ -124,6 +124,11 @@ class HttpConnection:
         """Whether the client waits for the server."""
         return self._phase in {_Phase.QUEUED, _Phase.WAITING, _Phase.STREAMING}
 
+    @property
+    def request(self) -> HttpRequest | None:
+        """The request that is being answered."""
+        return self._request
+
     # --- for the server -----------------------------------------------------------------------------------------------
 
     def take_request(self) -> HttpRequest | HttpResponse | None:

@@ -92,6 +92,12 @@ class HttpServer:
                 self._refuse(connection)
         self._limit_unsent()
 
+    def retain_streams(self, is_allowed: Callable[[HttpRequest], bool]) -> None:
+        """Close the streams whose requests are not allowed any more."""
+        for connection in list(self._streams):
+            if connection.request is None or not is_allowed(connection.request):
+                connection.close()
+
     # --- for connections ----------------------------------------------------------------------------------------------
 
     def schedule(self, connection: HttpConnection) -> None:

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Annotated, Final
 
+from serfmp.model.purposes import Purpose
 from serfmp.model.rpc_types import (
     ANY,
     BOOLEAN,
@@ -47,7 +48,7 @@ UNSURE: Final = "the answer is not known yet"
 class RpcCommand:
     """A command of the protocol."""
 
-    __slots__ = ("answer", "answer_with_error", "body", "is_extension", "needs")
+    __slots__ = ("answer", "answer_with_error", "body", "is_extension", "needs", "purposes")
 
     def __init__(
         self,
@@ -57,6 +58,7 @@ class RpcCommand:
         answer_with_error: bool = False,
         is_extension: bool = False,
         needs: str = "",
+        also_for: Purpose = Purpose.NONE,
     ) -> None:
         self.body = body
         self.answer = answer
@@ -67,6 +69,8 @@ class RpcCommand:
         """Whether agents of the original Serf do not have it."""
         self.needs = needs
         """Which serfmp agents have it, if not all do. It continues the sentence "only serfmp agents have it"."""
+        self.purposes = Purpose.CONTROL | also_for
+        """Which tokens may use it. By default only `rpc_auth` may."""
 
 
 REQUEST_HEADER: Final = Fields(Command=TEXT, Seq=UNSIGNED)
@@ -201,30 +205,37 @@ _KEY_RESULT: Final = Fields(
 
 _REGISTRATION: Final = f"{_THIRD_RELEASE}, with the setting registration = true"
 REGISTRATION_COMMANDS: Final = {
-    "register": RpcCommand(Fields(Service=map_of(ANY), Held=BOOLEAN), Fields(ID=TEXT, Node=TEXT), needs=_REGISTRATION),
-    "deregister": RpcCommand(Fields(ID=TEXT), needs=_REGISTRATION),
-    "heartbeat": RpcCommand(Fields(ID=TEXT, State=TEXT, Output=TEXT), needs=_REGISTRATION),
-    "begin-maintenance": RpcCommand(Fields(ID=TEXT, Reason=TEXT), needs=_REGISTRATION),
-    "end-maintenance": RpcCommand(Fields(ID=TEXT), needs=_REGISTRATION),
-    "await-announcement": RpcCommand(needs=_REGISTRATION),
-    "registrations": RpcCommand(answer=Fields(Registrations=list_of(REGISTRATION)), needs=_REGISTRATION),
-    "node-address": RpcCommand(answer=Fields(Address=TEXT), needs=_REGISTRATION),
+    "register": RpcCommand(
+        Fields(Service=map_of(ANY), Held=BOOLEAN),
+        Fields(ID=TEXT, Node=TEXT),
+        needs=_REGISTRATION,
+        also_for=Purpose.REGISTER,
+    ),
+    "deregister": RpcCommand(Fields(ID=TEXT), needs=_REGISTRATION, also_for=Purpose.REGISTER),
+    "heartbeat": RpcCommand(Fields(ID=TEXT, State=TEXT, Output=TEXT), needs=_REGISTRATION, also_for=Purpose.REGISTER),
+    "begin-maintenance": RpcCommand(Fields(ID=TEXT, Reason=TEXT), needs=_REGISTRATION, also_for=Purpose.REGISTER),
+    "end-maintenance": RpcCommand(Fields(ID=TEXT), needs=_REGISTRATION, also_for=Purpose.REGISTER),
+    "await-announcement": RpcCommand(needs=_REGISTRATION, also_for=Purpose.REGISTER),
+    "registrations": RpcCommand(
+        answer=Fields(Registrations=list_of(REGISTRATION)), needs=_REGISTRATION, also_for=Purpose.ALL
+    ),
+    "node-address": RpcCommand(answer=Fields(Address=TEXT), needs=_REGISTRATION, also_for=Purpose.ALL),
 }
-"""The commands that a token for registering may use."""
+"""The commands of an agent with `registration`."""
 
 COMMANDS: Final = {
-    "handshake": RpcCommand(Fields(Version=ValueType(integer(-(2**31), 2**31 - 1)))),
-    "auth": RpcCommand(Fields(AuthKey=TEXT)),
+    "handshake": RpcCommand(Fields(Version=ValueType(integer(-(2**31), 2**31 - 1))), also_for=Purpose.ALL),
+    "auth": RpcCommand(Fields(AuthKey=TEXT), also_for=Purpose.ALL),
     "event": RpcCommand(Fields(Name=TEXT, Payload=BYTES, Coalesce=BOOLEAN, By=TEXT)),
     "force-leave": RpcCommand(Fields(Node=TEXT, Prune=BOOLEAN)),
     "join": RpcCommand(Fields(Existing=list_of(TEXT), Replay=BOOLEAN), Fields(Num=INTEGER), answer_with_error=True),
-    "members": RpcCommand(answer=_MEMBERS),
-    "members-filtered": RpcCommand(_MEMBER_FILTER, _MEMBERS),
+    "members": RpcCommand(answer=_MEMBERS, also_for=Purpose.READ),
+    "members-filtered": RpcCommand(_MEMBER_FILTER, _MEMBERS, also_for=Purpose.READ),
     "tags": RpcCommand(Fields(Tags=map_of(TEXT), DeleteTags=list_of(TEXT))),
     # With `Records`, a further `member-update` follows each change of a member's record. Other agents ignore it.
-    "stream": RpcCommand(Fields(Type=TEXT, Records=BOOLEAN)),
+    "stream": RpcCommand(Fields(Type=TEXT, Records=BOOLEAN), also_for=Purpose.READ),
     "monitor": RpcCommand(Fields(LogLevel=TEXT)),
-    "stop": RpcCommand(Fields(Stop=UNSIGNED)),
+    "stop": RpcCommand(Fields(Stop=UNSIGNED), also_for=Purpose.ALL),
     "leave": RpcCommand(),
     "query": RpcCommand(
         Fields(
@@ -244,22 +255,27 @@ COMMANDS: Final = {
     "use-key": RpcCommand(_KEY, _KEY_RESULT, answer_with_error=True),
     "remove-key": RpcCommand(_KEY, _KEY_RESULT, answer_with_error=True),
     "list-keys": RpcCommand(answer=_KEY_RESULT, answer_with_error=True),
-    "stats": RpcCommand(answer=Fields()),  # its keys are not fixed: see `STATS`
-    "get-coordinate": RpcCommand(Fields(Node=TEXT), Fields(Coord=COORDINATE, Ok=BOOLEAN)),
-    "bus": RpcCommand(answer=Fields(Events=TEXT, Snapshot=TEXT), is_extension=True),
+    "stats": RpcCommand(answer=Fields(), also_for=Purpose.ALL),  # its keys are not fixed: see `STATS`
+    "get-coordinate": RpcCommand(Fields(Node=TEXT), Fields(Coord=COORDINATE, Ok=BOOLEAN), also_for=Purpose.READ),
+    "bus": RpcCommand(answer=Fields(Events=TEXT, Snapshot=TEXT), is_extension=True, also_for=Purpose.READ),
     "config": RpcCommand(answer=Fields(Settings=list_of(SETTING)), is_extension=True),
     "handlers": RpcCommand(answer=Fields(Handlers=list_of(HANDLER)), is_extension=True),
     "reload": RpcCommand(answer=Fields(Lines=list_of(TEXT), Ok=BOOLEAN), is_extension=True),
     "run-handler": RpcCommand(
         Fields(Name=TEXT, Event=TEXT, Payload=BYTES), Fields(Invocation=INTEGER, LastEvent=BOOLEAN), is_extension=True
     ),
-    "uptime": RpcCommand(answer=Fields(Seconds=REAL), is_extension=True),
+    "uptime": RpcCommand(answer=Fields(Seconds=REAL), is_extension=True, also_for=Purpose.READ),
     "why": RpcCommand(
-        Fields(Node=TEXT), Fields(Entries=list_of(EVIDENCE), Node=TEXT, Now=REAL, Status=TEXT), is_extension=True
+        Fields(Node=TEXT),
+        Fields(Entries=list_of(EVIDENCE), Node=TEXT, Now=REAL, Status=TEXT),
+        is_extension=True,
+        also_for=Purpose.READ,
     ),
-    "services": RpcCommand(Fields(Name=TEXT, Ask=list_of(TEXT)), SERVICES, needs=_SECOND_RELEASE),
-    "service-watch": RpcCommand(Fields(Name=TEXT), needs=_THIRD_RELEASE),
-    "versions": RpcCommand(answer=Fields(Versions=map_of(TEXT)), needs=_THIRD_RELEASE),
+    "services": RpcCommand(
+        Fields(Name=TEXT, Ask=list_of(TEXT)), SERVICES, needs=_SECOND_RELEASE, also_for=Purpose.READ
+    ),
+    "service-watch": RpcCommand(Fields(Name=TEXT), needs=_THIRD_RELEASE, also_for=Purpose.READ),
+    "versions": RpcCommand(answer=Fields(Versions=map_of(TEXT)), needs=_THIRD_RELEASE, also_for=Purpose.READ),
     "drain": RpcCommand(Fields(Reason=TEXT), needs=_SECOND_RELEASE),
     "undrain": RpcCommand(needs=_SECOND_RELEASE),
     # Commands of their own, because an older agent would ignore a further field and drain all services.
@@ -269,15 +285,21 @@ COMMANDS: Final = {
         Fields(Key=TEXT, Value=BYTES, Wait=REAL, By=TEXT, Applied=BOOLEAN), _WRITE, needs=_ORCHESTRATION
     ),
     "value-delete": RpcCommand(Fields(Key=TEXT, Wait=REAL, By=TEXT, Applied=BOOLEAN), _WRITE, needs=_ORCHESTRATION),
-    "value-get": RpcCommand(Fields(Key=TEXT), _VALUES, needs=_ORCHESTRATION),
-    "value-list": RpcCommand(Fields(Prefix=TEXT, Deleted=BOOLEAN), _VALUES, needs=_ORCHESTRATION),
-    "value-status": RpcCommand(
-        Fields(Key=TEXT, Wait=REAL, Until=TEXT), _VALUE_STATUS, needs=f"{_THIRD_RELEASE}, with orchestration = true"
+    "value-get": RpcCommand(Fields(Key=TEXT), _VALUES, needs=_ORCHESTRATION, also_for=Purpose.READ),
+    "value-list": RpcCommand(
+        Fields(Prefix=TEXT, Deleted=BOOLEAN), _VALUES, needs=_ORCHESTRATION, also_for=Purpose.READ
     ),
-    "value-watch": RpcCommand(Fields(Prefix=TEXT), needs=_ORCHESTRATION),
+    "value-status": RpcCommand(
+        Fields(Key=TEXT, Wait=REAL, Until=TEXT),
+        _VALUE_STATUS,
+        needs=f"{_THIRD_RELEASE}, with orchestration = true",
+        also_for=Purpose.READ,
+    ),
+    "value-watch": RpcCommand(Fields(Prefix=TEXT), needs=_ORCHESTRATION, also_for=Purpose.READ),
     **REGISTRATION_COMMANDS,
 }
-"""Commands by name."""
+"""Commands by name. `config`, `handlers`, `monitor` and `list-keys` change nothing, but are not for a token that reads:
+settings, command lines, the output of handlers and the log can contain secrets."""
 
 
 def member_map(member: Member, status: str = "") -> Body:

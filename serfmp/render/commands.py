@@ -33,7 +33,8 @@ class RunningCommand:
         self._output = tempfile.TemporaryFile(buffering=0)  # noqa: SIM115  `end` closes it
         environment = {name: value for name, value in os.environ.items() if name not in _FOR_RENDERER}
         withholds = command.withholds_token or os.environ.get(AGENT_WITHHOLDS)
-        self._lacks_token = bool(withholds and environment.pop("SERF_RPC_AUTH", ""))
+        withheld = [environment.pop(name, "") for name in ("SERF_RPC_AUTH", "SERF_RPC_AUTH_FILE") if withholds]
+        self._lacks_token = any(withheld)
         nice = int(text) if (text := os.environ.get(AGENT_NICE, "")).removeprefix("-").isdecimal() else None
         self.group = start_detached(command.text, command.path, environment, self._output.fileno(), nice, wake)
         self.pid = self.group.pid

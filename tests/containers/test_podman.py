@@ -5,7 +5,6 @@ import re
 import shlex
 import subprocess
 import sys
-import urllib.request
 
 import pytest
 
@@ -14,6 +13,8 @@ from tests.harness import eventually
 from tests.harness.addresses import Endpoint
 from tests.harness.agents import ROOT
 from tests.harness.commands import run_command
+from tests.harness.consul import from_conda
+from tests.harness.discovery import http_get, running
 from tests.harness.podman import own_podman
 
 pytestmark = pytest.mark.linux
@@ -37,7 +38,7 @@ class Host:
         self.start_agent()
 
     def start_agent(self):
-        flags = ["-registration", f"-state-dir={self._directory / 'state'}"]
+        flags = ["-registration", "-http-addr=127.0.0.1:8500", f"-state-dir={self._directory / 'state'}"]
         self.agent = self._launch.serfmp("one", bind=Endpoint(NODE, 7946), rpc=Endpoint("127.0.0.1", 7373), extra=flags)
 
     def start_command(self):
@@ -88,14 +89,19 @@ def host(launch, tmp_path):
                 host.kill_command()
 
 
+@pytest.fixture(scope="module")
+def traefik():
+    """Provide the command. As a fixture of the module, it is installed before a test leaves the host's network."""
+    flags = ["--entrypoints.web.address=127.0.0.1:9000", "--global.checknewversion=false"]
+    provider = ["endpoint.address=127.0.0.1:8500", "exposedbydefault=false", "refreshinterval=200ms"]
+    return [from_conda("traefik"), *flags, *(f"--providers.consulcatalog.{flag}" for flag in provider)]
+
+
 def fetch(address, port):
-    with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(
-        f"http://{address}:{port}", timeout=30
-    ) as page:
-        return page.read().decode().strip()
+    return http_get(Endpoint(address, port), "/", {"Host": "shop.example.com"}).body.decode().strip()
 
 
-def test_containers_are_registered_where_they_answer_and_pass_while_they_are_healthy(host):
+def test_containers_are_registered_where_they_answer_and_pass_while_they_are_healthy(traefik, host, tmp_path):
     podman = host.podman
     id = podman.start_web_server("shop", *read_flags_of_the_page())
     health = ['--health-cmd=["/busybox", "test", "-e", "/ok"]', "--health-interval=disable", "--health-retries=1"]
@@ -105,7 +111,8 @@ def test_containers_are_registered_where_they_answer_and_pass_while_they_are_hea
     host.wait_passing(shop=True, bound=False)
     shop, bound = (host.registrations()[name] for name in ("shop", "bound"))
     assert (shop.id, shop.address, fetch(NODE, shop.port)) == (f"shop-{id}", "", "shop")
-    assert f"traefik.http.services.shop.loadbalancer.server.port={shop.port}" in shop.tags
+    with running(traefik, tmp_path):
+        eventually(lambda: fetch("127.0.0.1", 9000) == "shop", DEADLINE_S, "Traefik serves it", ignoring=(OSError,))
     assert fetch(bound.address, bound.port) == "bound"
     assert bound.checks[-1].name == "Container is starting"
 

@@ -19,6 +19,7 @@ import msgspec
 from msgspec.structs import replace
 
 from serfmp.bound import Bound
+from serfmp.config.tokens import own_token
 from serfmp.events.executors import StartError
 from serfmp.events.executors.children import Children
 from serfmp.events.executors.environment_file import read_variables
@@ -188,7 +189,7 @@ class PythonExecutor:
         self._children.watch(host.group, host.on_exit)
         # The handler's `nice` begins after the import. On a busy machine it would push that past `import_timeout`.
         host.group.add_nice(-child.added_nice)
-        address, token = rpc_address(config), config.rpc_auth
+        address, token = rpc_address(config), own_token(config)
         setup: Setup = (name, module.code, address, token, policy.limits.cpu_seconds, policy.max_memory)
         host.send(frame(setup))  # if it has died already, its exit ends the import
         return host

@@ -98,6 +98,8 @@ class ScriptExecutor:
         if spec.template:
             nice = own_nice() - self._child.added_nice
             variables |= {LOAD_ID: config.load_id, AGENT_NICE: str(nice), "SERF_RPC_AUTH": config.rpc_auth}
+            if config.rpc_auth_file:  # its token stays out of the environment
+                variables["SERF_RPC_AUTH_FILE"] = os.path.abspath(config.rpc_auth_file)  # noqa: PTH100  no pathlib
             variables["SERF_RPC_ADDR"] = rpc_address(config)
             variables[AGENT_WITHHOLDS] = "1" if config.withhold_secrets else ""
         from_file, invocation.variables = invocation.variables, None

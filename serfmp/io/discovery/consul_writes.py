@@ -75,7 +75,7 @@ class WriteRoutes:
         return self._find_route(path) is not None
 
     def answer(self, request: HttpRequest) -> HttpResponse | Wait:
-        """Begin the change, or return its result. Raise `RequestError`."""
+        """Begin a change that `Access` has allowed, or return its result. Raise `RequestError`."""
         if request.result is not None:
             return request.result
         if not request.may_wait:
@@ -84,7 +84,8 @@ class WriteRoutes:
         # Any web page can make a browser send GET or POST, but not PUT.
         if route is None or request.method != "PUT":
             return text_response(405, "Only PUT is served here.", NO_SNIFFING, ("Allow", "PUT"))
-        self._require_permission(request)
+        if not self._child.config.registration:
+            raise RequestError(403, f"{NEEDS_REGISTRATION.capitalize()}.")
         try:
             change = self._changes[route](request, unquote(request.path.removeprefix(route)))
         except UserError as error:
@@ -95,13 +96,6 @@ class WriteRoutes:
         topic = f"write/{next(self._numbers)}"
         self._detector.ask(change, partial(self._on_answer, request, change, topic))
         return request.result or Wait(topic, ANSWER_TIME)  # a full channel answers at once
-
-    def _require_permission(self, request: HttpRequest) -> None:
-        """Raise `RequestError` unless the request may write. The server has checked `Host`, or the token `rpc_auth`."""
-        if not self._child.config.registration:
-            raise RequestError(403, f"{NEEDS_REGISTRATION.capitalize()}.")
-        if not request.is_local:
-            raise RequestError(403, "Only clients on loopback or a unix socket may register.")
 
     def _find_route(self, path: str) -> str | None:
         for route in self._changes:

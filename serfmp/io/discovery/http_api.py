@@ -1,22 +1,17 @@
-"""The server at `http_addr`: checks who may ask, and passes each request to its route.
-
-With `rpc_auth`, every request needs that token, except those for the files of the page, which asks for it. Without it
-the address is loopback or a unix socket, which the configuration ensures. A browser on this host can still be sent
-there by a foreign page whose name resolves to 127.0.0.1, so `Host` must then be an address or `localhost`. Browsers
-cannot reach a unix socket, and never send HTTP/1.0. nginx does, with any `Host` that its configuration names.
-"""
+"""The server at `http_addr`: checks who may ask (`access`), and passes each request to its route."""
 
 from __future__ import annotations
 
 import socket
 import time
 from collections.abc import Callable, Mapping
-from contextlib import suppress
 from typing import Annotated, Final, TypeAlias
 from urllib.parse import unquote
 
 from serfmp.bound import Bound
-from serfmp.io.discovery.answers import NO_SNIFFING, RequestError, split_query
+from serfmp.config.tokens import Tokens
+from serfmp.io.discovery.access import Access
+from serfmp.io.discovery.answers import NO_SNIFFING, RequestError
 from serfmp.io.discovery.bodies import BodyCache
 from serfmp.io.discovery.catalog import Catalog
 from serfmp.io.discovery.cause_route import CauseRoute
@@ -36,9 +31,9 @@ from serfmp.io.http_messages import HttpRequest, HttpResponse, HttpStream, Wait,
 from serfmp.io.http_server import HttpServer
 from serfmp.model.offers import Registration
 from serfmp.model.values import NEEDS_ORCHESTRATION, ValueEntry
+from serfmp.process import frames
 from serfmp.process.child import Child
 from serfmp.process.detector_channel import DetectorChannel
-from serfmp.text.escaping import visible
 
 CLIENT_LIMIT: Final[
     Annotated[
@@ -84,8 +79,10 @@ class HttpApi:
         registered: Mapping[str, Registration],
     ) -> None:
         self._child = child
-        self._files = PageFiles(needs_token=bool(child.config.rpc_auth))
         self._checks_host = listener.family in {socket.AF_INET, socket.AF_INET6}
+        self._access = Access(Tokens(child.config), checks_host=self._checks_host)
+        self._files = PageFiles(needs_token=self._access.protects_reads)
+        child.on(frames.Reconfigure, self._load_tokens)
         body_limit = BODY_LIMIT if child.config.registration else 0
         limits = HttpLimits(CLIENT_LIMIT, FIRST_BYTES_TIME, IDLE_TIME, takes_any_method=True, body=body_limit)
         self._server = server = HttpServer(
@@ -145,6 +142,13 @@ class HttpApi:
         child.loop.call_every(KEEP_ALIVE_PERIOD, lambda: server.publish(KEEP_ALIVE))
         child.loop.call_every(KEEP_ALIVE_PERIOD, self.timeline.expire)
 
+    def _load_tokens(self, change: frames.Reconfigure) -> None:
+        """Use the tokens of a reload. A request that waits is checked again before it is answered."""
+        if "file_tokens" in change.fields:  # a reload sends all tokens
+            self._access = Access(Tokens(self._child.config), checks_host=self._checks_host)
+            self._files.set_needs_token(self._access.protects_reads)
+            self._server.retain_streams(self._access.may_read)
+
     def _publish_changes(self) -> None:
         if events := self._feed.take():
             self._server.publish(events)
@@ -160,15 +164,16 @@ class HttpApi:
     def _handle(self, request: HttpRequest) -> HttpResponse | Wait | HttpStream:
         try:
             if self._writes.has_path(request.path):
-                self._check_access(request, is_public=False)
+                self._access.require_write(request)
                 return self._writes.answer(request)
             refusal = find_refusal(request)
             if not request.is_read:
                 raise RequestError(405, refusal or "Only GET and HEAD are served here.")
             file = self._files.get(request.path)
-            self._check_access(request, is_public=file is not None)
             if file is not None:
+                self._access.require_page(request)
                 return file
+            self._access.require_read(request)
             if refusal:
                 raise RequestError(400, refusal)
             route, rest = self._find_route(request.path)
@@ -190,29 +195,6 @@ class HttpApi:
         listed = [f"{known}NAME" if known in self._prefixes else known for known in self._routes]
         raise RequestError(404, f"There is {', '.join([*self._files.listed, *listed])}.")
 
-    def _check_access(self, request: HttpRequest, *, is_public: bool) -> None:
-        token = self._child.config.rpc_auth
-        if token and is_public:
-            return
-        if token:
-            from hmac import compare_digest  # loads OpenSSL
-
-            scheme, _, bearer = request.headers.get("authorization", "").partition(" ")
-            given = [request.headers.get("x-consul-token", ""), bearer.strip() if scheme.lower() == "bearer" else ""]
-            if request.path.startswith("/v1/"):  # older clients of Consul have no other way
-                given += [value for name, value in split_query(request.query) if name == "token"][:1]
-            if not any(given):
-                raise RequestError(401, "Send the agent's rpc_auth as 'Authorization: Bearer TOKEN' or X-Consul-Token.")
-            expected = token.encode(errors="surrogateescape")
-            if not any(compare_digest(text.encode(errors="surrogateescape"), expected) for text in given):
-                # After a 401, a browser would forget the password that it has given a proxy.
-                raise RequestError(403 if scheme.lower() == "basic" else 401, "The token is not the agent's rpc_auth.")
-        elif self._checks_host and not request.is_http_1_0:
-            host = request.headers.get("host", "localhost")
-            if not _is_own_host(host):
-                rule = f"Without rpc_auth, Host must be an IP address or localhost, not '{visible(host)}'."
-                raise RequestError(403, f"{rule} Let a proxy send 'Host: localhost'.")
-
 
 def _refuse_values(_request: HttpRequest, _key: str) -> HttpResponse:
     raise RequestError(400, NEEDS_ORCHESTRATION)  # not 404, which means to clients that the key has no value
@@ -220,14 +202,3 @@ def _refuse_values(_request: HttpRequest, _key: str) -> HttpResponse:
 
 def _refuse_rollouts(_request: HttpRequest, _rollout: str) -> HttpResponse:
     raise RequestError(400, "To show rollouts, start the agent with -orchestration, or set orchestration = true.")
-
-
-def _is_own_host(text: str) -> bool:
-    """Return whether a `Host` header names no domain that a stranger could own."""
-    if text.startswith("["):
-        family, host = socket.AF_INET6, text[1:].partition("]")[0]
-    else:
-        family, host = socket.AF_INET, text.partition(":")[0]
-    with suppress(OSError, ValueError):
-        return bool(socket.inet_pton(family, host))
-    return host.lower() in {"localhost", "localhost."}

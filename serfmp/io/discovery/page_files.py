@@ -34,12 +34,17 @@ class PageFiles:
     """The paths for the text of a 404."""
 
     def __init__(self, *, needs_token: bool) -> None:
-        self._responses = {"/page": _public(to_json({"needs_token": needs_token}), JSON)}
+        self._responses: dict[str, HttpResponse] = {}
+        self.set_needs_token(needs_token)
         with suppress(FileNotFoundError):  # the package may have been removed since the agent started
             for file in Path(__file__).with_name("static").iterdir():
                 if file.suffix in _TYPES:
                     path = "/" if file.name == "index.html" else f"/static/{file.name}"
                     self._responses[path] = _public(file.read_bytes(), _TYPES[file.suffix])
+
+    def set_needs_token(self, needs_token: bool) -> None:
+        """Change the answer of `/page`."""
+        self._responses["/page"] = _public(to_json({"needs_token": needs_token}), JSON)
 
     def get(self, path: str) -> HttpResponse | None:
         """Return the response for a path of the page."""

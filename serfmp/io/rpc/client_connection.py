@@ -28,6 +28,7 @@ from serfmp.io.rpc.subscriptions import (
     LogMonitor,
     RecordQueue,
 )
+from serfmp.model.purposes import Purpose
 from serfmp.process.loop import ERROR, READ, WRITE
 from serfmp.wire.errors import WireError
 
@@ -110,6 +111,9 @@ class Connection:
         self.handshaken = False
         self.authenticated = False
         """Whether it has sent the token or, if none is needed, the handshake. Set by `admit`."""
+        self.token = ""
+        """The token that it was admitted with, which a reload checks again."""
+        self.purposes = Purpose.NONE
         self.streams: dict[int, EventStream] = {}
         """Event streams by the sequence number of their requests."""
         self.queries: dict[int, RecordQueue] = {}
@@ -130,6 +134,7 @@ class Connection:
         self._reader = RequestReader(PREAUTH_VALUE_LIMIT)
         self._in_flight: ClientRequest | None = None
         """The request that is being executed."""
+        self._is_revoked = False
         self._ending = False
         """Whether the connection is closed after the last answer has been read."""
         self._deadline: Timer = loop.call_later(PREAUTH_TIMEOUT_S, lambda: server.on_auth_timeout(self))
@@ -160,11 +165,21 @@ class Connection:
         """Its level in `serfmp.io.connection_slots`: connected, handshake done, authenticated."""
         return self.handshaken + self.authenticated
 
-    def admit(self) -> None:
-        """Lift the limits for clients that are not authenticated."""
+    def admit(self, token: str, purposes: Purpose) -> None:
+        """Allow the commands for these purposes, and lift the limits for clients that are not authenticated."""
+        self.token, self.purposes = token, purposes
         self.authenticated = True
         self._deadline.cancel()
         self._reader.limit = VALUE_LIMIT
+
+    def revoke(self) -> None:
+        """Close the connection because its token is no longer valid. The reload that has caused this is answered."""
+        self.purposes = Purpose.NONE
+        if self._in_flight is not None and self._in_flight.command == "reload":
+            self._is_revoked = True
+            self._unsubscribe()
+        else:
+            self.close()
 
     def answer(self, request: ClientRequest, error: str = "", body: bytes = b"") -> None:
         """Answer the request in flight. The next one may then be executed."""
@@ -172,6 +187,8 @@ class Connection:
         if self.open:
             self._write(encode_header(request.sequence, error), body)
             self._server.schedule_flush(self)
+        if self._is_revoked:
+            self.end()
 
     def confirm_leave(self) -> None:
         """Answer the request in flight if it is `leave`."""

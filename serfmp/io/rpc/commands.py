@@ -10,17 +10,19 @@ from __future__ import annotations
 import os
 import sys
 import threading
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Annotated, Final
 
 import serfmp
 from serfmp.bound import Bound
 from serfmp.config.settings import LOG_LEVELS
+from serfmp.config.tokens import Tokens, describe_purposes
 from serfmp.io.rpc.command_group import CommandGroup
 from serfmp.io.rpc.member_answers import MemberAnswers
 from serfmp.io.rpc.penalties import Penalties
 from serfmp.io.rpc.subscriptions import EventStream, LogMonitor, parse_filters
 from serfmp.model.offers import NEEDS_REGISTRATION
+from serfmp.model.purposes import Purpose
 from serfmp.model.rpc_commands import COMMANDS, REGISTRATION_COMMANDS, RPC_VERSION
 from serfmp.process.endpoints import PUBLIC_EVENTS, PUBLIC_SNAPSHOT
 from serfmp.process.packing import pack
@@ -61,7 +63,7 @@ class Commands(CommandGroup):
         super().__init__(child, detector, replica, limited_log)
         self._logs = logs
         self._members = MemberAnswers(replica)
-        self._token = child.config.rpc_auth.encode("utf-8", "surrogateescape")
+        self._tokens = Tokens(child.config)
         self._penalties = Penalties(child.loop.clock)
         self.events_may_delay = True
         """Whether events may arrive late, because no client has a stream that gets them."""
@@ -79,6 +81,8 @@ class Commands(CommandGroup):
             self._refuse(client, request, "Authentication required")
         elif request.command not in COMMANDS:
             self._disconnect(client, request, "Unsupported command", f"command '{request.command}' not recognized")
+        elif client.authenticated and not client.purposes & COMMANDS[request.command].purposes:
+            self._deny(client, request)
         elif request.command in REGISTRATION_COMMANDS and not self._child.config.registration:
             client.answer(request, NEEDS_REGISTRATION)
         elif request.command not in self._methods:  # the group of the values is missing
@@ -97,18 +101,48 @@ class Commands(CommandGroup):
             self._refuse(client, request, "Handshake already performed")
         else:
             client.handshaken = True
-            if not self._token:
-                client.admit()
+            if purposes := self._find_purposes(""):
+                client.admit("", purposes)
             client.answer(request)
 
     def _do_auth(self, client: Connection, request: ClientRequest, key: str) -> None:
-        if _is_equal(key.encode("utf-8", "surrogateescape"), self._token):
-            client.admit()
+        if purposes := self._find_purposes(key):
+            client.admit(key, purposes)
             client.answer(request)
         else:
             self._child.metrics.counters["serfmp.rpc.wrong_tokens"] += 1
             self._limited_log.write("token", "WARN", f"Wrong authentication token from client: {client.name}")
             self._refuse(client, request, "Invalid authentication token")
+
+    def load_tokens(self, clients: Iterable[Connection]) -> None:
+        """Use the tokens of a reload. End the connections that have lost a purpose, and so their subscriptions."""
+        self._tokens = Tokens(self._child.config)
+        for client in [client for client in clients if client.authenticated]:
+            purposes = self._find_purposes(client.token)
+            if client.purposes in purposes:
+                client.purposes = purposes
+            else:
+                self._limited_log.write("revoked", "WARN", f"Closed client: {client.name}: its token was revoked")
+                client.revoke()
+
+    def _find_purposes(self, token: str) -> Purpose:
+        if token:
+            return self._tokens.find_purposes(token)
+        return Purpose.NONE if Purpose.CONTROL in self._tokens.protected else Purpose.ALL
+
+    def _deny(self, client: Connection, request: ClientRequest) -> None:
+        """Answer a request that the client's token does not allow."""
+        command = COMMANDS[request.command]
+        reason = f"{describe_purposes(client.purposes)}, which does not allow '{request.command}'"
+        self._child.metrics.counters["serfmp.rpc.denied"] += 1
+        self._limited_log.write("denied", "WARN", f"Denied a request of client: {client.name}: {reason}", LINES)
+        if command.answer_with_error:
+            client.answer(request, f"Permission denied: {reason}", pack({}))
+        elif command.answer is not None and not command.is_extension:
+            # After any other error, Serf's client waits for a body and ours does not.
+            client.answer(request, "Authentication required")
+        else:
+            client.answer(request, f"Permission denied: {reason}")
 
     def _refuse(self, client: Connection, request: ClientRequest, error: str) -> None:
         """Answer a request that did not authenticate the client, after a delay."""
@@ -143,8 +177,11 @@ class Commands(CommandGroup):
 
     def _do_stats(self, client: Connection, request: ClientRequest) -> None:
         config = self._child.config
+        shows_titles = Purpose.CONTROL in client.purposes  # they are command lines, which can contain secrets
         handlers = {
-            f"{pattern.kind.label if pattern.kind is not None else '*'}:{pattern.name}": spec.title
+            f"{pattern.kind.label if pattern.kind is not None else '*'}:{pattern.name}": (
+                spec.title if shows_titles else "(needs rpc_auth)"
+            )
             for spec in config.handlers
             for pattern in spec.patterns
         }
@@ -165,6 +202,8 @@ class Commands(CommandGroup):
             "serf": dict(sorted(self._replica.serf_stats().items())),
             "tags": dict(sorted((own or config).tags.items())),
         }
+        if Purpose.READ not in client.purposes:  # it asks only whether this agent is Serf
+            sections = {name: sections[name] for name in ("agent", "runtime")}
         client.answer(request, body=pack(sections))
 
     def _do_bus(self, client: Connection, request: ClientRequest) -> None:
@@ -228,13 +267,3 @@ class Commands(CommandGroup):
         if client.monitor is not None and client.monitor.sequence == sequence:
             client.monitor = None
         client.answer(request)
-
-
-def _is_equal(key: bytes, token: bytes) -> bool:
-    """Compare in a time that does not depend on how much of the key is right."""
-    if not token:
-        return not key
-    # Loads OpenSSL, which takes 4 MB.
-    from hmac import compare_digest
-
-    return compare_digest(key, token)

@@ -152,7 +152,7 @@ class Server:
         self._handshakes: Handshakes | None = None
         self._loop.before_wait.append(self._flush)
         self._loop.call_every(STREAM_POLL_PERIOD, self._poll_streams)
-        child.on(frames.Reconfigure, self._load_certificates)
+        child.on(frames.Reconfigure, self._reconfigure)
         child.on(frames.Stop, self._stop)
 
     # --- events and log lines -----------------------------------------------------------------------------------------
@@ -268,6 +268,11 @@ class Server:
             for client in clients:
                 self._clients.touch(client, client.level)
                 client.flush()
+
+    def _reconfigure(self, change: frames.Reconfigure) -> None:
+        if "file_tokens" in change.fields:  # a reload sends all tokens
+            self._commands.load_tokens(self._clients)
+        self._load_certificates(change)
 
     def _log(self, level: str, text: str) -> None:
         self._child.log(level, "agent.ipc", text)

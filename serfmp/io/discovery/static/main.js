@@ -47,7 +47,13 @@ function login() {
     "form",
     { class: "card login" },
     html("h1", {}, "This agent needs its token"),
-    ui.paragraph("Enter the value of its setting ", ui.code("rpc_auth"), ". It is kept until you close this tab."),
+    ui.paragraph(
+      "Enter its ",
+      ui.code("read_token"),
+      ", or else its ",
+      ui.code("rpc_auth"),
+      ". It is kept until you close this tab.",
+    ),
     html("div", { class: "controls" }, html("label", {}, "Token", html("input", field)), html("button", {}, "Open")),
     html("p", { role: "alert" }, agent.reason),
   );

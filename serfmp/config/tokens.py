@@ -1,0 +1,122 @@
+"""The tokens of an agent: their settings, their files, and which purposes a client's token has.
+
+Each of the three settings has one token, and its twin `…_file` has one in each line, so that an old and a new token can
+be valid together. No error and no warning contains a token.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Annotated, Final
+
+from serfmp.bound import Bound
+from serfmp.config.declarations import SettingError
+from serfmp.model.purposes import Purpose
+
+if TYPE_CHECKING:
+    from serfmp.config.settings import AgentConfig
+    from serfmp.model.questions import Body
+
+FILE_LIMIT: Final[Annotated[int, Bound("the start or reload fails")]] = 16384
+"""Maximum size of a file with tokens, in bytes."""
+
+PURPOSES: Final = {"rpc_auth": Purpose.ALL, "read_token": Purpose.READ, "register_token": Purpose.REGISTER}
+"""By the key of their setting. Each one also closes what the later ones would close."""
+
+_WORDS: Final = {Purpose.READ: "read", Purpose.REGISTER: "register"}
+
+
+def list_tokens(config: AgentConfig, key: str) -> list[str]:
+    """Return the tokens of a setting in `PURPOSES`, or of its file."""
+    given: str = getattr(config, key)
+    return [given] if given else list(config.file_tokens.get(key, ()))
+
+
+def own_token(config: AgentConfig) -> str:
+    """Return the token with which the agent's handlers connect; empty if they need none."""
+    return next(iter(list_tokens(config, "rpc_auth")), "")
+
+
+def describe_purposes(purposes: Purpose) -> str:
+    """Return what a limited token allows, for an error."""
+    return "this token can only " + " and ".join(word for purpose, word in _WORDS.items() if purpose in purposes)
+
+
+class Tokens:
+    """The tokens of one configuration."""
+
+    def __init__(self, config: AgentConfig) -> None:
+        self._known = [(token, purposes) for key, purposes in PURPOSES.items() for token in list_tokens(config, key)]
+        self.protected = Purpose.NONE
+        """The purposes that any token has."""
+        for _token, purposes in self._known:
+            self.protected |= purposes
+
+    def find_purposes(self, given: str) -> Purpose:
+        """Return the purposes of a client's token, in a time that does not show how much of it is right."""
+        found = Purpose.NONE
+        for token, purposes in self._known:
+            from hmac import compare_digest  # loads OpenSSL, which takes 4 MB
+
+            if compare_digest(given.encode(errors="surrogateescape"), token.encode(errors="surrogateescape")):
+                found |= purposes
+        return found
+
+    def hide(self, text: str) -> str:
+        """Return a text for readers that may have only a limited token, without any token in it."""
+        if all(purposes is Purpose.ALL for _token, purposes in self._known):
+            return text
+        # The longest first, because one token can contain another.
+        for token in sorted((token for token, _purposes in self._known), key=len, reverse=True):
+            text = text.replace(token, "(secret)")
+        return text
+
+
+def read_token_files(config: AgentConfig, warn: Callable[[str], None]) -> AgentConfig:
+    """Return the configuration with its `file_tokens`. Raise `SettingError`, also if a limited token is not limited."""
+    found = {}
+    for key in PURPOSES:
+        path = getattr(config, f"{key}_file")
+        if path and getattr(config, key):
+            raise SettingError(f"{key}_file", f"Both {key} and {key}_file are set; remove one")
+        if path:
+            found[key] = _read_file(f"{key}_file", path, warn)
+    config = config.changed({"file_tokens": found})
+    for key in ("read_token", "register_token"):
+        if set(list_tokens(config, key)) & set(list_tokens(config, "rpc_auth")):
+            setting = f"{key}_file" if key in found else key
+            raise SettingError(setting, f"Invalid {setting}: it has the token of rpc_auth, which allows everything")
+    return config
+
+
+def find_kept_tokens(running: AgentConfig, read: AgentConfig) -> tuple[str, dict[str, Body]]:
+    """Return the key of a setting that a reload must not remove, and the fields that keep it; both may be empty.
+
+    Without its last token, a port would be open to all. A file that is missing by mistake must not have that effect.
+    """
+    for key in PURPOSES:
+        if list_tokens(read, key):
+            break
+        if list_tokens(running, key):
+            fields: dict[str, Body] = {name: getattr(running, name) for name in (key, f"{key}_file")}
+            kept = {key: running.file_tokens[key]} if key in running.file_tokens else {}
+            return key, fields | {"file_tokens": read.file_tokens | kept}
+    return "", {}
+
+
+def _read_file(key: str, path: str, warn: Callable[[str], None]) -> list[str]:
+    from serfmp.config.text_files import TextFileError, read_text
+
+    try:
+        # A pipe would be empty at the first reload, or make the supervisor wait.
+        text = read_text(path, warn, FILE_LIMIT, regular_only=True, keep_bytes=True)
+    except OSError as error:
+        raise SettingError(key, f"Invalid {key}: cannot read {path}: {error.strerror}") from None
+    except TextFileError as error:
+        raise SettingError(key, f"Invalid {key}: {error}") from None
+    tokens = [line.strip() for line in text.split("\n") if line.strip()]
+    if not tokens:
+        raise SettingError(key, f"Invalid {key}: {path} has no token; write one in each line")
+    if any(token.startswith("#") for token in tokens):
+        raise SettingError(key, f"Invalid {key}: {path} has a line that begins with #; each line is a token")
+    return tokens

@@ -1,0 +1,118 @@
+"""Decides who may read and who may register at `http_addr`.
+
+With `read_token` or `rpc_auth`, every read needs a token, except those of the files of the page, which asks for it.
+Without both, the address is loopback or a unix socket, which the configuration ensures. A browser on this host can
+still be sent there by a foreign page whose name resolves to 127.0.0.1, so `Host` must then be an address or
+`localhost`. Browsers cannot reach a unix socket, and never send HTTP/1.0. nginx does, with any `Host` that its
+configuration names.
+
+With any token in the configuration, registering needs one: a proxy for the page connects from loopback too.
+"""
+
+from __future__ import annotations
+
+import socket
+from contextlib import suppress
+from typing import Final
+
+from serfmp.config.tokens import Tokens, describe_purposes
+from serfmp.io.discovery.answers import RequestError, split_query
+from serfmp.io.http_messages import HttpRequest
+from serfmp.model.purposes import Purpose
+from serfmp.text.escaping import visible
+
+_OWN_NODE_PATHS: Final = (
+    "/v1/agent/self",
+    "/v1/agent/services",
+    "/v1/agent/checks",
+    "/v1/agent/service/",
+    "/v1/agent/health/service/",
+    "/v1/catalog/datacenters",
+    "/v1/status/leader",
+)
+"""Beginnings of the paths that clients of Consul read in order to register. They show no other member."""
+
+
+class Access:
+    """The rules for one set of tokens. `checks_host` is false for a unix socket. Methods raise `RequestError`."""
+
+    def __init__(self, tokens: Tokens, *, checks_host: bool) -> None:
+        self._tokens = tokens
+        self._checks_host = checks_host
+        self.protects_reads = Purpose.READ in tokens.protected
+
+    def require_page(self, request: HttpRequest) -> None:
+        """Refuse a request for a file of the page, unless it is allowed."""
+        if not self.protects_reads:
+            self._require_own_host(request)
+
+    def require_read(self, request: HttpRequest) -> None:
+        """Refuse a read, unless it is allowed."""
+        if not self.protects_reads:
+            self._require_own_host(request)
+            return
+        purposes = self._require_token(request, "read_token")
+        is_for_registering = Purpose.REGISTER in purposes and request.path.startswith(_OWN_NODE_PATHS)
+        if Purpose.READ not in purposes and not is_for_registering:
+            raise _deny(purposes, "read_token")
+
+    def may_read(self, request: HttpRequest) -> bool:
+        """Return whether a read is allowed."""
+        try:
+            self.require_read(request)
+        except RequestError:
+            return False
+        return True
+
+    def require_write(self, request: HttpRequest) -> None:
+        """Refuse a change of a registration, unless it is allowed."""
+        if self._tokens.protected:
+            purposes = self._require_token(request, "register_token")
+        else:
+            self._require_own_host(request)
+            purposes = Purpose.ALL
+        if Purpose.REGISTER not in purposes:
+            raise _deny(purposes, "register_token")
+        # HTTP has no TLS, and no application on another host should hold the token that can change keys.
+        if Purpose.CONTROL in purposes and not request.is_local:
+            text = "Only clients on loopback or a unix socket may register without the agent's register_token."
+            raise RequestError(403, text)
+
+    def _require_token(self, request: HttpRequest, setting: str) -> Purpose:
+        """Return the purposes of the request's tokens. An error advises this setting."""
+        scheme, _, bearer = request.headers.get("authorization", "").partition(" ")
+        given = [request.headers.get("x-consul-token", ""), bearer.strip() if scheme.lower() == "bearer" else ""]
+        if request.path.startswith("/v1/"):  # older clients of Consul have no other way
+            given += [value for name, value in split_query(request.query) if name == "token"][:1]
+        if not any(given):
+            ways = "'Authorization: Bearer TOKEN' or X-Consul-Token"
+            raise RequestError(401, f"Send the agent's {setting} or rpc_auth as {ways}.")
+        purposes = Purpose.NONE
+        for token in given:
+            purposes |= self._tokens.find_purposes(token)
+        if not purposes:
+            # After a 401, a browser would forget the password that it has given a proxy.
+            status = 403 if scheme.lower() == "basic" else 401
+            raise RequestError(status, f"The token is not the agent's {setting} or rpc_auth.")
+        return purposes
+
+    def _require_own_host(self, request: HttpRequest) -> None:
+        host = request.headers.get("host", "localhost")
+        if self._checks_host and not request.is_http_1_0 and not _is_own_host(host):
+            rule = f"Without rpc_auth or read_token, Host must be an IP address or localhost, not '{visible(host)}'."
+            raise RequestError(403, f"{rule} Let a proxy send 'Host: localhost'.")
+
+
+def _deny(purposes: Purpose, setting: str) -> RequestError:
+    return RequestError(403, f"Permission denied: {describe_purposes(purposes)}. Send the agent's {setting}.")
+
+
+def _is_own_host(text: str) -> bool:
+    """Return whether a `Host` header names no domain that a stranger could own."""
+    if text.startswith("["):
+        family, host = socket.AF_INET6, text[1:].partition("]")[0]
+    else:
+        family, host = socket.AF_INET, text.partition(":")[0]
+    with suppress(OSError, ValueError):
+        return bool(socket.inet_pton(family, host))
+    return host.lower() in {"localhost", "localhost."}

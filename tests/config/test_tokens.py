@@ -1,0 +1,63 @@
+"""The settings of tokens, and their files."""
+
+import pytest
+
+from serfmp.client.environment import choose_token
+from serfmp.config.build import build_config
+from serfmp.config.tokens import Tokens, find_kept_tokens
+from serfmp.errors import UserError
+from serfmp.model.purposes import Purpose
+
+
+def build(**given):
+    return build_config({"node_name": "n", **given}, print)
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+def test_agent_and_client_read_a_file_alike(tmp_path, encoding):
+    (tmp_path / "t").write_bytes("\r\n sésame \r\n\r\nsecond".encode(encoding))
+    tokens = Tokens(build(read_token_file=str(tmp_path / "t")))
+    given = choose_token("", str(tmp_path / "t")), "second", ""
+    assert list(map(tokens.find_purposes, given)) == [Purpose.READ, Purpose.READ, Purpose.NONE]
+
+
+@pytest.mark.parametrize(
+    ("content", "given", "error"),
+    [
+        (None, {}, "cannot read .*: No such file"),
+        (" \n", {}, "has no token"),
+        ("# viewers\nhush", {}, "each line is a token"),
+        ("hush" * 5000, {}, "exceeds the limit"),
+        ("hush", {"read_token": "other"}, "Both read_token and read_token_file"),
+        ("hush", {"rpc_auth": "hush"}, "has the token of rpc_auth"),
+    ],
+    ids=range(6),
+)
+def test_a_wrong_file_is_refused_without_its_content(tmp_path, content, given, error):
+    if content is not None:
+        (tmp_path / "t").write_text(content)
+    with pytest.raises(UserError, match=error) as raised:
+        build(read_token_file=str(tmp_path / "t"), **given)
+    assert "hush" not in str(raised.value)
+
+
+def test_only_a_token_that_protects_reads_allows_an_address_for_other_hosts():
+    assert build(http_addr="0.0.0.0", read_token="t").http_addr == "0.0.0.0:8500"
+    with pytest.raises(UserError, match="other hosts can reach"):
+        build(http_addr="0.0.0.0", register_token="t")
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "kept"),
+    [
+        ("rpc_auth read_token", "read_token", "rpc_auth"),
+        ("rpc_auth read_token register_token", "rpc_auth", ""),
+        ("read_token", "rpc_auth", ""),
+        ("read_token register_token", "register_token", "read_token"),
+        ("register_token", "", "register_token"),
+        ("", "read_token", ""),
+    ],
+)
+def test_a_reload_keeps_the_token_without_which_a_port_would_be_open(before, after, kept):
+    running, read = (build(**{key: key for key in keys.split()}) for keys in (before, after))
+    assert find_kept_tokens(running, read)[0] == kept
