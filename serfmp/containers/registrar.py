@@ -51,6 +51,8 @@ class Registrar:
         self._repeated: set[str] = set()
         """IDs to inspect once more in the next round: an event can arrive before the engine shows its change."""
         self._next_inspection = 0.0
+        self._has_events = True
+        """False while the stream of events fails, which is logged once."""
         self._problems: list[str] = []
         """What has failed in the last round. A problem is logged only when it appears."""
 
@@ -94,10 +96,13 @@ class Registrar:
         try:
             changed = self._engine.wait_for_changes(ROUND_PERIOD if is_settled else RETRY_PERIOD, self._containers)
         except EngineError as error:
-            self._log("WARN", f"Lost the events at {self._path}: {error}")
+            if self._has_events:
+                self._log("WARN", f"Lost the events at {self._path}: {error}")
+            self._has_events = False
             self._drop_engine()
             time.sleep(RETRY_PERIOD)
             return
+        self._has_events = True
         self._outdated = [*(changed | self._repeated).difference(self._outdated), *self._outdated]
         self._repeated = changed
 
