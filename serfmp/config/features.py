@@ -15,7 +15,7 @@ from serfmp.config import addresses
 from serfmp.config.declarations import SettingError, setting_errors
 from serfmp.config.settings import AgentConfig
 from serfmp.config.tokens import Tokens
-from serfmp.model.purposes import Purpose
+from serfmp.model.rpc_types import Purpose
 from serfmp.system.files import state_base
 from serfmp.text.digests import short_digest
 from serfmp.wire.address import join_host_port

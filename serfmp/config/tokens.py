@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 from serfmp.bound import Bound
 from serfmp.config.declarations import SettingError
-from serfmp.model.purposes import Purpose
+from serfmp.model.rpc_types import Purpose
 
 if TYPE_CHECKING:
     from serfmp.config.settings import AgentConfig

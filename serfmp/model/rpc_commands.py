@@ -15,7 +15,6 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Annotated, Final
 
-from serfmp.model.purposes import Purpose
 from serfmp.model.rpc_types import (
     ANY,
     BOOLEAN,
@@ -25,6 +24,7 @@ from serfmp.model.rpc_types import (
     TEXT,
     UNSIGNED,
     Fields,
+    Purpose,
     ValueType,
     list_of,
     map_of,

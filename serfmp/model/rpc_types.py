@@ -13,6 +13,7 @@ Anything else raises `WireError`. Text that is not UTF-8 has surrogate escapes.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
+from enum import Flag, auto
 from itertools import chain
 from operator import itemgetter
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
@@ -124,3 +125,16 @@ INTEGER: Final = ValueType(integer(-(2**63), 2**64 - 1), lambda values: _are_all
 UNSIGNED: Final = ValueType(integer(0, 2**64 - 1))
 REAL: Final = ValueType(real)
 ANY: Final[ValueType[Decoded]] = ValueType(lambda value: value)
+
+
+class Purpose(Flag):
+    """What a token is for. A request is allowed if its token and its command or route have a purpose in common."""
+
+    NONE = 0
+    READ = auto()
+    """See the state of the cluster."""
+    REGISTER = auto()
+    """Change and see the registrations of the agent's node."""
+    CONTROL = auto()
+    """Everything else. Only `rpc_auth` has it."""
+    ALL = READ | REGISTER | CONTROL

@@ -11,8 +11,8 @@ import psutil
 import pytest
 
 from serfmp.client import AgentError, Client, ConnectionLostError
-from serfmp.model.purposes import Purpose
 from serfmp.model.rpc_commands import COMMANDS
+from serfmp.model.rpc_types import Purpose
 from tests.harness import Endpoint, Launcher, LoopbackAllocator, eventually
 from tests.harness.agents import ROOT
 from tests.harness.commands import run_command

@@ -6,7 +6,7 @@ from serfmp.client.environment import choose_token
 from serfmp.config.build import build_config
 from serfmp.config.tokens import Tokens, find_kept_tokens
 from serfmp.errors import UserError
-from serfmp.model.purposes import Purpose
+from serfmp.model.rpc_types import Purpose
 
 
 def build(**given):

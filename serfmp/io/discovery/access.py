@@ -18,7 +18,7 @@ from typing import Final
 from serfmp.config.tokens import Tokens, describe_purposes
 from serfmp.io.discovery.answers import RequestError, split_query
 from serfmp.io.http_messages import HttpRequest
-from serfmp.model.purposes import Purpose
+from serfmp.model.rpc_types import Purpose
 from serfmp.text.escaping import visible
 
 _OWN_NODE_PATHS: Final = (

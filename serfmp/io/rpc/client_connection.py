@@ -28,7 +28,7 @@ from serfmp.io.rpc.subscriptions import (
     LogMonitor,
     RecordQueue,
 )
-from serfmp.model.purposes import Purpose
+from serfmp.model.rpc_types import Purpose
 from serfmp.process.loop import ERROR, READ, WRITE
 from serfmp.wire.errors import WireError
 

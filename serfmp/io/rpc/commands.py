@@ -22,8 +22,8 @@ from serfmp.io.rpc.member_answers import MemberAnswers
 from serfmp.io.rpc.penalties import Penalties
 from serfmp.io.rpc.subscriptions import EventStream, LogMonitor, parse_filters
 from serfmp.model.offers import NEEDS_REGISTRATION
-from serfmp.model.purposes import Purpose
 from serfmp.model.rpc_commands import COMMANDS, REGISTRATION_COMMANDS, RPC_VERSION
+from serfmp.model.rpc_types import Purpose
 from serfmp.process.endpoints import PUBLIC_EVENTS, PUBLIC_SNAPSHOT
 from serfmp.process.packing import pack
 from serfmp.system.host import usable_cpus
