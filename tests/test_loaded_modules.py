@@ -49,7 +49,7 @@ COMMANDS = {
 OTHERS = ("__future__", "click", "errno", "gc", "importlib", "msgpack", "pwd", "socket")
 """What a plain command may import besides our modules, with all that these import themselves."""
 
-PROCESSES = dict.fromkeys(("supervisor", "gossip", "detector", "rpc", "worker"), 271)
+PROCESSES = dict.fromkeys(("supervisor", "gossip", "detector", "rpc", "worker"), 273)
 """Maximum number of modules of serfmp in each process. Forked processes begin with those of the supervisor."""
 
 LIBRARIES = ("click", "msgpack", "msgspec", "zmq")

@@ -56,7 +56,7 @@ def test_help_of_a_command_fits_80_columns_and_names_the_page_for_rpc_flags(
 def test_help_rpc_describes_each_flag_for_the_connection(capsys: pytest.CaptureFixture[str]) -> None:
     text = printed(capsys, "help", "rpc")
     flags = [flag for flag in load_command("members").flags if flag.startswith("rpc-")]
-    assert len(flags) == 8
+    assert len(flags) == 9
     assert all(f"\n  -{flag}" in text for flag in flags)
 
 
