@@ -30,6 +30,11 @@ WITHOUT_DEFAULT = {
     *(
         "metrics_addr",
         "monitor_group",
+        "read_token",
+        "read_token_file",
+        "register_token",
+        "register_token_file",
+        "rpc_auth_file",
         "rpc_tls_ca",
         "rpc_tls_cert",
         "rpc_tls_key",
