@@ -88,7 +88,7 @@ PURE_EXCEPTIONS = {
     # Only for the error about a package that is not installed.
     "serfmp.errors": {"sys.executable", "importlib.util"},
     # A port may be given by its name, as in Serf. Only settings and flags are read this way.
-    "serfmp.text.addresses": {"socket.getservbyname"},
+    "serfmp.text.addresses": {"_socket.getservbyname"},
     # Constants, for the text of a command and of a result.
     "serfmp.events.handlers.results": {"os.linesep", "signal.strsignal"},
     # Checks the `cwd` of a handler while the configuration is read.

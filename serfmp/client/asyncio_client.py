@@ -18,7 +18,7 @@ from typing import Any, ClassVar, Final, Self, TypeVar
 import serfmp.client
 from serfmp.client import calls
 from serfmp.client.calls import CALL_LIMIT_S, CommandCall
-from serfmp.client.dial import DEFAULT_ADDRESS, DIAL_TIMEOUT_S, dial
+from serfmp.client.dial import DEFAULT_ADDRESS, DIAL_TIMEOUT_S, dial_socket
 from serfmp.client.errors import ClientError, ConnectError, ConnectionLostError, ProtocolError
 from serfmp.client.protocol import READ_SIZE, BaseClient, Records
 from serfmp.client.records import QueryAnswer
@@ -225,7 +225,7 @@ class AsyncClient(BaseClient):
 
     async def _dial(self) -> socket.socket:
         """Connect in a thread. The connection is closed if the task is cancelled meanwhile."""
-        dialing = asyncio.get_running_loop().run_in_executor(None, dial, self._address)
+        dialing = asyncio.get_running_loop().run_in_executor(None, dial_socket, self._address)
         try:
             return await asyncio.shield(dialing)
         except asyncio.CancelledError:

@@ -8,7 +8,7 @@ Records that arrive during a call are queued for their subscription. Between cal
 
 from __future__ import annotations
 
-import socket
+import _socket
 import time
 from collections import deque
 from collections.abc import Callable, Collection, Iterator
@@ -217,7 +217,7 @@ class Client(BaseClient):
         self._socket.close()
         raise self.lost
 
-    def _connect(self) -> socket.socket:
+    def _connect(self) -> _socket.socket:
         if not self._uses_tls:
             return dial(self._address)
         from serfmp.client.tls import Tls, connect

@@ -5,14 +5,17 @@ Errors have Serf's wording, because scripts depend on it.
 
 from __future__ import annotations
 
-import socket
-from typing import Final
+import _socket  # `socket` would add 6 % to `serfmp members`
+from typing import TYPE_CHECKING, Final
 
 from serfmp.client.errors import ConnectError
 from serfmp.errors import UserError
 from serfmp.system.connections import network_error_text, prepare_to_connect
 from serfmp.text.addresses import TLS_SCHEME, for_lookup, port_number, split_host_port, unix_path
 from serfmp.wire.address import join_host_port
+
+if TYPE_CHECKING:
+    import socket
 
 DEFAULT_ADDRESS: Final = "127.0.0.1:7373"
 
@@ -23,7 +26,17 @@ _OWN_HOST: Final = {"": "localhost", "0.0.0.0": "127.0.0.1", "::": "::1"}
 """Addresses on which a server listens everywhere. Windows does not connect to them."""
 
 
-def dial(address: str) -> socket.socket:
+def dial_socket(address: str) -> socket.socket:
+    """Connect like `dial`, and return an object of the module `socket`, which TLS and asyncio need."""
+    import socket
+
+    bare = dial(address)
+    connection = socket.socket(bare.family, bare.type, bare.proto, bare.detach())
+    connection.settimeout(DIAL_TIMEOUT_S)
+    return connection
+
+
+def dial(address: str) -> _socket.socket:
     """Connect, trying all addresses of the host. Raise `ConnectError` with the first failure."""
     failures = []
     for family, target, shown in _resolve(address):
@@ -36,12 +49,12 @@ def dial(address: str) -> socket.socket:
     raise failures[0]
 
 
-def _connect(family: int, target: str | tuple[object, ...]) -> socket.socket:
-    connection = socket.socket(family, socket.SOCK_STREAM)  # fails for IPv6 if the kernel does not have it
+def _connect(family: int, target: str | tuple[object, ...]) -> _socket.socket:
+    connection = _socket.socket(family, _socket.SOCK_STREAM)  # fails for IPv6 if the kernel does not have it
     try:
         if not isinstance(target, str):
             # Before connecting, because macOS refuses options once the agent has reset the connection.
-            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            connection.setsockopt(_socket.IPPROTO_TCP, _socket.TCP_NODELAY, 1)
             prepare_to_connect(connection.fileno(), str(target[0]))
         connection.settimeout(DIAL_TIMEOUT_S)
         connection.connect(target)
@@ -56,7 +69,7 @@ def _resolve(address: str) -> list[tuple[int, str | tuple[object, ...], str]]:
     try:
         path = unix_path(address)
         if path is not None:
-            family = getattr(socket, "AF_UNIX", None)
+            family = getattr(_socket, "AF_UNIX", None)
             if family is None:
                 raise ConnectError(f"dial unix {path}: this system has no unix sockets; use an address host:port")
             return [(family, path, f"unix {path}")]
@@ -65,10 +78,10 @@ def _resolve(address: str) -> list[tuple[int, str | tuple[object, ...], str]]:
     except UserError as error:
         raise ConnectError(f"dial tcp: {error}") from error
     try:
-        found = socket.getaddrinfo(for_lookup(_OWN_HOST.get(host, host)), port, type=socket.SOCK_STREAM)
+        found = _socket.getaddrinfo(for_lookup(_OWN_HOST.get(host, host)), port, type=_socket.SOCK_STREAM)
     except (OSError, UnicodeError) as error:
         raise ConnectError(f"dial tcp: lookup {host}: no such host") from error
-    found.sort(key=lambda entry: entry[0] != socket.AF_INET)
+    found.sort(key=lambda entry: entry[0] != _socket.AF_INET)
     return [
         (family, target, f"tcp {join_host_port(host if host in _OWN_HOST else str(target[0]), port)}")
         for family, _, _, _, target in found

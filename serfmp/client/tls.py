@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, TypeAlias
 
-from serfmp.client.dial import DIAL_TIMEOUT_S, dial
+from serfmp.client.dial import DIAL_TIMEOUT_S, dial_socket
 from serfmp.client.errors import ClientError, ConnectError, ConnectionLostError
 from serfmp.errors import UserError, system_error_text
 from serfmp.text.addresses import TLS_SCHEME, split_host_port
@@ -127,7 +127,7 @@ def prepare(address: str, tls: Tls | ssl.SSLContext) -> tuple[ssl.SSLContext, st
 def connect(address: str, tls: Tls | ssl.SSLContext) -> ssl.SSLSocket:
     """Connect with TLS. Raise `ConnectError`."""
     context, name = prepare(address, tls)
-    connection = dial(address)
+    connection = dial_socket(address)
     try:
         return context.wrap_socket(connection, server_hostname=name)
     except OSError as error:

@@ -6,7 +6,7 @@ because scripts look for it.
 
 from __future__ import annotations
 
-import socket
+import _socket
 from typing import Final
 
 from serfmp.errors import UserError
@@ -64,7 +64,7 @@ def port_number(text: str) -> int:
         if not text:
             return 0
         try:
-            return socket.getservbyname(text, "tcp")
+            return _socket.getservbyname(text, "tcp")
         except (OSError, ValueError):  # the latter for a NUL, and for bytes that are not UTF-8
             raise UserError(f"address tcp/{text}: unknown port") from None
     # `int` refuses some thousand digits with an error of its own.
