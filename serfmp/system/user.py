@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
+import _socket  # as in `serfmp.client.dial`
 import os
-import socket
 import sys
 
 
 def user_at_host() -> str:
     """Return `user@host`, such as `deploy@web1`. After sudo, the user is the one who called it."""
-    return f"{os.environ.get('SUDO_USER') or _user()}@{socket.gethostname()}"
+    return f"{os.environ.get('SUDO_USER') or _user()}@{_socket.gethostname()}"
 
 
 def _user() -> str:

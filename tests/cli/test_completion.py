@@ -36,7 +36,7 @@ def test_zsh_and_fish_get_whole_words(tmp_path: Path, monkeypatch: pytest.Monkey
     monkeypatch.chdir(tmp_path)
     Path("c.json").touch()
     assert suggested("members", "-format=j") == ["-format=json", "-format=jsonl"]
-    assert suggested("members", "--rpc-a") == ["--rpc-addr", "--rpc-auth"]
+    assert suggested("members", "--rpc-a") == ["--rpc-addr", "--rpc-auth", "--rpc-auth-file"]
     assert suggested("agent", "-config-file=c") == ["-config-file=c.json"]
     assert suggested("agent", "-rpc-addr=127.0.0.1:1", "-node=") == []
     assert suggested("value", "-format", "json", "s") == ["set", "status"]
@@ -74,7 +74,7 @@ def test_bash_completes_commands_flags_values_and_members(launch: Launcher) -> N
     # bash splits words at "=" and ":".
     for line, expected in {
         "re": ["reachability", "reload", "render"],
-        "members -rpc-a": ["-rpc-addr", "-rpc-auth"],
+        "members -rpc-a": ["-rpc-addr", "-rpc-auth", "-rpc-auth-file"],
         "members -format = c": ["csv"],
         "members --format c": ["csv"],
         "agent -profile =": ["lan", "local", "wan"],
