@@ -62,7 +62,8 @@ class Registry:
         self.instances = {id: describe_registered(row) for id, row in self.rows.items()}
         """The same as other members see them."""
         self.on_change: Callable[[], None] = lambda: None
-        """Called when `instances` has changed."""
+        """Called once after all changes of `instances` that a request, a report or a timer has made."""
+        self._has_changed = False
         self.validate_room: Callable[[RecordedInstance], None] = lambda _instance: None
         """Raises `UserError` if the node cannot announce this new or changed instance."""
         self._owners = {check.id: id for id, row in self.rows.items() for check in row.checks}
@@ -78,7 +79,7 @@ class Registry:
             self._file.mark_changed()
         if saved.services is None:  # a later detector has them in the journal, with the changes by reloads
             self.configure(context.config.heartbeat_services)
-        self._plan()
+        self._finish()
 
     def configure(self, services: Sequence[Registration]) -> None:
         """Replace the services of the configuration. Its author may name any host, and has had the limits checked."""
@@ -90,7 +91,7 @@ class Registry:
                 if self._owners.get(check.id, service.offer.id) != service.offer.id:
                     self._remove_check(check.id)
             self._register(service, keeps_checks=False)
-        self._plan()
+        self._finish()
 
     def request(self, id: RequestId, request: requests.RegistryRequest) -> None:
         """Carry out a request, and answer it once its change is stored. Raise `UserError` before any change."""
@@ -114,7 +115,7 @@ class Registry:
                 self._take_heartbeat(request)
             case requests.RenewRequest():
                 self._renew(request.ids)
-        self._plan()
+        self._finish()
         is_frequent = isinstance(request, requests.HeartbeatRequest | requests.RenewRequest)
         if is_frequent or (before == self.rows and not self._file.error):
             self._context.effects.append(Answer(id, None))
@@ -137,7 +138,7 @@ class Registry:
                 check = self._find_check(name[1:]) if name.startswith(REGISTERED_PREFIX) else None
                 if check is not None and check.probe:
                     self._set_result(check, verdict, "", request.lease)
-        self._plan()
+        self._finish()
 
     # --- requests -----------------------------------------------------------------------------------------------------
 
@@ -264,7 +265,7 @@ class Registry:
         context.gauge("serfmp.registrations", len(self.rows))
         if self.instances.get(id) != shown:  # otherwise only a heartbeat's text, or a change that a request stores
             self._file.mark_changed()
-            self.on_change()
+            self._has_changed = True
 
     # --- deadlines ----------------------------------------------------------------------------------------------------
 
@@ -287,7 +288,12 @@ class Registry:
         elif self._deadlines.pop(key, None) is not None:
             self._context.changes["registry_deadline", *key] = None
 
-    def _plan(self) -> None:
+    def _finish(self) -> None:
+        """Report the changes, and wait for the next deadline."""
+        # Not for each change: `on_change` compresses the whole record, and one report can change thousands of checks.
+        if self._has_changed:
+            self._has_changed = False
+            self.on_change()
         self._timer.cancel()
         if self._deadlines:
             self._timer = self._context.timers.at(min(self._deadlines.values()), self._expire)
@@ -304,7 +310,7 @@ class Registry:
                 self._set_result(check, Verdict.CRITICAL, "", 0.0)
             elif check is not None:
                 self._set_result(check, Verdict.CRITICAL, describe_silence(check.ttl), 0.0)
-        self._plan()
+        self._finish()
 
     def _find_due(self) -> Iterator[tuple[str, str]]:
         """Yield the deadlines that have passed. The removal of an instance meanwhile ends those of its checks."""

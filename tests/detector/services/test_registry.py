@@ -3,6 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
+from serfmp.detector.services import own_record
 from serfmp.model.offers import REGISTERED_PREFIX, REGISTRATIONS_TABLE, Offer, Verdict
 from serfmp.model.owned_tags import OfferedService
 from serfmp.model.registry_requests import (
@@ -15,6 +16,7 @@ from serfmp.model.registry_requests import (
     RenewRequest,
 )
 from serfmp.model.requests import DrainRequest, HealthRequest
+from serfmp.services.record_versions import make_version
 from serfmp.services.records import INSTANCES_LIMIT
 from serfmp.services.registrations import parse_check, parse_registration
 from serfmp.sim.cluster import Cluster
@@ -166,3 +168,20 @@ def test_refused_registrations_change_nothing():
 def test_an_agent_without_the_setting_refuses():
     cluster = Cluster(1)
     assert "set registration = true" in register(cluster, cluster.add("plain"))
+
+
+def test_checks_that_change_together_cost_one_new_record(node, monkeypatch):
+    ids = [f"i{number}" for number in range(20)]
+    for id in ids:
+        node.register(id=id, check={"tcp": True})
+    built = []
+
+    def count(entries):
+        built.append(len(entries))
+        return make_version(entries)
+
+    monkeypatch.setattr(own_record, "make_version", count)
+    node.ask(HealthRequest(tuple(f"{REGISTERED_PREFIX}service:{id}" for id in ids), (), 10.0))
+    assert set(node.after(2).values()) == {"passing"}
+    assert set(node.after(10).values()) == {"failing"}
+    assert built == [20, 20]
