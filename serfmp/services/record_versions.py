@@ -14,7 +14,7 @@ from hashlib import blake2b
 
 import msgspec
 
-from serfmp.services.records import INSTANCES_LIMIT, RECORD_LIMIT, join_entries, split_entries
+from serfmp.services.records import READ_BYTES, READ_INSTANCES, join_entries, split_entries
 from serfmp.wire.errors import WireError
 
 
@@ -63,8 +63,7 @@ def apply_difference(old: RecordVersion, difference: bytes) -> RecordVersion:
     """Return the record after a difference. Raise `WireError` if it is invalid or too large."""
     merged = split_entries(old.record) | split_entries(difference)
     entries = {id: entry for id, entry in merged.items() if entry}
-    # The states of checks may have grown by a byte each since the owner compared the size with the limit.
     size = sum(len(id.encode()) + len(entry) for id, entry in entries.items())
-    if len(entries) > INSTANCES_LIMIT or size > RECORD_LIMIT * 3 // 2:
+    if len(entries) > READ_INSTANCES or size > READ_BYTES:
         raise WireError(f"a record has {len(entries)} instances in {size} bytes")
     return make_version(entries)

@@ -28,8 +28,14 @@ RECORD_LIMIT: Final[Annotated[int, Bound("the registration, start or reload is r
 )
 """Maximum number of bytes of the entries in a node's record."""
 
-_READ_SIZE: Final = 2 * RECORD_LIMIT
-"""Bytes that a record may expand to. IDs are repeated as keys, and states grow after the limit was checked."""
+READ_INSTANCES: Final = 2 * INSTANCES_LIMIT
+"""Instances that a reader accepts. A configuration is checked without the registrations, so both can be full."""
+
+READ_BYTES: Final = 3 * RECORD_LIMIT
+"""The same for their bytes. IDs are repeated as keys, and states grow after the limit was checked."""
+
+_READ_SIZE: Final = READ_BYTES + RECORD_LIMIT
+"""Bytes that a record may expand to. A difference also has the IDs of removed instances."""
 
 Entries = dict[str, bytes]
 """Encoded instances by ID."""
@@ -82,7 +88,7 @@ def split_entries(record: bytes) -> Entries:
     except (zlib.error, msgspec.DecodeError, UnicodeDecodeError) as error:
         raise WireError(f"a record is invalid: {error}") from None
     # A difference can remove all instances and add as many.
-    if len(entries) > 2 * INSTANCES_LIMIT:
+    if len(entries) > 2 * READ_INSTANCES:
         raise WireError(f"a record has {len(entries)} entries")
     return entries
 

@@ -16,6 +16,6 @@ def test_a_difference_turns_any_record_into_any_other(before, after):
 
 
 def test_differences_cannot_grow_a_record_without_end():
-    record = apply_difference(NO_RECORD, make_version({"a": bytes(250_000)}).record)
+    record = apply_difference(NO_RECORD, make_version({"a": bytes(500_000)}).record)
     with pytest.raises(WireError):
-        apply_difference(record, make_version({"b": bytes(250_000)}).record)
+        apply_difference(record, make_version({"b": bytes(500_000)}).record)

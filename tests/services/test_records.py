@@ -30,8 +30,8 @@ def test_the_order_of_meta_changes_no_byte():
         zlib.compress(b"\x90"),
         zlib.compress(b"\x81\xa1\xff\xc4\x00"),
         zlib.compress(join_entries({"web": b"x"}))[:-4],
-        zlib.compress(join_entries({"web": bytes(600_000)})),
-        zlib.compress(join_entries({str(number): b"x" for number in range(600)})),
+        zlib.compress(join_entries({"web": bytes(1_100_000)})),
+        zlib.compress(join_entries({str(number): b"x" for number in range(1100)})),
     ],
     ids=["no zlib", "no map", "no UTF-8", "cut", "too large", "too many"],
 )

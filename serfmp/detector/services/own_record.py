@@ -65,7 +65,7 @@ class OwnRecord:
         """Raise `UserError` unless the last record has room for a new or changed instance."""
         id = instance.offer.id
         count = len({id, *self._entries, *(service.id for service in tagged)})
-        if count > INSTANCES_LIMIT:
+        if count > INSTANCES_LIMIT and id not in self._entries:  # a reload may have passed the limit
             raise UserError(f"this node would have {count} instances, and the maximum is {INSTANCES_LIMIT}")
         growth = len(encode_entry(instance)) - len(self._entries.get(id, b""))
         size = sum(map(len, self._entries.values())) + growth

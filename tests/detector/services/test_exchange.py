@@ -8,9 +8,11 @@ from msgspec.structs import replace
 from serfmp.detector.services import exchange
 from serfmp.model.offers import RECORD_TAG, Offer
 from serfmp.model.outlook import OUTLOOK_TABLE, Doubt
+from serfmp.model.owned_tags import OfferedService
 from serfmp.model.registry_requests import DeregisterRequest, MaintenanceRequest, RegisterRequest
+from serfmp.model.requests import TagsRequest
 from serfmp.services.record_versions import make_version
-from serfmp.services.records import RecordedInstance, encode_entry
+from serfmp.services.records import INSTANCES_LIMIT, RecordedInstance, encode_entry
 from serfmp.services.registrations import parse_registration
 from serfmp.sim.network import Conditions
 from serfmp.wire.messages import User
@@ -77,6 +79,20 @@ def test_beyond_the_limit_for_all_records_a_registration_is_refused_with_the_fig
     assert not register(cluster, one, tags=[noise(1000)])
     cluster.run(1)
     assert "the records of the cluster have 9" in register(cluster, other, tags=[noise(1000)])
+
+
+def test_a_full_configuration_beside_full_registrations_still_spreads():
+    cluster, (owner, reader) = start(2)
+    for number in range(INSTANCES_LIMIT):
+        assert not register(cluster, owner, id=f"r{number}", tags=["x" * 980])
+    offers = [Offer(f"c{number}", "db", 80, tags=("x" * 980,)) for number in range(INSTANCES_LIMIT)]
+    services = tuple(OfferedService("db", 80, is_checked=False, offer=offer) for offer in offers)
+    cluster.request(owner, TagsRequest({}, (), services))
+    assert "the maximum is 256" in register(cluster, owner, id="new")
+    assert not register(cluster, owner, id="r0")
+    assert not ask(cluster, owner, DeregisterRequest("r1"))
+    cluster.run(3)
+    assert len(states(reader, owner.name)) == 2 * INSTANCES_LIMIT - 1
 
 
 def version(port):
