@@ -149,6 +149,8 @@ def read_instances(
     if not record:
         return tagged
     recorded = read_record(record)
+    if DRAIN_TAG in tags:  # the record that says so may be late, or not arrive at all
+        recorded = [msgspec.structs.replace(one, is_drained=True) for one in recorded]
     described = {one.offer.name.lower() for one in recorded if one.has_tag} | {one.offer.id for one in recorded}
     instances = [instance for instance in tagged if instance.service not in described]
     instances += [read_recorded(node, address, status, one) for one in recorded]

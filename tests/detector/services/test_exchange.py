@@ -11,6 +11,7 @@ from serfmp.model.outlook import OUTLOOK_TABLE, Doubt
 from serfmp.model.owned_tags import OfferedService
 from serfmp.model.registry_requests import DeregisterRequest, MaintenanceRequest, RegisterRequest
 from serfmp.model.requests import TagsRequest
+from serfmp.services.instances import instances_of
 from serfmp.services.record_versions import make_version
 from serfmp.services.records import INSTANCES_LIMIT, RecordedInstance, encode_entry
 from serfmp.services.registrations import parse_registration
@@ -113,6 +114,17 @@ def test_only_the_record_with_the_hash_in_the_tag_is_accepted():
         assert send(rig, digest, difference) == [b""]
     assert send(rig, real.digest, b"no zlib") == [b""]
     assert send(rig, real.digest, real.record) == [real.record]
+
+
+def test_the_drain_of_a_node_applies_before_its_record_has_arrived():
+    rig, real = Rig(), version(80)
+    rig.alive(meta=encode_tags({RECORD_TAG: real.digest}))
+    rig.take()
+    send(rig, real.digest, real.record)
+    rig.alive(incarnation=9, meta=encode_tags({RECORD_TAG: "later", "drain": "1"}))
+    rig.take()
+    (member,) = (member for member in rig.core.members() if member.name == "x")
+    assert [one.state for one in instances_of(member)] == ["draining"]
 
 
 def test_only_agents_that_know_records_are_asked_and_only_a_few_at_once():
