@@ -60,6 +60,9 @@ QUICK_QUESTIONS: Final = 4
 
 LONGEST_PAUSE: Final = 8.0
 
+WARNED_QUESTIONS: Final = 9
+"""Number of unanswered questions after which the agent logs that a copy is outdated."""
+
 AWAITED_TIME: Final = 30.0
 """Maximum seconds for which a new agent is in doubt because it lacks a record."""
 
@@ -67,6 +70,8 @@ AWAITED_TIME: Final = 30.0
 class _Fetch(msgspec.Struct):
     digest: str
     questions: int = 0
+    unanswered: int = 0
+    """Questions since the copy was last right. It includes earlier hashes: a busy member has one each second."""
     timer: CoreTimer = NO_TIMER
 
 
@@ -127,7 +132,7 @@ class RecordExchange:
         """Return the statistics for the RPC command `stats`."""
         outdated = sum(map(self._members.is_there, self._fetches))
         stats = {"records": str(len(self._copies)), "records_bytes": str(self._size), "records_outdated": str(outdated)}
-        slow = [name for name, fetch in self._fetches.items() if fetch.questions > QUICK_QUESTIONS]
+        slow = [name for name, fetch in self._fetches.items() if fetch.unanswered >= QUICK_QUESTIONS]
         if overdue := sorted(filter(self._members.is_there, slow)):
             stats["records_doubt"] = describe_outdated(overdue)
         return stats
@@ -166,8 +171,9 @@ class RecordExchange:
         if digest == self._copies.get(name, NO_RECORD).digest:
             self._end_fetch(name)
         elif name not in self._fetches or self._fetches[name].digest != digest:
+            unanswered = self._fetches[name].unanswered if name in self._fetches else 0
             self._end_question(name)
-            self._fetches[name] = _Fetch(digest)
+            self._fetches[name] = _Fetch(digest, unanswered=unanswered)
             self._waiting[name] = None
             if name not in self._copies and self._members.is_there(name):
                 self._contact.await_record(name, AWAITED_TIME)
@@ -224,15 +230,17 @@ class RecordExchange:
     def _pause(self, name: str) -> None:
         fetch = self._fetches[name]
         self._asked.discard(name)
+        fetch.unanswered += 1
+        is_overdue = fetch.unanswered >= WARNED_QUESTIONS and self._members.is_there(name)
+        if is_overdue and not self._context.is_repeated("outdated record", 60.0):
+            cause = "no member has sent its record; see serfmp doctor"
+            self._context.log("WARN", "agent", f"The instances of {name} are not up to date: {cause}")
         slow_questions = fetch.questions - QUICK_QUESTIONS
         if slow_questions < 0:
             self._waiting[name] = None
         elif self._members.is_there(name):
             pause = doubled(ANSWER_TIME, LONGEST_PAUSE, times=slow_questions)
             fetch.timer = self._context.after(pause, partial(self._waiting.setdefault, name))
-            if pause == LONGEST_PAUSE and not self._context.is_repeated("outdated record", 60.0):
-                cause = "no member has sent its record; see serfmp doctor"
-                self._context.log("WARN", "agent", f"The instances of {name} are not up to date: {cause}")
         else:
             self._end_fetch(name)  # the member's return begins a new one
 

@@ -127,6 +127,16 @@ def test_the_drain_of_a_node_applies_before_its_record_has_arrived():
     assert [one.state for one in instances_of(member)] == ["draining"]
 
 
+def test_an_outdated_copy_is_reported_also_if_its_hash_keeps_changing():
+    rig = Rig()
+    for number in range(1, 5):
+        rig.alive(incarnation=number, meta=encode_tags({RECORD_TAG: str(number)}))
+        for _ in range(3):
+            rig.take()
+            rig.pass_time(exchange.ANSWER_TIME)
+    assert "x" in rig.core.stats()["records_doubt"]
+
+
 def test_only_agents_that_know_records_are_asked_and_only_a_few_at_once():
     rig = Rig()
     rig.alive("serf", meta=encode_tags({}))
