@@ -157,7 +157,13 @@ class Registry:
                 checks[check.id] = replace(check, verdict=old.verdict, output=old.output)
             else:
                 checks[check.id] = replace(check, verdict=check.verdict or Verdict.CRITICAL)
-            if old is None or (old.kind, old.ttl, old.remove_after) != (check.kind, check.ttl, check.remove_after):
+            is_same = old is not None and (old.kind, old.ttl, old.remove_after) == (
+                check.kind,
+                check.ttl,
+                check.remove_after,
+            )
+            # An application that has restarted after a crash must not be removed for the failure of its predecessor.
+            if not is_same or checks[check.id].verdict is Verdict.CRITICAL:
                 fresh.append(checks[check.id])
         maintenance = None if former is None else former.maintenance
         row = replace(wanted, checks=tuple(checks.values()), maintenance=maintenance)

@@ -89,6 +89,15 @@ def test_an_instance_is_removed_after_its_time_in_failure_which_a_success_begins
     assert "unknown check" in node.ask(HeartbeatRequest("service:web", Verdict.PASSING))
 
 
+@pytest.mark.parametrize("kind", [{"ttl": "2s"}, {"tcp": True}])
+def test_registering_again_begins_the_time_in_failure_anew(node, kind):
+    node.register(check={**kind, "remove_after": "10s"})
+    node.after(9)
+    node.register(check={**kind, "remove_after": "10s"})
+    assert node.after(9) == {"web": "failing"}
+    assert node.after(2) == {}
+
+
 def test_a_probe_passes_only_while_the_worker_reports(node):
     node.register(check={"tcp": True})
     node.ask(HealthRequest((REGISTERED_PREFIX + "service:web", REGISTERED_PREFIX + "gone"), (), 10.0))
