@@ -41,6 +41,8 @@ def find_offer_faults(offer: Offer) -> Iterator[str]:
         yield f".port: {offer.port} is not between 0 and 65535"
     if not _ADDRESS.fullmatch(offer.address):
         yield f".address: {offer.address!r} is no IP address and no host name; write it without a port"
+    elif offer.address in {"0.0.0.0", "::"}:  # its check would pass, while each client connects to its own host
+        yield f".address: no client can connect to {offer.address}; leave it out to use the address of the node"
     if not all(0 <= weight <= 65535 for weight in offer.weights):
         yield ".weights: a weight is between 0 and 65535"
     for number, tag in enumerate(offer.tags):

@@ -23,6 +23,8 @@ def test_a_valid_instance_has_no_faults(address):
         ("port", 65536),
         ("address", "127.0.0.1:80"),
         ("address", "a;b"),
+        ("address", "0.0.0.0"),
+        ("address", "::"),
         ("weights", (1, -1)),
         ("tags", ("a\nb",)),
         ("meta", {"a b": ""}),
