@@ -80,6 +80,8 @@ def convert_service(value: object) -> Fields:
     """Return a service, with its checks in `checks`. Raise `UserError`, whose lines begin with a path: `.port: …`."""
     given = read_keys(value, _SERVICE_KEYS)
     service: Fields = {key: given[key] for key in _SHARED_KEYS if key in given}
+    if isinstance(service.get("meta"), Mapping):
+        service["meta"] = {key: "" if text is None else text for key, text in service["meta"].items()}
     if "weights" in given:
         with at(".weights"):
             weights = read_keys(given["weights"], ("passing", "warning"))

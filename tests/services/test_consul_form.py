@@ -95,3 +95,7 @@ def test_any_json_is_a_registration_or_an_error_for_the_user(seed):
         for service in make_object(3), {"Check": chance.choice([HTTPS, {"TTL": "5s"}]) | make_object(2)}:
             with contextlib.suppress(UserError):
                 parse_registration(convert_service({"Name": "web"} | service))
+
+
+def test_null_in_the_meta_is_an_empty_text():
+    assert convert_service({"Name": "web", "Meta": {"zone": None, "a": "b"}})["meta"] == {"zone": "", "a": "b"}
