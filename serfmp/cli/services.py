@@ -45,6 +45,9 @@ if TYPE_CHECKING:
 
 COLUMNS: Final = ("service", "node", "address", "port", "state")
 
+TAGS_WIDTH: Final = 60
+"""Characters of tags in the table for people. Those for Traefik or go-micro would push every cause off the screen."""
+
 OUTPUT_LINES: Final = 5
 """Number of lines at the end of a check's output that the text format shows."""
 
@@ -195,7 +198,7 @@ def _print(
         results = [f"{check.check}: {describe_check(check)}" for check in checks]
         cells = plain | {
             "rtt": None if trip is None else f"{trip * 1000:.1f} ms",
-            "tags": ",".join(found.tags),
+            "tags": _shorten(",".join(found.tags)) if form == "text" else ",".join(found.tags),
             "check": "; ".join(filter(None, [drain, *results, unknown and f"not known: {unknown}"])),
         }
         rows.append([cells[name] for name in columns])
@@ -210,6 +213,10 @@ def _print(
             say(f"\nLast output of the check of {visible(title)}:")
             for line in output.split("\n")[-OUTPUT_LINES:]:
                 say(f"    {visible(line.rstrip())}")
+
+
+def _shorten(tags: str) -> str:
+    return tags if len(tags) <= TAGS_WIDTH else tags[: TAGS_WIDTH - 1] + "…"
 
 
 def _choose_columns(instances: list[Instance], form: str, *, near: bool) -> list[str]:

@@ -113,3 +113,11 @@ def test_all_mistakes_of_a_file_are_found_before_the_first_change(text, error, t
     (tmp_path / "web").write_text(text)
     with pytest.raises(UserError, match=error):
         read_services(str(tmp_path / "web"), pytest.fail)
+
+
+def test_long_tags_are_cut_only_in_the_table(agent):
+    tag = "e-" + "f" * 900
+    assert services(agent, f"register micro -port=80 -tag={tag}")[0] == 0
+    assert max(map(len, services(agent, "micro")[1].splitlines())) < 150
+    assert tag in services(agent, "micro -format=json")[1]
+    assert services(agent, "deregister micro")[0] == 0
