@@ -28,11 +28,13 @@ RECORD_LIMIT: Final[Annotated[int, Bound("the registration, start or reload is r
 )
 """Maximum number of bytes of the entries in a node's record."""
 
-READ_INSTANCES: Final = 2 * INSTANCES_LIMIT
-"""Instances that a reader accepts. A configuration is checked without the registrations, so both can be full."""
+# A configuration is checked without the registrations, so both can be full. A reader must accept their sum.
+READ_INSTANCES: Final[Annotated[int, Bound("the former copy stays; logged", process="detector")]] = 2 * INSTANCES_LIMIT
+"""Maximum number of instances in the record of another member."""
 
-READ_BYTES: Final = 3 * RECORD_LIMIT
-"""The same for their bytes. IDs are repeated as keys, and states grow after the limit was checked."""
+# IDs are repeated as keys, and states grow after the limit was checked.
+READ_BYTES: Final[Annotated[int, Bound("the former copy stays; logged", process="detector")]] = 3 * RECORD_LIMIT
+"""Maximum number of bytes of the record of another member."""
 
 _READ_SIZE: Final = READ_BYTES + RECORD_LIMIT
 """Bytes that a record may expand to. A difference also has the IDs of removed instances."""
