@@ -220,6 +220,8 @@ class WebHost(Host):
     handlers: Mapping[str, str] = {**Host.handlers, "query:deploy": DEPLOY}
     is_drained = False
     release = ""
+    port = WEB_PORT
+    """The port of the instance that should get requests."""
 
     @property
     def is_serving(self) -> bool:

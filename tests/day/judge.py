@@ -17,7 +17,7 @@ from http.client import HTTPException
 import dns.exception
 
 from tests.day.balancers import PORTS
-from tests.day.hosts import DEADLINE_S, WEB_PORT, Host, WebHost
+from tests.day.hosts import DEADLINE_S, Host, WebHost
 from tests.day.world import DNS, HTTP, World
 from tests.harness import eventually
 from tests.harness.discovery import ask_dns, http_get
@@ -128,7 +128,7 @@ class Day:
         """Yield a line for each view that is not the truth. The cheap views come first."""
         world, healthy, began = self.world, self.world.list_healthy(), time.monotonic()
         addresses, names = sorted(web.address for web in healthy), sorted(web.name for web in healthy)
-        targets = [f"{WEB_PORT} {name}.node.serf." for name in names]
+        targets = sorted(f"{web.port} {web.name}.node.serf." for web in healthy)
         yield from _compare("DNS, A", partial(_resolve, world.balancer, "web.service.serf", "A"), addresses)
         yield from _compare("DNS, SRV", partial(_resolve, world.balancer, "_web._tcp.service.serf", "SRV"), targets)
         yield from _compare("HTTP", partial(_ask_http, world.balancer), names)

@@ -8,6 +8,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 
+from tests.day.engine import running_engine
 from tests.day.hosts import BAD_RELEASE, DEADLINE_S, WEB_PORT, Host, WebHost, read_unit
 from tests.day.judge import RIGHT_AFTER_S, Day
 from tests.day.world import at_once
@@ -129,23 +130,26 @@ def _register(day: Day, web: WebHost) -> str:
     return id
 
 
+def _list_ids(day: Day, web: WebHost, *flags: str) -> list[str]:
+    """Return the IDs of the instances of a host that the agent of the balancer knows."""
+    rows = json.loads(day.world.balancer.command("services", *flags, "-format=json").stdout)["services"]
+    return [row["id"] for row in rows if row["node"] == web.name]
+
+
+def _await_passing(day: Day, web: WebHost, id: str) -> None:
+    eventually(lambda: id in _list_ids(day, web, "-passing"), DEADLINE_S, f"{id} passes on {web.name}")
+
+
 @contextmanager
 def _registering(day: Day, webs: Sequence[WebHost]) -> Iterator[dict[WebHost, str]]:
     """Replace the configured service of these hosts by a registered instance, whose IDs the block gets and updates."""
     configured, ids = webs[0].settings["services"], {}
 
-    def await_passing(web: WebHost, id: str) -> None:
-        def passes() -> bool:
-            rows = json.loads(day.world.balancer.command("services", "-passing", "-format=json").stdout)["services"]
-            return any((row["node"], row["id"]) == (web.name, id) for row in rows)
-
-        eventually(passes, DEADLINE_S, f"{id} passes on {web.name}")
-
     for web in webs:
         web.configure(registration=True)
         web.restart_agent()
         ids[web] = _register(day, web)
-        await_passing(web, ids[web])
+        _await_passing(day, web, ids[web])
         web.configure(services=[])
         web.reload_agent()
     day.settle()
@@ -153,7 +157,7 @@ def _registering(day: Day, webs: Sequence[WebHost]) -> Iterator[dict[WebHost, st
     for web in webs:
         web.configure(services=configured)
         web.reload_agent()
-        await_passing(web, "web")
+        _await_passing(day, web, "web")
         day.command(web, "services", "deregister", ids[web])
 
 
@@ -182,6 +186,52 @@ def only_registered_instances(day: Day) -> None:
         day.settle()
         _roll_out(day, _draw_word(day))
         day.settle()
+
+
+@operation
+def containers(day: Day) -> None:
+    """Serve requests from a container. Restart `serfmp containers` and the agent, and replace the container."""
+    web = day.pick_web()
+    configured = web.settings["services"]
+    web.configure(registration=True)
+    web.restart_agent()
+
+    def start_container(port: int) -> str:
+        """Start a release of its own, so that the pages show which server answers. Return the ID of its instance."""
+        web.port, web.release = port, _draw_word(day)
+        id = engine.start_container(port, page=f"{web.name} {web.release}")
+        _await_passing(day, web, id)
+        return id
+
+    def retire_container(id: str) -> None:
+        day.command(web, "services", "maintenance", id)
+        day.settle()
+        engine.stop_container(id)
+        eventually(lambda: id not in _list_ids(day, web), RIGHT_AFTER_S, f"{id} is removed")
+
+    with running_engine(web) as engine:
+        first = start_container(WEB_PORT + 1)
+        web.configure(services=[])
+        web.reload_agent()
+        day.settle()
+
+        day.note("the agent restarts while serfmp containers is away")
+        engine.kill_command()
+        web.restart_agent()
+        day.settle()
+        engine.start_command()
+        day.settle()
+
+        day.note("the agent restarts under serfmp containers, which must then register the replacement")
+        web.restart_agent()
+        second = start_container(WEB_PORT + 2)
+        retire_container(first)
+
+        web.configure(services=configured)
+        web.reload_agent()
+        _await_passing(day, web, "web")
+        web.port, web.release = WEB_PORT, day.world.release
+        retire_container(second)
 
 
 @operation

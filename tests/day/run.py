@@ -14,6 +14,8 @@ from contextlib import ExitStack
 from datetime import UTC, datetime
 from pathlib import Path
 
+import pytest
+
 from tests.day.balancers import PORTS, start_balancers
 from tests.day.hosts import DEADLINE_S, Host
 from tests.day.judge import Day
@@ -21,6 +23,7 @@ from tests.day.operations import OPERATIONS
 from tests.day.world import PROGRAMS, World
 from tests.harness.agents import ROOT
 from tests.harness.discovery import conda_program
+from tests.harness.podman import install_podman
 from tests.harness.visitors import sending
 
 LAST_RELEASE = "0665335"
@@ -45,6 +48,8 @@ def plan(seed: int) -> list[str]:
 def run_day(seed: int, names: Sequence[str], show: Callable[[str], None] = print) -> None:
     """Run operations until one fails, `upgrade` first. The seed chooses the hosts. An exception carries the report."""
     traefik = _require_programs()
+    if "containers" in names:
+        _require_podman()
     names = sorted(names, key=lambda name: name != "upgrade")
     with ExitStack() as stack:
         world = stack.enter_context(World.open(_unpack_last_release(stack) if "upgrade" in names else ROOT))
@@ -79,6 +84,13 @@ def _require_programs() -> str:
     if traefik := conda_program("traefik") or shutil.which("traefik"):
         return traefik
     raise UnavailableError("NOT INSTALLED: traefik, or micromamba to install it")
+
+
+def _require_podman() -> None:
+    try:
+        install_podman()
+    except pytest.skip.Exception as reason:
+        raise UnavailableError(str(reason)) from None
 
 
 def _unpack_last_release(stack: ExitStack) -> Path:

@@ -63,9 +63,9 @@ class Podman:
         assert done.returncode == 0 or not check, done.stderr
         return done.stdout.strip()
 
-    def start_web_server(self, name: str, *flags: str) -> str:
-        """Start a container that answers HTTP at its port 80 with its name. Return its short ID."""
-        script = f"echo {name} > /index.html; exec /busybox httpd -f -h /"
+    def start_web_server(self, name: str, *flags: str, page: str = "") -> str:
+        """Start a container that answers HTTP at its port 80 with `page`, or its name. Return its short ID."""
+        script = f"echo {page or name} > /index.html; exec /busybox httpd -f -h /"
         words = ["run", "--detach", "--pull=never", "--stop-timeout=0", f"--name={name}", *flags]
         return self.run(*words, "localhost/web", "/busybox", "sh", "-c", script)[:12]
 
@@ -85,23 +85,39 @@ class Podman:
             self.socket.unlink(missing_ok=True)
 
 
-@contextlib.contextmanager
-def own_podman() -> Iterator[Podman]:
-    """Provide an engine with the image `localhost/web`. The block runs in its network. Its processes end with it."""
+def install_podman() -> None:
+    """Install the programs of an engine, or skip the test. Call it outside of a network namespace."""
     if os.geteuid():
         pytest.skip("needs root")
     require("busybox", "iptables", "micromamba")
+    if subprocess.run(["ldd", str(shutil.which("busybox"))], capture_output=True, check=False).returncode == 0:
+        pytest.skip("busybox is not the one of busybox-static")
+    conda_program("podman")
+    conda_program("crun")
+
+
+@contextlib.contextmanager
+def own_podman() -> Iterator[Podman]:
+    """Provide an engine in a new network, in which the block runs."""
+    install_podman()
+    with own_network(), running_podman() as podman:
+        yield podman
+
+
+@contextlib.contextmanager
+def running_podman() -> Iterator[Podman]:
+    """Provide an engine with the image `localhost/web`, after `install_podman`. Its processes end with the block.
+
+    Its commands change the links and the firewall of the calling thread's network, which must be the test's own.
+    """
     program, runtime = conda_program("podman"), conda_program("crun")
     assert program is not None
-    busybox = shutil.which("busybox")
-    if subprocess.run(["ldd", str(busybox)], capture_output=True, check=False).returncode == 0:
-        pytest.skip("busybox is not the one of busybox-static")
     # Not pytest's directory: Podman limits the length of its paths.
-    with own_network(), tempfile.TemporaryDirectory(prefix="p", dir="/tmp") as name:
+    with tempfile.TemporaryDirectory(prefix="p", dir="/tmp") as name:
         directory = Path(name)
         (directory / "containers.conf").write_text(_SETTINGS.format(prefix=Path(program).parents[1], runtime=runtime))
         with tarfile.open(directory / "image.tar", "w", dereference=True) as image:
-            image.add(str(busybox), "busybox")
+            image.add(str(shutil.which("busybox")), "busybox")
         unshare = ["unshare", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"]
         with subprocess.Popen([*unshare, "sh", "-c", _HOLDER, name]) as holder, contextlib.ExitStack() as stack:
             stack.callback(holder.kill)
