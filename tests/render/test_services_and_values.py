@@ -7,7 +7,7 @@ import pytest
 from serfmp.client import Client
 from serfmp.errors import UserError
 from serfmp.render.filters import TextMap
-from tests.harness import eventually
+from tests.harness import eventually, needs_serf
 from tests.harness.commands import run_command
 from tests.render.test_render import DEADLINE_S, renderer
 from tests.render.test_templates import compiled, node
@@ -96,3 +96,24 @@ def test_a_change_of_a_service_or_a_value_renders_again(launch, tmp_path, is_han
         wait_for("0 green")
         client.delete_value("app/color")
         wait_for("0 none")
+
+
+@pytest.mark.interop
+@needs_serf
+def test_a_file_waits_for_a_record_only_while_the_agent_is_new(launch, tmp_path):
+    source, out = tmp_path / "t.j2", tmp_path / "out"
+    source.write_text("{{ services.web | map(attribute='port') | join }}")
+    out.write_text("old")
+    unsent = {"svc-record": "0" * 16}  # Serf never sends that record
+    owner = launch.serf("owner", tags={"svc.web": "80", **unsent})
+    agent = launch.serfmp("new", join=[owner])
+    agent.wait_statuses({"owner": "alive", "new": "alive"}, DEADLINE_S)
+    with renderer(agent, f"-template={source}:{out}") as process:
+        assert "stays as it is: the agent lacks the present instances of owner" in process.stderr.readline()
+        assert out.read_text() == "old"
+        owner.client().call("tags", {"DeleteTags": ["svc-record"]})
+        eventually(lambda: out.read_text() == "80", DEADLINE_S, "the file is rendered")
+        with Client(str(agent.options.rpc)) as client:
+            eventually(lambda: "doubt" not in client.stats()["serf"], DEADLINE_S, "the agent knows its cluster")
+        owner.client().call("tags", {"Tags": {"svc.web": "81", **unsent}})
+        eventually(lambda: out.read_text() == "81", DEADLINE_S, "the missing record does not hold the file")

@@ -78,7 +78,12 @@ class AgentCopy(Replica):
             "values_doubt": values.reason,
             "values_partial": "true" if values.is_partial else "",
         }
-        return super().serf_stats() | {name: text for name, text in doubts.items() if text}
+        stats = super().serf_stats() | {name: text for name, text in doubts.items() if text}
+        if self.doubt:
+            # By this key a renderer knows that missing records are on their way. The detector's statistics have it
+            # only some time after the first member with a record.
+            stats.setdefault("records", "0")
+        return stats
 
     def _report_drain(self, _owner: str, _drain: Drain | None) -> None:
         for callback in self.on_drain:
