@@ -296,3 +296,22 @@ def test_without_a_bus_the_view_has_what_rpc_knows(launch: Launcher) -> None:
         assert text in console.file.getvalue()
     assert state.members()[0].versions == [1, 5, 2, 2, 5, 5]
     assert json.loads(json.dumps(with_text(state.to_map())))["services"][0]["name"] == "web"
+
+
+def test_without_a_bus_the_view_counts_the_instances_in_tags_and_records(launch: Launcher, tmp_path: Path) -> None:
+    agent = launch.serfmp("one", extra=["-service=web:1", "-registration", f"-state-dir={tmp_path}/state"])
+    with Client(str(agent.options.rpc)) as client:
+        state = TopState(PolledState(client))
+        for id, initial in ("good", "passing"), ("slow", "warning"), ("bad", "critical"):
+            client.register_service({"name": "Web", "id": id, "port": 2, "check": {"ttl": "1h", "initial": initial}})
+        client.register_service({"name": "db"})
+        client.begin_maintenance("db", "repair")
+
+        def count_instances() -> dict[str, list[int]]:
+            state.take(state.monitor.next(0.05))
+            rows = json.loads(json.dumps(with_text(state.to_map())))["services"]
+            return {row["name"]: [row[key] for key in ("passing", "warning", "failing", "draining")] for row in rows}
+
+        expected = {"db": [0, 0, 0, 1], "web": [1, 1, 2, 0]}  # the configured one fails: its port is closed
+        eventually(lambda: count_instances() == expected, DEADLINE_S, f"the view counts {expected}")
+    assert ["db", "0", "0", "0", "1", "0", "-"] in [line.split() for line in screen(state, 120, 40)]

@@ -1,0 +1,35 @@
+"""The doctor's finding about records, from the statistics of a real core."""
+
+from serfmp.detector.services import exchange
+from serfmp.doctor.finding import Status
+from serfmp.doctor.services import diagnose_records
+from serfmp.model.offers import RECORD_TAG, Offer
+from serfmp.services.instances import lacks_record
+from serfmp.services.record_versions import make_version
+from serfmp.services.records import RecordedInstance, encode_entry
+from serfmp.wire.messages import User
+from serfmp.wire.record_messages import RecordSent, encode_records
+from serfmp.wire.tags import encode_tags
+from tests.detector.rig import Rig
+
+
+def test_a_refused_record_is_blamed_on_the_limit_and_one_that_never_came_on_the_network(monkeypatch):
+    monkeypatch.setattr(exchange, "RECORDS_LIMIT", 700_000)
+    large = make_version({"web": encode_entry(RecordedInstance(Offer("web", "web", 80, tags=("x" * 250_000,))))})
+    rig, names = Rig(), ["a", "b", "c"]
+
+    def diagnose():
+        rig.take()
+        outdated = [member.name for member in rig.core.members() if lacks_record(member.tags, member.record)]
+        (finding,) = diagnose_records(outdated, rig.core.stats())
+        assert finding.status is Status.ERROR
+        return finding
+
+    for name in names:
+        rig.alive(name, meta=encode_tags({RECORD_TAG: large.digest}))
+    assert "by TCP" in diagnose().advice
+    for name in names:
+        rig.receive(User(encode_records(RecordSent(name, name, large.digest, "", large.record))))
+    finding = diagnose()
+    assert f"instances of c; it refuses larger records, because it has {2 * large.size} of 700000" in finding.seen
+    assert finding.advice.startswith("remove instances")
