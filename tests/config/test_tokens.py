@@ -61,3 +61,13 @@ def test_only_a_token_that_protects_reads_allows_an_address_for_other_hosts():
 def test_a_reload_keeps_the_token_without_which_a_port_would_be_open(before, after, kept):
     running, read = (build(**{key: key for key in keys.split()}) for keys in (before, after))
     assert find_kept_tokens(running, read)[0] == kept
+
+
+def test_a_token_in_two_settings_has_both_purposes():
+    tokens = Tokens(build(read_token="both", register_token="both"))
+    assert tokens.find_purposes("both") == Purpose.READ | Purpose.REGISTER
+
+
+def test_a_token_that_contains_another_is_hidden_whole():
+    tokens = Tokens(build(rpc_auth="hush-admin", read_token="hush"))
+    assert tokens.hide("a hush-admin b hush") == "a (secret) b (secret)"

@@ -47,7 +47,7 @@ def test_a_large_record_comes_by_tcp_and_its_changes_by_udp():
 
 def test_a_reader_that_is_cut_off_from_the_owner_asks_another_member():
     cluster, (owner, reader, _) = start(3)
-    cluster.network.partition([owner.endpoint[0]], [reader.endpoint[0]])
+    cluster.network.partition([owner.name], [reader.name])
     register(cluster, owner)
     cluster.run(1)
     assert states(reader, owner.name) == {"web": "passing"}
@@ -172,6 +172,7 @@ def test_after_loss_partitions_and_restarts_all_copies_are_equal(seed):
     conditions = Conditions(loss=0.05, duplicate=0.05, straggle=0.05, latest=0.5)
     cluster, hosts = start(6, seed, conditions=conditions)
     addresses = [host.endpoint[0] for host in hosts]
+    names = [host.name for host in hosts]
     for step in range(60):
         host, id = rng.choice(hosts), f"i{rng.randrange(4)}"
         keys = {"name": "web", "id": id, "tags": [noise(rng.choice([4, 2000]), step)]}
@@ -189,7 +190,7 @@ def test_after_loss_partitions_and_restarts_all_copies_are_equal(seed):
                 host.configure(replace(host.config, seeds=tuple(addresses)))
                 cluster.replace_agent(host)
             case "cut":
-                cluster.network.partition(addresses[:2], addresses[2:])
+                cluster.network.partition(names[:2], names[2:])
             case "heal":
                 cluster.network.heal()
         cluster.run(rng.choice([0.01, 0.3, 3.0]))

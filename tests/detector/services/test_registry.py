@@ -143,6 +143,13 @@ def test_after_a_reboot_only_a_check_brings_an_instance_back(node):
     assert sum("the host has rebooted" in line for line in node.host.logs) == 1
 
 
+def test_a_held_instance_ends_with_a_reboot_though_it_has_a_check(node):
+    checked = parse_registration({"name": "web", "check": {"ttl": "1h", "initial": "passing"}})
+    node.ask(RegisterRequest(replace(checked, lease=60.0)))
+    assert node.restart() == {"web": "passing"}
+    assert node.restart(boot="second") == {}
+
+
 def test_drains_apply_to_registered_instances(node):
     node.register(name="Web")
     node.register(name="db")
