@@ -4,7 +4,7 @@ info:
   version: "1"
   summary: The members, services, rollouts and values that an agent knows, at its `http_addr`.
   description: >-
-    These routes are read-only and also answer HEAD. Later versions may add fields and kinds of events. The routes below
+    The routes in this file answer GET and HEAD. Later versions may add fields and kinds of events. The routes below
     `/v1` have the form of Consul's API: discovery.md lists those that read, and from-consul.md those that register
     instances with PUT. `/` and `/static/NAME` are the files of the page.
 servers:
