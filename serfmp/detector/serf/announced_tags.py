@@ -11,23 +11,19 @@ Neither a restart nor a reload sets a healthy service down while its check has n
 * An agent that stops for a restart stores which services pass, and the next one gives them a lease.
 * If a state is unknown at the start, the first announcement is *held* until the results arrive.
 * If a reload adds a check or changes its port, the service keeps its former tag until the result arrives.
-
-A drain takes effect even if the disk fails, because the operator needs the traffic gone. The answer then says that it
-would not survive a restart.
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import TYPE_CHECKING, Final
 
 import msgspec
-from msgspec.structs import astuple, replace
 
-from serfmp.bound import Bound
-from serfmp.detector.effects import Answer, RowChanged, TagsChanged
+from serfmp.detector.effects import TagsChanged
 from serfmp.detector.records import Recovered
+from serfmp.detector.serf.drains import Drains
 from serfmp.detector.serf.stored_checks import decode_passing, encode_passing
 from serfmp.detector.stored_state import CHECKS_FILE, DRAINS_FILE, StoredState
 from serfmp.detector.swim.context import Context
@@ -35,7 +31,7 @@ from serfmp.detector.swim.swim import Swim
 from serfmp.detector.swim.timers import NO_TIMER
 from serfmp.errors import UserError, suggestion
 from serfmp.model.offers import RECORD_TAG
-from serfmp.model.owned_tags import DRAINS_TABLE, KEY_SEPARATOR, Drain, OfferedService
+from serfmp.model.owned_tags import OfferedService
 from serfmp.model.requests import DrainRequest, HealthRequest, RequestId
 from serfmp.services.announcing import (
     choose_tagged,
@@ -47,7 +43,6 @@ from serfmp.services.announcing import (
 )
 from serfmp.services.instances import DRAIN_TAG, TAG_PREFIX, ordinary_tags, read_instances
 from serfmp.text.plurals import first_few
-from serfmp.wire.msgpack_raw import items, pack, read_value, real, text
 from serfmp.wire.tags import add_version, encode_tags
 
 if TYPE_CHECKING:
@@ -67,9 +62,6 @@ HOLD_SHARE: Final = 0.8
 
 RESTORED_LEASE: Final = 10.0
 """Seconds for which a service that passed before a restart stays up without a result."""
-
-REASON_LIMIT: Final[Annotated[int, Bound("the drain is refused")]] = 1024
-"""Maximum number of characters of the reason for a drain."""
 
 
 class AnnouncedTags:
@@ -96,29 +88,20 @@ class AnnouncedTags:
         """The record whose hash is in the announced tags."""
         if registry is not None:
             registry.on_change = self._plan_update
-        self.drains = saved.drain
+        self._drains = Drains(context, saved, files.get(DRAINS_FILE), self.after_update)
+        self.drains = self._drains.rows
         """By `Drain.key`."""
         self._leases = saved.lease
         """Time until which each passing service stays up, by ID."""
         self._lease_timer = self._update_timer = NO_TIMER
         self._next_update = -math.inf
         self._after_update: list[Callable[[], None]] = []
-        self._file = StoredState(context, DRAINS_FILE, self._encode_drains)
         self._awaited: dict[str, str | None] = {}
         """The services that wait for their first result, by ID, each with its former tag, if it had one."""
         self._awaited_timer = NO_TIMER
         self._passing_at_stop = b""
         self._checks_file = StoredState(context, CHECKS_FILE, lambda: self._passing_at_stop)
         self._save_sources()
-        file = files.get(DRAINS_FILE)
-        for key, reason, since in map(items, items(read_value(file)) if file else ()):
-            owner, _, service = text(key).partition(KEY_SEPARATOR)
-            drain = Drain(owner, text(reason), real(since), service)
-            self._set_drain(drain.key, drain)
-            line = f"{_subject(service).capitalize()} is drained{_describe(drain.reason)}; serfmp undrain ends that"
-            context.log("WARN", "agent", line)
-        if saved.wrote_drains:  # the killed detector may not have finished
-            self._file.mark_changed()
         if self.tags != config.tags:
             context.effects.append(TagsChanged(self.tags))
         # Only the first detector of an agent. A later one has the leases from the journal.
@@ -136,7 +119,7 @@ class AnnouncedTags:
 
     def _encode_tags(self, record: RecordVersion | None) -> bytes:
         config = self._context.config
-        is_drained = self._is_node_drained()
+        is_drained = self._drains.is_node_drained
         tags = derive_tags(self.tags, self._tagged, config.orchestration, passing=self._leases, is_drained=is_drained)
         # A service that waits for its first result keeps its former tag. A drain overrides that.
         if not is_drained and not self._swim.local.is_held:
@@ -176,7 +159,7 @@ class AnnouncedTags:
         if self._record is None:
             return None
         # While the first announcement is held, or the node is drained, there is no former state worth keeping.
-        keeps_former = not self._is_node_drained() and not self._swim.local.is_held
+        keeps_former = not self._drains.is_node_drained and not self._swim.local.is_held
         return self._record.build(
             self.services,
             self._tagged,
@@ -321,7 +304,6 @@ class AnnouncedTags:
 
     def request_drain(self, id: RequestId, request: DrainRequest) -> None:
         """Begin or end a drain. Raise `UserError` before any change."""
-        context, config = self._context, self._context.config
         drained = [drain.service for drain in self.drains.values()]
         # A mistyped name must not succeed. But a drain can be ended after a reload has removed its service, and the
         # undrain of a rollout is never refused, because the worker repeats it until it works.
@@ -329,54 +311,8 @@ class AnnouncedTags:
         if request.service and request.service not in drained and not is_rollout_ending:
             self._require_offered(request.service)
         if request.drain:
-            if len(request.reason) > REASON_LIMIT:
-                raise UserError(f"the reason has {len(request.reason)} characters; the maximum is {REASON_LIMIT}")
             self._validate_room(self.tags, self.services, is_drained=True)
-            new = Drain(request.owner, request.reason, context.wall_time(), request.service)
-            # A repeated drain keeps its time, and also its reason unless it gives another.
-            present = self.drains.get(new.key, new)
-            self._set_drain(new.key, replace(present, reason=request.reason or present.reason))
-            context.log("INFO", "agent", f"Draining {_subject(request.service)}{_describe(request.reason)}")
-        else:
-            for drain in [drain for drain in self.drains.values() if _is_ended_by(drain, request)]:
-                scope = f" of {_subject(drain.service)}" if drain.service else ""
-                context.log("INFO", "agent", f"Ending the drain{scope}{_describe(drain.reason)}")
-                self._set_drain(drain.key, None)
-        # Without any drain there is nothing to store, unless the end of the last one could not be written.
-        may_differ = bool(drained or self.drains or self._file.error)
-        self._finish_drain_request(id, must_store=config.has_state_dir and (may_differ or not request.owner))
-
-    def _finish_drain_request(self, id: RequestId, *, must_store: bool) -> None:
-        """Announce and store the drains at the same time. Answer when both have ended, in either order."""
-        is_announced = False
-        write_error: str | None = None  # None while the write is in progress
-
-        def on_announced() -> None:
-            nonlocal is_announced
-            is_announced = True
-            answer_if_done()
-
-        def on_stored(error: str) -> None:
-            nonlocal write_error
-            write_error = error
-            answer_if_done()
-
-        def answer_if_done() -> None:
-            if not is_announced or write_error is None:
-                return
-            error = ""
-            if write_error:
-                state = "drained" if self.drains else "not drained"
-                error = f"the node is {state}, but a restart may undo that: state_dir cannot be written: {write_error}"
-            self._context.effects.append(Answer(id, None, error))
-
-        self._after_update.append(on_announced)
-        self._plan_update()
-        if must_store:
-            self._context.changes["wrote_drains"] = True
-            self._file.store(on_stored)
-        else:
-            on_stored("")
+        self._drains.request(id, request)
 
     def _require_offered(self, service: str) -> None:
         offered = {one.name for one in self.services}
@@ -386,20 +322,6 @@ class AnnouncedTags:
             offered |= {instance.offer.name.lower() for instance in self._registry.instances.values()}
         if service not in offered:
             raise UserError(f"this node offers no service {service!r}{suggestion(service, offered)}")
-
-    def _is_node_drained(self) -> bool:
-        return any(not drain.service for drain in self.drains.values())
-
-    def _encode_drains(self) -> bytes:
-        return pack([(key, drain.reason, drain.since) for key, drain in self.drains.items()])
-
-    def _set_drain(self, key: str, drain: Drain | None) -> None:
-        if drain is None:
-            del self.drains[key]
-        else:
-            self.drains[key] = drain
-        self._context.changes["drain", key] = None if drain is None else astuple(drain)
-        self._context.effects.append(RowChanged(DRAINS_TABLE, key, drain))
 
     # --- announcing ---------------------------------------------------------------------------------------------------
 
@@ -420,7 +342,7 @@ class AnnouncedTags:
         # Encoded only now: a service that has gone down and up again within the interval costs no gossip.
         if self._swim.local.is_held:
             # On a drained node no result can change a tag, so there is nothing to wait for.
-            if self._is_node_drained() or not self._awaited:
+            if self._drains.is_node_drained or not self._awaited:
                 self._next_update = self._context.now + UPDATE_INTERVAL
                 self._swim.membership.end_hold(self.next_announcement())
         elif self._encode(self._build_record()) != self._swim.local.meta:
@@ -434,20 +356,3 @@ class AnnouncedTags:
 def _target(service: OfferedService) -> tuple[str, str, int, bool]:
     """Return what the result of a check is about. Other tags or weights leave it valid."""
     return service.id, "" if service.offer is None else service.offer.address, service.port, service.is_checked
-
-
-def _is_ended_by(drain: Drain, request: DrainRequest) -> bool:
-    """Return whether a request ends a drain. A rollout of one service also ends its name's drain of the whole node."""
-    if not request.owner:  # the operator ends the drains of all owners
-        return not request.service or drain.service == request.service
-    if drain.owner != request.owner:
-        return False
-    return not request.service or not drain.service or drain.service == request.service
-
-
-def _subject(service: str) -> str:
-    return f"the service {service}" if service else "this node"
-
-
-def _describe(reason: str) -> str:
-    return f" ({reason})" if reason else ""

@@ -16,7 +16,9 @@ import serfmp
 from serfmp.io.rpc import cluster_commands, server
 from serfmp.io.rpc.client_connection import OUT_LIMIT, READ_SIZE
 from serfmp.io.rpc.command_group import CommandGroup
+from serfmp.io.rpc.registry_commands import RegistryCommands
 from serfmp.io.rpc.request_reader import VALUE_LIMIT
+from serfmp.io.rpc.service_watches import ServiceWatches
 from serfmp.io.rpc.subscriptions import QUEUE_LIMIT
 from serfmp.io.rpc.value_commands import ValueCommands
 from serfmp.model.events import EventKind, MembersChanged
@@ -110,7 +112,12 @@ def test_stats_have_the_sections_of_serf(stage: RpcStage) -> None:
 
 def test_each_command_has_one_method() -> None:
     groups = [value for value in vars(server).values() if CommandGroup in getattr(value, "__bases__", ())]
-    methods = [name for group in (*groups, ValueCommands) for name in vars(group) if name.startswith("_do_")]
+    methods = [
+        name
+        for group in {*groups, ValueCommands, RegistryCommands, ServiceWatches}
+        for name in vars(group)
+        if name.startswith("_do_")
+    ]
     assert sorted(methods) == sorted(f"_do_{name.replace('-', '_')}" for name in COMMANDS)
 
 
