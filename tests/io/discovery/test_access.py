@@ -2,7 +2,7 @@
 
 import pytest
 
-from serfmp.io.discovery.http_api import _is_own_host
+from serfmp.io.discovery.access import _is_own_host
 
 
 @pytest.mark.parametrize("host", ["localhost", "LOCALHOST.:8500", "127.0.0.1", "127.0.0.9:80", "[::1]:8500"])
