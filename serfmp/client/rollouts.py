@@ -14,10 +14,10 @@ import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from typing import Final, TypeVar
 
+from serfmp.client import record_calls
 from serfmp.client.blocking_client import Client, Query
 from serfmp.client.calls import as_list
 from serfmp.client.errors import ArgumentError, ClientError, RolloutError
-from serfmp.client.record_calls import find_outdated, members_with_records
 from serfmp.errors import UserError
 from serfmp.model.owned_tags import ORCHESTRATION_FILTER, has_orchestration
 from serfmp.rollout import inquiries, planning, procedures
@@ -84,7 +84,10 @@ class _ClientHost:
 
 
 def _read_members(client: Client) -> list[KnownMember]:
-    return [KnownMember(one.name, one.status, one.tags, record) for one, record in client.do(members_with_records())]
+    return [
+        KnownMember(one.name, one.status, one.tags, record)
+        for one, record in client.do(record_calls.members_with_records())
+    ]
 
 
 def _find_doubt(client: Client) -> str:
@@ -136,7 +139,7 @@ class Rollouts:
         if doubt := stats["serf"].get("doubt"):
             raise UserError(f"Cannot choose the targets, because {doubt}; wait, or use another agent with -rpc-addr")
         options = options or RolloutOptions()
-        if (options.drain or options.service) and (outdated := find_outdated(self.client)):
+        if (options.drain or options.service) and (outdated := record_calls.find_outdated(self.client)):
             if not options.force:
                 advice = "see serfmp doctor, use another agent with -rpc-addr, or accept an outage with -force"
                 raise UserError(f"Cannot choose the targets, because {describe_outdated(outdated)}; {advice}")

@@ -146,7 +146,7 @@ def test_an_address_family_that_the_kernel_does_not_have(monkeypatch: pytest.Mon
     def refuse(*_: object) -> NoReturn:
         raise OSError(errno.EAFNOSUPPORT, os.strerror(errno.EAFNOSUPPORT))
 
-    monkeypatch.setattr("socket.socket", refuse)
+    monkeypatch.setattr("_socket.socket", refuse)
     with pytest.raises(ConnectError, match="address family not supported"):
         Client("[::1]:7373")
 
