@@ -17,6 +17,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
+from serfmp.system import BACK_END
+
 if TYPE_CHECKING:
     from serfmp.system.scripts import Group
 
@@ -45,13 +47,13 @@ class StartClock:
 
     def __init__(self) -> None:
         self._loads = -1
-        if sys.platform == "linux":
+        if sys.platform == "linux" and BACK_END == "linux":
             with suppress(OSError):
                 self._loads = os.open("/proc/loadavg", os.O_RDONLY)
 
     def read(self) -> Reading:
         """Return the present time. Each call of a handler does this, so `to_moment` does the rest only if needed."""
-        if sys.platform == "linux":
+        if sys.platform == "linux" and BACK_END == "linux":
             try:
                 loads = os.pread(self._loads, 128, 0)
             except OSError:
@@ -65,7 +67,7 @@ def to_moment(reading: Reading) -> Moment:
     """Return a moment that is less than the origin of all programs started after a reading, and of no earlier one."""
     seconds, loads = reading
     last_pid = loads.rpartition(b" ")[2].strip()
-    if sys.platform == "linux":
+    if sys.platform == "linux" and BACK_END == "linux":
         seconds = int(seconds * os.sysconf("SC_CLK_TCK"))
     return seconds, int(last_pid) if last_pid.isdigit() else 0
 
@@ -117,7 +119,7 @@ else:
                 os.kill(program.pid, signal.SIGKILL if kills else signal.SIGTERM)
 
 
-if sys.platform == "linux":
+if sys.platform == "linux" and BACK_END == "linux":
 
     def _list_pids() -> list[int]:
         try:

@@ -37,6 +37,8 @@ EXPECTED = {
     "rollout echo v1 -node=node": "ok",
     "rtt node": "rtt",
     "services": "passing",
+    "services register cache -port=6379": "cache",
+    "services deregister cache": "cache",
     "tags -set color=green -list": "green",
     "top -once": "peer",
     "top -svg=top.svg": "",
@@ -57,6 +59,7 @@ def agents(shared_site, system):
     settings = {
         "orchestration": True,
         "state_dir": "state",
+        "registration": True,
         "services": [{"name": "ssh", "port": 22}],
         "event_handlers": [{"name": "echo", "on": ["query:echo"], "run": script(system, "echo")}],
     }
@@ -67,7 +70,7 @@ def agents(shared_site, system):
 
 
 def test_no_command_is_left_out():
-    assert {line.split()[0] for line in [*EXPECTED, *STREAMING, "bus", "leave"]} == COMMANDS.keys()
+    assert {line.split()[0] for line in [*EXPECTED, *STREAMING, "bus", "containers", "leave"]} == COMMANDS.keys()
 
 
 def test_each_command_does_its_work(agents, system):
@@ -95,6 +98,11 @@ def test_ctrl_c_ends_a_command_that_follows_the_agent(agents, system, line):
         command.send_signal(signal.SIGINT)
         code, output = finish(command)
     assert code in {0, 1}, output
+
+
+def test_containers_names_the_engine_that_does_not_answer(agents, system):
+    code, output = system.run("containers", "-once", "-engine=missing.sock", agent=agents[0])
+    assert (code, ("unix sockets" if system.name == "windows" else "missing.sock") in output) == (1, True), output
 
 
 def test_bus_prints_its_addresses_or_that_the_system_has_none(agents, system):
