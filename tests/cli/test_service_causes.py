@@ -49,7 +49,8 @@ def test_a_silent_node_is_not_known_and_nothing_is_asked_while_all_pass(launch):
 @needs_serf
 @pytest.mark.interop
 def test_the_question_runs_no_handler_and_causes_no_warning(launch, tmp_path):
-    options = {"tags": {"svc.web": "80:down"}, "handlers": [f'query=echo "$SERF_QUERY_NAME" >> {tmp_path}/ran']}
+    # Serf logs an error if a script ends before it has got its input.
+    options = {"tags": {"svc.web": "80:down"}, "handlers": [f'query=cat; echo "$SERF_QUERY_NAME" >> {tmp_path}/ran']}
     one = launch.serfmp("one")
     others = [launch.serf("old", join=[one], **options), launch.serfmp("new", join=[one], **options)]
     wait_for(one, "not known: it runs Serf", "not known: its node has no failing check")
