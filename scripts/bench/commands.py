@@ -32,7 +32,7 @@ ENTRY_SCRIPT: Final = "import {modules}\nfrom serfmp.__main__ import program\nsy
 
 def measure(bench: Bench) -> None:
     """Run each command of each kind against an agent of that kind, in turns."""
-    table, target = bench.comparison(), bench.target(0.5)
+    table = bench.comparison()
     agents = {kind: _start(bench, kind, f"node-{number}") for number, kind in enumerate(table.columns)}
 
     def compare(label: str, way: str, name: str, rounds: int) -> None:
@@ -46,6 +46,7 @@ def measure(bench: Bench) -> None:
             )
             for kind in kinds
         }
+        target = bench.target(1.0) if name == "members" else {}
         for run in () if bench.is_short else runs.values():
             time_command(*run)
         for kind in bench.turns(bench.choose(rounds, short=1), kinds):
