@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import ipaddress
 import re
-import socket
 import time
 from collections.abc import Collection, Iterator
 from contextlib import closing, contextmanager
@@ -21,6 +20,7 @@ import msgspec
 from serfmp.bound import Bound
 from serfmp.containers.labels import SERVICE_LABEL, Binding, Container
 from serfmp.errors import RemoteError
+from serfmp.system.sockets import unix_socket
 
 ANSWER_TIME: Final[Annotated[float, Bound("the instances stay as they are, and it asks again")]] = 10.0
 """Maximum seconds for an answer of the container engine."""
@@ -99,7 +99,7 @@ class _Request:
         self._http = h11.Connection(h11.CLIENT)
         request = h11.Request(method="GET", target=target, headers=[("Host", "localhost"), ("Connection", "close")])
         data = self._http.send(request) + self._http.send(h11.EndOfMessage())
-        self._socket = socket.socket(socket.AF_UNIX)
+        self._socket = unix_socket()
         try:
             self._socket.settimeout(ANSWER_TIME)
             self._socket.connect(path)

@@ -49,7 +49,9 @@ def test_a_restart_that_outlasts_the_signs_of_a_crash_is_not_seen(launch, tmp_pa
     observer.wait_log("EventMemberUpdate: web", DEADLINE_S)
     assert changes(observer) == ["Join", "Update"]
     assert "Suspect web" not in observer.log()
-    assert ("EventMemberUpdate: web" in new.log().partition("joined: 1 nodes")[0]) != has_state_dir
+    # Without stored results, the end of the wait for the first one is an update in the agent's own log.
+    updates = ["Update"] * (1 if has_state_dir else 2)
+    eventually(lambda: changes(new) == ["Join", *updates], DEADLINE_S, f"the agent logs {updates}")
 
 
 @needs_serf

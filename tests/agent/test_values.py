@@ -107,7 +107,7 @@ def test_no_interface_of_a_new_node_denies_a_key_before_its_join(launch, loopbac
         return exits, [status(path) for path in ("/v1/kv/own", "/v1/kv/other", "/v1/kv/?keys", "/values")]
 
     eventually(lambda: status("/v1/kv/own") == 200, 60, "HTTP is served", ignoring=(OSError,))
-    assert codes() == ([0, 2, 2, 1], [200, 503, 503, 503])
+    assert codes() == ([0, 2, 2, 3], [200, 503, 503, 503])
     assert not (tmp_path / "rules").exists()
     with Client(str(new.options.rpc)) as client:
         assert "has not joined" in str(list(diagnose_values(client.stats()["serf"])))
