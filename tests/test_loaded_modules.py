@@ -46,7 +46,7 @@ COMMANDS = {
 }
 """Command lines with the modules of serfmp that they need besides `EVERY_COMMAND`."""
 
-OTHERS = ("__future__", "_socket", "click", "errno", "gc", "importlib", "msgpack", "pwd")
+OTHERS = ("__future__", "_socket", "click", "errno", "gc", "importlib", "math", "msgpack", "pwd")
 """What a plain command may import besides our modules, with all that these import themselves."""
 
 PROCESSES = dict.fromkeys(("supervisor", "gossip", "detector", "rpc", "worker"), 274)
