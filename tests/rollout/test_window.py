@@ -88,3 +88,9 @@ def test_no_target_starts_beside_a_canary():
     operator = Operator("abc")
     fail_handlers(operator.nodes["a"])
     assert states(operator.roll(canary=1, parallel=3)) == "a:failed b:waiting c:waiting"
+
+
+def test_a_gate_that_is_longer_than_the_timeout_is_awaited_to_its_verdict():
+    operator = Operator("a")
+    break_for_good(operator.nodes["a"])
+    assert states(operator.roll(timeout=10, gate=120)) == "a:unhealthy"
