@@ -14,6 +14,7 @@ import os
 import selectors
 import socket
 import threading
+from abc import ABC, abstractmethod
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
@@ -56,7 +57,7 @@ class _Process:
 _PROCESS: Final = _Process()
 
 
-class Link:
+class Link(ABC):
     """Subclasses say what is done with each connection. `subject` names it in the log and as a thread."""
 
     def __init__(self, connect: Callable[[], Client], subject: str) -> None:
@@ -72,18 +73,18 @@ class Link:
         self.error: ClientError | None = None
         """Why there is no connection; None while there is one."""
 
+    @abstractmethod
     def begin(self, client: Client) -> None:
         """Make the first calls on a new connection. Raise `ClientError`."""
-        raise NotImplementedError
 
+    @abstractmethod
     def receive(self, client: Client) -> None:
         """Process what has arrived, without waiting for more. Raise `ClientError` at the end of the connection."""
-        raise NotImplementedError
 
-    def finish(self, client: Client) -> None:
+    def finish(self, client: Client) -> None:  # noqa: B027  optional
         """Make the last calls after `close`. Raise `ClientError`."""
 
-    def on_loss(self) -> None:
+    def on_loss(self) -> None:  # noqa: B027  optional
         """Handle a new `error`."""
 
     def start(self) -> None:

@@ -167,7 +167,7 @@ class Worker:
             self._loop.call_soon(self._configure_checks)
 
     def _configure_service_changes(self) -> None:
-        """Follow the services while a handler is for their changes, and no longer."""
+        """Follow the services only while a handler is for their changes."""
         specs = [spec for spec in self._ledger.handlers if _has_kind(spec, {EventKind.SERVICE_CHANGE})]
         if specs and self._service_changes is None:
             from serfmp.events.service_changes import ServiceChanges
