@@ -1,4 +1,4 @@
-"""Writes docs/bounds.md: the limits of the program, and the memory that they allow each process.
+"""Writes docs/reference/bounds.md: the limits of the program, and the memory that they allow each process.
 
     .venv/bin/python -m scripts.bounds --write    # after a change of a limit
     .venv/bin/python -m scripts.bounds --check    # exit code 1 if the page is out of date, or a limit is not declared
@@ -25,7 +25,7 @@ from msgspec import structs
 from serfmp.bound import Bound
 
 ROOT: Final = Path(__file__).resolve().parent.parent
-PAGE: Final = ROOT / "docs" / "bounds.md"
+PAGE: Final = ROOT / "docs/reference/bounds.md"
 MIB: Final = 1024 * 1024
 PROCESSES: Final = {
     "every process": ("process",),
@@ -94,7 +94,7 @@ much memory they allow. Use it to set memory limits for the agent, and to find o
 ## Memory of a process
 
 The largest memory of a process if all its limits are reached at the same time, in addition to its [memory when
-idle](performance.md). Only an attack comes near it. The limits of "every process" are included.
+idle](../internals/performance.md). Only an attack comes near it. The limits of "every process" are included.
 """
 
 
@@ -173,13 +173,13 @@ def faults() -> list[str]:
         *(f"{name}: remove it from HARMLESS; there is no such limit" for name in sorted(harmless - in_code)),
         *(f"{limit.constant}: its docstring must say what is limited" for limit in limits() if not limit.subject),
         *(f"{limit.constant}: there is no such process" for limit in limits() if limit.process not in PROCESSES),
-        *(f"{counter}: describe this counter in docs/metrics.md" for counter in _undocumented_counters()),
+        *(f"{counter}: describe this counter in docs/reference/metrics.md" for counter in _undocumented_counters()),
     ]
 
 
 def _undocumented_counters() -> list[str]:
     """Return the counters of limits that the page of metrics has neither in full, nor by their end or their group."""
-    metrics = (ROOT / "docs" / "metrics.md").read_text()
+    metrics = (ROOT / "docs/reference/metrics.md").read_text()
     missing = []
     for counter in (limit.bound.counter for limit in limits() if limit.bound.counter):
         start, _, end = counter.rpartition(".")
@@ -189,7 +189,7 @@ def _undocumented_counters() -> list[str]:
 
 
 def page() -> str:
-    """Return the content of docs/bounds.md."""
+    """Return the content of docs/reference/bounds.md."""
     lines = [INTRODUCTION, "| process | MiB | MiB without the largest limit | largest limit |", "|---|---|---|---|"]
     of_process = {process: [limit for limit in limits() if limit.process == process] for process in PROCESSES}
     (_, common), *others = of_process.items()
@@ -225,7 +225,7 @@ def _mib(size: int) -> str:
 
 def main() -> int:
     """Write or check the page. Return the exit code."""
-    parser = argparse.ArgumentParser(description="Writes or checks docs/bounds.md.")
+    parser = argparse.ArgumentParser(description="Writes or checks docs/reference/bounds.md.")
     task = parser.add_mutually_exclusive_group(required=True)
     task.add_argument("--write", action="store_true", help="write the page")
     task.add_argument("--check", action="store_true", help="exit with 1 if the page is out of date")

@@ -3,7 +3,7 @@
 Usage: `python3 scripts/check_vectors.py PROGRAM [ARGUMENT…]`
 
 The program decodes: it reads one JSON object from each line of its standard input, and prints one JSON object for each.
-`docs/protocol/README.md`, Test vectors, describes both. Needs only the standard library.
+`docs/internals/protocol/README.md`, Test vectors, describes both. Needs only the standard library.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Writes docs/commands.md from the help of the commands.
+"""Writes docs/reference/commands.md from the help of the commands.
 
 .venv/bin/python -m scripts.command_reference            # after a change of a command, a flag or a setting
 .venv/bin/python -m scripts.command_reference --check    # exit code 1 if the page is not current
@@ -15,7 +15,7 @@ from serfmp.cli.catalog import COMMANDS, load_command
 from serfmp.cli.command import Command
 from serfmp.cli.help import rpc
 
-PAGE: Final = Path(__file__).resolve().parent.parent / "docs" / "commands.md"
+PAGE: Final = Path(__file__).resolve().parent.parent / "docs/reference/commands.md"
 
 INTRODUCTION: Final = """\
 # Commands
@@ -56,4 +56,4 @@ if __name__ == "__main__":
     if "--check" not in sys.argv:
         PAGE.write_text(page(), encoding="utf-8")
     elif PAGE.read_text(encoding="utf-8") != page():
-        sys.exit("docs/commands.md is not current: run .venv/bin/python -m scripts.command_reference")
+        sys.exit("docs/reference/commands.md is not current: run .venv/bin/python -m scripts.command_reference")

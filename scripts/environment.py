@@ -128,7 +128,9 @@ def install(lock: str) -> None:
             "this Python yet, name an older one: PYTHON=/path/to/python3 scripts/setup"
         )
         if sys.platform == "darwin":
-            message += ". The locked versions need macOS 15 on Apple silicon; for other Macs see docs/platforms.md"
+            message += (
+                ". The locked versions need macOS 15 on Apple silicon; for other Macs see docs/reference/platforms.md"
+            )
         raise SetupError(message)
 
 

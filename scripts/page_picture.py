@@ -1,4 +1,4 @@
-"""Make docs/page.png: run the demo, stop a service and an agent, and take a picture of the page."""
+"""Make docs/images/page.png: run the demo, stop a service and an agent, and take a picture of the page."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from typing import Final
 from tests.harness.agents import ROOT
 from tests.harness.browser import Tab, start_browser
 
-PICTURE: Final = ROOT / "docs/page.png"
+PICTURE: Final = ROOT / "docs/images/page.png"
 
 
 @contextlib.contextmanager

@@ -1,4 +1,4 @@
-"""Writes the table of settings in docs/configuration.md from `serfmp/config/settings.py`.
+"""Writes the table of settings in docs/reference/configuration.md from `serfmp/config/settings.py`.
 
 .venv/bin/python -m scripts.settings_table            # after a change of a setting
 .venv/bin/python -m scripts.settings_table --check    # exit code 1 if the table is out of date
@@ -14,7 +14,7 @@ from typing import Final
 from serfmp.config.declarations import Setting
 from serfmp.config.settings import SETTINGS, Handlers, Tags, Texts
 
-PAGE: Final = Path(__file__).resolve().parent.parent / "docs" / "configuration.md"
+PAGE: Final = Path(__file__).resolve().parent.parent / "docs/reference/configuration.md"
 TABLE: Final = re.compile(r"(?<=<!-- Written by scripts/settings_table.py -->\n\n).*?\n(?=\n)", re.DOTALL)
 
 KINDS: Final = {bool: "boolean", float: "duration", int: "number", Handlers: "list", Tags: "map", Texts: "list"}

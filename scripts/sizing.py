@@ -1,4 +1,4 @@
-"""Simulate large clusters, and print or write the sizing table and the plot of docs/performance.md.
+"""Simulate large clusters, and print or write the sizing table and the plot of docs/internals/performance.md.
 
 The last column is calculated from the simulated ones. The exit code is 1 if a cluster did not agree on something, or
 showed a running member as failed.
@@ -30,7 +30,7 @@ from serfmp.model.core_config import CoreConfig
 from serfmp.sim.large_cluster import LargeCluster
 from serfmp.sim.sizing import BURST, EVENT_RATE, Figures, Sizing
 
-PAGE: Final = Path(__file__).parents[1] / "docs/performance.md"
+PAGE: Final = Path(__file__).parents[1] / "docs/internals/performance.md"
 PLOT: Final = PAGE.with_name("sizing.svg")
 BEGIN, END = "<!-- sizing -->", "<!-- end -->"
 SEEDS: Final = {100: 1, 300: 1, 1000: 1}
@@ -97,7 +97,7 @@ def simulate(size: int, seed: int, rounds: int, show: Callable[[str], None]) -> 
 
 
 def calculate(simulated: Mapping[int, Figures], size: int) -> dict[str, float]:
-    """Return the figures of a larger cluster, by the formulas in docs/performance.md.
+    """Return the figures of a larger cluster, by the formulas in docs/internals/performance.md.
 
     >>> def uniform(seconds):
     ...     return {name: [seconds] for name in TIMES} | {name: [1024.0] for name in TRAFFIC}

@@ -1,4 +1,4 @@
-"""A Serf agent in Python that consists of several processes. docs/architecture.md describes them and the packages.
+"""A Serf agent in Python that consists of several processes, which docs/internals/architecture.md describes.
 
 This module imports nothing, because `serfmp members` must start fast.
 """

@@ -12,7 +12,7 @@ PAGES = sorted(
         *(page for folder in ("docs", "examples", "packaging") for page in (ROOT / folder).rglob("*.md")),
     ]
 )
-WALKS = ("README.md", "docs/discovery.md", "docs/services.md", "docs/python-handlers.md")
+WALKS = ("README.md", "docs/reference/discovery.md", "docs/guides/services.md", "docs/guides/python-handlers.md")
 """Pages whose commands `tests/test_readme.py` runs from top to bottom."""
 _FENCED = re.compile(r"^```.*?^```", re.MULTILINE | re.DOTALL)
 

@@ -54,5 +54,5 @@ def test_a_mistake_is_rejected_before_anything_is_measured(words):
 
 
 def test_each_table_of_the_page_has_a_section():
-    tables = re.findall(r"^<!-- bench: (.*) -->", (ROOT / "docs/performance.md").read_text(), re.MULTILINE)
+    tables = re.findall(r"^<!-- bench: (.*) -->", (ROOT / "docs/internals/performance.md").read_text(), re.MULTILINE)
     assert sorted(tables) == sorted(set(tables) & set(SECTIONS)) != []

@@ -227,7 +227,7 @@ def test_no_module_is_too_long() -> None:
 
 
 def test_the_architecture_shows_each_package_above_those_that_it_may_import() -> None:
-    page = (PACKAGE.parent / "docs/architecture.md").read_text()
+    page = (PACKAGE.parent / "docs/internals/architecture.md").read_text()
     lines = page.partition("## Packages")[2].split("```")[1].splitlines()[1:]
     # Descriptions begin in column 38.
     floors = {name: floor for floor, line in enumerate(lines) for name in line[:38].split()}

@@ -64,7 +64,7 @@ def test_test_vectors_named_in_the_protocol_exist() -> None:
     for file in ("messages", "hostile", "lzw"):
         vectors = json.loads((ROOT / f"tests/data/vectors/{file}.json").read_text(encoding="utf-8"))["vectors"]
         known |= {vector["name"] for vector in vectors}
-    text = (ROOT / "docs/protocol/wire.md").read_text(encoding="utf-8")
+    text = (ROOT / "docs/internals/protocol/wire.md").read_text(encoding="utf-8")
     named = {
         name for found in re.findall(r"`((?:\[[\w-]+\]\s*)+)`", text) for name in re.findall(r"\[([\w-]+)\]", found)
     }
@@ -73,6 +73,8 @@ def test_test_vectors_named_in_the_protocol_exist() -> None:
 
 
 def test_recorded_runs_that_differ_are_explained_by_the_list_of_differences() -> None:
-    rows = re.findall(r"^\| (.+?) \|", (ROOT / "docs/deviations.md").read_text(encoding="utf-8"), re.MULTILINE)
+    rows = re.findall(
+        r"^\| (.+?) \|", (ROOT / "docs/reference/deviations.md").read_text(encoding="utf-8"), re.MULTILINE
+    )
     reasons = re.findall(r'"deviations: ([^";]+)', (ROOT / "tests/cli/deviations.py").read_text(encoding="utf-8"))
     assert {reason for reason in reasons if not any(row.startswith(reason) for row in rows)} == set()

@@ -1,4 +1,4 @@
-<!-- An agent that starts when Windows boots, for the service wrapper WinSW 2. Docs: docs/platforms.md -->
+<!-- An agent that starts when Windows boots, for the service wrapper WinSW 2. Docs: docs/reference/platforms.md -->
 <service>
   <id>serfmp</id>
   <name>serfmp</name>

@@ -1,4 +1,4 @@
-"""Measure the figures of docs/performance.md beside Serf, and print or write its tables.
+"""Measure the figures of docs/internals/performance.md beside Serf, and print or write its tables.
 
 A section is a module of `scripts/bench` with a function `measure(bench: Bench) -> None`. Its tables follow the line
 `<!-- bench: NAME -->` of the page. The exit code is 1 if a section failed or, in the full form, missed a limit.
@@ -33,7 +33,7 @@ from scripts.bench.table import Table
 from tests.harness import Launcher, LoopbackAllocator
 from tests.harness.agents import ROOT
 
-PAGE: Final = ROOT / "docs/performance.md"
+PAGE: Final = ROOT / "docs/internals/performance.md"
 END: Final = "<!-- end -->"
 
 
@@ -117,7 +117,7 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("sections", nargs="*", metavar="SECTION", help=f"some of {', '.join(known)} (default: all)")
     parser.add_argument("--json", type=Path, metavar="FILE", help="also write all values to this file")
     parser.add_argument("--keep", action="store_true", help="keep the logs of the agents, and print their directory")
-    parser.add_argument("--write", action="store_true", help="replace the tables in docs/performance.md")
+    parser.add_argument("--write", action="store_true", help="replace the tables in docs/internals/performance.md")
     parser.add_argument("--short", action="store_true", help="take seconds, to see that a section works")
     parser.add_argument("--against", type=Path, metavar="CHECKOUT", help="compare with another checkout, not with Serf")
     parser.add_argument("--repeat", type=int, default=1, metavar="N", help="take N times as many rounds")

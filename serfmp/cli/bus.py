@@ -1,4 +1,7 @@
-"""`serfmp bus`: messages are lines of JSON, and a gap is an object with the key `gap`; see docs/monitor-bus.md."""
+"""`serfmp bus`: messages are lines of JSON, and a gap is an object with the key `gap`.
+
+See docs/reference/monitor-bus.md.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`serfmp value`: writes, reads and follows retained values. See docs/values.md.
+"""`serfmp value`: writes, reads and follows retained values. See docs/guides/values.md.
 
 Errors go to stderr, so that `$(serfmp value get KEY)` is never the text of an error.
 """

@@ -1,4 +1,4 @@
-"""Clients for agents: RPC, blocking and with asyncio, and the monitor bus. See docs/client.md.
+"""Clients for agents: RPC, blocking and with asyncio, and the monitor bus. See docs/reference/client.md.
 
 A name is imported when it is first used, because asyncio, ssl, ZeroMQ and msgspec each take about as long to import as
 a short command runs. So annotations in this package write such names as `serfmp.client.Name`: with an import only for

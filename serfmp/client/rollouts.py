@@ -1,4 +1,6 @@
-"""Drives rollouts through a blocking `Client`, whose agent may be any member, also one of Serf (docs/rollouts.md).
+"""Drives rollouts through a blocking `Client`, whose agent may be any member, also one of Serf.
+
+See docs/guides/rollouts.md.
 
 The decisions are those of `serfmp.rollout`. This module sends its queries and waits for their answers. It sends one
 query after another: a Serf agent can give two at once the same Lamport time, and then drops the responses to one.

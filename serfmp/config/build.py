@@ -1,7 +1,7 @@
 """Checks the given settings, and makes the configuration of an agent from them.
 
 First `build_config`, then `read_secondary_files`, then `validate_config`. Errors are found in the order of Serf's start
-(docs/protocol/agent.md, Start-up order) and have its wording where Serf has the setting.
+(docs/internals/protocol/agent.md, Start-up order) and have its wording where Serf has the setting.
 """
 
 from __future__ import annotations

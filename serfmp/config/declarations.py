@@ -19,7 +19,7 @@ class Setting(Struct, frozen=True):
     """What users can set, and how."""
 
     help: str
-    """Help of the flag, and description in docs/configuration.md."""
+    """Help of the flag, and description in docs/reference/configuration.md."""
     flag: str = ""
     """Name of the flag without its dash. A flag for a boolean that is true by default sets it to false."""
     value: str = ""

@@ -2,7 +2,7 @@
 
 A setting is a field of `AgentConfig` with a `Setting`, which says what the type and the default do not say.
 Configuration files, flags, `-help`, completion, `serfmp agent -check`, `serfmp config show`, reloads and the table in
-docs/configuration.md follow from it. To add a setting, declare it here and read the field where it acts.
+docs/reference/configuration.md follow from it. To add a setting, declare it here and read the field where it acts.
 
 Fields without a `Setting` are derived from others. All durations are seconds. The supervisor sends the configuration to
 the other processes as a plain map.
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from serfmp.services.specs import ServiceSpec
 
 DEFAULT_PORT: Final = 7946
-"""Port for gossip (docs/protocol/agent.md, Flags, keys, defaults)."""
+"""Port for gossip (docs/internals/protocol/agent.md, Flags, keys, defaults)."""
 
 DEFAULT_RPC_ADDRESS: Final = "127.0.0.1:7373"
 

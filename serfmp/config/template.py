@@ -1,4 +1,4 @@
-"""A template and the file that is made from it, for `serfmp render` and for handlers (docs/render.md)."""
+"""A template and the file that is made from it, for `serfmp render` and for handlers (docs/guides/render.md)."""
 
 import re
 from collections.abc import Mapping

@@ -54,7 +54,7 @@ def diagnose_local_network(findings: Sequence[Finding]) -> list[Finding]:
         return []
     advice = (
         "allow Python, or the application that starts the agent, in System Settings > Privacy & Security > Local "
-        "Network; docs/platforms.md has the setting for a Mac without a screen"
+        "Network; docs/reference/platforms.md has the setting for a Mac without a screen"
     )
     return [Finding("local network", "considered the Local Network permission of macOS", Status.WARNING, seen, advice)]
 

@@ -1,4 +1,4 @@
-"""Event handlers in Python: decorators, and the arguments that handlers get. See docs/python-handlers.md.
+"""Event handlers in Python: decorators, and the arguments that handlers get. See docs/guides/python-handlers.md.
 
 No process of the agent imports this package. `host` runs one handler for a worker, and `inspector` finds the handlers
 of a module for the supervisor, each in an interpreter of its own.

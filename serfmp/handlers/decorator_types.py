@@ -21,7 +21,7 @@ _MemberT = TypeVar("_MemberT", bound=Callable[[MemberEvent], object])
 
 
 class Options(TypedDict, total=False):
-    """The keys of a handler object (docs/handlers.md). Durations are seconds, or texts such as `10m`."""
+    """The keys of a handler object (docs/reference/handlers.md). Durations are seconds, or texts such as `10m`."""
 
     name: str
     tags: Mapping[str, str]

@@ -38,7 +38,7 @@ def is_valid_name(name: str) -> bool:
 
 
 class Profile(Struct, frozen=True):
-    """Timing for a kind of network (docs/protocol/swim.md, Presets). The defaults are those of `lan`."""
+    """Timing for a kind of network (docs/internals/protocol/swim.md, Presets). The defaults are those of `lan`."""
 
     name: str = "lan"
     stream_timeout: float = 10.0
@@ -57,7 +57,7 @@ class Profile(Struct, frozen=True):
     probe_timeout: float = 0.5
     """Time to wait for a direct ack before indirect pings. It must be shorter than `probe_interval`."""
     awareness_max_multiplier: int = 8
-    """Upper limit of the health score (docs/protocol/swim.md, Local health)."""
+    """Upper limit of the health score (docs/internals/protocol/swim.md, Local health)."""
     gossip_nodes: int = 3
     """Number of targets in each gossip interval."""
     gossip_interval: float = 0.2
@@ -95,7 +95,7 @@ PROFILES: Final[Mapping[str, Profile]] = {profile.name: profile for profile in (
 
 
 class Departures(Struct, frozen=True):
-    """The rules of membership in which the core differs from Serf (docs/deviations.md).
+    """The rules of membership in which the core differs from Serf (docs/reference/deviations.md).
 
     Agents use all of them. The simulator switches them off, to show that each one pays for itself.
     """

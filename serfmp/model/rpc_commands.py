@@ -2,7 +2,7 @@
 
 A request is a header and, for most commands, a body. An answer is a header with the same sequence number, and a body if
 `RpcCommand.answer` is set. After some commands, records follow: each a header with the sequence number of the request,
-and a body. See docs/protocol/agent.md, RPC.
+and a body. See docs/internals/protocol/agent.md, RPC.
 
 To add a command, define it here, write a method that answers it (see `serfmp.io.rpc.commands`), and a function in
 `serfmp.client.calls`, which `serfmp.client.protocol.BaseClient` makes a method of both clients.

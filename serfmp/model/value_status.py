@@ -1,4 +1,4 @@
-"""Where a write of a retained value is stored and applied, and the verdict about it (docs/values.md)."""
+"""Where a write of a retained value is stored and applied, and the verdict about it (docs/guides/values.md)."""
 
 from __future__ import annotations
 

@@ -1,1 +1,1 @@
-"""Keeps files in step with the members of a cluster: `serfmp render` (docs/render.md)."""
+"""Keeps files in step with the members of a cluster: `serfmp render` (docs/guides/render.md)."""

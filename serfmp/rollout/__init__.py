@@ -1,4 +1,4 @@
-"""Rollouts as pure state machines: no sockets, files, clock or random numbers. See docs/protocol/rollouts.md.
+"""Rollouts as pure state machines: no sockets, files, clock or random numbers. See docs/internals/protocol/rollouts.md.
 
 The nodes remember, and the command, the *driver*, keeps nothing. A rollout travels in this order:
 

@@ -1,4 +1,4 @@
-"""The plan of a rollout, and the messages between its driver and the nodes (docs/protocol/rollouts.md).
+"""The plan of a rollout, and the messages between its driver and the nodes (docs/internals/protocol/rollouts.md).
 
 A request is the payload of a query named `QUERY`, and a `Reply` is its response. Both are MessagePack arrays. Readers
 ignore further items at the end, so a later version can add fields. Every request can be repeated.

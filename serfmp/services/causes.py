@@ -1,4 +1,4 @@
-"""What a node sends to a member that asks why its services are down (docs/protocol/serf.md, Causes).
+"""What a node sends to a member that asks why its services are down (docs/internals/protocol/serf.md, Causes).
 
 Without a gossip key any host can ask, so a node then sends only the texts that the agent has worded itself, and the
 reasons of drains. A command line or the query of a URL can contain a password, and never leaves its node.

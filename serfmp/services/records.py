@@ -1,8 +1,9 @@
 """A node's *record*: those of its instances that a `svc.` tag cannot describe, with the states of their checks.
 
-Only that node writes it, and every agent keeps a copy (docs/protocol/records.md). A record is a MessagePack map from
-each ID to its *entry*, an encoded `RecordedInstance`. Entries stay encoded while records are compared and passed on, so
-fields that a later release adds keep the hash intact. Between processes and in memory a record is compressed.
+Only that node writes it, and every agent keeps a copy (docs/internals/protocol/records.md). A record is a MessagePack
+map from each ID to its *entry*, an encoded `RecordedInstance`. Entries stay encoded while records are compared and
+passed on, so fields that a later release adds keep the hash intact. Between processes and in memory a record is
+compressed.
 
 Any member can send any record. So reading is bounded, and leaves out entries that are invalid.
 """

@@ -1,4 +1,4 @@
-"""Figures of simulated clusters, with the limits of docs/protocol/swim.md, Liveness.
+"""Figures of simulated clusters, with the limits of docs/internals/protocol/swim.md, Liveness.
 
 Each figure is measured with the seeds from 0 on, so it repeats exactly. Times are seconds of virtual time.
 """

@@ -1,4 +1,4 @@
-"""Retained values as pure rules: no sockets, files, clock or random numbers. See docs/protocol/values.md.
+"""Retained values as pure rules: no sockets, files, clock or random numbers. See docs/internals/protocol/values.md.
 
 A value travels in this order:
 

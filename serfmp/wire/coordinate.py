@@ -1,4 +1,4 @@
-"""The network coordinate in the payload of an ack (docs/protocol/wire.md, Ack payload: network coordinate).
+"""The network coordinate in the payload of an ack (docs/internals/protocol/wire.md, Ack payload: network coordinate).
 
 Decoding checks the form only. Before a coordinate is used, `fault` checks its dimension and its numbers. All values are
 seconds, except `error`, which has no unit.
@@ -60,7 +60,7 @@ def decode_ack_payload(payload: bytes) -> Coordinate:
     return Coordinate(tuple(map(real, vec)), real(get(b"Error")), real(get(b"Adjustment")), real(get(b"Height")))
 
 
-# --- distances: every agent must get the same bits (docs/protocol/serf.md, Distance) ----------------------------------
+# --- distances: every agent must get the same bits (docs/internals/protocol/serf.md, Distance) ------------------------
 
 
 def total(numbers: list[float]) -> float:

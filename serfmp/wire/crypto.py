@@ -1,4 +1,4 @@
-"""The encryption of packets and stream frames (docs/protocol/wire.md, Encryption).
+"""The encryption of packets and stream frames (docs/internals/protocol/wire.md, Encryption).
 
 Encrypted data is written in version 1 and read in versions 0 and 1. The padding of version 0 is checked completely.
 Empty plaintext is rejected, because no layer may be empty.

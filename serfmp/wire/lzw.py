@@ -1,4 +1,6 @@
-"""LZW compression as Serf uses it (docs/protocol/wire.md, LZW parameters). `compress` returns the same bytes as Serf.
+"""LZW compression as Serf uses it. `compress` returns the same bytes as Serf.
+
+See docs/internals/protocol/wire.md, LZW parameters.
 
 It is written here because no library has this variant. A small input can expand 2,500 times, so `Decompressor` has a
 limit and works in steps.

@@ -1,4 +1,4 @@
-"""The messages of the gossip layer below Serf (docs/protocol/wire.md, memberlist message bodies).
+"""The messages of the gossip layer below Serf (docs/internals/protocol/wire.md, memberlist message bodies).
 
 `encode` returns a message with its type byte, and `decode_packet_message` expects one. Decoding checks types and
 ranges, so the values of a message are always valid. Addresses, metadata and versions keep the bytes of the wire,

@@ -1,7 +1,7 @@
 """The dialect of MessagePack in gossip, which does not distinguish text from bytes.
 
-The format is described in docs/protocol/wire.md, MessagePack dialect. `pack` writes what old peers accept. The other
-functions accept all forms that Serf accepts.
+The format is described in docs/internals/protocol/wire.md, MessagePack dialect. `pack` writes what old peers accept.
+The other functions accept all forms that Serf accepts.
 
 A length in the data never reserves memory: arrays are limited before they are created, and the parser limits nesting to
 1024 levels. Text is UTF-8. Invalid bytes are kept as surrogate escapes.

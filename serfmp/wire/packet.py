@@ -1,4 +1,4 @@
-"""Add and remove the layers of a UDP packet (docs/protocol/wire.md, Layers, from the outside in).
+"""Add and remove the layers of a UDP packet (docs/internals/protocol/wire.md, Layers, from the outside in).
 
 Packets can be nested and can expand to much more than their size. `open_packet` therefore follows a limited number of
 layers in a loop, and returns a `PendingPacket` when its budget is used up; the caller continues it later.

@@ -1,4 +1,4 @@
-"""Encode and decode the exchange of state between two agents (docs/protocol/wire.md, pushPull (6)).
+"""Encode and decode the exchange of state between two agents (docs/internals/protocol/wire.md, pushPull (6)).
 
 A list can have ten thousand members, so `PushPullReader` decodes some at a time. Reading the list twice is cheaper than
 keeping it decoded, which takes five to ten times the memory of the message. An invalid entry is skipped and counted.

@@ -1,4 +1,4 @@
-"""The messages with which agents fetch the records of services (docs/protocol/records.md)."""
+"""The messages with which agents fetch the records of services (docs/internals/protocol/records.md)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The messages of Serf (docs/protocol/wire.md, Serf messages), with the payloads of its internal queries.
+"""The messages of Serf (docs/internals/protocol/wire.md, Serf messages), with the payloads of its internal queries.
 
 Agents pass on Serf messages byte for byte, so keep the received bytes instead of encoding a decoded message again. A
 query with an invalid filter is passed on, and the filter matches no node. A query with an empty filter must not be

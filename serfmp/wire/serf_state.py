@@ -1,4 +1,4 @@
-"""Encode and decode the state of Serf in a push/pull (docs/protocol/wire.md, pushPull (2)).
+"""Encode and decode the state of Serf in a push/pull (docs/internals/protocol/wire.md, pushPull (2)).
 
 The state can contain tens of thousands of members, so it is read in slices of `SLICE` elements. A peer chooses its
 content: no memory is reserved for the claimed length of a list, and lists in unexpected places are not created, because

@@ -1,4 +1,4 @@
-"""Read and write the lines of Serf's snapshot file (docs/protocol/serf.md, Snapshot file).
+"""Read and write the lines of Serf's snapshot file (docs/internals/protocol/serf.md, Snapshot file).
 
     alive: NAME ADDRESS:PORT      the member is alive; the name ends at the last space
     not-alive: NAME               it left or failed

@@ -1,4 +1,4 @@
-"""Read and write the messages of TCP streams, one in each direction (docs/protocol/wire.md, Streams (TCP)).
+"""Read and write the messages of TCP streams, one in each direction (docs/internals/protocol/wire.md, Streams (TCP)).
 
 This module does no input or output. `StreamReader.add` takes received bytes, `step` processes a limited amount, and
 `feed` does both. After a `WireError` the caller sends its `reply`, if there is one, and closes the stream.

@@ -1,4 +1,4 @@
-"""Encode and decode the tags of a member (docs/protocol/wire.md, Serf tags in Meta).
+"""Encode and decode the tags of a member (docs/internals/protocol/wire.md, Serf tags in Meta).
 
 Any node can send any metadata, so decoding never fails. Tags are encoded in sorted order: peers compare bytes, and
 equal tags must give equal bytes.

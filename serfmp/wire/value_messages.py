@@ -1,4 +1,4 @@
-"""The messages of retained values, which have the Serf type 64 (docs/protocol/values.md).
+"""The messages of retained values, which have the Serf type 64 (docs/internals/protocol/values.md).
 
 Only agents with orchestration import this module, because `hashlib` loads OpenSSL.
 """

@@ -231,7 +231,11 @@ def test_calls_need_a_connection() -> None:
 
 
 EXAMPLES: Final = dict(
-    re.findall(r"<!-- example: (\w+) -->\n```python\n(.*?)```", (ROOT / "docs/client.md").read_text(), flags=re.DOTALL)
+    re.findall(
+        r"<!-- example: (\w+) -->\n```python\n(.*?)```",
+        (ROOT / "docs/reference/client.md").read_text(),
+        flags=re.DOTALL,
+    )
 )
 
 

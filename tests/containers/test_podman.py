@@ -1,4 +1,4 @@
-"""`serfmp containers` beside a real Podman, with the labels of docs/containers.md."""
+"""`serfmp containers` beside a real Podman, with the labels of docs/guides/containers.md."""
 
 import contextlib
 import re
@@ -24,7 +24,9 @@ NODE, SECOND = "192.0.2.1", "192.0.2.2"
 
 
 def read_flags_of_the_page():
-    command = re.search(r"^docker run (.*?)\n```", (ROOT / "docs/containers.md").read_text(), re.MULTILINE | re.DOTALL)
+    command = re.search(
+        r"^docker run (.*?)\n```", (ROOT / "docs/guides/containers.md").read_text(), re.MULTILINE | re.DOTALL
+    )
     return [word for word in shlex.split(command[1].replace("\\\n", " ")) if word.startswith(("--label", "--publish"))]
 
 

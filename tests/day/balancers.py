@@ -29,7 +29,7 @@ entryPoints: {{web: {{address: ':{PORTS["Traefik"]}'}}}}
 
 def start_balancers(host: Host, traefik: str) -> None:
     """Start both balancers on a host. `traefik` is the path of that program."""
-    manual = (ROOT / "docs/discovery.md").read_text()
+    manual = (ROOT / "docs/reference/discovery.md").read_text()
     recipes = dict(re.findall(r"^```(\w+)\n(.*?)^```", manual, re.MULTILINE | re.DOTALL))
     (host.directory / "haproxy.cfg").write_text(HAPROXY + recipes["haproxy"])
     (host.directory / "traefik.yml").write_text(TRAEFIK + recipes["traefik"])

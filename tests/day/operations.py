@@ -24,7 +24,7 @@ DEAD_SERVICE_S = 2.5 + 1.5
 """Seconds in which a killed service is out. After a quiet time, Traefik applies a change at once."""
 
 LOST_HOST_S = 10.0
-"""Seconds in which a lost host is out. The median is about half of it (docs/failure-detection.md)."""
+"""Seconds in which a lost host is out. The median is about half of it (docs/concepts/failure-detection.md)."""
 
 RECOVERY_S = 3.0 + BALANCER_S
 """Seconds after the end of an outage of all instances in which requests may still fail."""

@@ -37,7 +37,7 @@ def check_stories(host: SimulatedHost) -> None:
 
 
 def check_table(host: SimulatedHost) -> None:
-    """Check the invariants of a node (docs/protocol/swim.md, Safety invariants)."""
+    """Check the invariants of a node (docs/internals/protocol/swim.md, Safety invariants)."""
     core = host.core
     assert core is not None
     own = core._swim.table.get(host.name)

@@ -1,4 +1,4 @@
-"""Packets stay within their maximum size with all layers (docs/protocol/wire.md, Sizes)."""
+"""Packets stay within their maximum size with all layers (docs/internals/protocol/wire.md, Sizes)."""
 
 from __future__ import annotations
 

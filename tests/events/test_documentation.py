@@ -1,4 +1,4 @@
-"""docs/handlers.md: its examples are accepted, and its table contains every key with its default."""
+"""docs/reference/handlers.md: its examples are accepted, and its table contains every key with its default."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from serfmp.config.handlers import parse_handlers
 from serfmp.errors import UserError
 from serfmp.model import run_policy
 
-TEXT = (Path(__file__).parents[2] / "docs/handlers.md").read_text(encoding="utf-8")
+TEXT = (Path(__file__).parents[2] / "docs/reference/handlers.md").read_text(encoding="utf-8")
 EXAMPLES = [
     json.loads(found)["event_handlers"]
     for found in re.findall(r"^```json\n(.+?)^```$", TEXT.replace("/var/lib/inventory", "/"), re.MULTILINE | re.DOTALL)

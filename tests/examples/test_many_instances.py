@@ -33,7 +33,9 @@ from tests.harness.web_farm import (
 
 pytestmark = pytest.mark.root
 
-PAGE = dict(re.findall(r"^```(\w+)\n(.*?)^```", (ROOT / "docs/discovery.md").read_text(), re.MULTILINE | re.DOTALL))
+PAGE = dict(
+    re.findall(r"^```(\w+)\n(.*?)^```", (ROOT / "docs/reference/discovery.md").read_text(), re.MULTILINE | re.DOTALL)
+)
 GOSSIP, DNS, FRONT = (Endpoint("127.0.0.1", port) for port in (7946, 8600, 8080))
 ALL = range(100)
 MANUAL = f"frontend all\n mode http\n bind {FRONT}\n default_backend web\n{PAGE['haproxy']}"

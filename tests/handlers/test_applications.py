@@ -115,7 +115,7 @@ def make_environment(path):
 
 def read_recipe(root):
     """Return the configuration and the module in the manual's section on Django."""
-    section = (ROOT / "docs/python-handlers.md").read_text().partition("### Django")[2].partition("\n## ")[0]
+    section = (ROOT / "docs/guides/python-handlers.md").read_text().partition("### Django")[2].partition("\n## ")[0]
     blocks = dict(re.findall(r"```(\w+)\n(.*?)```", section.replace("/srv/shop", str(root)), re.DOTALL))
     return json.loads(blocks["json"]), blocks["python"]
 

@@ -9,7 +9,7 @@ import yaml
 from tests.harness.agents import ROOT
 from tests.harness.discovery import DEADLINE_S
 
-SPEC = yaml.safe_load((ROOT / "docs/openapi.yaml").read_text())
+SPEC = yaml.safe_load((ROOT / "docs/reference/openapi.yaml").read_text())
 
 
 def resolve(value):

@@ -56,7 +56,7 @@ def test_the_source_archive_holds_all_files_of_the_checkout(distributions: Path)
 def test_the_description_for_package_indexes_has_no_relative_links(installed: Path) -> None:
     (metadata,) = installed.glob("*.dist-info/METADATA")
     description = str(email.message_from_string(metadata.read_text()).get_payload())
-    assert "docs/configuration.md" in description
+    assert "docs/reference/configuration.md" in description
     assert re.findall(r"\]\((?!https?:)[^)]*\)", description) == []
 
 

@@ -1,4 +1,4 @@
-"""Each way of docs/install.md installs a command that works outside the checkout, and removes it again."""
+"""Each way of docs/getting-started/install.md installs a command that works outside the checkout, and removes it."""
 
 import os
 import re
@@ -10,7 +10,9 @@ import pytest
 from serfmp import __version__
 from tests.pages import ROOT
 
-WAYS = re.findall(r"^\| (.+?) \| `(.+)` \| `(.+)` \| `(.+)` \|$", (ROOT / "docs/install.md").read_text(), re.MULTILINE)
+WAYS = re.findall(
+    r"^\| (.+?) \| `(.+)` \| `(.+)` \| `(.+)` \|$", (ROOT / "docs/getting-started/install.md").read_text(), re.MULTILINE
+)
 
 
 def test_the_readme_names_the_first_way():

@@ -1,4 +1,4 @@
-"""The command of the launchd example runs an agent, with the settings that docs/platforms.md gives it."""
+"""The command of the launchd example runs an agent, with the settings that docs/reference/platforms.md gives it."""
 
 import plistlib
 import re
@@ -16,7 +16,7 @@ JOB = plistlib.loads((ROOT / "packaging/launchd/serfmp.plist").read_bytes())
 def test_the_job_leaves_when_launchd_stops_it_and_is_started_again_after_an_interrupt(launch, tmp_path, number, code):
     program, command, *flags = JOB["ProgramArguments"]
     assert (program, command) == ("/opt/serfmp/bin/serfmp", "agent")
-    page = (ROOT / "docs/platforms.md").read_text()
+    page = (ROOT / "docs/reference/platforms.md").read_text()
     settings, path = re.search(r"echo '(.*)' > /opt/serfmp/(\S+)", page).groups()
     for directory in re.search(r"mkdir (.*)", page)[1].split():
         (tmp_path / directory.removeprefix("/opt/serfmp/")).mkdir()

@@ -121,7 +121,7 @@ def test_with_the_override_for_handlers_they_may_compile_code(tmp_path: Path, pr
 @pytest.mark.timeout(180)
 @pytest.mark.parametrize("is_new", [True, False])
 def test_the_service_uses_keys_and_a_token_as_documented(tmp_path: Path, is_new: bool) -> None:
-    (commands,) = [block for block in list_blocks(ROOT / "docs/service.md") if block.startswith("useradd")]
+    (commands,) = [block for block in list_blocks(ROOT / "docs/guides/service.md") if block.startswith("useradd")]
     secrets = json.dumps({"keyring_file": "/var/lib/serfmp/keyring.json", "rpc_auth": "token"})
     with booted(tmp_path) as run:
         assert run("systemctl", "stop", "serfmp").returncode == 0

@@ -11,7 +11,7 @@ SERVICE = ET.parse(ROOT / "packaging/windows/serfmp-service.xml")
 
 
 def test_the_service_runs_in_the_directories_that_the_page_creates_and_stops_without_a_failure(launch, tmp_path):
-    assert r"mkdir C:\serfmp\etc C:\serfmp\var" in (ROOT / "docs/platforms.md").read_text()
+    assert r"mkdir C:\serfmp\etc C:\serfmp\var" in (ROOT / "docs/reference/platforms.md").read_text()
     for directory in ("etc", "var"):
         (tmp_path / directory).mkdir()
     command, *flags = shlex.split(SERVICE.findtext("arguments").replace("%BASE%", ".").replace("\\", "/"))

@@ -1,4 +1,4 @@
-"""The configuration, the commands and the program of docs/rollouts.md work as written."""
+"""The configuration, the commands and the program of docs/guides/rollouts.md work as written."""
 
 import os
 import re
@@ -10,7 +10,7 @@ from tests.harness.cluster import wait_alive
 
 
 def test_the_blocks_of_the_page_work(launch, tmp_path):
-    blocks = re.findall(r"(?ms)^```(\w+)\n(.*?)^```", (ROOT / "docs/rollouts.md").read_text())
+    blocks = re.findall(r"(?ms)^```(\w+)\n(.*?)^```", (ROOT / "docs/guides/rollouts.md").read_text())
     assert [kind for kind, _ in blocks] == ["sh", "sh", "sh", "toml", "sh", "python"]
     *recipes, settings, inspect, program = (text for _, text in blocks)
     (tmp_path / "agent.toml").write_text(settings)

@@ -1,4 +1,4 @@
-"""The accepted and the written forms of docs/protocol/wire.md, MessagePack dialect."""
+"""The accepted and the written forms of docs/internals/protocol/wire.md, MessagePack dialect."""
 
 from __future__ import annotations
 

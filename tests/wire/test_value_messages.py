@@ -51,7 +51,7 @@ def test_any_fields_give_a_message_or_a_wire_error(kind, fields):
 
 
 def test_the_example_of_the_specification_is_what_is_sent():
-    page = (Path(__file__).parents[2] / "docs/protocol/values.md").read_text()
+    page = (Path(__file__).parents[2] / "docs/internals/protocol/values.md").read_text()
     write = ("a", 1, "n", b"v")
     digest = wire.hash_write(write)
     assert f"`{digest.hex()}`" in page

@@ -1,4 +1,4 @@
-"""`serfmp top`: a live view of an agent, from its monitor bus, or from RPC if it has none. See docs/top.md."""
+"""`serfmp top`: a live view of an agent, from its monitor bus, or from RPC if it has none. See docs/guides/top.md."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Asks members why their services are down (docs/protocol/serf.md, Causes).
+"""Asks members why their services are down (docs/internals/protocol/serf.md, Causes).
 
 The question is the internal query `_serf_ping` with a payload. It is the only query that every agent keeps from
 handlers and from its log, whatever its settings. An agent that does not know the payload sends the ack, and one that

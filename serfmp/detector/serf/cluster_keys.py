@@ -1,4 +1,4 @@
-"""The local keyring, and changes of the keys on all nodes (docs/protocol/serf.md).
+"""The local keyring, and changes of the keys on all nodes (docs/internals/protocol/serf.md).
 
 The keyring is journaled, so a restarted detector has the keys that the cluster agreed on, not those of the
 configuration. An agent that starts without a key never gets a keyring. If a keyring file is configured, a change is

@@ -1,4 +1,6 @@
-"""Collects member events and user events, so that a burst becomes few events (docs/protocol/serf.md, Coalescing).
+"""Collects member events and user events, so that a burst becomes few events.
+
+See docs/internals/protocol/serf.md, Coalescing.
 
 Events are published when nothing has arrived for the quiescent period, at the latest one coalescing period after the
 first of them, and when the node leaves. Only events wait: the member table, replicas, log and snapshot change at once.

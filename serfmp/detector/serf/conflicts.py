@@ -2,7 +2,8 @@
 
 The local node asks all members which address they know for the name. It stays if more than half of the votes are for
 its address. After a tie, the node with the lower address stays. The loser shuts down without a leave, because a leave
-would also be about the other node. The differences from Serf (docs/protocol/serf.md, Name conflict) have these reasons:
+would also be about the other node. The differences from Serf (docs/internals/protocol/serf.md, Name conflict) have
+these reasons:
 
 * Without a key, any host can invent members. So a vote counts only from a member that answered a ping of the local
   node. In a young cluster, most members have not been probed yet: the local node pings the voters among them.

@@ -1,4 +1,4 @@
-"""Network coordinates of the local node and of members (docs/protocol/serf.md, Network coordinates).
+"""Network coordinates of the local node and of members (docs/internals/protocol/serf.md, Network coordinates).
 
 `CoordinateClient` computes the local coordinate. Its results are exactly those of Serf. Therefore sums are added from
 left to right, and distances inside the algorithm are whole nanoseconds converted to seconds.

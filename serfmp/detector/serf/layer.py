@@ -1,4 +1,4 @@
-"""Serf above SWIM: clocks, queues, members, events, and the Serf part of a push/pull (docs/protocol/serf.md).
+"""Serf above SWIM: clocks, queues, members, events, and the Serf part of a push/pull (docs/internals/protocol/serf.md).
 
 SWIM calls this layer through the `Delegate` interface. The layer answers by queueing gossip and appending effects. Its
 queues are drawn in the order intents, queries, user events.

@@ -1,4 +1,6 @@
-"""Leaves: the graceful one of the local node, and force-leaves of others (docs/protocol/serf.md, Graceful leave).
+"""Leaves: the graceful one of the local node, and force-leaves of others.
+
+See docs/internals/protocol/serf.md, Graceful leave.
 
 *Graceful leave.* First the leave intent spreads, then SWIM's announcement that the node left; then the node answers
 probes for a while. Both messages are also sent directly to several members. A step ends when gossip has sent its

@@ -1,4 +1,6 @@
-"""Members as users see them, with a status that follows from SWIM and intents (docs/protocol/serf.md, Node joined).
+"""Members as users see them, with a status that follows from SWIM and intents.
+
+See docs/internals/protocol/serf.md, Node joined.
 
 SWIM reports who is alive, and intents whether a node meant to go. An intent counts only if its Lamport time is above
 the member's last one. A node that announced its own death has left, even if its leave intent is missing or late.

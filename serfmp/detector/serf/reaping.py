@@ -1,4 +1,6 @@
-"""Removes members that have been gone for long, and looks for those that may be back (docs/protocol/serf.md, Reaper).
+"""Removes members that have been gone for long, and looks for those that may be back.
+
+See docs/internals/protocol/serf.md, Reaper.
 
 A failed member is kept for `reconnect_timeout`, one that left for `tombstone_timeout`.
 
@@ -14,11 +16,11 @@ addresses of members that were reaped as failed. An address is no identity, beca
 * Where a member has left, `Search` decides, because that member may have been removed on purpose.
 * An address is given up `SEARCH_PERIOD` after the member was last there, or the seed last answered.
 
-After a restart of the agent, `Rejoining` finds the cluster (docs/protocol/serf.md, Auto-rejoin after restart). The
-members in the snapshot are tried in random order, `AT_ONCE` at a time, the first `OLDEST` of the snapshot before the
-others, which may have been invented. A node must answer to the name of the member, because its address may now belong
-to another cluster. The search is repeated for `SEARCH_PERIOD`, until each of them is a member again or is known to
-have left: the first one that is found may know only a part of the cluster.
+After a restart of the agent, `Rejoining` finds the cluster (docs/internals/protocol/serf.md, Auto-rejoin after
+restart). The members in the snapshot are tried in random order, `AT_ONCE` at a time, the first `OLDEST` of the snapshot
+before the others, which may have been invented. A node must answer to the name of the member, because its address may
+now belong to another cluster. The search is repeated for `SEARCH_PERIOD`, until each of them is a member again or is
+known to have left: the first one that is found may know only a part of the cluster.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Handles queries that arrive, and responds to them (docs/protocol/serf.md, Receiving, Responding, Relay).
+"""Handles queries that arrive, and responds to them (docs/internals/protocol/serf.md, Receiving, Responding, Relay).
 
 A query is identified by Lamport time and ID, and handled once. It is gossiped on byte for byte until its deadline,
 unless it says otherwise, or would crash agents of Serf: with an empty filter, or as a key query without a payload. Its

@@ -1,4 +1,4 @@
-"""Sends queries of the local node, and collects the responses (docs/protocol/serf.md, Sending, Collecting).
+"""Sends queries of the local node, and collects the responses (docs/internals/protocol/serf.md, Sending, Collecting).
 
 Everything is checked before anything changes: a query that is too large uses up no Lamport time. A running query is
 identified by Lamport time and ID, and runs until its timeout.

@@ -1,4 +1,4 @@
-"""Sends user events, and receives each of them once (docs/protocol/serf.md, User events).
+"""Sends user events, and receives each of them once (docs/internals/protocol/serf.md, User events).
 
 An event is identified by Lamport time, name and payload. The ring of known events is longer than Serf's, so a node that
 is cut off for a moment loses nothing; a push/pull carries as much as Serf's.

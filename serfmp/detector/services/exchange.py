@@ -1,4 +1,4 @@
-"""Keeps a copy of each member's record, and gives copies to members that ask (docs/protocol/records.md).
+"""Keeps a copy of each member's record, and gives copies to members that ask (docs/internals/protocol/records.md).
 
 A member's tag names the hash of its record. Gossip already orders, repairs and forgets tags, so records need no
 versions, clocks or tombstones of their own: a copy is right when it has that hash, and it goes with its member.

@@ -10,8 +10,8 @@ an incarnation far above the known one, `Verifications` asks the member. Address
 The delegate is called after each change is complete. Accepted messages are broadcast under the name of the node that
 they are about, so a newer one replaces an older one in the queue.
 
-Comments name the steps of the tables in docs/protocol/swim.md, "Transition table": A4 is step 4 for alive messages, S2
-is step 2 for suspect messages.
+Comments name the steps of the tables in docs/internals/protocol/swim.md, "Transition table": A4 is step 4 for alive
+messages, S2 is step 2 for suspect messages.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Brings the maps of all peers into agreement (docs/protocol/values.md).
+"""Brings the maps of all peers into agreement (docs/internals/protocol/values.md).
 
 After a change a node sends *digests* to a few peers, at once and in the next gossip intervals. A digest has the sum of
 its map, and the new entries that fit into the packet. So small values spread as fast as events.

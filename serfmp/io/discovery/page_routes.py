@@ -1,4 +1,4 @@
-"""The routes that the page polls beside `/events`. docs/openapi.yaml describes them.
+"""The routes that the page polls beside `/events`. docs/reference/openapi.yaml describes them.
 
 The detector gets its questions in small portions, each after the answer to the last, so that they delay no ack.
 """

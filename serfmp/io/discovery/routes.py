@@ -1,4 +1,4 @@
-"""Our own HTTP routes, which docs/openapi.yaml describes: members, services, their changes, and Prometheus' targets.
+"""Our own HTTP routes (docs/reference/openapi.yaml): members, services, their changes, and Prometheus' targets.
 
 Members and instances have the JSON of `serfmp members` and `serfmp services`, and filters have the meaning of their
 flags: RE2 expressions that match the whole value.

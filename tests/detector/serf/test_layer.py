@@ -1,4 +1,4 @@
-"""Properties of docs/protocol/serf.md, Properties to hold, that simulated clusters do not show."""
+"""Properties of docs/internals/protocol/serf.md, Properties to hold, that simulated clusters do not show."""
 
 from __future__ import annotations
 

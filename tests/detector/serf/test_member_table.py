@@ -1,4 +1,4 @@
-"""Members and intents: the table in docs/protocol/serf.md, Traps and golden tables, and the reports of SWIM."""
+"""Members and intents: the reports of SWIM, and docs/internals/protocol/serf.md, Traps and golden tables."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Real clients, configured as in docs/discovery.md, stop using a service that is killed while its agent lives.
+"""Real clients, set up as in docs/reference/discovery.md, stop using a service that is killed while its agent lives.
 
 Each test has a network namespace of its own, so that the page's ports are free and no program reaches another host.
 """
@@ -19,7 +19,9 @@ from tests.harness.discovery import DEADLINE_S, conda_program, http_get, own_net
 
 pytestmark = pytest.mark.root
 
-PAGE = dict(re.findall(r"^```(\w+)\n(.*?)^```", (ROOT / "docs/discovery.md").read_text(), re.MULTILINE | re.DOTALL))
+PAGE = dict(
+    re.findall(r"^```(\w+)\n(.*?)^```", (ROOT / "docs/reference/discovery.md").read_text(), re.MULTILINE | re.DOTALL)
+)
 HOSTS = {"web1": "127.0.0.11", "web2": "127.0.0.12"}
 FRONT = Endpoint("127.0.0.1", 9000)
 SERVICE = '[[services]]\nname = "web"\nport = 8080\ncheck = { tcp = true, every = "200ms", timeout = "5s", fall = 1 }\n'

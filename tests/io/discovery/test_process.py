@@ -87,7 +87,7 @@ def test_each_route_is_in_the_openapi_file_or_the_page(directory):
     routes = re.findall(r"/[\w/-]+", reply.body.decode())
     assert reply.status == 404
     assert {route.replace("NAME", "{name}") for route in routes if "/v1/" not in route} == SPEC["paths"].keys()
-    page = (ROOT / "docs/discovery.md").read_text()
+    page = (ROOT / "docs/reference/discovery.md").read_text()
     assert [route for route in routes if f"`{route.removesuffix('NAME')}" not in page] == []
 
 
