@@ -189,7 +189,9 @@ def test_dns_answers_by_udp_and_tcp(cluster):
 
 
 def test_http_serves_members_the_page_and_metrics(cluster):
-    assert {node["Node"] for node in http_get(cluster.http, "/v1/catalog/nodes").json()} == {"node", "peer"}
+    # The peer knows the node before the node knows that it has joined. Until then, the answer is 503.
+    nodes = until(lambda: http_get(cluster.http, "/v1/catalog/nodes").json(), "the catalog", ignoring=(AssertionError,))
+    assert {node["Node"] for node in nodes} == {"node", "peer"}
     assert b"<html" in http_get(cluster.http, "/").body
     until(lambda: b"serfmp_" in http_get(cluster.metrics, "/metrics").body, "metrics")
 
