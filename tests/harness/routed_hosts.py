@@ -10,7 +10,7 @@ import itertools
 import os
 import subprocess
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from pathlib import Path
 
 from tests.harness.network import NetworkNamespace
@@ -50,6 +50,17 @@ def dropping(*matches: str) -> Iterator[None]:
         install([])
 
 
+@contextmanager
+def in_network_of(pid: int) -> Iterator[None]:
+    """Move this thread into the network namespace of a process."""
+    with Path("/proc/thread-self/ns/net").open("rb") as home, Path(f"/proc/{pid}/ns/net").open("rb") as there:
+        _call("setns", there.fileno(), CLONE_NEWNET)
+        try:
+            yield
+        finally:
+            _call("setns", home.fileno(), CLONE_NEWNET)
+
+
 def _call(function: str, *arguments: int) -> None:
     if getattr(ctypes.CDLL(None, use_errno=True), function)(*arguments):
         raise OSError(ctypes.get_errno(), f"{function}: {os.strerror(ctypes.get_errno())}")
@@ -86,18 +97,9 @@ class RoutedHost:
         """Undo `lose`."""
         _ip(f"route replace {self.address}/32 dev {self._link}")
 
-    @contextmanager
-    def entered(self) -> Iterator[None]:
+    def entered(self) -> AbstractContextManager[None]:
         """Move this thread to the host. Sockets and processes that it creates meanwhile stay there."""
-        with (
-            Path("/proc/thread-self/ns/net").open("rb") as home,
-            Path(f"/proc/{self.namespace.pid}/ns/net").open("rb") as host,
-        ):
-            _call("setns", host.fileno(), CLONE_NEWNET)
-            try:
-                yield
-            finally:
-                _call("setns", home.fileno(), CLONE_NEWNET)
+        return in_network_of(self.namespace.pid)
 
     def filter(self, *rules: str) -> None:
         """Replace the rules for incoming packets, in the words of iptables. The router can always reach RPC."""
