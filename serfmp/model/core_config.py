@@ -95,7 +95,7 @@ PROFILES: Final[Mapping[str, Profile]] = {profile.name: profile for profile in (
 
 
 class Departures(Struct, frozen=True):
-    """The rules of membership in which the core differs from Serf (docs/reference/deviations.md).
+    """The rules of membership in which the core differs from Serf (docs/internals/protocol/deviations.md).
 
     Agents use all of them. The simulator switches them off, to show that each one pays for itself.
     """
