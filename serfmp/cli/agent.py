@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from serfmp.config.source import ConfigSource
 
 
-def _setting_flag(setting: Setting) -> click.Option:
+def setting_flag(setting: Setting) -> click.Option:
     """Return the flag of a setting. Without a default: a flag that is not given must not override the files."""
     flag = partial(click.Option, [f"-{setting.flag}"], help=setting.help)
     if setting.type is bool:
@@ -50,7 +50,7 @@ def _setting_flag(setting: Setting) -> click.Option:
 @click.command(
     "agent",
     cls=Command,
-    params=[_setting_flag(setting) for setting in SETTINGS.values() if setting.flag],
+    params=[setting_flag(setting) for setting in SETTINGS.values() if setting.flag],
     of_serf=True,
     acts=True,
     prefix="==> ",
@@ -81,7 +81,7 @@ def run(check: bool, config_file: tuple[str, ...], form: str, **flags: Any) -> i
 
     # The supervisor enables it when all modules are loaded: they create no garbage.
     gc.disable()
-    source = ConfigSource(config_file, *_settings(flags))
+    source = ConfigSource(config_file, *read_settings(flags))
     if check:
         _print_configuration(source, form)
         return 0
@@ -115,7 +115,7 @@ def _listen_early(address: str) -> ListeningSocket | None:
         return None
 
 
-def _settings(flags: dict[str, Any]) -> tuple[dict[str, Any], list[UserError]]:
+def read_settings(flags: dict[str, Any]) -> tuple[dict[str, Any], list[UserError]]:
     """Return the values of the given flags by the keys of their settings, and the errors of the invalid ones."""
     found: dict[str, Any] = {}
     errors: list[UserError] = []

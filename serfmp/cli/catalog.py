@@ -22,6 +22,7 @@ COMMANDS: Final = {
     "handlers": "Show event handlers and the results of their last runs",
     "help": "Print the help of a command",
     "info": "Show name, handlers, times and queues of the agent",
+    "init": "Set up this host as the first or a further member of a cluster",
     "join": "Join a cluster",
     "keygen": "Print a new gossip encryption key",
     "keys": "List, install, use and remove keys of the whole cluster",

@@ -40,6 +40,8 @@ PEERS: Final = 16
 """Maximum number of members to check, by default."""
 PEERS_MAX: Final = 1000
 
+COLUMNS: Final = ("check", "status", "tried", "seen", "advice")
+
 
 @click.command("doctor", cls=Command, examples=["serfmp doctor", "serfmp doctor -config-file=/etc/serfmp.json"])
 @click.option(
@@ -71,6 +73,21 @@ def run(rpc: RpcOptions, config_file: tuple[str, ...], form: str, keyring_file: 
     require_format(form)
     if not 1 <= peers <= PEERS_MAX:
         raise UserError(f"Invalid number of peers: {peers}. It must be between 1 and {PEERS_MAX}")
+    findings = examine(rpc, config_file, keyring_file, label, peers)
+    if form == "text":
+        print_findings(findings)
+        say(f"\nVerdict: {visible(verdict(findings))}")
+    else:
+        maps = as_maps(findings)
+        rows = [tuple(row.values()) for row in maps]
+        show(form, {"findings": maps, "verdict": verdict(findings)}, COLUMNS, rows)
+    return 1 if has_error(findings) else 0
+
+
+def examine(
+    rpc: RpcOptions, config_file: Sequence[str], keyring_file: str = "", label: str = "", peers: int = PEERS
+) -> list[Finding]:
+    """Return the findings about the running agent or, if none answers, about these files."""
     found = partial(Finding, "rpc", f"connected to the agent at {rpc.addr}")
     try:
         with connected(rpc) as client:
@@ -95,16 +112,27 @@ def run(rpc: RpcOptions, config_file: tuple[str, ...], form: str, keyring_file: 
             if given.errors:
                 tried = f"read the configuration in {', '.join(config_file)}"
                 findings.append(Finding("configuration", tried, Status.ERROR, given.error_text()))
-    findings += diagnose_system(findings, settings)
-    findings += diagnose_host(settings)
-    if form == "text":
-        _print(findings)
-    else:
-        columns = ("check", "status", "tried", "seen", "advice")
-        rows = [(f.check, f.status.value, f.tried, f.seen, f.advice) for f in findings]
-        maps = [dict(zip(columns, row, strict=True)) for row in rows]
-        show(form, {"findings": maps, "verdict": verdict(findings)}, columns, rows)
-    return 1 if any(finding.status is Status.ERROR for finding in findings) else 0
+    return _add_host(findings, settings)
+
+
+def examine_files(paths: Sequence[str]) -> list[Finding]:
+    """Return the findings about an agent that has not been started yet."""
+    return _add_host(*_check_files(paths))
+
+
+def has_error(findings: Sequence[Finding]) -> bool:
+    """Return whether something does not work."""
+    return any(finding.status is Status.ERROR for finding in findings)
+
+
+def as_maps(findings: Sequence[Finding]) -> list[dict[str, str]]:
+    """Return the findings as JSON shows them."""
+    rows = [(f.check, f.status.value, f.tried, f.seen, f.advice) for f in findings]
+    return [dict(zip(COLUMNS, row, strict=True)) for row in rows]
+
+
+def _add_host(findings: list[Finding], settings: Mapping[str, Any] | None) -> list[Finding]:
+    return [*findings, *diagnose_system(findings, settings), *diagnose_host(settings)]
 
 
 def _add_services(findings: Sequence[Finding], subject: Subject, client: Client) -> list[Finding]:
@@ -118,7 +146,7 @@ def _add_services(findings: Sequence[Finding], subject: Subject, client: Client)
         details += diagnose_own_services(report)
     else:
         services = list(diagnose_services(subject.members, client.services()))
-    if any(finding.status is Status.ERROR for finding in services):
+    if has_error(services):
         return [*services, *findings, *details]
     return [*findings, *services, *details]
 
@@ -151,7 +179,8 @@ def _check_files(paths: Sequence[str]) -> tuple[list[Finding], Mapping[str, Any]
     return [found(status, "it is valid", advice), *diagnose_start(config), *diagnose_configured_seeds(config)], settings
 
 
-def _print(findings: Sequence[Finding]) -> None:
+def print_findings(findings: Sequence[Finding]) -> None:
+    """Print a table of the findings, with advice for those that are not ok."""
     width = max(len(finding.check) for finding in findings)
     indent = " " * (7 + 2 + width + 2)
     for finding in findings:
@@ -159,4 +188,3 @@ def _print(findings: Sequence[Finding]) -> None:
         say(f"{finding.status.value:7}  {finding.check:{width}}  {visible(finding.tried)}: {seen}")
         if finding.advice and finding.status is not Status.OK:
             say(f"{indent}→ {visible(finding.advice)}")
-    say(f"\nVerdict: {visible(verdict(findings))}")

@@ -140,8 +140,15 @@ def read_files(paths: Iterable[str], errors: Iterable[UserError] = (), timeout: 
 class ConfigSource:
     """The configuration files and the flags of an agent, whose values are in `flags` by key."""
 
-    def __init__(self, paths: Sequence[str], flags: Mapping[str, Body], errors: Sequence[UserError] = ()) -> None:
-        """`errors` are the mistakes in flags that are not in `flags`."""
+    def __init__(
+        self,
+        paths: Sequence[str],
+        flags: Mapping[str, Body],
+        errors: Sequence[UserError] = (),
+        variables: Mapping[str, str] = os.environ,
+    ) -> None:
+        """`errors` are the mistakes in flags that are not in `flags`. `variables` is the environment of the agent."""
+        self._variables = variables
         self._paths = paths
         self._flags = flags
         self._errors = errors
@@ -160,7 +167,9 @@ class ConfigSource:
         Raise `UserError` if a file cannot be read. `build` reports wrong values, together with other mistakes.
         """
         service = {
-            name: value.partition(os.pathsep)[0] for name, value in os.environ.items() if name.endswith("_DIRECTORY")
+            name: value.partition(os.pathsep)[0]
+            for name, value in self._variables.items()
+            if name.endswith("_DIRECTORY")
         }
         configuration = service.get("CONFIGURATION_DIRECTORY")
         paths = self._paths or ([configuration] if configuration else [])

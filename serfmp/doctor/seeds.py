@@ -104,17 +104,39 @@ def diagnose_seeds(subject: Subject, join_error: str, keyring_file: str, label: 
 
 def diagnose_configured_seeds(config: AgentConfig) -> Iterator[Finding]:
     """Yield whether an agent with this configuration would reach its seeds; nothing without seeds."""
-    packet_format = PacketFormat(Keyring(config.keys) if config.keys else None, config.label, compress=False)
-    address = config.advertise_host or config.bind_host
-    port = config.advertise_port or config.bind_port
-    node = _Node(config.node, address, port, config.bind_port, _is_wildcard(config.bind_host), packet_format)
-    answers = _try_seeds([*config.start_join, *config.retry_join], node)
+    answers = _try_seeds([*config.start_join, *config.retry_join], _configured_node(config))
     faults = {seed: answer for seed, answer in answers.items() if isinstance(answer, str)}
     found = partial(Finding, "seeds", f"tried {counted(len(answers), 'seed')} by TCP")
     if faults:
         yield found(Status.ERROR if faults == answers else Status.WARNING, list_some(faults), _advise(faults))
     elif answers:
         yield found(Status.OK, "all answered" if len(answers) > 1 else "it answered")
+
+
+def find_refusal(config: AgentConfig) -> str:
+    """Return why a running seed would refuse an agent with this configuration, and what to do; empty if none would."""
+    node = _configured_node(config)
+    answers = _try_seeds([*config.start_join, *config.retry_join], node)
+    faults = {seed: answer for seed, answer in answers.items() if isinstance(answer, str)}
+    refusing = {seed: fault for seed, fault in faults.items() if fault.startswith(_REFUSALS)}
+    if refusing and faults == answers:
+        return f"{list_some(refusing)}; {_advise(refusing)}"
+    return ""
+
+
+def find_seed_endpoints(config: AgentConfig) -> list[_Endpoint]:
+    """Return the endpoints of the seeds that can be resolved now, except for this agent's own."""
+    node = _configured_node(config)
+    found = _resolve_all([*config.start_join, *config.retry_join][:SEEDS_LIMIT], node.bind_port)
+    resolved = [endpoints for endpoints in found.values() if not isinstance(endpoints, str)]
+    return [endpoint for endpoints in resolved for endpoint in endpoints if not node.is_at(endpoint)]
+
+
+def _configured_node(config: AgentConfig) -> _Node:
+    packet_format = PacketFormat(Keyring(config.keys) if config.keys else None, config.label, compress=False)
+    address = config.advertise_host or config.bind_host
+    port = config.advertise_port or config.bind_port
+    return _Node(config.node, address, port, config.bind_port, _is_wildcard(config.bind_host), packet_format)
 
 
 def _is_wildcard(bind: str) -> bool:

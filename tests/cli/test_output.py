@@ -22,6 +22,7 @@ KEY: Final = "HvY8ubRZMgafUOWvrOadwOckVa1wN3QWAo46FVKbVN8="
 
 ACTIONS: Final = {"agent", "drain", "event", "force-leave", "join", "keys", "query", "reload", "render", "rollout"} | {
     "containers",
+    "init",
     "tags",
     "undrain",
 }
@@ -39,6 +40,7 @@ RUNS: Final[dict[str, tuple[tuple[str, ...], ...]]] = {
     "handlers": (("-format=table",), ("run", "exit 3")),
     "help": (("members",),),
     "info": ((),),
+    "init": (("-dir=/dev/null/cluster",),),
     "join": (("127.0.0.1:1",),),
     "keygen": ((),),
     "keys": (("-list",), (f"-install={KEY}",)),

@@ -24,6 +24,7 @@ EXPECTED = {
     "handlers run echo query:echo hello": "hello",
     "help members": "-status",
     "info": "name = node",
+    "init -dir=second -bind=127.0.0.1:0 -rpc-addr=127.0.0.1:0": "serfmp agent",
     "join {peer}": "Successfully joined",
     "keygen": "=",
     f"keys -install={NEW_KEY}": "Successfully",

@@ -1,0 +1,226 @@
+"""`serfmp init`: makes this host the first member of a cluster, or a further one.
+
+`setup` checks the request and writes the files of a `site`. This module starts the unit, waits for the cluster, and
+prints the doctor's verdict. Until the agent runs, an error undoes all changes. After that they stay, because the agent
+keeps trying seeds that are not up yet.
+"""
+
+from __future__ import annotations
+
+import os
+import shlex
+import time
+from collections.abc import Sequence
+from contextlib import ExitStack, suppress
+from typing import Any, Final
+
+import click
+
+from serfmp.agent.sockets import advertised_address
+from serfmp.cli import doctor, unit
+from serfmp.cli.agent import read_settings, setting_flag
+from serfmp.cli.command import Command
+from serfmp.cli.connection import RpcOptions, connect, require_format
+from serfmp.cli.flags import duration, format_flag, offer_paths
+from serfmp.cli.init.keys import read_key_file
+from serfmp.cli.init.setup import Request, read_configuration, set_up
+from serfmp.cli.init.site import Site, changing, choose_site
+from serfmp.cli.init.texts import CLUSTER_WIDE, LISTENERS, format_command, format_value
+from serfmp.cli.output import complain, go_json, say, try_flush
+from serfmp.client import ClientError
+from serfmp.config.settings import SETTINGS, AgentConfig
+from serfmp.config.tokens import own_token
+from serfmp.doctor.cluster import Subject, query_agent
+from serfmp.doctor.finding import Finding, Status, verdict
+from serfmp.errors import UserError
+from serfmp.text.escaping import visible
+from serfmp.wire.address import to_text
+
+EXIT_NOT_HEALTHY: Final = 2
+
+TIMEOUT_S: Final = 60.0
+POLL_S: Final = 1.0
+RPC_TIMEOUT_S: Final = 30.0
+
+SETTLING_ATTEMPTS: Final = 3
+"""Times that the doctor may find an error in a cluster. Members that join at the same time cause passing ones."""
+
+_OF_HOST: Final = ("node_name", "tags", "services", "advertise", "bind", "interface", "rpc_addr")
+_FLAG_KEYS: Final = (*_OF_HOST, *CLUSTER_WIDE, *LISTENERS, "allowed_networks")
+
+
+@click.command(
+    "init",
+    cls=Command,
+    params=[setting_flag(SETTINGS[key]) for key in _FLAG_KEYS],
+    acts=True,
+    uses_stderr=True,
+    examples=["serfmp init -orchestration", "serfmp init -join=10.0.0.11 -orchestration -key-file=keyring.json"],
+)
+@click.option(
+    "-dir",
+    "directory",
+    metavar="path",
+    shell_complete=offer_paths,
+    default="",
+    help="Write the files into this directory, and start nothing. Needs neither root nor systemd.",
+)
+@format_flag(("text", "json"))
+@click.option(
+    "-join",
+    "seeds",
+    metavar="address",
+    multiple=True,
+    help="Seed: the address of a member, srv:NAME or exec:COMMAND. Can be repeated. Default: start a new cluster.",
+)
+@click.option(
+    "-key-file",
+    metavar="path",
+    shell_complete=offer_paths,
+    help="Keyring file of a member, or a file with a key; - is standard input. Default: a new key.",
+)
+@click.option(
+    "-timeout", metavar="1m", type=duration, default=TIMEOUT_S, help="Maximum time to wait for a seed. Default: 1m."
+)
+def run(directory: str, form: str, seeds: tuple[str, ...], key_file: str | None, timeout: float, **flags: Any) -> int:
+    """Make this host the first member of an encrypted cluster or, with -join, a further one. Write the configuration
+    and the key, enable and start the systemd unit, and check the agent as serfmp doctor does. Then print the command
+    for further hosts.
+
+    Nothing is overwritten, so the command can be repeated. Exit codes: 0 if the doctor finds no error; 1 if the host
+    was not set up, and nothing was changed; 2 if the host is set up, but the doctor finds an error, such as a seed that
+    does not answer yet.
+    """
+    require_format(form, ("text", "json"))
+    values = _read_flags({**flags, "retry_join": seeds}, directory)
+    site = choose_site(directory)
+    request = Request(site, values, () if key_file is None else read_key_file(key_file, _note))
+    with changing(site) as undo:
+        written = set_up(request, undo, _note)
+        config = read_configuration(site)
+        has_started = site.is_unit and _start_unit(undo)
+    if form == "text":
+        say(visible(f"Wrote {' and '.join(written)}" if written else f"{site.directory} is set up already"))
+        if has_started:
+            say(f"Enabled and started {unit.NAME}")
+        try_flush()
+    subject, findings = _examine(site, config, timeout)
+    result = {
+        "changed": bool(written) or has_started,
+        "written": written,
+        "keyring_file": config.keyring_file,
+        "start_command": "" if subject or site.is_unit else shlex.join(["serfmp", "agent", _config_flag(site)]),
+        "join_command": format_command(config, *_find_endpoint(config, subject), directory),
+        "findings": doctor.as_maps(findings),
+        "verdict": verdict(findings),
+    }
+    if form == "json":
+        say(go_json(result))
+    else:
+        _print(result, findings)
+    return EXIT_NOT_HEALTHY if doctor.has_error(findings) else 0
+
+
+run.params.sort(key=lambda parameter: parameter.opts)  # the order of the help
+
+
+def _read_flags(flags: dict[str, Any], directory: str) -> dict[str, Any]:
+    """Return the settings of the flags by key. Raise `UserError`."""
+    values, errors = read_settings(flags)
+    if errors:
+        raise UserError("\n".join(map(str, errors)))
+    try:
+        format_value([directory, *values.values()]).encode()
+    except UnicodeEncodeError:
+        raise UserError("A flag contains bytes that are not UTF-8, which a configuration file cannot hold") from None
+    return values
+
+
+def _note(text: str) -> None:
+    complain(visible(f"Note: {text}"))
+
+
+def _config_flag(site: Site) -> str:
+    return f"-config-dir={site.directory}"
+
+
+def _start_unit(undo: ExitStack) -> bool:
+    """Enable and start the unit. Return whether either was needed. Raise `UserError`."""
+    must_enable = unit.read_property("UnitFileState") != "enabled"
+    must_start = not unit.is_running()
+    if must_enable:
+        unit.systemctl("enable")
+        undo.callback(_try_systemctl, "disable")
+    if must_start:
+        undo.callback(_try_systemctl, "stop")  # otherwise systemd would repeat a failed start forever
+        try:
+            unit.systemctl("start")
+        except UserError as error:
+            raise UserError(f"{error}\nAll changes are undone. The reason is in: journalctl -u {unit.NAME}") from None
+    return must_enable or must_start
+
+
+def _try_systemctl(verb: str) -> None:
+    try:
+        unit.systemctl(verb)
+    except UserError as error:
+        _note(str(error))
+
+
+def _examine(site: Site, config: AgentConfig, timeout: float) -> tuple[Subject | None, list[Finding]]:
+    """Return the agent if it runs, and the doctor's findings. Wait while errors may still pass."""
+    rpc = _find_rpc(config)
+    if not site.is_unit and _query_own_agent(rpc, config) is None:
+        return None, doctor.examine_files([str(site.directory)])
+    deadline = time.monotonic() + timeout
+    attempts = SETTLING_ATTEMPTS
+    while True:
+        subject = _query_own_agent(rpc, config)
+        findings = doctor.examine(rpc, [str(site.directory)])
+        if subject is None and not doctor.has_error(findings):
+            seen = f"another agent answers at {rpc.addr}"
+            findings = [Finding("rpc", "asked for the agent's settings", Status.ERROR, seen, "stop it"), *findings]
+        is_waiting = subject is None or (bool(config.retry_join) and not subject.choose_peers(1))
+        if not is_waiting:
+            attempts -= 1
+        if not doctor.has_error(findings) or not attempts or time.monotonic() >= deadline:
+            return subject, findings
+        time.sleep(POLL_S)
+
+
+def _find_rpc(config: AgentConfig) -> RpcOptions:
+    """Return how to reach the agent. Only the files for TLS come from the variables of commands."""
+    has_tls = bool(config.rpc_tls_cert)
+    tls_files = [os.environ.get(f"SERF_RPC_TLS_{name}", "") for name in ("CA", "CERT", "KEY", "SERVER_NAME")]
+    return RpcOptions(config.rpc_addr, own_token(config), "", RPC_TIMEOUT_S, has_tls, *tls_files)
+
+
+def _query_own_agent(rpc: RpcOptions, config: AgentConfig) -> Subject | None:
+    """Return the agent that runs with this configuration; None if none answers, or another one."""
+    with suppress(ClientError, UserError), connect(rpc) as client:
+        subject = query_agent(client)
+        if subject.settings and (subject.settings.get("keyring_file") or "") == config.keyring_file:
+            return subject
+    return None
+
+
+def _find_endpoint(config: AgentConfig, subject: Subject | None) -> tuple[str, int]:
+    """Return the address and the port at which members reach the agent."""
+    if subject is not None:
+        return subject.own.address, subject.own.port
+    address = advertised_address(config.bind_host, config.advertise_host)
+    return to_text(address), config.advertise_port or config.bind_port
+
+
+def _print(result: dict[str, Any], findings: Sequence[Finding]) -> None:
+    problems = [finding for finding in findings if finding.status in {Status.WARNING, Status.ERROR}]
+    if problems:
+        say()
+        doctor.print_findings(problems)
+    if result["start_command"]:
+        say(f"\nStart the agent:\n\n    {visible(result['start_command'])}")
+    if not doctor.has_error(findings):
+        key = result["keyring_file"] or "the key into a file keyring.json"
+        say(f"\nTo add a host, copy {visible(key)} to it over a secure channel, and run there:\n")
+        say(f"    {visible(result['join_command'])}")
+    say(f"\nVerdict: {visible(result['verdict'])}")

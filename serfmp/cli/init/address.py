@@ -1,0 +1,63 @@
+"""Chooses the address at which other members reach this host, where the agent's own choice would be wrong."""
+
+from __future__ import annotations
+
+import ipaddress
+import socket
+from collections.abc import Callable, Iterable
+
+from serfmp.config.interfaces import list_addresses, private_addresses
+from serfmp.errors import UserError
+from serfmp.wire.address import to_text
+
+
+def choose_advertised(seeds: Iterable[tuple[str, int]], note: Callable[[str], None]) -> str:
+    """Return the value for `advertise`; empty if the agent chooses well, and can then follow a change of the address.
+
+    `seeds` are the endpoints of other hosts. Raise `UserError` if only the operator can know the address.
+    """
+    private = private_addresses()
+    default = to_text(private[0].address) if private else ""
+    for seed in seeds:
+        if source := _find_source(seed):
+            return "" if source == default else source
+    if not private:
+        return _choose_public(note)
+    # IPv6 addresses beside IPv4, and further addresses of one interface, are no other networks.
+    others = [
+        f"{to_text(own.address)} ({own.interface})"
+        for own in private
+        if own.interface != private[0].interface and (":" in to_text(own.address)) == (":" in default)
+    ]
+    chosen = f"{default} ({private[0].interface})"
+    if others and not private[0].has_default_route:
+        raise _ask(f"This host is in several private networks: {', '.join([chosen, *others])}")
+    if others:
+        note(f"Members will reach this host at {chosen}. To use {' or '.join(others)}, set advertise in its file")
+    return ""
+
+
+def _find_source(seed: tuple[str, int]) -> str:
+    """Return the address from which this host reaches a seed; empty if members cannot use it. Send nothing."""
+    try:
+        with socket.socket(socket.AF_INET6 if ":" in seed[0] else socket.AF_INET, socket.SOCK_DGRAM) as sock:
+            sock.connect(seed)
+            source = ipaddress.ip_address(sock.getsockname()[0])
+    except OSError:
+        return ""
+    return "" if source.is_loopback or source.is_link_local else str(source)
+
+
+def _choose_public(note: Callable[[str], None]) -> str:
+    public = [own.address for own in list_addresses() if own.is_up and own.address.is_global]
+    if not public:
+        raise _ask("This host has no address that other hosts can reach")
+    candidates = [str(address) for address in public if address.version == public[0].version]
+    if len(candidates) > 1:
+        raise _ask(f"This host has no private address, and several public ones: {', '.join(candidates)}")
+    note(f"This host has only the public address {candidates[0]}. Let a firewall admit only members to its gossip port")
+    return candidates[0]
+
+
+def _ask(cause: str) -> UserError:
+    return UserError(f"{cause}. Name the address at which members reach it with -advertise or -bind")

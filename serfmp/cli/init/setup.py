@@ -1,0 +1,143 @@
+"""Compares what `serfmp init` is asked for with what the host has, checks it, and writes the files that are missing.
+
+The keyring is written first. So a run that is killed leaves at most a key, which the next run takes over.
+"""
+
+from __future__ import annotations
+
+import os
+import secrets
+from collections.abc import Callable, Mapping
+from contextlib import ExitStack
+from dataclasses import dataclass
+from typing import Any, Final
+
+from serfmp.cli import unit
+from serfmp.cli.agent import configure
+from serfmp.cli.init.address import choose_advertised
+from serfmp.cli.init.keys import format_key, format_keyring
+from serfmp.cli.init.site import Site, write_configuration, write_keyring
+from serfmp.cli.init.texts import format_configuration, format_value
+from serfmp.config.interfaces import ANY_HOSTS
+from serfmp.config.keyring import read_keyring_file
+from serfmp.config.settings import SETTINGS, AgentConfig
+from serfmp.config.source import ConfigSource, GivenSettings, read_files
+from serfmp.detector.swim.join import parse_join_address
+from serfmp.doctor.finding import Status
+from serfmp.doctor.seeds import find_refusal, find_seed_endpoints
+from serfmp.doctor.start import diagnose_start
+from serfmp.errors import UserError
+
+KEY_SIZE: Final = 32
+
+
+@dataclass(frozen=True, slots=True)
+class Request:
+    """What the operator asks for."""
+
+    site: Site
+    values: Mapping[str, Any]
+    """The settings of the flags, by key."""
+    keys: tuple[bytes, ...]
+    """Those of `-key-file`; empty without the flag."""
+
+
+def set_up(request: Request, undo: ExitStack, note: Callable[[str], None]) -> list[str]:
+    """Write the files that are missing, and return their paths. Raise `UserError`."""
+    site = request.site
+    present = read_files([str(site.directory)])
+    if present.errors:
+        raise UserError(present.error_text())
+    # A host that was set up by hand has its key in another file.
+    is_set_up = os.path.lexists(site.configuration) or bool({"keyring_file", "encrypt_key"} & present.values.keys())
+    _refuse_changes(request.values, present, is_set_up=is_set_up)
+    if not is_set_up:
+        return _set_up_anew(request, undo, note)
+    keyring = present.values.get("keyring_file")
+    if keyring == str(site.keyring) and not os.path.lexists(keyring):
+        if not request.keys:
+            raise UserError(f"{keyring} is missing. Name the keyring file of another member with -key-file")
+        write_keyring(site, format_keyring(request.keys), undo)
+        return [keyring]
+    config = read_configuration(site)
+    if not config.keys:
+        raise UserError(f"The settings in {site.directory} have no key, and serfmp init does not change them")
+    _refuse_other_key(request.keys, config.keys, config.keyring_file or present.sources["encrypt_key"])
+    return []
+
+
+def read_configuration(site: Site, values: Mapping[str, Any] | None = None) -> AgentConfig:
+    """Return the configuration with which the agent of a site starts, with further `values`. Raise `UserError`."""
+    source = ConfigSource([str(site.directory)], values or {}, variables=unit.VARIABLES if site.is_unit else {})
+    warnings: list[str] = []  # the doctor reports what matters of them
+    return configure(source, warnings.append, starts=False)
+
+
+def _refuse_changes(values: Mapping[str, Any], present: GivenSettings, *, is_set_up: bool) -> None:
+    """Raise `UserError` if a flag contradicts the files or, on a host that is set up, adds to them."""
+    lines = []
+    for key, wanted in values.items():
+        value = present.values.get(key, SETTINGS[key].default)
+        if isinstance(wanted, dict):
+            fits = all(value.get(tag, None if is_set_up else text) == text for tag, text in wanted.items())
+        elif isinstance(wanted, tuple):
+            fits = not is_set_up or all(entry in value for entry in wanted)
+        else:
+            fits = wanted == value or not (is_set_up or key in present.values)
+        if not fits:
+            found = f"is {format_value(value)} in {present.sources[key]}" if key in present.values else "is not set"
+            lines.append(f"  {key} {found}, but the flags ask for {format_value(wanted)}")
+    if lines:
+        title = "This host has other settings, and serfmp init overwrites nothing:"
+        raise UserError("\n".join([title, *lines, "Edit its files and restart the agent, or leave out these flags."]))
+
+
+def _refuse_other_key(given: tuple[bytes, ...], present: tuple[bytes, ...], place: str) -> None:
+    # During a rotation, the two keyrings have only some keys in common.
+    if given and set(given).isdisjoint(present):
+        raise UserError(
+            f"This host has another key in {place}, and serfmp init overwrites nothing. If serfmp keys has changed it, "
+            "update your copy of the key. If the host's key is wrong, stop the agent and remove that file"
+        )
+
+
+def _set_up_anew(request: Request, undo: ExitStack, note: Callable[[str], None]) -> list[str]:
+    site, values = request.site, dict(request.values)
+    if site.is_unit and unit.is_running():
+        raise UserError(f"{unit.NAME} runs without a key, which would cut it off from its members. Stop it first")
+    kept = read_keyring_file(str(site.keyring)) if os.path.lexists(site.keyring) else ()
+    if kept:
+        _refuse_other_key(request.keys, kept, str(site.keyring))
+    elif values.get("retry_join") and not request.keys:
+        raise UserError("-join needs the key of the cluster: name the keyring file of a member with -key-file")
+    keys = kept or request.keys or (secrets.token_bytes(KEY_SIZE),)
+    values["rejoin_after_leave"] = True
+    if not site.is_unit:
+        values |= {"snapshot_path": str(site.state / "snapshot"), "state_dir": str(site.state)}
+
+    config = read_configuration(site, {**values, "encrypt_key": format_key(keys[0])}).changed({"keys": keys})
+    _check_start(config)
+    if config.bind_host in ANY_HOSTS and not config.advertise_host:
+        address = choose_advertised(find_seed_endpoints(config), note)
+        if address:
+            values["advertise"] = f"[{address}]" if ":" in address else address
+
+    values["keyring_file"] = str(site.keyring)
+    if not kept:
+        write_keyring(site, format_keyring(keys), undo)
+    write_configuration(site, format_configuration(values, str(site.directory)), undo)
+    return [str(site.configuration)] if kept else [str(site.configuration), str(site.keyring)]
+
+
+def _check_start(config: AgentConfig) -> None:
+    """Raise `UserError` if the agent could not start, or could never join. A silent seed may still be booting."""
+    for seed in config.retry_join:
+        try:
+            parse_join_address(seed, config.bind_port)
+        except UserError as error:
+            raise UserError(f"Invalid seed {seed}: {error}") from None
+    faults = [f"{found.seen}; {found.advice}" for found in diagnose_start(config) if found.status is Status.ERROR]
+    if faults:
+        raise UserError("\n".join(faults))
+    if refusal := find_refusal(config):
+        raise UserError(f"Cannot join the cluster: {refusal}")
