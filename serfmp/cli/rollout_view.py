@@ -58,6 +58,9 @@ class ProgressView:
     def update(self, report: RolloutReport) -> None:
         """Show the present state."""
         if self.last is None:
+            if report.plan.task.restart:
+                # The handler may replace the files of this program. Drawing a table loads what the result needs.
+                _table([["node"], ["ü"]])
             (say if self._form == "text" else complain)(_heading(report.plan))
             for line in _describe_absent(report.plan):
                 (say if self._form == "text" else complain)(line)

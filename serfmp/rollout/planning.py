@@ -74,20 +74,22 @@ def make_plan(
 ) -> RolloutPlan:
     """Return the plan for the matching members. `author` are user and host of the command. Raise `UserError`.
 
-    Targets with a service that is down come first, and otherwise they are in the order of their names.
+    Targets with a service that is down come first, and otherwise they are in the order of their names. In a rollout
+    that ends agents, `origin` comes last: the command needs its agent to report a failure, and the operator to undo it.
     """
     _validate_options(name, payload, options)
     options = replace(options, service=options.service.lower())
     nodes = [options.nodes] if isinstance(options.nodes, str) else list(options.nodes)
     skip = [options.skip] if isinstance(options.skip, str) else list(options.skip)
     chosen = _choose(members, nodes, options, skip)
-    chosen.sort(key=lambda member: (_is_serving(member, options.service), member.name))
+    ends_agent = options.reboot or options.restart
+    last = origin if ends_agent else ""
+    chosen.sort(key=lambda member: (_is_serving(member, options.service), member.name == last, member.name))
     targets = tuple(member.name for member in chosen)
     matching = _match(members, nodes, options.tags, options.service)
     absent = sorted((member.name, member.status) for member in matching if member.status != "alive")
     tagged = tagged_members(members)
     untagged = tuple(sorted(set(targets).difference(tagged)))
-    ends_agent = options.reboot or options.restart
     if ends_agent and untagged:
         flag = "reboot" if options.reboot else "restart"
         raise UserError(

@@ -237,6 +237,11 @@ class RolloutWindow:
         if self._lookout.view.has_left(slot.target) and not task.reboot:
             self._progress.judge(slot.target, RunState.UNKNOWN, LEFT)
             return True
+        if task.restart and self._lookout.view.find_absent([slot.target]):
+            self._progress.warn(
+                f"the agent of {slot.target} has gone down, and the rollout waits for it until -timeout; "
+                "if it does not return, read its log on that host"
+            )
         # A change of the state is seen up to one query later.
         patience = task.timeout + QUERY_TIME
         if state is RunState.DRAINING:

@@ -4,6 +4,7 @@ import json
 import re
 import shutil
 import signal
+import sys
 
 import pytest
 
@@ -145,11 +146,19 @@ def test_a_rollout_restarts_all_agents_also_the_one_that_it_is_driven_through(la
     done = fleet.run("a", "deploy", "v1", "-node=b", "-restart", "-gate=100ms")
     assert "the agent has not restarted" in done.stdout
     fleet.block("v2")
-    command = fleet.spawn("a", "deploy", "v2", "-restart", "-format=json")
-    for node in "ab":
-        fleet.wait_begun("v2", node)
-        fleet.restart(node)
+    imports = tmp_path / "imports"
+    with imports.open("w") as errors:
+        words = "deploy", "v2", "-restart", "-format=json"
+        command = fleet.spawn("a", *words, env={"PYTHONPROFILEIMPORTTIME": "1"}, stderr=errors)
+    fleet.wait_begun("v2", "b")
+    before = len(imports.read_text())
+    fleet.restart("b")
+    fleet.wait_begun("v2", "a")
+    fleet.restart("a")
     assert states(finish(command)) == {"a": "ok", "b": "ok"}
+    # An upgrade would have replaced the files of the command by now.
+    packages = re.findall(r"^import time:.*\| +(\w+)", imports.read_text()[before:], re.MULTILINE)
+    assert set(packages) <= sys.stdlib_module_names
 
 
 def test_an_agent_that_has_not_joined_its_cluster_makes_no_plan(launch, tmp_path):

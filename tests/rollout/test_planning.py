@@ -43,6 +43,11 @@ def test_filters_match_whole_values_and_targets_are_in_the_order_of_names(option
     assert plan(**options).targets == tuple(targets.split())
 
 
+@pytest.mark.parametrize("flag", ["restart", "reboot"])
+def test_the_agent_of_the_command_is_the_last_one_to_end(flag):
+    assert plan(skip=["old-web2"], **{flag: True}).targets == ("web1", "web10", "web2", "db")
+
+
 @pytest.mark.parametrize(
     ("given", "parallel", "canary", "failures"), [("1%", 1, 1, 0), ("50%", 2, 2, 2), ("100%", 5, 5, 5), (9, 5, 5, 5)]
 )

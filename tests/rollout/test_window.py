@@ -24,6 +24,18 @@ def test_a_target_that_is_gone_at_its_turn_is_one_failure_and_is_freed_when_it_r
     assert operator.roll().outcome == "ok"
 
 
+def test_an_agent_that_does_not_return_from_its_restart_is_named_at_once_and_stops_the_rollout():
+    operator = Operator("abc")
+    progress = operator.begin(restart=True, gate=500, timeout=600)
+    operator.wait(operator.started)
+    started = operator.started()
+    operator.nodes[started].crash()
+    pass_time(operator, 30)
+    assert [text for text in progress.report().warnings if f"the agent of {started} has gone down" in text]
+    report = operator.finish(progress)
+    assert (report.outcome, report.nodes[started].state, operator.started()) == ("failed", "unknown", started)
+
+
 def test_an_agent_in_doubt_starts_no_node():
     operator = Operator("ab")
     progress = operator.begin()
