@@ -1,7 +1,10 @@
-"""Writes docs/reference/bounds.md: the limits of the program, and the memory that they allow each process.
+"""Writes the pages of limits.
+
+docs/internals/bounds.md has all limits, and the memory that they allow each process. docs/reference/bounds.md has
+those that `scripts/operator_limits.py` selects.
 
     .venv/bin/python -m scripts.bounds --write    # after a change of a limit
-    .venv/bin/python -m scripts.bounds --check    # exit code 1 if the page is out of date, or a limit is not declared
+    .venv/bin/python -m scripts.bounds --check    # exit code 1 if a page is out of date, or a limit is not declared
 
 Each limit is declared at its constant, with `serfmp.bound.Bound`.
 """
@@ -22,10 +25,10 @@ from typing import Any, Final, NamedTuple
 
 from msgspec import structs
 
+from scripts.operator_limits import TOPICS
 from serfmp.bound import Bound
 
 ROOT: Final = Path(__file__).resolve().parent.parent
-PAGE: Final = ROOT / "docs/reference/bounds.md"
 MIB: Final = 1024 * 1024
 PROCESSES: Final = {
     "every process": ("process",),
@@ -83,18 +86,27 @@ LOOKS_LIKE_LIMIT: Final = re.compile(
     re.IGNORECASE,
 )
 
-INTRODUCTION: Final = """\
+OPERATOR_INTRODUCTION: Final = """\
 # Limits
 
 <!-- Written by scripts/bounds.py from the constants: change those, not this page. -->
 
-Everything that an agent stores or queues has a limit. This page lists the limits, what happens beyond them, and how
-much memory they allow. Use it to set memory limits for the agent, and to find out why a counter rises.
+This page lists the limits that you can meet in ordinary use, and what the agent does beyond them. A name in parentheses
+is the [metric](metrics.md) that counts it. [All limits](../internals/bounds.md) adds the internal ones.
+To plan memory and the size of a cluster, see [sizing](../concepts/sizing.md)."""
+
+INTRODUCTION: Final = """\
+# All limits
+
+<!-- Written by scripts/bounds.py from the constants: change those, not this page. -->
+
+Everything that an agent stores or queues has a limit. This page lists all of them by process, for people who change
+serfmp or review its security. The [reference](../reference/bounds.md) has those that operators meet.
 
 ## Memory of a process
 
-The largest memory of a process if all its limits are reached at the same time, in addition to its [memory when
-idle](../internals/performance.md). Only an attack comes near it. The limits of "every process" are included.
+The memory that a process needs if it reaches all its limits at once, on top of its [idle memory](performance.md#idle).
+Only an attack comes near it. The limits of "every process" are included.
 """
 
 
@@ -166,11 +178,13 @@ def limits() -> list[Limit]:
 def faults() -> list[str]:
     """Return the whole numbers that look like limits and are not declared, and other faults of the declarations."""
     harmless = {name for names in HARMLESS.values() for name in names.split()}
+    selected = {name for names in TOPICS.values() for name in names.split()}
     named = [name for _, name, _, _ in constants() if LOOKS_LIKE_LIMIT.search(name.partition(":")[2])]
     in_code, declared = {name for name in named if type(value(name)) is int}, {limit.constant for limit in limits()}
     return [
         *(f"{name}: mark it with a Bound, or add it to HARMLESS" for name in sorted(in_code - declared - harmless)),
         *(f"{name}: remove it from HARMLESS; there is no such limit" for name in sorted(harmless - in_code)),
+        *(f"{name}: remove it from TOPICS; there is no such limit" for name in sorted(selected - declared)),
         *(f"{limit.constant}: its docstring must say what is limited" for limit in limits() if not limit.subject),
         *(f"{limit.constant}: there is no such process" for limit in limits() if limit.process not in PROCESSES),
         *(f"{counter}: describe this counter in docs/reference/metrics.md" for counter in _undocumented_counters()),
@@ -188,8 +202,20 @@ def _undocumented_counters() -> list[str]:
     return missing
 
 
-def page() -> str:
+def operator_page() -> str:
     """Return the content of docs/reference/bounds.md."""
+    by_name = {limit.constant: limit for limit in limits()}
+    lines = [OPERATOR_INTRODUCTION]
+    for topic, names in TOPICS.items():
+        lines += ["", f"## {topic}", "", "| limit | value | beyond it |", "|---|---|---|"]
+        for limit in [by_name[name] for name in names.split() if name in by_name]:
+            counter = f" (`{limit.bound.counter}`)" if limit.bound.counter else ""
+            lines.append(f"| {limit.subject} | {_shown_value(limit)} | {limit.bound.beyond}{counter} |")
+    return "\n".join(lines) + "\n"
+
+
+def full_page() -> str:
+    """Return the content of docs/internals/bounds.md."""
     lines = [INTRODUCTION, "| process | MiB | MiB without the largest limit | largest limit |", "|---|---|---|---|"]
     of_process = {process: [limit for limit in limits() if limit.process == process] for process in PROCESSES}
     (_, common), *others = of_process.items()
@@ -208,15 +234,22 @@ def page() -> str:
 
 
 def _row(limit: Limit) -> str:
-    number, module, name = value(limit.constant), *limit.constant.split(":")
-    shown = _size(number) if re.match("Bytes|.* in bytes", limit.subject) else f"{number:,}"
+    module, name = limit.constant.split(":")
     counter = f"`{limit.bound.counter}`" if limit.bound.counter else ""
     size = _mib(limit.memory) if limit.memory else ""
-    return f"| {limit.subject} | {shown} | {limit.bound.beyond} | {counter} | {size} | `{module}` `{name}` |"
+    cells = limit.subject, _shown_value(limit), limit.bound.beyond, counter, size, f"`{module}` `{name}`"
+    return f"| {' | '.join(cells)} |"
 
 
-def _size(number: int) -> str:
-    return f"{number / MIB:g} MiB" if number >= MIB else f"{number / 1024:g} KiB"
+def _shown_value(limit: Limit) -> str:
+    """Return the value of a limit; a size has the largest unit that divides it."""
+    number = value(limit.constant)
+    if not re.match("Bytes|.* in bytes", limit.subject):
+        return f"{number:,}".removesuffix(".0")
+    for unit, size in (("MiB", MIB), ("KiB", 1024)):
+        if number % size == 0:
+            return f"{number // size} {unit}"
+    return f"{number:,} bytes"
 
 
 def _mib(size: int) -> str:
@@ -224,16 +257,19 @@ def _mib(size: int) -> str:
 
 
 def main() -> int:
-    """Write or check the page. Return the exit code."""
-    parser = argparse.ArgumentParser(description="Writes or checks docs/reference/bounds.md.")
+    """Write or check the pages. Return the exit code."""
+    parser = argparse.ArgumentParser(description="Writes or checks the pages of limits.")
     task = parser.add_mutually_exclusive_group(required=True)
-    task.add_argument("--write", action="store_true", help="write the page")
-    task.add_argument("--check", action="store_true", help="exit with 1 if the page is out of date")
+    task.add_argument("--write", action="store_true", help="write the pages")
+    task.add_argument("--check", action="store_true", help="exit with 1 if a page is out of date")
+    should_write = parser.parse_args().write
     found = faults()
-    if parser.parse_args().write:
-        PAGE.write_text(page())
-    elif not PAGE.exists() or PAGE.read_text() != page():
-        found.append(f"{PAGE.relative_to(ROOT)} is out of date: run .venv/bin/python -m scripts.bounds --write")
+    for name, text in {"docs/reference/bounds.md": operator_page(), "docs/internals/bounds.md": full_page()}.items():
+        page = ROOT / name
+        if should_write:
+            page.write_text(text)
+        elif not page.exists() or page.read_text() != text:
+            found.append(f"{name} is out of date: run .venv/bin/python -m scripts.bounds --write")
     print("\n".join(found), end="\n" if found else "")
     return bool(found)
 

@@ -1,4 +1,4 @@
-"""Simulate large clusters, and print or write the sizing table and the plot of docs/internals/performance.md.
+"""Simulate large clusters, and print or write the sizing table and the plot of docs/concepts/sizing.md.
 
 The last column is calculated from the simulated ones. The exit code is 1 if a cluster did not agree on something, or
 showed a running member as failed.
@@ -30,8 +30,8 @@ from serfmp.model.core_config import CoreConfig
 from serfmp.sim.large_cluster import LargeCluster
 from serfmp.sim.sizing import BURST, EVENT_RATE, Figures, Sizing
 
-PAGE: Final = Path(__file__).parents[1] / "docs/internals/performance.md"
-PLOT: Final = PAGE.with_name("sizing.svg")
+PAGE: Final = Path(__file__).parents[1] / "docs/concepts/sizing.md"
+PLOT: Final = Path(__file__).parents[1] / "docs/images/sizing.svg"
 BEGIN, END = "<!-- sizing -->", "<!-- end -->"
 SEEDS: Final = {100: 1, 300: 1, 1000: 1}
 """Number of clusters of each size."""

@@ -1,4 +1,4 @@
-"""The declared limits, and docs/reference/bounds.md, which is written from them."""
+"""The declared limits, and the pages that are written from them."""
 
 import subprocess
 import sys

@@ -239,7 +239,7 @@ class CoreConfig(Struct, frozen=True):
         ),
         Bound("the detector refuses new members", "serfmp.node.refused", "it * 4096", process="rpc"),
     ] = 32768
-    """Maximum number of members, with those that have failed or left."""
+    """Maximum number of members, including those that have failed or left."""
     stranger_limit: Annotated[int, Bound("new members must answer a ping first", "serfmp.node.refused")] = 16384
     """Maximum number of members that have never answered a probe of this agent, without a gossip key."""
     intent_limit: Annotated[int, Bound("the oldest is forgotten", "serfmp.intent.forgotten", "it * 1024")] = 16384

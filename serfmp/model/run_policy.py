@@ -35,7 +35,7 @@ OUTPUT_LIMIT: Final[
 QUEUE_LIMIT: Final[
     Annotated[int, Bound("its `queue.policy` applies: by default the oldest is dropped", "serfmp.events.dropped")]
 ] = 8192
-"""Maximum number of queued invocations of a handler, unless it has a `queue.limit`."""
+"""Maximum number of queued runs of a handler, unless it has a `queue.limit`."""
 
 UNTIL_DONE: Final = 1 << 62
 """Default number of retries of a handler that renders a file."""

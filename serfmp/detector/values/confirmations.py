@@ -28,7 +28,7 @@ from serfmp.values.value_map import ValueMap
 from serfmp.wire.value_messages import ValuesConfirm, ValuesStatus, ValuesStatusRequest
 
 WAITS_LIMIT: Final[Annotated[int, Bound("the request is refused")]] = 16
-"""Maximum number of writes for whose confirmations clients wait."""
+"""Maximum number of writes that wait for other members, as with `-wait`."""
 
 DETAIL_LIMIT: Final[Annotated[int, Bound("the rest is cut off")]] = 640
 """Maximum number of bytes of the reason why a member has not stored or applied a write."""

@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 INPUT_LIMIT: Final[Annotated[int, Bound("the event is not handled; logged", "serfmp.events.too_large")]] = (
     2 * 1024 * 1024
 )
-"""Maximum number of bytes of input of an invocation."""
+"""Maximum number of bytes of input for one run."""
 
 STARTS_PER_ITERATION: Final = 4
 """Runs started per loop iteration: 3 ms of work."""

@@ -25,7 +25,7 @@ from serfmp.model.run_policy import Order, Overflow, QueuePolicy
 SLOTS: Final[Annotated[int, Bound("the others stay queued", memory="it * events.handlers.dispatcher:INPUT_LIMIT")]] = (
     320
 )
-"""Maximum number of running scripts. They use two or three descriptors each, of the usual 1024."""
+"""Maximum number of running scripts in a worker process. They use two or three descriptors each, of the usual 1024."""
 
 RESERVED_SLOTS: Final = 64
 """Slots for groups of which nothing runs."""
@@ -33,7 +33,7 @@ RESERVED_SLOTS: Final = 64
 QUEUED_BYTES_LIMIT: Final[
     Annotated[int, Bound("the oldest of the longest queue is dropped; logged", "serfmp.events.dropped", "it * 2")]
 ] = 24 * 1024 * 1024
-"""Maximum number of bytes of all queued invocations."""
+"""Maximum number of bytes of all queued runs in a worker process."""
 
 
 class _Group(msgspec.Struct, eq=False):

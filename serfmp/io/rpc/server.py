@@ -55,7 +55,7 @@ CLIENT_LIMIT: Final[
     Annotated[
         int,
         Bound(
-            "the idlest one is closed, first without authentication; if none is idle, the new one",
+            "the longest idle one is closed, unauthenticated ones first; if none is idle, the new one",
             "serfmp.rpc.refused.crowd",
         ),
     ]

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 QUEUE_LIMIT: Final[
     Annotated[int, Bound("new events are dropped; logged", memory="it * 8 * io.rpc.server:CLIENT_LIMIT")]
 ] = 512
-"""Maximum number of events queued for a stream; all streams share the encoded events."""
+"""Maximum number of events queued for a stream. All streams share the encoded events."""
 
 MONITOR_LIMIT: Final[
     Annotated[
