@@ -7,6 +7,7 @@ in Serf. Words after the flags are ignored.
 from __future__ import annotations
 
 import gc
+import os
 from collections.abc import Callable
 from functools import partial
 from operator import attrgetter
@@ -76,17 +77,24 @@ def setting_flag(setting: Setting) -> click.Option:
 )
 @format_flag(("text", "json"), "Output format of -check: text or json.")
 def run(check: bool, config_file: tuple[str, ...], form: str, **flags: Any) -> int:
-    """Start an agent and run it until it is interrupted or leaves the cluster. An agent is one node of a cluster."""
+    """Start an agent and run it until it is interrupted or leaves the cluster. An agent is one node of a cluster.
+    Each setting also has an environment variable, such as SERFMP_RETRY_JOIN for the key retry_join. Variables override
+    files, and flags override variables.
+    """
+    from serfmp.config.environment import remove_secrets
     from serfmp.config.source import ConfigSource
 
     # The supervisor enables it when all modules are loaded: they create no garbage.
     gc.disable()
     source = ConfigSource(config_file, *read_settings(flags))
     if check:
+        remove_secrets(os.environ)
         _print_configuration(source, form)
         return 0
     given = source.read()
     rpc = None if given.errors else _listen_early(given.values.get("rpc_addr", DEFAULT_RPC_ADDRESS))
+    show_command_line()  # first, because it finds the arguments by way of the unchanged environment
+    remove_secrets(os.environ)
     try:
         config = configure(source, say, starts=True)
     except UserError:
@@ -95,7 +103,6 @@ def run(check: bool, config_file: tuple[str, ...], form: str, **flags: Any) -> i
         raise
     from serfmp.agent.supervisor import run_agent
 
-    show_command_line()
     return run_agent(config, source, rpc)
 
 
@@ -122,8 +129,8 @@ def read_settings(flags: dict[str, Any]) -> tuple[dict[str, Any], list[UserError
     for key, setting in SETTINGS.items():
         value = flags.get(setting.flag.replace("-", "_"))  # as click names it
         if setting.type is bool:
-            if value:
-                found[key] = not setting.default
+            if value is not None:
+                found[key] = (not setting.default) if value else None
         elif value not in (None, "", ()):
             try:
                 with setting_errors(key):

@@ -5,6 +5,7 @@ environment variables.
 """
 
 import functools
+import os
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
@@ -122,7 +123,26 @@ def rpc_options(run: Callable[..., int | None]) -> Callable[..., int | None]:
 
 def take_rpc_options(values: dict[str, Any]) -> RpcOptions:
     """Remove the values of the flags for the connection from those that click has read, and return them."""
-    return RpcOptions._make(values.pop(f"rpc_{field}") for field in RpcOptions._fields)
+    rpc = RpcOptions._make(values.pop(f"rpc_{field}") for field in RpcOptions._fields)
+    return _add_variables_of_agent(rpc)
+
+
+def _add_variables_of_agent(rpc: RpcOptions) -> RpcOptions:
+    """Take the address and the token from the agent's own variables, unless a flag or `SERF_RPC_…` gives them."""
+    context = click.get_current_context(silent=True)
+
+    def is_given(name: str) -> bool:
+        source = context.get_parameter_source(name) if context else None
+        return source in {ParameterSource.COMMANDLINE, ParameterSource.ENVIRONMENT}
+
+    def read(name: str) -> str:
+        return os.environ.get(name, "").strip()
+
+    if rpc.addr == DEFAULT_ADDRESS and not is_given("rpc_addr"):
+        rpc = rpc._replace(addr=read("SERFMP_RPC_ADDR") or DEFAULT_ADDRESS)
+    if not (rpc.auth or rpc.auth_file or is_given("rpc_auth")):
+        rpc = rpc._replace(auth=read("SERFMP_RPC_AUTH"), auth_file=read("SERFMP_RPC_AUTH_FILE"))
+    return rpc
 
 
 @contextmanager

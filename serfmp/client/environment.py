@@ -1,4 +1,8 @@
-"""Reads how to reach the agent from the variables that the commands read. An empty variable counts as not set."""
+"""Reads how to reach the agent from the variables that the commands read. An empty variable counts as not set.
+
+Without `SERF_RPC_…`, the agent's own variables for its address and its token apply. So a command in the agent's
+container needs no others.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +20,7 @@ _FALSE: Final = frozenset({"0", "f", "false"})
 
 def read_environment() -> dict[str, Any]:
     """Return the arguments `address`, `auth` and `tls` of a client. Raise `ClientError`."""
-    address = os.environ.get("SERF_RPC_ADDR") or DEFAULT_ADDRESS
+    address = os.environ.get("SERF_RPC_ADDR") or _read("SERFMP_RPC_ADDR") or DEFAULT_ADDRESS
     files = [os.environ.get(f"SERF_RPC_TLS_{key}", "") for key in ("CA", "CERT", "KEY", "SERVER_NAME")]
     switch = os.environ.get("SERF_RPC_TLS", "").lower()
     if switch and switch not in _TRUE | _FALSE:
@@ -28,13 +32,27 @@ def read_environment() -> dict[str, Any]:
         from serfmp.client.tls import Tls  # imports OpenSSL
 
         tls = Tls(*files)
-    auth = choose_token(os.environ.get("SERF_RPC_AUTH", ""), find_token_file())
+    auth = choose_token(*find_token())
     return {"address": address, "auth": auth, "tls": tls}
 
 
 def find_token_file() -> str:
-    """Return the path of the file with the token; empty if there is none, or if `SERF_RPC_AUTH` takes its place."""
-    return "" if os.environ.get("SERF_RPC_AUTH") else os.environ.get("SERF_RPC_AUTH_FILE", "")
+    """Return the path of the file with the token; empty if there is none, or if a token takes its place."""
+    token, path = find_token()
+    return "" if token else path
+
+
+def find_token() -> tuple[str, str]:
+    """Return the token and the path of a file with one; both may be empty."""
+    token, path = os.environ.get("SERF_RPC_AUTH", ""), os.environ.get("SERF_RPC_AUTH_FILE", "")
+    if token or path:
+        return token, path
+    return _read("SERFMP_RPC_AUTH"), _read("SERFMP_RPC_AUTH_FILE")
+
+
+def _read(name: str) -> str:
+    """Return a variable of the agent as the agent reads it."""
+    return os.environ.get(name, "").strip()
 
 
 def choose_token(token: str, path: str) -> str:

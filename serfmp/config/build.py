@@ -149,7 +149,9 @@ def _warn_of_open_rpc(config: AgentConfig, warn: Warn) -> None:
         warn("==> Warning: all users of this host can control this agent over RPC without a token: set 'rpc_auth'")
     for name in ("SERF_RPC_AUTH", "SERF_RPC_AUTH_FILE"):
         if os.environ.get(name):
-            warn(f"==> Warning: {name} is only for clients, so RPC needs no token: set 'rpc_auth' or -rpc-auth-file")
+            warn(
+                f"==> Warning: {name} is only for clients, so RPC needs no token: set {name.replace('SERF', 'SERFMP')}"
+            )
 
 
 def _node_name(name: str) -> str:

@@ -1,8 +1,9 @@
 """The settings of an agent, each declared once.
 
 A setting is a field of `AgentConfig` with a `Setting`, which says what the type and the default do not say.
-Configuration files, flags, `-help`, completion, `serfmp agent -check`, `serfmp config show`, reloads and the table in
-docs/reference/configuration.md follow from it. To add a setting, declare it here and read the field where it acts.
+Configuration files, environment variables, flags, `-help`, completion, `serfmp agent -check`, `serfmp config show`,
+reloads and the table in docs/reference/configuration.md follow from it. To add a setting, declare it here and read the
+field where it acts.
 
 Fields without a `Setting` are derived from others. All durations are seconds. The supervisor sends the configuration to
 the other processes as a plain map.

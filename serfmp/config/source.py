@@ -1,7 +1,8 @@
-"""The settings that the operator gives in files, by flags and through the service manager.
+"""The settings that the operator gives in files, in the environment, by flags and through the service manager.
 
-Later sources win: files in the order of the command line, then flags. Texts, numbers and durations replace earlier ones
-unless they are empty or zero; booleans can only be switched on; lists are appended; tags are merged key by key.
+Later sources win: files in the order of the command line, then environment variables, then flags. Lists are appended,
+and tags are merged key by key. As in Serf, false, zero and empty values in files and flags do not replace the value of
+a file. Variables are not bound by that rule: false, zero and an empty list restore the default.
 Directories of the service manager count only for settings that no file gives.
 """
 
@@ -11,8 +12,10 @@ import os
 from typing import TYPE_CHECKING, Any, Final
 
 from serfmp.config.declarations import SettingError
+from serfmp.config.environment import VARIABLES, find_variables, read_variable
 from serfmp.config.files import FileError, find_files, line_of, read_file
-from serfmp.config.settings import SETTINGS, AgentConfig, Handlers, Tags, Texts
+from serfmp.config.settings import DEFAULT_RPC_ADDRESS, SETTINGS, AgentConfig, Handlers, Tags, Texts
+from serfmp.config.tokens import PURPOSES
 from serfmp.errors import UserError
 from serfmp.wire.address import join_host_port
 
@@ -51,9 +54,15 @@ DEPENDENT: Final = {
 }
 """Settings whose values cannot be checked while another setting has an error."""
 
+_TWINS: Final = {**{key: f"{key}_file" for key in PURPOSES}, **{f"{key}_file": key for key in PURPOSES}}
+"""For each setting of a token, the other one that can give the same token."""
+
 
 class GivenSettings:
-    """Merged values by key, and the source of each: `flag`, or a file with its line; several for lists and tags."""
+    """Merged values by key, and the source of each: `flag`, a variable, or a file with its line.
+
+    Lists and tags can have several sources.
+    """
 
     def __init__(self) -> None:
         self.values: dict[str, Any] = {}
@@ -72,7 +81,7 @@ class GivenSettings:
         """Add the values of a later source. `lines` has the known lines of its keys."""
         for key, value in values.items():
             setting = SETTINGS[key]
-            if not value and not setting.replaces_by_zero:
+            if value is None or (not value and not setting.replaces_by_zero):
                 continue
             if setting.type in {Texts, Handlers}:
                 self.values[key] = [*self.values.get(key, []), *value]
@@ -85,6 +94,17 @@ class GivenSettings:
             place = source if line is None else f"{source}:{line}"
             before = self.sources.get(key)
             self.sources[key] = f"{before}, {place}" if before and before != place else place
+
+    def override(self, source: str, key: str, value: object) -> None:
+        """Add the value of an environment variable. Unlike `merge`, this lets a zero value restore the default."""
+        if key in _TWINS:
+            self.values.pop(_TWINS[key], None)
+            self.sources.pop(_TWINS[key], None)
+        if value or SETTINGS[key].replaces_by_zero:
+            self.merge(source, {key: value})
+        else:
+            self.values.pop(key, None)
+            self.sources[key] = source
 
     def error_text(self) -> str:
         """Return the errors, each with the place of its setting: key, file and line, or the flag.
@@ -138,7 +158,10 @@ def read_files(paths: Iterable[str], errors: Iterable[UserError] = (), timeout: 
 
 
 class ConfigSource:
-    """The configuration files and the flags of an agent, whose values are in `flags` by key."""
+    """The configuration files, the environment variables and the flags of an agent.
+
+    `flags` has their values by key; None for a switch that was given as false.
+    """
 
     def __init__(
         self,
@@ -152,6 +175,8 @@ class ConfigSource:
         self._paths = paths
         self._flags = flags
         self._errors = errors
+        self._environment = dict(os.environ)
+        """A copy for reloads, because the agent removes secrets from its environment."""
         self._latest = GivenSettings()
         self._applied: GivenSettings | None = None
         """The settings that the agent uses: those of the start, with changes by reloads."""
@@ -177,9 +202,29 @@ class ConfigSource:
         for variable, (key, file) in SERVICE_DIRECTORIES.items():
             if service.get(variable) and key not in settings.values:
                 settings.merge(variable, {key: f"{service[variable]}{file}"})
+        self._merge_variables(settings)
         settings.merge(FLAG, self._flags)
+        if "rpc_addr" not in settings.values and os.environ.get("SERF_RPC_ADDR", "") not in {"", DEFAULT_RPC_ADDRESS}:
+            settings.warn(f"SERF_RPC_ADDR is only for clients, so RPC is on {DEFAULT_RPC_ADDRESS}: set SERFMP_RPC_ADDR")
         self._latest = settings
         return settings
+
+    def _merge_variables(self, settings: GivenSettings) -> None:
+        variables = find_variables(self._environment, settings.warn)
+        for name, text in variables.items():
+            setting = VARIABLES[name]
+            key = setting.key
+            if _TWINS.get(key) in self._flags:
+                continue
+            if key in self._flags and setting.type not in {Texts, Handlers, Tags}:
+                # The flag takes the variable's place, so that `-log-json=false` switches off, too.
+                settings.override(FLAG, key, setting.default if self._flags[key] is None else self._flags[key])
+                continue
+            try:
+                settings.override(name, key, read_variable(name, text, variables, settings.warn))
+            except UserError as error:
+                settings.errors.append(error)
+                settings.remove(SettingError(key, str(error)))
 
     def build(
         self, warn: Warn, check: Callable[[AgentConfig, bool], AgentConfig] = lambda config, _is_valid: config

@@ -19,6 +19,8 @@ OUTPUT_LIMIT: Final = 2000
 _FOR_RENDERER: Final = frozenset({AGENT_NICE, AGENT_WITHHOLDS, LOAD_ID})
 """Variables that commands do not get, because a renderer that they start would take itself for a handler."""
 
+_TOKENS: Final = ("SERF_RPC_AUTH", "SERF_RPC_AUTH_FILE", "SERFMP_RPC_AUTH", "SERFMP_RPC_AUTH_FILE")
+
 
 class RunningCommand:
     """A command whose daemons outlive the renderer. Raises `OSError` if it cannot be started.
@@ -33,7 +35,7 @@ class RunningCommand:
         self._output = tempfile.TemporaryFile(buffering=0)  # noqa: SIM115  `end` closes it
         environment = {name: value for name, value in os.environ.items() if name not in _FOR_RENDERER}
         withholds = command.withholds_token or os.environ.get(AGENT_WITHHOLDS)
-        withheld = [environment.pop(name, "") for name in ("SERF_RPC_AUTH", "SERF_RPC_AUTH_FILE") if withholds]
+        withheld = [environment.pop(name, "") for name in _TOKENS if withholds]
         self._lacks_token = any(withheld)
         nice = int(text) if (text := os.environ.get(AGENT_NICE, "")).removeprefix("-").isdecimal() else None
         self.group = start_detached(command.text, command.path, environment, self._output.fileno(), nice, wake)

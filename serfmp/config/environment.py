@@ -1,0 +1,240 @@
+"""Reads settings from environment variables: `SERFMP_` and the key in upper case, such as `SERFMP_RETRY_JOIN`.
+
+Names and forms follow from `SETTINGS`. An empty variable counts as not set, because Compose passes one for each
+`${NAME}` that has no value. Space around a value is dropped: secrets often end with a line break.
+
+A secret can also be in the file that its variable with `_FILE` names. Where a setting has that name, as `rpc_auth_file`
+does, the variable is this setting. Errors and warnings never show a secret, nor a path that may be one by mistake.
+
+Not every name with the prefix is a setting. serfmp has some variables for other purposes, and Kubernetes and Docker
+create variables for each service or link whose name begins with `serfmp`.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Callable, Collection, Mapping, MutableMapping
+from typing import TYPE_CHECKING, Final
+
+from serfmp.config.declarations import Setting
+from serfmp.config.files import decode
+from serfmp.config.settings import SETTINGS, Handlers, Tags, Texts
+from serfmp.config.text_files import TextFileError, read_text
+from serfmp.config.tokens import FILE_LIMIT
+from serfmp.errors import UserError, suggestion, system_error_text
+
+if TYPE_CHECKING:
+    from serfmp.config.json_text import Json
+
+    Warn = Callable[[str], None]
+
+PREFIX: Final = "SERFMP_"
+
+
+def variable_of(key: str) -> str:
+    """Return the name of a setting's variable."""
+    return PREFIX + key.upper().replace(".", "_")
+
+
+_SECRETS: Final = [key for key, setting in SETTINGS.items() if setting.secret]
+
+VARIABLES: Final = {
+    **{f"{variable_of(key)}_FILE": SETTINGS[key] for key in _SECRETS},
+    # Last, because a setting such as `rpc_auth_file` keeps its name.
+    **{variable_of(key): setting for key, setting in SETTINGS.items()},
+}
+"""The setting of each variable."""
+
+_SECRET_PATHS: Final = {f"{variable_of(key)}_FILE" for key in _SECRETS} | {"SERFMP_KEYRING_FILE", "SERFMP_RPC_TLS_KEY"}
+"""Variables that name a file with a secret."""
+
+_PRIVATE: Final = _SECRET_PATHS | {variable_of(key) for key in (*_SECRETS, "services")}
+"""Variables that no child of the agent inherits. The checks of services can have headers with passwords."""
+
+_OTHER_PURPOSES: Final = frozenset(
+    {
+        # The agent reads these, or passes them to handlers.
+        *("SERFMP_AGENT_NICE", "SERFMP_AGENT_WITHHOLDS", "SERFMP_LOAD_ID", "SERFMP_PROGRAM"),
+        *("SERFMP_RESTART_ON_SIGTERM", "SERFMP_SYSTEM"),
+        # Commands read these.
+        *("SERF_RPC_ADDR", "SERF_RPC_AUTH", "SERF_RPC_AUTH_FILE"),
+        *("SERF_RPC_TLS_CA", "SERF_RPC_TLS_CERT", "SERF_RPC_TLS_KEY"),
+        # The tools of a checkout set these.
+        *("SERFMP_FAULT", "SERFMP_NODE_MODULES", "SERFMP_TEST_AGENT", "SERFMP_WINDOWS_PYTHON"),
+    }
+)
+
+_BOOLEANS: Final = {
+    **dict.fromkeys(("true", "t", "1", "yes", "on"), True),
+    **dict.fromkeys(("false", "f", "0", "no", "off"), False),
+}
+
+
+def remove_secrets(environment: MutableMapping[str, str]) -> None:
+    """Remove the variables that handlers, checks and other children must not inherit."""
+    for name in _PRIVATE:
+        environment.pop(name, None)
+
+
+def find_variables(environment: Mapping[str, str], warn: Warn) -> dict[str, str]:
+    """Return the texts of the variables that give a setting, by name. Warn of those that only seem to give one."""
+    candidates = {name: text.strip() for name, text in environment.items() if name.upper().startswith("SERF")}
+    automatic = _find_automatic(candidates)
+    found = {}
+    for name, text in sorted(candidates.items()):
+        if not text or name in _OTHER_PURPOSES or name in automatic:
+            continue
+        if name in VARIABLES:
+            found[name] = text
+        elif (advice := _advise(name)) is not None:
+            warn(f"the environment variable {name} has no effect{advice}")
+    return found
+
+
+def _find_automatic(variables: Mapping[str, str]) -> set[str]:
+    """Return the names that Kubernetes has created for services, and Docker for links.
+
+    The values identify them. So `SERFMP_PORT=tcp://10.0.0.1:7946` is among them, and `SERFMP_PORT=7946` is not.
+    """
+    found = set()
+    for name, text in variables.items():
+        alias, _, last_word = name.rpartition("_")
+        is_port = last_word == "PORT" and text.startswith(("tcp://", "udp://", "sctp://"))
+        is_link = last_word == "NAME" and re.fullmatch(r"/[^/]+/serf[^/]*", text, re.IGNORECASE)
+        if is_port or is_link:
+            family = re.compile(rf"{re.escape(alias)}_(PORT_\d+_.+|SERVICE_HOST|SERVICE_PORT(_.+)?|ENV_.+)")
+            found |= {name, *filter(family.fullmatch, variables)}
+    return found
+
+
+def _advise(name: str) -> str | None:
+    """Return the end of the warning about a variable that gives no setting; None if it does not look like ours."""
+    prefix, _, rest = name.upper().replace("-", "_").replace(".", "_").partition("_")
+    spellings = {variable_of(s.flag.replace("-", "_")): variable_of(s.key) for s in SETTINGS.values() if s.flag}
+    spellings |= {known: known for known in VARIABLES}
+    meant = spellings.get(PREFIX + rest)
+    if prefix == "SERF" and meant:
+        return f" (did you mean {meant}?)"
+    if prefix != "SERFMP":
+        return None  # handlers get many variables that begin with SERF_, and users have their own
+    if rest.startswith("CONFIG"):
+        return "; name files with -config-file"
+    if rest.startswith("TAG_"):
+        return "; write tags as SERFMP_TAGS=key=value,key=value"
+    if rest == "PORT":
+        meant = "SERFMP_BIND"
+    if meant := meant or spellings.get(PREFIX + rest.removesuffix("_ADDR")):
+        return f" (did you mean {meant}?)"
+    # Without the prefix, which would make all names similar.
+    return suggestion(rest, [known.removeprefix(PREFIX) for known in VARIABLES], PREFIX)
+
+
+def read_variable(name: str, text: str, given: Collection[str], warn: Warn) -> Json:
+    """Return the value of a variable as `files.decode` would. `given` has all names. Raise `UserError`."""
+    setting = VARIABLES[name]
+
+    def warn_here(warning: str) -> None:
+        warn(f"{name}: {warning}")
+
+    try:
+        if setting.secret and f"{name}_FILE" in given:
+            raise UserError(f"{name}_FILE is set, too; remove one")
+        if name in _SECRET_PATHS:
+            _require_file(text)
+            if setting.secret:
+                return _read_secret(text, warn_here)
+        if len(text) > 1 and text[0] == text[-1] and text[0] in "\"'" and text.count(text[0]) == 2:
+            # The --env-file of Docker and Podman keeps them, unlike a shell.
+            warn_here("the quotation marks around the value are part of it; remove them unless that is intended")
+        value = _parse(setting, text, warn_here)
+        if setting.type in {str, int, bool}:
+            return value
+        return decode({setting.key: value}, warn=warn_here)[setting.key]
+    except UserError as error:
+        raise UserError(f"Invalid {name}: {error}") from None
+
+
+def _require_file(path: str) -> None:
+    try:
+        os.stat(path)  # noqa: PTH116  the text may be no path
+    except OSError as error:
+        raise UserError(f"{system_error_text(error)}; its value must be the path of a file, not the secret") from None
+
+
+def _read_secret(path: str, warn: Warn) -> str:
+    try:
+        # A pipe would be empty at the first reload.
+        words = read_text(path, warn, FILE_LIMIT, regular_only=True).split()
+    except OSError as error:
+        raise UserError(f"cannot read {path}: {system_error_text(error)}") from None
+    if not words:
+        raise UserError(f"{path} is empty")
+    if words[0].startswith("["):
+        raise UserError(f"{path} has a list; name a keyring with SERFMP_KEYRING_FILE")
+    if len(words) > 1:
+        raise UserError(f"{path} must contain only the secret, but has {len(words)} words")
+    return words[0]
+
+
+def _parse(setting: Setting, text: str, warn: Warn) -> Json:
+    """Return the value as a JSON file would have it."""
+    if setting.type is bool:
+        if text.lower() not in _BOOLEANS:
+            raise UserError(f"{text!r} is neither true nor false")
+        return _BOOLEANS[text.lower()]
+    if setting.type is int:
+        if not re.fullmatch(r"[+-]?[0-9]{1,30}", text):
+            raise UserError(f"{text!r} is not a whole number")
+        return int(text)
+    if setting.type not in {Texts, Handlers, Tags}:
+        return text
+    if _is_json(setting, text):
+        value = _parse_json(text, warn)
+        return [value] if setting.type == Handlers and isinstance(value, dict) else value
+    entries = _split(setting, text)
+    return _parse_tags(entries) if setting.type == Tags else list(entries)
+
+
+def _is_json(setting: Setting, text: str) -> bool:
+    """Return whether the text is meant as JSON. IPv6 addresses and commands can begin with a bracket, too."""
+    if setting.key == "event_handlers":
+        return re.match(r"""[\[{]\s*["'{}\]]""", text) is not None
+    is_address = re.match(r"\[[0-9A-Fa-f]*:[^\s,\]]*\]", text) is not None
+    return text.startswith(("[", "{")) and not is_address
+
+
+def _parse_json(text: str, warn: Warn) -> Json:
+    from serfmp.config.json_text import parse_json
+
+    try:
+        return parse_json(text, "JSON", warn, refuse_rest=True)
+    except TextFileError as error:
+        raise UserError(f"it begins like JSON, but: {error.cause}") from None
+    except (RecursionError, ValueError):
+        raise UserError("its JSON is nested too deeply, or has a number that is too large") from None
+
+
+def _split(setting: Setting, text: str) -> list[str]:
+    """Return the entries of a list. A command can contain commas and spaces, so it extends to the end of its line."""
+    entries = []
+    for line in text.split("\n"):
+        if setting.key == "event_handlers":
+            entries.append(line)
+        elif setting.type == Texts:
+            addresses, *command = re.split(r"(?:^|[,\s])(?=exec:)", line, maxsplit=1)
+            entries += addresses.replace(",", " ").split() + command
+        else:
+            entries += line.split(",")
+    return [entry.strip() for entry in entries if entry.strip()]
+
+
+def _parse_tags(entries: list[str]) -> Json:
+    tags: dict[str, Json] = {}
+    for entry in entries:
+        key, equals, value = entry.partition("=")
+        # `role=web dc=east` and `role=web;dc=east` would silently be one tag.
+        if not key or not equals or re.search(r"\w[\s;]+[\w.-]+=", value):
+            raise UserError(f'{entry!r} is not one tag; write key=value,key=value, or JSON: {{"key": "a,b"}}')
+        tags[key.strip()] = value.strip()
+    return tags
