@@ -138,6 +138,11 @@ class Host:
             *(f"{name}={value}" for name, value in ENVIRONMENT.items()),
         ]
 
+    @property
+    def is_off(self) -> bool:
+        """Whether the host has shut down, for example after its command `reboot`."""
+        return self._power is None or self._power.poll() is not None
+
     def attempt(
         self, script: str, *, stdin: str = "", timeout_s: float = DEADLINE_S
     ) -> subprocess.CompletedProcess[str]:
@@ -229,8 +234,7 @@ class Host:
         eventually(self._has_booted, DEADLINE_S, f"{self.name} has booted", interval_s=0.1)
 
     def _find_systemd(self) -> int:
-        assert self._power is not None
-        assert self._power.poll() is None, f"{self.name} did not boot; see the standard error"
+        assert not self.is_off, f"{self.name} did not boot; see the standard error"
         members = self._cgroup / "init.scope" / "cgroup.procs"
         pids = members.read_text().split() if members.exists() else []
         return next((int(pid) for pid in pids if _is_first_process(pid)), 0)
@@ -268,8 +272,7 @@ def _serve(directory: Path, names: list[str]) -> None:
     with hosts(*names) as booted:
         while True:
             for host in booted:
-                assert host._power is not None
-                if host._power.poll() is not None:
+                if host.is_off:
                     host.boot_again()
                 shell = directory / host.name
                 text = f'#!/bin/sh\nexec {shlex.join(host.prefix)} bash "$@"\n'
