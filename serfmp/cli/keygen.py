@@ -14,4 +14,9 @@ from serfmp.cli.output import say
 @click.command("keygen", cls=Command, usage="", of_serf=True, examples=["serfmp keygen"])
 def run() -> None:
     """Print a new key for gossip encryption: base64 of 32 random bytes."""
-    say(base64.b64encode(secrets.token_bytes(32)).decode("ascii"))
+    say(make_key())
+
+
+def make_key() -> str:
+    """Return a new key in base64."""
+    return base64.b64encode(secrets.token_bytes(32)).decode("ascii")

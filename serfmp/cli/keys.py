@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Final
 
 import click
@@ -10,10 +10,15 @@ import click
 from serfmp.cli.command import Command
 from serfmp.cli.connection import RpcOptions, connected, require_format, rpc_options
 from serfmp.cli.flags import UsageError, format_flag, switch
+from serfmp.cli.keygen import make_key
 from serfmp.cli.output import complain, say, show, table
-from serfmp.client import ClientError, KeyResult, KeysError
+from serfmp.client import Client, ClientError, KeyResult, KeysError
 from serfmp.errors import UserError
 from serfmp.text.escaping import visible
+from serfmp.text.plurals import first_few
+
+NAMES_SHOWN: Final = 8
+"""Maximum number of members that one message names."""
 
 TEXTS: Final = {
     "list": (
@@ -28,14 +33,22 @@ TEXTS: Final = {
         "Error changing primary key",
     ),
     "remove": ("Removing key on all members...", "Successfully removed key!", "Error removing key"),
+    "rotate": ("Replacing the key on all members...", "Successfully replaced the key!", "Error replacing the key"),
 }
 """What is printed before an operation, after it, and before the reason of a failure."""
 
 
 @click.command(
-    "keys", cls=Command, of_serf=True, acts=True, examples=["serfmp keys -list", 'serfmp keys -install="$NEW_KEY"']
+    "keys",
+    cls=Command,
+    of_serf=True,
+    acts=True,
+    examples=["serfmp keys -list", "serfmp keys -rotate", 'serfmp keys -install="$NEW_KEY"'],
 )
-@switch("-force", help="With -remove: remove the key even if a node may still need it.")
+@switch(
+    "-force",
+    help="With -remove: remove the key even if a node may still need it. With -rotate: leave out failed members.",
+)
 @format_flag()
 @click.option(
     "-install", metavar="key", default="", help="Add this key to all nodes. They can decrypt with it from then on."
@@ -44,6 +57,7 @@ TEXTS: Final = {
 @click.option(
     "-remove", metavar="key", default="", help="Remove this key from all nodes. The primary key cannot be removed."
 )
+@switch("-rotate", help="Install a new random key on all nodes, use it, and remove all earlier keys.")
 @click.option(
     "-use",
     metavar="key",
@@ -51,17 +65,15 @@ TEXTS: Final = {
     help="Make this key, which all nodes have, the primary one: they encrypt with it.",
 )
 @rpc_options
-def run(rpc: RpcOptions, force: bool, form: str, install: str, shows_list: bool, remove: str, use: str) -> int:
+def run(
+    rpc: RpcOptions, force: bool, form: str, install: str, shows_list: bool, remove: str, rotate: bool, use: str
+) -> int:
     """Manage the keys that encrypt gossip, on all living nodes at once. To change the key of a cluster, install the new
-    key, use it, then remove the old one. Each step can be repeated.
+    key, use it, then remove the old one; -rotate does all three. Each step can be repeated.
     """
-    given = {"list": shows_list, "install": install, "use": use, "remove": remove}
-    operations = [operation for operation, value in given.items() if value]
-    if not operations:
-        raise UsageError
-    if len(operations) > 1:
-        raise UserError("Only one of -install, -use, -remove, or -list allowed")
-    (operation,) = operations
+    operation = _choose_operation(
+        {"list": shows_list, "install": install, "use": use, "remove": remove, "rotate": rotate}
+    )
     begins, done, failure = TEXTS[operation]
     require_format(form)
     as_text = form == "text"
@@ -72,6 +84,7 @@ def run(rpc: RpcOptions, force: bool, form: str, install: str, shows_list: bool,
             "install": lambda: client.install_key(install),
             "use": lambda: client.use_key(use),
             "remove": lambda: client.remove_key(remove, force=force),
+            "rotate": lambda: _rotate(client, force=force),
         }
         if as_text:
             say(f"==> {begins}")
@@ -109,6 +122,44 @@ def run(rpc: RpcOptions, force: bool, form: str, install: str, shows_list: bool,
         return 1
     _warn(messages)
     return 0
+
+
+def _choose_operation(given: Mapping[str, object]) -> str:
+    """Return the name of the one flag that has a value."""
+    operations = [operation for operation, value in given.items() if value]
+    if not operations:
+        raise UsageError
+    if len(operations) == 1:
+        return operations[0]
+    if "rotate" in operations:
+        raise UserError("-rotate cannot be used with -install, -use, -remove or -list")
+    raise UserError("Only one of -install, -use, -remove, or -list allowed")
+
+
+def _rotate(client: Client, *, force: bool) -> KeyResult:
+    """Replace all keys by a new one, and return the result of the last step. Raise at the first step that fails."""
+    # A member that misses the new key is locked out of its cluster.
+    if doubt := client.stats()["serf"].get("doubt"):
+        raise UserError(f"No key was changed, because {doubt}; wait, or use another agent with -rpc-addr")
+    absent = {member.name: member.status for member in client.members() if member.status != "alive"}
+    failed = [name for name, status in absent.items() if status == "failed"]
+    if failed and not force:
+        raise UserError(
+            "No key was changed, because these members have failed and would not get the new one: "
+            f"{first_few(failed, NAMES_SHOWN)}; wait for them, or leave them out with -force"
+        )
+
+    earlier = client.list_keys()
+    _warn(sorted(earlier.messages.items()))
+    key = make_key()
+    client.install_key(key)
+    result = client.use_key(key)
+    if absent:
+        names = first_few(list(absent), NAMES_SHOWN)
+        complain(visible(f"Warning: to join again, these members need the keyring file of another: {names}"))
+    for old in earlier.keys:
+        result = client.remove_key(old)
+    return result
 
 
 def _warn(messages: list[tuple[str, str]]) -> None:

@@ -5,6 +5,8 @@ import json
 
 from tests.harness.commands import run_command
 
+OLD_KEYS = [base64.b64encode(bytes([number]) * 32).decode() for number in range(2)]
+
 
 def test_a_list_that_does_not_fit_a_response_has_a_warning(launch, tmp_path):
     keys = [base64.b64encode(bytes([number]) * 32).decode() for number in range(10)]
@@ -17,3 +19,41 @@ def test_a_list_that_does_not_fit_a_response_has_a_warning(launch, tmp_path):
     shown = [key for key in keys if key in done.stdout]
     assert done.returncode == 0
     assert done.stderr == f"Warning: one: truncated key list response, showing first {len(shown)} of 10 keys\n"
+
+
+def start_with_keys(launch, tmp_path, name, *extra, join=()):
+    """Start an agent with `OLD_KEYS` in the file NAME.json."""
+    (tmp_path / f"{name}.json").write_text(json.dumps(OLD_KEYS))
+    return launch.serfmp(name, extra=[f"-keyring-file={tmp_path}/{name}.json", *extra], join=join)
+
+
+def read_keys(tmp_path, name):
+    return json.loads((tmp_path / f"{name}.json").read_text())
+
+
+def test_a_rotation_leaves_one_new_key_everywhere_and_locks_out_a_failed_member_only_by_force(launch, tmp_path):
+    one = start_with_keys(launch, tmp_path, "one")
+    two = start_with_keys(launch, tmp_path, "two", join=[one])
+    one.wait_statuses({"one": "alive", "two": "alive"}, 60)
+    done = run_command(one, "keys", "-rotate")
+    (new,) = read_keys(tmp_path, "one")
+    assert (done.returncode, done.stderr, read_keys(tmp_path, "two")) == (0, "", [new])
+    assert new not in OLD_KEYS
+    assert new not in done.stdout
+
+    two.kill()
+    one.wait_statuses({"one": "alive", "two": "failed"}, 60)
+    done = run_command(one, "keys", "-rotate")
+    assert (done.returncode, read_keys(tmp_path, "one")) == (1, [new])
+    assert "would not get the new one: two" in done.stdout
+    done = run_command(one, "keys", "-rotate", "-force")
+    assert done.returncode == 0
+    assert "need the keyring file of another: two" in done.stderr
+    assert new not in read_keys(tmp_path, "one")
+
+
+def test_an_agent_that_has_not_joined_its_cluster_rotates_no_key(launch, tmp_path):
+    agent = start_with_keys(launch, tmp_path, "one", "-retry-join=127.0.0.1:1")
+    done = run_command(agent, "keys", "-rotate")
+    assert (done.returncode, read_keys(tmp_path, "one")) == (1, OLD_KEYS)
+    assert "has not joined its cluster" in done.stdout
