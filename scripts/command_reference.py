@@ -14,6 +14,7 @@ from typing import Final
 from serfmp.cli.catalog import COMMANDS, load_command
 from serfmp.cli.command import Command
 from serfmp.cli.help import rpc
+from serfmp.config.settings import SETTINGS
 
 PAGE: Final = Path(__file__).resolve().parent.parent / "docs/reference/commands.md"
 
@@ -24,9 +25,13 @@ INTRODUCTION: Final = """\
 
 This page lists all commands with their flags. `serfmp help COMMAND` prints the same text.
 
-`-x v`, `-x=v`, `--x v` and `--x=v` are the same; a boolean flag takes a value only after `=`. Flags may follow the
-arguments, except in commands that Serf has. `--` ends the flags. Unless a command names others, the exit code is 0
-after a success, 1 after an error, and 127 for an unknown command."""
+- `-x v`, `-x=v`, `--x v` and `--x=v` are the same. A boolean flag takes a value only after `=`.
+- Flags may follow the arguments, except in commands that Serf has. `--` ends the flags.
+- The exit code is 0 after a success, 1 after an error, and 127 for an unknown command. Some commands list further ones.
+- Commands that talk to an agent also have the [flags for the connection](#connection-to-the-agent)."""
+
+SETTING_HELP: Final = {f"-{setting.flag}": setting.help for setting in SETTINGS.values() if setting.flag}
+"""The help of the flags that the table of settings describes. This page only names them."""
 
 
 def page() -> str:
@@ -39,11 +44,17 @@ def page() -> str:
 def _section(title: str, command: Command) -> str:
     examples = "\n".join(["```text", f"Usage: serfmp {command.usage}", "", *command.examples, "```"])
     parts = [f"## {title}", *map(_escaped, command.paragraphs()), examples]
-    rows = [f"| `{shown}` | {_escaped(text)} |" for shown, text in command.flag_texts()]
+    rows, setting_flags = [], []
+    for shown, text in command.flag_texts():
+        flag = re.split("[= ]", shown)[0]
+        if SETTING_HELP.get(flag) == text:
+            setting_flags.append(f"`{flag}`")
+        else:
+            rows.append(f"| `{shown}` | {_escaped(text)} |")
     if rows:
         parts.append("\n".join(["| flag | |", "|---|---|", *(re.sub(r"(?<=\w)\|(?=\w)", r"\\|", row) for row in rows)]))
-    if len(rows) < len(command.flags):
-        parts.append("It also has the [flags for the connection](#connection-to-the-agent).")
+    if setting_flags:
+        parts.append(f"The [settings](configuration.md#settings) describe its other flags: {', '.join(setting_flags)}.")
     return "\n\n".join(parts)
 
 

@@ -22,14 +22,14 @@ KINDS: Final = {bool: "boolean", float: "duration", int: "number", Handlers: "li
 
 def updated_page() -> str:
     """Return the page with the present table."""
-    rows = ["| key | flag | value | default | reload | Serf | |", "|---|---|---|---|---|---|---|"]
+    rows = ["| key | flag | value | default | reload | Serf | meaning |", "|---|---|---|---|---|---|---|"]
     return TABLE.sub(lambda _: "\n".join([*rows, *map(_row, SETTINGS.values())]) + "\n", PAGE.read_text())
 
 
 def _row(setting: Setting) -> str:
     description = setting.help
     if setting.default is True:
-        description = f"`false`: {description}"
+        description = f"If `false`: {description[0].lower()}{description[1:]}"
     cells = (
         f"`{setting.key}`",
         f"`-{setting.flag}`" if setting.flag else "",
@@ -46,8 +46,9 @@ def _describe_value(setting: Setting) -> str:
     if len(setting.choices) in range(1, 6):
         return ", ".join(choice.lower() for choice in setting.choices)
     if abs(setting.maximum) < float("inf"):
-        unit = "s" if setting.type is float else ""
-        return f"{setting.minimum:g}{unit} to {setting.maximum:g}{unit}"
+        if setting.type is float:
+            return f"{_describe_seconds(setting.minimum)} to {_describe_seconds(setting.maximum)}"
+        return f"{setting.minimum:g} to {setting.maximum:g}"
     if setting.type is str:
         return setting.value if setting.value in {"path", "host:port", "host[:port]"} else "text"
     return setting.unit or KINDS[setting.type]
@@ -60,9 +61,14 @@ def _describe_default(setting: Setting) -> str:
     if isinstance(default, bool):
         return str(default).lower()
     if isinstance(default, float):
-        hours, minutes = default / 3600, default / 60
-        return f"{hours:g}h" if hours >= 1 else f"{minutes:g}m" if minutes > 1 else f"{default:g}s"
+        return _describe_seconds(default)
     return setting.value if setting.key == "bind" else str(default)
+
+
+def _describe_seconds(seconds: float) -> str:
+    if seconds >= 3600:
+        return f"{seconds / 3600:g}h"
+    return f"{seconds / 60:g}m" if seconds > 60 else f"{seconds:g}s"
 
 
 if __name__ == "__main__":

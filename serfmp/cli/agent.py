@@ -62,8 +62,8 @@ def setting_flag(setting: Setting) -> click.Option:
 )
 @switch(
     "-check",
-    help="Print the merged configuration with the source of each value, and warnings, for example about ports in use, "
-    "then exit.",
+    help="Check the configuration and exit. Prints each value with its source, and warns of problems such as ports in "
+    "use.",
 )
 @click.option(
     "-config-file",

@@ -24,7 +24,7 @@ from serfmp.system.sockets import HAS_UNIX_SOCKETS
     shell_complete=offer_paths,
     help="Unix socket of Docker or Podman, such as /run/docker.sock or /run/podman/podman.sock. Required.",
 )
-@switch("-once", help="Register and remove once, then exit: with code 1 if anything has failed.")
+@switch("-once", help="Update the registrations once, then exit. The exit code is 1 if anything has failed.")
 @rpc_options
 def run(rpc: RpcOptions, engine: str, once: bool) -> int:
     """Register the containers that have the label serfmp.service at their published ports, and remove them when they

@@ -65,10 +65,13 @@ COLUMNS: Final = ("check", "status", "tried", "seen", "advice")
 )
 @rpc_options
 def run(rpc: RpcOptions, config_file: tuple[str, ...], form: str, keyring_file: str, label: str, peers: int) -> int:
-    """Find out why an agent cannot reach its cluster. With a running agent, check its seeds, ports in both directions
-    by UDP and TCP, packet size, addresses, keys and names, and its services, DNS, HTTP, values and rollouts. Without
-    one, check whether an agent can start and join with the given configuration files. Always check the host's clock,
-    limits and directories, and the programs of handlers.
+    """Find out why an agent cannot reach its cluster.
+
+    If an agent runs, check its seeds, UDP and TCP in both directions, packet size, addresses, keys and names. Also
+    check its services, DNS, HTTP, values and rollouts.
+
+    If none runs, check whether an agent could start and join with the given configuration files. In both cases, check
+    the host's clock, limits and directories, and the programs of handlers.
     """
     require_format(form)
     if not 1 <= peers <= PEERS_MAX:

@@ -19,9 +19,9 @@ from serfmp.text.escaping import visible
 @click.option("-service", metavar="name", shell_complete=service_names, help="Drain only this service.")
 @rpc_options
 def run(rpc: RpcOptions, reason: str, service: str | None) -> None:
-    """Announce all services of the agent's node as down, or one, until serfmp undrain. The services keep running, and
-    the node stays a member. Clients stop using it when the change has reached them. The drain survives a restart of the
-    agent if that has a state_dir.
+    """Announce the services of the agent's node as down, until serfmp undrain. The services keep running, and the node
+    stays a member. Clients stop using it when the change has reached them. With a state_dir, the drain survives a
+    restart of the agent.
     """
     if service == "":
         raise UsageError("-service needs a name; without the flag, all services are drained.")

@@ -25,7 +25,7 @@ payload_file_flag = click.option(
     metavar="path",
     shell_complete=offer_paths,
     default="",
-    help="Read the payload from a file; -: from standard input.",
+    help="Read the payload from this file, or from standard input with -.",
 )
 
 
@@ -48,7 +48,7 @@ payload_file_flag = click.option(
 @rpc_options
 @click.argument("words", nargs=-1)
 def run(rpc: RpcOptions, coalesce: bool, payload_file: str, words: tuple[str, ...]) -> None:
-    """Send a user event to all nodes of the cluster. Their handlers for user events run."""
+    """Send a user event to all nodes of the cluster. Each node runs its matching handlers."""
     name, payload = name_and_payload(words, "An event name must be specified.", payload_file)
     with connected(rpc) as client, explained("Error sending event"):
         request = calls.event(name, payload, coalesce=coalesce)

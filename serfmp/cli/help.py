@@ -44,8 +44,8 @@ def run(words: tuple[str, ...]) -> None:
 @rpc_options
 def rpc() -> None:
     """Commands talk to an agent over its RPC server. These flags choose the agent and secure the connection. All
-    commands have them, except agent, completion, help, keygen and version. A flag overrides its environment variable.
-    Without both, the agent's own SERFMP_RPC_ADDR, SERFMP_RPC_AUTH and SERFMP_RPC_AUTH_FILE apply.
+    commands have them, except agent, completion, help, init, keygen and version. A flag overrides its environment
+    variable. If neither is set, the agent's own SERFMP_RPC_ADDR, SERFMP_RPC_AUTH and SERFMP_RPC_AUTH_FILE apply.
     """
 
 

@@ -51,8 +51,8 @@ _OWN_LINES: Final = (
     "-expect",
     metavar="N|all",
     default="",
-    help="Exit with code 1 if fewer nodes respond: a number, or 'all' for every node that -node names, and without "
-    "-node for all living members that match.",
+    help="Exit with code 1 if fewer than N nodes respond. 'all' means all living members that match or, with -node, "
+    "all named nodes.",
 )
 @format_flag()
 @switch("-no-ack", help="Do not request acks.")
@@ -102,8 +102,8 @@ def run(
     wait: bool,
     words: tuple[str, ...],
 ) -> int:
-    """Send a query to all nodes, or to those that match the filters, and print acks and responses. Ends when every
-    living member has responded, at the latest after the timeout.
+    """Send a query to all nodes, or to those that match the filters, and print acks and responses. Ends when all of
+    them have responded, or after the timeout.
     """
     name, payload = name_and_payload(words, "A query name must be specified.", payload_file)
     if not 0 <= relay_factor <= RELAY_FACTOR_MAX:

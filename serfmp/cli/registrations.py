@@ -30,10 +30,11 @@ if TYPE_CHECKING:
 COLUMNS: Final = ("id", "service", "address", "port", "state", "notes")
 
 _HELP: Final = (
-    "The operations need an agent with -registration. register NAME adds an instance, or replaces the one with its ID. "
-    "It stays until deregister ID, also after a restart of the agent. heartbeat ID renews a check with -ttl. "
-    "maintenance ID takes an instance out of all answers. Without a further word or a flag of its own, the name of an "
-    "operation is that of a service to list."
+    "The following operations need an agent with -registration.\n\n"
+    "register NAME adds an instance, or replaces the one with the same ID. The instance survives a restart of the "
+    "agent, and stays until deregister ID. heartbeat ID renews a check with -ttl. maintenance ID takes an instance out "
+    "of all answers.\n\n"
+    "The name of an operation alone, without an argument or flag, lists the service of that name."
 )
 
 _EXAMPLES: Final = (
@@ -58,15 +59,19 @@ _file_flag = click.option(
 
 @click.command("register", cls=Operation, acts=True)
 @click.option("-port", metavar="8080", type=integer, help="With register: the port of the instance.")
-@click.option("-id", metavar="web-1", help="With register: its ID, which is unique on the node. Default: the name.")
-@click.option("-address", metavar="host", help="With register: its address. Default: that of the node.")
+@click.option("-id", metavar="web-1", help="With register: the instance's ID, unique on the node. Default: the name.")
+@click.option("-address", metavar="host", help="With register: the instance's address. Default: the node's address.")
 @click.option("-tag", "tags", metavar="text", multiple=True, help="With register: a tag. Can be repeated.")
-@click.option("-meta", metavar=" key=value", multiple=True, help="With register: a pair of its meta. Can be repeated.")
-@click.option("-http", metavar="/health", help="With register: check it with a request for this path or URL.")
-@switch("-tcp", help="With register: check that it accepts connections.")
-@click.option("-ttl", metavar="30s", help="With register: it fails when its last heartbeat is this old.")
+@click.option(
+    "-meta", metavar=" key=value", multiple=True, help="With register: metadata of the instance. Can be repeated."
+)
+@click.option("-http", metavar="/health", help="With register: add an HTTP check of this path or URL.")
+@switch("-tcp", help="With register: add a TCP check.")
+@click.option("-ttl", metavar="30s", help="With register: the instance fails if it sends no heartbeat for this long.")
 @click.option("-every", metavar="2s", help="With -http and -tcp: the time between two checks.")
-@click.option("-remove-after", metavar="10m", help="With a check: remove the instance when it has failed for so long.")
+@click.option(
+    "-remove-after", metavar="10m", help="With a check: remove the instance after it has failed for this long."
+)
 @_file_flag
 @rpc_options
 @click.argument("name", required=False)

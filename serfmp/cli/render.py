@@ -46,9 +46,15 @@ HELD_CODE: Final = 3
     shell_complete=offer_paths,
     help="TOML file with a table [[template]] for each template.",
 )
-@switch("-once", help="Render once, then exit: with code 3 if a file waits for the agent to join, 1 after an error.")
-@switch("-handler", help="The same after the quiet time. The agent starts its handlers so.")
-@switch("-dry-run", help="Print what would change, as a diff, and exit: with code 0 if nothing would, 2 otherwise.")
+@switch(
+    "-once",
+    help="Render once, then exit. Exit code 1: an error. 3: a file was held back, as when the agent has not joined "
+    "yet.",
+)
+@switch("-handler", help="Like -once, but wait for the quiet time first. The agent uses this for its render handlers.")
+@switch(
+    "-dry-run", help="Print the changes as a diff, then exit. Exit code 0: no change. 2: changes. 3: as with -once."
+)
 @click.option(
     "-wait",
     metavar="min[:max]",

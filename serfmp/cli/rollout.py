@@ -109,7 +109,7 @@ class _Wishes(NamedTuple):
     default=0.0,
     help="Time for which the canaries must stay healthy before any other node starts.",
 )
-@switch("-pause", help="Stop after the canaries; -resume goes on.")
+@switch("-pause", help="Stop after the canaries. Continue with -resume.")
 @click.option(
     "-max-failures", metavar="0", default="0", help="Number or share of nodes that may fail before the rollout stops."
 )
@@ -118,7 +118,7 @@ class _Wishes(NamedTuple):
     metavar="10m",
     type=duration,
     default=_DEFAULTS.timeout,
-    help="Time to wait for a node's handler. It does not end the handler.",
+    help="Time to wait for a node's handler. The handler itself is not stopped.",
 )
 @click.option(
     "-drain",
@@ -132,12 +132,12 @@ class _Wishes(NamedTuple):
     metavar="2m",
     type=duration,
     default=_DEFAULTS.gate,
-    help="Time in which a node's checks must pass after its handler. 0: no gate.",
+    help="Time to wait, after a node's handler, for its health checks to pass. 0: do not wait.",
 )
 @switch("-reboot", help="The handler reboots the host: a node succeeds only after its next boot.")
 @switch("-restart", help="The handler restarts the agent: a node succeeds only when its next agent runs.")
 @switch("-force", help="Start a node even if it has the last passing instance of a service.")
-@switch("-replace", help="Abort the open rollout of this name, and take its place: a rollback.")
+@switch("-replace", help="Abort the unfinished rollout of this name and start this one, as for a rollback.")
 @payload_file_flag
 @switch("-dry-run", help="Print the plan, check that the nodes have the handler, and start nothing.")
 @switch("-list", "shows_list", help="List the rollouts that the nodes remember.")
@@ -147,13 +147,14 @@ class _Wishes(NamedTuple):
     cls=OptionalValue,
     bare=ALL_NODES,
     metavar="name",
-    help="Print the output of this node, with -show or after the run. Without a name, or with 'all': of each node.",
+    help="Print the handler's output on this node, with -show or after the run. 'all' or no name: on every node.",
 )
+@click.option("-resume", metavar="ID", default="", help="Continue a rollout, by ID or name, from any host.")
 @click.option(
-    "-resume", metavar="ID", default="", help="Continue a rollout, from any host. Its name may stand for the ID."
-)
-@click.option(
-    "-abort", metavar="ID", default="", help="End a rollout, by ID or name. Only handlers that are running finish."
+    "-abort",
+    metavar="ID",
+    default="",
+    help="End a rollout, by ID or name. Running handlers finish; no more are started.",
 )
 @switch("-kill", help="With -abort or -replace: also end the running handlers.")
 @format_flag()
@@ -174,8 +175,9 @@ def run(
     abort: str,
     **planned: Any,  # the other flags have the names of the fields of `RolloutOptions`
 ) -> int:
-    """Run the handler for query:NAME on the matching nodes, a few at a time: first those that are out of service, then
-    by name. The nodes keep the record, so any host can show or resume a rollout. Ctrl-C lets the running nodes finish.
+    """Run the handler for query:NAME on the matching nodes, a few at a time. Nodes that are out of service go first,
+    then the others by name. The nodes store the progress, so any host can show or resume a rollout. Ctrl-C lets the
+    running nodes finish.
 
     Exit code 0: all nodes are ok. 1: not all are. 2: nothing was started. 3: interrupted or paused.
     """

@@ -70,11 +70,11 @@ _CANNOT_ASK: Final = "this agent is Serf or an older serfmp, which cannot ask fo
 @rpc_options
 @click.argument("words", nargs=-1, shell_complete=service_names)
 def run(rpc: RpcOptions, form: str, near: bool, passing: bool, words: tuple[str, ...]) -> int:
-    """List the instances of all services, or of one. Their state is passing, warning, failing, draining, or
-    unreachable if the node has failed. Those of the agent's own node have the last results of their checks. Other nodes
-    are asked why theirs do not pass.
+    """List the instances of all services, or of one. Their state is passing, warning, failing, draining, or unreachable
+    if the node has failed. Local instances show the last results of their checks. For others that do not pass, the
+    command asks their node for the reason.
 
-    If no instance is listed, the exit code is 1 with a name, and also without one if the agent may not know all.
+    An empty list gives exit code 1 if you named a service, or if the agent may not know all instances.
     """
     if len(words) > 1:
         raise UsageError("Specify at most one service.")

@@ -16,11 +16,16 @@ from serfmp.text.escaping import visible
 
 @click.command("undrain", cls=Command, acts=True, uses_stderr=True, examples=["serfmp undrain"])
 @click.option(
-    "-service", metavar="name", shell_complete=service_names, help="End only the drains of this service alone."
+    "-service",
+    metavar="name",
+    shell_complete=service_names,
+    help="End only the drain of this service. A drain of the whole node stays.",
 )
 @rpc_options
 def run(rpc: RpcOptions, service: str | None) -> None:
-    """End the drain of the agent's node, also that of a failed rollout. A service whose check fails stays down."""
+    """End all drains of the agent's node, including one that a failed rollout has left. A service whose check fails
+    stays down.
+    """
     if service == "":
         raise UsageError("-service needs a name; without the flag, all drains end.")
     service = service or ""

@@ -51,7 +51,7 @@ _timeout_flag = click.option(
 _wait_flag = switch(
     "-wait",
     help="Wait until all living members with -orchestration have the change. The exit code is 1 if some do not, or if "
-    "they are not the majority; the change stays.",
+    "the living members are not a majority. The change is not undone.",
 )
 _wait_applied_flag = switch(
     "-wait-applied", help="Like -wait, and also wait until their handlers of the key have succeeded."
@@ -101,22 +101,27 @@ def _operation(run_operation: Callable[..., int | None]) -> Callable[..., int | 
     ],
 )
 def run() -> None:
-    """Write and read retained values. Each agent with -orchestration keeps all of them, also one that joins later.
+    """Write and read retained values. Every agent with -orchestration stores all of them, even if it joins later.
 
     set takes a text, @FILE, or @- for standard input. Write @@ for a text that begins with @, and -- before one that
-    begins with a dash. get prints the value exactly as it was set; the exit code is 1 without one, and 2 while a new
-    agent cannot say. status shows on which members a key is stored and applied.
+    begins with a dash.
 
-    list and watch take the beginning of keys. watch prints the present values, then each change, until interrupted.
-    In JSON, a value that is not UTF-8 is in the field base64.
+    get prints the value exactly as it was set. The exit code is 1 if the key does not exist, and 2 if a new agent does
+    not know yet. status shows which members have stored and applied a key.
 
-    export prints JSON, or with -format=consul the form of consul kv export. import reads both from a file, or from
-    standard input for -, and writes the values that differ. A prefix after the file selects keys.
+    list and watch take a key prefix. watch prints the current values, then each change, until interrupted. In JSON, a
+    value that is not UTF-8 is in the field base64.
+
+    export prints JSON; -format=consul gives the format of consul kv export. import reads either format from a file, or
+    from standard input with -, and writes the values that differ. A prefix after the file selects keys.
     """
 
 
 @run.command("set", acts=True)
-@switch("-if-missing", help="With set: keep a value that exists. The exit code is 2 while a new agent cannot say.")
+@switch(
+    "-if-missing",
+    help="With set: write only if the key does not exist. The exit code is 2 if a new agent does not know yet.",
+)
 @_wait_flags
 @_operation
 @_key_argument

@@ -28,8 +28,8 @@ _STATES: Final = {"none": "is unknown to this agent", "left": "has left"}
 @click.argument("words", nargs=-1, shell_complete=member_names)
 def run(rpc: RpcOptions, form: str, of_self: bool, words: tuple[str, ...]) -> int:
     """Show the cause of a node's state (alive, failed or left), then the observations that led to it: failed probes,
-    suspicions and confirmations of other nodes, and the node's own messages. Without a name, or with -self: why other
-    nodes suspected the agent's own node.
+    suspicions and confirmations of other nodes, and the node's own messages. Without a name, or with -self, show why
+    other nodes suspected the agent's own node.
     """
     if len(words) > 1 or (words and of_self):
         raise UsageError("Specify at most one node, and none with -self.")

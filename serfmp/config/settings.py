@@ -94,8 +94,7 @@ class AgentConfig(Struct, frozen=True):
     advertise_address: bytes = b""
     """Advertised address of 4 or 16 bytes; the supervisor sets it when the sockets are bound."""
     allowed_networks: Annotated[Texts, Setting(
-        "Network (CIDR) in which members may be. Gossip is exchanged with no other. Can be repeated. Default: all "
-        "networks.",
+        "Accept members and gossip only from this network (CIDR). Can be repeated. Default: all networks.",
         flag="allowed-network", value="cidr", in_serf=False)] = ()
     encrypt_key: Annotated[str, Setting(
         "Gossip encryption key: base64 of 16, 24 or 32 bytes. Other users can read it in the process list while the "
@@ -119,7 +118,7 @@ class AgentConfig(Struct, frozen=True):
         "Do not compress gossip messages.",
         flag="disable-compression", replaces_by_zero=True)] = True
     gossip_budget: Annotated[int, Setting(
-        "Bytes per second that gossip may send beyond one packet to each node per gossip interval.",
+        "Maximum bytes per second of extra gossip, on top of the regular packets of each round.",
         unit="bytes", minimum=64 * 1024, in_serf=False)] = 1024 * 1024
     broadcast_timeout: Annotated[float, Setting(
         "Maximum time to wait until a broadcast, such as a leave message, has been sent. At least 1s.",
@@ -130,21 +129,21 @@ class AgentConfig(Struct, frozen=True):
     # --- timing -------------------------------------------------------------------------------------------------------
 
     fast_fail_timeout: Annotated[float, Setting(
-        "Time to refute for a member whose agent has crashed: its host refuses connections. 0: as long as any other "
-        "suspect.",
+        "Time after which a suspect is declared failed if its host refuses connections, as after a crash of its "
+        "agent. 0: treat it like any other suspect.",
         minimum=0.0, maximum=3600.0, replaces_by_zero=True, in_serf=False)] = 1.0
     probe_interval: Annotated[float, _timing("Time between two probes.", 3600.0)] = 0.0
     probe_timeout: Annotated[float, _timing(
-        "Time to wait for an answer before other members are asked. It must be shorter than probe_interval.",
+        "Time to wait for an ack before other members are asked to probe. It must be shorter than probe_interval.",
         3600.0)] = 0.0
     indirect_checks: Annotated[int, _timing(
-        "Members that are asked to probe a member that did not answer.", 100)] = 0
-    suspicion_mult: Annotated[int, _timing("Factor of the time that a suspect has to refute.", 100)] = 0
+        "Number of members that are asked to probe a member that did not answer.", 100)] = 0
+    suspicion_mult: Annotated[int, _timing("Multiplier for the time until a suspect is declared failed.", 100)] = 0
     suspicion_max_timeout_mult: Annotated[int, _timing(
-        "Factor by which the time to refute is longer while no other member confirms the suspicion.", 100)] = 0
-    gossip_interval: Annotated[float, _timing("Time between two retransmissions of gossip.", 3600.0)] = 0.0
-    gossip_nodes: Annotated[int, _timing("Members to which each retransmission is sent.", 100)] = 0
-    retransmit_mult: Annotated[int, _timing("Factor of the number of times that a message is sent.", 100)] = 0
+        "Multiplier that lengthens a suspicion which no other member confirms.", 100)] = 0
+    gossip_interval: Annotated[float, _timing("Time between two rounds of gossip.", 3600.0)] = 0.0
+    gossip_nodes: Annotated[int, _timing("Number of members to gossip to in each round.", 100)] = 0
+    retransmit_mult: Annotated[int, _timing("Multiplier for the number of times that a message is gossiped.", 100)] = 0
     push_pull_interval: Annotated[float, _timing(
         "Time between two exchanges of the whole state with a random member.", 86400.0)] = 0.0
     stream_timeout: Annotated[float, _timing(
@@ -180,7 +179,7 @@ class AgentConfig(Struct, frozen=True):
         "Do not use IPv6 for -discover.",
         flag="mdns-disable-ipv6", key="mdns.disable_ipv6")] = False
     validate_node_names: Annotated[bool, Setting(
-        "Refuse nodes whose names have other characters than letters, digits, - and ., or over 128.")] = False
+        "Accept only node names of up to 128 letters, digits, dashes and dots.")] = False
     disable_name_resolution: Annotated[bool, Setting(
         "Only log name conflicts. By default, the members vote, and the agent that loses shuts down.")] = False
     reconnect_interval: Annotated[float, Setting("Time between attempts to reach a failed member.")] = 30.0
@@ -217,7 +216,9 @@ class AgentConfig(Struct, frozen=True):
     disable_coalescing: Annotated[bool, Setting(
         "Deliver each event at once instead of collecting events for a short time.",
         flag="disable-coalescing", in_serf=False)] = False
-    coalesce_period: Annotated[float, Setting("Maximum time for which events are collected.", in_serf=False)] = 3.0
+    coalesce_period: Annotated[float,
+        Setting("Maximum time for which events are collected before they are delivered together.",
+        in_serf=False)] = 3.0
     quiescent_period: Annotated[float, Setting(
         "Time without a new event after which collected events are delivered.",
         in_serf=False)] = 1.0
@@ -313,10 +314,10 @@ class AgentConfig(Struct, frozen=True):
         "Address at which to answer DNS questions about services and nodes (UDP and TCP), such as 127.0.0.1:8600.",
         flag="dns-addr", value="host[:port]", in_serf=False)] = ""
     dns_domain: Annotated[str, Setting(
-        "Domain of the names that -dns-addr answers for.",
+        "Domain of the DNS names of services and nodes.",
         flag="dns-domain", in_serf=False)] = "serf"
     dns_ttl: Annotated[float, Setting(
-        "Time for which clients may cache DNS answers, in whole seconds.",
+        "TTL of DNS answers, in whole seconds.",
         flag="dns-ttl", minimum=0.0, maximum=86400.0, replaces_by_zero=True, in_serf=False)] = 0.0
     dns_tags: Annotated[bool, Setting(
         "Answer TXT questions about a node with its tags.",
@@ -329,8 +330,8 @@ class AgentConfig(Struct, frozen=True):
         "Take part in rollouts and keep retained values. Needs encrypted gossip, unless -bind is a loopback address.",
         flag="orchestration", in_serf=False)] = False
     state_dir: Annotated[str, Setting(
-        "Directory in which a drain, rollouts and retained values survive a restart. Default with -orchestration: a "
-        "subdirectory of the user's or the system's state directory.",
+        "Directory for state that survives a restart, such as drains, rollouts and retained values. Default with "
+        "-orchestration: a subdirectory of the user's or the system's state directory.",
         flag="state-dir", value="path", in_serf=False)] = ""
     """Absolute; empty if the agent has none."""
 
@@ -348,12 +349,12 @@ class AgentConfig(Struct, frozen=True):
     # --- answers about services ---------------------------------------------------------------------------------------
 
     dns_truncate: Annotated[bool, Setting(
-        "Do not set the flag TC in SRV answers over UDP that lack instances. With the flag, most clients ask again "
-        "over TCP, but haproxy behind dnsmasq gets no instance.",
+        "Do not set the truncation flag (TC) in SRV answers that are cut to fit into UDP. Needed for haproxy behind "
+        "dnsmasq; other clients then do not retry over TCP.",
         flag="disable-dns-truncate", replaces_by_zero=True, in_serf=False)] = True
     last_list_timeout: Annotated[float, Setting(
-        "Time for which an agent that reaches no other member answers with the last list of a service instead of an "
-        "empty one. 0: it keeps no list.",
+        "Time for which an agent that has lost contact with its cluster answers with the last known instances of a "
+        "service. 0: off.",
         minimum=0.0, maximum=7 * 86400.0, replaces_by_zero=True, in_serf=False)] = 600.0
     packet_size: Annotated[int, Setting(
         "Maximum size of a gossip packet, without the headers of IP and UDP. Lower it on a network with a small MTU; "
@@ -370,17 +371,18 @@ class AgentConfig(Struct, frozen=True):
     heartbeat_services: "tuple[Registration, ...]" = ()
     """The parsed `service_entries` that have a check with `ttl`. They are not in `services`."""
     rpc_auth_file: Annotated[str, Setting(
-        "File with tokens like rpc_auth, one in each line.",
+        "File with tokens for full access, one per line.",
         flag="rpc-auth-file", value="path", reload=True, in_serf=False)] = ""
     read_token: Annotated[str, Setting(
-        "Token that only reads, over RPC and HTTP.", secret=True, reload=True, in_serf=False)] = ""
+        "Token for read-only access over RPC and HTTP.", secret=True, reload=True, in_serf=False)] = ""
     read_token_file: Annotated[str, Setting(
-        "File with tokens that only read, one in each line.",
+        "File with tokens for read-only access, one per line.",
         flag="read-token-file", value="path", reload=True, in_serf=False)] = ""
     register_token: Annotated[str, Setting(
-        "Token that only registers instances, over RPC and HTTP.", secret=True, reload=True, in_serf=False)] = ""
+        "Token that allows only registering instances, over RPC and HTTP.",
+        secret=True, reload=True, in_serf=False)] = ""
     register_token_file: Annotated[str, Setting(
-        "File with tokens that only register, one in each line.",
+        "File with tokens for registering instances, one per line.",
         flag="register-token-file", value="path", reload=True, in_serf=False)] = ""
     file_tokens: dict[str, list[str]] = {}
     """The tokens in these files, by the key without `_file`. Read them with `serfmp.config.tokens`."""
