@@ -216,8 +216,8 @@ class AgentConfig(Struct, frozen=True):
     disable_coalescing: Annotated[bool, Setting(
         "Deliver each event at once instead of collecting events for a short time.",
         flag="disable-coalescing", in_serf=False)] = False
-    coalesce_period: Annotated[float,
-        Setting("Maximum time for which events are collected before they are delivered together.",
+    coalesce_period: Annotated[float, Setting(
+        "Maximum time for which events are collected before they are delivered together.",
         in_serf=False)] = 3.0
     quiescent_period: Annotated[float, Setting(
         "Time without a new event after which collected events are delivered.",
