@@ -16,9 +16,8 @@ import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from typing import Final, TypeVar
 
-from serfmp.client import record_calls
+from serfmp.client import calls, record_calls
 from serfmp.client.blocking_client import Client, Query
-from serfmp.client.calls import as_list
 from serfmp.client.errors import ArgumentError, ClientError, RolloutError
 from serfmp.errors import UserError
 from serfmp.model.owned_tags import ORCHESTRATION_FILTER, has_orchestration
@@ -175,7 +174,7 @@ class Rollouts:
     @_client_errors()
     def resume(self, rollout: str, skip: Sequence[str] = (), *, force: bool = False) -> RolloutReport:
         """Continue a rollout, like `run`. The targets in `skip` are not started, and do not count."""
-        plan, skip = self._find(rollout, must_be_unique=True), as_list(skip)
+        plan, skip = self._find(rollout, must_be_unique=True), calls.as_list(skip)
         planning.require_known("skip", skip, [*plan.targets, *plan.left_out], f"target of rollout {plan.task.id}")
         progress = RolloutProgress(plan, skip, force=force)
         return self._follow(progress, procedures.resume(progress, self._host))
@@ -353,7 +352,7 @@ class Rollouts:
 
     def _send(self, query: RolloutQuery) -> Query:
         is_request = query.name == QUERY
-        return self.client.query(
+        call = calls.query(
             query.name,
             query.payload,
             nodes=query.nodes,
@@ -361,3 +360,6 @@ class Rollouts:
             timeout_s=query.timeout,
             failures=not is_request,
         )
+        if query.is_direct:
+            call.values += (False, "", True)  # `Failures`, `By` and `Direct`. Agents that do not know them gossip.
+        return self.client.do(call)

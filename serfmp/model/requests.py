@@ -88,6 +88,8 @@ class QueryRequest(Question[QueryStart], frozen=True, tag="query"):
     """Seconds; 0: the default."""
     failures: bool = False
     """Whether nodes whose handlers fail should respond with the reason."""
+    direct: bool = False
+    """Whether to send one packet to each of `nodes` instead of gossip, where that is possible. It may be lost."""
 
 
 class CausesRequest(Question[list[Causes]], frozen=True, tag="causes"):

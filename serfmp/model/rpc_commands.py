@@ -7,7 +7,7 @@ and a body. See docs/internals/protocol/agent.md, RPC.
 To add a command, define it here, write a method that answers it (see `serfmp.io.rpc.commands`), and a function in
 `serfmp.client.calls`, which `serfmp.client.protocol.BaseClient` makes a method of both clients.
 
-Serf's commands have Serf's keys, and the extensions `Failures`, `Force` and `Limit`. Bodies have them in the order of
+Serf's commands have Serf's keys, and extensions such as `Failures`. Bodies have them in the order of
 Serf's structures, because some clients send lists; answers and records in alphabetical order, as Serf writes them.
 """
 
@@ -248,6 +248,7 @@ COMMANDS: Final = {
             Payload=BYTES,
             Failures=BOOLEAN,
             By=TEXT,
+            Direct=BOOLEAN,
         ),
     ),
     "respond": RpcCommand(Fields(ID=UNSIGNED, Payload=BYTES, Limit=UNSIGNED)),

@@ -14,6 +14,9 @@ POLL: Final = 0.5
 POLL_AGAIN: Final = HOLD - POLL - 0.2
 """Seconds after which a running target is due again. Its last request is still open then, so no end is noticed late."""
 
+SILENCE: Final = HOLD + POLL
+"""Seconds without a response after which a target is asked by gossip, because direct queries may not reach it."""
+
 DUE: Final = -math.inf
 """The value of `Slot.asked_at` with which a target is part of the next query."""
 
@@ -28,6 +31,8 @@ class Slot:
     state: RunState
     """The state to which `since` refers."""
     since: float
+    responded_at: float
+    """When the target last responded, or else when the slot was opened."""
     asked_at: float = DUE
     """When the last request was sent to the target or its keeper."""
     started_at: float = -math.inf

@@ -33,7 +33,7 @@ TICK: Final = 0.1
 """Maximum seconds between two calls of `RolloutDriver.poll`."""
 
 QUERY_RATE: Final[Annotated[int, Bound("further ones are sent later")]] = 20
-"""Maximum number of queries per second of a rollout. Every member of the cluster passes each of them on."""
+"""Maximum number of queries per second of a rollout. Every member passes on those that are gossiped."""
 
 QUERY_ROOM: Final = 700
 """Bytes of a query for its payload and the names in its filter."""
@@ -58,6 +58,8 @@ class RolloutQuery:
     timeout: float
     on_answer: Callable[[str, bytes, bool], None]
     """Gets the node, the payload, and whether it is the failure of a handler and not a response."""
+    is_direct: bool = False
+    """Whether the agent should send it straight to the nodes. Gossip is more reliable, but costs every member."""
 
 
 class Step(Protocol):
@@ -100,7 +102,9 @@ class RolloutDriver(Generic[T]):
         return queries
 
 
-def ask(request: RunRequest, nodes: Sequence[str], on_reply: Callable[[str, Reply], None]) -> RolloutQuery:
+def ask(
+    request: RunRequest, nodes: Sequence[str], on_reply: Callable[[str, Reply], None], *, is_direct: bool = False
+) -> RolloutQuery:
     """Return the query for a request. A response that cannot be read counts as a refusal."""
 
     def on_answer(node: str, payload: bytes, _is_failure: bool) -> None:
@@ -110,7 +114,7 @@ def ask(request: RunRequest, nodes: Sequence[str], on_reply: Callable[[str, Repl
             reply = Reply(f"sent an {error}")
         on_reply(node, reply)
 
-    return RolloutQuery(QUERY, encode(request), tuple(nodes), QUERY_TIME, on_answer)
+    return RolloutQuery(QUERY, encode(request), tuple(nodes), QUERY_TIME, on_answer, is_direct)
 
 
 def in_batches(request: RunRequest, nodes: Iterable[str]) -> Iterator[list[str]]:

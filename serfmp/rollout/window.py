@@ -35,7 +35,7 @@ from serfmp.rollout.messages import (
     StartRun,
 )
 from serfmp.rollout.progress import RolloutOutcome, RolloutProgress
-from serfmp.rollout.slot import DUE, POLL, POLL_AGAIN, Slot
+from serfmp.rollout.slot import DUE, POLL, POLL_AGAIN, SILENCE, Slot
 from serfmp.rollout.steps import GATHER_TIME, RolloutQuery, ask, in_batches
 from serfmp.rollout.untagged import UntaggedTargets
 from serfmp.text.plurals import counted
@@ -58,6 +58,8 @@ class RolloutWindow:
         self._slots: dict[str, Slot] = {}
         self._is_new = True
         self._polled_at = -math.inf
+        self._responded: set[str] = set()
+        """The targets that have responded since the last `advance`."""
         self._lookout = Lookout(progress)
         self._untagged = UntaggedTargets(progress, host, self._lookout, self._on_reply)
         self._looked_at = -math.inf
@@ -138,11 +140,14 @@ class RolloutWindow:
 
     def _close_slots(self, now: float) -> None:
         for slot in list(self._slots.values()):
+            if slot.target in self._responded:
+                slot.responded_at = now
             if slot.target in self._progress.untagged:
                 self._untagged.observe(slot, now, is_halted=self.is_halted)
             if self._is_closed(slot, now):
                 del self._slots[slot.target]
                 self._progress.starting.discard(slot.target)
+        self._responded.clear()
 
     def _open_slots(self, now: float) -> None:
         # Only the first of the queue is considered. Passing it would break the order on which other drivers rely.
@@ -219,7 +224,7 @@ class RolloutWindow:
         return len(self._slots) < self._plan.parallel and not waits_for_canary
 
     def _open(self, position: int, target: str, now: float) -> None:
-        self._slots[target] = Slot(target, position, self._stored(target), now)
+        self._slots[target] = Slot(target, position, self._stored(target), since=now, responded_at=now)
         self._progress.starting.add(target)
 
     def _is_closed(self, slot: Slot, now: float) -> bool:
@@ -288,6 +293,7 @@ class RolloutWindow:
                 self._progress.problems.append(problem)
 
     def _on_reply(self, node: str, reply: Reply) -> None:
+        self._responded.add(node)
         self._progress.absorb(node, reply)
         self._lookout.on_reply(node, reply)
         if reply.error:
@@ -326,7 +332,14 @@ class RolloutWindow:
                 if slot is not None and (reply.is_ended or now >= slot.started_at + QUERY_TIME):
                     slot.is_idle = True
 
-        return ask(request, names, on_reply)
+        return ask(request, names, on_reply, is_direct=self._may_ask_directly(names, now))
+
+    def _may_ask_directly(self, targets: list[str], now: float) -> bool:
+        """Return whether a poll can do without gossip, in which every member would pass on the start of each target."""
+        # A lost withdrawal would let a handler run. And an agent that has just restarted drops direct queries.
+        if self.is_halted or self._task.reboot:
+            return False
+        return all(now < self._slots[target].responded_at + SILENCE for target in targets)
 
     def _poll_request(self) -> RunRequest:
         rollout = self._task.id

@@ -184,3 +184,16 @@ def test_the_client_drives_interrupts_and_resumes_a_rollout(fleet):
         assert rollouts.list()[-1].held_by == ("a", "b")
         assert rollouts.resume(plan.task.id).outcome == "ok"
         assert rollouts.output(plan.task.id, "b") == b"runs py\n"
+
+
+def test_the_start_of_a_target_costs_other_members_no_gossip(fleet):
+    clocks = {}
+    with Client(str(fleet.agents["u"].options.rpc)) as client:
+
+        def note_clock(report):
+            clocks.setdefault(report.counts.get("ok", 0), client.stats()["serf"]["query_time"])
+
+        rollouts = Rollouts(client, on_progress=note_clock)
+        assert rollouts.run(rollouts.plan("deploy", "direct", RolloutOptions(nodes=["[abc]"]))).outcome == "ok"
+    # Each gossiped query advances the clock. On a busy host, one target may be silent for long enough to get one.
+    assert clocks[2] in {clocks[1], clocks[3]}, clocks

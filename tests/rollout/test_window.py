@@ -3,6 +3,7 @@
 import pytest
 
 from serfmp.rollout.cluster import ClusterView
+from serfmp.rollout.messages import StartRun, decode_request
 from tests.rollout.world import (
     Operator,
     break_for_good,
@@ -106,3 +107,31 @@ def test_a_gate_that_is_longer_than_the_timeout_is_awaited_to_its_verdict():
     operator = Operator("a")
     break_for_good(operator.nodes["a"])
     assert states(operator.roll(timeout=10, gate=120)) == "a:unhealthy"
+
+
+def watch_starts(operator):
+    """Return a list that gets, for each request to start, whether it is direct."""
+    starts = []
+
+    def on_query(query):
+        if isinstance(decode_request(query.payload), StartRun):
+            starts.append(query.is_direct)
+
+    operator.command.on_query = on_query
+    return starts
+
+
+@pytest.mark.parametrize("restart", [False, True])
+def test_targets_that_respond_are_asked_without_gossip_unless_their_agents_restart(restart):
+    operator = Operator("abc")
+    progress = operator.begin(drain=20, restart=restart, force=True)
+    starts = watch_starts(operator)
+    operator.finish(progress)
+    assert set(starts) == {not restart}
+
+
+def test_a_target_that_direct_queries_do_not_reach_is_started_by_gossip():
+    operator = Operator("ab")
+    receive = operator.nodes["b"].receive
+    operator.nodes["b"].receive = lambda query, respond: query.is_direct or receive(query, respond)
+    assert states(operator.roll()) == "a:ok b:ok"

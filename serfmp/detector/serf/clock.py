@@ -140,6 +140,10 @@ class MessageRing(Generic[Message]):
             self._shrink()
         return True
 
+    def has_room(self, ltime: int) -> bool:
+        """Return whether the local node may send another message with a used time. Half of a slot is left to peers."""
+        return ltime >= self.minimum and len(self._slot(ltime).messages) < self._context.config.slot_limit // 2
+
     def restore(self, messages: Mapping[tuple[int, int], Message]) -> None:
         """Take over the messages of a killed detector (see `Recovered`)."""
         for place in sorted(messages):

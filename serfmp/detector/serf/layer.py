@@ -104,7 +104,7 @@ class Serf:
         self.received_queries = ReceivedQueries(
             context, gossip, query_queue, self.outbox, self.members, query_clock, saved
         )
-        self.sent_queries = SentQueries(context, self.received_queries, saved)
+        self.sent_queries = SentQueries(context, self.received_queries, self.members, saved)
         self.ring = KeyRing(context, self.received_queries, saved.keys)
         self.key_manager = KeyManager(context, self.members, self.sent_queries)
         self.conflicts = Conflicts(context, self.members, self.sent_queries, self._give_up)

@@ -7,6 +7,10 @@ Each node counts once as an ack and once as a response, whichever way it arrived
 member. So a response that is not from the member's own address, such as a relayed one, does not replace a different one
 from there.
 
+A *direct* query is one packet to each of its nodes, and costs the other members nothing. It has the latest Lamport time
+again. With a new time it would advance only some clocks, and these nodes would in the end drop the others' queries as
+too old. A node that has restarted since that time drops it, so a client must fall back on gossip.
+
 Queries of clients are journaled and continue after a restart of the detector. Those of the core end with it, and the
 part that sent them sends them again.
 """
@@ -19,13 +23,17 @@ from typing import Final
 import msgspec
 from msgspec.structs import astuple
 
-from serfmp.detector.effects import Answer, QueryProgress
+from serfmp.detector.effects import Answer, Endpoint, QueryProgress
 from serfmp.detector.records import ClientQuery, Recovered
-from serfmp.detector.serf.received_queries import ACK, FAILURES, ReceivedQueries
+from serfmp.detector.serf.member_table import Members
+from serfmp.detector.serf.received_queries import ACK, FAILURES, NO_BROADCAST, ReceivedQueries
 from serfmp.detector.swim.context import Context
 from serfmp.detector.swim.timers import CoreTimer
 from serfmp.errors import UserError
+from serfmp.model.members import MemberStatus
 from serfmp.model.requests import Plain, QueryRequest, RequestId
+from serfmp.wire.address import to_text
+from serfmp.wire.messages import User, encode
 from serfmp.wire.serf_messages import NodeFilter, QueryMessage, QueryResponse, TagFilter, encode_filter, encode_serf
 
 QUERY_PROTOCOL: Final = 4
@@ -56,10 +64,11 @@ class SentQuery(msgspec.Struct):
 class SentQueries:
     """The running queries."""
 
-    __slots__ = ("_context", "_received", "_running")
+    __slots__ = ("_context", "_members", "_received", "_running")
 
-    def __init__(self, context: Context, received: ReceivedQueries, saved: Recovered) -> None:
+    def __init__(self, context: Context, received: ReceivedQueries, members: Members, saved: Recovered) -> None:
         self._context = context
+        self._members = members
         self._received = received
         received.collect = self.collect
         self._running: dict[QueryKey, SentQuery] = {}
@@ -81,14 +90,17 @@ class SentQueries:
             context.count("serfmp.query.limit")
             raise UserError(f"too many queries run ({config.query_limit}); try again when one has ended")
         timeout = request.timeout if request.timeout > 0 else self._default_timeout()
+        flags = (ACK if request.ack else 0) | (FAILURES if request.failures else 0)
+        destinations = self._find_destinations(request.nodes) if request.direct else None
+        is_direct = destinations is not None
         query = QueryMessage(
-            ltime=clock.time,
+            ltime=clock.time - 1 if is_direct else clock.time,
             id=context.rng.getrandbits(QUERY_ID_BITS),
             address=config.address,
             port=config.port,
             source_node=config.node,
             filters=_filters(request.nodes, request.tags),
-            flags=(ACK if request.ack else 0) | (FAILURES if request.failures else 0),
+            flags=flags | NO_BROADCAST if is_direct else flags,
             relay_factor=request.relay_factor,
             timeout_ns=int(timeout * 1e9),
             name=request.name,
@@ -103,7 +115,22 @@ class SentQueries:
             context.changes["client_query", *key] = astuple(ClientQuery(*key, deadline, encoded, receiver))
             self.answer(receiver)
         self._received.receive(query, encoded)
+        for destination in destinations or ():
+            context.send(destination, encode(User(encoded)))
         return key
+
+    def _find_destinations(self, nodes: Collection[str]) -> list[Endpoint] | None:
+        """Return the addresses for a direct query to these nodes, without our own. None: the query needs gossip."""
+        if not nodes or not self._received.ring.has_room(self._received.clock.time - 1):
+            return None
+        destinations = []
+        for name in dict.fromkeys(nodes):
+            member = self._members.get(name)
+            if member is None or member.status is not MemberStatus.ALIVE:
+                return None
+            if name != self._context.config.node:
+                destinations.append((to_text(member.address), member.port))
+        return destinations
 
     def _default_timeout(self) -> float:
         """Return the default timeout in seconds. It grows with the number of digits of the cluster size."""

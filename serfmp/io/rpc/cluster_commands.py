@@ -156,6 +156,7 @@ class ClusterCommands(CommandGroup):
         payload: bytes,
         failures: bool,
         by: str,
+        direct: bool,
     ) -> None:
         if self._child.log_sink.enabled("DEBUG"):
             self._log("DEBUG", f"Requesting query send: {name}. Payload: {_quote(payload)}")
@@ -177,7 +178,7 @@ class ClusterCommands(CommandGroup):
                 self.sent_queries.start(number, client, request.sequence, value["seconds"], wants_failures=failures)
 
         timeout = max(0.0, timeout_ns / 1e9)
-        query = QueryRequest(name, payload, nodes, tags, ack, relay_factor, timeout, failures)
+        query = QueryRequest(name, payload, nodes, tags, ack, relay_factor, timeout, failures, direct)
         number = self._ask(client, request, query, DETECTOR_TIMEOUT, respond)
 
     def _do_respond(self, client: Connection, request: ClientRequest, id: int, payload: bytes, limit: int) -> None:
