@@ -12,8 +12,13 @@ PAGES = sorted(
         *(page for folder in ("docs", "examples", "packaging") for page in (ROOT / folder).rglob("*.md")),
     ]
 )
-WALKS = ("README.md", "docs/reference/discovery.md", "docs/guides/services.md", "docs/guides/python-handlers.md")
+WALKS = ("README.md", "docs/reference/discovery.md")
 """Pages whose commands `tests/test_readme.py` runs from top to bottom."""
+HOST_GUIDES = (
+    *("services", "events", "python-handlers", "values", "backup", "registration"),
+    *("from-consul", "page", "nginx", "render", "new-host", "busy-hosts", "tokens"),
+)
+"""Guides that `tests/test_guides.py` runs on a host with the package, in this order."""
 _FENCED = re.compile(r"^```.*?^```", re.MULTILINE | re.DOTALL)
 
 

@@ -19,7 +19,7 @@ import pytest
 
 from tests.examples.test_readmes import PROGRAMS
 from tests.harness import Agent, Launcher
-from tests.pages import PAGES, ROOT, WALKS
+from tests.pages import HOST_GUIDES, PAGES, ROOT, WALKS
 
 SHELL = re.compile(
     r"^(?:\$ |\(umask|[A-Z]+=\$\(|(?:\./|scripts/|\.venv/|\S*/bin/)\S|"
@@ -59,9 +59,12 @@ HANDLERS = [
 def list_blocks(page: Path) -> list[str]:
     """Return the blocks of commands in a page: fenced and indented ones, without prompts and output.
 
-    Those of the examples run in `tests/examples/test_readmes.py`, and those of walks in `tests/test_readme.py`.
+    Those of the examples run in `tests/examples/test_readmes.py`, those of walks in `tests/test_readme.py`, and
+    those of guides for a host with the package in `tests/test_guides.py`.
     """
     if page.parent.name in PROGRAMS or str(page.relative_to(ROOT)) in WALKS:
+        return []
+    if page.parent.name == "guides" and page.stem in HOST_GUIDES:
         return []
     text = page.read_text(encoding="utf-8")
     found = re.findall(r"^```(\w*)\n((?s:.*?))^```|((?:^ {4}.*\n)+)", text, re.MULTILINE)

@@ -78,3 +78,12 @@ def test_recorded_runs_that_differ_are_explained_by_the_list_of_differences() ->
     )
     reasons = re.findall(r'"deviations: ([^";]+)', (ROOT / "tests/cli/deviations.py").read_text(encoding="utf-8"))
     assert {reason for reason in reasons if not any(row.startswith(reason) for row in rows)} == set()
+
+
+def test_the_index_lists_every_page() -> None:
+    """The pages of the protocol have an index of their own. Other files directly in docs/ only point to moved pages."""
+    listed = set()
+    for index in (ROOT / "docs/README.md", ROOT / "docs/internals/protocol/README.md"):
+        listed |= {(index.parent / name).resolve() for name in re.findall(r"\]\(([^)#]+)", read_prose(index))}
+    pages = {*ROOT.glob("docs/*/**/*.md"), *ROOT.glob("examples/*/README.md")}
+    assert sorted(map(relative, pages - listed)) == []

@@ -68,7 +68,7 @@ def node(tmp_path_factory):
 
 
 def list_documented(row):
-    page = (ROOT / "docs/guides/tokens.md").read_text().partition("| token | RPC commands |")[2]
+    page = (ROOT / "docs/reference/tokens.md").read_text().partition("| token | RPC commands |")[2]
     lines = [line for line in page.splitlines() if line.startswith((f"| `{row}` |", "| both |"))]
     return set(re.findall(r"`([a-z-]+)`", " ".join(lines)))
 

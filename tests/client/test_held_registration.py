@@ -129,7 +129,8 @@ def test_the_asyncio_client_registers_and_watches(agent):
 
 
 def test_the_examples_of_the_page_run(agent):
-    examples = re.findall(r"```python\n(.*?)```", (ROOT / "docs/guides/registration.md").read_text(), flags=re.DOTALL)
+    text = "".join((ROOT / "docs" / part / "registration.md").read_text() for part in ("guides", "reference"))
+    examples = re.findall(r"```python\n(.*?)```", text, flags=re.DOTALL)
     outputs = []
     for example in examples:
         with program(agent, example.replace("127.0.0.1:7373", str(agent.options.rpc))) as process:

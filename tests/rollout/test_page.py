@@ -1,4 +1,4 @@
-"""The configuration, the commands and the program of docs/guides/rollouts.md work as written."""
+"""The configuration, the commands and the program of the guide and the reference of rollouts work as written."""
 
 import os
 import re
@@ -10,10 +10,11 @@ from tests.harness.cluster import wait_alive
 
 
 def test_the_blocks_of_the_page_work(launch, tmp_path):
-    blocks = re.findall(r"(?ms)^```(\w+)\n(.*?)^```", (ROOT / "docs/guides/rollouts.md").read_text())
-    assert [kind for kind, _ in blocks] == ["sh", "sh", "sh", "toml", "sh", "python"]
-    *recipes, settings, inspect, program = (text for _, text in blocks)
-    (tmp_path / "agent.toml").write_text(settings)
+    pages = "".join((ROOT / "docs" / part / "rollouts.md").read_text() for part in ("guides", "reference"))
+    blocks = re.findall(r"(?ms)^```(\w+)\n(.*?)^```", pages)
+    assert [kind for kind, _ in blocks] == ["toml", *["sh"] * 6, "python"]
+    settings, *recipes, program = (text for _, text in blocks)
+    (tmp_path / "agent.toml").write_text(settings.replace("/usr/local/bin/", "./"))
     (tmp_path / "web1").mkdir()
     (tmp_path / "web1/deploy").write_text('#!/bin/sh\necho "has $(cat)"\n')
     (tmp_path / "web1/deploy").chmod(0o755)
@@ -30,6 +31,6 @@ def test_the_blocks_of_the_page_work(launch, tmp_path):
         assert done.returncode == 0, done.stdout + done.stderr
         return done.stdout
 
-    script = f'serfmp() {{ {sys.executable} -m serfmp "$@"; }}\n{"".join(recipes)}{inspect}'
-    assert re.search(r"(?s)\nweb1: [^\n]*load average.*\nhas v1\n", execute("sh", "-ec", script))
+    script = f'serfmp() {{ {sys.executable} -m serfmp "$@"; }}\n{"".join(recipes)}'
+    assert re.search(r"(?s)\nhas v1\n.*\nweb1: [^\n]*load average", execute("sh", "-ec", script))
     assert execute(sys.executable, "-c", program.replace("127.0.0.1:7373", address)) == "web1 ok has v4\n"

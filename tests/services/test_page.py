@@ -1,7 +1,4 @@
-"""docs/guides/services.md: its configuration is accepted, and its keys, defaults and commands for Serf are right.
-
-`tests/test_readme.py` runs the other commands.
-"""
+"""docs/reference/services.md: its configuration is accepted, and its keys, defaults and commands for Serf are right."""
 
 import re
 import shlex
@@ -16,7 +13,7 @@ from tests.harness.commands import ROOT, run_command
 from tests.harness.launcher import needs_serf
 from tests.harness.waiting import eventually
 
-TEXT = (ROOT / "docs/guides/services.md").read_text(encoding="utf-8")
+TEXT = (ROOT / "docs/reference/services.md").read_text(encoding="utf-8")
 TABLE = TEXT.partition("| key | meaning | default |")[2].partition("\n\n")[0]
 DEFAULTS = dict(re.findall(r"^\| `(\w+)` \|.*\|(.*)\|$", TABLE, re.MULTILINE))
 

@@ -1,4 +1,4 @@
-"""The table of the simulator's figures, as docs/concepts/failure-detection.md runs it."""
+"""The table of the simulator's figures, as docs/internals/fault-tests.md runs it."""
 
 import subprocess
 import sys
