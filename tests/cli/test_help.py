@@ -50,7 +50,7 @@ def test_help_of_a_command_fits_80_columns_and_names_the_page_for_rpc_flags(
     flags = {f"-{flag}" for flag in load_command(name).flags}
     assert ("serfmp help rpc" in text) == ("-rpc-timeout" in flags or name == "help")
     shown = {line.split()[0].partition("=")[0] for line in text.splitlines() if line.startswith("  -")}
-    assert shown == {flag for flag in flags if name == "agent" or not flag.startswith("-rpc-")}
+    assert shown == {flag for flag in flags if name in {"agent", "init"} or not flag.startswith("-rpc-")}
 
 
 def test_help_rpc_describes_each_flag_for_the_connection(capsys: pytest.CaptureFixture[str]) -> None:
