@@ -112,8 +112,10 @@ def _set_up_anew(request: Request, undo: ExitStack, note: Callable[[str], None])
         raise UserError("-join needs the key of the cluster: name the keyring file of a member with -key-file")
     keys = kept or request.keys or (secrets.token_bytes(KEY_SIZE),)
     values["rejoin_after_leave"] = True
+    # Also for the unit: without it, the drain of a service that a reload has added would end with the agent.
+    values["state_dir"] = str(site.state)
     if not site.is_unit:
-        values |= {"snapshot_path": str(site.state / "snapshot"), "state_dir": str(site.state)}
+        values["snapshot_path"] = str(site.state / "snapshot")
 
     config = read_configuration(site, {**values, "encrypt_key": format_key(keys[0])}).changed({"keys": keys})
     _check_start(config)
