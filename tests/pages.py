@@ -16,7 +16,7 @@ WALKS = ("README.md", "docs/reference/discovery.md")
 """Pages whose commands `tests/test_readme.py` runs from top to bottom."""
 HOST_GUIDES = (
     *("services", "events", "python-handlers", "values", "backup", "registration"),
-    *("from-consul", "page", "nginx", "render", "new-host", "busy-hosts", "tokens"),
+    *("page", "nginx", "render", "new-host", "from-consul", "busy-hosts", "tokens"),
 )
 """Guides that `tests/test_guides.py` runs on a host with the package, in this order."""
 _FENCED = re.compile(r"^```.*?^```", re.MULTILINE | re.DOTALL)

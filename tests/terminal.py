@@ -43,15 +43,17 @@ class Terminal:
         assert (code, failed) == (0, ""), f"{commands}\n{output}"
 
     def expect(self, commands, expected):
-        pattern = ".*".join(map(re.escape, expected.split("…")))
+        # A page cannot show whether the last line has a line end.
+        pattern = ".*".join(map(re.escape, expected.removesuffix("\n").split("…"))) + "\n?"
         try:
             eventually(lambda: re.fullmatch(pattern, self.run(commands)[1], re.DOTALL), 60, commands)
         except NeverHeld:
-            assert self.run(commands)[1] == expected
+            pytest.fail(f"{commands}\nprints:\n{self.run(commands)[1]}\ninstead of:\n{expected}")
 
-    def walk(self, page):
-        """Run the blocks `sh` and `console` of a page."""
-        blocks = re.findall(r"^```(sh|console)\n(.*?)^```", (ROOT / page).read_text(), re.MULTILINE | re.DOTALL)
+    def walk(self, page, start="#"):
+        """Run the blocks `sh` and `console` of a page that follow the text `start`."""
+        text = (ROOT / page).read_text().partition(start)[2]
+        blocks = re.findall(r"^```(sh|console)\n(.*?)^```", text, re.MULTILINE | re.DOTALL)
         assert blocks
         for kind, block in blocks:
             prompted = re.findall(r"^\$ (.*)\n((?:(?!\$ ).*\n)*)", block, re.MULTILINE)
