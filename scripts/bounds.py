@@ -57,7 +57,7 @@ HARMLESS: Final = {
         model.core_config:CoreConfig.query_response_size_limit model.core_config:CoreConfig.query_size_limit
         model.core_config:CoreConfig.user_event_size_limit model.core_config:CoreConfig.queue_depth_warning
         detector.serf.sent_queries:RELAY_FACTOR_MAX detector.serf.cluster_keys:ROOM_PER_KEY
-        detector.swim.join:PORT_LIMIT detector.swim.membership:INCARNATION_LIMIT detector.swim.broadcast_queue:NO_LIMIT
+        wire.join_address:PORT_LIMIT detector.swim.membership:INCARNATION_LIMIT detector.swim.broadcast_queue:NO_LIMIT
         model.run_policy:NICE_MAX model.run_policy:RETRIES_MAX text.labels:LABEL_LIMIT
         values.value_map:FUTURE_LIMIT
         wire.coordinate:_MAX_DIMENSIONS wire.lzw:MAX_WIDTH wire.messages:META_MAX wire.messages:NAME_MAX

@@ -96,8 +96,7 @@ def examine(
         with connected(rpc) as client:
             subject = query_agent(client)
             findings = [found(Status.OK, f"'{subject.own.name}' with {counted(len(subject.members), 'member')}")]
-            join_error = client.stats().get("serf", {}).get("join_error", "")
-            findings += diagnose_seeds(subject, join_error, keyring_file, label)
+            findings += diagnose_seeds(subject, client.stats().get("serf", {}), keyring_file, label)
             findings += diagnose_cluster(subject, client, peers, keyring_file, label)
             findings = _add_services(findings, subject, client)
             settings = subject.settings

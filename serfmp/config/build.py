@@ -41,6 +41,7 @@ from serfmp.system.files import find_name_fault, named_group, runtime_base
 from serfmp.text.addresses import TLS_SCHEME
 from serfmp.wire.address import SRV_SCHEME, Networks
 from serfmp.wire.crypto import Keyring
+from serfmp.wire.join_address import EXEC_SCHEME
 from serfmp.wire.messages import NAME_MAX
 from serfmp.wire.packet import PacketFormat
 from serfmp.wire.tags import encode_tags
@@ -265,6 +266,8 @@ def validate_config(config: AgentConfig) -> None:
         if any(target.startswith(SRV_SCHEME) for target in targets):
             with setting_errors(key):
                 addresses.require_dns()
+        if any(target.rstrip() == EXEC_SCHEME for target in targets):
+            raise SettingError(key, f"Invalid {key}: write a command behind '{EXEC_SCHEME}' that prints addresses")
     if config.discover and not importlib.util.find_spec("dns"):
         raise SettingError("discover", f"Error starting mDNS listener: {missing_package('dnspython')}")
     if not SERF_PROTOCOL_MIN <= config.protocol <= SERF_PROTOCOL_MAX:

@@ -406,7 +406,7 @@ class Core:
             **({"coordinate_resets": str(serf.coordinates.resets)} if serf.coordinates.enabled else {}),
             "encrypted": "true" if self._context.config.keys else "false",
             **({"joining": "true"} if self._is_joining else {}),
-            **({"join_error": error} if (error := self._search.seeds.error) else {}),
+            **self._search.seeds.stats(),
             **({"drain": "; ".join(filter(None, reasons))} if reasons else {}),
             **({} if self._values is None else self._values.stats()),
             **({} if self._exchange is None else self._exchange.stats()),

@@ -15,15 +15,16 @@ from msgspec import Struct
 
 from serfmp.bound import Bound
 from serfmp.config.settings import AgentConfig
-from serfmp.detector.swim.join import lacks_port, parse_join_address
 from serfmp.doctor import gossip
 from serfmp.doctor.cluster import Subject, local_addresses, read_packet_format
 from serfmp.doctor.finding import Finding, Status, list_some
 from serfmp.errors import UserError
 from serfmp.io.gossip.resolver import resolve
+from serfmp.io.gossip.seed_commands import COMMAND_S, run_seed_command
 from serfmp.text.plurals import counted
 from serfmp.wire.address import SRV_SCHEME, join_host_port
 from serfmp.wire.crypto import Keyring
+from serfmp.wire.join_address import describe_seed, is_command, lacks_port, parse_join_address
 from serfmp.wire.packet import PacketFormat
 
 SEEDS_LIMIT: Final[Annotated[int, Bound("the others are not tried")]] = 16
@@ -34,8 +35,12 @@ LOOKUP_S: Final = 6.0
 
 _Endpoint = tuple[str, int]
 
+_Resolved = dict[str, list[_Endpoint] | str]
+"""The endpoints of each seed, or why it has none."""
+
 _REMEDIES: Final = {
     "not resolved": "correct the name of the seed, or the DNS of this host",
+    "no seeds": "run the command as the user of the agent: it must print addresses, and exit with 0",
     "no answer": "check that the host of the seed runs, and allow TCP and UDP to its gossip port",
     "connection refused": "start the agent of the seed, or correct its port (the default is this agent's bound port)",
     "other key": "give both agents the same keyring file",
@@ -66,9 +71,10 @@ class _Node(Struct, frozen=True):
         return port in {self.port, self.bind_port} and (host == self.address or is_local)
 
 
-def diagnose_seeds(subject: Subject, join_error: str, keyring_file: str, label: str) -> Iterator[Finding]:
-    """Yield whether a running agent reaches its seeds; nothing without seeds. `join_error` is the agent's own."""
+def diagnose_seeds(subject: Subject, stats: Mapping[str, str], keyring_file: str, label: str) -> Iterator[Finding]:
+    """Yield whether a running agent reaches its seeds; nothing without seeds. `stats` are those of the section serf."""
     settings, own = subject.settings or {}, subject.own
+    join_error = stats.get("join_error", "")
     seeds = [*(settings.get("start_join") or ()), *(settings.get("retry_join") or ())]
     try:
         packet_format = read_packet_format(subject, keyring_file, label)
@@ -78,7 +84,11 @@ def diagnose_seeds(subject: Subject, join_error: str, keyring_file: str, label: 
     bind_port = int(bind.rpartition(":")[2]) if bind else own.port
     node = _Node(own.name, own.address, own.port, bind_port, _is_wildcard(bind), packet_format)
     is_alone = not subject.choose_peers(1)
-    answers = _try_seeds(seeds, node)
+    # These texts have come over RPC, so the doctor must not run them: the agent reports what its commands printed.
+    resolved = _resolve_all([seed for seed in seeds if not is_command(seed)], bind_port)
+    if commands := [describe_seed(seed) for seed in seeds if is_command(seed)]:
+        resolved[", ".join(commands)] = _read_command_result(stats, bind_port)
+    answers = _try_seeds(resolved, node)
     faults = {seed: answer for seed, answer in answers.items() if isinstance(answer, str)}
     for seed, answer in answers.items():
         if is_alone and seed not in faults:
@@ -104,7 +114,8 @@ def diagnose_seeds(subject: Subject, join_error: str, keyring_file: str, label: 
 
 def diagnose_configured_seeds(config: AgentConfig) -> Iterator[Finding]:
     """Yield whether an agent with this configuration would reach its seeds; nothing without seeds."""
-    answers = _try_seeds([*config.start_join, *config.retry_join], _configured_node(config))
+    resolved = _resolve_all([*config.start_join, *config.retry_join], config.bind_port)
+    answers = _try_seeds(resolved, _configured_node(config))
     faults = {seed: answer for seed, answer in answers.items() if isinstance(answer, str)}
     found = partial(Finding, "seeds", f"tried {counted(len(answers), 'seed')} by TCP")
     if faults:
@@ -113,23 +124,21 @@ def diagnose_configured_seeds(config: AgentConfig) -> Iterator[Finding]:
         yield found(Status.OK, "all answered" if len(answers) > 1 else "it answered")
 
 
-def find_refusal(config: AgentConfig) -> str:
-    """Return why a running seed would refuse an agent with this configuration, and what to do; empty if none would."""
+def preview_join(config: AgentConfig) -> list[_Endpoint]:
+    """Return the endpoints of the seeds, those that answer first. Raise `UserError` if a join could never succeed.
+
+    A seed that is silent or has no address is no error: its host may still be booting.
+    """
     node = _configured_node(config)
-    answers = _try_seeds([*config.start_join, *config.retry_join], node)
-    faults = {seed: answer for seed, answer in answers.items() if isinstance(answer, str)}
+    resolved = _resolve_all([*config.start_join, *config.retry_join], node.bind_port)
+    lists = [endpoints for endpoints in resolved.values() if not isinstance(endpoints, str)]
+    others = [endpoint for endpoints in lists for endpoint in endpoints[:SEEDS_LIMIT] if not node.is_at(endpoint)]
+    replies = gossip.try_joins(others, node.packet_format)
+    faults = {join_host_port(*endpoint): reply for endpoint, reply in replies.items() if isinstance(reply, str)}
     refusing = {seed: fault for seed, fault in faults.items() if fault.startswith(_REFUSALS)}
-    if refusing and faults == answers:
-        return f"{list_some(refusing)}; {_advise(refusing)}"
-    return ""
-
-
-def find_seed_endpoints(config: AgentConfig) -> list[_Endpoint]:
-    """Return the endpoints of the seeds that can be resolved now, except for this agent's own."""
-    node = _configured_node(config)
-    found = _resolve_all([*config.start_join, *config.retry_join][:SEEDS_LIMIT], node.bind_port)
-    resolved = [endpoints for endpoints in found.values() if not isinstance(endpoints, str)]
-    return [endpoint for endpoints in resolved for endpoint in endpoints if not node.is_at(endpoint)]
+    if refusing and len(faults) == len(replies):
+        raise UserError(f"Cannot join the cluster: {list_some(refusing)}; {_advise(refusing)}")
+    return sorted(others, key=lambda endpoint: join_host_port(*endpoint) in faults)
 
 
 def _configured_node(config: AgentConfig) -> _Node:
@@ -137,6 +146,13 @@ def _configured_node(config: AgentConfig) -> _Node:
     address = config.advertise_host or config.bind_host
     port = config.advertise_port or config.bind_port
     return _Node(config.node, address, port, config.bind_port, _is_wildcard(config.bind_host), packet_format)
+
+
+def _read_command_result(stats: Mapping[str, str], port: int) -> list[_Endpoint] | str:
+    """Return the endpoints that the agent has got from its `exec:` seeds, or why it has none."""
+    if stats.get("exec_error") or not stats.get("exec_seeds"):
+        return stats.get("exec_error") or "the command has not ended yet"
+    return [parse_join_address(address, port)[:2] for address in stats["exec_seeds"].split()]
 
 
 def _is_wildcard(bind: str) -> bool:
@@ -148,14 +164,13 @@ def _advise(faults: Mapping[str, str]) -> str:
     return "; ".join(remedies) or "check the addresses of the seeds, and the network; the agent's log has each attempt"
 
 
-def _try_seeds(seeds: Sequence[str], node: _Node) -> dict[str, gossip.MemberList | str]:
+def _try_seeds(found: _Resolved, node: _Node) -> dict[str, gossip.MemberList | str]:
     """Return the member list or the fault of each seed that is not the node itself. One good address is enough."""
-    found = _resolve_all(list(dict.fromkeys(seeds))[:SEEDS_LIMIT], node.bind_port)
     answers: dict[str, gossip.MemberList | str] = {}
     others: dict[str, list[_Endpoint]] = {}
     for seed, endpoints in found.items():
         if isinstance(endpoints, str):
-            answers[seed] = f"not resolved: {endpoints}"
+            answers[seed] = f"{'no seeds' if is_command(seed) else 'not resolved'}: {endpoints}"
         elif foreign := [endpoint for endpoint in endpoints if not node.is_at(endpoint)]:
             others[seed] = foreign[:SEEDS_LIMIT]
             if node.port != node.bind_port and lacks_port(seed):  # a join tries this port next
@@ -169,9 +184,11 @@ def _try_seeds(seeds: Sequence[str], node: _Node) -> dict[str, gossip.MemberList
     return answers
 
 
-def _resolve_all(seeds: Sequence[str], port: int) -> dict[str, list[_Endpoint] | str]:
-    """Return the endpoints of each seed, or why it has none."""
-    found: dict[str, list[_Endpoint] | str] = dict.fromkeys(seeds, f"no answer of DNS within {LOOKUP_S:g} s")
+def _resolve_all(seeds: Sequence[str], port: int) -> _Resolved:
+    """Look up the seeds, and run those that are commands."""
+    seeds = list(dict.fromkeys(seeds))[:SEEDS_LIMIT]
+    seconds = LOOKUP_S + (COMMAND_S if any(map(is_command, seeds)) else 0)
+    found: _Resolved = dict.fromkeys(seeds, f"no answer of DNS within {seconds:g} s")
 
     def look_up(seed: str) -> None:
         try:
@@ -181,18 +198,24 @@ def _resolve_all(seeds: Sequence[str], port: int) -> dict[str, list[_Endpoint] |
 
     # Daemon threads, because a lookup cannot be interrupted, and a pool would wait for it at the exit.
     threads = [threading.Thread(target=look_up, args=(seed,), daemon=True) for seed in seeds]
-    deadline = time.monotonic() + LOOKUP_S
+    deadline = time.monotonic() + seconds
     for thread in threads:
         thread.start()
     for thread in threads:
         thread.join(max(0.0, deadline - time.monotonic()))
-    return dict(found)
+    shown: _Resolved = {}
+    for number, seed in enumerate(seeds, start=1):
+        name = describe_seed(seed)
+        shown[f"{name} (seed {number})" if name in shown else name] = found[seed]
+    return shown
 
 
 def _find_endpoints(seed: str, default_port: int) -> list[_Endpoint]:
     host, port, is_literal = parse_join_address(seed, default_port)
     if is_literal:
         return [(host, port)]
+    if is_command(host):
+        return [parse_join_address(address, port)[:2] for address in run_seed_command(host, port).seeds]
     if host.startswith(SRV_SCHEME):
         return [parse_join_address(address, port)[:2] for address in resolve(host, port)]
     return [(address, port) for address in resolve(host, port)]

@@ -22,11 +22,11 @@ from serfmp.config.interfaces import ANY_HOSTS
 from serfmp.config.keyring import read_keyring_file
 from serfmp.config.settings import SETTINGS, AgentConfig
 from serfmp.config.source import ConfigSource, GivenSettings, read_files
-from serfmp.detector.swim.join import parse_join_address
 from serfmp.doctor.finding import Status
-from serfmp.doctor.seeds import find_refusal, find_seed_endpoints
+from serfmp.doctor.seeds import preview_join
 from serfmp.doctor.start import diagnose_start
 from serfmp.errors import UserError
+from serfmp.wire.join_address import parse_join_address
 
 KEY_SIZE: Final = 32
 
@@ -119,8 +119,9 @@ def _set_up_anew(request: Request, undo: ExitStack, note: Callable[[str], None])
 
     config = read_configuration(site, {**values, "encrypt_key": format_key(keys[0])}).changed({"keys": keys})
     _check_start(config)
+    seeds = preview_join(config)
     if config.bind_host in ANY_HOSTS and not config.advertise_host:
-        address = choose_advertised(find_seed_endpoints(config), note)
+        address = choose_advertised(seeds, note)
         if address:
             values["advertise"] = f"[{address}]" if ":" in address else address
 
@@ -132,7 +133,7 @@ def _set_up_anew(request: Request, undo: ExitStack, note: Callable[[str], None])
 
 
 def _check_start(config: AgentConfig) -> None:
-    """Raise `UserError` if the agent could not start, or could never join. A silent seed may still be booting."""
+    """Raise `UserError` if the agent could not start, or a seed is no address."""
     for seed in config.retry_join:
         try:
             parse_join_address(seed, config.bind_port)
@@ -141,5 +142,3 @@ def _check_start(config: AgentConfig) -> None:
     faults = [f"{found.seen}; {found.advice}" for found in diagnose_start(config) if found.status is Status.ERROR]
     if faults:
         raise UserError("\n".join(faults))
-    if refusal := find_refusal(config):
-        raise UserError(f"Cannot join the cluster: {refusal}")

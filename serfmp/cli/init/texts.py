@@ -9,10 +9,10 @@ from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
 from serfmp.config.settings import DEFAULT_PORT, SETTINGS, AgentConfig
-from serfmp.detector.swim.join import parse_join_address
 from serfmp.errors import UserError
 from serfmp.text.addresses import split_host_port
 from serfmp.wire.address import join_host_port
+from serfmp.wire.join_address import parse_join_address
 
 COMMENTS: Final = {
     "keyring_file": "The keys that encrypt gossip. The agent updates this file when serfmp keys changes them.",

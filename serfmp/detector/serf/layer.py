@@ -30,12 +30,12 @@ from serfmp.detector.serf.shared_failures import SharedFailures
 from serfmp.detector.serf.user_events import UserEvents
 from serfmp.detector.swim.context import Context, Ticker
 from serfmp.detector.swim.gossip import Gossip
-from serfmp.detector.swim.join import normalize_address
 from serfmp.detector.swim.node_table import NodeRecord
 from serfmp.errors import RemoteError, UserError
 from serfmp.model.members import Lifecycle, MemberStatus
 from serfmp.model.requests import QueryRequest, RequestId
 from serfmp.wire.address import to_text
+from serfmp.wire.join_address import normalize_address, shared_form
 from serfmp.wire.messages import User, encode
 from serfmp.wire.serf_messages import (
     PING,
@@ -89,7 +89,7 @@ class Serf:
         self._first_shared_event = 0
         """Lamport time from which user events are passed on in a push/pull."""
         seeds = config.seeds if config.departures.search else ()
-        self._seeds = tuple(normalize_address(seed, config.default_port) for seed in seeds)
+        self._seeds = tuple(shared_form(normalize_address(seed, config.default_port)) for seed in seeds)
         self.ignore_old = False
         """Whether a join without `-replay` is running: the events of the peer are not delivered."""
         self.outbox = Outbox(context, saved)

@@ -37,11 +37,11 @@ from serfmp.detector.records import SerfMember
 from serfmp.detector.serf.layer import Serf
 from serfmp.detector.serf.search import SEARCH_PERIOD, Search
 from serfmp.detector.swim.context import Context, Ticker
-from serfmp.detector.swim.join import normalize_address, parse_join_address
 from serfmp.detector.swim.swim import Swim
 from serfmp.errors import UserError
 from serfmp.model.members import Lifecycle, MemberStatus
 from serfmp.wire.address import join_host_port, to_text
+from serfmp.wire.join_address import describe_seed, normalize_address, parse_join_address
 
 SEEDS: Final[Annotated[int, Bound("the oldest is forgotten", "serfmp.seeds.forgotten")]] = 64
 """Maximum number of addresses of lost members that are tried again."""
@@ -219,7 +219,7 @@ class Reaping:
                 place.last_seen = context.now
             self._healed(error)
 
-        context.log("DEBUG", "serf", f"looking for a lost part of the cluster at {address}")
+        context.log("DEBUG", "serf", f"looking for a lost part of the cluster at {describe_seed(address)}")
         self._swim.joiner.join((address,), lambda: None, joined)
 
     def _healed(self, error: str) -> None:

@@ -28,7 +28,6 @@ from serfmp.detector.records import SerfMember
 from serfmp.detector.serf.layer import Serf
 from serfmp.detector.serf.seeds import Seeds
 from serfmp.detector.swim.context import Context
-from serfmp.detector.swim.join import parse_join_address
 from serfmp.detector.swim.node_table import NodeState
 from serfmp.detector.swim.push_pull import SLICE
 from serfmp.detector.swim.swim import Swim
@@ -36,6 +35,7 @@ from serfmp.detector.swim.timers import NO_TIMER
 from serfmp.errors import RemoteError, UserError
 from serfmp.model.members import Lifecycle, MemberStatus
 from serfmp.wire.address import join_host_port, to_text
+from serfmp.wire.join_address import describe_seed, parse_join_address, shared_form
 from serfmp.wire.push_pull import PushPullReader
 from serfmp.wire.serf_state import read_push_pull_state
 from serfmp.wire.snapshot import SnapshotState
@@ -186,7 +186,7 @@ class Search:
         """Return the seeds that have never answered, and at whose addresses no member is known to be or have been."""
         met = self._own | self._aliases | self.seeds.reached | self._removed.keys()
         met |= {_endpoint(row) for row in self._serf.members}
-        return [seed for seed, endpoints in self.seeds.endpoints.items() if met.isdisjoint(endpoints)]
+        return [describe_seed(seed) for seed, endpoints in self.seeds.endpoints.items() if met.isdisjoint(endpoints)]
 
     def has_left(self, seed: str) -> bool:
         """Return whether a seed leads to the address of a member that was removed on purpose."""
@@ -201,7 +201,7 @@ class Search:
         def visit(endpoints: list[Endpoint], error: str) -> None:
             self._busy.discard(seed)
             if error:
-                self.seeds.set_error(seed, error)
+                self.seeds.set_lookup_error(seed, error)
                 return
             self.seeds.set_endpoints(seed, endpoints)
             present = self._find_present()
@@ -274,7 +274,7 @@ class Search:
 
         Name and address of a member that left are not enough: it may have been started alone, or in another cluster.
         """
-        if their_seeds & self.seeds.endpoints.keys():
+        if not their_seeds.isdisjoint(map(shared_form, self.seeds.endpoints)):
             return True
         # The first host often has no seeds, so it runs alone after a reboot. A cluster that does without it waits until
         # the eager search has ended: by then an operator who has removed the host can have changed the seeds.

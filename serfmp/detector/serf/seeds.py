@@ -12,8 +12,10 @@ from serfmp.bound import Bound
 from serfmp.detector.effects import Endpoint
 from serfmp.detector.serf.layer import Serf
 from serfmp.detector.swim.context import Context
-from serfmp.detector.swim.join import Attempt, normalize_address
+from serfmp.detector.swim.join import Attempt
 from serfmp.text.escaping import visible
+from serfmp.wire.address import join_host_port
+from serfmp.wire.join_address import is_command, normalize_address
 
 ERROR_LIMIT: Final[Annotated[int, Bound("the rest is cut off")]] = 512
 """Maximum number of characters of the reason why the seeds could not be joined."""
@@ -31,6 +33,8 @@ class Seeds:
         """Those of the endpoints with which state was exchanged."""
         self._answered: set[str] = set()
         self._errors: dict[str, str] = {}
+        self._command_errors: dict[str, str] = {}
+        """The errors of those `exec:` seeds whose last run has failed."""
 
     def _normalize(self, address: str) -> str:
         return normalize_address(address, self._port)
@@ -40,6 +44,16 @@ class Seeds:
         """The last error of each seed, in one line. Empty once the node has joined."""
         return "" if self._serf.has_joined else visible("; ".join(self._errors.values()))[:ERROR_LIMIT]
 
+    def stats(self) -> dict[str, str]:
+        """Return the fields for `serfmp info` that are not empty. `serfmp doctor` reads them, and runs no command."""
+        printed = [found for seed, endpoints in self.endpoints.items() if is_command(seed) for found in endpoints]
+        fields = {
+            "join_error": self.error,
+            "exec_seeds": " ".join(join_host_port(*endpoint) for endpoint in printed),
+            "exec_error": visible("; ".join(self._command_errors.values()))[:ERROR_LIMIT],
+        }
+        return {name: text for name, text in fields.items() if text}
+
     def all_endpoints(self) -> set[Endpoint]:
         """Return the known endpoints of all seeds."""
         return {endpoint for endpoints in self.endpoints.values() for endpoint in endpoints}
@@ -47,7 +61,14 @@ class Seeds:
     def set_endpoints(self, seed: str, endpoints: list[Endpoint]) -> None:
         """Store the result of a lookup."""
         self.endpoints[seed] = endpoints
+        self._command_errors.pop(seed, None)
         self.reached &= self.all_endpoints()
+
+    def set_lookup_error(self, seed: str, error: str) -> None:
+        """Store why a lookup has failed."""
+        self.set_error(seed, error)
+        if is_command(seed):
+            self._command_errors[seed] = error
 
     def set_error(self, seed: str, error: str) -> None:
         """Store why an attempt has failed."""
@@ -62,6 +83,8 @@ class Seeds:
         for seed, tried in by_seed.items():
             if endpoints := [attempt.endpoint for attempt in tried if attempt.endpoint is not None]:
                 self.set_endpoints(seed, endpoints)
+            else:
+                self.set_lookup_error(seed, tried[0].error)
             reached = {attempt.endpoint for attempt in tried if attempt.endpoint is not None and not attempt.error}
             self.reached |= reached
             if errors := [attempt.error for attempt in tried if attempt.error and not _is_twin(attempt, reached)]:

@@ -1,8 +1,7 @@
 """Joins: exchanges of state with the addresses that a user names.
 
-An address is `[name/]host[:port]`, with brackets around an IPv6 address that has a port. Without a port, the bound
-port is used, and if that fails, the advertised one. `srv:NAME[@SERVER[:PORT]]` names DNS service records, which Serf
-does not know; they are looked up for each join.
+`serfmp.wire.join_address` has their forms. Without a port, the bound port is used, and if that fails, the advertised
+one.
 
 Joins are carried out one after another. A join contacts its addresses in order, with every address that a name resolves
 to, so that each answer reaches the later ones. It waits for one only for `HEAD_START`, because it may drop packets.
@@ -14,7 +13,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 from functools import partial
-from typing import Annotated, Final, NamedTuple
+from typing import Annotated, Final
 
 import msgspec
 
@@ -25,9 +24,8 @@ from serfmp.detector.swim.push_pull import PushPull
 from serfmp.detector.swim.timers import NO_TIMER
 from serfmp.errors import UserError
 from serfmp.text.escaping import visible
-from serfmp.wire.address import SRV_SCHEME, from_text, join_host_port, to_text
+from serfmp.wire.join_address import JoinAddress, describe_seed, is_list, lacks_port, parse_join_address
 
-PORT_LIMIT: Final = 1 << 16
 HEAD_START: Final = 0.25
 """Probe periods after which a join contacts the next address, though the last one has not answered."""
 PATIENCE: Final = 2.0
@@ -37,67 +35,6 @@ ATTEMPTS_LIMIT: Final[Annotated[int, Bound("the next address waits")]] = 16
 
 Joined = Callable[[int, str], None]
 """Called when a join ends: number of addresses that answered, and an error text if there was none."""
-
-
-class JoinAddress(NamedTuple):
-    """A parsed address."""
-
-    host: str
-    port: int
-    literal: bool
-    """Whether the host is an IP address, which need not be resolved."""
-
-
-def parse_join_address(text: str, default_port: int) -> JoinAddress:
-    """Parse `[name/]host[:port]`, or `srv:NAME…`, whose host is the whole text.
-
-    Raise `UserError` with the reason that Serf logs.
-    """
-    if text.startswith(SRV_SCHEME):
-        if text.removeprefix(SRV_SCHEME).partition("@")[0] == "":
-            raise UserError("no name of service records behind 'srv:'")
-        return JoinAddress(text, default_port, literal=False)
-    name, slash, rest = text.partition("/")
-    if not slash:
-        rest = text
-    elif not name:
-        raise UserError("empty node name provided")
-    has_port = rest.rfind(":") > rest.rfind("]") if rest.startswith("[") else rest.count(":") == 1
-    host, port = rest, default_port
-    if has_port:
-        host, _, number = rest.rpartition(":")
-        port = _parse_port(number)
-    if host.startswith("[") and host.endswith("]"):
-        host = host[1:-1]
-    if not host:
-        raise UserError(f"no host in the address '{text}'")
-    try:
-        host, literal = to_text(from_text(host)), True
-    except UserError:
-        literal = False
-    return JoinAddress(host, port, literal)
-
-
-def normalize_address(text: str, default_port: int) -> str:
-    """Return `host:port` for an address, so that equal ones have equal texts. Any other text stays as it is."""
-    try:
-        host, port, _ = parse_join_address(text, default_port)
-    except UserError:
-        return text
-    return text if host.startswith(SRV_SCHEME) else join_host_port(host, port)
-
-
-def lacks_port(text: str) -> bool:
-    """Return whether a valid address gets the default port. Service records have their own."""
-    return not text.startswith(SRV_SCHEME) and parse_join_address(text, default_port=-1).port < 0
-
-
-def _parse_port(number: str) -> int:
-    if not (number.isascii() and number.isdigit()):
-        raise UserError(f'strconv.ParseUint: parsing "{number}": invalid syntax')
-    if int(number) >= PORT_LIMIT:
-        raise UserError(f'strconv.ParseUint: parsing "{number}": value out of range')
-    return int(number)
 
 
 def combine_errors(errors: list[str]) -> str:
@@ -237,7 +174,7 @@ class Joiner:
     def _end(self, join: _Join) -> None:
         for step in join.begun:
             if step.is_running:
-                step.error = f"Failed to join {step.address}: no answer yet"
+                step.error = f"Failed to join {describe_seed(step.address)}: no answer yet"
         contacted = _count_contacted(join)
         self._joins.popleft()
         self.on_end(join.begun)
@@ -248,8 +185,8 @@ class Joiner:
 
         def resolved(addresses: tuple[str, ...], error: str) -> None:
             if not addresses:
-                found([], f"Failed to resolve {text}: {error or 'no address'}")
-            elif address.host.startswith(SRV_SCHEME):
+                found([], f"Failed to resolve {describe_seed(text)}: {error or 'no address'}")
+            elif is_list(address.host):
                 try:
                     endpoints = [parse_join_address(each, address.port)[:2] for each in addresses]
                 except UserError as fault:

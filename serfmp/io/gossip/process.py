@@ -11,7 +11,8 @@ import math
 import socket
 from collections import deque
 from collections.abc import Sequence
-from typing import Annotated, Final
+from functools import partial
+from typing import TYPE_CHECKING, Annotated, Final
 
 import zmq
 
@@ -33,9 +34,13 @@ from serfmp.system.connections import network_error_text
 from serfmp.wire.address import join_host_port
 from serfmp.wire.crypto import Keyring
 from serfmp.wire.errors import WireError
+from serfmp.wire.join_address import is_command
 from serfmp.wire.messages import MessageType
 from serfmp.wire.packet import Opened, PacketFormat, PendingPacket, open_packet, seal_packet
 from serfmp.wire.serf_messages import SerfType
+
+if TYPE_CHECKING:
+    from serfmp.io.gossip.seed_commands import SeedCommand
 
 DRAIN_PACKETS: Final = 64
 """Maximum number of packets read in one loop iteration."""
@@ -134,6 +139,7 @@ class GossipProcess:
         )
         self._loop.add(self._udp, self._on_udp_events)
         self._resolver = BackgroundThread(self._loop, "resolver", NAMES_LIMIT)
+        self._commands = _create_seed_commands(child)
         self._streams = Streams(
             child,
             socket.socket(fileno=child.descriptors["tcp"]),
@@ -312,10 +318,18 @@ class GossipProcess:
             case frames.StreamClose(stream):
                 self._streams.answer(stream)
             case frames.NameResolve(token, host, port):
-                self._resolver.submit(
-                    lambda: resolve(host, port),
-                    lambda addresses, error: self._feed.send(frames.NameResolved(token, addresses or [], error)),
-                )
+                self._look_up(token, host, port)
+
+    def _look_up(self, token: int, host: str, port: int) -> None:
+        def done(addresses: list[str] | None, error: str) -> None:
+            self._feed.send(frames.NameResolved(token, addresses or [], error))
+
+        if not is_command(host):
+            self._resolver.submit(partial(resolve, host, port), done)
+        elif host in self._commands:
+            self._commands[host].ask(port, done)
+        else:
+            done(None, "the command is not in the agent's configuration")
 
     def _transmit(self, packets: list[frames.Transmission]) -> None:
         """Add the outer layers to packets, and send them."""
@@ -360,6 +374,18 @@ class GossipProcess:
             return network_error_text(error)
         kind = "IPv6" if ":" in bound else "IPv4"
         return f"this agent is bound to {bound}, which reaches {kind} only; bind it to [::] for both kinds"
+
+
+def _create_seed_commands(child: Child) -> dict[str, SeedCommand]:
+    """Return a runner for each `exec:` seed of the configuration. This process runs no other command."""
+    config = child.config
+    seeds = set(filter(is_command, (*config.start_join, *config.retry_join)))
+    if not seeds:
+        return {}
+    from serfmp.io.gossip.seed_commands import SeedCommand
+
+    warn = partial(child.log, "WARN", "agent")
+    return {seed: SeedCommand(child.loop, seed, config.runtime_dir, warn) for seed in seeds}
 
 
 def _priority(packet: frames.Packet) -> int:

@@ -28,6 +28,7 @@ from serfmp.model.requests import (
 from serfmp.model.rpc_commands import COORDINATE
 from serfmp.text.escaping import visible
 from serfmp.text.plurals import counted
+from serfmp.wire.join_address import is_command
 from serfmp.wire.serf_messages import INTERNAL, PING
 
 if TYPE_CHECKING:
@@ -76,6 +77,10 @@ class ClusterCommands(CommandGroup):
             self._log("INFO", f"{kind} '{name}' with {size} sent by {by[:SENDER_LENGTH]} (client {client.name})")
 
     def _do_join(self, client: Connection, request: ClientRequest, addresses: tuple[str, ...], replay: bool) -> None:
+        if any(map(is_command, addresses)):
+            error = "exec: is only for the agent's own start_join and retry_join; run the command, and join its output"
+            client.answer_with(request, 0, error=error)
+            return
         self._log("INFO", f"joining: [{' '.join(addresses)}] replay: {str(replay).lower()}")
 
         def respond(value: int | None, error: str) -> None:

@@ -5,9 +5,10 @@ from __future__ import annotations
 import pytest
 
 from serfmp.detector.effects import Answer, OpenStream, Resolve
-from serfmp.detector.swim.join import combine_errors, parse_join_address
+from serfmp.detector.swim.join import combine_errors
 from serfmp.errors import UserError
 from serfmp.model.requests import JoinRequest
+from serfmp.wire.join_address import parse_join_address
 from serfmp.wire.push_pull import PushPullReader, encode_push_pull
 from serfmp.wire.serf_state import PushPullState, encode_push_pull_state
 from serfmp.wire.stream import decode_stream_message

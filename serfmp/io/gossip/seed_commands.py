@@ -1,0 +1,184 @@
+"""Seeds from the output of a command (`exec:COMMAND`), such as that of go-discover or of a cloud's own program.
+
+The output has addresses or host names, each perhaps with a port. Space, commas or semicolons separate them, or they are
+a JSON list. A line with anything else is skipped as a whole: the words of a notice must not be looked up as hosts.
+"""
+
+from __future__ import annotations
+
+import json
+import random
+import re
+import time
+from collections.abc import Callable, Iterable
+from functools import partial
+from typing import TYPE_CHECKING, Annotated, Final, NamedTuple
+
+from serfmp.bound import Bound
+from serfmp.config.text_files import decode_text
+from serfmp.errors import UserError, system_error_text
+from serfmp.io.gossip.resolver import resolve
+from serfmp.process.background import BackgroundThread
+from serfmp.system.capture import capture
+from serfmp.text.plurals import and_more
+from serfmp.wire.address import join_host_port
+from serfmp.wire.join_address import EXEC_SCHEME, describe_seed, parse_join_address
+
+if TYPE_CHECKING:
+    from serfmp.process.loop import Loop
+
+COMMAND_S: Final = 30.0
+"""Seconds after which a command is killed. The names in its output must be resolved within this time, too."""
+
+PAUSE_S: Final = 2.0
+"""Minimum seconds between two runs of a command. A lone agent searches more often than clouds want to be asked."""
+
+OUTPUT_LIMIT: Final[Annotated[int, Bound("the command is killed, and the attempt fails")]] = 1024 * 1024
+"""Maximum number of bytes that the command of an `exec:` seed may print, on each of its two outputs."""
+
+ADDRESSES_LIMIT: Final[Annotated[int, Bound("a random choice of them is used")]] = 16
+"""Maximum number of addresses that one attempt takes from the command of an `exec:` seed."""
+
+QUOTED: Final = 200
+"""Number of characters of an output that a message quotes."""
+
+_NO_ADDRESS: Final = frozenset({"", "none", "null", "<none>", "-"})
+"""What programs print for a machine without an address, such as one that is stopped."""
+
+_HOST_NAME: Final = re.compile(r"([\w-]{1,63}\.)*[A-Za-z][\w-]{0,62}\.?", re.ASCII)
+"""The last label begins with a letter, because the resolver would read `7946` or `10.0.1` as an address."""
+
+_COLOR: Final = re.compile(r"\x1b\[[0-9;]*m")
+
+Done = Callable[[list[str] | None, str], None]
+"""Called with `address:port` for each seed, or with an error."""
+
+
+class Listing(NamedTuple):
+    """The content of an output."""
+
+    seeds: list[str]
+    faults: list[str]
+    """Why parts of it are not used."""
+
+
+class SeedCommand:
+    """Runs the command of one configured seed on a thread of its own, so that it delays no other lookup."""
+
+    def __init__(self, loop: Loop, seed: str, directory: str, warn: Callable[[str], None]) -> None:
+        """`directory` is for temporary files."""
+        self._loop = loop
+        self._seed = seed
+        self._directory = directory
+        self._warn = warn
+        self._thread = BackgroundThread(loop, "seed command")
+        self._waiting: list[Done] = []
+        """The callbacks for the next result. The detector asks once for its join, and once for its search."""
+        self._next_run = loop.clock()
+        self._warning = ""
+
+    def ask(self, port: int, done: Done) -> None:
+        """Call `done` with the result of the present run, or of a new one. `port` is for addresses without one."""
+        self._waiting.append(done)
+        if len(self._waiting) == 1:
+            self._loop.call_later(max(0.0, self._next_run - self._loop.clock()), partial(self._start, port))
+
+    def _start(self, port: int) -> None:
+        self._thread.submit(partial(run_seed_command, self._seed, port, directory=self._directory), self._end)
+
+    def _end(self, listing: Listing | None, error: str) -> None:
+        self._next_run = self._loop.clock() + PAUSE_S
+        warning = _summarize(listing.faults) if listing else ""
+        if warning and warning != self._warning:
+            self._warn(f"Ignored a part of the output of {describe_seed(self._seed)}: {warning}")
+        self._warning = warning
+        waiting, self._waiting = self._waiting, []
+        for done in waiting:
+            done(listing.seeds if listing else None, error)
+
+
+def run_seed_command(seed: str, port: int, *, directory: str = "", seconds: float = COMMAND_S) -> Listing:
+    """Run the command of a seed, and return `address:port` for what it prints. Raise `UserError` if there is none.
+
+    The caller must have the seed from the operator's own configuration. This blocks.
+    """
+    deadline = time.monotonic() + seconds
+    listing = parse_output(_read_output(seed.removeprefix(EXEC_SCHEME), seconds, directory))
+    chosen = listing.seeds
+    if len(chosen) > ADDRESSES_LIMIT:
+        chosen = random.sample(chosen, ADDRESSES_LIMIT)
+    found, faults = [], listing.faults
+    for entry in chosen:
+        host, own_port, is_literal = parse_join_address(entry, port)
+        try:
+            if not is_literal and time.monotonic() > deadline:
+                raise UserError(f"no time was left to look up {host}")
+            found += [join_host_port(each, own_port) for each in ([host] if is_literal else resolve(host, own_port))]
+        except UserError as error:
+            faults.append(str(error))
+    if not found:
+        raise UserError("the command printed no address" + (f": {_summarize(faults)}" if faults else ""))
+    return Listing(list(dict.fromkeys(found))[:ADDRESSES_LIMIT], faults)
+
+
+def _read_output(line: str, seconds: float, directory: str) -> bytes:
+    try:
+        code, output, errors = capture(line, seconds, OUTPUT_LIMIT, directory)
+    except OSError as error:
+        raise UserError(f"the command cannot be started: {system_error_text(error)}") from None
+    if max(len(output), len(errors)) > OUTPUT_LIMIT:
+        raise UserError(f"the command printed more than {OUTPUT_LIMIT} bytes; let it print only addresses")
+    if code == 0:
+        return output
+    if code is None:
+        failure = f"did not end within {seconds:g} s"
+    else:
+        failure = f"failed with exit code {code}" if code > 0 else f"was killed by signal {-code}"
+    # The reason is usually last.
+    reason = " ".join((errors or output).decode(errors="replace").split())[-QUOTED:]
+    raise UserError(f"the command {failure}" + (f": {reason}" if reason else ""))
+
+
+def parse_output(data: bytes) -> Listing:
+    """Return the different addresses and names in an output, and the lines that are skipped."""
+    seeds: list[str] = []
+    faults: list[str] = []
+    text = _COLOR.sub("", decode_text(data, "the output", faults.append))
+    for number, line in enumerate(_split_lines(text), start=1):
+        words = [word.strip("\"'") for word in re.split(r"[\s,;]+", line.partition("#")[0])]
+        entries = [word for word in words if word.lower() not in _NO_ADDRESS]
+        if all(map(_is_seed, entries)):
+            seeds += entries
+        else:
+            faults.append(f"line {number} is no list of addresses: {line.strip()[:QUOTED]!r}")
+    return Listing(list(dict.fromkeys(seeds)), faults)
+
+
+def _split_lines(text: str) -> list[str]:
+    """Return the lines of a text. Of a JSON list, which may be nested, each entry counts as a line."""
+    try:
+        value = json.loads(text)
+        return list(_flatten(value)) if isinstance(value, list | dict) else text.splitlines()
+    except (ValueError, RecursionError):
+        return text.splitlines()
+
+
+def _flatten(value: object) -> Iterable[str]:
+    if isinstance(value, list):
+        for item in value:
+            yield from _flatten(item)
+    else:
+        yield value if isinstance(value, str) else json.dumps(value)
+
+
+def _is_seed(word: str) -> bool:
+    """Return whether a word is `host[:port]`. So an output cannot name a further command."""
+    try:
+        host, _port, is_literal = parse_join_address(word, 0)
+    except UserError:
+        return False
+    return "/" not in word and (is_literal or _HOST_NAME.fullmatch(host) is not None)
+
+
+def _summarize(faults: list[str]) -> str:
+    return "".join(faults[:1]) + and_more(len(faults[1:]), "; ")

@@ -1,0 +1,83 @@
+"""Runs a line for the shell to its end, with limits for time and output. It blocks, and any thread may use it.
+
+The outputs go to files, so a process that the command leaves behind cannot keep the caller waiting.
+"""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+import tempfile
+import time
+from contextlib import suppress
+from typing import IO, Final, NamedTuple
+
+POLL_S: Final = 0.01
+"""Seconds between two checks of the command."""
+
+
+class Captured(NamedTuple):
+    """How a command has ended."""
+
+    code: int | None
+    """The exit code, or the negative number of a signal. None: it was killed because of a limit."""
+    output: bytes
+    errors: bytes
+    """The beginnings of standard output and standard error. One byte more than the limit shows that there was more."""
+
+
+def capture(line: str, seconds: float, size_limit: int, directory: str = "") -> Captured:
+    """Run a command, then end all processes that it has left. `directory` is for the files. Raise OSError."""
+    deadline = time.monotonic() + seconds
+    with (
+        tempfile.TemporaryFile(dir=directory or None) as output,
+        tempfile.TemporaryFile(dir=directory or None) as errors,
+        _start(line, output, errors) as process,
+    ):
+        try:
+            while (code := process.poll()) is None and time.monotonic() < deadline:
+                if any(os.fstat(file.fileno()).st_size > size_limit for file in (output, errors)):
+                    break
+                time.sleep(POLL_S)
+        finally:
+            _kill(process)
+        output.seek(0)
+        errors.seek(0)
+        return Captured(code, output.read(size_limit + 1), errors.read(size_limit + 1))
+
+
+if sys.platform == "win32":
+
+    def _start(line: str, output: IO[bytes], errors: IO[bytes]) -> subprocess.Popen[bytes]:
+        return subprocess.Popen(line, shell=True, stdin=subprocess.DEVNULL, stdout=output, stderr=errors)  # noqa: S602
+
+    def _kill(process: subprocess.Popen[bytes]) -> None:
+        import psutil
+
+        if process.poll() is None:
+            with suppress(psutil.Error):
+                for child in psutil.Process(process.pid).children(recursive=True):
+                    child.kill()
+            process.kill()
+
+else:
+    import signal
+
+    from serfmp.system.commands import SHELL
+
+    _GUARDED: Final = 'exec 3<&0 </dev/null; ( (read _ <&3; kill -s KILL 0) & ); exec "$0" -c "$1" 3<&-'
+    """Runs a command beside a guard, which kills its process group when standard input ends. So the command does not
+    outlive this process, even if that is killed."""
+
+    def _start(line: str, output: IO[bytes], errors: IO[bytes]) -> subprocess.Popen[bytes]:
+        words = [SHELL, "-c", _GUARDED, SHELL, line]
+        process = subprocess.Popen(words, stdin=subprocess.PIPE, stdout=output, stderr=errors, process_group=0)
+        # The caller may run before other processes to answer probes. The command must not.
+        with suppress(OSError):
+            os.setpriority(os.PRIO_PGRP, process.pid, max(0, os.getpriority(os.PRIO_PROCESS, 0)))
+        return process
+
+    def _kill(process: subprocess.Popen[bytes]) -> None:
+        with suppress(ProcessLookupError, PermissionError):
+            os.killpg(process.pid, signal.SIGKILL)

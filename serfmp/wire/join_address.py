@@ -1,0 +1,106 @@
+"""The addresses that users name for a join.
+
+An address is `[name/]host[:port]`, with brackets around an IPv6 address that has a port. Two further forms, which Serf
+does not know, stand for a list that is found anew for each join: `srv:NAME[@SERVER[:PORT]]` names DNS service records,
+and `exec:COMMAND` a command that prints addresses.
+"""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple
+
+from serfmp.errors import UserError
+from serfmp.text.digests import short_digest
+from serfmp.wire.address import SRV_SCHEME, from_text, join_host_port, to_text
+
+EXEC_SCHEME: Final = "exec:"
+
+PORT_LIMIT: Final = 1 << 16
+
+
+class JoinAddress(NamedTuple):
+    """A parsed address."""
+
+    host: str
+    port: int
+    literal: bool
+    """Whether the host is an IP address, which need not be resolved."""
+
+
+def is_command(text: str) -> bool:
+    """Return whether an address is `exec:COMMAND`. `exec:7946` is a host with a port, as in Serf."""
+    return text.startswith(EXEC_SCHEME) and not text.removeprefix(EXEC_SCHEME).isdecimal()
+
+
+def is_list(text: str) -> bool:
+    """Return whether the lookup of an address gives entries with ports."""
+    return text.startswith(SRV_SCHEME) or is_command(text)
+
+
+def describe_seed(text: str) -> str:
+    """Return an address for a message. Of a command it has only the program: arguments often contain credentials."""
+    if not is_command(text):
+        return text
+    words = text.removeprefix(EXEC_SCHEME).split()
+    if not words or "=" in words[0]:  # the value of a variable
+        return f"{EXEC_SCHEME}..."
+    return EXEC_SCHEME + words[0] + (" ..." if words[1:] else "")
+
+
+def shared_form(text: str) -> str:
+    """Return a normalized seed as other members get it, to compare it with theirs. A command becomes a digest."""
+    return EXEC_SCHEME + short_digest(text.encode(errors="surrogateescape")) if is_command(text) else text
+
+
+def parse_join_address(text: str, default_port: int) -> JoinAddress:
+    """Parse `[name/]host[:port]`, or a list, whose host is the whole text.
+
+    Raise `UserError` with the reason that Serf logs.
+    """
+    if text.partition("@")[0] == SRV_SCHEME:
+        raise UserError("no name of service records behind 'srv:'")
+    if text.rstrip() == EXEC_SCHEME:
+        raise UserError("no command behind 'exec:'")
+    if is_list(text):
+        return JoinAddress(text, default_port, literal=False)
+    name, slash, rest = text.partition("/")
+    if not slash:
+        rest = text
+    elif not name:
+        raise UserError("empty node name provided")
+    has_port = rest.rfind(":") > rest.rfind("]") if rest.startswith("[") else rest.count(":") == 1
+    host, port = rest, default_port
+    if has_port:
+        host, _, number = rest.rpartition(":")
+        port = _parse_port(number)
+    if host.startswith("[") and host.endswith("]"):
+        host = host[1:-1]
+    if not host or is_command(host):
+        raise UserError(f"no host in the address '{text}'")
+    try:
+        host, literal = to_text(from_text(host)), True
+    except UserError:
+        literal = False
+    return JoinAddress(host, port, literal)
+
+
+def normalize_address(text: str, default_port: int) -> str:
+    """Return `host:port` for an address, so that equal ones have equal texts. Any other text stays as it is."""
+    try:
+        host, port, _ = parse_join_address(text, default_port)
+    except UserError:
+        return text
+    return text if is_list(host) else join_host_port(host, port)
+
+
+def lacks_port(text: str) -> bool:
+    """Return whether a valid address gets the default port. The entries of a list can have their own."""
+    return not is_list(text) and parse_join_address(text, default_port=-1).port < 0
+
+
+def _parse_port(number: str) -> int:
+    if not (number.isascii() and number.isdigit()):
+        raise UserError(f'strconv.ParseUint: parsing "{number}": invalid syntax')
+    if int(number) >= PORT_LIMIT:
+        raise UserError(f'strconv.ParseUint: parsing "{number}": value out of range')
+    return int(number)
