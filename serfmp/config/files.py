@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
+from serfmp.config.misplaced import find_misplaced
 from serfmp.config.settings import SETTINGS, Handlers, Tags, Texts, parse_entries
 from serfmp.config.text_files import TextFileError, decode_text, line_at, read_bytes
 from serfmp.errors import UserError, suggestion, system_error_text
@@ -110,6 +111,8 @@ def read_file(
             from serfmp.config.consul_files import gather_services  # an agent without services does not load it
 
             content = gather_services(content, lines, warn_here)
+        for warning in find_misplaced(content, text if is_toml else ""):
+            warn_here(warning)
         values = decode(content, lines, warn_here)
         if isinstance(handlers := values.get("event_handlers"), list):
             for handler in handlers:

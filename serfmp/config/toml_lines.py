@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections import Counter
+from collections.abc import Iterator
 from typing import Final
 
 _PART: Final = r"""(?:[\w-]+|"[^"]*"|'[^']*')"""
@@ -11,6 +12,26 @@ _KEY: Final = re.compile(rf"\s*(?:\[\[?([^\[\]]+)\]\]?\s*(?:#.*)?$|({_PART}(?:\s
 """The header of a table or the key of a value, at the beginning of a line."""
 
 _LONG_TEXT: Final = re.compile(r'"""(?:\\.|[^\\])*?"""' + "|'''.*?'''", re.DOTALL)
+
+
+def find_bare_keys(text: str) -> dict[tuple[str, str], int]:
+    """Return the lines of the keys without quotation marks, by their table and name."""
+    lines: dict[tuple[str, str], int] = {}
+    table = ""
+    for number, found in _match_lines(text):
+        if found[1]:
+            table = re.sub(r"""[\s"']""", "", found[1])
+        else:
+            lines.setdefault((table, found[2]), number)  # a name with its quotation marks is never looked up
+    return lines
+
+
+def _match_lines(text: str) -> Iterator[tuple[int, re.Match[str]]]:
+    """Yield the headers and keys with the numbers of their lines."""
+    text = _LONG_TEXT.sub(lambda found: "\n" * found[0].count("\n"), text)
+    for number, line in enumerate(text.split("\n"), 1):
+        if found := _KEY.match(line):
+            yield number, found
 
 
 def toml_lines(text: str) -> dict[str, int]:
@@ -22,15 +43,11 @@ def toml_lines(text: str) -> dict[str, int]:
     lines: dict[str, int] = {}
     repeated: Counter[str] = Counter()
     table = ""
-    text = _LONG_TEXT.sub(lambda found: "\n" * found[0].count("\n"), text)
-    for number, line in enumerate(text.split("\n"), 1):
-        found = _KEY.match(line)
-        if found is None:
-            continue
+    for number, found in _match_lines(text):
         name = re.sub(r"""[\s"']""", "", found[1] or found[2])
         if found[1]:
             table = name
-            if line.lstrip().startswith("[["):
+            if found[0].lstrip().startswith("[["):
                 lines[f"{name}.{repeated[name]}"] = number
                 repeated[name] += 1
         elif table:

@@ -1,0 +1,64 @@
+"""Finds settings that have landed in a table, such as the tags, where they have no effect as settings.
+
+In TOML, each key below a header belongs to that table, so a line that is appended to a file is easily misplaced.
+Tables with free names, such as `tags` or the `meta` of a service, accept it. The others refuse it as an unknown key.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import TYPE_CHECKING, Final
+
+from serfmp.config.settings import SETTINGS, Handlers, Tags, Texts
+
+if TYPE_CHECKING:
+    from serfmp.config.json_text import Json
+
+_PARSED_TYPES: Final[Mapping[object, type]] = {float: str, Texts: list, Handlers: list, Tags: dict}
+"""The types of values in files, where they differ from those of the settings."""
+
+
+def find_misplaced(content: Json, toml: str) -> Iterator[str]:
+    """Yield warnings. `toml` is the text of the file; empty for JSON."""
+    if not isinstance(content, dict):
+        return
+    bare_keys = {}
+    if toml:
+        from serfmp.config.toml_lines import find_bare_keys  # an agent with JSON does not load it
+
+        bare_keys = find_bare_keys(toml.replace("\r\n", "\n"))
+    for table, name, value in _walk(content, ""):
+        key, line = name.lower(), bare_keys.get((table, name))
+        if not table or key not in SETTINGS or key == "role" or f"{table}.{key}".lower() in SETTINGS:
+            continue
+        is_tag = table.lower() == "tags"
+        if is_tag and SETTINGS[key].secret:
+            continue  # `decode` warns of it, also outside of files
+        if line is not None and ("_" in key or (key not in content and _fits(key, value))):
+            kind = "a tag" if is_tag else "no setting"
+            remedy = "move it above the first table"
+            if is_tag and isinstance(value, str):
+                remedy += f', or write "{name}" in quotation marks to keep the tag'
+            yield f"'{name}' is {kind} here, because it stands below [{table}] (line {line}); {remedy}"
+        elif is_tag and "_" in key and not toml:
+            # Braces show what their author means, so a word such as `datacenter` is a tag there.
+            yield f"'{name}' is a tag here; to use it as a setting, move it out of the tags"
+
+
+def _walk(value: Json, table: str) -> Iterator[tuple[str, str, Json]]:
+    """Yield table, name and value of all entries. Tables are named as in the headers of TOML."""
+    if isinstance(value, list):
+        for item in value:
+            yield from _walk(item, table)
+    elif isinstance(value, dict):
+        for name, item in value.items():
+            yield table, name, item
+            yield from _walk(item, f"{table}.{name}" if table else name)
+
+
+def _fits(key: str, value: Json) -> bool:
+    """Return whether the setting could have this value. `protocol = "http"` is meant as a tag."""
+    setting = SETTINGS[key]
+    if setting.choices:
+        return str(value).lower() in {choice.lower() for choice in setting.choices}
+    return type(value) is _PARSED_TYPES.get(setting.type, setting.type)
