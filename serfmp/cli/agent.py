@@ -63,7 +63,7 @@ def setting_flag(setting: Setting) -> click.Option:
 @switch(
     "-check",
     help="Check the configuration and exit. Prints each value with its source, and warns of problems such as ports in "
-    "use.",
+    "use. Without other flags, checks /etc/serfmp as the systemd unit reads it.",
 )
 @click.option(
     "-config-file",
@@ -86,11 +86,10 @@ def run(check: bool, config_file: tuple[str, ...], form: str, **flags: Any) -> i
 
     # The supervisor enables it when all modules are loaded: they create no garbage.
     gc.disable()
-    source = ConfigSource(config_file, *read_settings(flags))
     if check:
-        remove_secrets(os.environ)
-        _print_configuration(source, form)
+        _check(config_file, flags, form)
         return 0
+    source = ConfigSource(config_file, *read_settings(flags))
     given = source.read()
     rpc = None if given.errors else _listen_early(given.values.get("rpc_addr", DEFAULT_RPC_ADDRESS))
     show_command_line()  # first, because it finds the arguments by way of the unchanged environment
@@ -149,11 +148,12 @@ def _parse(setting: Setting, value: int | str | Texts) -> float | str | Texts | 
     return parse_tags(value) if setting.type == Tags and isinstance(value, tuple) else value
 
 
-def configure(source: ConfigSource, warn: Callable[[str], None], *, starts: bool) -> AgentConfig:
+def configure(source: ConfigSource, warn: Callable[[str], None], *, starts: bool, imports: bool = True) -> AgentConfig:
     """Return the configuration that an agent starts with. Raise `UserError` with all mistakes if it is invalid.
 
     If an agent `starts`, `source` has been read, this creates the log file, and the first error has the words of Serf's
     start. Warnings about files and handlers are left to its log. Otherwise this changes nothing.
+    Without `imports`, Python handlers are not checked: root must not run their code unasked.
     """
     from serfmp.agent.handler_warnings import describe_environment_files, describe_withheld
     from serfmp.agent.sockets import rpc_path
@@ -184,7 +184,7 @@ def configure(source: ConfigSource, warn: Callable[[str], None], *, starts: bool
         source.read()
     try:
         config = source.build(warn, check)
-        if config.python_handlers or python_calls(config):
+        if imports and (config.python_handlers or python_calls(config)):
             from serfmp.agent.python_modules import Inspection
 
             config = Inspection(config).wait()
@@ -211,7 +211,35 @@ def _check_log_outputs(config: AgentConfig, *, create_file: bool) -> None:
             validate_log_file(config.log_file, create=create_file)
 
 
-def _print_configuration(source: ConfigSource, form: str) -> None:
+def _check(paths: tuple[str, ...], flags: dict[str, Any], form: str) -> None:
+    """Check the configuration of the unit or, if flags or other paths are given, that of an agent with these."""
+    from serfmp.config.environment import remove_secrets
+    from serfmp.config.source import ConfigSource
+    from serfmp.doctor.unit import enter_unit, has_configuration, means_unit
+    from serfmp.system.unit import CONFIGURATION_DIRECTORY, NAME
+
+    if form not in {"text", "json"}:
+        raise UserError(f"Invalid format: {form}")
+    tell = complain if form == "json" else say
+
+    def warn(text: str) -> None:
+        tell(f"==> Warning: {visible(text)}")
+
+    values, errors = read_settings(flags)
+    is_unit = means_unit(paths, has_flags=bool(values or errors))
+    if is_unit:
+        tell(f"==> Checking {CONFIGURATION_DIRECTORY}, as {NAME} reads it")
+        source = ConfigSource([CONFIGURATION_DIRECTORY], values, errors, enter_unit(warn))
+    else:
+        if not paths and "CONFIGURATION_DIRECTORY" not in os.environ and has_configuration():
+            remedy = f"to check it for {NAME}, add -config-dir={CONFIGURATION_DIRECTORY}"
+            warn(f"an agent with these flags and variables does not read {CONFIGURATION_DIRECTORY}; {remedy}")
+        source = ConfigSource(paths, values, errors)
+    remove_secrets(os.environ)
+    _print_configuration(source, form, is_unit=is_unit)
+
+
+def _print_configuration(source: ConfigSource, form: str, *, is_unit: bool) -> None:
     """Print the configuration that an agent would start with. Raise `UserError` if it is invalid.
 
     Ports in use and missing programs of handlers are warnings: they may change before the agent starts.
@@ -222,16 +250,22 @@ def _print_configuration(source: ConfigSource, form: str) -> None:
     from serfmp.doctor.handlers import diagnose_programs
     from serfmp.doctor.host import diagnose_runtime_dir
     from serfmp.doctor.orchestration import diagnose_state_dir
-    from serfmp.doctor.start import diagnose_start, diagnose_timing
+    from serfmp.doctor.start import IN_USE, diagnose_start, diagnose_timing
+    from serfmp.doctor.unit import diagnose_rights
     from serfmp.model.handler_specs import PythonCall
+    from serfmp.system import unit
 
-    if form not in {"text", "json"}:
-        raise UserError(f"Invalid format: {form}")
     warn = complain if form == "json" else say
     config = configure(source, warn, starts=False)
+    for finding in diagnose_rights(config) if is_unit else ():
+        if finding.status is Status.ERROR:
+            raise UserError(f"Error: {finding.tried}: {finding.seen}; {finding.advice}")
+    start = diagnose_start(config)
+    if is_unit and unit.is_running():  # it holds its own ports
+        start = [finding for finding in start if not finding.seen.endswith(IN_USE)]
     handlers = diagnose_programs(config.handlers, ".")
     for finding in [
-        *diagnose_start(config),
+        *start,
         diagnose_runtime_dir(config.runtime_dir),
         *diagnose_state_dir(config.state_dir),
         *handlers,

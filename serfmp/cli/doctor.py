@@ -3,11 +3,12 @@
 Each check prints what it did, the result, and what to do. The first line names the services without a passing instance,
 if there are any. The last line is the verdict. The exit code is 1 after an error; warnings do not change it.
 
-Without a running agent, the doctor checks the host and the given configuration files.
+Without a running agent, the doctor checks the host and the given configuration files, by default those of the unit.
 """
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any, Final
@@ -21,6 +22,7 @@ from serfmp.cli.flags import format_flag, integer, offer_paths
 from serfmp.cli.output import say, show
 from serfmp.client import Client, ClientError
 from serfmp.client.record_calls import find_outdated, members_with_records
+from serfmp.config.settings import AgentConfig
 from serfmp.config.source import ConfigSource, read_files
 from serfmp.doctor.cluster import Subject, diagnose_cluster, query_agent
 from serfmp.doctor.discovery import diagnose_discovery
@@ -32,7 +34,10 @@ from serfmp.doctor.seeds import diagnose_configured_seeds, diagnose_seeds
 from serfmp.doctor.services import diagnose_own_services, diagnose_records, diagnose_service_tags, diagnose_services
 from serfmp.doctor.start import diagnose_start
 from serfmp.doctor.systems import diagnose_system
+from serfmp.doctor.unit import diagnose_rights, enter_unit, means_unit
 from serfmp.errors import UserError
+from serfmp.system import unit
+from serfmp.system.files import own_user
 from serfmp.text.escaping import visible
 from serfmp.text.plurals import counted
 
@@ -49,7 +54,8 @@ COLUMNS: Final = ("check", "status", "tried", "seen", "advice")
     metavar="path",
     shell_complete=offer_paths,
     multiple=True,
-    help="Configuration file to check if no serfmp agent is running. Can be repeated.",
+    help="Configuration file to check if no serfmp agent is running. Can be repeated. Default: /etc/serfmp, as the "
+    "systemd unit reads it.",
 )
 @format_flag()
 @click.option(
@@ -114,6 +120,8 @@ def examine(
             if given.errors:
                 tried = f"read the configuration in {', '.join(config_file)}"
                 findings.append(Finding("configuration", tried, Status.ERROR, given.error_text()))
+        elif settings is not None:
+            findings += _check_next_start(settings)
     return _add_host(findings, settings)
 
 
@@ -164,21 +172,50 @@ def _check_features(subject: Subject, client: Client, rpc: RpcOptions) -> Iterat
 
 def _check_files(paths: Sequence[str]) -> tuple[list[Finding], Mapping[str, Any] | None]:
     """Return whether an agent can start with these files, and its settings if there are valid files."""
+    is_unit = means_unit(paths)
+    if not paths and os.environ.get("CONFIGURATION_DIRECTORY"):
+        paths = os.environ["CONFIGURATION_DIRECTORY"].split(os.pathsep)[:1]
+    findings, config, settings = _read_configuration(paths, is_unit=is_unit)
+    if config is None:
+        return findings, None
+    if not paths and not is_unit:
+        advice = "set -config-file; the following checks use the defaults"
+        skipped = Finding("configuration", "searched for the configuration", Status.SKIPPED, "no file is given", advice)
+        return [skipped, *diagnose_start(config)], None
+    return [*findings, *diagnose_start(config), *diagnose_configured_seeds(config)], settings
+
+
+def _check_next_start(settings: Mapping[str, Any]) -> list[Finding]:
+    """Return whether the running unit would start again with its present files; nothing for another agent."""
+    has_its_directory = settings.get("runtime_dir") == unit.VARIABLES["RUNTIME_DIRECTORY"]
+    if not (has_its_directory and means_unit(()) and unit.is_running()):
+        return []
+    findings, _config, _settings = _read_configuration((), is_unit=True)
+    return findings
+
+
+def _read_configuration(
+    paths: Sequence[str], *, is_unit: bool
+) -> tuple[list[Finding], AgentConfig | None, Mapping[str, Any] | None]:
+    """Return the findings about these files or those of the unit and, if they are valid, the agent's settings."""
+    imports = bool(paths)  # only code that the user has named is run
+    if is_unit:
+        paths = [unit.CONFIGURATION_DIRECTORY]
     tried = f"read the configuration in {', '.join(paths)}" if paths else "searched for the configuration"
     found = partial(Finding, "configuration", tried)
     warnings: list[str] = []
-    source = ConfigSource(paths, {})
     try:
-        config = configure(source, warnings.append, starts=False)
+        source = ConfigSource(paths, {}, variables=enter_unit(warnings.append) if is_unit else os.environ)
+        config = configure(source, warnings.append, starts=False, imports=imports)
     except UserError as error:
-        return [found(Status.ERROR, str(error), "an agent does not start with it")], None
-    if not paths:
-        advice = "set -config-file; the following checks use the defaults"
-        return [found(Status.SKIPPED, "no file is given", advice), *diagnose_start(config)], None
+        if is_unit and own_user() != 0 and "permission denied" in str(error):
+            return [found(Status.SKIPPED, str(error), "run serfmp doctor as root")], None, None
+        return [found(Status.ERROR, str(error), "an agent does not start with it")], None, None
     advice = "; ".join(text.removeprefix("==> ").removeprefix("Warning: ") for text in warnings)
-    status = Status.WARNING if warnings else Status.OK
-    settings = {key: value for key, value, _ in source.rows(config)}
-    return [found(status, "it is valid", advice), *diagnose_start(config), *diagnose_configured_seeds(config)], settings
+    findings = [found(Status.WARNING if warnings else Status.OK, "it is valid", advice)]
+    if is_unit:
+        findings += diagnose_rights(config)
+    return findings, config, {key: value for key, value, _ in source.rows(config)}
 
 
 def print_findings(findings: Sequence[Finding]) -> None:

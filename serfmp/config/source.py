@@ -171,11 +171,10 @@ class ConfigSource:
         variables: Mapping[str, str] = os.environ,
     ) -> None:
         """`errors` are the mistakes in flags that are not in `flags`. `variables` is the environment of the agent."""
-        self._variables = variables
         self._paths = paths
         self._flags = flags
         self._errors = errors
-        self._environment = dict(os.environ)
+        self._environment = dict(variables)
         """A copy for reloads, because the agent removes secrets from its environment."""
         self._latest = GivenSettings()
         self._applied: GivenSettings | None = None
@@ -193,7 +192,7 @@ class ConfigSource:
         """
         service = {
             name: value.partition(os.pathsep)[0]
-            for name, value in self._variables.items()
+            for name, value in self._environment.items()
             if name.endswith("_DIRECTORY")
         }
         configuration = service.get("CONFIGURATION_DIRECTORY")
@@ -204,7 +203,8 @@ class ConfigSource:
                 settings.merge(variable, {key: f"{service[variable]}{file}"})
         self._merge_variables(settings)
         settings.merge(FLAG, self._flags)
-        if "rpc_addr" not in settings.values and os.environ.get("SERF_RPC_ADDR", "") not in {"", DEFAULT_RPC_ADDRESS}:
+        for_clients = self._environment.get("SERF_RPC_ADDR", "")
+        if "rpc_addr" not in settings.values and for_clients not in {"", DEFAULT_RPC_ADDRESS}:
             settings.warn(f"SERF_RPC_ADDR is only for clients, so RPC is on {DEFAULT_RPC_ADDRESS}: set SERFMP_RPC_ADDR")
         self._latest = settings
         return settings

@@ -14,7 +14,7 @@ from bisect import bisect_left
 from collections.abc import Callable, Collection, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from itertools import compress
-from typing import Final
+from typing import Final, NamedTuple
 
 from serfmp.client import Member
 from serfmp.errors import RemoteError, system_error_text
@@ -50,19 +50,30 @@ MemberList = Mapping[str, tuple[str, int]]
 """Address and port by the name of a node."""
 
 
-def ping(targets: Sequence[Member], packet_format: PacketFormat, *, size: int = 0) -> dict[str, str]:
+class Place(NamedTuple):
+    """A node of which only name and address are known."""
+
+    name: str
+    address: str
+    port: int
+
+
+Target = Member | Place
+
+
+def ping(targets: Sequence[Target], packet_format: PacketFormat, *, size: int = 0) -> dict[str, str]:
     """Ping the targets by UDP, with packets of at least `size` bytes.
 
     Return an error for each name; empty if the target answered.
     """
 
-    def message(target: Member, number: int) -> bytes:
+    def message(target: Target, number: int) -> bytes:
         return _encode_ping(target.name, number, size, packet_format)
 
     return _exchange(targets, packet_format, message, fragment=not size)
 
 
-def find_packet_size(targets: Sequence[Member], packet_format: PacketFormat, below: int) -> int | None:
+def find_packet_size(targets: Sequence[Target], packet_format: PacketFormat, below: int) -> int | None:
     """Return the largest of `SMALLER_PACKETS` with which all targets answer a ping; None if there is none."""
     sizes = [size for size in SMALLER_PACKETS if size < below]
 
@@ -86,20 +97,20 @@ def _encode_ping(node: str, number: int, size: int, packet_format: PacketFormat)
     return encode_with(bisect_left(range(size), size, key=measure))
 
 
-def ping_through(targets: Sequence[Member], pinged: Member, packet_format: PacketFormat) -> dict[str, str]:
+def ping_through(targets: Sequence[Target], pinged: Member, packet_format: PacketFormat) -> dict[str, str]:
     """Make each target ping `pinged` by UDP. Return an error for each name; empty if `pinged` answered."""
     address = from_text(pinged.address)
 
-    def message(_target: Member, number: int) -> bytes:
+    def message(_target: Target, number: int) -> bytes:
         return encode(IndirectPing(number, address, pinged.port, pinged.name, True))
 
     return _exchange(targets, packet_format, message)
 
 
 def _exchange(
-    targets: Sequence[Member],
+    targets: Sequence[Target],
     packet_format: PacketFormat,
-    message: Callable[[Member, int], bytes],
+    message: Callable[[Target, int], bytes],
     *,
     fragment: bool = True,
 ) -> dict[str, str]:
@@ -128,7 +139,7 @@ def _exchange(
 
 def _receive_acks(
     sockets: Sequence[socket.socket],
-    waiting: dict[int, Member],
+    waiting: dict[int, Target],
     found: dict[str, str],
     packet_format: PacketFormat,
     until: float,
@@ -150,10 +161,10 @@ def _receive_acks(
                     found[target.name] = "" if isinstance(answer, Ack) else "it received no answer"
 
 
-def read_member_lists(targets: Sequence[Member], packet_format: PacketFormat) -> dict[str, MemberList | str]:
+def read_member_lists(targets: Sequence[Target], packet_format: PacketFormat) -> dict[str, MemberList | str]:
     """Request member lists by TCP. Return for each name the addresses by node, or an error."""
 
-    def read(target: Member) -> MemberList | str:
+    def read(target: Target) -> MemberList | str:
         try:
             return _request_member_list((target.address, target.port), packet_format)
         except (RemoteError, OSError, EOFError) as error:
@@ -213,5 +224,5 @@ def _describe(error: RemoteError | OSError | EOFError) -> str:
     return system_error_text(error) if isinstance(error, OSError) else f"its answer cannot be read: {error}"
 
 
-def _family(target: Member) -> socket.AddressFamily:
+def _family(target: Target) -> socket.AddressFamily:
     return socket.AF_INET6 if ":" in target.address else socket.AF_INET

@@ -16,7 +16,7 @@ from serfmp.doctor.handlers import diagnose_handlers
 from serfmp.doctor.orchestration import diagnose_state_dir
 from serfmp.errors import UserError, system_error_text
 from serfmp.process.resources import DESCRIPTORS
-from serfmp.system import files
+from serfmp.system import files, unit
 from serfmp.system.host import RECEIVE_BUFFER_FILE, hard_limit, is_clock_synchronized
 from serfmp.system.paths import containing_directory
 from serfmp.text.digests import short_digest
@@ -122,6 +122,8 @@ def diagnose_runtime_dir(directory: str) -> Finding:
         return found(Status.SKIPPED, system_error_text(error))
     if not stat.S_ISDIR(status.st_mode):
         return found(Status.ERROR, "it is not a directory", "choose another with -runtime-dir")
+    if str(base) == unit.VARIABLES["RUNTIME_DIRECTORY"] and unit.is_its_user(status.st_uid):
+        return found(Status.OK, f"systemd has made it for {unit.NAME}")
     if status.st_uid not in {files.own_user(), 0}:
         seen = f"it belongs to another user (uid {status.st_uid})"
         return found(Status.WARNING, seen, "correct if the agent runs as that user")

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Final
 
 from serfmp.doctor.finding import Finding, Status, list_some
 from serfmp.errors import UserError, system_error_text
+from serfmp.system import unit
 from serfmp.system.files import own_user
 from serfmp.system.paths import containing_directory
 from serfmp.text.plurals import counted
@@ -103,6 +104,8 @@ def _examine(path: Path) -> tuple[Status, str, str]:
     status = existing.stat()
     if not stat.S_ISDIR(status.st_mode):
         return Status.ERROR, f"{existing} is no directory", other
+    if str(existing) == str(path) == unit.STATE_DIRECTORY and unit.is_its_user(status.st_uid):
+        return _examine_space(path)  # systemd sets its owner and mode
     if existing == path and status.st_uid not in {own_user(), 0}:
         return Status.SKIPPED, f"it belongs to another user (uid {status.st_uid})", "run serfmp doctor as that user"
     if not os.access(existing, os.W_OK | os.X_OK):
@@ -117,6 +120,10 @@ def _examine(path: Path) -> tuple[Status, str, str]:
             pass
     except OSError as error:
         return Status.ERROR, error.strerror or str(error), f"an agent cannot use it: change its mode, or {other}"
+    return _examine_space(path)
+
+
+def _examine_space(path: Path) -> tuple[Status, str, str]:
     free = shutil.disk_usage(path).free
     if free < FREE_BYTES:
         advice = "free some space: on a full disk, drains, rollouts and writes of values fail"

@@ -87,7 +87,8 @@ def diagnose_seeds(subject: Subject, stats: Mapping[str, str], keyring_file: str
     # These texts have come over RPC, so the doctor must not run them: the agent reports what its commands printed.
     resolved = _resolve_all([seed for seed in seeds if not is_command(seed)], bind_port)
     if commands := [describe_seed(seed) for seed in seeds if is_command(seed)]:
-        resolved[", ".join(commands)] = _read_command_result(stats, bind_port)
+        name = ", ".join(commands)
+        resolved[name] = _read_command_result(stats, name, bind_port)
     answers = _try_seeds(resolved, node)
     faults = {seed: answer for seed, answer in answers.items() if isinstance(answer, str)}
     for seed, answer in answers.items():
@@ -138,7 +139,20 @@ def preview_join(config: AgentConfig) -> list[_Endpoint]:
     refusing = {seed: fault for seed, fault in faults.items() if fault.startswith(_REFUSALS)}
     if refusing and len(faults) == len(replies):
         raise UserError(f"Cannot join the cluster: {list_some(refusing)}; {_advise(refusing)}")
+    member_lists = [reply for reply in replies.values() if not isinstance(reply, str)]
+    if member_lists:
+        _refuse_namesake(node, member_lists[0])
     return sorted(others, key=lambda endpoint: join_host_port(*endpoint) in faults)
+
+
+def _refuse_namesake(node: _Node, members: gossip.MemberList) -> None:
+    """Raise `UserError` if another host answers under the node's name. One of the two would be shut down."""
+    endpoint = members.get(node.name)
+    if endpoint is None or node.packet_format is None:
+        return
+    if not gossip.ping([gossip.Place(node.name, *endpoint)], node.packet_format)[node.name]:
+        place = join_host_port(*endpoint)
+        raise UserError(f"Cannot join the cluster: the member at {place} is named '{node.name}', too; set -node")
 
 
 def _configured_node(config: AgentConfig) -> _Node:
@@ -148,10 +162,12 @@ def _configured_node(config: AgentConfig) -> _Node:
     return _Node(config.node, address, port, config.bind_port, _is_wildcard(config.bind_host), packet_format)
 
 
-def _read_command_result(stats: Mapping[str, str], port: int) -> list[_Endpoint] | str:
+def _read_command_result(stats: Mapping[str, str], name: str, port: int) -> list[_Endpoint] | str:
     """Return the endpoints that the agent has got from its `exec:` seeds, or why it has none."""
     if stats.get("exec_error") or not stats.get("exec_seeds"):
-        return stats.get("exec_error") or "the command has not ended yet"
+        return (
+            stats.get("exec_error", "").removeprefix(f"Failed to resolve {name}: ") or "the command has not ended yet"
+        )
     return [parse_join_address(address, port)[:2] for address in stats["exec_seeds"].split()]
 
 

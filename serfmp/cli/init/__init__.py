@@ -17,7 +17,7 @@ from typing import Any, Final
 import click
 
 from serfmp.agent.sockets import advertised_address
-from serfmp.cli import doctor, unit
+from serfmp.cli import doctor
 from serfmp.cli.agent import read_settings, setting_flag
 from serfmp.cli.command import Command
 from serfmp.cli.connection import RpcOptions, connect, require_format
@@ -33,17 +33,19 @@ from serfmp.config.tokens import own_token
 from serfmp.doctor.cluster import Subject, query_agent
 from serfmp.doctor.finding import Finding, Status, verdict
 from serfmp.errors import UserError
+from serfmp.system import unit
 from serfmp.text.escaping import visible
 from serfmp.wire.address import to_text
 
 EXIT_NOT_HEALTHY: Final = 2
 
 TIMEOUT_S: Final = 60.0
-POLL_S: Final = 1.0
+POLL_S: Final = 0.25
 RPC_TIMEOUT_S: Final = 30.0
 
-SETTLING_ATTEMPTS: Final = 3
-"""Times that the doctor may find an error in a cluster. Members that join at the same time cause passing ones."""
+RETRY_PAUSE_S: Final = 1.0
+RETRIES: Final = 3
+"""Number of times that the doctor checks again after an error. Members that join at once cause errors that pass."""
 
 _OF_HOST: Final = ("node_name", "tags", "services", "advertise", "bind", "interface", "rpc_addr")
 _FLAG_KEYS: Final = (*_OF_HOST, *CLUSTER_WIDE, *LISTENERS, "allowed_networks")
@@ -105,7 +107,7 @@ def run(directory: str, form: str, seeds: tuple[str, ...], key_file: str | None,
             say(f"Enabled and started {unit.NAME}")
         try_flush()
     subject, findings = _examine(site, config, timeout)
-    result = {
+    result: dict[str, Any] = {
         "changed": bool(written) or has_started,
         "written": written,
         "keyring_file": config.keyring_file,
@@ -126,9 +128,10 @@ run.params.sort(key=lambda parameter: parameter.opts)  # the order of the help
 
 def _read_flags(flags: dict[str, Any], directory: str) -> dict[str, Any]:
     """Return the settings of the flags by key. Raise `UserError`."""
-    values, errors = read_settings(flags)
+    given, errors = read_settings(flags)
     if errors:
         raise UserError("\n".join(map(str, errors)))
+    values = {key: value for key, value in given.items() if value is not None}  # None: `-orchestration=false`
     try:
         format_value([directory, *values.values()]).encode()
     except UnicodeEncodeError:
@@ -172,20 +175,29 @@ def _examine(site: Site, config: AgentConfig, timeout: float) -> tuple[Subject |
     rpc = _find_rpc(config)
     if not site.is_unit and _query_own_agent(rpc, config) is None:
         return None, doctor.examine_files([str(site.directory)])
-    deadline = time.monotonic() + timeout
-    attempts = SETTLING_ATTEMPTS
+    # Without seeds, an agent whose former members are gone would wait in vain.
+    retries = RETRIES if not config.retry_join or _await_join(rpc, timeout) else 0
     while True:
         subject = _query_own_agent(rpc, config)
         findings = doctor.examine(rpc, [str(site.directory)])
         if subject is None and not doctor.has_error(findings):
             seen = f"another agent answers at {rpc.addr}"
             findings = [Finding("rpc", "asked for the agent's settings", Status.ERROR, seen, "stop it"), *findings]
-        is_waiting = subject is None or (bool(config.retry_join) and not subject.choose_peers(1))
-        if not is_waiting:
-            attempts -= 1
-        if not doctor.has_error(findings) or not attempts or time.monotonic() >= deadline:
+        if not doctor.has_error(findings) or not retries:
             return subject, findings
-        time.sleep(POLL_S)
+        retries -= 1
+        time.sleep(RETRY_PAUSE_S)
+
+
+def _await_join(rpc: RpcOptions, timeout: float) -> bool:
+    """Wait until the agent has joined, or has found that it is its only seed. Return False if that takes too long."""
+    deadline = time.monotonic() + timeout
+    with suppress(ClientError, UserError), connect(rpc) as client:  # the doctor reports an agent that does not answer
+        while "joining" in client.stats().get("serf", {}):
+            if time.monotonic() >= deadline:
+                return False
+            time.sleep(POLL_S)
+    return True
 
 
 def _find_rpc(config: AgentConfig) -> RpcOptions:
@@ -219,7 +231,9 @@ def _print(result: dict[str, Any], findings: Sequence[Finding]) -> None:
         doctor.print_findings(problems)
     if result["start_command"]:
         say(f"\nStart the agent:\n\n    {visible(result['start_command'])}")
-    if not doctor.has_error(findings):
+    if doctor.has_error(findings):
+        say("\nThe files stay. When the error is corrected, serfmp init checks again.")
+    else:
         key = result["keyring_file"] or "the key into a file keyring.json"
         say(f"\nTo add a host, copy {visible(key)} to it over a secure channel, and run there:\n")
         say(f"    {visible(result['join_command'])}")

@@ -26,7 +26,7 @@ def read_key_file(path: str, warn: Callable[[str], None]) -> tuple[bytes, ...]:
         raise UserError("-key-file takes the path of a file, not the key: all users can read the arguments of commands")
     name = "standard input" if path == "-" else path
     try:
-        data = _read_input() if path == "-" else read_bytes(path, KEY_FILE_LIMIT)
+        data = _read_input(warn) if path == "-" else read_bytes(path, KEY_FILE_LIMIT)
         return parse_keys(decode_text(data, name, warn))
     except OSError as error:
         cause = system_error_text(error)
@@ -73,9 +73,11 @@ def _is_key(text: str) -> bool:
     return bool(key)
 
 
-def _read_input() -> bytes:
+def _read_input(note: Callable[[str], None]) -> bytes:
     if sys.stdin is None:
         raise TextFileError("-", "it is closed")
+    if sys.stdin.isatty():
+        note("Paste the key, then press Enter and Ctrl-D")
     data = sys.stdin.buffer.read(KEY_FILE_LIMIT + 1)
     if len(data) > KEY_FILE_LIMIT:
         raise TextFileError("-", f"it has more than {KEY_FILE_LIMIT} bytes")

@@ -12,7 +12,6 @@ from contextlib import ExitStack
 from dataclasses import dataclass
 from typing import Any, Final
 
-from serfmp.cli import unit
 from serfmp.cli.agent import configure
 from serfmp.cli.init.address import choose_advertised
 from serfmp.cli.init.keys import format_key, format_keyring
@@ -25,7 +24,9 @@ from serfmp.config.source import ConfigSource, GivenSettings, read_files
 from serfmp.doctor.finding import Status
 from serfmp.doctor.seeds import preview_join
 from serfmp.doctor.start import diagnose_start
+from serfmp.doctor.unit import diagnose_rights, enter_unit
 from serfmp.errors import UserError
+from serfmp.system import unit
 from serfmp.wire.join_address import parse_join_address
 
 KEY_SIZE: Final = 32
@@ -68,16 +69,17 @@ def set_up(request: Request, undo: ExitStack, note: Callable[[str], None]) -> li
 
 def read_configuration(site: Site, values: Mapping[str, Any] | None = None) -> AgentConfig:
     """Return the configuration with which the agent of a site starts, with further `values`. Raise `UserError`."""
-    source = ConfigSource([str(site.directory)], values or {}, variables=unit.VARIABLES if site.is_unit else {})
     warnings: list[str] = []  # the doctor reports what matters of them
-    return configure(source, warnings.append, starts=False)
+    variables = enter_unit(warnings.append) if site.is_unit else {}
+    source = ConfigSource([str(site.directory)], values or {}, variables=variables)
+    return configure(source, warnings.append, starts=False, imports=False)
 
 
 def _refuse_changes(values: Mapping[str, Any], present: GivenSettings, *, is_set_up: bool) -> None:
     """Raise `UserError` if a flag contradicts the files or, on a host that is set up, adds to them."""
     lines = []
     for key, wanted in values.items():
-        value = present.values.get(key, SETTINGS[key].default)
+        value: Any = present.values.get(key, SETTINGS[key].default)
         if isinstance(wanted, dict):
             fits = all(value.get(tag, None if is_set_up else text) == text for tag, text in wanted.items())
         elif isinstance(wanted, tuple):
@@ -118,7 +120,7 @@ def _set_up_anew(request: Request, undo: ExitStack, note: Callable[[str], None])
         values["snapshot_path"] = str(site.state / "snapshot")
 
     config = read_configuration(site, {**values, "encrypt_key": format_key(keys[0])}).changed({"keys": keys})
-    _check_start(config)
+    _check_start(site, config)
     seeds = preview_join(config)
     if config.bind_host in ANY_HOSTS and not config.advertise_host:
         address = choose_advertised(seeds, note)
@@ -132,13 +134,14 @@ def _set_up_anew(request: Request, undo: ExitStack, note: Callable[[str], None])
     return [str(site.configuration)] if kept else [str(site.configuration), str(site.keyring)]
 
 
-def _check_start(config: AgentConfig) -> None:
+def _check_start(site: Site, config: AgentConfig) -> None:
     """Raise `UserError` if the agent could not start, or a seed is no address."""
     for seed in config.retry_join:
         try:
             parse_join_address(seed, config.bind_port)
         except UserError as error:
             raise UserError(f"Invalid seed {seed}: {error}") from None
-    faults = [f"{found.seen}; {found.advice}" for found in diagnose_start(config) if found.status is Status.ERROR]
+    findings = [*diagnose_start(config), *(diagnose_rights(config) if site.is_unit else ())]
+    faults = [f"{found.tried}: {found.seen}; {found.advice}" for found in findings if found.status is Status.ERROR]
     if faults:
         raise UserError("\n".join(faults))

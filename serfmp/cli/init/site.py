@@ -13,9 +13,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from serfmp.cli import unit
 from serfmp.errors import UserError, system_error_text
-from serfmp.system import files
+from serfmp.system import files, unit
 from serfmp.system.paths import replace_file
 
 _OTHER_WAY: Final = "or name a directory for the files with -dir, and start the agent yourself"

@@ -1,6 +1,6 @@
 """Looks for the other members while the node is alone, or misses seeds.
 
-See docs/getting-started/cluster.md, Finding the others again.
+See docs/concepts/seeds.md, Finding the others again.
 
 The search begins with the agent, and again when the last other member or a seed is gone. A lone node visits its seeds
 and the members that it remembers. A node with peers visits only missing seeds and members of its snapshot, only for

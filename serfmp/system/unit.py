@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import os
 import shutil
+import subprocess
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
 from serfmp.errors import UserError, system_error_text
+from serfmp.system import files
 
 NAME: Final = "serfmp.service"
 USER: Final = "serfmp"
@@ -35,13 +39,11 @@ def read_property(name: str) -> str:
 
 def is_running() -> bool:
     """Return whether the unit runs, or is about to."""
-    return read_property("ActiveState") not in {"", "inactive", "failed"}
+    return read_property("ActiveState") not in {"", "inactive", "deactivating", "failed"}
 
 
 def systemctl(*words: str) -> str:
     """Run `systemctl` for the unit, and return its output. Raise `UserError` if it fails."""
-    import subprocess  # `serfmp agent` imports this module before it listens
-
     command = ["systemctl", *words, NAME]
     failed = f"{' '.join(command)} failed"
     try:
@@ -55,3 +57,31 @@ def systemctl(*words: str) -> str:
     if done.returncode:
         raise UserError(f"{failed}: {' '.join(done.stderr.split())}")
     return done.stdout
+
+
+def is_its_user(uid: int) -> bool:
+    """Return whether this is the user that the package creates for the unit."""
+    try:
+        return uid == files.find_user(USER)
+    except (KeyError, OSError):
+        return False
+
+
+def find_unreadable(user: str, paths: Sequence[str]) -> list[str] | None:
+    """Return the paths that a user of the unit cannot read; None if that is not known. Needs root."""
+    try:
+        group = files.find_group(read_property("Group") or user)
+        groups = [files.find_group(name) for name in read_property("SupplementaryGroups").split()]
+        # The kernel decides, because access lists and the directories above a file count, too.
+        done = subprocess.run(
+            ["/bin/sh", "-c", 'for path; do test -r "$path" || printf "%s\\0" "$path"; done', "sh", *paths],
+            user=user,
+            group=group,
+            extra_groups=[*os.getgrouplist(user, group), *groups],
+            capture_output=True,
+            timeout=SYSTEMCTL_S,
+            check=True,
+        )
+    except (KeyError, OSError, subprocess.SubprocessError):
+        return None
+    return os.fsdecode(done.stdout).split("\0")[:-1]

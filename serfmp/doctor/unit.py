@@ -1,0 +1,88 @@
+"""Lets `serfmp agent -check` and `serfmp doctor` see the configuration as the systemd unit does.
+
+The unit passes no flags: systemd names its directories in variables. It has its own environment, working directory and
+user. A plain `serfmp agent` has none of these, and does not read /etc/serfmp.
+"""
+
+from __future__ import annotations
+
+import os
+import shlex
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from functools import partial
+
+from serfmp.config.environment import VARIABLES
+from serfmp.config.files import find_files
+from serfmp.config.settings import AgentConfig
+from serfmp.config.text_files import TextFileError
+from serfmp.doctor.finding import Finding, Status
+from serfmp.errors import UserError, system_error_text
+from serfmp.events.executors.environment_file import read_variables
+from serfmp.system import files, unit
+from serfmp.text.plurals import first_few
+
+
+def has_configuration() -> bool:
+    """Return whether the unit's directory has files that an agent reads, or may have some that this user cannot see."""
+    if not files.HAS_OWNERS or not os.path.isdir(unit.CONFIGURATION_DIRECTORY):  # noqa: PTH112  Path.is_dir may raise
+        return False
+    try:
+        return bool(find_files(unit.CONFIGURATION_DIRECTORY))
+    except UserError:
+        return True
+
+
+def means_unit(paths: Sequence[str], *, has_flags: bool = False) -> bool:
+    """Return whether a check of these paths is about the unit, and not about an agent that is started by hand."""
+    if "CONFIGURATION_DIRECTORY" in os.environ:
+        return False  # this process is inside a unit, so it has its view already
+    if paths:
+        is_its_directory = set(map(os.path.realpath, paths)) == {os.path.realpath(unit.CONFIGURATION_DIRECTORY)}
+        return is_its_directory and unit.read_property("LoadState") == "loaded"
+    has_variables = any(os.environ.get(name) for name in VARIABLES)
+    return not has_flags and not has_variables and has_configuration()
+
+
+def enter_unit(warn: Callable[[str], None]) -> dict[str, str]:
+    """Change to the working directory of the unit, and return its environment. Raise `UserError`."""
+    with suppress(OSError):
+        # A mark before the path means that it may be missing.
+        os.chdir(unit.read_property("WorkingDirectory").lstrip("!-") or "/")
+    variables = dict(unit.VARIABLES)
+    for assignment in shlex.split(unit.read_property("Environment")):
+        name, _, value = assignment.partition("=")
+        variables[name] = value
+    for line in unit.read_property("EnvironmentFiles").splitlines():
+        path, _, options = line.rpartition(" (")
+        try:
+            found = read_variables(f"-{path}" if "ignore_errors=yes" in options else path)
+        except (OSError, TextFileError) as error:
+            cause = system_error_text(error) if isinstance(error, OSError) else error.cause
+            raise UserError(f"Error reading '{path}', an EnvironmentFile of {unit.NAME}: {cause}") from None
+        variables |= {os.fsdecode(name): os.fsdecode(value) for name, value in found.items()}
+    if " agent -" in unit.read_property("ExecStart"):
+        warn(f"{unit.NAME} gives the agent flags, which this check has only if you repeat them: systemctl cat serfmp")
+    return variables
+
+
+def diagnose_rights(config: AgentConfig) -> Iterator[Finding]:
+    """Yield whether the unit's user can read the agent's files. Only root can find out, and would not notice."""
+    user = unit.read_property("User")
+    if files.own_user() != 0 or user in {"", "0", "root"}:
+        return
+    named = [config.keyring_file, config.tags_file, config.rpc_tls_cert, config.rpc_tls_key, config.rpc_tls_ca]
+    named += [config.rpc_auth_file, config.read_token_file, config.register_token_file]
+    paths = [unit.CONFIGURATION_DIRECTORY, *find_files(unit.CONFIGURATION_DIRECTORY)]
+    # systemd gives the state directory to the user at each start, and mounts credentials only for the unit.
+    provided = (f"{unit.STATE_DIRECTORY}/", "/run/credentials/")
+    paths += [path for path in named if os.path.lexists(path) and not path.startswith(provided)]
+    found = partial(Finding, "rights", f"checked whether the user {user} can read the agent's files")
+    hidden = unit.find_unreadable(user, paths)
+    if hidden is None:
+        yield found(Status.SKIPPED, "the user exists only while the unit runs")
+    elif hidden:
+        advice = f"the unit does not start with them: chgrp {user} PATH; chmod g+rX PATH"
+        yield found(Status.ERROR, f"it cannot read {first_few(hidden, 5)}", advice)
+    else:
+        yield found(Status.OK, "it can")
