@@ -35,6 +35,7 @@ TESTED_ELSEWHERE = {
     "/opt/homebrew/bin/python3 -m venv /opt/serfmp": "tests/packaging/test_launchd.py",
     "cp packaging/systemd/serfmp.service /etc/systemd/system/": "tests/packaging/test_systemd.py",
     "serfmp init": "tests/cli/init/test_hosts.py",
+    "systemctl disable --now serfmp": "tests/cli/init/test_hosts.py",
     "serfmp containers": "tests/containers/test_podman.py",
     "useradd": "tests/packaging/test_service.py",
     "mkdir -p /etc/systemd/system/serfmp.service.d": "tests/packaging/test_systemd.py",

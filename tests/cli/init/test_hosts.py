@@ -14,6 +14,8 @@ from tests.harness.hosts import Host, hosts
 from tests.pages import ROOT
 from tests.test_documentation import list_blocks
 
+pytestmark = pytest.mark.soak
+
 KEYRING = "/var/lib/serfmp/keyring.json"
 
 FIRST, FURTHER, AT_ONCE, IN_DIRECTORY = list_blocks(ROOT / "docs/getting-started/cluster.md")
@@ -68,7 +70,6 @@ def test_hosts_are_added_removed_and_replaced(three: list[Host]) -> None:
     wait_for_members(web1, "web1", "web3")
 
 
-@pytest.mark.soak
 def test_hosts_start_at_the_same_time(three: list[Host]) -> None:
     key = three[0].run("serfmp keygen")
     for host in three:
@@ -81,7 +82,6 @@ def test_hosts_start_at_the_same_time(three: list[Host]) -> None:
         assert not json.loads(host.run(f"{AT_ONCE.strip()} -format=json"))["changed"]
 
 
-@pytest.mark.soak
 def test_checks_see_what_the_unit_sees(three: list[Host]) -> None:
     web1, web2, web3 = three
     drop_in = "/etc/systemd/system/serfmp.service.d/test.conf"
