@@ -40,7 +40,7 @@ RUNS: Final[dict[str, tuple[tuple[str, ...], ...]]] = {
     "handlers": (("-format=table",), ("run", "exit 3")),
     "help": (("members",),),
     "info": ((),),
-    "init": (("-timeout=never",),),
+    "init": (("-h",),),
     "join": (("127.0.0.1:1",),),
     "keygen": ((),),
     "keys": (("-list",), (f"-install={KEY}",)),
