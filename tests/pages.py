@@ -19,6 +19,8 @@ HOST_GUIDES = (
     *("page", "nginx", "render", "new-host", "from-consul", "busy-hosts", "tokens"),
 )
 """Guides that `tests/test_guides.py` runs on a host with the package, in this order."""
+TUTORIAL = "docs/getting-started/tutorial.md"
+"""The page whose commands `tests/test_tutorial.py` runs on hosts with systemd."""
 _FENCED = re.compile(r"^```.*?^```", re.MULTILINE | re.DOTALL)
 
 

@@ -1,0 +1,235 @@
+"""The tutorial works as it is written, on three hosts with real systemd, and no request of a visitor fails.
+
+The first line of a block names its hosts. A block that is followed by output must print these lines, in which `…`
+stands for any text. The test adds only what the page asks of its reader: it copies the package and pastes the key.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor, wait
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+
+import pytest
+
+from tests.harness.debian import debian_package
+from tests.harness.hosts import Host, hosts
+from tests.harness.programs import require
+from tests.harness.visitors import Request, sending
+from tests.harness.waiting import eventually
+from tests.pages import ROOT, TUTORIAL
+
+PAGE = (ROOT / TUTORIAL).read_text()
+
+BLOCK = re.compile(r"^```sh\n# On (.*?)\n(.*?)^```\n(?:\n```text\n(.*?)^```)?", re.MULTILINE | re.DOTALL)
+
+READING = ("serfmp members", "serfmp services", "for n in", "curl")
+"""How the blocks begin that change nothing. They are repeated until gossip has brought what they must print."""
+
+LATER_VERSION = "99.0"
+
+DEADLINE_S = 300.0
+"""Maximum seconds of one block, on a busy machine."""
+
+
+@dataclass(frozen=True)
+class Block:
+    """Commands of the page, with the lines that they must print."""
+
+    hosts: list[str]
+    commands: str
+    expected: str
+
+    def is_printed_in(self, output: str) -> bool:
+        lines = (".*".join(map(re.escape, line.split("…"))) for line in self.expected.splitlines())
+        pattern = "^" + r"\s*?\n".join(lines) + r"\s*?$"
+        # The output of a rollout or the doctor is longer than what the page shows.
+        match = re.fullmatch if self.commands.startswith(READING) else re.search
+        return not self.expected or match(pattern, output, re.MULTILINE) is not None
+
+
+def read_sections() -> dict[str, list[Block]]:
+    """Return the blocks of each section that has some, by its title."""
+    sections = {}
+    for text in PAGE.split("\n## "):
+        if found := BLOCK.findall(text):
+            title = text.partition("\n")[0]
+            sections[title] = [Block(re.split(", | and ", names), *rest) for names, *rest in found]
+    return sections
+
+
+class Reader:
+    """Follows the page, one section after another."""
+
+    def __init__(self, booted: list[Host]) -> None:
+        self.hosts = {host.name: host for host in booted}
+        self.unread = read_sections()
+        self._last_output = ""
+
+    def follow(self, title: str) -> None:
+        """Run the next section. Each block runs on all its hosts at once."""
+        assert title == next(iter(self.unread))
+        for block in self.unread.pop(title):
+            with ThreadPoolExecutor() as pool:
+                runs = [pool.submit(self._run, block, self.hosts[name]) for name in block.hosts]
+                while wait(runs, timeout=0.2).not_done:
+                    self._boot_hosts_that_are_off()
+            self._last_output = "".join(run.result() for run in runs)
+
+    def _boot_hosts_that_are_off(self) -> None:
+        for host in self.hosts.values():
+            if host.is_off:
+                host.boot_again()
+
+    def _run(self, block: Block, host: Host) -> str:
+        if block.commands.startswith(READING):
+            outputs = []
+
+            def prints_expected() -> bool:
+                outputs.append(host.attempt(block.commands).stdout)
+                assert block.is_printed_in(outputs[-1]), outputs[-1]
+                return True
+
+            eventually(prints_expected, 60, block.commands, ignoring=(AssertionError,), interval_s=0.2)
+            return outputs[-1]
+        # The key is the JSON list at the end of the previous output.
+        pasted = self._last_output[self._last_output.rfind("[") :] if "-key-file=-" in block.commands else ""
+        done = host.attempt(block.commands, stdin=pasted, timeout_s=DEADLINE_S)
+        output = done.stdout + done.stderr
+        print(f"{host.name}$ {block.commands}{output}")
+        assert done.returncode == (1 if "Problem:" in block.expected else 0), output
+        assert block.is_printed_in(output), output
+        return done.stdout
+
+    def ask_all(self, command: str) -> dict[str, str]:
+        """Return the output of a command on each host."""
+        return {name: host.run(command).strip() for name, host in self.hosts.items()}
+
+    def copy_package(self, package: Path) -> None:
+        for host in self.hosts.values():
+            host.copy(package, "/root/serfmp.deb")
+
+
+@contextmanager
+def printing_logs_of_a_failure(booted: list[Host]) -> Iterator[None]:
+    try:
+        yield
+    except BaseException:
+        for host in booted:
+            if not host.is_off:
+                print(host.journal("serfmp*", "haproxy", "nginx"))
+        raise
+
+
+def list_pages(requests: list[Request]) -> set[str]:
+    """Return the different answers to the requests that have ended."""
+    return {request.page or request.error for request in requests if request.ended}
+
+
+def await_pages(requests: list[Request], *pages: str) -> None:
+    """Wait until the latest requests get exactly these pages."""
+    first = len(requests)
+    eventually(lambda: list_pages(requests[first:][-10:]) == set(pages), 60, f"visitors get {pages}")
+
+
+def test_every_block_of_the_page_names_its_hosts() -> None:
+    blocks = [block for section in read_sections().values() for block in section]
+    assert 2 * sum(2 if block.expected else 1 for block in blocks) == PAGE.count("```")
+
+
+@pytest.mark.parametrize("host", ["lb", "web1", "web2"])
+def test_a_host_needs_at_most_three_commands_for_an_encrypted_cluster(host: str) -> None:
+    blocks = [block for block in read_sections()["Make a cluster"] if not block.commands.startswith(READING)]
+    commands = "".join(block.commands for block in blocks if host in block.hosts)
+    assert 0 < len(re.findall(r"\n|;|&&|\|", commands)) <= 3
+
+
+@pytest.mark.root
+@pytest.mark.linux
+@pytest.mark.timeout(900)
+def test_no_request_fails_while_a_reader_follows_the_tutorial() -> None:
+    require("haproxy", "nginx", "curl", "pkaction")
+    package, later_package = debian_package(), debian_package(LATER_VERSION)
+    with hosts("lb", "web1", "web2") as booted, printing_logs_of_a_failure(booted):
+        lb, web1, web2 = booted
+        reader = Reader(booted)
+        # The hosts have these programs already, so apt does not enable and start them as it would on a fresh host.
+        for host, unit in ((lb, "haproxy"), (web1, "nginx"), (web2, "nginx")):
+            host.run(f"systemctl enable --now {unit}")
+
+        reader.copy_package(package)
+        reader.follow("Make a cluster")
+        assert json.loads(lb.run("serfmp info -format=json"))["serf"]["encrypted"] == "true"
+        reader.follow("Run a service")
+        reader.follow("Put haproxy in front")
+
+        with lb.switch.entered(), sending(lb.address, {"haproxy": 80}) as requests:
+            reader.follow("Deploy")
+            await_pages(requests, "v2 on web1", "v2 on web2")
+            reader.follow("Roll back")
+            await_pages(requests, "v2 on web1", "v2 on web2")
+            reader.follow("Change a value")
+
+            reader.copy_package(later_package)
+            follow_upgrade(reader)
+            follow_reboot(reader)
+            await_pages(requests, "v2 on web1", "v2 on web2")
+            follow_change_of_key(reader)
+            assert not reader.unread
+
+            upgrade_to_an_agent_that_does_not_start(reader)
+        assert [request for request in requests if request.error] == []
+        assert list_pages(requests) == {"v1 on web1", "v1 on web2", "v2 on web1", "v2 on web2"}
+
+
+def read_time(reader: Reader, unit: str, event: str) -> dict[str, int]:
+    """Return the microseconds of an event of a unit on each host. All hosts have the clock of this machine."""
+    times = reader.ask_all(f"systemctl show --value --property={event}TimestampMonotonic {unit}")
+    return {name: int(time) for name, time in times.items()}
+
+
+def follow_upgrade(reader: Reader) -> None:
+    reader.follow("Upgrade serfmp")
+    assert set(reader.ask_all("dpkg-query --show --showformat='${Version}' serfmp").values()) == {LATER_VERSION}
+    # Each task has begun after the new agent of the host before it had started.
+    first_lines = reader.ask_all("journalctl --unit=serfmp-task@upgrade --output=json | sed -n 1p")
+    began = {name: int(json.loads(line)["__MONOTONIC_TIMESTAMP"]) for name, line in first_lines.items()}
+    restarted = read_time(reader, "serfmp", "ExecMainStart")
+    times = [time for name in ("web1", "web2", "lb") for time in (began[name], restarted[name])]
+    assert times == sorted(times)
+    assert "EventMemberFailed" not in "".join(host.journal("serfmp") for host in reader.hosts.values())
+
+
+def follow_reboot(reader: Reader) -> None:
+    before = reader.ask_all("cat /proc/sys/kernel/random/boot_id")
+    reader.follow("Reboot the servers")
+    after = reader.ask_all("cat /proc/sys/kernel/random/boot_id")
+    assert [name for name in before if before[name] != after[name]] == ["web1", "web2"]
+    assert set(reader.ask_all("serfmp value get web/max-age").values()) == {"60"}
+
+
+def follow_change_of_key(reader: Reader) -> None:
+    old_keys = json.loads(reader.hosts["lb"].run("cat /var/lib/serfmp/keyring.json"))
+    reader.follow("Change the key")
+    keyrings = reader.ask_all("cat /var/lib/serfmp/keyring.json").values()
+    (new_key,) = {key for keyring in keyrings for key in json.loads(keyring)}
+    assert new_key not in old_keys
+
+
+def upgrade_to_an_agent_that_does_not_start(reader: Reader) -> None:
+    """Go beyond the page: the rollout must fail, and leave the other hosts alone."""
+    lb, web1, _ = reader.hosts.values()
+    web1.write("/etc/systemd/system/serfmp.service.d/broken.conf", "[Service]\nExecStart=\nExecStart=/bin/false\n")
+    before = read_time(reader, "serfmp", "ExecMainStart")
+    done = lb.attempt("serfmp rollout upgrade -restart -timeout=8s -format=json")
+    print(done.stdout, done.stderr)
+    eventually(lambda: "status=1/FAILURE" in web1.journal("serfmp"), 60, "the new agent fails", interval_s=0.5)
+    states = {row["node"]: row["state"] for row in json.loads(done.stdout)["nodes"]}
+    assert (done.returncode, states["web2"], states["lb"]) == (1, "waiting", "waiting")
+    assert states["web1"] != "ok"
+    after = read_time(reader, "serfmp", "ExecMainStart")
+    assert [name for name in before if before[name] != after[name]] == ["web1"]
