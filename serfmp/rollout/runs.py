@@ -35,6 +35,9 @@ GATE_EVERY: Final = 0.5
 LAST_GATE: Final = 3.0
 """Seconds for the gate of a handler that has outlasted its rollout. The next rollout may be waiting."""
 
+SHUTDOWN_NOTICE: Final = 10.0
+"""Seconds for which a node waits for a shutdown after the handler of a reboot has failed."""
+
 WATCH_EVERY: Final = 1.0
 """Maximum seconds between two runs of a check after the gate, while the node watches for a relapse."""
 
@@ -235,7 +238,7 @@ class OwnRuns:
         else:
             self._host.run(task, lambda end: self._on_end(task, end))
 
-    def _on_end(self, task: RolloutTask, end: RunEnd) -> None:
+    def _on_end(self, task: RolloutTask, end: RunEnd, *, has_waited: bool = False) -> None:
         if task.id in self._killed:
             self._finish(task, RunState.INTERRUPTED, end=replace(end, reason="ended by -kill"))
         elif end.is_withheld:
@@ -244,6 +247,10 @@ class OwnRuns:
             self._begin_gate(task, replace(end, reason=""))
         elif self.is_stopping:
             self._finish(task, RunState.INTERRUPTED, end=replace(end, reason=f"the agent stopped ({end.reason})"))
+        elif task.reboot and not task.restart and end.code and not has_waited:
+            # A shutdown can make the handler fail before it reaches the agent: systemd first cancels all jobs, which
+            # fails a `systemctl start`. The run stays `running` on the disk, so the next agent begins its gate.
+            self._host.call_later(SHUTDOWN_NOTICE, lambda: self._on_end(task, end, has_waited=True))
         else:
             self._finish(task, RunState.FAILED, end=end)
 

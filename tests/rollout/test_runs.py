@@ -5,7 +5,18 @@ import math
 import pytest
 
 from serfmp.rollout.messages import EndRun, NodeStatus, ShowRun, StartRun
-from tests.rollout.world import Operator, break_for_good, claim, fail_handlers, make_world, plan_for, send, states
+from serfmp.rollout.runs import SHUTDOWN_NOTICE, RunEnd
+from tests.rollout.world import (
+    Operator,
+    break_for_good,
+    claim,
+    fail_handlers,
+    make_world,
+    pass_time,
+    plan_for,
+    send,
+    states,
+)
 
 
 def test_a_service_that_failed_before_is_named_but_not_one_that_the_last_release_broke():
@@ -73,3 +84,24 @@ def test_the_timer_of_a_withdrawn_drain_does_not_shorten_the_next():
     for request in requests:
         send(world, request)
     assert send(world, ShowRun(plan.task.id)).status.state == "draining"
+
+
+@pytest.mark.parametrize(
+    ("flag", "shutdown_after", "state"),
+    [("reboot", 1, "ok"), ("reboot", SHUTDOWN_NOTICE + 5, "failed"), ("restart", 1, "failed")],
+)
+def test_a_handler_may_fail_just_before_the_reboot_that_it_has_caused(flag, shutdown_after, state):
+    operator = Operator("a")
+    node, ended = operator.nodes["a"], []
+
+    def fail(task, on_end):
+        ended.append(task)
+        node.call_later(0, lambda: on_end(RunEnd("exit status 1", 1)))
+
+    node.run = fail
+    progress = operator.begin(**{flag: True})
+    operator.wait(lambda: ended)
+    pass_time(operator, shutdown_after)
+    node.crash()
+    node.restart(reboots=True)
+    assert states(operator.finish(progress)) == f"a:{state}"
