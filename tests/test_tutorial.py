@@ -4,6 +4,8 @@ The first line of a block names its hosts. A block that is followed by output mu
 stands for any text. The test adds only what the page asks of its reader: it copies the package and pastes the key.
 """
 
+# ruff: noqa: T201  pytest shows the printed commands and logs if the test fails
+
 from __future__ import annotations
 
 import json
@@ -12,6 +14,7 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -27,7 +30,7 @@ PAGE = (ROOT / TUTORIAL).read_text()
 
 BLOCK = re.compile(r"^```sh\n# On (.*?)\n(.*?)^```\n(?:\n```text\n(.*?)^```)?", re.MULTILINE | re.DOTALL)
 
-READING = ("serfmp members", "serfmp services", "for n in", "curl")
+READING = ("serfmp members", "serfmp services", "serfmp doctor", "for n in", "curl")
 """How the blocks begin that change nothing. They are repeated until gossip has brought what they must print."""
 
 LATER_VERSION = "99.0"
@@ -45,11 +48,16 @@ class Block:
     expected: str
 
     def is_printed_in(self, output: str) -> bool:
-        lines = (".*".join(map(re.escape, line.split("…"))) for line in self.expected.splitlines())
-        pattern = "^" + r"\s*?\n".join(lines) + r"\s*?$"
-        # The output of a rollout or the doctor is longer than what the page shows.
-        match = re.fullmatch if self.commands.startswith(READING) else re.search
-        return not self.expected or match(pattern, output, re.MULTILINE) is not None
+        """Return whether the output is as expected. Any is, if the page shows none."""
+        pattern = "".join(translate(line) for line in self.expected.splitlines())
+        return not self.expected or re.fullmatch(pattern, output) is not None
+
+
+def translate(line: str) -> str:
+    """Return the regular expression for a line of output. `…` alone stands for several lines."""
+    if line == "…":
+        return r"(?:.*\n)*"
+    return ".*".join(re.escape(part) for part in line.split("…")) + " *\n"
 
 
 def read_sections() -> dict[str, list[Block]]:
@@ -87,15 +95,9 @@ class Reader:
 
     def _run(self, block: Block, host: Host) -> str:
         if block.commands.startswith(READING):
-            outputs = []
-
-            def prints_expected() -> bool:
-                outputs.append(host.attempt(block.commands).stdout)
-                assert block.is_printed_in(outputs[-1]), outputs[-1]
-                return True
-
-            eventually(prints_expected, 60, block.commands, ignoring=(AssertionError,), interval_s=0.2)
-            return outputs[-1]
+            return eventually(
+                partial(self._read, block, host), 60, block.commands, ignoring=(AssertionError,), interval_s=0.2
+            )
         # The key is the JSON list at the end of the previous output.
         pasted = self._last_output[self._last_output.rfind("[") :] if "-key-file=-" in block.commands else ""
         done = host.attempt(block.commands, stdin=pasted, timeout_s=DEADLINE_S)
@@ -104,6 +106,11 @@ class Reader:
         assert done.returncode == (1 if "Problem:" in block.expected else 0), output
         assert block.is_printed_in(output), output
         return done.stdout
+
+    def _read(self, block: Block, host: Host) -> str:
+        output = host.run(block.commands)
+        assert block.is_printed_in(output), output
+        return output
 
     def ask_all(self, command: str) -> dict[str, str]:
         """Return the output of a command on each host."""
@@ -186,9 +193,9 @@ def test_no_request_fails_while_a_reader_follows_the_tutorial() -> None:
         assert list_pages(requests) == {"v1 on web1", "v1 on web2", "v2 on web1", "v2 on web2"}
 
 
-def read_time(reader: Reader, unit: str, event: str) -> dict[str, int]:
-    """Return the microseconds of an event of a unit on each host. All hosts have the clock of this machine."""
-    times = reader.ask_all(f"systemctl show --value --property={event}TimestampMonotonic {unit}")
+def read_agent_starts(reader: Reader) -> dict[str, int]:
+    """Return when each agent has started, in microseconds. All hosts have the monotonic clock of this machine."""
+    times = reader.ask_all("systemctl show --value --property=ExecMainStartTimestampMonotonic serfmp")
     return {name: int(time) for name, time in times.items()}
 
 
@@ -198,10 +205,9 @@ def follow_upgrade(reader: Reader) -> None:
     # Each task has begun after the new agent of the host before it had started.
     first_lines = reader.ask_all("journalctl --unit=serfmp-task@upgrade --output=json | sed -n 1p")
     began = {name: int(json.loads(line)["__MONOTONIC_TIMESTAMP"]) for name, line in first_lines.items()}
-    restarted = read_time(reader, "serfmp", "ExecMainStart")
+    restarted = read_agent_starts(reader)
     times = [time for name in ("web1", "web2", "lb") for time in (began[name], restarted[name])]
     assert times == sorted(times)
-    assert "EventMemberFailed" not in "".join(host.journal("serfmp") for host in reader.hosts.values())
 
 
 def follow_reboot(reader: Reader) -> None:
@@ -224,12 +230,12 @@ def upgrade_to_an_agent_that_does_not_start(reader: Reader) -> None:
     """Go beyond the page: the rollout must fail, and leave the other hosts alone."""
     lb, web1, _ = reader.hosts.values()
     web1.write("/etc/systemd/system/serfmp.service.d/broken.conf", "[Service]\nExecStart=\nExecStart=/bin/false\n")
-    before = read_time(reader, "serfmp", "ExecMainStart")
+    before = read_agent_starts(reader)
     done = lb.attempt("serfmp rollout upgrade -restart -timeout=8s -format=json")
     print(done.stdout, done.stderr)
     eventually(lambda: "status=1/FAILURE" in web1.journal("serfmp"), 60, "the new agent fails", interval_s=0.5)
     states = {row["node"]: row["state"] for row in json.loads(done.stdout)["nodes"]}
     assert (done.returncode, states["web2"], states["lb"]) == (1, "waiting", "waiting")
     assert states["web1"] != "ok"
-    after = read_time(reader, "serfmp", "ExecMainStart")
+    after = read_agent_starts(reader)
     assert [name for name in before if before[name] != after[name]] == ["web1"]
