@@ -78,7 +78,7 @@ PURE_LIBRARIES = {
     *("__future__", "abc", "collections", "contextlib", "copy", "dataclasses", "enum", "functools", "types", "typing"),
     *("bisect", "difflib", "fractions", "heapq", "itertools", "math", "operator", "random.Random", "statistics"),
     *("fnmatch", "ipaddress", "re", "re2", "shlex", "string", "unicodedata", "urllib.parse"),
-    *("base64", "binascii", "cryptography", "hashlib", "json", "msgpack", "msgspec", "struct", "zlib"),
+    *("_blake2", "base64", "binascii", "cryptography", "hashlib", "json", "msgpack", "msgspec", "struct", "zlib"),
 }
 IMPURE_BUILTINS = {"open", "print", "input", "eval", "exec", "__import__"}
 

@@ -3,6 +3,7 @@
 If a test fails, import the new module in the function that needs it. `python -X importtime` shows the importer.
 """
 
+import json
 import subprocess
 import sys
 
@@ -87,6 +88,14 @@ def split(modules):
     return {name.partition(".")[2] for name in ours}, set(modules) - ours
 
 
+def leave_and_read_modules(agent, noted):
+    """Return the modules of each process of an agent that runs in `PROGRAM`."""
+    pids = {role: found[0] for role, found in agent.pids_by_role().items()}
+    assert run_command(agent, "leave").returncode == 0
+    agent.wait_exit(60)
+    return {role: set((noted / str(pid)).read_text().split()) for role, pid in pids.items()}
+
+
 @pytest.fixture(scope="module")
 def agent(tmp_path_factory):
     directory = tmp_path_factory.mktemp("agent")
@@ -115,17 +124,39 @@ def test_the_processes_of_an_agent_without_optional_features_import_few_modules(
     for line in ("event -coalesce=false deploy", "members", "info"):
         assert run_command(agent, *line.split()).returncode == 0
     eventually((tmp_path / "ran").exists, 60, "the handler has run")
-    pids = {role: found[0] for role, found in agent.pids_by_role().items()}
-    assert run_command(agent, "leave").returncode == 0
-    agent.wait_exit(60)
     libraries = loaded_by(*LIBRARIES)
     known = {name.partition(".")[0] for name in libraries} | sys.stdlib_module_names | {"setproctitle"}
     counts = {}
-    for role, pid in pids.items():
-        ours, others = split((noted / str(pid)).read_text().split())
+    for role, modules in leave_and_read_modules(agent, noted).items():
+        ours, others = split(modules)
         counts[role] = len(ours)
         assert {name for name in ours if name.startswith(FEATURES)} == set(), role
         assert {name.partition(".")[0] for name in others if name[0] != "_"} - known == set(), role
         assert (others - libraries) & UNUSED == set(), role
     assert {role: count for role, count in counts.items() if count > PROCESSES[role]} == {}
     assert counts.keys() == PROCESSES.keys()
+
+
+@pytest.mark.linux
+@pytest.mark.parametrize("features", [["orchestration"], ["orchestration", "registration"]])
+def test_the_processes_of_an_agent_with_features_share_all_their_modules(launch, loopback, tmp_path, features):
+    """If it fails, add the module to `serfmp.agent.preloading`."""
+    noted = tmp_path / "modules"
+    noted.mkdir()
+    bind = loopback.endpoint()
+    settings = {
+        **dict.fromkeys(features, True),
+        "encrypt_key": "AAAAAAAAAAAAAAAAAAAAAA==",
+        "dns_addr": str(loopback.endpoint()),
+        "http_addr": str(loopback.endpoint()),
+        "state_dir": str(tmp_path / "state"),
+        "services": [{"name": "web", "port": bind.port, "check": {"tcp": True}}],
+    }
+    (tmp_path / "agent.json").write_text(json.dumps(settings))
+    prefix = [sys.executable, "-c", PROGRAM, str(noted)]
+    agent = launch.serfmp("one", bind=bind, extra=[f"-config-file={tmp_path}/agent.json"], prefix=prefix)
+    eventually(lambda: "passing" in run_command(agent, "services").stdout, 60, "the check has run")
+    modules = leave_and_read_modules(agent, noted)
+    shared = modules["supervisor"]
+    assert {name for own in modules.values() for name in own - shared if not name.startswith("encodings.")} == set()
+    assert "_hashlib" not in shared, "it loads a second OpenSSL"

@@ -6,8 +6,6 @@ A process keeps its place in the table. Each start is a new generation, and all 
 
 from __future__ import annotations
 
-import gc
-import importlib
 import os
 import time
 from contextlib import suppress
@@ -16,21 +14,21 @@ from typing import TYPE_CHECKING, Final, Protocol
 from serfmp.agent import restart_policy
 from serfmp.agent.child_process import Process, ProcessState, describe_status
 from serfmp.agent.handler_assignment import HandlerAssignment
-from serfmp.agent.pinned_code import pin_code
+from serfmp.agent.preloading import prepare_forks
 from serfmp.agent.report_relay import ReportRelay
 from serfmp.agent.request_router import RequestRouter
-from serfmp.agent.roles import ROLES, Descriptors, Role
+from serfmp.agent.roles import ROLES, Descriptors
 from serfmp.agent.watchdog import OWN_LATENESS, POLL_INTERVAL, POLL_OFFSET, Watchdog
 from serfmp.errors import UserError
 from serfmp.model.requests import HandlersRequest, RestartRequest
-from serfmp.process import frame_codec, frames, heartbeat, table
+from serfmp.process import frames, heartbeat, table
 from serfmp.process.child import EXIT_DO_NOT_RESTART
 from serfmp.process.resources import DESCRIPTORS, describe_shortage
 from serfmp.system.bus import Endpoints, open_bus
-from serfmp.system.children import CAN_FORK, KILL
+from serfmp.system.children import KILL
 from serfmp.system.descriptors import allow_descriptors
 from serfmp.system.guard import Guard
-from serfmp.system.host import read_age, trim_heap
+from serfmp.system.host import read_age
 from serfmp.system.orphans import end_orphans, reap_orphans
 from serfmp.system.sockets import HAS_UNIX_SOCKETS
 
@@ -130,7 +128,7 @@ class ProcessTable:
         self._endpoints, listeners = open_bus(str(runtime.bus))
         self["detector"].descriptors.update({name: listener.detach() for name, listener in listeners.items()})
         self._add_workers()
-        _prepare_forks([process.role for process in self._processes], self._agent.config)
+        prepare_forks([process.role for process in self._processes], self._agent.config)
         for process in self._processes:
             self._start(process)
         self._loop.on_poll = self._note_lateness
@@ -401,17 +399,3 @@ class ProcessTable:
                 process.signal(KILL)
         # A process that hangs in the kernel outlives SIGKILL.
         self._loop.call_later(STOP_GRACE, self._loop.stop)
-
-
-def _prepare_forks(roles: list[Role], config: AgentConfig) -> None:
-    """Import the modules of all roles, so that forks share their memory, and return free memory to the system.
-
-    `serfmp.cli.agent` has disabled the garbage collector until now.
-    """
-    for role in roles if config.start_method == "fork" and CAN_FORK else ():
-        importlib.import_module(role.module)
-    frame_codec.prepare_decoding()
-    pin_code(config)
-    trim_heap()
-    gc.freeze()
-    gc.enable()

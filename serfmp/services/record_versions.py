@@ -2,19 +2,17 @@
 
 A difference has the form of a record. It has the new and changed entries, and an empty entry for each removed one. So
 the difference from no record is the record itself.
-
-Only a process that meets records imports this module, because `hashlib` loads OpenSSL.
 """
 
 from __future__ import annotations
 
 import zlib
 from collections.abc import Mapping
-from hashlib import blake2b
 
 import msgspec
 
 from serfmp.services.records import READ_BYTES, READ_INSTANCES, join_entries, split_entries
+from serfmp.text.digests import blake2b
 from serfmp.wire.errors import WireError
 
 

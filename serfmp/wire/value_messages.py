@@ -1,16 +1,13 @@
-"""The messages of retained values, which have the Serf type 64 (docs/internals/protocol/values.md).
-
-Only agents with orchestration import this module, because `hashlib` loads OpenSSL.
-"""
+"""The messages of retained values, which have the Serf type 64 (docs/internals/protocol/values.md)."""
 
 from __future__ import annotations
 
 from enum import IntEnum
-from hashlib import blake2b
 from typing import Final
 
 import msgspec
 
+from serfmp.text.digests import blake2b
 from serfmp.wire.errors import WireError
 from serfmp.wire.msgpack_raw import Decoded, flag, integer, items, pack, raw, read_record, text, u64
 
