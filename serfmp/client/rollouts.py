@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import math
 import re
 import secrets
 import time
@@ -43,6 +44,9 @@ VIEW_AGE: Final = 1.5
 """Maximum seconds between two readings, also if one was slow."""
 
 RECONNECT_PAUSE: Final = 0.2
+
+SLOW_RESTART: Final = 10.0
+"""Seconds without a connection after which the operator is warned. A usual restart takes less."""
 
 
 class _ClientHost:
@@ -312,7 +316,11 @@ class Rollouts:
     def _connect_again(self, error: ClientError, seconds: float) -> float:
         """Replace the connection, and return the time that it took. Raise `error` if it is not possible in time."""
         began = time.monotonic()
+        warn_at = began + min(SLOW_RESTART, seconds / 2)
         while self._reconnect and time.monotonic() < began + seconds and not self._host.is_interrupted:
+            if time.monotonic() >= warn_at:
+                warn_at = math.inf
+                self._on_warning("the agent of this command has not returned; the rollout waits for it until -timeout")
             time.sleep(RECONNECT_PAUSE)
             with contextlib.suppress(ClientError):
                 client = self._reconnect()

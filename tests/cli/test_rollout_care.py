@@ -161,6 +161,17 @@ def test_a_rollout_restarts_all_agents_also_the_one_that_it_is_driven_through(la
     assert set(packages) <= sys.stdlib_module_names
 
 
+def test_a_restart_whose_own_agent_does_not_return_says_so_and_is_not_ok(launch, tmp_path):
+    fleet = Fleet(launch, tmp_path / "fleet")
+    agent = fleet.add("a")
+    fleet.block("v1")
+    command = fleet.spawn("a", "deploy", "v1", "-restart", "-timeout=2s")
+    fleet.wait_begun("v1", "a")
+    agent.kill()
+    done = finish(command)
+    assert (done.returncode, done.stderr.count("the agent of this command has not returned")) == (3, 1)
+
+
 def test_an_agent_that_has_not_joined_its_cluster_makes_no_plan(launch, tmp_path):
     fleet = Fleet(launch, tmp_path / "fleet")
     agent = fleet.add("a", extra=["-retry-join=127.0.0.1:1"])
