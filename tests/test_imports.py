@@ -44,10 +44,11 @@ BELOW = {
     "model": {"wire"},
     "wire": {"text"},
     "system": {"text"},
-    "text": {"errors", "bound", "backoff"},
+    "text": {"errors", "bound", "backoff", "pace"},
     "errors": set[str](),
     "bound": set[str](),
     "backoff": set[str](),
+    "pace": set[str](),
 }
 """Each package with those right below it. It may import them and everything below them."""
 

@@ -44,7 +44,7 @@ from serfmp.model.requests import Request, RequestId
 from serfmp.model.values import VALUES_DOUBT_TABLE, VALUES_TABLE
 from serfmp.services.instances import ENCODED_RECORD_TAG
 from serfmp.text.plurals import counted
-from serfmp.wire.messages import Message
+from serfmp.wire.messages import Alive, Message
 from serfmp.wire.msgpack_raw import Buffer
 from serfmp.wire.record_messages import RECORDS_TYPE
 from serfmp.wire.snapshot import SnapshotState
@@ -195,6 +195,10 @@ class Core:
             self._context.count("serfmp.refused.type")
         else:
             handler(message, source, arrival, timed)
+
+    def ignores(self, message: Alive) -> bool:
+        """Return whether an alive message would have no effect. That holds until the saved node changes."""
+        return self._swim.membership.ignores(message)
 
     def receive_stream(self, stream: int, message: Buffer, source: Endpoint, now: float) -> None:
         """Handle the message of an inbound stream. `AnswerStream` or `CloseStream` follows, now or later."""

@@ -79,6 +79,8 @@ class MemberChanged(msgspec.Struct, frozen=True):
     """Update a row in the copies of the member table."""
 
     member: Member
+    is_update: bool = False
+    """Whether the member has kept its status."""
 
 
 class MemberForgotten(msgspec.Struct, frozen=True):

@@ -18,11 +18,12 @@ import zmq
 from msgspec import structs
 
 from serfmp.bound import Bound
+from serfmp.detector.swim.settled import SettledMessages
 from serfmp.process import frame_codec, frames, loop
 from serfmp.process.endpoints import PACKET_HWM, make_socket
 from serfmp.process.log import LimitedLog
 from serfmp.wire.errors import WireError
-from serfmp.wire.messages import decode_packet_message
+from serfmp.wire.messages import Alive, decode_packet_message
 from serfmp.wire.serf_messages import in_lamport_order
 
 if TYPE_CHECKING:
@@ -30,6 +31,7 @@ if TYPE_CHECKING:
 
     from serfmp.detector.core import Core
     from serfmp.detector.host_monitor import HostMonitor
+    from serfmp.detector.records import Changes
     from serfmp.process.child import Child
     from serfmp.process.loop import ZmqSocket
 
@@ -72,6 +74,7 @@ class GossipChannel:
         """Whether the current gossip process is not the first one."""
         self._sent_ack_payload: frames.AckPayload | None = None
         self._packets_to_send: list[frames.Transmission] = []
+        self._settled = SettledMessages(core.ignores)
         self._waiting: deque[frames.Frame] = deque()
         self._last_handled = 0
         """Sequence number of gossip's last frame that was handled."""
@@ -109,7 +112,9 @@ class GossipChannel:
         if payload != self._sent_ack_payload and self._try_to_send(payload):
             self._sent_ack_payload = payload
         packets, self._packets_to_send = self._packets_to_send, []
-        if self._try_to_send(frames.Transmit(self._last_handled, packets)):
+        settled = self._settled
+        if self._try_to_send(frames.Transmit(self._last_handled, packets, list(settled.added), list(settled.revoked))):
+            settled.mark_sent()
             self._last_acknowledged = self._last_handled
             self._must_acknowledge = False
         else:
@@ -117,7 +122,11 @@ class GossipChannel:
 
     def acknowledge(self) -> None:
         """Acknowledge the handled frames with the next `flush`. Call it about once a second."""
-        self._must_acknowledge = self._last_handled != self._last_acknowledged
+        self._must_acknowledge |= self._last_handled != self._last_acknowledged
+
+    def review_settled(self, changes: Changes) -> None:
+        """Let gossip stop dropping the messages that have an effect after these changes, with the next `flush`."""
+        self._must_acknowledge |= self._settled.review(changes)
 
     def send(self, frame: frames.Frame) -> None:
         """Send a frame other than a packet, now or as soon as gossip is connected and has room."""
@@ -195,6 +204,8 @@ class GossipChannel:
             self._log.write("bad message", "ERR", f"dropped a message from={host}:{port}: {error}")
         else:
             self._core.receive(message, (host, port), arrival, is_exact)
+            if isinstance(message, Alive):
+                self._settled.offer(encoded, message)
 
     def _handle(self, frame: frames.Frame) -> None:
         core, now = self._core, self._loop.clock()
@@ -220,6 +231,7 @@ class GossipChannel:
         self._heard, self._restarted = False, True
         self._last_handled = self._last_acknowledged = 0
         self._sent_ack_payload = None
+        self._settled = SettledMessages(self._core.ignores)
         self._fence_sent_at = None
         self._waiting.clear()
         self._core.gossip_lost(self._loop.clock())

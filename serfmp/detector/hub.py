@@ -19,6 +19,9 @@ The output of a loop iteration is sent at its end as one message: rows, then eve
 an answer also sees what its request caused. A message costs both sides more than an event. Therefore a message with
 only events waits until the consumer's interval has passed since the last one.
 
+In a storm, rows of members that have kept their status wait, too, and replace each other. So the consumers, and their
+blocking queries, watches and pages, wake up at a bounded rate. A join, leave or failure never waits.
+
 A consumer is in one of three states:
 
     subscribe ──> snapshot ──last slice──> live
@@ -49,6 +52,7 @@ from serfmp.bound import Bound
 from serfmp.detector.guarded_request import pass_request
 from serfmp.model.events import Event, HandlersChanged, MembersChanged, QueryReceived
 from serfmp.model.owned_tags import ORCHESTRATION_QUERIES
+from serfmp.pace import Pace
 from serfmp.process import frame_codec, frames
 from serfmp.process.endpoints import CHANNEL_HWM, make_socket
 
@@ -71,6 +75,15 @@ EVENTS_PER_FRAME: Final = 64
 
 ROWS_PER_SLICE: Final = 256
 """Rows per slice of a snapshot; one slice is sent per loop iteration."""
+
+STORM_INTERVAL: Final = 0.2
+"""Seconds between messages with updates of members while these are frequent."""
+
+RARE_INTERVAL: Final = 0.1
+"""Mean seconds between updates from which on they are rare, and do not wait."""
+
+UPDATES_BURST: Final = 32
+"""Number of updates that do not wait after a quiet time."""
 
 RETRY_PERIOD: Final = 0.05
 """Seconds between a failed send and the attempt to resume."""
@@ -98,6 +111,8 @@ class _Consumer(msgspec.Struct):
     """The remaining slices of the tables, while they are being sent. All other frames wait for its end."""
     before_events: dict[str | tuple[str, str], frames.Frame] = msgspec.field(default_factory=dict)
     """The latest changed rows: by table and key, or by the name of the member. The detector's state has no name."""
+    has_due_rows: bool = False
+    """Whether the next `flush` must send these rows. Otherwise they only join another message."""
     after_events: list[frames.Frame] = msgspec.field(default_factory=list)
     """Answers and query updates."""
     check_outbox: bool = False
@@ -131,6 +146,9 @@ class Hub:
         self._consumers: dict[str, _Consumer] = {}
         self._state: frames.DetectorState | None = None
         self._retry_planned = False
+        self._updates_pace = Pace(STORM_INTERVAL, rare_interval=RARE_INTERVAL, burst=UPDATES_BURST)
+        self._updates_timer: Timer | None = None
+        """Runs while updates wait."""
         socket = make_socket(child.context, zmq.ROUTER, hwm=CHANNEL_HWM)
         child.endpoints.bind(socket, "consumers", child.generation)
         self._socket = child.loop.add_socket(socket, self._receive)
@@ -138,9 +156,25 @@ class Hub:
 
     # --- output of the core -------------------------------------------------------------------------------------------
 
-    def publish_member(self, member: Member) -> None:
-        """Send a new or changed row of the member table."""
-        self._publish(member.name, frames.MemberRow(member))
+    def publish_member(self, member: Member, *, is_update: bool = False) -> None:
+        """Send a new or changed row of the member table. An update, which keeps the status, may wait."""
+        loop, pace = self._child.loop, self._updates_pace
+        must_wait = is_update and (self._updates_timer is not None or loop.clock() < pace.earliest)
+        self._publish(member.name, frames.MemberRow(member), is_due=not must_wait)
+        if is_update and not must_wait:
+            pace.spend(loop.clock())
+        elif must_wait and self._updates_timer is None:
+            self._updates_timer = loop.call_at(pace.earliest, self.release_updates)
+
+    def release_updates(self) -> None:
+        """Send the updates of members that wait."""
+        if self._updates_timer is None:
+            return
+        self._updates_timer.cancel()
+        self._updates_timer = None
+        self._updates_pace.spend(self._child.loop.clock())
+        for consumer in self._consumers.values():
+            consumer.has_due_rows = bool(consumer.before_events)
 
     def publish_removal(self, name: str) -> None:
         """Remove a row from the consumers' copies of the member table."""
@@ -154,17 +188,19 @@ class Hub:
                 # for: the end of a doubt about values says that the entries before it are complete.
                 consumer.before_events.pop((table, key), None)
                 consumer.before_events[table, key] = frames.TableRows(table, first=False, last=False, rows={key: row})
+                consumer.has_due_rows = True
 
     def publish_state(self, state: frames.DetectorState) -> None:
         """Send the detector's lifecycle state and statistics."""
         self._state = state
         self._publish("", state)
 
-    def _publish(self, name: str, frame: frames.Frame) -> None:
+    def _publish(self, name: str, frame: frames.Frame, *, is_due: bool = True) -> None:
         for consumer in self._consumers.values():
             # A consumer that is away gets the row with its next snapshot.
             if consumer.wants.members and consumer.live:
                 consumer.before_events[name] = frame
+                consumer.has_due_rows |= is_due
 
     def publish_events(self, *, at_once: bool = False) -> None:
         """Send new events from the outbox, as soon as the event interval allows or `at_once`."""
@@ -221,8 +257,8 @@ class Hub:
         for consumer in self._consumers.values():
             if not consumer.is_streaming:
                 continue
-            # Rows and answers never wait for the interval. Their message takes the events along.
-            is_urgent = bool(consumer.before_events or consumer.after_events)
+            # Due rows and answers never wait for the interval. Their message takes the events along.
+            is_urgent = consumer.has_due_rows or bool(consumer.after_events)
             if not is_urgent and not consumer.check_outbox:
                 continue
             if not is_urgent and now < consumer.next_events_at:
@@ -232,8 +268,11 @@ class Hub:
             if consumer.events_timer is not None:
                 consumer.events_timer.cancel()
                 consumer.events_timer = None
-            consumer.check_outbox = False
-            message = [*consumer.before_events.values(), *self._next_events(consumer), *consumer.after_events]
+            consumer.check_outbox = consumer.has_due_rows = False
+            events = self._next_events(consumer)
+            if not is_urgent and not events:
+                continue
+            message = [*consumer.before_events.values(), *events, *consumer.after_events]
             consumer.before_events.clear()
             consumer.after_events.clear()
             if message:

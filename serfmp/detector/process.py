@@ -177,6 +177,7 @@ class Detector:
             changes, effects = core.take_output()
             if changes:
                 self._table.write(changes.items())
+                self._gossip.review_settled(changes)
                 if self._snapshot is not None:
                     self._snapshot.save(changes)
             for effect in effects:
@@ -196,7 +197,7 @@ class Detector:
             fx.CloseStream: lambda effect: gossip.send(frames.StreamClose(effect.stream)),
             fx.Resolve: lambda effect: gossip.send(frames.NameResolve(effect.token, effect.host, effect.port)),
             fx.Publish: self._publish,
-            fx.MemberChanged: lambda effect: hub.publish_member(effect.member),
+            fx.MemberChanged: lambda effect: hub.publish_member(effect.member, is_update=effect.is_update),
             fx.RowChanged: lambda effect: hub.publish(effect.table, effect.key, effect.row),
             fx.TagsChanged: lambda effect: child.send_control(frames.Reconfigure({"tags": dict(effect.tags)})),
             fx.StoreState: self._store_state,
@@ -233,6 +234,7 @@ class Detector:
                 self._child.log("DEBUG" if is_internal else "INFO", "agent", f"Received event: query: {event.name}")
             case MembersChanged():
                 self._child.log("INFO", "agent", f"Received event: {event.kind.label}")
+                self._hub.release_updates()  # a handler of the event may ask for the members
         self._hub.publish_events()
 
     def _answer(self, effect: fx.Answer) -> None:

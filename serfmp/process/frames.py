@@ -22,7 +22,7 @@ from serfmp.process.metrics import Summary
 from serfmp.system.bus import Endpoints
 from serfmp.wire.msgpack_raw import Buffer
 
-FORMAT: Final = 8
+FORMAT: Final = 9
 """Version of the frames. Raise it whenever a frame changes."""
 
 
@@ -394,6 +394,9 @@ class Transmit(GossipFrame, frozen=True):
 
     handled: int
     packets: list[Transmission]
+    settled: list[bytes] = []
+    revoked: list[bytes] = []
+    """Alive messages whose copies gossip drops from now on, and passes on again (`serfmp.detector.swim.settled`)."""
 
 
 class AckPayload(GossipFrame, frozen=True):

@@ -11,7 +11,7 @@ from serfmp.config.settings import AgentConfig
 from serfmp.process import frame_codec, frames, loop, table
 from serfmp.process.endpoints import make_socket
 from serfmp.system.bus import Endpoints
-from serfmp.wire.messages import Ack, Alive, Message, Ping, decode_packet_message, encode
+from serfmp.wire.messages import Ack, Alive, Dead, Message, Ping, decode_packet_message, encode
 from tests.harness.role import Role
 
 if TYPE_CHECKING:
@@ -83,6 +83,14 @@ def gossip() -> Iterator[GossipProcess]:
         yield process
     finally:
         process.close()
+
+
+def test_an_alive_message_is_settled_until_its_member_is_dead(gossip: GossipProcess) -> None:
+    alive = Alive(1, OTHER, b"\x7f\0\0\2", 7946, b"", bytes((1, 5, 2, 2, 5, 5)))
+    gossip.send_messages(alive)
+    gossip.role.until(lambda: [encode(alive)] in [one.settled for one in gossip.frames(frames.Transmit)], "settled")
+    gossip.send_messages(Dead(1, OTHER, OTHER))
+    gossip.role.until(lambda: [encode(alive)] in [one.revoked for one in gossip.frames(frames.Transmit)], "revoked")
 
 
 @pytest.fixture

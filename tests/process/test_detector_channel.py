@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import random
 import tempfile
+import time
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, cast
 
 import pytest
 import zmq
+from msgspec import structs
 
 from serfmp.detector import plain
-from serfmp.detector.hub import EVENT_WINDOW, ROWS_PER_SLICE
+from serfmp.detector.hub import EVENT_WINDOW, ROWS_PER_SLICE, UPDATES_BURST
 from serfmp.model.events import Event, HandlersChanged, UserEventReceived
 from serfmp.model.members import Member, MemberStatus
 from serfmp.model.requests import EventRequest, JoinRequest
@@ -130,6 +132,31 @@ def test_a_consumer_gets_the_member_table_in_slices_and_then_its_changes(pair: P
     row, removal = pair.frames[3:]
     assert plain.from_plain(row.row) == member(7, MemberStatus.FAILED)
     assert removal == frames.MemberRemoved("n8")
+
+
+def test_updates_of_a_storm_replace_each_other_and_a_failure_does_not_wait(pair: Pair) -> None:
+    def rows() -> list[Member]:
+        return [plain.from_plain(frame.row) for frame in pair.frames if isinstance(frame, frames.MemberRow)]
+
+    def publish(row: Member, *, is_update: bool) -> None:
+        pair.hub.publish_member(row, is_update=is_update)
+        pair.hub.flush()
+
+    pair.until(lambda: pair.frames)
+    # The clock stands still, so that only the test ends a wait.
+    now = pair.loop.clock()
+    pair.loop.clock = lambda: now
+    updates = [structs.replace(member(1), tags={"n": str(number)}) for number in range(3 * UPDATES_BURST)]
+    for row in updates[:-1]:
+        publish(row, is_update=True)
+    failed = member(2, MemberStatus.FAILED)
+    publish(failed, is_update=False)
+    publish(updates[-1], is_update=True)
+    pair.loop.clock = time.monotonic
+    pair.until(lambda: updates[-1] in rows())
+    *burst, replaced, failure, last = rows()
+    assert burst in (updates[:UPDATES_BURST], updates[: UPDATES_BURST - 1])  # by rounding
+    assert (replaced, failure, last) == (updates[-2], failed, updates[-1])
 
 
 def test_the_snapshot_of_a_table_does_not_vouch_for_rows_that_are_still_on_their_way(pair: Pair) -> None:

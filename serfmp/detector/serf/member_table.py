@@ -24,6 +24,7 @@ from serfmp.detector.effects import MemberChanged, MemberForgotten
 from serfmp.detector.records import Prune, Recovered, SavedIntent, SerfMember
 from serfmp.detector.serf.clock import LamportClock
 from serfmp.detector.serf.coalescing import Coalescing
+from serfmp.detector.serf.update_log import UpdateLog
 from serfmp.detector.swim.context import Context
 from serfmp.detector.swim.node_table import NodeRecord, NodeState, shared
 from serfmp.model.events import EventKind
@@ -103,6 +104,7 @@ class Members:
         self._context = context
         self._clock = clock
         self._coalescing = coalescing
+        self._update_log = UpdateLog(context)
         self._refute = refute
         self._broadcast_prune = broadcast_prune
         self._pruned: dict[str, int] = {}
@@ -153,7 +155,7 @@ class Members:
         if record:
             self.records[name] = record
         if name in self._rows:
-            self._context.effects.append(MemberChanged(self.view(self._rows[name])))
+            self._context.effects.append(MemberChanged(self.view(self._rows[name]), is_update=True))
 
     def views(self) -> Iterator[Member]:
         """Iterate over all members as users see them. The table may change meanwhile."""
@@ -241,7 +243,8 @@ class Members:
             before = copy(row)
             _copy_node(record, row)
             self._context.count("serf.member.update")
-            self._publish(row, before, EventKind.MEMBER_UPDATE, f"EventMemberUpdate: {row.name}")
+            self._update_log.add(row.name)
+            self._publish(row, before, EventKind.MEMBER_UPDATE)
 
     # --- failures that peers report ---------------------------------------------------------------------------------
 
@@ -382,9 +385,10 @@ class Members:
         row.status = status
         row.just_failed = status is MemberStatus.FAILED and self._context.departures.fast_failure
 
-    def _publish(self, row: SerfMember, before: SerfMember | None, kind: EventKind, text: str) -> None:
-        self._context.log("INFO", "serf", text)
-        self._context.effects.append(MemberChanged(self.view(row)))
+    def _publish(self, row: SerfMember, before: SerfMember | None, kind: EventKind, text: str = "") -> None:
+        if text:
+            self._context.log("INFO", "serf", text)
+        self._context.effects.append(MemberChanged(self.view(row), is_update=kind is EventKind.MEMBER_UPDATE))
         self._coalescing.member(kind, before, copy(row))
         self.changed[row.name] = None
         self.on_change(row.name)

@@ -31,6 +31,7 @@ from serfmp.detector.swim.context import Context, Ticker
 from serfmp.detector.swim.node_table import NodeRecord, NodeState
 from serfmp.detector.swim.recent_changes import RecentChanges
 from serfmp.detector.swim.timers import NO_TIMER
+from serfmp.pace import Pace
 from serfmp.wire.messages import MessageType
 from serfmp.wire.msgpack_raw import pack
 
@@ -81,21 +82,6 @@ class ByteBudget:
         return self._left > share * self._rate * BURST_TIME
 
 
-class Pace:
-    """Lets rare transmissions and short bursts pass, and puts `interval` seconds between all others."""
-
-    def __init__(self, interval: float) -> None:
-        self._interval = interval
-        self._cost = min(interval, RARE_INTERVAL)
-        self.earliest = -math.inf
-        """Earliest time of the next transmission. The further it is in the past, the more may follow at once."""
-
-    def spend(self, now: float) -> None:
-        """Record a transmission."""
-        earliest = max(self.earliest, now - (EVENTS_BURST - 1) * self._cost) + self._cost
-        self.earliest = earliest if earliest <= now else now + self._interval
-
-
 class Gossip:
     """The queues of messages, and the packets that carry them."""
 
@@ -111,7 +97,8 @@ class Gossip:
         self._next_flush = -math.inf
         """Earliest time of the next flush."""
         self._paced_queue: TransmitQueue | None = None
-        self._own_pace, self._others_pace = Pace(OWN_EVENTS_INTERVAL), Pace(OTHERS_EVENTS_INTERVAL)
+        self._own_pace = Pace(OWN_EVENTS_INTERVAL, rare_interval=RARE_INTERVAL, burst=EVENTS_BURST)
+        self._others_pace = Pace(OTHERS_EVENTS_INTERVAL, rare_interval=RARE_INTERVAL, burst=EVENTS_BURST)
         self._has_own_events = False
         """Whether a paced message of the local node was queued since the last transmission."""
         self._own_events_wait = False
@@ -333,13 +320,13 @@ class Gossip:
         if not self._has_fresh():
             # The tick has taken the place of the flush.
             self._cancel_flush()
+        if not any(queue.size for queue in self.queues):
+            self._ticker.rest()
         self._context.sample("memberlist.gossip", (self._context.stopwatch() - begun) * 1000)
 
     def _retransmit(self, is_tick: bool = False) -> None:
         """Send each queued message to a few nodes. If the queues are deep, continue between the ticks."""
         queued = sum(queue.size for queue in self.queues)
-        if not queued:
-            self._ticker.rest()
         if not queued or self._paused:
             return
         targets = self._choose_targets(self._context.profile.gossip_nodes)

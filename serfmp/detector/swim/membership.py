@@ -206,6 +206,15 @@ class Membership:
         elif replace or record.meta != old_meta:
             self._context.delegate.node_updated(record)
 
+    def ignores(self, message: Alive) -> bool:
+        """Return whether `handle_alive` would do nothing with a message, from any sender, until the record changes."""
+        record = self._table.get(message.node)
+        if record is None or record.gone or record.name == self._own or record.name in self.verifications:
+            return False
+        is_same_node = message.address == record.address and message.port == record.port
+        is_known = 0 < message.incarnation <= record.incarnation <= message.incarnation + LARGEST_STEP
+        return is_same_node and is_known and message.versions == record.versions and not message.restart_ms
+
     def _create(self, message: Alive, port: int) -> NodeRecord | None:
         """Insert a record for an unknown node. Incarnation 0 is ignored: peers would never accept it."""
         if message.incarnation == 0 or not self.has_room(message):

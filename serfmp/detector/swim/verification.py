@@ -51,6 +51,10 @@ class Verifications:
         """Return the number of verifications in progress."""
         return len(self._running)
 
+    def __contains__(self, name: str) -> bool:
+        """Return whether a member is being verified."""
+        return name in self._running
+
     def start(
         self,
         record: NodeRecord,
@@ -71,6 +75,7 @@ class Verifications:
             context.count("serfmp.claim.refused")
             return False
         context.count("serfmp.claim")
+        context.mark_changed(name)  # its settled messages can end the verification (`serfmp.detector.swim.settled`)
         sent = self._running[name] = context.create_ping(name)
         accusations = () if accusation is None else (encode(accusation),)
         known, pings = record.incarnation, 0

@@ -19,16 +19,18 @@ import zmq
 from serfmp.bound import Bound
 from serfmp.config.interfaces import ANY_HOSTS
 from serfmp.io.gossip.ack_responder import AckResponder
+from serfmp.io.gossip.copies import CopyFilter
 from serfmp.io.gossip.detector_feed import DetectorFeed
 from serfmp.io.gossip.refusals import PERIOD, AllowedSources, RefusalLog
 from serfmp.io.gossip.resolver import resolve
 from serfmp.io.gossip.streams import Streams
 from serfmp.io.gossip.udp_socket import Received, UdpSocket
+from serfmp.pace import Pace
 from serfmp.process import frame_codec, frames
 from serfmp.process.background import BackgroundThread
 from serfmp.process.child import Child
 from serfmp.process.endpoints import PACKET_HWM, make_socket
-from serfmp.process.loop import ERROR, READ, ZmqSocket
+from serfmp.process.loop import ERROR, READ, Timer, ZmqSocket
 from serfmp.process.resources import map_large_blocks
 from serfmp.system.connections import network_error_text
 from serfmp.wire.address import join_host_port
@@ -37,7 +39,6 @@ from serfmp.wire.errors import WireError
 from serfmp.wire.join_address import is_command
 from serfmp.wire.messages import MessageType
 from serfmp.wire.packet import Opened, PacketFormat, PendingPacket, open_packet, seal_packet
-from serfmp.wire.serf_messages import SerfType
 
 if TYPE_CHECKING:
     from serfmp.io.gossip.seed_commands import SeedCommand
@@ -67,10 +68,20 @@ COMPRESSED_PER_FRAME: Final = 2
 COMPRESSED_PER_SECOND: Final = 5
 """Only so many packets of each second may be compressed, the first ones. A quiet agent does not send more."""
 
-RECENT_BYTES: Final[Annotated[int, Bound("copies of older ones are sent to the detector", memory="it * 4")]] = (
-    256 * 1024
-)
-"""Maximum number of bytes of recent user events; copies of them are dropped."""
+STORM_INTERVAL: Final = 0.1
+"""Seconds for which packets with only alive messages wait for others while they are frequent.
+
+The detector then wakes up once for all. Any other packet, and a fence, takes them along.
+"""
+
+RARE_INTERVAL: Final = 0.05
+"""Mean seconds between such packets from which on they are rare, and do not wait."""
+
+WAITING_BYTES: Final[Annotated[int, Bound("they are sent to the detector at once")]] = 32 * 1024
+"""Maximum number of bytes of alive messages that wait for others."""
+
+ALIVE_BURST: Final = 16
+"""Number of such packets that do not wait after a quiet time."""
 
 NAMES_LIMIT: Final[Annotated[int, Bound("the join of this name fails with an error")]] = 256
 """Maximum number of names queued for the resolver."""
@@ -78,26 +89,7 @@ NAMES_LIMIT: Final[Annotated[int, Bound("the join of this name fails with an err
 _PRIORITY: Final = {MessageType.ACK: 0, MessageType.NACK: 0, MessageType.PING: 1}
 """Order of packets for the detector, by the type of the first message. All others are last."""
 
-_USER_EVENT: Final = bytes((MessageType.USER, SerfType.USER_EVENT))
-
-
-class RecentMessages:
-    """A set of messages that forgets the oldest ones."""
-
-    def __init__(self) -> None:
-        self._new: set[bytes] = set()
-        self._old: set[bytes] = set()
-        self._new_size = 0
-
-    def add(self, message: bytes) -> None:
-        """Remember a message."""
-        self._new.add(message)
-        self._new_size += len(message)
-        if self._new_size > RECENT_BYTES:
-            self._new, self._old, self._new_size = set(), self._new, 0
-
-    def __contains__(self, message: bytes) -> bool:
-        return message in self._new or message in self._old
+_ALIVE: Final = int(MessageType.ALIVE)
 
 
 class GossipProcess:
@@ -123,10 +115,14 @@ class GossipProcess:
         self._acks = AckResponder(child.config.node, child.page, child.loop, self._counters)
         self._new_packets: list[frames.Packet] = []
         """Packets for the detector."""
+        self._new_size = 0
+        self._is_urgent = False
+        """Whether one of them has another message than an alive message."""
+        self._alive_pace = Pace(STORM_INTERVAL, rare_interval=RARE_INTERVAL, burst=ALIVE_BURST)
+        self._packets_timer: Timer | None = None
         self._new_acks: list[tuple[str, int, bytes]] = []
         """Host, port and message of each. Sent together, 64 acks take a fifth less CPU time than between reads."""
-        self._user_events = RecentMessages()
-        """User events that were received or sent."""
+        self._copies = CopyFilter(child.metrics)
         self._pending: deque[tuple[Received, PendingPacket]] = deque()
         """Packets that are being decompressed."""
         self._fences: list[int] = []
@@ -225,28 +221,11 @@ class GossipProcess:
         if ack is not None:
             self._new_acks.append(ack)
             messages = messages[1:]
-        new = self._drop_copies(messages)
+        new = self._copies.drop_copies(messages)
         if new:
             self._new_packets.append((host, port, arrival, is_exact, new))
-
-    def _drop_copies(self, messages: Sequence[bytes]) -> list[bytes]:
-        """Return the messages without exact copies of recent user events. Remember the new events.
-
-        In a small cluster, most user events are copies. The detector would ignore them, but they would wake it up.
-        """
-        new, sizes = [], []
-        for message in messages:
-            if not message.startswith(_USER_EVENT):
-                new.append(message)
-            elif message in self._user_events:
-                sizes.append(len(message) - 1)
-            else:
-                self._user_events.add(message)
-                new.append(message)
-        if sizes:
-            self._counters["serfmp.event.copies"] += len(sizes)
-            self._child.metrics.samples("serf.msgs.received", sizes)
-        return new
+            self._new_size += sum(map(len, new))
+            self._is_urgent |= any(message[0] != _ALIVE for message in new)
 
     def _send_new(self) -> None:
         """Send new packets to the detector, and the acks for them to the network."""
@@ -257,10 +236,25 @@ class GossipProcess:
                     self._send(host, port, 0, seal_packet((ack,), False, self._uncompressed))
                 else:
                     self._counters["serfmp.udp.refused_target"] += 1
-        if self._new_packets:
-            packets, self._new_packets = self._new_packets, []
-            packets.sort(key=_priority)
-            self._feed.send(frames.PacketBatch(packets))
+        if not self._new_packets:
+            return
+        may_wait = not self._is_urgent and self._new_size < WAITING_BYTES
+        if not may_wait or self._loop.clock() >= self._alive_pace.earliest:
+            self._send_packets()
+        elif self._packets_timer is None:
+            self._packets_timer = self._loop.call_at(self._alive_pace.earliest, self._send_packets)
+
+    def _send_packets(self) -> None:
+        if self._packets_timer is not None:
+            self._packets_timer.cancel()
+            self._packets_timer = None
+        if not self._new_packets:
+            return
+        if not self._is_urgent:
+            self._alive_pace.spend(self._loop.clock())
+        packets, self._new_packets, self._new_size, self._is_urgent = self._new_packets, [], 0, False
+        packets.sort(key=_priority)
+        self._feed.send(frames.PacketBatch(packets))
 
     def _after_input(self, _now: float) -> None:
         if self._pending:
@@ -273,6 +267,7 @@ class GossipProcess:
             for _ in range(FENCE_DRAINS):
                 if not self._drain():
                     break
+            self._send_packets()
             for token in fences:
                 self._feed.send(frames.FenceReached(token))
 
@@ -285,8 +280,8 @@ class GossipProcess:
         self._child.endpoints.connect(network, "network", generation)
         self._network = self._loop.add_socket(network, self._on_message)
         self._fences.clear()
-        # The new detector may not have the events that its predecessor had.
-        self._user_events = RecentMessages()
+        # The new detector may not have the messages that its predecessor had.
+        self._copies = CopyFilter(self._child.metrics)
         self._feed.connect(generation)
         self._streams.repeat_unanswered()
 
@@ -299,7 +294,8 @@ class GossipProcess:
 
     def _handle(self, frame: frames.Frame) -> None:
         match frame:
-            case frames.Transmit(handled, packets):
+            case frames.Transmit(handled, packets, settled, revoked):
+                self._copies.settle(settled, revoked)
                 self._feed.handled(handled)
                 if not self._is_reading and self._feed.room:
                     self._is_reading = True
@@ -347,14 +343,17 @@ class GossipProcess:
             key = checksum, tuple(messages)
             datagrams = sealed.get(key)
             if datagrams is None:
-                for message in messages:
-                    if message.startswith(_USER_EVENT) and message not in self._user_events:
-                        self._user_events.add(message)
-                compress = compressible > 0 and sum(map(len, messages)) > self._format.compress_over
+                self._copies.note_sent(messages)
+                compress = compressible > 0 and self._is_worth_compressing(messages)
                 compressible -= compress
                 datagrams = seal_packet(messages, checksum, self._format if compress else self._uncompressed)
                 sealed[key] = datagrams
             self._send(host, port, token, datagrams)
+
+    def _is_worth_compressing(self, messages: Sequence[bytes]) -> bool:
+        """Return False for short packets, and for those with alive messages: a change causes ten on every member."""
+        is_long = sum(map(len, messages)) > self._format.compress_over
+        return is_long and all(message[0] != _ALIVE for message in messages)
 
     def _send(self, host: str, port: int, token: int, datagrams: Sequence[bytes]) -> None:
         for datagram in datagrams:

@@ -15,7 +15,8 @@ import zmq
 from serfmp.agent.sockets import bind_gossip
 from serfmp.config.settings import AgentConfig
 from serfmp.detector.gossip_channel import receive_frame
-from serfmp.io.gossip.process import COMPRESSED_PER_SECOND, RECENT_BYTES, RecentMessages
+from serfmp.io.gossip.copies import RECENT_BYTES, RecentMessages
+from serfmp.io.gossip.process import ALIVE_BURST, COMPRESSED_PER_SECOND, RARE_INTERVAL
 from serfmp.process import frame_codec, frames
 from serfmp.process.endpoints import make_socket
 from serfmp.process.loop import ZmqSocket
@@ -538,6 +539,49 @@ def test_an_agent_without_a_key_reports_encrypted_packets(forked: Gossip, peer: 
         ),
         "the line",
     )
+
+
+def alive(incarnation: int) -> bytes:
+    return encode(Alive(incarnation, "x", b"\x7f\0\0\2", 7946, b"", bytes((1, 5, 2, 2, 5, 5))))
+
+
+def test_a_settled_message_is_dropped_until_it_is_revoked_or_the_detector_restarts(
+    forked: Gossip, peer: socket.socket
+) -> None:
+    markers = iter(pings(4))
+
+    def passes(settled: list[bytes], revoked: list[bytes]) -> bool:
+        marker, before = next(markers), forked.parts().count(alive(1))
+        forked.send(
+            frames.Transmit(forked.received[-1][0], [(*peer.getsockname(), False, 0, (marker,))], settled, revoked)
+        )
+        assert peer.recv(4000) == marker
+        peer.sendto(seal_packet([alive(1), marker], False, FORMAT)[0], forked.address)
+        forked.until(lambda: marker in forked.parts(), "the packet")
+        return forked.parts().count(alive(1)) > before
+
+    forked.until(lambda: forked.received, "gossip is connected")
+    assert [passes([alive(1)], []), passes([], [alive(1)]), passes([alive(1)], [])] == [False, True, False]
+    forked.detector = 2
+    forked.bind()
+    forked.announce("detector", 2)
+    forked.until(lambda: len(forked.of(frames.GossipConnected)) == 2, "gossip is connected again")
+    assert passes([], [])
+
+
+def test_frequent_alive_messages_share_frames_and_arrive_before_a_fence(forked: Gossip, peer: socket.socket) -> None:
+    forked.until(lambda: forked.received, "gossip is connected")
+    sent, begun = [alive(number) for number in range(1, 200)], time.monotonic()
+    for number, message in enumerate(sent):
+        peer.sendto(message, forked.address)
+        # The echo shows that gossip has had an iteration for this packet.
+        forked.send(frames.Transmit(0, [(*peer.getsockname(), False, 0, (b"\x02%d" % number,))]))
+        peer.recv(4000)
+    forked.send(frames.Fence(1))
+    forked.until(lambda: forked.of(frames.FenceReached), "the fence")
+    assert forked.parts() == sent
+    assert isinstance(forked.received[-1][1], frames.FenceReached)
+    assert len(forked.of(frames.PacketBatch)) <= ALIVE_BURST + 2 + (time.monotonic() - begun) / RARE_INTERVAL
 
 
 def test_copies_of_a_user_event_do_not_reach_the_detector(forked: Gossip, peer: socket.socket) -> None:
