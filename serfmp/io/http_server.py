@@ -72,7 +72,8 @@ class HttpServer:
         self._holders: Counter[int] = Counter()
         """For the `id` of each unsent piece of output, the number of queues that it is in."""
         self._unsent = 0
-        Listener(loop, listener, self._accept, per_iteration=ACCEPTS_PER_ITERATION, no_delay=True).start()
+        self.listener = Listener(loop, listener, self._accept, per_iteration=ACCEPTS_PER_ITERATION, no_delay=True)
+        self.listener.start()
 
     @property
     def has_streams(self) -> bool:

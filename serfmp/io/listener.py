@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import math
 import socket
 from collections.abc import Callable
 from contextlib import suppress
@@ -44,6 +45,8 @@ class Listener:
         self._is_tcp = listener.family in {socket.AF_INET, socket.AF_INET6}
         self._no_delay = no_delay and self._is_tcp
         self._started = False
+        self.accepted_at = -math.inf
+        """Time of the loop's clock at the last connection."""
         listener.setblocking(False)
 
     def start(self) -> None:
@@ -76,6 +79,7 @@ class Listener:
             if self._no_delay:
                 with suppress(OSError):  # macOS refuses options after a reset; the first read reports it
                     connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            self.accepted_at = self._loop.clock()
             self._on_connection(connection, address)
 
     def _resume(self) -> None:

@@ -99,7 +99,8 @@ class DnsStreams:
         self._zone = zone
         self._counters = counters
         self._clients: ConnectionSlots[_DnsClient] = ConnectionSlots(CLIENT_LIMIT, self._evict, levels=2)
-        Listener(loop, listener, self._accept, per_iteration=ACCEPTS_PER_ITERATION, no_delay=True).start()
+        self.listener = Listener(loop, listener, self._accept, per_iteration=ACCEPTS_PER_ITERATION, no_delay=True)
+        self.listener.start()
 
     def _accept(self, sock: socket.socket, address: tuple[str, int]) -> None:
         is_local = _is_loopback(address[0])

@@ -88,6 +88,7 @@ class HttpApi:
         self._server = server = HttpServer(
             child.loop, listener, self._handle, limits, child.metrics.counters, "serfmp.api"
         )
+        self.listener = server.listener
         bodies = BodyCache(catalog)
         is_orchestrated = child.config.orchestration
         self.timeline = Timeline(time.time)

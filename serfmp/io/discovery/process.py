@@ -28,6 +28,7 @@ from serfmp.services.instances import invalid_tags
 
 if TYPE_CHECKING:
     from serfmp.io.discovery.http_api import HttpApi
+    from serfmp.io.listener import Listener
     from serfmp.model.events import UserEventReceived
     from serfmp.model.members import Member
     from serfmp.process.child import Child
@@ -37,6 +38,9 @@ INVALID_TAG_LINES: Final = 5
 
 CUT_ANSWER_LINES: Final = 20
 """Maximum number of log lines about cut DNS answers in 10 s."""
+
+LAST_REQUEST_S: Final = 0.25
+"""Seconds after its connection in which a client's request is still answered when the agent stops."""
 
 
 class Discovery:
@@ -61,6 +65,8 @@ class Discovery:
             tables.append(self._registrations)
         self._api: HttpApi | None = None
         self._is_serving = False
+        self._listeners: list[Listener] = []
+        child.on(frames.Stop, self._on_stop)
         self._detector = DetectorChannel(
             child,
             members=True,
@@ -70,6 +76,15 @@ class Discovery:
             tables=tables,
         )
         RoundTrips(child.loop, self._detector, self._catalog)
+
+    def _on_stop(self, stop: frames.Stop) -> None:
+        """Answer the clients that have just connected. Later ones wait in the kernel, perhaps for the next agent."""
+        loop = self._child.loop
+        delay = 0.0
+        for listener in self._listeners:
+            listener.stop()
+            delay = max(delay, listener.accepted_at + LAST_REQUEST_S - loop.clock())
+        loop.call_later(min(delay, stop.grace), loop.stop)
 
     def _on_frame(self, frame: frames.Frame) -> None:
         if self._api is not None and isinstance(frame, frames.QueryUpdate):
@@ -132,7 +147,8 @@ class Discovery:
             warn=lambda text: self._log.write("cut", "WARN", text, CUT_ANSWER_LINES),
         )
         DnsDatagrams(child.loop, socket.socket(fileno=child.descriptors["dns_udp"]), zone, counters)
-        DnsStreams(child.loop, socket.socket(fileno=child.descriptors["dns_tcp"]), zone, counters)
+        streams = DnsStreams(child.loop, socket.socket(fileno=child.descriptors["dns_tcp"]), zone, counters)
+        self._listeners.append(streams.listener)
 
     def _serve_http(self) -> None:
         from serfmp.io.discovery.http_api import HttpApi
@@ -141,6 +157,7 @@ class Discovery:
         listener = socket.socket(fileno=self._child.descriptors["http"])
         values, registered = self._values.rows, self._registrations.rows
         self._api = HttpApi(self._child, listener, self._catalog, self._detector, values, registered)
+        self._listeners.append(self._api.listener)
         for key, entry in self._values.rows.items():
             self._on_value(key, entry)
 
