@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import compileall
 import email
 import re
 import shutil
 import subprocess
 import sys
+import sysconfig
 import tarfile
+import venv
 import zipfile
 from pathlib import Path
 from typing import Final
@@ -60,18 +63,18 @@ def test_the_description_for_package_indexes_has_no_relative_links(installed: Pa
     assert re.findall(r"\]\((?!https?:)[^)]*\)", description) == []
 
 
-@pytest.mark.timeout(600)
 @pytest.mark.skipif(not shutil.which("dig"), reason="not installed: dig")
-@pytest.mark.parametrize("source", ["*.whl", "*.tar.gz", "git"])
-def test_an_installation_runs_the_demo_and_serves_the_page(distributions, tmp_path, source):
-    if source == "git" and subprocess.run(["git", "rev-parse", "HEAD"], cwd=ROOT, check=False).returncode:
-        pytest.skip("this is no git checkout")
-    package = f"git+{ROOT.as_uri()}" if source == "git" else next(distributions.glob(source))
-    subprocess.run([sys.executable, "-m", "venv", tmp_path], check=True)
-    install = [tmp_path / "bin/pip", "install", "--quiet", "--no-compile", "--retries=1"]
-    if subprocess.run([*install, "--dry-run", "hatchling"], check=False).returncode:
-        pytest.skip("no package index can be reached")
-    subprocess.run([*install, package], cwd=tmp_path, check=True)
+def test_the_wheel_from_the_source_archive_runs_the_demo_and_serves_the_page(installed, tmp_path):
+    # test_install.py lets the real tools install. Here an environment gets the wheel's files and our libraries.
+    venv.create(tmp_path, symlinks=True)
+    (packages,) = tmp_path.glob("lib/*/site-packages")
+    (installed / "serfmp").rename(packages / "serfmp")
+    (packages / "libraries.pth").write_text(sysconfig.get_path("purelib"))
+    compileall.compile_dir(packages, quiet=True)
+    (entry_points,) = installed.glob("*.dist-info/entry_points.txt")
+    module, function = re.findall(r"^serfmp = (.+):(.+)$", entry_points.read_text(), re.MULTILINE)[0]
+    (tmp_path / "bin/serfmp").write_text(f"#!{tmp_path}/bin/python\nfrom {module} import {function}\n{function}()\n")
+    (tmp_path / "bin/serfmp").chmod(0o755)
     # The demo prints commands for the `serfmp` beside it.
     demo = shutil.copy(ROOT / "scripts/demo_cluster.py", tmp_path / "bin")
     with run_demo([tmp_path / "bin/python", "-P", demo], tmp_path) as (_, text, _):

@@ -19,10 +19,20 @@ def test_the_readme_names_the_first_way():
     assert f"`{WAYS[0][1]}`" in (ROOT / "README.md").read_text()
 
 
+@pytest.fixture(scope="module")
+def tools(tmp_path_factory):
+    """Return an environment with pipx and uv."""
+    directory = tmp_path_factory.mktemp("tools")
+    script = f"{sys.executable} -m venv {directory} && {directory}/bin/pip install --no-compile --retries 1 pipx uv"
+    done = subprocess.run(script, shell=True, capture_output=True, text=True, check=False)
+    if done.returncode:
+        pytest.skip(f"no package index can be reached: {done.stderr[-200:]}")
+    return directory
+
+
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize(("tool", "install", "program", "remove"), WAYS, ids=[way[0] for way in WAYS])
-def test_a_way_installs_and_removes_the_command(tmp_path, tool, install, program, remove):
-    tools = tmp_path / "tools"
+def test_a_way_installs_and_removes_the_command(tools, tmp_path, tool, install, program, remove):
     environment = {name: value for name, value in os.environ.items() if not name.startswith(("XDG_", "PIPX_"))}
     environment |= {
         "HOME": str(tmp_path),
@@ -38,9 +48,6 @@ def test_a_way_installs_and_removes_the_command(tmp_path, tool, install, program
 
     if "git" in tool and run("git rev-parse HEAD").returncode:
         pytest.skip("this is no git checkout")
-    wanted = tool if tool in {"pipx", "uv"} else "--dry-run hatchling"
-    if (done := run(f"{sys.executable} -m venv {tools} && pip install --retries 1 {wanted}")).returncode:
-        pytest.skip(f"no package index can be reached: {done.stderr[-200:]}")
     done = run(install)
     assert done.returncode == 0, done.stdout + done.stderr
     done = run(f"{program} agent -check -bind=127.0.0.1 -format=json && {program} version", tmp_path)
