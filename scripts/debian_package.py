@@ -41,7 +41,7 @@ FILES: Final = {
     "DEBIAN/postrm": DEBIAN / "postrm",
     "DEBIAN/prerm": DEBIAN / "prerm",
     "lib/systemd/system-preset/80-serfmp.preset": DEBIAN / "serfmp.preset",
-    "lib/systemd/system/serfmp.service.d/10-user.conf": DEBIAN / "user.conf",
+    "lib/systemd/system/serfmp.service.d/10-package.conf": DEBIAN / "package.conf",
     **{f"lib/systemd/system/{unit.name}": unit for unit in SYSTEMD.glob("*.service")},
     "usr/bin/serfmp": DEBIAN / "serfmp",
     "usr/share/lintian/overrides/serfmp": DEBIAN / "lintian-overrides",
@@ -49,7 +49,7 @@ FILES: Final = {
     f"{LIBRARIES}/serfmp": ROOT / "serfmp",
     # The links between these are relative, so they keep their places.
     **{f"{DOCUMENTS}/{name}": ROOT / name for name in ("README.md", "SECURITY.md", "CONTRIBUTING.md", "CHANGELOG.md")},
-    **{f"{DOCUMENTS}/{name}": ROOT / name for name in ("docs", "examples", "packaging/systemd")},
+    **{f"{DOCUMENTS}/{name}": ROOT / name for name in ("docs", "examples", "packaging")},
 }
 """Files and directories that are copied as they are, by their path in the package."""
 
@@ -123,7 +123,7 @@ def add_environment(tree: Path) -> None:
     # Python handlers can import Debian's python3-* packages. Our libraries come first in the path.
     write(tree / ENVIRONMENT / "pyvenv.cfg", "home = /usr/bin\ninclude-system-site-packages = true\n")
     (tree / ENVIRONMENT / "bin").mkdir()
-    (tree / ENVIRONMENT / "bin/python").symlink_to(f"/usr/bin/{PYTHON}")
+    (tree / ENVIRONMENT / "bin/python").symlink_to(f"../../../bin/{PYTHON}")
 
 
 def add_files(tree: Path) -> None:
@@ -148,7 +148,7 @@ def add_bytecode(tree: Path, time: int) -> None:
 
 def add_help(tree: Path, time: int) -> None:
     """Write the man pages and the completion scripts with the packaged program, which also shows that it runs."""
-    python = [str(tree / ENVIRONMENT / "bin/python"), "-B", "-P"]
+    python = ["env", f"PYTHONPATH={tree / LIBRARIES}", sys.executable, "-S", "-B", "-P"]
     for shell, name in COMPLETIONS.items():
         write(tree / name, run(*python, "-m", "serfmp", "completion", shell))
     pages = tree / "usr/share/man/man1"
@@ -160,7 +160,7 @@ def add_help(tree: Path, time: int) -> None:
 
 def add_copyright(tree: Path) -> None:
     """Write the license of serfmp, and the licenses that the wheels contain."""
-    parts = [(ROOT / "LICENSE").read_text(encoding="utf-8")]
+    parts = [(ROOT / "LICENSE").read_text(encoding="utf-8"), (DEBIAN / "copyright").read_text(encoding="utf-8")]
     for directory in sorted((tree / LIBRARIES).glob("*.dist-info")):
         library = importlib.metadata.Distribution.at(directory)
         licenses = [path for path in list_files(directory) if re.search("LICEN[CS]E|COPYING|NOTICE", path.name.upper())]
@@ -171,6 +171,8 @@ def add_copyright(tree: Path) -> None:
         )
         for path in licenses:
             text = textwrap.indent(path.read_text(encoding="utf-8"), "    ")
+            if text.split()[:4] == ["Apache", "License", "Version", "2.0,"]:  # Debian's policy 12.5 forbids a copy
+                text = "    See /usr/share/common-licenses/Apache-2.0.\n"
             parts.append(f"{path.relative_to(directory)}:\n\n{text}")
     write(tree / DOCUMENTS / "copyright", "\n".join(parts))
 

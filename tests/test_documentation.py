@@ -31,14 +31,13 @@ STREAMING = ("monitor", "bus -follow")
 """Commands that only an interrupt ends."""
 
 TESTED_ELSEWHERE = {
-    "python3 -m venv /opt/serfmp": "tests/packaging/test_install.py",
+    "python3 -m venv /opt/serfmp": "tests/packaging/test_package_changes.py",
     "/opt/homebrew/bin/python3 -m venv /opt/serfmp": "tests/packaging/test_launchd.py",
-    "cp packaging/systemd/serfmp.service /etc/systemd/system/": "tests/packaging/test_systemd.py",
     "serfmp init": "tests/cli/init/test_hosts.py",
     "systemctl disable --now serfmp": "tests/cli/init/test_hosts.py",
+    "scripts/build-deb": "tests/packaging/test_package.py",
     "serfmp containers": "tests/containers/test_podman.py",
-    "useradd": "tests/packaging/test_service.py",
-    "mkdir -p /etc/systemd/system/serfmp.service.d": "tests/packaging/test_systemd.py",
+    "mkdir -p /srv/site": "tests/packaging/test_service.py",
     "serfmp agent -rpc-addr=0.0.0.0:7373 -rpc-tls-cert": "tests/client/test_tls.py",
     "serfmp agent -metrics-addr": "tests/agent/test_metrics.py",
     ".venv/bin/python -m serfmp.sim -table": "tests/sim/test_figures.py",

@@ -17,6 +17,7 @@ from serfmp.agent.sockets import (
     ListeningSocket,
     bind_dns,
     bind_gossip,
+    find_bound,
     listen_for_http,
     listen_for_metrics,
     listen_for_rpc,
@@ -25,6 +26,7 @@ from serfmp.wire.address import join_host_port
 
 if TYPE_CHECKING:
     from serfmp.agent.logs.log_hub import AgentLog
+    from serfmp.agent.socket_store import SocketStore
     from serfmp.config.settings import AgentConfig
 
 Descriptors = dict[str, int]
@@ -37,12 +39,16 @@ DEFAULT_NICE: Final = 5
 class Binder:
     """Opens the descriptors of the roles, and keeps the sockets until `close`."""
 
-    def __init__(self, config: AgentConfig, log: AgentLog, rpc: ListeningSocket | None) -> None:
+    def __init__(self, config: AgentConfig, log: AgentLog, rpc: ListeningSocket | None, store: SocketStore) -> None:
         self.config = config
         """The configuration, with the addresses that have been bound."""
         self.log = log
         self.rpc = rpc
         """The RPC socket, if it was bound before the supervisor started."""
+        self.inherited: Descriptors = {}
+        """The sockets for DNS and HTTP that the previous agent has left at the configured addresses."""
+        self._store = store
+        self._for_next_agent: list[int] = []
         self._sockets = ExitStack()
         self._paths = ExitStack()
         if rpc is not None:
@@ -50,7 +56,31 @@ class Binder:
 
     def bind_all(self) -> dict[str, Descriptors]:
         """Return the roles that the configuration demands, with their descriptors. Raise `UserError` or OSError."""
-        return {role.name: found for role in ROLES.values() if (found := role.bind(self)) is not None}
+        self._sort_inherited()
+        roles = {role.name: found for role in ROLES.values() if (found := role.bind(self)) is not None}
+        for name, descriptor in roles.get("discovery", {}).items():
+            # The path of a unix socket ends with this agent.
+            if name != "http" or not self.config.http_addr.startswith("unix:"):
+                self._for_next_agent.append(descriptor)
+        return roles
+
+    def _sort_inherited(self) -> None:
+        """Keep the previous agent's sockets that fit the configuration. Close the others, so their ports are free."""
+        sockets = self._store.inherited
+        udp = find_bound(sockets, socket.SOCK_DGRAM, self.config.dns_addr)
+        tcp = find_bound(sockets, socket.SOCK_STREAM, self.config.dns_addr)
+        if udp and tcp:
+            self.inherited = {"dns_udp": self.keep(udp), "dns_tcp": self.keep(tcp)}
+        http = find_bound(sockets, socket.SOCK_STREAM, self.config.http_addr)
+        if http and http.fileno() not in self.inherited.values():
+            self.inherited["http"] = self.keep(http)
+        for bound in sockets:
+            if bound.fileno() not in self.inherited.values():
+                bound.close()
+
+    def leave_to_next_agent(self) -> None:
+        """Let the sockets for DNS and HTTP outlast `close`, if the service manager can keep them."""
+        self._store.leave(self._for_next_agent)
 
     def keep(self, bound: socket.socket | ListeningSocket) -> int:
         """Keep a socket open until `close`. Return its descriptor."""
@@ -112,12 +142,12 @@ def _bind_rpc(binder: Binder) -> Descriptors:
 
 
 def _bind_discovery(binder: Binder) -> Descriptors | None:
-    descriptors = {}
-    if binder.config.dns_addr:
+    descriptors = dict(binder.inherited)
+    if binder.config.dns_addr and "dns_udp" not in descriptors:
         dns = bind_dns(binder.config.dns_addr)
-        descriptors = {"dns_udp": binder.keep(dns.udp), "dns_tcp": binder.keep(dns.tcp)}
+        descriptors |= {"dns_udp": binder.keep(dns.udp), "dns_tcp": binder.keep(dns.tcp)}
         binder.config = structs.replace(binder.config, dns_addr=join_host_port(dns.host, dns.port))
-    if binder.config.http_addr:
+    if binder.config.http_addr and "http" not in descriptors:
         http = listen_for_http(binder.config.http_addr)
         descriptors["http"] = binder.keep(http)
         binder.config = structs.replace(binder.config, http_addr=http.address.replace("unix://", "unix:", 1))

@@ -13,7 +13,7 @@ import errno
 import ipaddress
 import os
 import socket
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Annotated, Final, NamedTuple
@@ -41,9 +41,6 @@ PROBE_S: Final = 1.0
 PORT_TRIES: Final = 10
 """Attempts to find a port that is free for TCP and UDP, if the port is 0."""
 
-_UMASK_0660: Final = 0o117
-"""The umask with which a new socket has mode 0660."""
-
 _MEMBERLIST: Final = "Failed to start the Serf agent: Error creating Serf: Failed to create memberlist: "
 
 
@@ -67,6 +64,17 @@ def bind_gossip(host: str, port: int) -> PortSockets:
         )
 
     return _bind_both(host, port, describe)
+
+
+def find_bound(sockets: Sequence[socket.socket], kind: socket.SocketKind, address: str) -> socket.socket | None:
+    """Return the socket of this kind that is bound to `IP:PORT`, if there is one."""
+    host, _, port = address.rpartition(":")
+    for bound in sockets:
+        bound_host, bound_port = bound.getsockname()[:2]
+        is_same_host = bound_host == host.strip("[]") or {bound_host, host.strip("[]")} <= set(ANY_HOSTS)
+        if bound.type == kind and str(bound_port) == port and is_same_host:
+            return bound
+    return None
 
 
 def bind_dns(address: str) -> PortSockets:
@@ -235,19 +243,19 @@ def listen_for_http(address: str, name: str = "HTTP") -> ListeningSocket:
 
 
 class UnixListener(ListeningSocket):
-    """A listening unix socket of mode 0660. The constructor raises OSError.
+    """A listening unix socket. The constructor raises OSError.
 
     It replaces a socket without a listener, such as one that a killed agent left, and no other file.
     """
 
-    def __init__(self, path: str) -> None:
+    def __init__(self, path: str, mode: int = 0o660) -> None:
         super().__init__(unix_socket(), f"unix://{path}")
         self._path = path
         try:
             with containing_directory(path) as (directory, name):
                 _remove_abandoned(path, directory, name)
                 # The mode must be right from the first moment. No other thread creates files meanwhile: there is none.
-                before = os.umask(_UMASK_0660)
+                before = os.umask(0o777 & ~mode)
                 try:
                     self.socket.bind(path)
                 finally:

@@ -25,6 +25,7 @@ from serfmp.agent.logs.log_hub import AgentLog
 from serfmp.agent.logs.terminal import Terminal
 from serfmp.agent.process_table import ProcessTable
 from serfmp.agent.reload import Reload
+from serfmp.agent.reload_socket import ReloadSocket, socket_path
 from serfmp.agent.retry_join import RetryJoin
 from serfmp.agent.roles import Binder
 from serfmp.agent.runtime_directory import RuntimeDirectory, lock_snapshot
@@ -32,7 +33,7 @@ from serfmp.agent.service_manager import ServiceManager
 from serfmp.agent.sockets import advertised_address
 from serfmp.agent.watchdog import START_LIMIT
 from serfmp.config.interfaces import ANY_HOSTS
-from serfmp.errors import UserError
+from serfmp.errors import UserError, system_error_text
 from serfmp.model.questions import Body, Callback, DumpMetrics, ReloadConfig, Reloaded, ShowConfig
 from serfmp.model.requests import AddressRequest, JoinRequest, LeaveRequest
 from serfmp.process import frames
@@ -46,6 +47,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
     from serfmp.agent.reload import Answer, Change
+    from serfmp.agent.socket_store import SocketStore
     from serfmp.agent.sockets import ListeningSocket
     from serfmp.config.settings import AgentConfig
     from serfmp.config.source import ConfigSource
@@ -66,14 +68,14 @@ LEAVE_MARGIN: Final = 3.0
 """Seconds that a leave may take beyond its two broadcasts: the propagate delay and a restart of the detector."""
 
 
-def run_agent(config: AgentConfig, source: ConfigSource, rpc: ListeningSocket | None) -> int:
+def run_agent(config: AgentConfig, source: ConfigSource, rpc: ListeningSocket | None, store: SocketStore) -> int:
     """Run an agent until it leaves, is stopped, or cannot go on. Return the exit code.
 
     `source` reads the flags and files of `config` again. `rpc` is the RPC socket if it is bound already; the agent
     closes it. Raise `UserError` if the process cannot even open the descriptors for its own output.
     """
     try:
-        supervisor = Supervisor(config, source, rpc)
+        supervisor = Supervisor(config, source, rpc, store)
     except OSError as error:
         raise UserError(f"Failed to start the Serf agent: {describe_shortage(error)}") from None
     try:
@@ -90,7 +92,9 @@ def run_agent(config: AgentConfig, source: ConfigSource, rpc: ListeningSocket | 
 class Supervisor:
     """An agent from its start to its exit code."""
 
-    def __init__(self, config: AgentConfig, source: ConfigSource, rpc: ListeningSocket | None) -> None:
+    def __init__(
+        self, config: AgentConfig, source: ConfigSource, rpc: ListeningSocket | None, store: SocketStore
+    ) -> None:
         self.config = config
         self.loop = Loop()
         self.started = False
@@ -105,7 +109,7 @@ class Supervisor:
         self._reload = Reload(self.loop, source, self.log_hub, self.service, lambda: self.config, self._apply)
         self._retry_join = RetryJoin(self.loop, config, self.processes, self.log, lambda: self.stop(1))
         self._exit_code = 1
-        self._binder = Binder(config, self.log_hub, rpc)
+        self._binder = Binder(config, self.log_hub, rpc, store)
         self._runtime: RuntimeDirectory | None = None
         self._is_running = False
         """Whether the start is complete, joins included."""
@@ -163,6 +167,7 @@ class Supervisor:
 
             lock_state_directory(self.config.state_dir)
         roles = self._binder.bind_all()
+        self._listen_for_reloads()
         self.terminal.output("Starting Serf agent RPC...")
         address = advertised_address(self.config.bind_host, self.config.advertise_host)
         self.config = structs.replace(self._binder.config, advertise_address=address, load_id=os.urandom(8).hex())
@@ -176,6 +181,13 @@ class Supervisor:
         is_chosen = self.config.bind_host in ANY_HOSTS and not self.config.advertise_host
         AddressWatch(self.loop, self.config.advertise_address, self.log, self._advertise if is_chosen else None)
         self.loop.call_later(START_LIMIT, self._check_start)
+
+    def _listen_for_reloads(self) -> None:
+        if path := socket_path(os.getpid()):
+            try:
+                self._binder.keep(ReloadSocket(self.loop, path, self._reload_for_service).listener)
+            except OSError as error:
+                self.log("WARN", f"systemctl reload will fail: cannot listen on {path}: {system_error_text(error)}")
 
     def _check_own_network(self) -> None:
         allowed, own = self.config.allowed_networks, self.config.advertise_address
@@ -299,6 +311,11 @@ class Supervisor:
                 self.log("ERR", f"request '{kind}': {line}")
             answer(None, f"internal error: {type(error).__name__}; see the agent's log")
 
+    def _reload_for_service(self, answer: Answer) -> None:
+        # As after SIGHUP, because logrotate calls `systemctl reload`.
+        self.processes.send(frames.Reopen())
+        self._reload_for(answer)
+
     def _reload_for(self, answer: Answer) -> None:
         if self.is_ending:
             answer(Reloaded(False, ["the agent is stopping"]))
@@ -352,6 +369,8 @@ class Supervisor:
         """Release everything after the loop has stopped. Return the exit code."""
         for process in self.processes:
             process.signal(KILL)
+        if self._exit_code == EXIT_RESTART:
+            self._binder.leave_to_next_agent()
         # Before any file is touched: while a disk hangs, the next agent can already bind the ports.
         self._binder.close()
         if self._runtime is not None:

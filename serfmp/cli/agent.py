@@ -89,6 +89,9 @@ def run(check: bool, config_file: tuple[str, ...], form: str, **flags: Any) -> i
     if check:
         _check(config_file, flags, form)
         return 0
+    from serfmp.agent.socket_store import SocketStore
+
+    store = SocketStore()  # before anything that can fail
     source = ConfigSource(config_file, *read_settings(flags))
     given = source.read()
     rpc = None if given.errors else _listen_early(given.values.get("rpc_addr", DEFAULT_RPC_ADDRESS))
@@ -102,7 +105,7 @@ def run(check: bool, config_file: tuple[str, ...], form: str, **flags: Any) -> i
         raise
     from serfmp.agent.supervisor import run_agent
 
-    return run_agent(config, source, rpc)
+    return run_agent(config, source, rpc, store)
 
 
 run.params.sort(key=attrgetter("opts"))  # the order of the help

@@ -4,17 +4,22 @@ from __future__ import annotations
 
 import contextlib
 import os
+from collections.abc import Iterable
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import click
 
 from serfmp.cli.command import Command
-from serfmp.cli.connection import RpcOptions, connected, explained, rpc_options
+from serfmp.cli.connection import RpcOptions, connected, explained, limit_of, rpc_options
 from serfmp.cli.flags import offer_paths
 from serfmp.cli.output import say
 from serfmp.client import UnsupportedError
 from serfmp.errors import UserError, system_error_text
-from serfmp.text.escaping import visible_lines
+from serfmp.text.escaping import visible, visible_lines
+
+if TYPE_CHECKING:
+    from serfmp.model.questions import Reloaded
 
 
 @click.command("reload", cls=Command, acts=True, examples=["serfmp reload"])
@@ -25,21 +30,53 @@ from serfmp.text.escaping import visible_lines
     default="",
     help="Send SIGHUP to the agent with this agent.pid, a file in its runtime directory, instead of using RPC.",
 )
+@click.option(
+    "-pid",
+    metavar="number",
+    default="",
+    help="For ExecReload= of a systemd unit: ask the agent with this pid through the unit's runtime directory, "
+    "instead of using RPC. It needs no token.",
+)
 @rpc_options
-def run(rpc: RpcOptions, pid_file: str) -> int:
+def run(rpc: RpcOptions, pid_file: str, pid: str) -> int:
     """Read the agent's configuration files again. Print the changes, and those that need a restart."""
+    if pid and pid_file:
+        raise UserError("Give -pid or -pid-file, not both")
     if pid_file:
-        pid = _send_signal(pid_file)
-        say(f"Sent SIGHUP to the agent (pid {pid}); its log has the changes")
+        say(f"Sent SIGHUP to the agent (pid {_send_signal(pid_file)}); its log has the changes")
         return 0
+    if pid:
+        return _print_result(*_ask_service(pid, limit_of(rpc)))
     with connected(rpc) as client, explained("Error reloading"):
         try:
             result = client.reload()
         except UnsupportedError as error:
             raise UserError(f"Error reloading: {error}; send SIGHUP to this agent") from error
-    for line in result.lines:
+    return _print_result(result.ok, result.lines)
+
+
+def _print_result(ok: bool, lines: Iterable[str]) -> int:
+    """Print the output of a reload, and return the exit code."""
+    for line in lines:
         say(visible_lines(line))  # an error can list several mistakes
-    return 0 if result.ok else 1
+    return 0 if ok else 1
+
+
+def _ask_service(pid: str, limit_s: float | None) -> Reloaded:
+    """Reload the agent of the unit in which this command runs. Raise `UserError` if it cannot be asked."""
+    from serfmp.agent.reload_socket import request_reload, socket_path
+
+    if not pid.isdecimal():
+        raise UserError(f"Invalid -pid: '{visible(pid)}' is no process id")
+    path = socket_path(int(pid))
+    if not path:
+        raise UserError("-pid is for a unit with RuntimeDirectory=; elsewhere run systemctl reload serfmp, or omit it")
+    try:
+        return request_reload(path, limit_s)
+    except FileNotFoundError:
+        raise UserError(f"Error reloading: no agent listens on {path}; if it is an older version, restart it") from None
+    except OSError as error:
+        raise UserError(f"Error reloading: {path}: {system_error_text(error)}") from None
 
 
 def _send_signal(path: str) -> int:

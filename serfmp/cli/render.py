@@ -55,6 +55,7 @@ HELD_CODE: Final = 3
 @switch(
     "-dry-run", help="Print the changes as a diff, then exit. Exit code 0: no change. 2: changes. 3: as with -once."
 )
+@switch("-check", help="Read the settings and templates without the agent, then exit. Exit code 1: an error.")
 @click.option(
     "-wait",
     metavar="min[:max]",
@@ -80,6 +81,7 @@ def run(
     template: tuple[str, ...],
     config: str,
     once: bool,
+    check: bool,
     handler: bool,
     dry_run: bool,
     wait: str,
@@ -101,6 +103,9 @@ def run(
     )
     with closing(MemberWatch(lambda: connect(rpc))) as watch:
         renderer = Renderer(read_templates, FollowedCluster(watch, _log), _log)
+        if check:
+            renderer.check()
+            return 0
         if is_single:
             with explained("Error connecting to Serf agent"):
                 watch.connect()

@@ -158,6 +158,10 @@ class Renderer:
             return source  # a mistake fails this run, so that the agent logs it; the retry has the old template
         return self._read_source(template, memory.texts)
 
+    def check(self) -> None:
+        """Raise `UserError` if SIGHUP would refuse the settings or a template."""
+        self._make_groups(is_strict=True)
+
     def preview(self) -> Iterator[tuple[Draft, View]]:
         """Render all files, and change nothing. Raise `UserError` or `ClientError`."""
         for group in self._groups:

@@ -161,3 +161,33 @@ def test_an_agent_of_the_original_serf_does_not_have_the_commands(launch: Launch
     assert output == ("Error reloading: Unsupported command: only serfmp agents have it; send SIGHUP to this agent\n")
     with Client(str(agent.options.rpc)) as client, pytest.raises(AgentError, match="Unsupported command"):
         client.config()
+
+
+@pytest.mark.linux
+def test_with_a_pid_the_command_has_the_verdict_without_rpc(launch: Launcher, tmp_path: Path, monkeypatch) -> None:
+    file = tmp_path / "c.json"
+    write(file, '"log_level": "info"')
+    monkeypatch.setenv("RUNTIME_DIRECTORY", f"{tmp_path}:/other")
+    agent = launch.serfmp("one", extra=[f"-config-file={file}"], log_level="")
+    flag = f"-pid={agent.pid}"
+    with ThreadPoolExecutor() as pool:
+        assert list(pool.map(run, ["reload"] * 3, [flag] * 3)) == [(0, "Reloaded: nothing has changed\n")] * 3
+    write(file, '"workers": 99')
+    code, output = run("reload", flag)
+    assert (code, output.splitlines()[-1]) == (1, "Failed to reload configs")
+
+
+@pytest.mark.parametrize(
+    ("directory", "flags", "error"),
+    [
+        ("", ["-pid=1"], "-pid is for a unit with RuntimeDirectory="),
+        ("/nonexistent", ["-pid=1"], "no agent listens on /nonexistent/reload.1"),
+        ("/nonexistent", ["-pid=${MAINPID}"], "Invalid -pid: '${MAINPID}' is no process id"),
+        ("/nonexistent", ["-pid=1", "-pid-file=agent.pid"], "not both"),
+    ],
+)
+def test_a_pid_that_leads_to_no_agent_is_an_error(monkeypatch, directory: str, flags: list[str], error: str) -> None:
+    monkeypatch.setenv("RUNTIME_DIRECTORY", directory)
+    code, output = run("reload", *flags)
+    assert code == 1
+    assert error in output

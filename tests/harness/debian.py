@@ -11,6 +11,7 @@ import tempfile
 from pathlib import Path
 
 from tests.harness.agents import ROOT
+from tests.harness.hosts import Host
 from tests.harness.programs import require
 
 CACHE = ROOT / "build/test-packages"
@@ -27,7 +28,8 @@ def debian_package(version: str = "") -> Path:
         fcntl.flock(lock, fcntl.LOCK_EX)
         directory = CACHE / _digest_of_sources()
         if not directory.exists():
-            _build(directory)
+            done = _build(directory)
+            assert done.returncode == 0, done.stderr
         (package,) = directory.glob("serfmp_*.deb")
         if not version:
             return package
@@ -47,13 +49,17 @@ def _digest_of_sources() -> str:
     return digest.hexdigest()[:16]
 
 
-def _build(directory: Path) -> None:
+@functools.cache  # so that a build that fails is not repeated for each test
+def _build(directory: Path) -> subprocess.CompletedProcess[str]:
     """Build the package, and remove those of other sources."""
     for old in CACHE.glob("*/"):
         shutil.rmtree(old)
     unfinished = CACHE / "unfinished"
-    subprocess.run([ROOT / "scripts/build-deb", "--output", unfinished], check=True)
-    unfinished.rename(directory)
+    command = [ROOT / "scripts/build-deb", "--output", unfinished]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    if done.returncode == 0:
+        unfinished.rename(directory)
+    return done
 
 
 def _change_version(package: Path, version: str, other: Path) -> None:
@@ -68,3 +74,10 @@ def _change_version(package: Path, version: str, other: Path) -> None:
         """
         subprocess.run(["sh", "-ec", script, "sh", package, version], cwd=directory, check=True)
         shutil.move(Path(directory, "other.deb"), other)
+
+
+def install(host: Host, version: str = "") -> str:
+    """Install or upgrade the package on a host, and return what dpkg and the package have printed."""
+    host.copy(debian_package(version), "/root/serfmp.deb")
+    # Without this file, man-db does not spend seconds on its index.
+    return host.run("rm -f /var/lib/man-db/auto-update; dpkg --install serfmp.deb 2>&1")

@@ -27,6 +27,7 @@ OPTIONAL = {
     "systemd-analyze": ("systemd", "tests of the service"),
     "dpkg-deb": ("dpkg", "tests of the Debian package"),
     "lintian": ("lintian", "the check of the Debian package"),
+    "man": ("man-db", "the check of the man pages"),
     "pkaction": ("polkitd", "tests of tasks that run as root"),
     "git": ("git", "tests of the distribution"),
     "zsh": ("zsh", "completion in zsh"),

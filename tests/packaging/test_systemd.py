@@ -22,30 +22,22 @@ needs_systemd = pytest.mark.skipif(
 
 
 def installed(directory: Path, *, with_override: bool) -> Path:
-    """Return a copy of the unit with a program that exists."""
-    copy = directory / UNIT.name
-    copy.write_text(UNIT.read_text().replace("/usr/bin/serfmp", "/bin/true"))
+    """Copy the units, with a program that exists. Return the copy of the agent's unit."""
+    for unit in UNIT.parent.glob("*.service"):
+        text = re.sub("/usr/bin/serfmp|/etc/serfmp/tasks/%i", "/bin/true", unit.read_text())
+        (directory / unit.name).write_text(text)
     if with_override:
         (directory / OVERRIDE.parent.name).mkdir()
         shutil.copy(OVERRIDE, directory / OVERRIDE.parent.name)
-    return copy
+    return directory / UNIT.name
 
 
 @needs_systemd
 @pytest.mark.parametrize("with_override", [False, True])
-def test_systemd_accepts_the_unit_without_a_warning(tmp_path: Path, with_override: bool) -> None:
-    unit = installed(tmp_path, with_override=with_override)
-    done = subprocess.run(["systemd-analyze", "verify", unit], capture_output=True, text=True, check=False)
-    own = [line for line in done.stderr.splitlines() if "serfmp" in line]
-    assert (done.returncode, own) == (0, [])
-
-
-@needs_systemd
-@pytest.mark.parametrize("name", ["serfmp-render.service", "serfmp-containers.service"])
-def test_systemd_accepts_the_units_of_clients(tmp_path: Path, name: str) -> None:
-    unit = tmp_path / name
-    unit.write_text((UNIT.parent / unit.name).read_text().replace("/usr/bin/serfmp", "/bin/true"))
-    done = subprocess.run(["systemd-analyze", "verify", unit], capture_output=True, text=True, check=False)
+def test_systemd_accepts_the_units_without_a_warning(tmp_path: Path, with_override: bool) -> None:
+    installed(tmp_path, with_override=with_override)
+    command = ["systemd-analyze", "verify", "--man=no", *tmp_path.glob("*.service")]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
     own = [line for line in done.stderr.splitlines() if "serfmp" in line]
     assert (done.returncode, own) == (0, [])
 

@@ -1,0 +1,78 @@
+"""The socket through which the service manager reloads the agent and learns the result: `serfmp reload -pid`.
+
+A signal has no answer, and RPC may need a token, TLS or another address. So an agent that has a `RuntimeDirectory=` of
+systemd listens there, for its own user and root only. A connection is the request. The answer is a line with `ok` or
+`failed`, and then the output of the reload.
+"""
+
+from __future__ import annotations
+
+import os
+import socket
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+from serfmp.agent.sockets import UnixListener
+from serfmp.model.questions import Reloaded
+from serfmp.system.sockets import unix_socket
+
+if TYPE_CHECKING:
+    from serfmp.agent.reload import Answer
+    from serfmp.process.loop import Loop
+
+ACCEPT_PAUSE_S: Final = 1.0
+"""Seconds without accepting after an error, such as a lack of descriptors, which would recur at once."""
+
+
+def socket_path(pid: int) -> str:
+    """Return the path for the agent with this pid; empty outside of a service."""
+    directory = os.environ.get("RUNTIME_DIRECTORY", "").partition(os.pathsep)[0]
+    return f"{directory}/reload.{pid}" if directory else ""
+
+
+class ReloadSocket:
+    """Calls `reload(answer)` for one connection at a time. The constructor raises OSError."""
+
+    def __init__(self, loop: Loop, path: str, reload: Callable[[Answer], None]) -> None:
+        self.listener = UnixListener(path, mode=0o600)
+        self.listener.socket.setblocking(False)
+        self._loop = loop
+        self._reload = reload
+        self._listen()
+
+    def _listen(self) -> None:
+        self._loop.add(self.listener.socket, self._accept)
+
+    def _accept(self, _events: int) -> None:
+        # Further clients wait in the kernel's queue.
+        self._loop.remove(self.listener.socket)
+        try:
+            connection, _address = self.listener.socket.accept()
+        except OSError:
+            self._loop.call_later(ACCEPT_PAUSE_S, self._listen)
+        else:
+            self._reload(partial(self._answer, connection))
+
+    def _answer(self, connection: socket.socket, result: Reloaded) -> None:
+        text = "\n".join(["ok" if result.ok else "failed", *result.lines])
+        with connection, suppress(OSError):
+            # Output beyond the kernel's buffer is cut off. The log has all of it.
+            connection.setblocking(False)
+            connection.send(text.encode(errors="backslashreplace"))
+            # A process that was forked meanwhile may have a copy of the descriptor.
+            connection.shutdown(socket.SHUT_RDWR)
+        self._listen()
+
+
+def request_reload(path: str, limit_s: float | None) -> Reloaded:
+    """Reload the agent that listens at this path, and return the result. Raise OSError."""
+    with unix_socket() as connection:
+        connection.settimeout(limit_s)
+        connection.connect(path)
+        with connection.makefile("rb") as answer:
+            verdict, *lines = answer.read().decode(errors="replace").split("\n")
+    if not verdict:
+        return Reloaded(False, ["the agent has ended during the reload"])
+    return Reloaded(verdict == "ok", lines)

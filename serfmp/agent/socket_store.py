@@ -1,0 +1,66 @@
+"""Passes the sockets for DNS and HTTP to the next agent through systemd, so that a restart refuses no client.
+
+Requests wait in the kernel's queues meanwhile. The sockets are in systemd's file descriptor store only from a stop for
+a restart to the first steps of the next agent. If that agent cannot start, they close with it: clients are then refused
+at once and ask another server, instead of waiting for an answer that does not come.
+
+The unit announces the store in the variable `FDSTORE`, which systemd sets by itself from version 254.
+"""
+
+from __future__ import annotations
+
+import os
+import socket
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Final
+
+from serfmp.system.sockets import unix_socket
+
+NAME: Final = "listener"
+"""Name of our sockets in the store."""
+
+FIRST_DESCRIPTOR: Final = 3
+"""`SD_LISTEN_FDS_START` of sd_listen_fds(3)."""
+
+WAIT_S: Final = 2.0
+"""Maximum seconds to wait for systemd."""
+
+
+class SocketStore:
+    """Takes the sockets that the previous agent has left. Create it before any other socket is bound."""
+
+    def __init__(self) -> None:
+        self._address = os.environ.get("NOTIFY_SOCKET", "")
+        self._is_offered = os.environ.pop("FDSTORE", "0") != "0"
+        self.inherited: list[socket.socket] = []
+        """The sockets of the previous agent."""
+        names = os.environ.get("LISTEN_FDNAMES", "").split(":")
+        if os.environ.get("LISTEN_PID") != str(os.getpid()) or NAME not in names:
+            return
+        for variable in ("LISTEN_PID", "LISTEN_FDS", "LISTEN_FDNAMES"):
+            os.environ.pop(variable, None)
+        for descriptor, name in enumerate(names, FIRST_DESCRIPTOR):
+            if name == NAME:
+                os.set_inheritable(descriptor, False)
+                self.inherited.append(socket.socket(fileno=descriptor))
+        self._notify(f"FDSTOREREMOVE=1\nFDNAME={NAME}")
+
+    def leave(self, descriptors: Sequence[int]) -> None:
+        """Give sockets to systemd, for the next agent."""
+        if self._is_offered and descriptors:
+            self._notify(f"FDSTORE=1\nFDNAME={NAME}", descriptors)
+
+    def _notify(self, message: str, descriptors: Sequence[int] = ()) -> None:
+        """Send a message, and wait until systemd has acted on it. After an error, the next agent binds new sockets."""
+        with suppress(OSError), unix_socket(socket.SOCK_DGRAM) as channel:
+            channel.settimeout(WAIT_S)
+            channel.connect(f"\0{self._address[1:]}" if self._address.startswith("@") else self._address)
+            socket.send_fds(channel, [message.encode()], descriptors)
+            # systemd closes the descriptor of a barrier when it has handled all earlier messages.
+            ours, theirs = socket.socketpair()
+            with ours:
+                with theirs:
+                    socket.send_fds(channel, [b"BARRIER=1"], [theirs.fileno()])
+                ours.settimeout(WAIT_S)
+                ours.recv(1)

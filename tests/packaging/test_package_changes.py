@@ -1,0 +1,178 @@
+"""Installation, upgrade, removal and purge of the Debian package, on hosts with a real systemd."""
+
+import http.client
+import json
+import threading
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+
+import dns.exception
+import dns.message
+import dns.query
+import dns.rcode
+import pytest
+
+from serfmp import __version__
+from tests.harness import eventually
+from tests.harness.debian import debian_package, install
+from tests.harness.hosts import Host, hosts
+from tests.harness.programs import require
+from tests.packaging.pages import find_block
+
+DEADLINE_S = 60.0
+PAGE = "getting-started/install.md"
+KEY = "bGFsYWxhbGFsYWxhbGFsYQ=="
+NEXT_VERSION = f"{__version__}+1"
+
+pytestmark = pytest.mark.root
+
+
+def main_pid(host: Host) -> int:
+    return int(host.run("systemctl show serfmp --value --property=MainPID"))
+
+
+def status_of(host: Host, name: str) -> str:
+    members = json.loads(host.run("serfmp members -format=json"))["members"]
+    return next((member["status"] for member in members if member["name"] == name), "")
+
+
+def ask_dns() -> str:
+    question = dns.message.make_query("web2.node.serf", "A")
+    # Over TCP, because there a closed port is an error at once.
+    answer = dns.query.tcp(question, "127.0.0.1", port=8600, timeout=DEADLINE_S)
+    return f"DNS {dns.rcode.to_text(answer.rcode())} {' '.join(str(records[0]) for records in answer.answer)}"
+
+
+def ask_http() -> str:
+    with closing(http.client.HTTPConnection("127.0.0.1", 8500, timeout=DEADLINE_S)) as connection:
+        connection.request("GET", "/members")
+        response = connection.getresponse()
+        return f"HTTP {response.status} {b'web2' in response.read()}"
+
+
+@contextmanager
+def asking(host: Host) -> Iterator[Counter[str]]:
+    """Send requests to the agent of a host during the block, and count their results."""
+    results: Counter[str] = Counter()
+    is_done = threading.Event()
+
+    def repeat(ask) -> None:
+        while not is_done.wait(0.02):
+            try:
+                results[ask()] += 1
+            except (OSError, EOFError, dns.exception.DNSException, http.client.HTTPException) as error:
+                results[f"{ask.__name__}: {error!r}"] += 1
+
+    threads = [threading.Thread(target=repeat, args=[ask]) for ask in (ask_dns, ask_http)]
+    with host.entered():
+        for thread in threads:
+            thread.start()
+    try:
+        yield results
+    finally:
+        is_done.set()
+        for thread in threads:
+            thread.join()
+
+
+def test_an_upgrade_leaves_no_gap_and_a_removal_leaves_the_cluster() -> None:
+    with hosts("web1", "web2") as (web1, web2):
+        settings = {
+            "encrypt_key": KEY,
+            "retry_join": ["web1", "web2"],
+            "dns_addr": "127.0.0.1:8600",
+            "http_addr": "127.0.0.1:8500",
+        }
+        for host in (web1, web2):
+            install(host)
+            host.write("/etc/serfmp/agent.json", json.dumps(settings))
+            host.run("systemctl enable --now serfmp")
+        eventually(lambda: status_of(web1, "web2") == status_of(web2, "web1") == "alive", DEADLINE_S, "a cluster")
+
+        before = main_pid(web1)
+        with asking(web1) as results:
+            install(web1, NEXT_VERSION)
+        assert main_pid(web1) not in {0, before}
+        assert set(results) == {"DNS NOERROR 10.0.0.2", "HTTP 200 True"}, results
+        assert [word for word in ("EventMemberFailed", "EventMemberLeave") if word in web2.journal("serfmp")] == []
+
+        # The kept socket must not stand in the way of one that overlaps it.
+        web1.write("/etc/serfmp/other.json", '{"dns_addr": "0.0.0.0:8600"}')
+        web1.run("systemctl restart serfmp")
+        assert "*:8600" in web1.run("ss --listening --numeric --udp")
+
+        # If no agent can start, clients must be refused, and not wait.
+        web1.write("/etc/serfmp/other.json", "wrong")
+        assert web1.attempt("systemctl restart serfmp").returncode != 0
+        assert ":8600" not in web1.run("ss --listening --numeric --udp --tcp")
+        web1.run("rm /etc/serfmp/other.json; systemctl restart serfmp")
+        eventually(lambda: status_of(web1, "web2") == status_of(web2, "web1") == "alive", DEADLINE_S, "a cluster")
+
+        web1.run("dpkg --remove serfmp")
+        eventually(lambda: status_of(web2, "web1") == "left", DEADLINE_S, "web1 has left")
+        web1.run("test -s /etc/serfmp/agent.json; test -s /var/lib/serfmp/snapshot; test ! -e /usr/lib/serfmp")
+        web1.run("dpkg --purge serfmp")
+        assert web1.run("find /etc /var/lib /run -maxdepth 4 -name serfmp -o -name 'serfmp*.service'") == ""
+
+
+def test_an_installation_starts_nothing_and_restarts_only_what_can_and_may_start() -> None:
+    require("pkaction")
+    with hosts("web1") as (host,):
+        package = debian_package()
+        host.copy(package, f"/root/{package.name}")
+        host.run("rm -f /var/lib/man-db/auto-update\n" + find_block(PAGE, "apt-get install"))
+        host.run("systemctl preset serfmp serfmp-render serfmp-containers")  # as the first boot of an image does
+        assert host.attempt("systemctl is-enabled serfmp serfmp-render serfmp-containers").stdout == "disabled\n" * 3
+        assert main_pid(host) == 0
+        assert __version__ in host.run("serfmp version")
+        assert host.run("dpkg --verify serfmp | grep -v ' /usr/share/' || true") == ""
+
+        # The last step of an upgrade, without the seconds for unpacking.
+        configure = "/var/lib/dpkg/info/serfmp.postinst configure 0.1 2>&1"
+        host.run(configure)
+        assert main_pid(host) == 0
+        host.run("systemctl start serfmp")
+        before = main_pid(host)
+
+        host.write("/etc/serfmp/agent.toml", "workers = 99")
+        assert "the previous version keeps running" in host.run(configure)
+        host.run("rm /etc/serfmp/agent.toml")
+        host.write("/usr/sbin/policy-rc.d", "#!/bin/sh\nexit 101\n", 0o755)
+        host.run(configure)
+        host.run("rm /usr/sbin/policy-rc.d")
+        without_systemd = f"unshare --mount sh -ec 'mount -t tmpfs tmpfs /run; {configure}'"
+        assert host.run(without_systemd) == ""
+        assert main_pid(host) == before
+
+        host.run(configure)
+        assert main_pid(host) not in {0, before}
+        # Root could write bytecode that dpkg does not know, if any were missing or out of date.
+        assert host.run("find /usr/lib/serfmp -type f -newer /var/lib/dpkg/info/serfmp.list") == ""
+
+
+@pytest.mark.parametrize("has_user", [True, False], ids=["as documented", "temporary user"])
+def test_the_package_takes_over_an_installation_by_hand(has_user: bool) -> None:
+    with hosts("web1") as (host,):
+        # The host reaches no index, so the files of the package stand for those that pip installs.
+        host.copy(debian_package(), "/root/serfmp.deb")
+        host.run("""
+            dpkg-deb --extract serfmp.deb files
+            mv files/usr/lib/serfmp /opt/serfmp; ln -sf /usr/bin/python3 /opt/serfmp/bin/python
+            sed s,/usr/lib,/opt, files/usr/bin/serfmp > /opt/serfmp/bin/serfmp; chmod 755 /opt/serfmp/bin/serfmp
+            mv files/usr/share/doc/serfmp/packaging .
+        """)
+        left_out = ("python3", "/opt/serfmp/bin/pip", *(() if has_user else ("useradd",)))
+        commands = find_block(PAGE, "python3 -m venv /opt").splitlines()
+        host.run("\n".join(command for command in commands if not command.startswith(left_out)))
+        host.write("/etc/serfmp/agent.toml", f'orchestration = true\nencrypt_key = "{KEY}"')
+        host.run("systemctl enable --now serfmp; systemctl reload serfmp; serfmp value set app/color blue")
+
+        advice = [line for line in install(host).splitlines() if line.startswith("  rm ")]
+        assert len(advice) == 4
+        host.run("\n".join([*advice, "rm -r /opt/serfmp"]))
+        assert host.run("systemctl show serfmp --value --property=FragmentPath").startswith("/lib/")
+        assert host.run("systemctl is-enabled serfmp serfmp-render || true").split() == ["enabled", "disabled"]
+        assert host.run("serfmp value get app/color").strip() == "blue"
+        assert host.run("stat --format='%F %U' /var/lib/serfmp") == "directory serfmp\n"
+        assert int(host.run("id -u serfmp")) < 1000
