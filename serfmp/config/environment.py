@@ -144,15 +144,25 @@ def read_variable(name: str, text: str, given: Collection[str], warn: Warn) -> J
             _require_file(text)
             if setting.secret:
                 return _read_secret(text, warn_here)
-        if len(text) > 1 and text[0] == text[-1] and text[0] in "\"'" and text.count(text[0]) == 2:
-            # The --env-file of Docker and Podman keeps them, unlike a shell.
-            warn_here("the quotation marks around the value are part of it; remove them unless that is intended")
+        if setting.type != Handlers and "exec:" not in text:  # a command may contain anything
+            _check_syntax(text, warn_here)
         value = _parse(setting, text, warn_here)
         if setting.type in {str, int, bool}:
             return value
         return decode({setting.key: value}, warn=warn_here)[setting.key]
     except UserError as error:
         raise UserError(f"Invalid {name}: {error}") from None
+
+
+def _check_syntax(text: str, warn: Warn) -> None:
+    """Find syntax of a shell in a value. The `--env-file` of Docker and Podman passes it on as it is."""
+    if re.search(rf"[\s,]{PREFIX}\w+=", text):
+        # Here, because a later error would quote the other variable, which may be a secret.
+        raise UserError("its value contains another variable; give each one its own line, which ends with LF")
+    if re.fullmatch(r"\"[^\"]*\"|'[^']*'", text):
+        warn("the quotation marks around the value are part of it; remove them unless that is intended")
+    if re.search(r"\s#", text):
+        warn("the # and the text after it are part of the value; give a comment its own line")
 
 
 def _require_file(path: str) -> None:

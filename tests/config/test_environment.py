@@ -150,6 +150,11 @@ def test_a_secret_in_the_wrong_place_is_not_shown(source, name):
     assert KEY[:8] not in error
 
 
+def test_variables_that_have_run_together_are_not_shown(source):
+    error = error_of(source(WORKERS="2\rSERFMP_RPC_AUTH=sesame"))
+    assert ("SERFMP_WORKERS" in error, "sesame" in error) == (True, False)
+
+
 def warnings_of(variables):
     warnings = []
     found = find_variables(variables, warnings.append)
@@ -194,9 +199,10 @@ def test_no_variable_of_the_product_gets_a_warning():
     assert warnings_of(dict.fromkeys(names, "1"))[1] == []
 
 
-def test_quotation_marks_and_the_address_of_clients_get_warnings(source, monkeypatch):
+def test_quotation_marks_comments_and_the_address_of_clients_get_warnings(source, monkeypatch):
     monkeypatch.setenv("SERF_RPC_ADDR", "127.0.0.2:7373")
-    quoted, address = source(RPC_AUTH='"sesame"').read().warnings
+    comment, quoted, address = source(LABEL="a # b", RPC_AUTH='"sesame"').read().warnings
+    assert comment.startswith("SERFMP_LABEL: the #")
     assert quoted.startswith("SERFMP_RPC_AUTH: the quotation marks")
     assert address.endswith("set SERFMP_RPC_ADDR")
 
