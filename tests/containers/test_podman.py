@@ -25,7 +25,9 @@ NODE, SECOND = "192.0.2.1", "192.0.2.2"
 
 def read_flags_of_the_page():
     command = re.search(
-        r"^docker run (.*?)\n```", (ROOT / "docs/guides/containers.md").read_text(), re.MULTILINE | re.DOTALL
+        r"^docker run (--detach --publish.*?)\n```",
+        (ROOT / "docs/guides/containers.md").read_text(),
+        re.MULTILINE | re.DOTALL,
     )
     return [word for word in shlex.split(command[1].replace("\\\n", " ")) if word.startswith(("--label", "--publish"))]
 

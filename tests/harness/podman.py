@@ -2,6 +2,7 @@
 
 import contextlib
 import os
+import shlex
 import shutil
 import subprocess
 import tarfile
@@ -32,10 +33,11 @@ _SETTINGS = """
 cgroups = "disabled"
 default_ulimits = []
 default_sysctls = []
-log_driver = "none"
+log_driver = "k8s-file"
 [engine]
 cgroup_manager = "cgroupfs"
 events_logger = "file"
+compat_api_enforce_docker_hub = false
 runtime = "{runtime}"
 conmon_path = ["{prefix}/bin/conmon"]
 helper_binaries_dir = ["{prefix}/lib/podman"]
@@ -50,9 +52,11 @@ class Podman:
     def __init__(self, program: str, directory: Path, pid: int) -> None:
         self.socket = directory / "engine.sock"
         self._environment = {"PATH": os.environ["PATH"], "CONTAINERS_CONF": str(directory / "containers.conf")}
-        enter = ["nsenter", f"--target={pid}", "--mount", "--pid"]
-        storage = ["--storage-driver=vfs", f"--root={directory}/root", f"--runroot={directory}/run"]
-        self._command = [*enter, program, *storage]
+        self._policy = Path(program).parents[1] / "etc/containers/policy.json"
+        self._enter = ["nsenter", f"--target={pid}", "--mount", "--pid"]
+        # On the holder's tmpfs, because an overlay cannot be on every file system.
+        storage = ["--storage-driver=overlay", "--root=/var/lib/containers", f"--runroot={directory}/run"]
+        self._command = [*self._enter, program, *storage]
         self._api: subprocess.Popen[bytes] | None = None
 
     def run(self, *words: str, check: bool = True) -> str:
@@ -62,6 +66,30 @@ class Podman:
         )
         assert done.returncode == 0 or not check, done.stderr
         return done.stdout.strip()
+
+    def import_image(self, archive: Path, name: str, *instructions: str) -> None:
+        """Make an image of an archive, with instructions such as `CMD`."""
+        changes = [f"--change={instruction}" for instruction in instructions]
+        self.run("import", f"--signature-policy={self._policy}", *changes, str(archive), name)
+
+    def write_docker(self, path: Path, compose: str) -> None:
+        """Write a program that stands in for `docker`: Docker's Compose talks to the API, and Podman does the rest."""
+        podman = shlex.join(self._command[len(self._enter) :])
+        enter = f'{shlex.join(self._enter)} env --chdir="$PWD"'
+        build = f"--format=docker --layers=false --signature-policy={self._policy}"
+        # A build ignores the settings: it would use cgroups, and ask for higher limits than a machine may allow.
+        build += " --runtime-flag=cgroup-manager=disabled --ulimit=nofile=1024:1024 --ulimit=nproc=4096:4096"
+        path.write_text(
+            "#!/bin/sh\n"
+            f"export CONTAINERS_CONF={self._environment['CONTAINERS_CONF']} DOCKER_HOST=unix://{self.socket}\n"
+            "verb=$1; shift\n"
+            "case $verb in\n"
+            f'compose) exec {compose} "$@" ;;\n'
+            f'build) exec {enter} {podman} build {build} "$@" ;;\n'
+            f'*) exec {enter} {podman} "$verb" "$@" ;;\n'
+            "esac\n"
+        )
+        path.chmod(0o755)
 
     def start_web_server(self, name: str, *flags: str, page: str = "") -> str:
         """Start a container that answers HTTP at its port 80 with `page`, or its name. Return its short ID."""
@@ -128,6 +156,5 @@ def running_podman() -> Iterator[Podman]:
             stack.callback(first.kill)
             podman = Podman(program, directory, first.pid)
             stack.callback(podman.kill_api)
-            policy = Path(program).parents[1] / "etc/containers/policy.json"
-            podman.run("import", f"--signature-policy={policy}", f"{name}/image.tar", "localhost/web")
+            podman.import_image(directory / "image.tar", "localhost/web")
             yield podman
