@@ -75,6 +75,9 @@ def remove_secrets(environment: MutableMapping[str, str]) -> None:
     """Remove the variables that handlers, checks and other children must not inherit."""
     for name in _PRIVATE:
         environment.pop(name, None)
+    for name in ("SERFMP_RETRY_JOIN", "SERFMP_START_JOIN"):
+        if "exec:" in environment.get(name, ""):  # the command may have the credentials of a cloud
+            del environment[name]
 
 
 def find_variables(environment: Mapping[str, str], warn: Warn) -> dict[str, str]:

@@ -9,7 +9,7 @@ import sys
 import pytest
 
 from serfmp.client import Client
-from serfmp.config.environment import VARIABLES, find_variables, variable_of
+from serfmp.config.environment import VARIABLES, find_variables, remove_secrets, variable_of
 from serfmp.config.settings import SETTINGS, Handlers, Tags, Texts
 from serfmp.config.source import ConfigSource
 from serfmp.errors import UserError
@@ -153,6 +153,12 @@ def test_a_secret_in_the_wrong_place_is_not_shown(source, name):
 def test_variables_that_have_run_together_are_not_shown(source):
     error = error_of(source(WORKERS="2\rSERFMP_RPC_AUTH=sesame"))
     assert ("SERFMP_WORKERS" in error, "sesame" in error) == (True, False)
+
+
+def test_seeds_are_inherited_unless_they_are_a_command():
+    variables = {"SERFMP_START_JOIN": "a", "SERFMP_RETRY_JOIN": "b,exec:seeds -key=sesame"}
+    remove_secrets(variables)
+    assert variables == {"SERFMP_START_JOIN": "a"}
 
 
 def warnings_of(variables):
