@@ -38,6 +38,7 @@ TESTED_ELSEWHERE = {
     "scripts/build-deb": "tests/packaging/test_package.py",
     "serfmp containers": "tests/containers/test_podman.py",
     "mkdir -p /srv/site": "tests/packaging/test_service.py",
+    "curl --silent --output /dev/null --write-out": "tests/containers/test_image.py",
     "serfmp agent -rpc-addr=0.0.0.0:7373 -rpc-tls-cert": "tests/client/test_tls.py",
     "serfmp agent -metrics-addr": "tests/agent/test_metrics.py",
     ".venv/bin/python -m serfmp.sim -table": "tests/sim/test_figures.py",
