@@ -44,9 +44,15 @@ def _prepare_signals() -> None:
         if os.getpid() != 1:
             # Service managers count an end by this signal as a success, and exit code 1 as a failure.
             signal.signal(signal.SIGINT, signal.SIG_DFL)
+        else:
+            signal.signal(signal.SIGINT, _exit_by_signal)  # the image's signal for a stop
     if os.getpid() == 1:
         # The kernel drops signals to the first process of a container if they have no handler.
-        signal.signal(signal.SIGTERM, lambda number, _frame: os._exit(128 + number))
+        signal.signal(signal.SIGTERM, _exit_by_signal)
+
+
+def _exit_by_signal(number: int, _frame: object) -> NoReturn:
+    os._exit(128 + number)
 
 
 if __name__ == "__main__":

@@ -90,16 +90,23 @@ def can_unshare() -> bool:
 
 @pytest.mark.root
 @pytest.mark.skipif(os.geteuid() != 0 or not can_unshare(), reason="needs root and process namespaces")
-@pytest.mark.parametrize(("command", "flag"), [("agent", "-config-file"), ("render", "-config")])
-def test_the_first_process_of_a_container_ends_on_sigterm(command: str, flag: str, pipe: Path) -> None:
+@pytest.mark.parametrize(
+    ("command", "flag", "number"),
+    [
+        ("agent", "-config-file", signal.SIGTERM),
+        ("agent", "-config-file", signal.SIGINT),
+        ("render", "-config", signal.SIGTERM),
+    ],
+)
+def test_the_first_process_of_a_container_ends_on_a_signal(command: str, flag: str, number: int, pipe: Path) -> None:
     """The kernel drops signals to such a process if they have no handler."""
     words = ["unshare", "--pid", "--fork", "--kill-child", sys.executable, "-m", "serfmp", command, f"{flag}={pipe}"]
     outer = subprocess.Popen(words)
     try:
         with opened(pipe):
             first = Path(f"/proc/{outer.pid}/task/{outer.pid}/children").read_text()
-            os.kill(int(first), signal.SIGTERM)
-            assert outer.wait(DEADLINE_S) == 128 + signal.SIGTERM
+            os.kill(int(first), number)
+            assert outer.wait(DEADLINE_S) == 128 + number
     finally:
         outer.kill()
         outer.wait()
