@@ -291,9 +291,9 @@ def lock_snapshot(path: str) -> IO[str]:
     """
     place = Path(path)
     prefix = "Failed to start the Serf agent: Error creating Serf: Failed to setup snapshot"
-    if place.exists() and not place.is_file() and not place.is_dir():
-        raise UserError(f"{prefix}: {path} is not a file; name one that may be replaced")
     try:
+        if place.exists() and not place.is_file() and not place.is_dir():
+            raise UserError(f"{prefix}: {path} is not a file; name one that may be replaced")
         with suppress(FileNotFoundError):  # the detector creates it, or takes a compacted one that Serf left
             os.close(open_file(path, os.O_WRONLY))
         with containing_directory(path, make_mode=SNAPSHOT_DIRECTORY_MODE) as (directory, name):
