@@ -157,6 +157,16 @@ def read_variable(name: str, text: str, given: Collection[str], warn: Warn) -> J
         raise UserError(f"Invalid {name}: {error}") from None
 
 
+def read_key(environment: Mapping[str, str]) -> str:
+    """Return the gossip key that the variables give, or an empty text. Raise `UserError`."""
+    ignored: list[str] = []
+    variables = find_variables(environment, ignored.append)
+    for name, text in variables.items():
+        if VARIABLES[name].key == "encrypt_key":
+            return str(read_variable(name, text, variables, ignored.append))
+    return ""
+
+
 def _check_syntax(text: str, warn: Warn) -> None:
     """Find syntax of a shell in a value. The `--env-file` of Docker and Podman passes it on as it is."""
     if re.search(rf"[\s,]{PREFIX}\w+=", text):

@@ -1,12 +1,13 @@
 """Checks whether gossip reaches the agent and its members: ports, packet size, addresses, names and keys.
 
 Agents of Serf report neither their configuration nor the path of their keyring file. The doctor reads keys only from
-the keyring file, with the rights of its own user; it never requests them from the agent.
+the keyring file or its own environment, with the rights of its own user; it never requests them from the agent.
 """
 
 from __future__ import annotations
 
 import ipaddress
+import os
 import socket
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
@@ -18,7 +19,8 @@ from msgspec import Struct
 
 from serfmp.client import Client, ClientError, KeysError, Member
 from serfmp.client.protocol import is_serf
-from serfmp.config.keyring import read_keyring_file
+from serfmp.config.environment import read_key
+from serfmp.config.keyring import decode_key, read_keyring_file
 from serfmp.doctor import gossip
 from serfmp.doctor.finding import SHOWN, Finding, Status, list_some
 from serfmp.doctor.gossip import FULL_PACKET
@@ -76,8 +78,14 @@ def diagnose_cluster(subject: Subject, client: Client, limit: int, keyring_file:
 def read_packet_format(subject: Subject, keyring_file: str, label: str) -> PacketFormat:
     """Return the keys and the label of the agent's gossip. Raise `UserError` if the keys cannot be read."""
     known = subject.settings or {}
-    keyring = _read_keyring(keyring_file or known.get("keyring_file") or "") if subject.encrypted else None
-    return PacketFormat(keyring, label=label or known.get("label") or "", compress=False)
+    path = keyring_file or known.get("keyring_file") or ""
+    format_with = partial(PacketFormat, label=label or known.get("label") or "", compress=False)
+    if subject.encrypted and not path and (key := read_key(os.environ)):  # as in the agent's container
+        candidate = format_with(Keyring([decode_key(key)]))
+        # After a rotation the key is out of date, and each port would seem to be closed.
+        if not gossip.ping([subject.own], candidate)[subject.own.name]:
+            return candidate
+    return format_with(_read_keyring(path) if subject.encrypted else None)
 
 
 def _read_keyring(path: str) -> Keyring:

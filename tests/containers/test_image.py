@@ -12,7 +12,7 @@ from functools import partial
 
 import pytest
 
-from serfmp.client import Client
+from serfmp.client import Client, ClientError
 from tests.examples.test_readmes import BLOCK
 from tests.harness import eventually
 from tests.harness.addresses import Endpoint
@@ -130,7 +130,8 @@ def follow_the_guide(host, launch):
         host.wait_healthy("serfmp")
         seed.wait_statuses({"seed": "alive", "web1": "alive"}, DEADLINE_S)
         assert "seed" in host.run(command)
-        with pytest.raises(Exception, match="Authentication required"), Client("127.0.0.1:7373") as client:
+        assert re.search(r"(?m)^ok +seeds", host.run("docker exec serfmp serfmp doctor || true"))
+        with pytest.raises(ClientError, match="Authentication required"), Client("127.0.0.1:7373") as client:
             client.members()
 
         # The agent is the first process, is not root, and collects an orphan.
