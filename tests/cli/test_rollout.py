@@ -187,13 +187,16 @@ def test_the_client_drives_interrupts_and_resumes_a_rollout(fleet):
 
 
 def test_the_start_of_a_target_costs_other_members_no_gossip(fleet):
-    clocks = {}
-    with Client(str(fleet.agents["u"].options.rpc)) as client:
+    address, times = str(fleet.agents["u"].options.rpc), {}
+    with Client(address) as client, Client(address) as observer, observer.stream("query:clock") as queries:
 
-        def note_clock(report):
-            clocks.setdefault(report.counts.get("ok", 0), client.stats()["serf"]["query_time"])
+        def read_clock(report):
+            for node, status in report.nodes.items():
+                if status.state == "starting" and node not in times:
+                    observer.query("clock", nodes=["u"], timeout_s=0.1)
+                    times[node] = next(iter(queries)).ltime
 
-        rollouts = Rollouts(client, on_progress=note_clock)
+        rollouts = Rollouts(client, on_progress=read_clock)
         assert rollouts.run(rollouts.plan("deploy", "direct", RolloutOptions(nodes=["[abc]"]))).outcome == "ok"
-    # Each gossiped query advances the clock. On a busy host, one target may be silent for long enough to get one.
-    assert clocks[2] in {clocks[1], clocks[3]}, clocks
+    # Each gossiped query takes a Lamport time. On a busy host, one target may be silent for long enough to get one.
+    assert 1 in {times["b"] - times["a"], times["c"] - times["b"]}, times
