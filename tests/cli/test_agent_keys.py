@@ -20,7 +20,7 @@ def test_a_label_that_is_too_long_stops_the_start(capsys: pytest.CaptureFixture[
 
 def test_flags_become_keys_and_label() -> None:
     context = agent.run.make_context("agent", ["-node=n", "-bind=127.0.0.1", f"-encrypt={KEY}", "-label=blue"])
-    source = ConfigSource([], *agent._settings(context.params))
+    source = ConfigSource([], *agent.read_settings(context.params))
     source.read()
     config = source.build(pytest.fail)
     assert [len(key) for key in config.keys] == [32]
