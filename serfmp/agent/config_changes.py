@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Final
 
 from serfmp.config.settings import SETTINGS
 from serfmp.wire.address import join_host_port
+from serfmp.wire.join_address import describe_seed
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
@@ -79,6 +80,8 @@ def _value(setting: Setting, config: AgentConfig) -> Body:
 
 
 def _format(setting: Setting, value: Body) -> str:
+    if setting.key in {"start_join", "retry_join"} and isinstance(value, list | tuple):
+        value = tuple(describe_seed(str(seed)) for seed in value)
     if setting.type is float and isinstance(value, int | float):
         return f"{value:.9f}".rstrip("0").removesuffix(".") + "s"
     if value in ("", ()):

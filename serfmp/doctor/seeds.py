@@ -164,10 +164,10 @@ def _configured_node(config: AgentConfig) -> _Node:
 
 def _read_command_result(stats: Mapping[str, str], name: str, port: int) -> list[_Endpoint] | str:
     """Return the endpoints that the agent has got from its `exec:` seeds, or why it has none."""
-    if stats.get("exec_error") or not stats.get("exec_seeds"):
-        return (
-            stats.get("exec_error", "").removeprefix(f"Failed to resolve {name}: ") or "the command has not ended yet"
-        )
+    if "exec_error" in stats:
+        return stats["exec_error"].removeprefix(f"Failed to resolve {name}: ")
+    if "exec_seeds" not in stats:
+        return "the command has not ended yet"
     return [parse_join_address(address, port)[:2] for address in stats["exec_seeds"].split()]
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import shutil
 import subprocess
+import sys
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
@@ -69,6 +70,8 @@ def is_its_user(uid: int) -> bool:
 
 def find_unreadable(user: str, paths: Sequence[str]) -> list[str] | None:
     """Return the paths that a user of the unit cannot read; None if that is not known. Needs root."""
+    if sys.platform == "win32":
+        return None
     try:
         group = files.find_group(read_property("Group") or user)
         groups = [files.find_group(name) for name in read_property("SupplementaryGroups").split()]
