@@ -1,0 +1,98 @@
+"""The guides work as written, one after another, on a host with the package and real systemd."""
+
+import re
+import subprocess
+import sysconfig
+
+import pytest
+
+from tests.harness.debian import debian_package
+from tests.harness.hosts import hosts
+from tests.harness.programs import require
+from tests.pages import HOST_GUIDES, ROOT
+from tests.terminal import Terminal
+
+pytestmark = [pytest.mark.root, pytest.mark.linux]
+
+BEFORE = {
+    "backup": "serfmp value set app/color green",
+    "render": """echo 'services = [{name = "web", port = 8080}]' > /etc/serfmp/web.toml; systemctl reload serfmp""",
+    "new-host": """
+        printf '#!/bin/sh\\ncat >> deployed\\n' > /usr/local/bin/deploy
+        chmod +x /usr/local/bin/deploy""",
+    "from-consul": "rm /etc/serfmp/http.toml /etc/serfmp/web.toml",
+}
+"""Commands that provide what a guide expects of its reader's host."""
+
+AS_NEW_HOST = """
+    systemctl stop serfmp
+    cd /var/lib/serfmp && test "$(cat deployed)" = v2 && rm deployed installed handled-values && cd
+    systemctl start serfmp"""
+
+
+def check_state_dir(terminal):
+    """Check that a drain is stored, although the agent has started without services."""
+    assert "Warning" not in terminal.run("serfmp drain 2>&1; serfmp undrain")[1]
+
+
+def check_restore(terminal):
+    """Check that the backup also restores a host that has lost all its files."""
+    key = terminal.run("cat /var/lib/serfmp/keyring.json")
+    terminal.succeed("systemctl disable --now serfmp; rm -rf /etc/serfmp/* /var/lib/serfmp /var/lib/private/serfmp")
+    terminal.walk("docs/guides/backup.md", start="## Restore")
+    assert terminal.run("cat /var/lib/serfmp/keyring.json") == key
+
+
+def check_nginx(terminal):
+    """Check that the password of the guide opens the page, but no request that changes something."""
+    (location,) = re.findall(r"```nginx\n(.*?)```", (ROOT / "docs/guides/nginx.md").read_text(), re.DOTALL)
+    terminal.succeed(f"echo 'server {{ listen 81; {location} }}' > /etc/nginx/conf.d/page.conf; systemctl start nginx")
+    ask = "curl -s -o /dev/null -w '%{http_code}' http://127.0.0.1:81/serfmp/"
+    terminal.expect(ask, "401")
+    terminal.expect(f'{ask} -u "ann:$PASSWORD"', "200")
+    terminal.expect(f'{ask}v1/agent/service/deregister/worker -X PUT -u "ann:$PASSWORD"', "403")
+
+
+def check_render(terminal):
+    """Check that the renderer could reload nginx with the changed template."""
+    terminal.expect("journalctl -u nginx | grep -c Reloaded; grep -c least_conn /etc/nginx/conf.d/web.conf", "2\n1")
+
+
+def check_new_host(terminal):
+    """Check that rollout and value have deployed once, and that a host with only the value deploys, too."""
+    terminal.succeed(AS_NEW_HOST)
+    terminal.expect("cat /var/lib/serfmp/deployed", "v2\n")
+
+
+AFTER = {
+    "services": check_state_dir,
+    "backup": check_restore,
+    "nginx": check_nginx,
+    "render": check_render,
+    "new-host": check_new_host,
+}
+
+
+@pytest.mark.timeout(600)
+def test_the_guides_work_on_a_host_with_the_package():
+    require("nginx", "curl", "openssl")
+    with hosts("web1") as (host,):
+        host.copy(debian_package(), "/root/serfmp.deb")
+        host.run("dpkg --install serfmp.deb; serfmp init")
+        copy_pytest(host)
+        terminal = Terminal([*host.prefix, "bash"])
+        try:
+            for name in HOST_GUIDES:
+                terminal.succeed(BEFORE.get(name, "true"))
+                terminal.walk(f"docs/guides/{name}.md")
+                if name in AFTER:
+                    AFTER[name](terminal)
+        finally:
+            terminal.close()
+
+
+def copy_pytest(host):
+    """Add pytest to the package's virtual environment, which then stands for that of the reader."""
+    names = ["pytest", "_pytest", "pluggy", "iniconfig", "packaging", "py.py"]
+    host.write("/root/pytest.tar", subprocess.check_output(["tar", "-cC", sysconfig.get_path("purelib"), *names]))
+    host.run("tar -xf pytest.tar -C /usr/lib/serfmp/lib/python3*/site-packages; ln -s /usr/lib/serfmp .venv")
