@@ -188,13 +188,14 @@ def test_the_client_drives_interrupts_and_resumes_a_rollout(fleet):
 
 def test_the_start_of_a_target_costs_other_members_no_gossip(fleet):
     address, times = str(fleet.agents["u"].options.rpc), {}
-    with Client(address) as client, Client(address) as observer, observer.stream("query:clock") as queries:
+    with Client(address) as client, Client(address) as observer:
+        queries = observer.stream("query:clock")
 
         def read_clock(report):
             for node, status in report.nodes.items():
                 if status.state == "starting" and node not in times:
                     observer.query("clock", nodes=["u"], timeout_s=0.1)
-                    times[node] = next(iter(queries)).ltime
+                    times[node] = queries.next_event(30).ltime
 
         rollouts = Rollouts(client, on_progress=read_clock)
         assert rollouts.run(rollouts.plan("deploy", "direct", RolloutOptions(nodes=["[abc]"]))).outcome == "ok"
