@@ -15,7 +15,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final
 
-from serfmp.system.sockets import unix_socket
+from serfmp.system.sockets import send_descriptors, unix_socket
 
 NAME: Final = "listener"
 """Name of our sockets in the store."""
@@ -56,11 +56,11 @@ class SocketStore:
         with suppress(OSError), unix_socket(socket.SOCK_DGRAM) as channel:
             channel.settimeout(WAIT_S)
             channel.connect(f"\0{self._address[1:]}" if self._address.startswith("@") else self._address)
-            socket.send_fds(channel, [message.encode()], descriptors)
+            send_descriptors(channel, message.encode(), descriptors)
             # systemd closes the descriptor of a barrier when it has handled all earlier messages.
             ours, theirs = socket.socketpair()
             with ours:
                 with theirs:
-                    socket.send_fds(channel, [b"BARRIER=1"], [theirs.fileno()])
+                    send_descriptors(channel, b"BARRIER=1", [theirs.fileno()])
                 ours.settimeout(WAIT_S)
                 ours.recv(1)

@@ -82,6 +82,13 @@ def unix_socket(kind: socket.SocketKind = socket.SOCK_STREAM) -> socket.socket:
     return socket.socket(socket.AF_UNIX, kind)
 
 
+def send_descriptors(sock: socket.socket, message: bytes, descriptors: Sequence[int]) -> None:
+    """Send a message with copies of these descriptors over a unix socket. Raise OSError."""
+    if sys.platform == "win32":
+        raise OSError(errno.EAFNOSUPPORT, "unix sockets are not available on Windows")
+    socket.send_fds(sock, [message], descriptors)
+
+
 def share_with_directory(path: Path) -> None:
     """Give the file of a unix socket to the group of its directory, if this process may."""
     if sys.platform != "win32":
