@@ -89,10 +89,10 @@ def measure(bench: Bench) -> None:
     time.sleep(bench.choose(5, short=0))
     for kind in bench.turns(bench.choose(2, short=1), table.columns):
         cluster = clusters[kind]
-        idle = _measure_idle(cluster, bench.choose(5, short=0.1))
-        cost = _measure_cost(bench, cluster, idle, bench.choose(10, short=1), SINGLE_RATE)
+        idle = _measure_idle(cluster, bench.choose(4, short=0.1))
+        cost = _measure_cost(bench, cluster, idle, bench.choose(8, short=1), SINGLE_RATE)
         _add_cost(table, kind, "one change", cost)
-        for _ in range(bench.choose(5, short=1)):
+        for _ in range(bench.choose(4, short=1)):
             cluster.change(1, SINGLE_RATE)
             table.add("one change: until all know it, ms", kind, 1000 * cluster.wait_known())
             time.sleep(bench.choose(1, short=0))
@@ -126,7 +126,7 @@ def _add_cost(table: Table, kind: str, label: str, cost: dict[str, float], at_mo
 
 
 def _add_storm(bench: Bench, table: Table, kind: str, cluster: ChangingCluster, idle: dict[str, float]) -> None:
-    count, lines = bench.choose(8 * STORM_RATE, short=10), cluster.log_lines()
+    count, lines = bench.choose(6 * STORM_RATE, short=10), cluster.log_lines()
     label = f"one of {STORM_RATE} changes a second"
     _add_cost(table, kind, label, _measure_cost(bench, cluster, idle, count, STORM_RATE), at_most=1)
     table.add(f"{label}: log lines of each agent", kind, (cluster.log_lines() - lines) / count / len(cluster.agents))
