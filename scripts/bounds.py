@@ -92,7 +92,7 @@ OPERATOR_INTRODUCTION: Final = """\
 <!-- Written by scripts/bounds.py from the constants: change those, not this page. -->
 
 This page lists the limits that you can meet in ordinary use, and what the agent does beyond them. A name in parentheses
-is the [metric](metrics.md) that counts it. [All limits](../internals/bounds.md) adds the internal ones.
+is the [metric](../metrics.md) that counts it. [All limits](../internals/bounds.md) adds the internal ones.
 To plan memory and the size of a cluster, see [sizing](../concepts/sizing.md)."""
 
 INTRODUCTION: Final = """\
@@ -187,13 +187,13 @@ def faults() -> list[str]:
         *(f"{name}: remove it from TOPICS; there is no such limit" for name in sorted(selected - declared)),
         *(f"{limit.constant}: its docstring must say what is limited" for limit in limits() if not limit.subject),
         *(f"{limit.constant}: there is no such process" for limit in limits() if limit.process not in PROCESSES),
-        *(f"{counter}: describe this counter in docs/reference/metrics.md" for counter in _undocumented_counters()),
+        *(f"{counter}: describe this counter in docs/metrics.md" for counter in _undocumented_counters()),
     ]
 
 
 def _undocumented_counters() -> list[str]:
     """Return the counters of limits that the page of metrics has neither in full, nor by their end or their group."""
-    metrics = (ROOT / "docs/reference/metrics.md").read_text()
+    metrics = (ROOT / "docs/metrics.md").read_text()
     missing = []
     for counter in (limit.bound.counter for limit in limits() if limit.bound.counter):
         start, _, end = counter.rpartition(".")
