@@ -16,6 +16,7 @@ import sys
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
 from pathlib import Path
+from string import Template
 from typing import Any
 
 import psutil
@@ -120,12 +121,12 @@ class Host:
         with self.network.entered():
             eventually(accepts, DEADLINE_S, f"{self.name} listens on port {port}", ignoring=(OSError,))
 
-    def command(self, *words: str) -> subprocess.CompletedProcess[str]:
+    def command(self, *words: str, **variables: str) -> subprocess.CompletedProcess[str]:
         """Run a command of serfmp on the host."""
         with self.network.entered():
             return subprocess.run(
                 [sys.executable, "-P", "-m", "serfmp", *words],
-                env={"PATH": os.environ["PATH"], "PYTHONPATH": str(self.checkout)},
+                env={"PATH": os.environ["PATH"], "PYTHONPATH": str(self.checkout), **variables},
                 stdin=subprocess.DEVNULL,
                 capture_output=True,
                 text=True,
@@ -189,9 +190,13 @@ class Host:
 
     def reload_agent(self) -> None:
         """Do what `systemctl reload` does."""
-        command = read_unit(self.checkout)["ExecReload"].removeprefix("+").split()
-        pid = str(self._programs["agent"].pid)
-        subprocess.run([pid if word == "$MAINPID" else word for word in command], check=True)
+        line = Template(read_unit(self.checkout)["ExecReload"]).substitute(MAINPID=self._programs["agent"].pid)
+        program, *words = line.removeprefix("+").split()
+        if Path(program).name == "serfmp":
+            done = self.command(*words, RUNTIME_DIRECTORY=str(self.directory / "Runtime"))
+            assert done.returncode == 0, done.stdout + done.stderr
+        else:  # an earlier release
+            subprocess.run([program, *words], check=True)
 
     def end_agent(self, signal_name: str, *, is_restart: bool = False) -> None:
         """Send a signal to the main process and wait for its end. Then kill the others, as `KillMode=mixed` does."""

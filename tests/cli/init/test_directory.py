@@ -71,7 +71,9 @@ def test_the_files_are_private_and_never_overwritten(init: Init, site: Path) -> 
     assert shlex.split(first["start_command"]) == ["serfmp", "agent", f"-config-dir={site}"]
     assert "-orchestration" in shlex.split(first["join_command"])
 
-    assert result_of(init("-orchestration", "-tag=role=web")) == first | {"changed": False, "written": []}
+    second = result_of(init("-orchestration", "-tag=role=web"))
+    of_the_moment = {key: second[key] for key in ("findings", "verdict")}  # the doctor measures the host
+    assert second == first | of_the_moment | {"changed": False, "written": []}
     for refused, reason in [
         (init("-tag=role=db"), "cluster.toml:"),
         (init("-registration"), "registration is not set"),

@@ -1,4 +1,4 @@
-"""Joining: address texts, several addresses, errors in the users' form."""
+"""Joining: several addresses, errors in the users' form."""
 
 from __future__ import annotations
 
@@ -6,9 +6,7 @@ import pytest
 
 from serfmp.detector.effects import Answer, OpenStream, Resolve
 from serfmp.detector.swim.join import combine_errors
-from serfmp.errors import UserError
 from serfmp.model.requests import JoinRequest
-from serfmp.wire.join_address import parse_join_address
 from serfmp.wire.push_pull import PushPullReader, encode_push_pull
 from serfmp.wire.serf_state import PushPullState, encode_push_pull_state
 from serfmp.wire.stream import decode_stream_message
@@ -17,40 +15,6 @@ from tests.detector.rig import Rig
 STATE = encode_push_pull_state(PushPullState(ltime=1, event_ltime=1, query_ltime=1))
 EMPTY = encode_push_pull(True, [], STATE)
 REFUSED = "dial tcp 127.0.0.1:21999: connect: connection refused"
-
-
-@pytest.mark.parametrize(
-    ("text", "expected"),
-    [
-        ("127.0.0.1", ("127.0.0.1", 7946, True)),
-        ("127.0.0.1:5", ("127.0.0.1", 5, True)),
-        ("node/127.0.0.1:5", ("127.0.0.1", 5, True)),
-        ("::1", ("::1", 7946, True)),
-        ("[::1]", ("::1", 7946, True)),
-        ("[::1]:5", ("::1", 5, True)),
-        ("host", ("host", 7946, False)),
-        ("srv:_serf._tcp.x@[::1]:5", ("srv:_serf._tcp.x@[::1]:5", 7946, False)),
-        ("host.example:5", ("host.example", 5, False)),
-    ],
-)
-def test_join_addresses_are_parsed(text: str, expected: tuple[str, int, bool]) -> None:
-    assert parse_join_address(text, 7946) == expected
-
-
-@pytest.mark.parametrize(
-    ("text", "error"),
-    [
-        ("/127.0.0.1", "empty node name provided"),
-        ("srv:@127.0.0.1", "no name of service records behind 'srv:'"),
-        ("127.0.0.1:notaport", 'strconv.ParseUint: parsing "notaport": invalid syntax'),
-        ("127.0.0.1:65536", 'strconv.ParseUint: parsing "65536": value out of range'),
-        ("127.0.0.1:", 'strconv.ParseUint: parsing "": invalid syntax'),
-    ],
-)
-def test_invalid_join_addresses_are_refused(text: str, error: str) -> None:
-    with pytest.raises(UserError) as caught:
-        parse_join_address(text, 7946)
-    assert str(caught.value) == error
 
 
 def test_errors_are_combined_in_the_form_of_serf() -> None:

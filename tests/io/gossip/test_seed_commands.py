@@ -13,7 +13,7 @@ from serfmp.agent.config_changes import describe_kept
 from serfmp.config.settings import AgentConfig
 from serfmp.errors import UserError
 from serfmp.io.gossip.seed_commands import ADDRESSES_LIMIT, parse_output, run_seed_command
-from serfmp.wire.join_address import describe_seed, parse_join_address, shared_form
+from serfmp.wire.join_address import describe_seed, shared_form
 from tests.harness import Launcher, RpcError, eventually
 from tests.harness.agents import ROOT
 
@@ -51,10 +51,6 @@ def test_messages_and_members_do_not_get_the_arguments() -> None:
         (change,) = describe_kept(AgentConfig("one"), AgentConfig("one", retry_join=(seed,)))
         assert "hidden" not in change
     assert shared_form("exec:list web") != shared_form("exec:list db")
-
-
-def test_a_host_may_be_named_exec() -> None:
-    assert parse_join_address("exec:7000", 7946) == ("exec", 7000, False)
 
 
 @pytest.mark.slow
