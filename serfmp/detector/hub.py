@@ -335,6 +335,7 @@ class Hub:
         consumer.snapshot = self._take_snapshot(consumer.wants)
         if self._state is not None and consumer.wants.members:
             consumer.before_events[""] = self._state
+            consumer.has_due_rows = True  # a quiet cluster sends no other message that it could join
         if self.send_snapshots():
             # The next slice must not wait for input or a timer.
             self._child.loop.skip_wait()

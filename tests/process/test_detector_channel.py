@@ -134,6 +134,12 @@ def test_a_consumer_gets_the_member_table_in_slices_and_then_its_changes(pair: P
     assert removal == frames.MemberRemoved("n8")
 
 
+def test_a_new_consumer_gets_the_state_of_the_detector_though_nothing_changes(pair: Pair) -> None:
+    state = frames.DetectorState("alive", {"members": "1"})
+    pair.hub.publish_state(state)  # before the hub has received the subscription
+    pair.until(lambda: state in pair.frames)
+
+
 def test_updates_of_a_storm_replace_each_other_and_a_failure_does_not_wait(pair: Pair) -> None:
     def rows() -> list[Member]:
         return [plain.from_plain(frame.row) for frame in pair.frames if isinstance(frame, frames.MemberRow)]
