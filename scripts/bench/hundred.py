@@ -9,7 +9,7 @@ from typing import Final
 from scripts.bench.bench import SERF, Bench
 from scripts.bench.table import Table
 from tests.harness import Agent, eventually
-from tests.harness.cluster import wait_alive
+from tests.harness.cluster import DEADLINE_S
 from tests.harness.commands import SERFMP
 from tests.harness.resources import cpu_time
 
@@ -17,7 +17,6 @@ STARTED_TOGETHER: Final = 4
 """Agents that start at the same time. More would only wait for the processors."""
 
 ROLLOUT_LIMIT_S: Final = 120
-CRASH_LIMIT_S: Final = 90
 
 
 def measure(bench: Bench) -> None:
@@ -46,7 +45,9 @@ def _start(bench: Bench, kind: str, size: int) -> list[Agent]:
         agents.append(bench.start(kind, node, join=agents[:1], handlers=["query:deploy=echo"], extra=extra, wait=False))
         if number % STARTED_TOGETHER == 0:
             agents[-1].wait_ready()
-    wait_alive(agents)
+    # One agent after the other, because a hundred clients that ask for the members would slow the joins.
+    for agent in agents:
+        agent.wait_ready().wait_statuses({other.node: "alive" for other in agents}, DEADLINE_S)
     return agents
 
 
@@ -72,7 +73,7 @@ def _add_rollout(bench: Bench, table: Table, kind: str, agents: list[Agent]) -> 
 
 
 def _add_crash(table: Table, kind: str, agents: list[Agent]) -> None:
-    """Read the logs, because a hundred clients that ask for the members would slow the agents."""
+    """Read the logs, which costs the agents nothing."""
     *others, victim = agents
     positions = {agent: len(agent.log_after(0)) for agent in others}
     line, began = f"EventMemberFailed: {victim.node} ".encode(), time.monotonic()
@@ -83,5 +84,5 @@ def _add_crash(table: Table, kind: str, agents: list[Agent]) -> None:
             others.pop()
         return not others
 
-    eventually(all_know, CRASH_LIMIT_S, f"all agents have logged that {victim.node} failed")
+    eventually(all_know, DEADLINE_S, f"all agents have logged that {victim.node} failed")
     table.add("`kill -9`: until all have logged the failure, s", kind, time.monotonic() - began)
