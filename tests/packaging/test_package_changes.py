@@ -138,6 +138,11 @@ def test_an_installation_starts_nothing_and_restarts_only_what_can_and_may_start
         host.write("/etc/serfmp/agent.toml", "workers = 99")
         assert "the previous version keeps running" in host.run(configure)
         host.run("rm /etc/serfmp/agent.toml")
+        # As after a downgrade: only the installed version refuses the files.
+        host.write("/root/refusing", '#!/bin/sh\n[ "$1" != agent ]\n', 0o755)
+        host.run("mv /usr/bin/serfmp accepting; mv refusing /usr/bin/serfmp")
+        assert "the previous version keeps running" in host.run(configure)
+        host.run("mv accepting /usr/bin/serfmp")
         host.write("/usr/sbin/policy-rc.d", "#!/bin/sh\nexit 101\n", 0o755)
         host.run(configure)
         host.run("rm /usr/sbin/policy-rc.d")
@@ -145,6 +150,12 @@ def test_an_installation_starts_nothing_and_restarts_only_what_can_and_may_start
         assert host.run(without_systemd) == ""
         assert main_pid(host) == before
 
+        # The check of the package cannot read this token, but the unit can.
+        host.write("/etc/serfmp/agent.toml", 'rpc_auth_file = "/etc/token"')
+        host.write("/etc/token", "secret", 0o600)
+        host.write("/etc/systemd/system/serfmp.service.d/root.conf", "[Service]\nUser=root\n")
+        host.run("systemctl daemon-reload; systemctl restart serfmp")
+        before = main_pid(host)
         host.run(configure)
         assert main_pid(host) not in {0, before}
         # Root could write bytecode that dpkg does not know, if any were missing or out of date.
