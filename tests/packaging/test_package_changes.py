@@ -109,11 +109,16 @@ def test_an_upgrade_leaves_no_gap_and_a_removal_leaves_the_cluster() -> None:
         web1.run("rm /etc/serfmp/other.json; systemctl restart serfmp")
         eventually(lambda: status_of(web1, "web2") == status_of(web2, "web1") == "alive", DEADLINE_S, "a cluster")
 
+        # The steps of a removal and a new installation, without the seconds for unpacking.
+        web1.run("cd /var/lib/dpkg/info; ./serfmp.prerm remove; ./serfmp.postinst configure 0.1")
+        assert web1.attempt("systemctl is-active serfmp serfmp-render").stdout.split() == ["active", "inactive"]
+        eventually(lambda: status_of(web1, "web2") == status_of(web2, "web1") == "alive", DEADLINE_S, "a cluster")
+
         web1.run("dpkg --remove serfmp")
         eventually(lambda: status_of(web2, "web1") == "left", DEADLINE_S, "web1 has left")
         web1.run("test -s /etc/serfmp/agent.json; test -s /var/lib/serfmp/snapshot; test ! -e /usr/lib/serfmp")
         web1.run("dpkg --purge serfmp")
-        assert web1.run("find /etc /var/lib /run -maxdepth 4 -name serfmp -o -name 'serfmp*.service'") == ""
+        assert web1.run("find /etc /var/lib /run -maxdepth 4 -name serfmp -o -name 'serfmp*.s*'") == ""
 
 
 def test_an_installation_starts_nothing_and_restarts_only_what_can_and_may_start() -> None:
