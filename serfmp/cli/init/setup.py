@@ -51,6 +51,8 @@ def set_up(request: Request, undo: ExitStack, note: Callable[[str], None]) -> li
         raise UserError(present.error_text())
     # A host that was set up by hand has its key in another file.
     is_set_up = os.path.lexists(site.configuration) or bool({"keyring_file", "encrypt_key"} & present.values.keys())
+    if is_set_up:
+        _refuse_other_cluster(request, present)
     _refuse_changes(request.values, present, is_set_up=is_set_up)
     if not is_set_up:
         return _set_up_anew(request, undo, note)
@@ -73,6 +75,21 @@ def read_configuration(site: Site, values: Mapping[str, Any] | None = None) -> A
     variables = enter_unit(warnings.append) if site.is_unit else {}
     source = ConfigSource([str(site.directory)], values or {}, variables=variables)
     return configure(source, warnings.append, starts=False, imports=False)
+
+
+def _refuse_other_cluster(request: Request, present: GivenSettings) -> None:
+    """Raise `UserError` if a host that has begun a cluster is asked to join one with another key."""
+    site = request.site
+    if not request.keys or not request.values.get("retry_join") or present.values.get("retry_join"):
+        return
+    if not (os.path.lexists(site.configuration) and os.path.lexists(site.keyring)):
+        return
+    if set(request.keys).isdisjoint(read_keyring_file(str(site.keyring))):
+        raise UserError(
+            "This host has begun a cluster with another key, and serfmp init overwrites nothing. If that was a "
+            f"mistake, stop the agent, remove {site.configuration} and the directory {site.state} with its key and "
+            "values, and repeat this command. If it is the same cluster, update your copy of the key"
+        )
 
 
 def _refuse_changes(values: Mapping[str, Any], present: GivenSettings, *, is_set_up: bool) -> None:

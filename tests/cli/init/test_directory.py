@@ -78,6 +78,7 @@ def test_the_files_are_private_and_never_overwritten(init: Init, site: Path) -> 
         (init("-tag=role=db"), "cluster.toml:"),
         (init("-registration"), "registration is not set"),
         (init(key=OTHER_KEY), "another key"),
+        (init("-join=127.0.0.1:1", key=OTHER_KEY), f"remove {site}/cluster.toml and the directory {site}/state"),
     ]:
         assert (refused.returncode, refused.stdout) == (1, "")
         assert reason in refused.stderr
