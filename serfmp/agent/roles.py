@@ -143,6 +143,7 @@ def _bind_rpc(binder: Binder) -> Descriptors:
 
 def _bind_discovery(binder: Binder) -> Descriptors | None:
     descriptors = dict(binder.inherited)
+    binder.config = structs.replace(binder.config, inherits_sockets=bool(descriptors))
     if binder.config.dns_addr and "dns_udp" not in descriptors:
         dns = bind_dns(binder.config.dns_addr)
         descriptors |= {"dns_udp": binder.keep(dns.udp), "dns_tcp": binder.keep(dns.tcp)}

@@ -386,6 +386,8 @@ class AgentConfig(Struct, frozen=True):
         flag="register-token-file", value="path", reload=True, in_serf=False)] = ""
     file_tokens: dict[str, list[str]] = {}
     """The tokens in these files, by the key without `_file`. Read them with `serfmp.config.tokens`."""
+    inherits_sockets: bool = False
+    """Whether DNS or HTTP have the sockets of the previous agent, in which requests may wait."""
     # fmt: on
 
     def __repr__(self) -> str:

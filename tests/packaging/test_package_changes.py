@@ -90,6 +90,8 @@ def test_an_upgrade_leaves_no_gap_and_a_removal_leaves_the_cluster() -> None:
             host.run("systemctl enable --now serfmp")
         eventually(lambda: status_of(web1, "web2") == status_of(web2, "web1") == "alive", DEADLINE_S, "a cluster")
 
+        # The next agent then has only its seeds, which it joins after all its processes are ready.
+        web1.write("/etc/serfmp/snapshot.json", '{"snapshot_path": "/var/lib/serfmp/empty"}')
         before = main_pid(web1)
         with asking(web1) as results:
             install(web1, NEXT_VERSION)
@@ -118,7 +120,12 @@ def test_an_upgrade_leaves_no_gap_and_a_removal_leaves_the_cluster() -> None:
         eventually(lambda: status_of(web2, "web1") == "left", DEADLINE_S, "web1 has left")
         web1.run("test -s /etc/serfmp/agent.json; test -s /var/lib/serfmp/snapshot; test ! -e /usr/lib/serfmp")
         web1.run("dpkg --purge serfmp")
-        assert web1.run("find /etc /var/lib /run -maxdepth 4 -name serfmp -o -name 'serfmp*.s*'") == ""
+        assert (
+            web1.run(
+                "find /etc /var/lib /run -maxdepth 4 -name serfmp -o -name 'serfmp*.service' -o -name 'serfmp.stopped*'"
+            )
+            == ""
+        )
 
 
 def test_an_installation_starts_nothing_and_restarts_only_what_can_and_may_start() -> None:

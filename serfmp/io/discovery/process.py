@@ -42,6 +42,9 @@ CUT_ANSWER_LINES: Final = 20
 LAST_REQUEST_S: Final = 0.25
 """Seconds after its connection in which a client's request is still answered when the agent stops."""
 
+REJOIN_S: Final = 1.0
+"""Maximum seconds for which requests wait after a restart of the agent, until it knows its members again."""
+
 
 class Discovery:
     """Fills the catalog, and starts the servers when it is complete."""
@@ -64,7 +67,9 @@ class Discovery:
         if child.config.registration and "http" in child.descriptors:
             tables.append(self._registrations)
         self._api: HttpApi | None = None
-        self._is_serving = False
+        self._has_members = False
+        self._may_serve = False
+        """Whether the servers are yet to start, and only wait for the join."""
         self._listeners: list[Listener] = []
         child.on(frames.Stop, self._on_stop)
         self._detector = DetectorChannel(
@@ -80,6 +85,7 @@ class Discovery:
     def _on_stop(self, stop: frames.Stop) -> None:
         """Answer the clients that have just connected. Later ones wait in the kernel, perhaps for the next agent."""
         loop = self._child.loop
+        self._may_serve = False
         delay = 0.0
         for listener in self._listeners:
             listener.stop()
@@ -112,6 +118,8 @@ class Discovery:
     def _on_outlook(self, _key: str, outlook: Outlook | None) -> None:
         if outlook is not None:
             self._catalog.set_outlook(outlook)
+            if outlook.knows_members:
+                self._serve()
 
     def _on_values_doubt(self, _key: str, doubt: ValuesDoubt | None) -> None:
         self._catalog.values_doubt = doubt or ValuesDoubt()
@@ -121,16 +129,26 @@ class Discovery:
             self._api.values.update(key, None if entry is None else entry.value)
 
     def _start(self) -> None:
-        """Begin to serve. The members have arrived, and the tables before them."""
-        if self._is_serving:
+        """Report that the process is ready. The members have arrived, and the tables before them."""
+        if self._has_members:
             return
-        self._is_serving = True
+        self._has_members = self._may_serve = True
         child = self._child
-        if "dns_udp" in child.descriptors:
+        if child.config.inherits_sockets and not self._catalog.outlook.knows_members:
+            # Requests that have waited through the restart would get an error, a moment before the join.
+            child.loop.call_later(REJOIN_S, self._serve)
+        else:
+            self._serve()
+        child.ready()  # also before the servers, because the agent joins its seeds only afterwards
+
+    def _serve(self) -> None:
+        if not self._may_serve:
+            return
+        self._may_serve = False
+        if "dns_udp" in self._child.descriptors:
             self._serve_dns()
-        if "http" in child.descriptors:
+        if "http" in self._child.descriptors:
             self._serve_http()
-        child.ready()
 
     def _serve_dns(self) -> None:
         from serfmp.io.discovery.dns_server import DnsDatagrams, DnsStreams
