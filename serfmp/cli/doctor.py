@@ -22,7 +22,7 @@ from serfmp.cli.flags import format_flag, integer, offer_paths
 from serfmp.cli.output import say, show
 from serfmp.client import Client, ClientError
 from serfmp.client.record_calls import find_outdated, members_with_records
-from serfmp.config.settings import AgentConfig
+from serfmp.config.settings import DEFAULT_RPC_ADDRESS, AgentConfig
 from serfmp.config.source import ConfigSource, read_files
 from serfmp.doctor.cluster import Subject, diagnose_cluster, query_agent
 from serfmp.doctor.discovery import diagnose_discovery
@@ -34,7 +34,7 @@ from serfmp.doctor.seeds import diagnose_configured_seeds, diagnose_seeds
 from serfmp.doctor.services import diagnose_own_services, diagnose_records, diagnose_service_tags, diagnose_services
 from serfmp.doctor.start import diagnose_start
 from serfmp.doctor.systems import diagnose_system
-from serfmp.doctor.unit import diagnose_rights, enter_unit, means_unit
+from serfmp.doctor.unit import advise_start, diagnose_rights, diagnose_unapplied, enter_unit, means_unit
 from serfmp.errors import UserError
 from serfmp.system import unit
 from serfmp.system.files import own_user
@@ -111,6 +111,9 @@ def examine(
                 findings += _check_features(subject, client, rpc)
     except (UserError, ClientError) as error:
         advice = "check that an agent is running, -rpc-addr, and whether it requires -rpc-auth or -rpc-tls"
+        is_absent = rpc.addr == DEFAULT_RPC_ADDRESS and "connection refused" in str(error)
+        if is_absent and (not config_file or means_unit(config_file)):
+            advice = advise_start() or advice
         findings, settings = _check_files(config_file)
         findings = [found(Status.ERROR, str(error), advice), *findings]
     else:
@@ -190,7 +193,9 @@ def _check_next_start(settings: Mapping[str, Any]) -> list[Finding]:
     has_its_directory = settings.get("runtime_dir") == unit.VARIABLES["RUNTIME_DIRECTORY"]
     if not (has_its_directory and means_unit(()) and unit.is_running()):
         return []
-    findings, _config, _settings = _read_configuration((), is_unit=True)
+    findings, _config, given = _read_configuration((), is_unit=True)
+    if given is not None:
+        findings += diagnose_unapplied(settings, given)
     return findings
 
 

@@ -6,21 +6,26 @@ user. A plain `serfmp agent` has none of these, and does not read /etc/serfmp.
 
 from __future__ import annotations
 
+import json
 import os
 import shlex
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
+from typing import Any, Final
 
 from serfmp.config.environment import VARIABLES
 from serfmp.config.files import find_files
-from serfmp.config.settings import AgentConfig
+from serfmp.config.settings import SETTINGS, AgentConfig
 from serfmp.config.text_files import TextFileError
 from serfmp.doctor.finding import Finding, Status
 from serfmp.errors import UserError, system_error_text
 from serfmp.events.executors.environment_file import read_variables
 from serfmp.system import files, unit
 from serfmp.text.plurals import first_few
+
+_BOUND: Final = ("bind", "rpc_addr", "dns_addr", "http_addr")
+"""Settings for which an agent shows the address of its socket, such as `[::]:8600` for `0.0.0.0:8600`."""
 
 
 def has_configuration() -> bool:
@@ -45,7 +50,7 @@ def means_unit(paths: Sequence[str], *, has_flags: bool = False) -> bool:
 
 
 def enter_unit(warn: Callable[[str], None]) -> dict[str, str]:
-    """Change to the working directory of the unit, and return its environment. Raise `UserError`."""
+    """Take on the working and state directories of the unit, and return its environment. Raise `UserError`."""
     with suppress(OSError):
         # A mark before the path means that it may be missing.
         os.chdir(unit.read_property("WorkingDirectory").lstrip("!-") or "/")
@@ -61,9 +66,48 @@ def enter_unit(warn: Callable[[str], None]) -> dict[str, str]:
             cause = system_error_text(error) if isinstance(error, OSError) else error.cause
             raise UserError(f"Error reading '{path}', an EnvironmentFile of {unit.NAME}: {cause}") from None
         variables |= {os.fsdecode(name): os.fsdecode(value) for name, value in found.items()}
-    if " agent -" in unit.read_property("ExecStart"):
+    os.environ["STATE_DIRECTORY"] = variables["STATE_DIRECTORY"]  # the default of `state_dir` is read from there
+    if _has_flags():
         warn(f"{unit.NAME} gives the agent flags, which this check has only if you repeat them: systemctl cat serfmp")
     return variables
+
+
+def _has_flags() -> bool:
+    return " agent -" in unit.read_property("ExecStart")
+
+
+def advise_start() -> str:
+    """Return how to start the unit; empty if it runs, or if the host has none."""
+    if unit.read_property("LoadState") != "loaded":
+        return ""
+    if unit.read_property("SubState") == "auto-restart" or unit.read_property("ActiveState") == "failed":
+        return f"{unit.NAME} fails; the reason is in: journalctl -u serfmp"
+    if unit.is_running():
+        return ""
+    remedy = "systemctl start serfmp" if has_configuration() else "serfmp init"
+    return f"{unit.NAME} does not run: {remedy}"
+
+
+def diagnose_unapplied(running: Mapping[str, Any], given: Mapping[str, Any]) -> Iterator[Finding]:
+    """Yield a warning if the settings of the unit's agent are not those that its files give."""
+    if _has_flags():
+        return
+    # An agent of another version has other keys.
+    changed = [key for key in given if key in running and _differs(key, given[key], running[key])]
+    if changed:
+        verb = "reload" if all(SETTINGS[key].reload for key in changed) else "restart"
+        tried = "compared the agent's settings with its files"
+        seen = f"it does not use their {first_few(changed, 5)} yet"
+        yield Finding("changes", tried, Status.WARNING, seen, f"systemctl {verb} serfmp")
+
+
+def _differs(key: str, given: object, running: object) -> bool:
+    if key == "tags":
+        return False  # `serfmp tags` changes them, too
+    if key in _BOUND and given and running:
+        given_port, running_port = (str(address).rpartition(":")[2] for address in (given, running))
+        return given_port.isdigit() and given_port not in {"0", running_port}
+    return json.dumps(given) != json.dumps(running)  # RPC turns tuples into lists
 
 
 def diagnose_rights(config: AgentConfig) -> Iterator[Finding]:

@@ -105,6 +105,22 @@ def test_reload_has_the_verdict_of_the_agent_whatever_its_rpc_needs(host: Host) 
     assert "permission denied" in refused.stdout + refused.stderr
 
 
+def test_the_doctor_names_the_command_that_the_unit_waits_for(host: Host) -> None:
+    def advice(check: str) -> list[str]:
+        findings = json.loads(host.attempt("serfmp doctor -format=json").stdout)["findings"]
+        return [finding["advice"] for finding in findings if finding["check"] == check]
+
+    assert advice("rpc") == ["serfmp.service does not run: serfmp init"]
+    start(host, services=["web:80"], dns_addr="0.0.0.0", tags={"color": "blue"}, event_handlers=["true"])
+    host.run("serfmp tags -set color=red")
+    assert advice("changes") == []
+    host.write("/etc/serfmp/more.toml", 'services = ["db:5432"]')
+    assert advice("changes") == ["systemctl reload serfmp"]
+    host.write("/etc/serfmp/more.toml", "workers = 1")
+    host.run("systemctl reload serfmp")
+    assert advice("changes") == ["systemctl restart serfmp"]
+
+
 def test_other_users_can_read_the_files_of_handlers_and_none_of_the_agent(host: Host) -> None:
     add_to_unit(host, "LogsDirectory=serfmp")
     host.write("/root/keyring.json", json.dumps([KEY]))
