@@ -12,7 +12,7 @@ from serfmp.cli.connection import RpcOptions, connected, require_format, rpc_opt
 from serfmp.cli.flags import UsageError, format_flag, switch
 from serfmp.cli.keygen import make_key
 from serfmp.cli.output import complain, say, show, table
-from serfmp.client import Client, ClientError, KeyResult, KeysError
+from serfmp.client import Client, ClientError, KeyResult, KeysError, UnsupportedError
 from serfmp.errors import UserError
 from serfmp.text.escaping import visible
 from serfmp.text.plurals import first_few
@@ -47,7 +47,8 @@ TEXTS: Final = {
 )
 @switch(
     "-force",
-    help="With -remove: remove the key even if a node may still need it. With -rotate: leave out failed members.",
+    help="With -remove: remove the key even if a node may still need it. With -rotate: leave out failed members, and "
+    "accept an agent without a keyring file.",
 )
 @format_flag()
 @click.option(
@@ -150,6 +151,11 @@ def _rotate(client: Client, *, force: bool) -> KeyResult:
         )
 
     earlier = client.list_keys()
+    if not force and _lacks_keyring_file(client):
+        raise UserError(
+            "No key was changed, because this agent has no keyring_file: it would start again with the old key, and be "
+            "locked out; give every agent a keyring file. Or add -force, and configure the key that keys -list shows"
+        )
     _warn(sorted(earlier.messages.items()))
     key = make_key()
     client.install_key(key)
@@ -160,6 +166,15 @@ def _rotate(client: Client, *, force: bool) -> KeyResult:
     for old in earlier.keys:
         result = client.remove_key(old)
     return result
+
+
+def _lacks_keyring_file(client: Client) -> bool:
+    """Return whether the agent is known to keep new keys only in memory. Serf does not show its settings."""
+    try:
+        settings = client.config()
+    except UnsupportedError:
+        return False
+    return not any(setting.key == "keyring_file" and setting.value for setting in settings)
 
 
 def _warn(messages: list[tuple[str, str]]) -> None:

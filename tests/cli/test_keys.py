@@ -3,6 +3,7 @@
 import base64
 import json
 
+from tests.harness import eventually
 from tests.harness.commands import run_command
 
 OLD_KEYS = [base64.b64encode(bytes([number]) * 32).decode() for number in range(2)]
@@ -57,3 +58,12 @@ def test_an_agent_that_has_not_joined_its_cluster_rotates_no_key(launch, tmp_pat
     done = run_command(agent, "keys", "-rotate")
     assert (done.returncode, read_keys(tmp_path, "one")) == (1, OLD_KEYS)
     assert "has not joined its cluster" in done.stdout
+
+
+def test_an_agent_that_cannot_store_the_new_key_rotates_only_by_force(launch):
+    agent = launch.serfmp("one", env={"SERFMP_ENCRYPT_KEY": OLD_KEYS[0]})
+    done = run_command(agent, "keys", "-rotate")
+    assert (done.returncode, "has no keyring_file" in done.stdout) == (1, True)
+    assert "Received install-key" not in agent.log()
+    assert run_command(agent, "keys", "-rotate", "-force").returncode == 0
+    eventually(lambda: "configure the new key before its next start" in agent.log(), 60, "the agent has warned")

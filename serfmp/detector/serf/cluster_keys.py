@@ -44,6 +44,9 @@ ROOM_PER_KEY: Final = 25
 WAITING: Final[Annotated[int, Bound("new ones fail with an error")]] = 64
 """Maximum number of queued changes of keys."""
 
+_NOT_STORED: Final = (
+    "The primary key has changed, but this agent has no keyring_file; configure the new key before its next start"
+)
 _TITLES: Final = {"install": "installation", "use": "primary key change", "remove": "removal", "list": "listing"}
 
 
@@ -103,6 +106,8 @@ class KeyRing:
             if changed != self.keys and self._context.config.keyring_file:
                 self._context.effects.append(StoreKeys(self.keys, changed, partial(self._stored, changed)))
                 return
+            if changed[0] != self.keys[0]:
+                self._context.log("WARN", "serf", _NOT_STORED)
             self._set_keys(changed)
             self._end()
 
