@@ -41,7 +41,7 @@ from serfmp.system.files import find_name_fault, named_group, runtime_base
 from serfmp.text.addresses import TLS_SCHEME
 from serfmp.wire.address import SRV_SCHEME, Networks
 from serfmp.wire.crypto import Keyring
-from serfmp.wire.join_address import EXEC_SCHEME
+from serfmp.wire.join_address import EXEC_SCHEME, is_list
 from serfmp.wire.messages import NAME_MAX
 from serfmp.wire.packet import PacketFormat
 from serfmp.wire.tags import encode_tags
@@ -104,6 +104,7 @@ def build_config(given: Mapping[str, Body], warn: Warn) -> AgentConfig:
     # TLS hides what is sent, but lets every client in unless there are authorities.
     if not (own_token(config) or authorities):
         _warn_of_open_rpc(config, warn)
+    _warn_of_impossible_seeds(config, warn)
     changes["log_level"] = config.log_level.upper()
     changes["syslog_facility"] = config.syslog_facility.upper()
     for key in sorted(given):
@@ -129,6 +130,22 @@ def build_config(given: Mapping[str, Body], warn: Warn) -> AgentConfig:
         statsite_addr=addresses.sink_address(config.statsite_addr, "statsite"),
         **changes,
     )
+
+
+def _warn_of_impossible_seeds(config: AgentConfig, warn: Warn) -> None:
+    """Warn of seeds that no lookup can find. They are not quoted, because those for clouds can have credentials."""
+    for key, seeds in (("start_join", config.start_join), ("retry_join", config.retry_join)):
+        addresses_only = [seed for seed in seeds if not is_list(seed)]
+        if any("provider=" in seed for seed in addresses_only):
+            remedy = f"write '{EXEC_SCHEME}discover -q addrs provider=...', and install go-discover"
+            warn(f"==> Warning: {key} has Consul's syntax for clouds, which finds no seed: {remedy}")
+            continue
+        for seed in addresses_only:
+            host = seed.rpartition("/")[2]  # the node's name before it may be any text
+            if wrong := re.search(r"""[\s,;="'$]""", host):
+                remedy = "give each address as an entry of its own, in the form host[:port]"
+                warn(f"==> Warning: a seed in {key} contains {wrong[0]!r}, so it is no address: {remedy}")
+                break
 
 
 def group_id(name: str) -> int:

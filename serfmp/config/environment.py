@@ -65,6 +65,15 @@ _OTHER_PURPOSES: Final = frozenset(
     }
 )
 
+_SYNONYMS: Final = {
+    **dict.fromkeys(("KEY", "GOSSIP_KEY"), "encrypt_key"),
+    **dict.fromkeys(("TOKEN", "RPC_TOKEN", "AUTH_TOKEN"), "rpc_auth"),
+    "NAME": "node_name",
+    "PORT": "bind",
+    "SEEDS": "retry_join",
+}
+"""Settings for names whose spelling would mislead: `RPC_TOKEN` is nearest to `READ_TOKEN`, which leaves RPC open."""
+
 _BOOLEANS: Final = {
     **dict.fromkeys(("true", "t", "1", "yes", "on"), True),
     **dict.fromkeys(("false", "f", "0", "no", "off"), False),
@@ -125,8 +134,9 @@ def _advise(name: str) -> str | None:
         return "; name files with -config-file"
     if rest.startswith("TAG_"):
         return "; write tags as SERFMP_TAGS=key=value,key=value"
-    if rest == "PORT":
-        meant = "SERFMP_BIND"
+    if key := _SYNONYMS.get(rest.removesuffix("_FILE")):
+        is_file = rest.endswith("_FILE") and key in _SECRETS
+        meant = variable_of(key) + ("_FILE" if is_file else "")
     if meant := meant or spellings.get(PREFIX + rest.removesuffix("_ADDR")):
         return f" (did you mean {meant}?)"
     # Without the prefix, which would make all names similar.
@@ -147,6 +157,9 @@ def read_variable(name: str, text: str, given: Collection[str], warn: Warn) -> J
             _require_file(text)
             if setting.secret:
                 return _read_secret(text, warn_here)
+        if setting.type == Texts and text.startswith(('"', "'")) and "exec:" in text:
+            # The words of the command would be looked up as hosts, and logged with their credentials.
+            raise UserError("remove the quotation marks around its value")
         if setting.type != Handlers and "exec:" not in text:  # a command may contain anything
             _check_syntax(text, warn_here)
         value = _parse(setting, text, warn_here)

@@ -278,7 +278,7 @@ def _find_doubts(key: str, value: Json) -> Iterator[str]:
         for name, item in value.items():
             if _has_nul([name, item]):
                 yield f"{f'tags[{name}]'!r} contains a NUL byte, so handlers do not get this tag"
-            if name in SETTINGS and SETTINGS[name].secret:
+            if name.lower() in SETTINGS and SETTINGS[name.lower()].secret:
                 yield f"'tags[{name}]' is a tag, which all members see; to use it as a setting, move it before the tags"
     elif key in _MAY_HAVE_NUL and _has_nul(value):
         yield f"'{key}' contains a NUL byte, which no flag or environment variable can contain"

@@ -155,6 +155,37 @@ def test_variables_that_have_run_together_are_not_shown(source):
     assert ("SERFMP_WORKERS" in error, "sesame" in error) == (True, False)
 
 
+@pytest.mark.parametrize("text", ['"exec:seeds -key sesame"', "'a,exec:seeds -key sesame'"])
+def test_a_command_in_quotation_marks_is_refused_and_not_shown(source, text):
+    error = error_of(source(RETRY_JOIN=text))
+    assert ("quotation marks" in error, "sesame" in error) == (True, False)
+
+
+@pytest.mark.parametrize(
+    ("file", "variables", "advice"),
+    [
+        ({}, {"RETRY_JOIN": "provider=aws secret_access_key=sesame"}, "exec:discover"),
+        ({"start_join": ["provider=aws secret_access_key=sesame/a"]}, {}, "exec:discover"),
+        ({}, {"START_JOIN": "a;b"}, "';'"),
+        ({}, {"RETRY_JOIN": "${SEEDS}"}, "'$'"),
+        ({"retry_join": ["a,b"]}, {}, "','"),
+        ({"retry_join": ["my node/a:1", "[fe80::1%eth0]:1", "exec:discover provider=aws"]}, {}, None),
+    ],
+)
+def test_a_seed_that_cannot_be_an_address_gets_a_warning(source, file, variables, advice):
+    given, warnings = source(file, **variables), []
+    given.read()
+    given.build(warnings.append)
+    about_seeds = [warning for warning in warnings if "_join" in warning]
+    assert [advice in warning for warning in about_seeds] == ([True] if advice else [])
+    assert "sesame" not in str(warnings)
+
+
+def test_a_secret_among_the_tags_gets_a_warning_in_upper_case_too(source):
+    (warning,) = source(TAGS="RPC_AUTH=sesame").read().warnings
+    assert "all members see" in warning
+
+
 def test_seeds_are_inherited_unless_they_are_a_command():
     variables = {"SERFMP_START_JOIN": "a", "SERFMP_RETRY_JOIN": "b,exec:seeds -key=sesame"}
     remove_secrets(variables)
@@ -175,6 +206,9 @@ def warnings_of(variables):
         ("SERFMP_BIND_ADDR", "SERFMP_BIND"),
         ("SERFMP_PORT", "SERFMP_BIND"),
         ("SERFMP_RPC_TLS_KEY_FILE", "SERFMP_RPC_TLS_KEY"),
+        ("SERFMP_RPC_TOKEN", "SERFMP_RPC_AUTH?"),
+        ("SERFMP_GOSSIP_KEY_FILE", "SERFMP_ENCRYPT_KEY_FILE"),
+        ("SERFMP_SEEDS_FILE", "SERFMP_RETRY_JOIN?"),
         ("SERFMP_TAG_ROLE", "SERFMP_TAGS"),
         ("SERFMP_CONFIG_FILE", "-config-file"),
         ("serfmp_rpc_auth", "SERFMP_RPC_AUTH"),
