@@ -6,6 +6,7 @@ services:
     image: serfmp
     pull_policy: never
     restart: unless-stopped
+    stop_grace_period: 30s # the leave and running handlers can need more than the default of 10 s
     read_only: true
     # The node has the name and the address of its host, where the other hosts reach the published ports.
     network_mode: host

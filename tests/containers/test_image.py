@@ -117,7 +117,7 @@ def follow_the_example(host):
 
 def follow_the_guide(host, launch):
     page = (ROOT / "docs/guides/containers.md").read_text()
-    start, command = re.findall(r"^```sh\n(docker (?:run|exec) .*?)^```", page, re.MULTILINE | re.DOTALL)[:2]
+    start, command, reload = re.findall(r"^```sh\n(docker (?:run|exec) .*?)^```", page, re.MULTILINE | re.DOTALL)[:3]
     secrets = host.checkout / "examples/compose/secrets"
     start = start.replace("/etc/serfmp/secrets", str(secrets))
     key = (secrets / "gossip").read_text().strip()
@@ -133,6 +133,11 @@ def follow_the_guide(host, launch):
         assert re.search(r"(?m)^ok +seeds", host.run("docker exec serfmp serfmp doctor || true"))
         with pytest.raises(ClientError, match="Authentication required"), Client("127.0.0.1:7373") as client:
             client.members()
+
+        (secrets / "control").write_text("changed\n")
+        host.run(reload)
+        is_accepted = f"{command.strip()} > /dev/null && echo accepted"
+        eventually(partial(host.prints, is_accepted, "accepted\n"), DEADLINE_S, "the agent has the new token")
 
         # The agent is the first process, is not root, and collects an orphan.
         status = host.run("docker exec serfmp cat /proc/1/status")
