@@ -3,8 +3,8 @@
 Gossip keeps each frame until the detector has acknowledged it, and sends the rest to the next detector if this one is
 killed. Acknowledgements travel with other frames, or alone once a second.
 
-Packets that cannot be sent are dropped and counted, as on a network. Other frames wait while gossip starts or is busy,
-and are lost if it is killed.
+Packets that cannot be sent are dropped and counted, as on a network, unless gossip is just connecting. Other frames
+wait while gossip starts or is busy, and are lost if it is killed.
 
 A fence is a number that gossip returns after everything that had reached this host when the number was sent.
 """
@@ -70,6 +70,8 @@ class GossipChannel:
         self._generation = child.generations.get("gossip", 0)
         self._heard = False
         """Whether a frame of the current gossip process has arrived."""
+        self._is_connected = False
+        """Whether frames could be sent to the current gossip process after that."""
         self._restarted = False
         """Whether the current gossip process is not the first one."""
         self._sent_ack_payload: frames.AckPayload | None = None
@@ -117,6 +119,9 @@ class GossipChannel:
             settled.mark_sent()
             self._last_acknowledged = self._last_handled
             self._must_acknowledge = False
+        elif packets and self._heard and not self._is_connected:
+            # Gossip's two sockets connect in any order, and its first packets may need acks and refutations.
+            self.send(frames.Transmit(self._last_acknowledged, packets, [], []))
         else:
             self._counters["serfmp.udp.send_full"] += len(packets)
 
@@ -228,7 +233,8 @@ class GossipChannel:
 
     def _replace_gossip(self, generation: int) -> None:
         self._generation = generation
-        self._heard, self._restarted = False, True
+        self._heard = self._is_connected = False
+        self._restarted = True
         self._last_handled = self._last_acknowledged = 0
         self._sent_ack_payload = None
         self._settled = SettledMessages(self._core.ignores)
@@ -241,6 +247,7 @@ class GossipChannel:
         if generation != self._generation:
             return
         if int(self._network.socket.getsockopt(zmq.EVENTS)) & zmq.POLLOUT:
+            self._is_connected = True
             self._core.gossip_found(self._loop.clock(), restarted=self._restarted)
         else:
             self._loop.call_later(CONNECT_POLL, lambda: self._wait_for_connection(generation))

@@ -11,7 +11,7 @@ from serfmp.config.settings import AgentConfig
 from serfmp.process import frame_codec, frames, loop, table
 from serfmp.process.endpoints import make_socket
 from serfmp.system.bus import Endpoints
-from serfmp.wire.messages import Ack, Alive, Dead, Message, Ping, decode_packet_message, encode
+from serfmp.wire.messages import Ack, Alive, Dead, Message, MessageType, Ping, decode_packet_message, encode
 from tests.harness.role import Role
 
 if TYPE_CHECKING:
@@ -31,16 +31,14 @@ class GossipProcess:
         self._push = make_socket(self.role.context, zmq.PUSH, hwm=1000)
         endpoints.connect(self._push, "packets", 1)
         self._pull = make_socket(self.role.context, zmq.PULL, hwm=1000)
-        endpoints.connect(self._pull, "network", 1)
         self.sequence = 0
         self.received: list[Any] = []
-        self.role.until(self._is_connected, "the detector answers a ping")
-
-    def _is_connected(self) -> bool:
-        """Return whether an ack comes back. The detector drops acks while `_pull` is not connected."""
-        self.send_messages(Ping(0, NODE))
-        self._pull.poll(100)
-        return bool(self.acks())
+        # The worst order: the ping is handled before its ack can be sent. The error for the empty ack shows when.
+        messages = [encode(Ping(0, NODE)), bytes((MessageType.ACK,))]
+        self.send(frames.PacketBatch([("127.0.0.2", 7946, self.role.loop.clock(), True, messages)]))
+        self.role.until(lambda: "dropped a message" in "".join(self.role.log), "the ping is handled")
+        endpoints.connect(self._pull, "network", 1)
+        self.role.until(self.acks, "the ack has waited for the connection")
 
     def send(self, frame: Any) -> None:
         """Send a frame."""
