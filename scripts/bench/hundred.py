@@ -13,9 +13,6 @@ from tests.harness.cluster import DEADLINE_S
 from tests.harness.commands import SERFMP
 from tests.harness.resources import cpu_time
 
-STARTED_TOGETHER: Final = 4
-"""Agents that start at the same time. More would only wait for the processors."""
-
 ROLLOUT_LIMIT_S: Final = 120
 
 
@@ -42,12 +39,12 @@ def _start(bench: Bench, kind: str, size: int) -> list[Agent]:
         node = f"node-{number}"
         extra = [] if kind == SERF else ["-orchestration", f"-state-dir={bench.directory / kind / node}"]
         (bench.directory / kind).mkdir(exist_ok=True)
-        agents.append(bench.start(kind, node, join=agents[:1], handlers=["query:deploy=echo"], extra=extra, wait=False))
-        if number % STARTED_TOGETHER == 0:
-            agents[-1].wait_ready()
+        agents.append(bench.start(kind, node, join=agents[:1], handlers=["query:deploy=echo"], extra=extra))
+        # Each join costs every agent some work. Faster joins would overload the few processors that all share.
+        agents[-1].wait_statuses({other.node: "alive" for other in agents}, DEADLINE_S)
     # One agent after the other, because a hundred clients that ask for the members would slow the joins.
     for agent in agents:
-        agent.wait_ready().wait_statuses({other.node: "alive" for other in agents}, DEADLINE_S)
+        agent.wait_statuses({other.node: "alive" for other in agents}, DEADLINE_S)
     return agents
 
 
