@@ -287,7 +287,7 @@ class Core:
         self._enter(now)
         self._swim.stalled(lost)
         if lost > RESYNC_AFTER:
-            self._swim.push_pull.refresh(RESYNC_PARTNERS)
+            self._swim.push_pull.refresh_after_stall(RESYNC_PARTNERS)
 
     def suspended(self, now: float, slept: float) -> None:
         """Accuse no member for a suspend of the host. Its `slept` seconds do not count in `now`."""

@@ -123,12 +123,24 @@ class PushPull:
 
         def exchange() -> None:
             self._catch_up_timer = NO_TIMER
-            pause = CATCH_UP_PERIODS * context.profile.probe_interval * interval_factor(len(context.table))
-            self._next_catch_up = context.now + pause
+            self._next_catch_up = context.now + self._catch_up_pause()
             self.refresh(1)
 
         if context.departures.catch_up and self._catch_up_timer is NO_TIMER:
             self._catch_up_timer = context.timers.at(max(context.now, self._next_catch_up), exchange)
+
+    def refresh_after_stall(self, partners: int) -> None:
+        """Like `refresh`; but for stalls that follow each other, like `catch_up`.
+
+        An overloaded host stalls all the time. Exchanges after each stall would add to its load, and to its partners'.
+        """
+        if self._context.is_repeated("refresh after a stall", self._catch_up_pause()):
+            self.catch_up()
+        else:
+            self.refresh(partners)
+
+    def _catch_up_pause(self) -> float:
+        return CATCH_UP_PERIODS * self._context.profile.probe_interval * interval_factor(len(self._context.table))
 
     def _choose_partners(self, wanted: int, host: str = "") -> list[NodeRecord]:
         """Choose live nodes, only at the address `host` if it is given."""

@@ -5,6 +5,7 @@ import pytest
 from serfmp.detector.effects import OpenStream
 from serfmp.detector.records import Recovered
 from serfmp.detector.swim.node_table import NodeState
+from serfmp.detector.swim.push_pull import CATCH_UP_PERIODS
 from serfmp.detector.swim.swim import RESUME_GRACE
 from serfmp.model.core_config import LAN
 from serfmp.wire.messages import Ack, Ping
@@ -23,6 +24,20 @@ def test_after_a_stall_no_member_is_accused_and_the_score_is_high() -> None:
     assert rig.node("y").state is NodeState.ALIVE
     assert rig.score == LAN.awareness_max_multiplier - 1
     assert sum(isinstance(effect, OpenStream) for effect in rig.take()) == 1
+
+
+def test_an_overloaded_host_exchanges_state_at_a_bounded_rate_and_after_its_last_stall() -> None:
+    rig = rig_with("x", "y", "z")
+    stalls, seconds = 12, 1.25
+    exchanges = 0
+    for _ in range(stalls):
+        rig.now += seconds
+        rig.core.stalled(rig.now, seconds)
+        rig.core.advance(rig.now, rig.now)
+        exchanges += len(rig.exchanges())
+    assert exchanges < stalls
+    rig.pass_time(CATCH_UP_PERIODS * LAN.probe_interval)
+    assert rig.exchanges()
 
 
 def test_after_a_suspend_accusations_wait_for_an_exchange_of_state() -> None:
