@@ -115,9 +115,12 @@ def test_the_command_runs_anew_and_only_in_the_agent(launch: Launcher, tmp_path:
     agent.wait_statuses({"new": "alive", "seed": "alive"}, 30)
     assert "hidden" not in agent.log()
 
+    # The doctor reads the statistics, which follow the members within a second.
+    eventually(lambda: "exec_error" not in agent.client().stats()["serf"], 30, "the command's error is gone")
+    eventually(lambda: "exec_seeds" in agent.client().stats()["serf"], 30, "the command's addresses are known")
     doctor = ["env", "IN_DOCTOR=1", sys.executable, "-m", "serfmp", "doctor", f"-rpc-addr={agent.options.rpc}"]
     done = subprocess.run(doctor, cwd=ROOT, capture_output=True, text=True, timeout=60, check=False)
-    assert "tried 1 seed by TCP: it answered" in done.stdout
+    assert "tried 1 seed by TCP: it answered" in done.stdout, done.stdout
 
     for address in (f"exec:touch {tmp_path}/ran", f"x/[exec:cd {tmp_path}; touch ran]", seed, f"[{seed}]"):
         with pytest.raises(RpcError):
