@@ -87,7 +87,7 @@ class Detector:
             self._snapshot = SnapshotWriter(child, saved)
         self._core = Core(
             core_config(child),
-            random.Random(os.urandom(16)),
+            random.Random(),
             self._loop.clock(),
             child.generation,
             Recovered.read(saved.items()) if saved else None,
