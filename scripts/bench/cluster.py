@@ -1,4 +1,4 @@
-"""How long it takes until the agents of a cluster of ten know of a join, an event, a crash and a leave."""
+"""How long it takes until ten agents know of a join, an event, a crash, a silent agent and a leave."""
 
 from __future__ import annotations
 
@@ -30,6 +30,14 @@ def measure(bench: Bench) -> None:
             times = wait_status(agents, victim.node, "failed")
             table.add("`kill -9`: until the first shows it as failed, s", kind, min(times) - began)
             table.add("`kill -9`: until the last does, s", kind, max(times) - began, at_most=2.3)
+            agents.append(bench.start(kind, victim.node, join=agents[:1], bind=victim.bind))
+            wait_alive(agents)
+        for _ in range(bench.choose(2, short=0)):
+            victim, began = agents.pop(1), time.monotonic()
+            victim.pause_tree()
+            times = wait_status(agents, victim.node, "failed")
+            table.add("a silent agent: until the last shows it as failed, s", kind, max(times) - began)
+            victim.kill()
             agents.append(bench.start(kind, victim.node, join=agents[:1], bind=victim.bind))
             wait_alive(agents)
         for _ in range(bench.choose(2, short=1)):
