@@ -81,7 +81,12 @@ class Site(contextlib.ExitStack):
         wait = options.pop("wait", True)
         agent = start(node, directory=directory, extra=extra, wait=False, **options)
         self._agents.append(agent)
-        return agent.wait_ready(LIMIT_S) if wait else agent
+        if wait:
+            agent.wait_ready(LIMIT_S)
+        if wait and options.get("join"):
+            # A peer can list the agent before its join has ended, and the join skips the events up to then.
+            agent.wait_log("Join completed", LIMIT_S)
+        return agent
 
     def _check_logs(self, *_):
         logs = {agent.node: agent.log() + agent.errors() for agent in self._agents}
