@@ -188,13 +188,13 @@ class Host:
         self.end_agent(unit.get("RestartKillSignal", unit["KillSignal"]), is_restart=True)
         self.start_agent()
 
-    def reload_agent(self) -> None:
+    def reload_agent(self, *, is_refused: bool = False) -> None:
         """Do what `systemctl reload` does."""
         line = Template(read_unit(self.checkout)["ExecReload"]).substitute(MAINPID=self._programs["agent"].pid)
         program, *words = line.removeprefix("+").split()
         if Path(program).name == "serfmp":
             done = self.command(*words, RUNTIME_DIRECTORY=str(self.directory / "Runtime"))
-            assert done.returncode == 0, done.stdout + done.stderr
+            assert (done.returncode != 0) == is_refused, done.stdout + done.stderr
         else:  # an earlier release
             subprocess.run([program, *words], check=True)
 

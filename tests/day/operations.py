@@ -314,7 +314,7 @@ def refused_reload(day: Day) -> None:
     for web in day.world.webs:
         services = web.settings["services"]
         web.configure(services=["web:eighty"])
-        web.reload_agent()
+        web.reload_agent(is_refused=True)
         day.command(web, "reload", code=1)
         web.configure(services=services)
 
