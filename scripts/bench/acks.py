@@ -21,10 +21,10 @@ CHECKED: Final = 1000
 
 
 def measure(bench: Bench) -> None:
-    """Ping a lone agent of each kind, in turns."""
+    """Ping an agent of each kind, in turns. It has a peer, because a lone agent leaves all pings to its detector."""
     table, seconds = bench.table(), bench.choose(1.0, short=0.2)
-    agents = {kind: bench.start(kind, "node") for kind in bench.kinds}
-    pings = [encode(Ping(number, "node")) for number in range(1, int(150_000 * seconds))]
+    agents = {kind: bench.cluster(kind, 2)[0] for kind in bench.kinds}
+    pings = [encode(Ping(number, "node-0")) for number in range(1, int(150_000 * seconds))]
     for kind in bench.turns(bench.choose(4, short=1)):
         table.add("acks a second, 64 pings outstanding", kind, _flood(agents[kind], pings, 64, seconds))
         table.add("a ping and its ack, one at a time, µs", kind, 1e6 / _flood(agents[kind], pings, 1, seconds / 2))
