@@ -56,7 +56,7 @@ if TYPE_CHECKING:
     from serfmp.services.records import RecordedInstance
 
 RESYNC_AFTER = 1.0
-"""Duration of a stop of this process, in seconds, after which it exchanges state with other members at once."""
+"""Duration of a stop of this process, in seconds, after which it exchanges state with other members."""
 
 
 class Core:
