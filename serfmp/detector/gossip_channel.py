@@ -201,6 +201,9 @@ class GossipChannel:
                 self._must_acknowledge = True
 
     def _receive_message(self, packet: frames.Packet, encoded: bytes) -> None:
+        if encoded in self._settled:  # the copies in one batch
+            self._counters["serfmp.member.copies"] += 1
+            return
         host, port, arrival, is_exact, _ = packet
         try:
             message = decode_packet_message(encoded)

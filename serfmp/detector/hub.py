@@ -76,8 +76,11 @@ EVENTS_PER_FRAME: Final = 64
 ROWS_PER_SLICE: Final = 256
 """Rows per slice of a snapshot; one slice is sent per loop iteration."""
 
-STORM_INTERVAL: Final = 0.2
-"""Seconds between messages with updates of members while these are frequent."""
+STORM_INTERVAL: Final = 0.09
+"""Seconds between messages with updates of members while these are frequent.
+
+A little less than between the batches of the gossip process, so that an update does not wait twice.
+"""
 
 RARE_INTERVAL: Final = 0.1
 """Mean seconds between updates from which on they are rare, and do not wait."""
@@ -147,8 +150,9 @@ class Hub:
         self._state: frames.DetectorState | None = None
         self._retry_planned = False
         self._updates_pace = Pace(STORM_INTERVAL, rare_interval=RARE_INTERVAL, burst=UPDATES_BURST)
+        self._has_updates = False
+        """Whether updates of members wait."""
         self._updates_timer: Timer | None = None
-        """Runs while updates wait."""
         socket = make_socket(child.context, zmq.ROUTER, hwm=CHANNEL_HWM)
         child.endpoints.bind(socket, "consumers", child.generation)
         self._socket = child.loop.add_socket(socket, self._receive)
@@ -158,20 +162,17 @@ class Hub:
 
     def publish_member(self, member: Member, *, is_update: bool = False) -> None:
         """Send a new or changed row of the member table. An update, which keeps the status, may wait."""
-        loop, pace = self._child.loop, self._updates_pace
-        must_wait = is_update and (self._updates_timer is not None or loop.clock() < pace.earliest)
-        self._publish(member.name, frames.MemberRow(member), is_due=not must_wait)
-        if is_update and not must_wait:
-            pace.spend(loop.clock())
-        elif must_wait and self._updates_timer is None:
-            self._updates_timer = loop.call_at(pace.earliest, self.release_updates)
+        self._publish(member.name, frames.MemberRow(member), is_due=not is_update)
+        self._has_updates |= is_update
 
     def release_updates(self) -> None:
         """Send the updates of members that wait."""
-        if self._updates_timer is None:
+        if not self._has_updates:
             return
-        self._updates_timer.cancel()
-        self._updates_timer = None
+        self._has_updates = False
+        if self._updates_timer is not None:
+            self._updates_timer.cancel()
+            self._updates_timer = None
         self._updates_pace.spend(self._child.loop.clock())
         for consumer in self._consumers.values():
             consumer.has_due_rows = bool(consumer.before_events)
@@ -254,6 +255,10 @@ class Hub:
     def flush(self) -> None:
         """Send the collected frames, and as many events as the consumers' windows allow."""
         now = self._child.loop.clock()
+        if self._has_updates and now >= self._updates_pace.earliest:
+            self.release_updates()
+        elif self._has_updates and self._updates_timer is None:
+            self._updates_timer = self._child.loop.call_at(self._updates_pace.earliest, self.release_updates)
         for consumer in self._consumers.values():
             if not consumer.is_streaming:
                 continue

@@ -63,8 +63,8 @@ DISK_CALLS: Final[Annotated[int, Bound("new ones fail with an error")]] = 256
 GC_THRESHOLDS: Final = (20_000, 50, 100)
 """Thresholds of Python's garbage collector. A full collection with ten thousand members takes 140 ms."""
 
-CPU_TIME_AGE: Final = 0.02
-"""Seconds for which the CPU time on the heartbeat page is not updated: reading it takes 1 µs."""
+CPU_TIME_AGE: Final = 0.2
+"""Seconds for which the CPU time on the heartbeat page is not updated: reading it is a tenth of a wake-up."""
 
 EXIT_CRASHED: Final = 1
 """Exit code after an unhandled exception."""

@@ -128,7 +128,7 @@ class LogLines(Frame, frozen=True):
 
 
 class FollowLog(Frame, frozen=True):
-    """The rpc process has readers of the log, or has none left. Without them, lines may reach it a second late."""
+    """The rpc process has readers of the log, or has none left. Without them, lines may reach it seconds late."""
 
     has_readers: bool
 

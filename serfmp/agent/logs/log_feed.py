@@ -37,7 +37,7 @@ FEED_BUFFER: Final[Annotated[int, Bound("they are queued in the supervisor", mem
 INTERVAL: Final = 0.05
 """Seconds between two messages with few lines."""
 
-UNREAD_INTERVAL: Final = 1.0
+UNREAD_INTERVAL: Final = 5.0
 """The same while the child has no readers of the log."""
 
 

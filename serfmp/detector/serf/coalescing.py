@@ -24,6 +24,7 @@ from serfmp.bound import Bound
 from serfmp.detector.records import KnownEvent, PendingMember, Recovered, SerfMember
 from serfmp.detector.serf.outbox import Outbox
 from serfmp.detector.swim.context import Context
+from serfmp.detector.swim.timers import NO_TIMER
 from serfmp.model.events import EventKind
 from serfmp.model.members import MemberStatus
 
@@ -64,31 +65,38 @@ _GONE_KINDS: Final = {
 class _Window:
     """The period in which events are collected. It starts with the first event; `close` is called at its end."""
 
-    __slots__ = ("_close", "_context", "_first", "_is_open", "_last")
+    __slots__ = ("_close", "_context", "_first", "_last", "_timer")
 
     def __init__(self, context: Context, close: Callable[[], None]) -> None:
         self._context = context
         self._close = close
-        self._is_open = False
+        self._timer = NO_TIMER
+        """Runs while the window is open."""
         self._first = self._last = 0.0
 
     def extend(self) -> None:
         """Note an event."""
-        self._last = self._context.now
-        if not self._is_open:
-            self._is_open = True
-            self._first = self._last
-            self._check()
+        now = self._last = self._context.now
+        if self._timer is NO_TIMER:
+            self._first = now
+        elif self._end - self._timer.deadline < self._context.config.quiescent_period / 2:
+            return  # one timer serves a burst of events
+        # A timer that is too early would wake the process in vain.
+        self._timer.cancel()
+        self._timer = self._context.timers.at(self._end, self._check)
+
+    @property
+    def _end(self) -> float:
+        config = self._context.config
+        return min(self._first + config.coalesce_period, self._last + config.quiescent_period)
 
     def _check(self) -> None:
-        """Close the window if it is time, otherwise check again later: one timer serves any number of events."""
-        config = self._context.config
-        end = min(self._first + config.coalesce_period, self._last + config.quiescent_period)
-        if end <= self._context.now:
-            self._is_open = False
+        """Close the window if it is time, otherwise check again later."""
+        if self._end <= self._context.now:
+            self._timer = NO_TIMER
             self._close()
         else:
-            self._context.timers.at(end, self._check)
+            self._timer = self._context.timers.at(self._end, self._check)
 
 
 class Coalescing:

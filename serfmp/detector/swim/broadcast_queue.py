@@ -106,6 +106,14 @@ class TransmitQueue:
         return self._limit
 
     @property
+    def transmits_left(self) -> int:
+        """Transmissions until the queue is empty, if each has all messages."""
+        for transmits, tier in enumerate(self._tiers):
+            if tier.lengths:
+                return self.transmit_limit - transmits
+        return 0
+
+    @property
     def has_fresh(self) -> bool:
         """Whether there is a message that was never transmitted."""
         return bool(self._fresh)

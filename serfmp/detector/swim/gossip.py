@@ -8,6 +8,8 @@ because a packet costs its receiver far more than an event in it. Other messages
 *Retransmissions*: the periodic tick sends each queued message to a few random nodes, with a separate draw for each.
 What does not fit into a packet follows in further rounds, `ROUND_INTERVAL` apart. While nothing is queued, the tick
 rests. Pings, acks and nacks also carry queued messages if they have room.
+*A lone update*: new tags of another member, with nothing else in the queues, need fewer ticks and packets, because the
+pings of the next seconds repeat them (`RecentChanges`). In a storm, a ping has no room for all changes.
 
 Membership messages are drawn first, then those of the queues that the layer above added. Where several packets follow
 each other, every second one is drawn in reverse order, so that no queue starves another.
@@ -27,6 +29,7 @@ from typing import Final
 
 from serfmp.detector.effects import Endpoint, SendPacket
 from serfmp.detector.swim.broadcast_queue import NO_LIMIT, TransmitQueue
+from serfmp.detector.swim.byte_budget import ByteBudget
 from serfmp.detector.swim.context import Context, Ticker
 from serfmp.detector.swim.node_table import NodeRecord, NodeState
 from serfmp.detector.swim.recent_changes import RecentChanges
@@ -43,8 +46,6 @@ CHECKSUM_OVERHEAD: Final = 5
 """Bytes for type and checksum. Always reserved, though only some peers get a checksum."""
 BUDGET_WARNING_INTERVAL: Final = 60.0
 """Minimum seconds between two warnings that the budget is used up."""
-BURST_TIME: Final = 0.1
-"""Seconds of unused budget that can be saved for a burst."""
 ROUND_INTERVAL: Final = 0.04
 """Seconds between rounds of retransmissions if the queues are deep. Each round wakes sender and receivers."""
 RARE_INTERVAL: Final = 0.05
@@ -61,25 +62,10 @@ OTHERS_EVENTS_INTERVAL: Final = 0.068
 WAITED_FACTOR: Final = 2
 """Factor for the number of targets of own events that have waited, while the budget has room. It makes up for a part of
 the wait, because they pass fewer other nodes."""
-
-
-class ByteBudget:
-    """A token bucket of `rate` bytes per second. It refuses nothing: the caller asks whether something is left."""
-
-    def __init__(self, rate: float, now: float) -> None:
-        self._rate = rate
-        self._time = now
-        self._left = rate * BURST_TIME
-
-    def spend(self, size: int) -> None:
-        """Subtract sent bytes. The debt is limited, too."""
-        self._left = max(self._left - size, -self._rate * BURST_TIME)
-
-    def has_left(self, now: float, share: float = 0.0) -> bool:
-        """Return whether more than this share of a burst is left."""
-        self._left = min(self._left + (now - self._time) * self._rate, self._rate * BURST_TIME)
-        self._time = now
-        return self._left > share * self._rate * BURST_TIME
+SPARED_TRANSMITS: Final = 2
+"""Transmissions that a lone update does without. With 20 members, 2 of 1,000 updates then reach one of them by ping."""
+LOSSY_PERIODS: Final = 60
+"""Probe periods after a lost ping in which no transmission is spared."""
 
 
 class Gossip:
@@ -106,6 +92,9 @@ class Gossip:
         self._retransmit_timer = NO_TIMER
         self._remaining = 0
         """Number of messages that the present tick still has to send. A message counts once for each target."""
+        self._lone_update: str | None = None
+        """The member whose update is the only queued message."""
+        self._lossy_until = -math.inf
         self._budget = ByteBudget(context.config.gossip_budget, context.now)
         self._urgent = False
         self._reverse = False
@@ -153,6 +142,7 @@ class Gossip:
             return
         dropped = queue.push(message, name, finished)
         self._ticker.wake()
+        self._lone_update = None
         if dropped:
             self._context.count(f"serfmp.queue.dropped.{queue.name}", dropped)
             if not self._context.is_repeated(f"dropped {queue.name}"):
@@ -182,6 +172,17 @@ class Gossip:
         """Queue a membership message. It replaces an older one about the node `name`."""
         self._recent.add(name, message)
         self.enqueue(self.membership, message, name, finished, urgent)
+
+    def pass_on_update(self, message: bytes, name: str) -> None:
+        """Queue an alive message that changes only the tags of another member."""
+        self.broadcast(message, name)
+        is_alone = self.fits(message) and sum(queue.size for queue in self.queues) == 1
+        if is_alone and self._is_eager and self._context.departures.repeats and self._context.now > self._lossy_until:
+            self._lone_update = name
+
+    def note_loss(self) -> None:
+        """Spare no transmissions for a while, because a ping got no answer."""
+        self._lossy_until = self._context.now + LOSSY_PERIODS * self._context.profile.probe_interval
 
     def pause(self) -> None:
         """Keep all messages in the queues, because packets would be lost."""
@@ -317,6 +318,8 @@ class Gossip:
         self._retransmit_timer.cancel()
         self._spend_pace()
         self._retransmit(is_tick=True)
+        if self._lone_update is not None and self.membership.transmits_left <= SPARED_TRANSMITS:
+            self.membership.discard(self._lone_update)
         if not self._has_fresh():
             # The tick has taken the place of the flush.
             self._cancel_flush()
@@ -329,7 +332,7 @@ class Gossip:
         queued = sum(queue.size for queue in self.queues)
         if not queued or self._paused:
             return
-        targets = self._choose_targets(self._context.profile.gossip_nodes)
+        targets = self._choose_targets(self._count_tick_targets())
         if is_tick:
             self._remaining = queued * len(targets)
         all_count = not self._is_eager or all(target.gone for target in targets)
@@ -344,6 +347,14 @@ class Gossip:
                 break
         if self._remaining > 0 and not is_complete and self._is_eager:
             self._retransmit_timer = self._context.after(ROUND_INTERVAL, self._retransmit)
+
+    def _count_tick_targets(self) -> int:
+        """Return the usual number. A lone update goes to a few more if that saves a tick, which costs more."""
+        usual = self._context.profile.gossip_nodes
+        if self._lone_update is None:
+            return usual
+        left = self.membership.transmits_left - SPARED_TRANSMITS
+        return left if left < 2 * usual else usual
 
     def _retransmit_to(self, target: NodeRecord, copies: int, exempt: int) -> int:
         """Send packets to this target, `exempt` of them whatever the budget is. Return the number of messages."""

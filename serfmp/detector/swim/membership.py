@@ -189,7 +189,7 @@ class Membership:
             self._local.refute(message.incarnation)  # A11
         else:  # A12
             if is_news:
-                self._gossip.broadcast(encode(message), record.name, finished)
+                self._broadcast_alive(record, message, finished)
             if was_gone and record.incarnation:
                 self._context.note(record.name, Sign.ALIVE, record.name, incarnation=message.incarnation)
             record.incarnation = message.incarnation
@@ -205,6 +205,15 @@ class Membership:
             self._context.delegate.node_joined(record)
         elif replace or record.meta != old_meta:
             self._context.delegate.node_updated(record)
+
+    def _broadcast_alive(self, record: NodeRecord, message: Alive, finished: Callable[[], None] | None) -> None:
+        """Broadcast an accepted message that the record does not show yet."""
+        is_same_node = record.address == message.address and record.port == message.port
+        is_update = is_same_node and record.state is NodeState.ALIVE and record.meta != message.meta
+        if is_update and record.name != self._own and not message.restart_ms:
+            self._gossip.pass_on_update(encode(message), record.name)
+        else:
+            self._gossip.broadcast(encode(message), record.name, finished)
 
     def ignores(self, message: Alive) -> bool:
         """Return whether `handle_alive` would do nothing with a message, from any sender, until the record changes."""

@@ -249,6 +249,7 @@ class Prober:
         """Ask helpers to ping the target, and ping it by TCP, until the end of the round."""
         context, config, target = self._context, self._context.config, probe.target
         probe.indirect, probe.asked_at = True, context.now
+        self._gossip.note_loss()
         deadline = max(probe.deadline, context.now)
         probe.set_timer(context.timers.at(deadline, lambda: self._expire(probe), blames=True))
         helpers = context.table.choose(

@@ -39,16 +39,21 @@ class SettledMessages:
         self._ignores = ignores
         self._by_member: dict[str, dict[bytes, Alive]] = {}
         """The messages by their encoding. In both dicts the oldest entry is the first."""
+        self._all: set[bytes] = set()
         self.added: set[bytes] = set()
         self.revoked: set[bytes] = set()
         """Both since `mark_sent`. No message is in both."""
 
+    def __contains__(self, encoded: bytes) -> bool:
+        return encoded in self._all
+
     def offer(self, encoded: bytes, message: Alive) -> None:
         """Settle a message that was just handled, if another copy would be ignored."""
-        if encoded in self._by_member.get(message.node, ()) or not self._ignores(message):
+        if encoded in self._all or not self._ignores(message):
             return
         messages = self._by_member[message.node] = self._by_member.pop(message.node, {})
         messages[encoded] = message
+        self._all.add(encoded)
         if encoded in self.revoked:
             self.revoked.remove(encoded)
         else:
@@ -78,6 +83,7 @@ class SettledMessages:
 
     def _revoke(self, messages: dict[bytes, Alive], encoded: bytes) -> None:
         del messages[encoded]
+        self._all.remove(encoded)
         if encoded in self.added:
             self.added.remove(encoded)
         else:

@@ -48,12 +48,13 @@ class CopyFilter:
         self._metrics = metrics
         self._user_events = RecentMessages()
         """User events that were received or sent."""
-        self._settled: set[bytes] = set()
+        self.settled: set[bytes] = set()
+        """Alive messages that the detector would ignore."""
 
     def settle(self, added: Iterable[bytes], revoked: Iterable[bytes]) -> None:
         """Apply the detector's decisions about alive messages."""
-        self._settled.difference_update(revoked)
-        self._settled.update(added)
+        self.settled.difference_update(revoked)
+        self.settled.update(added)
 
     def note_sent(self, messages: Iterable[bytes]) -> None:
         """Remember the user events among messages of the detector."""
@@ -65,7 +66,7 @@ class CopyFilter:
         """Return the received messages that the detector needs. Remember the new user events."""
         new, event_sizes, settled = [], [], 0
         for message in messages:
-            if message in self._settled:
+            if message in self.settled:
                 settled += 1
             elif not message.startswith(_USER_EVENT):
                 new.append(message)

@@ -19,18 +19,18 @@ import zmq
 from serfmp.bound import Bound
 from serfmp.config.interfaces import ANY_HOSTS
 from serfmp.io.gossip.ack_responder import AckResponder
+from serfmp.io.gossip.batches import PacketBatches
 from serfmp.io.gossip.copies import CopyFilter
 from serfmp.io.gossip.detector_feed import DetectorFeed
 from serfmp.io.gossip.refusals import PERIOD, AllowedSources, RefusalLog
 from serfmp.io.gossip.resolver import resolve
 from serfmp.io.gossip.streams import Streams
 from serfmp.io.gossip.udp_socket import Received, UdpSocket
-from serfmp.pace import Pace
 from serfmp.process import frame_codec, frames
 from serfmp.process.background import BackgroundThread
 from serfmp.process.child import Child
 from serfmp.process.endpoints import PACKET_HWM, make_socket
-from serfmp.process.loop import ERROR, READ, Timer, ZmqSocket
+from serfmp.process.loop import ERROR, READ, ZmqSocket
 from serfmp.process.resources import map_large_blocks
 from serfmp.system.connections import network_error_text
 from serfmp.wire.address import join_host_port
@@ -68,26 +68,8 @@ COMPRESSED_PER_FRAME: Final = 2
 COMPRESSED_PER_SECOND: Final = 5
 """Only so many packets of each second may be compressed, the first ones. A quiet agent does not send more."""
 
-STORM_INTERVAL: Final = 0.1
-"""Seconds for which packets with only alive messages wait for others while they are frequent.
-
-The detector then wakes up once for all. Any other packet, and a fence, takes them along.
-"""
-
-RARE_INTERVAL: Final = 0.05
-"""Mean seconds between such packets from which on they are rare, and do not wait."""
-
-WAITING_BYTES: Final[Annotated[int, Bound("they are sent to the detector at once")]] = 32 * 1024
-"""Maximum number of bytes of alive messages that wait for others."""
-
-ALIVE_BURST: Final = 16
-"""Number of such packets that do not wait after a quiet time."""
-
 NAMES_LIMIT: Final[Annotated[int, Bound("the join of this name fails with an error")]] = 256
 """Maximum number of names queued for the resolver."""
-
-_PRIORITY: Final = {MessageType.ACK: 0, MessageType.NACK: 0, MessageType.PING: 1}
-"""Order of packets for the detector, by the type of the first message. All others are last."""
 
 _ALIVE: Final = int(MessageType.ALIVE)
 
@@ -113,13 +95,7 @@ class GossipProcess:
         self._sources = AllowedSources(child.config.allowed_networks, self._log, self._counters)
         self._feed = DetectorFeed(child)
         self._acks = AckResponder(child.config.node, child.page, child.loop, self._counters)
-        self._new_packets: list[frames.Packet] = []
-        """Packets for the detector."""
-        self._new_size = 0
-        self._is_urgent = False
-        """Whether one of them has another message than an alive message."""
-        self._alive_pace = Pace(STORM_INTERVAL, rare_interval=RARE_INTERVAL, burst=ALIVE_BURST)
-        self._packets_timer: Timer | None = None
+        self._batches = PacketBatches(self._loop, self._feed.send)
         self._new_acks: list[tuple[str, int, bytes]] = []
         """Host, port and message of each. Sent together, 64 acks take a fifth less CPU time than between reads."""
         self._copies = CopyFilter(child.metrics)
@@ -223,9 +199,7 @@ class GossipProcess:
             messages = messages[1:]
         new = self._copies.drop_copies(messages)
         if new:
-            self._new_packets.append((host, port, arrival, is_exact, new))
-            self._new_size += sum(map(len, new))
-            self._is_urgent |= any(message[0] != _ALIVE for message in new)
+            self._batches.add((host, port, arrival, is_exact, new))
 
     def _send_new(self) -> None:
         """Send new packets to the detector, and the acks for them to the network."""
@@ -236,25 +210,7 @@ class GossipProcess:
                     self._send(host, port, 0, seal_packet((ack,), False, self._uncompressed))
                 else:
                     self._counters["serfmp.udp.refused_target"] += 1
-        if not self._new_packets:
-            return
-        may_wait = not self._is_urgent and self._new_size < WAITING_BYTES
-        if not may_wait or self._loop.clock() >= self._alive_pace.earliest:
-            self._send_packets()
-        elif self._packets_timer is None:
-            self._packets_timer = self._loop.call_at(self._alive_pace.earliest, self._send_packets)
-
-    def _send_packets(self) -> None:
-        if self._packets_timer is not None:
-            self._packets_timer.cancel()
-            self._packets_timer = None
-        if not self._new_packets:
-            return
-        if not self._is_urgent:
-            self._alive_pace.spend(self._loop.clock())
-        packets, self._new_packets, self._new_size, self._is_urgent = self._new_packets, [], 0, False
-        packets.sort(key=_priority)
-        self._feed.send(frames.PacketBatch(packets))
+        self._batches.send_due()
 
     def _after_input(self, _now: float) -> None:
         if self._pending:
@@ -267,7 +223,7 @@ class GossipProcess:
             for _ in range(FENCE_DRAINS):
                 if not self._drain():
                     break
-            self._send_packets()
+            self._batches.send_now()
             for token in fences:
                 self._feed.send(frames.FenceReached(token))
 
@@ -301,6 +257,8 @@ class GossipProcess:
                     self._is_reading = True
                     self._loop.change(self._udp, READ)
                 self._transmit(packets)
+                if settled:
+                    self._batches.drop(self._copies.settled)
             case frames.AckPayload():
                 self._acks.detector = frame
             case frames.Fence(token):
@@ -385,10 +343,6 @@ def _create_seed_commands(child: Child) -> dict[str, SeedCommand]:
 
     warn = partial(child.log, "WARN", "agent")
     return {seed: SeedCommand(child.loop, seed, config.runtime_dir, warn) for seed in seeds}
-
-
-def _priority(packet: frames.Packet) -> int:
-    return _PRIORITY.get(packet[4][0][0], 2)  # type: ignore[call-overload, no-any-return]
 
 
 def main(child: Child) -> None:

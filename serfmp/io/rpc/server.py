@@ -89,7 +89,7 @@ EVENT_INTERVAL: Final = 0.005
 
 STREAM_POLL_PERIOD: Final = 5.0
 """Seconds between checks whether a client has an event stream, and whether the log has a reader. If not, events and log
-lines may arrive a second late."""
+lines may arrive late."""
 
 STOP_POLL: Final = 0.01
 """Seconds between checks, while the agent stops, whether all output has been written."""

@@ -207,7 +207,7 @@ class LogReceiver:
         MessageReader(child.loop, socket.socket(fileno=child.descriptors["feed"]), self._receive)
 
     def set_readers(self, has_readers: bool) -> None:
-        """Let lines arrive soon because they have readers, or up to a second late."""
+        """Let lines arrive soon because they have readers, or some seconds late."""
         if has_readers != self._has_readers:
             self._has_readers = has_readers
             self._child.send_control(frames.FollowLog(has_readers))

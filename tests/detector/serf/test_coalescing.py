@@ -372,3 +372,16 @@ def test_the_latest_events_of_each_name_are_published(received: list[tuple[str, 
     counts = [effect for effect in cluster.effects if isinstance(effect, Count)]
     superseded = sum(count.amount for count in counts if count.name == "serfmp.coalesce.superseded")
     assert superseded == 2 * len(received) - len(expected)
+
+
+def test_a_later_change_moves_the_timer_instead_of_waking_the_detector_twice() -> None:
+    made = rig()
+    made.alive("x")
+    first = made.core._serf.coalescing._members_window._timer
+    made.pass_time(0.9 * QUIET)
+    made.alive("y")
+    assert first.callback is None
+    made.pass_time(0.99 * QUIET)
+    assert not made.events()
+    made.pass_time(0.02 * QUIET)
+    assert member_events(made.events()) == [("member-join", ["x", "y"])]

@@ -13,7 +13,7 @@ from serfmp.detector.effects import Count, SendPacket
 from serfmp.detector.swim.gossip import EVENTS_BURST
 from serfmp.model.core_config import LAN, LOCAL, WAN
 from serfmp.model.requests import EventRequest
-from serfmp.wire.messages import Ack, Ping, User
+from serfmp.wire.messages import Ack, Alive, Ping, User
 from serfmp.wire.serf_messages import QueryMessage, UserEvent, encode_serf
 from tests.detector.rig import OWN, OWN_ADDRESS, PORT, Rig
 
@@ -364,3 +364,61 @@ def test_the_copies_of_each_event_outlast_an_outage_shorter_than_a_gossip_interv
                 times.setdefault(part, []).append(rig.now)
     assert len(times) == rate
     assert min(sent[-1] - sent[0] for sent in times.values()) > profile.gossip_interval - 0.011
+
+
+# --- updates of members -----------------------------------------------------------------------------------------------
+
+NEW_TAGS = b"\xff\x81\xa1a\xa1b"
+
+
+def rig_at_rest() -> Rig:
+    """Return a core with 19 other nodes, whose gossip about them has ended."""
+    rig = rig_with(19)
+    rounds_about(rig, "n0")
+    return rig
+
+
+def rounds_about(rig: Rig, name: str) -> list[int]:
+    """Run the gossip to its end. Return for each round how many packets other than pings were about a node."""
+    rounds = []
+    for _ in range(200):
+        rig.pass_time(0.005)
+        packets = 0
+        for destination, (first, *rest) in rig.sent():
+            if isinstance(first, Ping):
+                rig.receive(Ack(first.sequence), destination)
+            else:
+                packets += any(isinstance(message, Alive) and message.node == name for message in (first, *rest))
+        rounds += [packets] if packets else []
+    return rounds
+
+
+def test_a_lone_update_needs_one_tick_and_pings_repeat_it() -> None:
+    rig = rig_at_rest()
+    rig.alive("n1", 2, meta=NEW_TAGS)
+    assert rounds_about(rig, "n1") == [3, 5]
+    assert not rig.queued()
+    rig.pass_time(1.1)
+    assert any(NEW_TAGS in part for packet in rig.take() if isinstance(packet, SendPacket) for part in packet.parts)
+
+
+@pytest.mark.parametrize("reason", ["join", "refutation", "same tags", "other update", "event", "lost ping"])
+def test_other_alive_messages_get_all_their_transmissions(reason: str) -> None:
+    rig, name = rig_at_rest(), "new" if reason == "join" else "n1"
+    if reason == "refutation":
+        rig.suspect(name)
+    if reason == "lost ping":
+        rig.pass_time(2)
+        for number in range(19):  # ends the suspicions
+            rig.alive(f"n{number}", 2)
+        rig.forget_queue()
+        rig.core._swim.prober.cancel()
+        rounds_about(rig, "n0")
+    rig.alive(name, 3, **({} if reason == "same tags" else {"meta": NEW_TAGS}))
+    if reason == "other update":
+        rig.alive("n2", 2, meta=NEW_TAGS)
+    if reason == "event":
+        send_event(rig, "deploy")
+    rounds = rounds_about(rig, name)
+    assert max(rounds) == 3
+    assert len(rounds) >= 3

@@ -15,8 +15,9 @@ import zmq
 from serfmp.agent.sockets import bind_gossip
 from serfmp.config.settings import AgentConfig
 from serfmp.detector.gossip_channel import receive_frame
+from serfmp.io.gossip.batches import ALIVE_BURST, RARE_INTERVAL
 from serfmp.io.gossip.copies import RECENT_BYTES, RecentMessages
-from serfmp.io.gossip.process import ALIVE_BURST, COMPRESSED_PER_SECOND, RARE_INTERVAL
+from serfmp.io.gossip.process import COMPRESSED_PER_SECOND
 from serfmp.process import frame_codec, frames
 from serfmp.process.endpoints import make_socket
 from serfmp.process.loop import ZmqSocket

@@ -1,0 +1,27 @@
+"""The budget of bytes that retransmissions and bursts of gossip share."""
+
+from __future__ import annotations
+
+from typing import Final
+
+BURST_TIME: Final = 0.1
+"""Seconds of unused budget that can be saved for a burst."""
+
+
+class ByteBudget:
+    """A token bucket of `rate` bytes per second. It refuses nothing: the caller asks whether something is left."""
+
+    def __init__(self, rate: float, now: float) -> None:
+        self._rate = rate
+        self._time = now
+        self._left = rate * BURST_TIME
+
+    def spend(self, size: int) -> None:
+        """Subtract sent bytes. The debt is limited, too."""
+        self._left = max(self._left - size, -self._rate * BURST_TIME)
+
+    def has_left(self, now: float, share: float = 0.0) -> bool:
+        """Return whether more than this share of a burst is left."""
+        self._left = min(self._left + (now - self._time) * self._rate, self._rate * BURST_TIME)
+        self._time = now
+        return self._left > share * self._rate * BURST_TIME

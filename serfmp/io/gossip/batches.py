@@ -1,0 +1,110 @@
+"""Collects received packets for the detector, so that it wakes up once for many.
+
+Only alive messages wait, and any other message takes them along. They wait
+
+* in a storm, until `STORM_INTERVAL` has passed since the last batch;
+* if they are copies of those in the last batch. The detector is about to settle these, and they are dropped then.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Container
+from typing import Annotated, Final
+
+from serfmp.bound import Bound
+from serfmp.pace import Pace
+from serfmp.process import frames
+from serfmp.process.loop import Loop, Timer
+from serfmp.wire.messages import MessageType
+
+STORM_INTERVAL: Final = 0.1
+"""Longest wait of an alive message in seconds."""
+
+RARE_INTERVAL: Final = 0.05
+"""Mean seconds between batches of alive messages from which on they are rare, and do not wait."""
+
+ALIVE_BURST: Final = 16
+"""Number of such batches that do not wait after a quiet time."""
+
+WAITING_BYTES: Final[Annotated[int, Bound("they are sent to the detector at once")]] = 32 * 1024
+"""Maximum number of bytes of alive messages that wait for others."""
+
+_PRIORITY: Final = {MessageType.ACK: 0, MessageType.NACK: 0, MessageType.PING: 1}
+"""Order of the packets in a batch, by the type of the first message. All others are last."""
+
+_ALIVE: Final = int(MessageType.ALIVE)
+
+
+class PacketBatches:
+    """The packets that the detector does not have yet. `send` gets each batch."""
+
+    def __init__(self, loop: Loop, send: Callable[[frames.PacketBatch], None]) -> None:
+        self._loop = loop
+        self._send = send
+        self._pace = Pace(STORM_INTERVAL, rare_interval=RARE_INTERVAL, burst=ALIVE_BURST)
+        self._packets: list[frames.Packet] = []
+        self._size = 0
+        self._is_urgent = False
+        """Whether the packets must not wait."""
+        self._due = math.inf
+        """When they are sent otherwise."""
+        self._timer: Timer | None = None
+        self._last_messages: set[bytes] = set()
+        """The messages of the last batch."""
+
+    def add(self, packet: frames.Packet) -> None:
+        """Add a packet. Call `send_due` after the last one that has arrived."""
+        messages = packet[4]
+        self._packets.append(packet)
+        self._size += sum(map(len, messages))
+        if self._size >= WAITING_BYTES or any(message[0] != _ALIVE for message in messages):
+            self._is_urgent = True
+        elif self._last_messages.issuperset(messages):
+            self._due = min(self._due, self._loop.clock() + STORM_INTERVAL)
+        else:
+            self._due = min(self._due, self._pace.earliest)
+
+    def drop(self, settled: Container[bytes]) -> None:
+        """Remove the waiting messages that the detector would ignore."""
+        kept: list[frames.Packet] = []
+        for host, port, arrival, is_exact, messages in self._packets:
+            if needed := [message for message in messages if message not in settled]:
+                kept.append((host, port, arrival, is_exact, needed))
+        self._packets = kept
+        if not kept:
+            self._clear()
+
+    def send_due(self) -> None:
+        """Send the packets now, or when they have waited long enough."""
+        if not self._packets:
+            return
+        if self._is_urgent or self._due <= self._loop.clock():
+            self.send_now()
+        elif self._timer is None or self._due < self._timer.when:
+            self._cancel_timer()
+            self._timer = self._loop.call_at(self._due, self.send_now)
+
+    def send_now(self) -> None:
+        """Send the packets without a wait."""
+        if not self._packets:
+            return
+        if not self._is_urgent:
+            self._pace.spend(self._loop.clock())
+        packets = sorted(self._packets, key=_priority)
+        self._last_messages = {message for packet in packets for message in packet[4]}
+        self._clear()
+        self._send(frames.PacketBatch(packets))
+
+    def _clear(self) -> None:
+        self._packets, self._size, self._is_urgent, self._due = [], 0, False, math.inf
+        self._cancel_timer()
+
+    def _cancel_timer(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+
+
+def _priority(packet: frames.Packet) -> int:
+    return _PRIORITY.get(packet[4][0][0], 2)  # type: ignore[call-overload, no-any-return]
