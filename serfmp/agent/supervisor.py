@@ -126,8 +126,9 @@ class Supervisor:
         """Use other values of these fields of the configuration, here and in all processes but the sender."""
         self.config = self.config.changed(fields)
         self.log_hub.set_level(self.config.log_level)
+        is_for_all = fields.keys() != {"tags"}  # only handlers get the tags from the configuration
         for process in self.processes:
-            if process is not sender:
+            if process is not sender and (is_for_all or process.role.runs_scripts):
                 plain = self.config.to_plain(
                     for_clients=process.role.serves_clients, for_scripts=process.role.runs_scripts
                 )
