@@ -105,6 +105,8 @@ def build_config(given: Mapping[str, Body], warn: Warn) -> AgentConfig:
     if not (own_token(config) or authorities):
         _warn_of_open_rpc(config, warn)
     _warn_of_impossible_seeds(config, warn)
+    for key in ("start_join", "retry_join"):
+        changes[key] = _drop_credentials(getattr(config, key))
     changes["log_level"] = config.log_level.upper()
     changes["syslog_facility"] = config.syslog_facility.upper()
     for key in sorted(given):
@@ -146,6 +148,15 @@ def _warn_of_impossible_seeds(config: AgentConfig, warn: Warn) -> None:
                 remedy = "give each address as an entry of its own, in the form host[:port]"
                 warn(f"==> Warning: a seed in {key} contains {wrong[0]!r}, so it is no address: {remedy}")
                 break
+
+
+def _drop_credentials(seeds: tuple[str, ...]) -> tuple[str, ...]:
+    """Replace Consul's syntax for clouds. As a host's name, its words would reach the log, DNS and other members."""
+    # A variable of the environment is split at spaces, so each word may be a seed.
+    words = [seed for seed in seeds if "=" in seed and not is_list(seed)]
+    if not any("provider=" in word for word in words):
+        return seeds
+    return (*(seed for seed in seeds if seed not in words), "provider=HIDDEN")
 
 
 def group_id(name: str) -> int:

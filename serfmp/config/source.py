@@ -270,7 +270,9 @@ class ConfigSource:
             "dns_addr": config.dns_addr,
             "http_addr": config.http_addr,
             "node_name": config.node,
+            "retry_join": config.retry_join,
             "rpc_addr": config.rpc_addr,
+            "start_join": config.start_join,
             "state_dir": config.state_dir,
             "tags": dict(sorted(config.tags.items())),
         }

@@ -175,10 +175,10 @@ def test_a_command_in_quotation_marks_is_refused_and_not_shown(source, text):
 def test_a_seed_that_cannot_be_an_address_gets_a_warning(source, file, variables, advice):
     given, warnings = source(file, **variables), []
     given.read()
-    given.build(warnings.append)
+    config = given.build(warnings.append)
     about_seeds = [warning for warning in warnings if "_join" in warning]
     assert [advice in warning for warning in about_seeds] == ([True] if advice else [])
-    assert "sesame" not in str(warnings)
+    assert "sesame" not in str((warnings, config, given.rows(config)))
 
 
 def test_a_secret_among_the_tags_gets_a_warning_in_upper_case_too(source):
