@@ -50,6 +50,13 @@ def system_error_text(error: OSError) -> str:
     return _WINSOCK_TEXTS.get(error.errno) or (error.strerror.lower() if error.strerror else str(error))
 
 
+def command_failure_text(code: int | None, time_limit: float) -> str:
+    """Return how a command has failed. `code` is the negative number of a signal, or None after the time limit."""
+    if code is None:
+        return f"did not end within {time_limit:g} s"
+    return f"failed with exit code {code}" if code > 0 else f"was killed by signal {-code}"
+
+
 def suggestion(name: str, known: Iterable[str], prefix: str = "") -> str:
     """Return ` (did you mean X?)` with the known name that is most similar, to follow an error; empty if none is.
 

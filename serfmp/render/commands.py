@@ -10,6 +10,7 @@ from functools import partial
 from typing import Final
 
 from serfmp.config.template import AGENT_NICE, AGENT_WITHHOLDS, LOAD_ID
+from serfmp.errors import command_failure_text
 from serfmp.render.plan import ShellCommand
 from serfmp.system.scripts import start_detached, take_exit
 
@@ -50,10 +51,7 @@ class RunningCommand:
                 return ""
             output.seek(max(0, os.fstat(output.fileno()).st_size - OUTPUT_LIMIT))
             text = output.read(OUTPUT_LIMIT).decode(errors="replace").replace("\r\n", "\n").strip()
-        if code is None:
-            failure = f"did not end within {self._command.timeout:g} s"
-        else:
-            failure = f"failed with exit code {code}" if code > 0 else f"was killed by signal {-code}"
+        failure = command_failure_text(code, self._command.timeout)
         if self._lacks_token and "Authentication required" in text:
             text += "\nThe command gets no SERF_RPC_AUTH, because withhold_secrets is set"
         return f"{failure} ({self._command.text.strip()})" + (f":\n{text}" if text else "")

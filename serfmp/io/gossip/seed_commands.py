@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Annotated, Final, NamedTuple
 
 from serfmp.bound import Bound
 from serfmp.config.text_files import decode_text
-from serfmp.errors import UserError, system_error_text
+from serfmp.errors import UserError, command_failure_text, system_error_text
 from serfmp.io.gossip.resolver import resolve
 from serfmp.process.background import BackgroundThread
 from serfmp.system.capture import capture
@@ -130,10 +130,7 @@ def _read_output(line: str, seconds: float, directory: str) -> bytes:
         raise UserError(f"the command printed more than {OUTPUT_LIMIT} bytes; let it print only addresses")
     if code == 0:
         return output
-    if code is None:
-        failure = f"did not end within {seconds:g} s"
-    else:
-        failure = f"failed with exit code {code}" if code > 0 else f"was killed by signal {-code}"
+    failure = command_failure_text(code, seconds)
     # The reason is usually last.
     reason = " ".join((errors or output).decode(errors="replace").split())[-QUOTED:]
     raise UserError(f"the command {failure}" + (f": {reason}" if reason else ""))
