@@ -9,7 +9,7 @@ because a packet costs its receiver far more than an event in it. Other messages
 What does not fit into a packet follows in further rounds, `ROUND_INTERVAL` apart. While nothing is queued, the tick
 rests. Pings, acks and nacks also carry queued messages if they have room.
 *A lone update*: new tags of another member, with nothing else in the queues, need fewer ticks and packets, because the
-pings of the next seconds repeat them (`RecentChanges`). In a storm, a ping has no room for all changes.
+pings of the next seconds repeat them (`RecentChanges`). That needs room in a ping for all changes.
 
 Membership messages are drawn first, then those of the queues that the layer above added. Where several packets follow
 each other, every second one is drawn in reverse order, so that no queue starves another.
@@ -34,6 +34,7 @@ from serfmp.detector.swim.context import Context, Ticker
 from serfmp.detector.swim.node_table import NodeRecord, NodeState
 from serfmp.detector.swim.recent_changes import RecentChanges
 from serfmp.detector.swim.timers import NO_TIMER
+from serfmp.model.core_config import LAN
 from serfmp.pace import Pace
 from serfmp.wire.messages import MessageType
 from serfmp.wire.msgpack_raw import pack
@@ -66,6 +67,8 @@ SPARED_TRANSMITS: Final = 2
 """Transmissions that a lone update does without. With 20 members, 2 of 1,000 updates then reach one of them by ping."""
 LOSSY_PERIODS: Final = 60
 """Probe periods after a lost ping in which no transmission is spared."""
+PING_OVERHEAD: Final = 256
+"""Bytes of a packet that a ping with long names and the lengths of its messages take."""
 
 
 class Gossip:
@@ -177,8 +180,18 @@ class Gossip:
         """Queue an alive message that changes only the tags of another member."""
         self.broadcast(message, name)
         is_alone = self.fits(message) and sum(queue.size for queue in self.queues) == 1
-        if is_alone and self._is_eager and self._context.departures.repeats and self._context.now > self._lossy_until:
+        if is_alone and self._may_spare_transmits():
             self._lone_update = name
+
+    def _may_spare_transmits(self) -> bool:
+        """Return whether gossip would rarely miss a member, and the next ping would make up for it."""
+        context = self._context
+        if not self._is_eager or not context.departures.repeats or context.now <= self._lossy_until:
+            return False
+        # With fewer transmissions, as in the profile `local`, several in a hundred updates would miss a member.
+        if context.profile.retransmit_mult < LAN.retransmit_mult:
+            return False
+        return self._recent.size <= self._room - PING_OVERHEAD
 
     def note_loss(self) -> None:
         """Spare no transmissions for a while, because a ping got no answer."""

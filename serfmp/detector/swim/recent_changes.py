@@ -37,6 +37,12 @@ class RecentChanges:
         self._changes: dict[str, _Change] = {}
         """By the member's name, the oldest first."""
 
+    @property
+    def size(self) -> int:
+        """Bytes of the messages that are repeated."""
+        now = self._context.now
+        return sum(len(change.message) for change in self._changes.values() if change.until > now)
+
     def add(self, name: str, message: bytes) -> None:
         """Store a membership message that is broadcast. The member's record must not show a return yet."""
         context, kind = self._context, message[0]

@@ -11,9 +11,11 @@ from msgspec import structs
 
 from serfmp.detector.effects import Count, SendPacket
 from serfmp.detector.swim.gossip import EVENTS_BURST
+from serfmp.detector.swim.recent_changes import REPEATED_PERIODS
 from serfmp.model.core_config import LAN, LOCAL, WAN
 from serfmp.model.requests import EventRequest
 from serfmp.wire.messages import Ack, Alive, Ping, User
+from serfmp.wire.msgpack_raw import pack
 from serfmp.wire.serf_messages import QueryMessage, UserEvent, encode_serf
 from tests.detector.rig import OWN, OWN_ADDRESS, PORT, Rig
 
@@ -371,11 +373,17 @@ def test_the_copies_of_each_event_outlast_an_outage_shorter_than_a_gossip_interv
 NEW_TAGS = b"\xff\x81\xa1a\xa1b"
 
 
-def rig_at_rest() -> Rig:
-    """Return a core with 19 other nodes, whose gossip about them has ended."""
-    rig = rig_with(19)
-    rounds_about(rig, "n0")
+def rig_at_rest(**config: Any) -> Rig:
+    """Return a core with 19 other nodes, whose joins are neither gossiped nor repeated."""
+    rig = rig_with(19, **config)
+    outlast_changes(rig)
     return rig
+
+
+def outlast_changes(rig: Rig) -> None:
+    """Answer pings until they repeat no change."""
+    for _ in range(REPEATED_PERIODS + 1):
+        rounds_about(rig, "n0")
 
 
 def rounds_about(rig: Rig, name: str) -> list[int]:
@@ -413,7 +421,7 @@ def test_other_alive_messages_get_all_their_transmissions(reason: str) -> None:
             rig.alive(f"n{number}", 2)
         rig.forget_queue()
         rig.core._swim.prober.cancel()
-        rounds_about(rig, "n0")
+        outlast_changes(rig)
     rig.alive(name, 3, **({} if reason == "same tags" else {"meta": NEW_TAGS}))
     if reason == "other update":
         rig.alive("n2", 2, meta=NEW_TAGS)
@@ -422,3 +430,18 @@ def test_other_alive_messages_get_all_their_transmissions(reason: str) -> None:
     rounds = rounds_about(rig, name)
     assert max(rounds) == 3
     assert len(rounds) >= 3
+
+
+def test_an_update_gets_all_transmissions_of_a_profile_that_has_few() -> None:
+    rig = rig_at_rest(profile=LOCAL)
+    rig.alive("n1", 2, meta=NEW_TAGS)
+    assert rounds_about(rig, "n1") == [3, 3, 1]
+
+
+def test_an_update_gets_all_transmissions_if_pings_have_no_room_for_the_recent_changes() -> None:
+    rig, long_tags = rig_at_rest(), b"\xff" + pack({"a": "b" * 400})
+    rounds = []
+    for name in ("n1", "n2", "n3"):
+        rig.alive(name, 2, meta=long_tags)
+        rounds.append(rounds_about(rig, name))
+    assert [max(packets) for packets in rounds] == [5, 5, 3]
