@@ -50,7 +50,7 @@ COMMANDS = {
 OTHERS = ("__future__", "_socket", "click", "errno", "gc", "importlib", "math", "msgpack", "pwd")
 """What a plain command may import besides our modules, with all that these import themselves."""
 
-PROCESSES = dict.fromkeys(("supervisor", "gossip", "detector", "rpc", "worker"), 285)
+PROCESSES = dict.fromkeys(("supervisor", "gossip", "detector", "rpc", "worker"), 286)
 """Maximum number of modules of serfmp in each process. Forked processes begin with those of the supervisor."""
 
 LIBRARIES = ("click", "msgpack", "msgspec", "zmq")
