@@ -82,11 +82,8 @@ STORM_INTERVAL: Final = 0.09
 A little less than between the batches of the gossip process, so that an update does not wait twice.
 """
 
-RARE_INTERVAL: Final = 0.1
-"""Mean seconds between updates from which on they are rare, and do not wait."""
-
 UPDATES_BURST: Final = 32
-"""Number of updates that do not wait after a quiet time."""
+"""Number of such messages that do not wait after a quiet time."""
 
 RETRY_PERIOD: Final = 0.05
 """Seconds between a failed send and the attempt to resume."""
@@ -149,7 +146,7 @@ class Hub:
         self._consumers: dict[str, _Consumer] = {}
         self._state: frames.DetectorState | None = None
         self._retry_planned = False
-        self._updates_pace = Pace(STORM_INTERVAL, rare_interval=RARE_INTERVAL, burst=UPDATES_BURST)
+        self._updates_pace = Pace(STORM_INTERVAL, rare_interval=STORM_INTERVAL, burst=UPDATES_BURST)
         self._has_updates = False
         """Whether updates of members wait."""
         self._updates_timer: Timer | None = None
