@@ -320,3 +320,17 @@ def test_a_lock_that_others_could_read_becomes_private_and_a_snapshot_keeps_its_
     SnapshotFile(str(snapshot)).write([], replace=True)
     assert stat.S_IMODE(lock.stat().st_mode) == 0o600
     assert stat.S_IMODE(snapshot.stat().st_mode) == 0o644
+
+
+@pytest.mark.linux
+def test_a_link_that_has_become_a_file_does_not_count_as_missing(tmp_path):
+    from serfmp.system.posix.files import _read_own_link
+
+    (tmp_path / "was a link").write_text("content")
+    directory = os.open(tmp_path, os.O_RDONLY)
+    try:
+        with pytest.raises(OSError) as raised:  # noqa: PT011  the number differs between the back ends
+            _read_own_link("was a link", directory)
+    finally:
+        os.close(directory)
+    assert not isinstance(raised.value, FileNotFoundError)

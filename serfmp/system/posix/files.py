@@ -40,6 +40,8 @@ _COPYFILE_ACL_AND_XATTR: Final = 0b101
 
 # --- paths ------------------------------------------------------------------------------------------------------------
 
+_EXCHANGED: Final = "a link in this path was exchanged while it was read"
+
 
 @contextmanager
 def containing_directory(
@@ -102,14 +104,17 @@ def _read_own_link(name: str, directory: int) -> str:
     if sys.platform == "linux" and BACK_END == "linux":
         link = os.open(name, os.O_PATH | os.O_NOFOLLOW, dir_fd=directory)
         try:
-            status, target = os.fstat(link), os.readlink("", dir_fd=link)
+            status = os.fstat(link)
+            if not stat.S_ISLNK(status.st_mode):  # `readlink` would say that the file does not exist
+                raise OSError(errno.EBUSY, _EXCHANGED)
+            target = os.readlink("", dir_fd=link)
         finally:
             os.close(link)
     else:
         status, target = os.lstat(name, dir_fd=directory), os.readlink(name, dir_fd=directory)
         after = os.lstat(name, dir_fd=directory)
         if (status.st_ino, status.st_ctime_ns) != (after.st_ino, after.st_ctime_ns):
-            raise OSError(errno.EBUSY, "a link in this path was exchanged while it was read")
+            raise OSError(errno.EBUSY, _EXCHANGED)
     if not is_own(status.st_uid):
         text = f"a link in this path belongs to another user (uid {status.st_uid}); name the path without the link"
         raise PermissionError(errno.EACCES, text)
