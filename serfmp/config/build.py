@@ -138,7 +138,7 @@ def _warn_of_impossible_seeds(config: AgentConfig, warn: Warn) -> None:
     """Warn of seeds that no lookup can find. They are not quoted, because those for clouds can have credentials."""
     for key, seeds in (("start_join", config.start_join), ("retry_join", config.retry_join)):
         addresses_only = [seed for seed in seeds if not is_list(seed)]
-        if any("provider=" in seed for seed in addresses_only):
+        if _has_cloud_syntax(seeds):
             remedy = f"write '{EXEC_SCHEME}discover -q addrs provider=...', and install go-discover"
             warn(f"==> Warning: {key} has Consul's syntax for clouds, which finds no seed: {remedy}")
             continue
@@ -152,11 +152,14 @@ def _warn_of_impossible_seeds(config: AgentConfig, warn: Warn) -> None:
 
 def _drop_credentials(seeds: tuple[str, ...]) -> tuple[str, ...]:
     """Replace Consul's syntax for clouds. As a host's name, its words would reach the log, DNS and other members."""
-    # A variable of the environment is split at spaces, so each word may be a seed.
-    words = [seed for seed in seeds if "=" in seed and not is_list(seed)]
-    if not any("provider=" in word for word in words):
+    if not _has_cloud_syntax(seeds):
         return seeds
-    return (*(seed for seed in seeds if seed not in words), "provider=HIDDEN")
+    # A variable of the environment is split at spaces, so each word may be a seed.
+    return (*(seed for seed in seeds if is_list(seed) or "=" not in seed), "provider=HIDDEN")
+
+
+def _has_cloud_syntax(seeds: tuple[str, ...]) -> bool:
+    return any("provider=" in seed and not is_list(seed) for seed in seeds)
 
 
 def group_id(name: str) -> int:
