@@ -37,10 +37,10 @@ _OF_CONTENT: Final = frozenset({"security.capability", "security.evm", "security
 
 _COPYFILE_ACL_AND_XATTR: Final = 0b101
 
+_EXCHANGED: Final = "a link in this path was exchanged while it was read"
+
 
 # --- paths ------------------------------------------------------------------------------------------------------------
-
-_EXCHANGED: Final = "a link in this path was exchanged while it was read"
 
 
 @contextmanager
