@@ -10,7 +10,7 @@ import psutil
 import pytest
 
 from tests.events.stage import process_is_there
-from tests.harness import Agent, Launcher, eventually
+from tests.harness import Agent, Launcher, eventually, processes
 from tests.harness.faults import Fault, environment, inject
 
 DEADLINE_S = 60.0
@@ -21,10 +21,9 @@ BUSY_S = 0.1
 """Processor time after which a process that shall be stuck is."""
 
 
-def is_stopped(process: psutil.Process) -> bool:
-    """Return whether all threads are stopped. Otherwise, the kernel would not continue them when they are orphaned."""
-    stats = [Path(f"/proc/{process.pid}/task/{thread.id}/stat").read_text() for thread in process.threads()]
-    return all(stat.rpartition(") ")[2].startswith("T") for stat in stats)
+def stop(process: psutil.Process) -> None:
+    process.suspend()
+    eventually(lambda: process.status() == psutil.STATUS_STOPPED, DEADLINE_S, "it is stopped")
 
 
 def make_deaf(agent: Agent, fault: str, directory: Path) -> None:
@@ -37,9 +36,7 @@ def make_deaf(agent: Agent, fault: str, directory: Path) -> None:
     assert len(children) == 4, "gossip, detector, rpc and one worker"
     for child in children:
         if fault == "stopped":
-            # Processes stopped while their group becomes orphaned get SIGHUP and SIGCONT from the kernel.
-            child.send_signal(signal.SIGSTOP)
-            eventually(lambda child=child: is_stopped(child), DEADLINE_S, "it is stopped")  # type: ignore[misc]
+            stop(child)
         else:
             used = child.cpu_times().user
             inject(Fault.SPIN, child.pid, directory)
@@ -93,3 +90,33 @@ def test_a_child_without_its_first_frame_ends_with_the_supervisor() -> None:
         finally:
             if child.is_running():
                 child.kill()
+
+
+HAS_A_WORKER = """
+import os, signal
+from serfmp.system.children import end_with, start_fork
+
+def work():
+    signal.pthread_sigmask(signal.SIG_SETMASK, set())
+    end_with(os.getppid(), lambda: print("cleaned up", flush=True))
+    print(os.getpid(), flush=True)
+    while True:
+        signal.pause()
+
+start_fork(work)
+signal.pause()
+"""
+
+
+@pytest.mark.linux
+def test_a_stopped_worker_cleans_up_although_its_process_group_lives_on() -> None:
+    # The kernel continues the processes of a group that becomes orphaned. This one is in the group of the tests.
+    with subprocess.Popen([sys.executable, "-c", HAS_A_WORKER], cwd=ROOT, stdout=subprocess.PIPE, text=True) as parent:
+        worker = psutil.Process(int(parent.stdout.readline()))
+        try:
+            stop(worker)
+            parent.kill()
+            eventually(lambda: not process_is_there(worker.pid), DEADLINE_S, "the worker is gone")
+            assert parent.stdout.read() == "cleaned up\n"
+        finally:
+            processes.send([worker], signal.SIGKILL)

@@ -50,22 +50,23 @@ def end_with(parent: int, clean_up: Callable[[], object] | None = None, /) -> No
     """Make the kernel kill this process when its parent dies. Exit if the parent has died already.
 
     With `clean_up`, the process has `CLEAN_UP_AFTER` seconds to exit by itself. Then it calls `clean_up()` and exits.
+    It learns of the death by SIGCONT, which is the only signal that a stopped process can handle.
     """
 
     def on_signal(number: int, _frame: object) -> None:
         if os.getppid() == parent or clean_up is None:
             return
-        if number == signal.SIGTERM:
+        if number == signal.SIGCONT:
             signal.alarm(CLEAN_UP_AFTER)
         else:
             clean_up()
             os._exit(1)
 
     if clean_up is not None:
-        for number in (signal.SIGTERM, signal.SIGALRM):
+        for number in (signal.SIGCONT, signal.SIGALRM):
             signal.signal(number, on_signal)
             signal.siginterrupt(number, False)
-    libc.call("prctl", _PR_SET_PDEATHSIG, signal.SIGKILL if clean_up is None else signal.SIGTERM, 0, 0, 0)
+    libc.call("prctl", _PR_SET_PDEATHSIG, signal.SIGKILL if clean_up is None else signal.SIGCONT, 0, 0, 0)
     if os.getppid() != parent:
         os._exit(1)
 
