@@ -10,6 +10,7 @@ from __future__ import annotations
 import json
 import os
 import re
+import shlex
 import subprocess
 import sys
 import textwrap
@@ -19,6 +20,7 @@ import pytest
 
 from tests.examples.test_readmes import PROGRAMS
 from tests.harness import Agent, Launcher
+from tests.harness.commands import SERFMP
 from tests.pages import HOST_GUIDES, PAGES, ROOT, TUTORIAL, WALKS
 
 SHELL = re.compile(
@@ -88,14 +90,14 @@ def prepare(directory: Path) -> dict[str, str]:
     program = directory / "bin/serfmp"
     program.parent.mkdir()
     streaming = " | ".join(f"{command.replace(' ', '?')}*" for command in STREAMING)
+    run, in_terminal = shlex.join(SERFMP), shlex.join([sys.executable, "-c", "import pty, sys; pty.spawn(sys.argv[1:])"])
     program.write_text(
         "#!/bin/sh\n"
-        f'run="{sys.executable} -m serfmp"\n'
         'case "$*" in\n'
-        "agent*) shift; exec $run agent -check $@ ;;\n"
-        f"top) timeout -s INT 2 {sys.executable} -c \"import pty; pty.spawn('$run top'.split())\" || [ $? = 124 ] ;;\n"
-        f'{streaming}) timeout -s INT 2 $run "$@"; code=$?; [ $code = 124 ] || exit $code ;;\n'
-        '*) exec $run "$@" ;;\n'
+        f"agent*) shift; exec {run} agent -check $@ ;;\n"
+        f"top) timeout -s INT 2 {in_terminal} {run} top || [ $? = 124 ] ;;\n"
+        f'{streaming}) timeout -s INT 2 {run} "$@"; code=$?; [ $code = 124 ] || exit $code ;;\n'
+        f'*) exec {run} "$@" ;;\n'
         "esac\n"
     )
     program.chmod(0o755)

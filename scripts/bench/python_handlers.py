@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import socket
+import shlex
 import sys
 import time
 from contextlib import suppress
@@ -127,7 +128,7 @@ def _start(bench: Bench, column: str, script: Path, kind: str, keyword: str) -> 
         module = script.with_name("marks.py")
         module.write_text(_MARKS.format(script=str(script), keyword=keyword))
         return bench.start(kind, "function", extra=[f"-handlers={module}"])
-    commands = {"e": f"{sys.executable} -c pass" if column == SCRIPT else "true"}
+    commands = {"e": f"{shlex.quote(sys.executable)} -c pass" if column == SCRIPT else "true"}
     commands |= {name: f"sh {script} {name}" for name in ("gate", "end")}
     if column == SERF_TRUE:
         return bench.start(SERF, "serf", handlers=[f"user:{name}={command}" for name, command in commands.items()])

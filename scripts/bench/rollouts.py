@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import subprocess
 import sys
@@ -62,7 +63,7 @@ def _run_ansible(playbook: Path, nodes: list[str], payload: str) -> subprocess.C
     """Run Ansible in its fastest ordinary form: local connections, pipelining, no facts, a known interpreter."""
     home = str(playbook.parent / "ansible")
     variables = {"ANSIBLE_HOME": home, "ANSIBLE_REMOTE_TMP": home, "ANSIBLE_PIPELINING": "1", "LC_ALL": "C.UTF-8"}
-    extra = f"payload={payload} ansible_python_interpreter={sys.executable}"
+    extra = json.dumps({"payload": payload, "ansible_python_interpreter": sys.executable})
     command = [ANSIBLE, "-c", "local", "-i", ",".join(nodes) + ",", "-e", extra, str(playbook)]
     return subprocess.run(
         command,

@@ -41,7 +41,7 @@ def complete_in_bash(line: str, environment: Mapping[str, str], directory: Path 
     """
     with tempfile.TemporaryDirectory() as programs:
         program = Path(programs, "serfmp")
-        program.write_text(f'#!/bin/sh\nPYTHONPATH={shlex.quote(str(ROOT))} exec {" ".join(SERFMP)} "$@"\n')
+        program.write_text(f'#!/bin/sh\nPYTHONPATH={shlex.quote(str(ROOT))} exec {shlex.join(SERFMP)} "$@"\n')
         program.chmod(0o755)
         script = f"""
 compopt() {{ [ "$2" != default ] || echo "(files)"; }}

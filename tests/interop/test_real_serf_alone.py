@@ -1,6 +1,7 @@
 """The test harness works with the real agent."""
 
 import signal
+import shlex
 import sys
 from collections.abc import Callable, Collection
 
@@ -71,7 +72,7 @@ def test_a_paused_agent_neither_answers_nor_ends_and_goes_on_when_resumed(launch
 
 
 def test_closing_an_agent_ends_its_handlers_and_their_daemons(launch: Launcher) -> None:
-    daemon = f"user:linger=setsid {sys.executable} -c 'import time; time.sleep(600)' >/dev/null 2>&1 & sleep 600"
+    daemon = f"user:linger=setsid {shlex.quote(sys.executable)} -c 'import time; time.sleep(600)' >/dev/null 2>&1 & sleep 600"
     agent = launch.serf("alpha", handlers=[daemon])
     agent.event("linger")
     # The agent, its shell, the shell's sleep, and the daemon (perhaps with the program that made it one).

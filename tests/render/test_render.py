@@ -8,6 +8,7 @@ import os
 import re
 import signal
 import subprocess
+import shlex
 import sys
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -348,7 +349,7 @@ def test_a_reload_has_the_priority_of_the_agent_and_no_withheld_token(launch, so
 
 
 def test_the_reload_of_a_handler_can_call_an_agent_with_a_token(launch, source, tmp_path) -> None:
-    reload = f"{sys.executable} -m serfmp members > {tmp_path}/seen"
+    reload = f"{shlex.quote(sys.executable)} -m serfmp members > {tmp_path}/seen"
     start_with_handler(launch, tmp_path, agent={"rpc_auth": "token"}, reload=reload)
     wait_for_text(tmp_path / "seen", "alive")
 

@@ -3,6 +3,7 @@
 import os
 import re
 import subprocess
+import shlex
 import sys
 
 from tests.harness.agents import ROOT
@@ -31,6 +32,6 @@ def test_the_blocks_of_the_page_work(launch, tmp_path):
         assert done.returncode == 0, done.stdout + done.stderr
         return done.stdout
 
-    script = f'serfmp() {{ {sys.executable} -m serfmp "$@"; }}\n{"".join(recipes)}'
+    script = f'serfmp() {{ {shlex.quote(sys.executable)} -m serfmp "$@"; }}\n{"".join(recipes)}'
     assert re.search(r"(?s)\nhas v1\n.*\nweb1: [^\n]*load average", execute("sh", "-ec", script))
     assert execute(sys.executable, "-c", program.replace("127.0.0.1:7373", address)) == "web1 ok has v4\n"
