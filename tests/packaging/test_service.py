@@ -39,7 +39,8 @@ def host(installed: Host) -> Iterator[Host]:
         journalctl --rotate --vacuum-time=1us
     """)
     yield installed
-    print(installed.journal("serfmp*"))  # noqa: T201  pytest shows it after a failure
+    # pytest shows this after a failure. journalctl fails if the test has not started a unit.
+    print(installed.attempt("journalctl --output=short-precise --unit='serfmp*'").stdout)  # noqa: T201
 
 
 def start(host: Host, **settings: object) -> None:
