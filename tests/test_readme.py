@@ -35,7 +35,7 @@ def terminal(tmp_path):
     environment = {name: value for name, value in os.environ.items() if not name.startswith("SERF_")}
     with tempfile.TemporaryDirectory(prefix="s") as runtime:
         opened = Terminal(
-            [*ISOLATED, "sh", "-c", f"PATH=$PATH:/usr/sbin; {NETWORK} && ip link set lo up && exec bash"],
+            [*ISOLATED, "sh", "-c", f"{NETWORK} && ip link set lo up && exec bash"],
             cwd=tmp_path,
             env=environment | {"RUNTIME_DIRECTORY": runtime, "PATH": f"{tmp_path}/scripts:{os.environ['PATH']}"},
         )

@@ -40,7 +40,7 @@ def render(template, service, tmp_path):
 
 
 def check(program, *arguments):
-    found = shutil.which(program) or shutil.which(program, path="/usr/sbin")
+    found = shutil.which(program)
     if found is None:
         pytest.skip(f"{program} is not installed")
     ran = subprocess.run([found, *arguments], capture_output=True, text=True, check=False)

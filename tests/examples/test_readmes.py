@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import os
 import re
-import shutil
 import signal
 import subprocess
 import tempfile
@@ -90,10 +89,7 @@ class Shell:
 
 @pytest.mark.parametrize("name", PROGRAMS)
 def test_the_commands_of_an_example_print_what_its_readme_shows(name: str, tmp_path: Path) -> None:
-    path = f"{os.environ['PATH']}:/usr/sbin"
-    missing = [program for program in PROGRAMS[name] if shutil.which(program, path=path) is None]
-    if missing:
-        pytest.skip(f"not installed: {', '.join(missing)}")
+    require(*PROGRAMS[name])
     page = (ROOT / "examples" / name / "README.md").read_text()
     blocks = BLOCK.findall(page)
     assert sum(bool(expected) for _, expected in blocks) == page.count("```text") > 0

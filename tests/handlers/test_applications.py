@@ -162,7 +162,7 @@ def test_django_recovers_from_a_restart_of_postgresql(start, database, tmp_path)
 
 
 def test_aiohttp_serves_and_keeps_connections_through_nginx_between_calls(start, loopback, tmp_path):
-    program, front, back = find_program("nginx", "/usr/sbin"), loopback.endpoint(), loopback.endpoint()
+    program, front, back = find_program("nginx"), loopback.endpoint(), loopback.endpoint()
     kinds = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
     paths = "".join(f"{kind}_temp_path {tmp_path}/{kind};" for kind in kinds)
     (tmp_path / "nginx.conf").write_text(

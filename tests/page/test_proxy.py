@@ -13,7 +13,7 @@ from playwright.sync_api import expect
 from tests.harness import eventually
 from tests.harness.commands import ROOT, run_command
 
-NGINX = shutil.which("nginx", path=f"{os.environ['PATH']}:/usr/sbin")
+NGINX = shutil.which("nginx")
 CREDENTIALS = {"username": "ann", "password": "secret"}
 
 pytestmark = pytest.mark.skipif(NGINX is None and os.environ.get("CI") != "true", reason="nginx is not installed")
