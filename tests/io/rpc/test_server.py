@@ -24,6 +24,7 @@ from serfmp.io.rpc.value_commands import ValueCommands
 from serfmp.model.events import EventKind, MembersChanged
 from serfmp.model.members import MemberStatus
 from serfmp.model.rpc_commands import COMMANDS
+from serfmp.process import frames
 from tests.io.rpc.stage import RpcStage, kernel_memory_is_small, member
 
 OK = ""
@@ -330,6 +331,14 @@ def test_the_answer_to_a_leave_is_written_before_the_process_stops(stage: RpcSta
     assert stage.stop() == 0
     assert client.wait_closed() == [header(1)]
     assert "[INFO] agent.ipc: Graceful leave triggered" in stage.log
+
+
+def test_a_complete_leave_is_answered_though_the_answer_of_the_detector_is_late(stage: RpcStage) -> None:
+    client = stage.client()
+    client.send({"Command": "leave", "Seq": 1})
+    stage.until(lambda: stage.state.pending, "the leave is requested")
+    stage.process.send(frames.Stop(1.0, has_left=True))
+    assert client.wait_closed() == [header(1)]
 
 
 def test_the_process_stops_although_a_client_does_not_read(stage: RpcStage) -> None:
