@@ -137,7 +137,8 @@ class Outputs:
     def _monitor(self) -> str:
         with Client(self.rpc) as client:
             monitor = client.monitor("DEBUG")
-            return "\n".join(iter(lambda: monitor.next_line(1.0) or "", ""))
+            first = monitor.next_line(DEADLINE_S) or ""
+            return "\n".join([first, *iter(lambda: monitor.next_line(1.0) or "", "")])
 
     def _scrape(self) -> str:
         with socket.socket(socket.AF_UNIX) as scraper:

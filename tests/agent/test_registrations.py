@@ -66,7 +66,7 @@ def test_registered_checks_run_and_never_show_a_body(launch, loopback):
         server.status = 500
         listener.close()
         wait_states(watch, {"http": "failing", "tcp": "failing"})
-        assert "Check service:http is failing: HTTP status 500" in owner.log()
+        owner.wait_log("Check service:http is failing: HTTP status 500", DEADLINE_S)
         shown = [run_command(agent, "services", "-format=json").stdout for agent in (owner, reader)]
         shown += [repr(client.registrations()), repr(client.service_report()), repr(watch.instances)]
         assert BODY not in "".join([*shown, owner.log(), reader.log()])
@@ -98,7 +98,7 @@ def test_heartbeats_and_maintenance_reach_another_agent(launch):
         wait_states(watch, {"web": "passing"})
         client.register_service({"name": "web", "check": {"ttl": "200ms", "remove_after": "200ms"}})
         wait_states(watch, {})
-        assert "Check service:web is critical: no heartbeat for 0.2s" in owner.log()
+        owner.wait_log("Check service:web is critical: no heartbeat for 0.2s", DEADLINE_S)
 
 
 def test_refusals_say_why_and_leave_the_connection_usable(launch):

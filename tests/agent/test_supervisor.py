@@ -64,7 +64,7 @@ def test_a_frozen_process_is_replaced(launch: Launcher) -> None:
     old = eventually(lambda: pid_of(agent, "rpc"), DEADLINE_S, "an rpc process")
     os.kill(old, signal.SIGSTOP)
     wait_for_other(agent, "rpc", old)
-    assert "is stuck: its main loop had not run" in agent.log()
+    agent.wait_log("is stuck: its main loop had not run", DEADLINE_S)
 
 
 def test_no_process_is_replaced_after_all_were_frozen(launch: Launcher) -> None:

@@ -163,7 +163,8 @@ def test_another_host_reads_and_registers_with_the_tokens_for_that(launch, tmp_p
         assert send(other, "service/register", WEB, headers=bearer(READ)).status == 403
         assert send(other, "service/register", WEB, headers=bearer(REGISTER)).status == 200
         assert list(http_get(other, "/v1/agent/services", bearer(READ)).json()) == ["web"]
-        assert "all users of this host can control this agent" in agent.log() + agent.errors()
+        warning = "all users of this host can control this agent"
+        eventually(lambda: warning in agent.log() + agent.errors(), DEADLINE_S, "the agent warns")
 
 
 def test_a_reload_ends_the_connections_of_revoked_tokens_and_keeps_the_others(launch, loopback, tmp_path):

@@ -204,7 +204,7 @@ def test_a_handler_can_be_run_again_for_its_last_event_or_another(launch: Launch
     ):
         code, shown = run("deploy", event, payload)
         assert (code, f"    {output}\n" in shown) == (0, True), shown
-    assert "script output: other" in agent.log()
+    agent.wait_log("script output: other", DEADLINE_S)
     assert agent.log().count("script output: other") == 1
 
 

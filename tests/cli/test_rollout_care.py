@@ -63,7 +63,7 @@ def test_a_bad_release_keeps_the_last_instance_and_one_command_rolls_it_back(fle
     assert re.search(rf" bad +stopped .* {re.escape(user_at_host())}\n", fleet.run("a", "-list").stdout)
     back = fleet.run("c", "deploy", "good", "-service=web", "-drain=10ms", "-replace", "-format=json")
     assert (states(back), json.loads(back.stdout)["status"]) == ({"a": "ok", "b": "ok"}, "ok")
-    assert f"by {user_at_host()}: ok" in fleet.agents["a"].log()
+    fleet.agents["a"].wait_log(f"by {user_at_host()}: ok", LIMIT_S)
 
 
 def test_a_canary_with_a_rare_check_that_crashes_during_the_soak_stops_the_rollout(fleet):

@@ -272,7 +272,7 @@ def test_an_agent_keeps_its_variables_at_a_reload_and_its_secrets_from_scripts(
         eventually((seen / name).exists, 60, f"the {name} has run")
         inherited = (seen / name).read_text()
         assert ("SERFMP_TAGS" in inherited, "sesame" in inherited, KEY in inherited) == (True, False, False)
-    assert "[WARN] agent: the environment variable SERFMP_WORKER has no effect (did you mean" in agent.log()
+    agent.wait_log("[WARN] agent: the environment variable SERFMP_WORKER has no effect (did you mean", 60)
     assert run_command(agent, "members").returncode == 1
 
     file.write_text(json.dumps({"tags": {"a": "changed", "b": "new"}, "rpc_auth": "other", "log_json": True}))

@@ -27,7 +27,7 @@ def test_a_killed_agent_rejoins_and_handles_no_event_twice(launch: Launcher, tmp
     two = launch.serf("two")
     one = launch.serfmp("one", join=[two], **settings)
     one.wait_statuses(BOTH, DEADLINE_S)
-    assert "Snapshot: true" in one.log()
+    one.wait_log("Snapshot: true", DEADLINE_S)
     one.event("first")
     eventually(lambda: two.client().stats()["serf"]["event_time"] == "2", DEADLINE_S, "the other has heard of it")
     two.event("second")

@@ -41,7 +41,7 @@ def test_agents_of_one_cluster_find_each_other_and_others_stay_away(launch: Laun
     one, two = discovering(launch, "one", cluster), discovering(launch, "two words.x", cluster)
     for agent in (one, two):
         agent.wait_statuses({"one": "alive", "two words.x": "alive"}, DEADLINE_S)
-    assert f"                   mDNS cluster: {cluster}\n" in one.log()
+    one.wait_log(f"                   mDNS cluster: {cluster}\n", DEADLINE_S)
     two.wait_log("[INFO] agent.mdns: Joined 1 hosts", DEADLINE_S)
     assert other.statuses() == {"other": "alive"}
     assert "mdns" in one.pids_by_role()
