@@ -15,6 +15,7 @@ import pytest
 
 from serfmp.agent.supervisor import EXIT_RESTART_BUDGET
 from tests.harness import Agent, Launcher, eventually
+from tests.harness.cluster import wait_started
 
 DEADLINE_S = 60.0
 BOTH = {"one": "alive", "two": "alive"}
@@ -67,7 +68,7 @@ def test_a_limit_too_low_for_an_agent_ends_the_start_with_the_reason(launch: Lau
 
 @pytest.mark.parametrize("role", ["gossip", "rpc"])
 def test_connections_wait_while_a_process_has_no_descriptor(launch: Launcher, role: str) -> None:
-    one, two = launch.serfmp("one"), launch.serfmp("two")
+    one, two = wait_started(launch.serfmp("one")), launch.serfmp("two")
     pid = pid_of(one, role)
     where = one.bind if role == "gossip" else one.options.rpc
     text = "Error accepting TCP connection" if role == "gossip" else "Failed to accept client"

@@ -8,6 +8,7 @@ import pytest
 from serfmp.client import AgentError, Client
 from serfmp.process.state_files import read_state, write_state
 from tests.harness import eventually
+from tests.harness.cluster import wait_started
 from tests.harness.commands import run_command
 from tests.harness.disks import MountError, freezable_disk, small_disk
 
@@ -126,7 +127,7 @@ def test_a_disk_that_fails_refuses_changes_and_keeps_the_confirmed_ones(launch, 
             disk = stack.enter_context(mount())
         except MountError as error:
             pytest.skip(str(error))
-        agent = start(launch, disk.path / "state", runs=tmp_path / "runs")
+        agent = wait_started(start(launch, disk.path / "state", runs=tmp_path / "runs"))
         peer = launch.serfmp("peer", join=[agent], profile="lan")
         store(agent)
         processes = agent.pids_by_role()
