@@ -7,6 +7,7 @@ import socket
 import threading
 from contextlib import contextmanager
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from random import Random
 
 import pytest
 
@@ -199,7 +200,7 @@ def test_serf_passes_registrations_on_and_logs_no_warning(launch):
     owner = start_registry(launch, "a", join=[serf], profile="lan")
     with connect(owner) as client, connect(launch.serfmp("b", join=[serf], profile="lan")) as other:
         watch = other.watch_service("web")
-        with client.register("web", port=80, tags=["v2"], meta={"noise": os.urandom(4000).hex()}):
+        with client.register("web", port=80, tags=["v2"], meta={"noise": Random(1).randbytes(4000).hex()}):
             wait_states(watch, {"web:80": "passing"})
             eventually(lambda: "svc-record" in serf.members()["a"].tags, DEADLINE_S, "Serf has the tag")
         wait_states(watch, {})

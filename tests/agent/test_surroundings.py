@@ -128,7 +128,7 @@ def test_a_worker_that_starts_after_an_upgrade_has_the_running_version(
     ids=["no-variable", "one-variable", "long-arguments", "not-utf-8"],
 )
 def test_no_title_shows_the_key(launch: Launcher, prefix: list[str], flags: list[str]) -> None:
-    key = base64.b64encode(os.urandom(32)).decode()
+    key = base64.b64encode(bytes(range(32))).decode()
     agent = launch.serfmp("a", prefix=prefix, extra=[*flags, "-encrypt", key])
     agent.wait_log("Log data will now stream", 60)
     pids = agent.pids_by_role()

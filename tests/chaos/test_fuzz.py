@@ -2,7 +2,7 @@
 
 The agent must answer a ping and an RPC call after each round, restart no process, and keep memory and log small.
 
-The long form prints its seed. To make the same changes again:
+The seeds are fixed. To make other changes in the long form:
 
     FUZZ_SEED=… ./scripts/test -m soak tests/chaos/test_fuzz.py
 
@@ -326,5 +326,5 @@ def test_mutated_input_does_not_harm_an_agent(
 def test_much_mutated_input_does_not_harm_an_agent(
     launch: Launcher, loopback: LoopbackAllocator, tmp_path: Path, encrypted: bool
 ) -> None:
-    seed = int(os.environ.get("FUZZ_SEED") or random.randrange(1 << 32))
+    seed = int(os.environ.get("FUZZ_SEED") or 2)
     fuzz(launch, loopback, tmp_path, encrypted, seed, rounds=3000, seconds=600)

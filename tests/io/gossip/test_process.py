@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import signal
 import socket
 import time
@@ -154,7 +153,8 @@ def test_packets_of_the_detector_are_sent(forked: Gossip, peer: socket.socket) -
 
 
 def test_invalid_packets_are_logged_and_do_not_affect_others(forked: Gossip, peer: socket.socket) -> None:
-    for bad in (b"", b"\x0c\x00\x00\x00\x00x", os.urandom(1), b"\x07\xff", b"\x09\x80"):
+    only_types = [bytes([number]) for number in (*range(16), 244, 255)]
+    for bad in (b"", b"\x0c\x00\x00\x00\x00x", *only_types, b"\x07\xff", b"\x09\x80"):
         peer.sendto(bad, forked.address)
     peer.sendto(pings(1)[0], forked.address)
     forked.until(lambda: pings(1)[0] in forked.parts(), "the good packet")
