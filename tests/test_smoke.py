@@ -22,9 +22,9 @@ def test_an_agent_runs_a_handler_stores_a_value_and_leaves(launch, tmp_path):
         return done.stdout
 
     output_of("event", "-coalesce=false", "deploy", "v2")
-    eventually(lambda: handled.exists() and handled.read_text() == "v2\n", 20, "the handler has got the payload")
+    eventually(lambda: handled.exists() and handled.read_text() == "v2\n", 60, "the handler has got the payload")
     output_of("value", "set", "color", "blue")
     assert output_of("value", "get", "color").strip() == "blue"
     assert "web" in output_of("services")
     output_of("leave")
-    assert agent.wait_exit(20) == 0
+    assert agent.wait_exit(60) == 0

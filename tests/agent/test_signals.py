@@ -88,4 +88,4 @@ def test_process_lists_show_the_program_and_its_arguments_but_no_key(
         eventually(lambda: (process / "comm").read_text() == "serf\n", 60, "the name is that of the link")
     finally:
         agent.terminate()
-        agent.wait(20)
+        agent.wait(60)

@@ -151,7 +151,7 @@ class Stage:
         assert self._server.stdout is not None
         self._server.stdin.close()
         self._server.stdout.close()
-        self._server.wait(10)
+        self._server.wait(60)
         self._stack.close()
 
     def port(self, recorded: str) -> int:

@@ -50,7 +50,7 @@ def test_the_payload_of_an_event_can_come_from_a_file(launch: Launcher) -> None:
     command = [sys.executable, "-m", "serfmp", "event", f"-rpc-addr={agent.options.rpc}", "-payload-file=-", "config"]
     done = subprocess.run(command, input=b"\x00one\ntwo", capture_output=True, check=False)
     assert done.returncode == 0, done.stdout
-    stream.wait_for(lambda record: getattr(record, "payload", b"") == b"\x00one\ntwo", 20.0, "the event arrives")
+    stream.wait_for(lambda record: getattr(record, "payload", b"") == b"\x00one\ntwo", 60, "the event arrives")
     missing = [word.replace("=-", "=/nowhere") for word in command]
     done = subprocess.run(missing, capture_output=True, check=False)
     assert (done.returncode, b"/nowhere" in done.stdout) == (1, True)

@@ -54,7 +54,7 @@ def test_the_question_runs_no_handler_and_causes_no_warning(launch, tmp_path):
     one = launch.serfmp("one")
     others = [launch.serf("old", join=[one], **options), launch.serfmp("new", join=[one], **options)]
     wait_for(one, "not known: it runs Serf", "not known: its node has no failing check")
-    run_command(one, "query", "-timeout=2s", "last")
+    one.client().query("last", timeout_s=60)
     eventually(lambda: (tmp_path / "ran").exists() and (tmp_path / "ran").read_text().count("last") == 2, 60, "ran")
     assert (tmp_path / "ran").read_text().split() == ["last", "last"]
     for agent in others:

@@ -14,6 +14,7 @@ def test_the_uptime_is_that_of_the_agent(launch: Launcher) -> None:
     agent = launch.serfmp("one")
     started_before = time.monotonic()
     with Client(str(agent.options.rpc)) as client:
+        asked = time.monotonic()
         first, second = client.uptime(), client.uptime()
-    assert time.monotonic() - started_before - 0.1 <= first <= second <= time.monotonic() - started + 0.1
+    assert asked - started_before - 0.1 <= first <= second <= time.monotonic() - started + 0.1
     assert run_command(agent, "uptime").stdout.startswith("0:0")

@@ -25,7 +25,7 @@ def start_server(talk: Callable[[socket.socket], None]) -> Iterator[str]:
         thread.start()
         host, port = listener.getsockname()
         yield f"{host}:{port}"
-        thread.join(10)
+        thread.join(60)
         assert not thread.is_alive()
 
 

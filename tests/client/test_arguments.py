@@ -34,7 +34,7 @@ def test_one_string_counts_as_one_item(launch) -> None:
     with Client(str(one.options.rpc)) as client:
         client.tags(delete="dc")
         assert client.members()[0].tags == {"d": "2"}
-        answer = client.query("q", nodes="one", ack=True).next_answer(DEADLINE_S)
+        answer = client.query("q", nodes="one", ack=True, timeout_s=DEADLINE_S).next_answer(DEADLINE_S)
         assert answer is not None
         assert answer.node == "one"
         assert client.join(str(two.bind)) == 1

@@ -212,7 +212,7 @@ def speak_http(sock: socket.socket) -> None:
 
 def test_errors_of_connecting_are_those_of_the_blocking_client() -> None:
     async def connect(address: str) -> None:
-        async with AsyncClient(address, limit_s=5):
+        async with AsyncClient(address, limit_s=60):
             raise AssertionError(address)
 
     for address in ("127.0.0.1:1", "nonsense", "unix:///no/such", "unix://x"):

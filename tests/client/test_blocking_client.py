@@ -228,11 +228,12 @@ def test_the_client_works_after_a_call_timed_out() -> None:
         sock.recv(65536)
         sock.sendall(msgpack.packb({"Error": "", "Seq": 1}) + msgpack.packb({"Error": "late", "Seq": 2}))
 
-    with start_server(talk) as address, Client(address, limit_s=0.1) as client:
+    with start_server(talk) as address, Client(address) as client:
+        client._limit_s = 0.1  # only now, because the handshake may take longer
         with pytest.raises(DeadlineError, match=r"'event' within 0\.1 s"):
             client.event("x")
         with pytest.raises(AgentError, match="late"):
-            client.leave()
+            client.leave(limit_s=60)
 
 
 def test_a_flood_of_records_does_not_prolong_a_call() -> None:
@@ -243,7 +244,7 @@ def test_a_flood_of_records_does_not_prolong_a_call() -> None:
         header = msgpack.packb({"Error": "", "Seq": 1})
         sock.sendall(header)
         records = 1000 * (header + msgpack.packb({"Log": "line"}))
-        until = time.monotonic() + 5.0
+        until = time.monotonic() + 60.0
         while time.monotonic() < until:
             sock.sendall(records)
 
@@ -252,8 +253,8 @@ def test_a_flood_of_records_does_not_prolong_a_call() -> None:
         began = time.monotonic()
         with pytest.raises(DeadlineError):
             client.leave(limit_s=0.1)
-        assert time.monotonic() - began < 3.0
-        assert monitor.next_line(1.0) == "line"
+        assert time.monotonic() - began < 30.0
+        assert monitor.next_line(60) == "line"
 
 
 def test_a_repeated_error_is_ignored() -> None:

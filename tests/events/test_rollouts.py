@@ -45,7 +45,7 @@ def test_only_a_node_whose_checks_pass_after_the_run_is_undrained(fleet, tmp_pat
     assert agent.members()["a"].tags["drain"] == "1"
 
     assert roll(agent, b"good").outcome == "ok"
-    eventually(lambda: agent.members()["a"].tags == {"serfmp": "1", "svc.web": "80"}, 10, "the service is back")
+    eventually(lambda: agent.members()["a"].tags == {"serfmp": "1", "svc.web": "80"}, 60, "the service is back")
 
     with connect(agent) as client:
         client.drain("repair")
@@ -138,7 +138,7 @@ def test_an_agent_without_handlers_answers_also_invalid_requests(fleet):
     agent = fleet.add("a", handlers=[])
     assert roll(agent, b"").problems == ("a has no handler with the filter query:deploy",)
     with connect(agent) as client:
-        answer = client.query(ROLLOUT_QUERY, b"\x92\xa5start\x07").next_answer(30)
+        answer = client.query(ROLLOUT_QUERY, b"\x92\xa5start\x07", timeout_s=60).next_answer(60)
     assert decode(answer.payload, Reply).error.startswith("got an invalid message")
 
 

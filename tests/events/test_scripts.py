@@ -40,9 +40,13 @@ def run(
     policy: RunPolicy = DEFAULT,
     signals: list[signal.Signals] | None = None,
     started: list[Script] | None = None,
+    ready: Path | None = None,
     **environment: str,
 ) -> Result:
-    """Run a script to its end, or stop it at its timeout. `signals` gets those sent to it, `started` the script."""
+    """Run a script to its end, or stop it at its timeout. `signals` gets those sent to it, `started` the script.
+
+    The timeout begins when the script has created the file `ready`.
+    """
     loop = loop or Loop()
 
     def log(text: str) -> None:
@@ -50,6 +54,8 @@ def run(
             signals.append(signal.Signals[text.rpartition(" ")[2]])
 
     script = start(loop, command, stdin, policy, log, **environment)
+    if ready is not None:
+        run_until(loop, ready.exists)
     if policy.timeout:
         loop.call_later(policy.timeout, lambda: script.stop(policy.grace, "is stopped"))
     SPAWNER.restore_oom_score()
@@ -308,14 +314,19 @@ def test_the_process_group_of_a_stopped_script_gets_sigterm(tmp_path: Path) -> N
 
 def test_processes_that_ignore_sigterm_are_killed_after_the_grace_period(tmp_path: Path) -> None:
     signals: list[signal.Signals] = []
-    ended = run("trap '' TERM; while :; do sleep .01; done", policy=RunPolicy(timeout=1.5, grace=0.2), signals=signals)
+    policy, ready = RunPolicy(timeout=0.1, grace=0.2), tmp_path / "ready"
+    ended = run(
+        f"trap '' TERM; echo > {ready}; while :; do sleep .01; done", policy=policy, signals=signals, ready=ready
+    )
     assert (ended.signal, signals) == (signal.SIGKILL, [signal.SIGTERM, signal.SIGKILL])
     signals.clear()
     loop = Loop()
-    stays = f"(trap '' TERM; echo > {tmp_path}/ready; sleep 600) & trap 'exit 4' TERM; wait"
+    ready.unlink()
+    stays = f"trap 'exit 4' TERM; (trap '' TERM; echo > {ready}; sleep 600) & wait"
     started: list[Script] = []
-    ended = run(stays, loop=loop, started=started, policy=RunPolicy(timeout=1.5, grace=0.2), signals=signals)
-    assert (ended.code, (tmp_path / "ready").exists()) == (4, True)
+    policy = RunPolicy(timeout=0.1, grace=2.0)  # the shell must exit within the grace period
+    ended = run(stays, loop=loop, started=started, policy=policy, signals=signals, ready=ready)
+    assert ended.code == 4
     run_until(loop, lambda: not group_lives(started[0].pid))
     assert signals == [signal.SIGTERM, signal.SIGKILL]
 

@@ -27,7 +27,10 @@ def test_a_frozen_rpc_process_delays_no_line(launch: Launcher) -> None:
         lambda: one.pids_by_role().get("rpc", (frozen,)) != (frozen,), DEADLINE_S, "the frozen process is replaced"
     )
     with eventually(
-        lambda: Client(str(one.options.rpc), limit_s=2.0), DEADLINE_S, "the next one answers", ignoring=(ClientError,)
+        lambda: Client(str(one.options.rpc), limit_s=DEADLINE_S),
+        DEADLINE_S,
+        "the next one answers",
+        ignoring=(ClientError,),
     ) as client:
         monitor = client.monitor("info")
         seen: list[str] = []

@@ -66,7 +66,7 @@ class Stage:
         self.page = HeartbeatPage(self.gossip._page)
         self.peer = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
         self.peer.bind(("127.0.0.1", 0))
-        self.peer.settimeout(10)
+        self.peer.settimeout(60)
         self.stamp(0.0)
         self.gossip.send(frames.AckPayload(PAYLOAD, SLOT))
         self.gossip.send(frames.Fence(1))

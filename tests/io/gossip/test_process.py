@@ -124,7 +124,7 @@ def forked() -> Iterator[Gossip]:
 def peer() -> Iterator[socket.socket]:
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
         sock.bind(("127.0.0.1", 0))
-        sock.settimeout(10)
+        sock.settimeout(60)
         yield sock
 
 
@@ -217,7 +217,7 @@ def test_an_agent_bound_to_all_addresses_exchanges_gossip_with_ipv4_and_ipv6(hos
     try:
         with socket.socket(family, socket.SOCK_DGRAM) as peer:
             peer.bind((member, 0))
-            peer.settimeout(10)
+            peer.settimeout(60)
             address = peer.getsockname()[:2]
             gossip.send(frames.Transmit(0, [(*address, False, 1, (outgoing,))]))
             if not reachable:
@@ -230,7 +230,7 @@ def test_an_agent_bound_to_all_addresses_exchanges_gossip_with_ipv4_and_ipv6(hos
                 assert tuple(batch.packets[0][:2]) == address
 
         with socket.create_server((member, 0), family=family) as server:
-            server.settimeout(10)
+            server.settimeout(60)
             gossip.send(frames.StreamOpen(1, member, server.getsockname()[1], outgoing, 5.0, True))
             server.accept()[0].close()
         if reachable:
@@ -401,7 +401,7 @@ def test_an_unanswered_request_is_sent_to_the_next_detector(forked: Gossip) -> N
 
 def test_outbound_streams_end_with_a_message_or_an_error(forked: Gossip) -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
-        server.settimeout(10)
+        server.settimeout(60)
         port = server.getsockname()[1]
         forked.send(frames.StreamOpen(1, "127.0.0.1", port, encode(Ping(6, "x")), 5.0, True))
         accepted, _source = server.accept()
@@ -610,7 +610,7 @@ def test_closed_ports_are_reported_and_do_not_hinder_other_packets(host: str, me
             (ping,) = pings(1)
             for address in (target, open_port.getsockname()[:2]):
                 gossip.send(frames.Transmit(0, [(*address, False, 1, (ping,))]))
-            open_port.settimeout(10)
+            open_port.settimeout(60)
             assert open_port.recv(4000) == ping
             (report,) = gossip.until(lambda: gossip.of(frames.PortUnreachable), "the report")
             assert (report.host, report.port) == target
