@@ -70,8 +70,11 @@ ASKED: Final[list[list[str]]] = [
     ["monitor", "-log-level=nope"],
 ]
 
+BY_UDP: Final = frozenset({"query", "reachability", "keys", "force-leave"})
+"""The commands that wait for gossip with the real agent. All others run once."""
+
 TRIES: Final = 6
-"""How often each program runs a command until both print the same.
+"""How often each program runs a command of `BY_UDP` until both print the same.
 
 The answers of real agents differ by chance: a response to a query is missing at times, or has no name.
 """
@@ -134,7 +137,7 @@ def test_both_programs_print_the_same_for_agents_of_both_kinds(launch: Launcher,
                 came = (outcome.code, normal(outcome.stdout), normal(outcome.stderr))
                 wanted = expected.result()
                 for _ in range(TRIES - 1):
-                    if wanted != came:
+                    if wanted != came and words[0] in BY_UDP:
                         wanted, came = run(SERF, agent, words), run(SERFMP, agent, words)
                 if wanted != came:
                     different.append((agent.kind, words, wanted, came))

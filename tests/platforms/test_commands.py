@@ -1,5 +1,6 @@
 """Each command does its work, or says in a sentence why it cannot. `System.run` fails at a traceback."""
 
+import re
 import shlex
 import signal
 
@@ -53,6 +54,13 @@ EXPECTED = {
 
 STREAMING = {"monitor": "EventMemberJoin", "members -watch": "peer", "value watch": "app/color"}
 
+UNANSWERED = {
+    "doctor": "no answer|not answer",
+    "keys": "1/2 nodes reported success",
+    "reachability": r"Missing acks from:\s+peer",
+}
+"""The commands that ask the real Serf by UDP, with what they print if its answer is lost or late."""
+
 
 @pytest.fixture(scope="module")
 def agents(shared_site, system):
@@ -70,6 +78,18 @@ def agents(shared_site, system):
     return node, peer
 
 
+def run_until_answered(system, node, words):
+    """Return exit code and output of a command. Ask again only if it says that the peer has not answered."""
+
+    def find_outcome():
+        code, output = system.run(*words, agent=node)
+        if code != 0 and words[0] in UNANSWERED and re.search(UNANSWERED[words[0]], output):
+            raise TimeoutError(output)
+        return code, output
+
+    return until(find_outcome, f"the peer answers {words[0]}", ignoring=(TimeoutError,))
+
+
 def test_no_command_is_left_out():
     assert {line.split()[0] for line in [*EXPECTED, *STREAMING, "bus", "containers", "leave"]} == COMMANDS.keys()
 
@@ -78,12 +98,8 @@ def test_each_command_does_its_work(agents, system):
     node, peer = agents
     failed = {}
     for line, expected in EXPECTED.items():
-        # Some commands wait for the peer only for seconds, which a busy machine may exceed.
-        for _ in range(3):
-            code, output = system.run(*shlex.split(line.format(peer=peer.bind)), agent=node)
-            if code == 0 and expected in output:
-                break
-        else:
+        code, output = run_until_answered(system, node, shlex.split(line.format(peer=peer.bind)))
+        if code != 0 or expected not in output:
             failed[line] = code, output
     assert failed == {}
 
