@@ -68,11 +68,16 @@ def check_events(agent, victim, load, peer_stream, client, margin):
     def list_handled():
         return [line.encode() for line in lines(victim.handled)]
 
+    def is_in_gap(at):
+        return any(begin - margin <= at <= end + margin for begin, end in client.gaps)
+
     def find_lost():
+        # On a busy machine requests queue for seconds. The peer's stream tells when such an event was really sent.
+        seen = dict(peer_stream.user_events)
         own = load.find_lost(payload for stream in client.streams for payload in list_payloads(stream))
         return {
             "peer": load.find_lost(list_payloads(peer_stream)),
-            "stream": [s for s in own if not any(begin - margin <= s.at <= end + margin for begin, end in client.gaps)],
+            "stream": [s for s in own if not is_in_gap(s.at) and not is_in_gap(seen.get(s.payload, s.at))],
             "handler": load.find_lost(list_handled(), HANDLED)[agent.log().count("cut short") :],
         }
 
