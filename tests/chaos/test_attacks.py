@@ -12,7 +12,6 @@ import pytest
 
 from serfmp.wire.crypto import Keyring
 from serfmp.wire.packet import PacketFormat
-from tests.chaos.tries import retried, unless_busy
 from tests.harness import RpcClient, holds_throughout
 from tests.harness.agents import ROOT
 from tests.harness.attackers import ATTACKS
@@ -64,7 +63,6 @@ def read_memory(agent, field):
         *(pytest.param(attack, "plain", LONG_S, marks=pytest.mark.soak) for attack in ATTACKS),
     ],
 )
-@retried
 def test_honest_peers_are_served_during_an_attack(launch, tmp_path, attack, gossip, seconds):
     (tmp_path / "settings.json").write_text(json.dumps({"rpc_auth": TOKEN}))
     flags = [f"-config-file={tmp_path}/settings.json", *([f"-encrypt={KEY}"] if gossip == "encrypted" else [])]
@@ -83,9 +81,8 @@ def test_honest_peers_are_served_during_an_attack(launch, tmp_path, attack, goss
             run.terminate()
     assert read_memory(victim, "VmHWM") <= 1.1 * resident + 64
     assert "starting generation" not in victim.log()
-    with unless_busy():
-        for kind, (share, noise) in TIMES.items():
-            assert math.inf not in during[kind], kind
-            # Among invented members, joins and calls take as long as in any cluster of that size.
-            if seconds == LONG_S and attack != "invented_members":
-                assert quantile(during[kind], share) <= max(2 * quantile(before[kind], share), noise), kind
+    for kind, (share, noise) in TIMES.items():
+        assert math.inf not in during[kind], kind
+        # Among invented members, joins and calls take as long as in any cluster of that size.
+        if seconds == LONG_S and attack != "invented_members":
+            assert quantile(during[kind], share) <= max(2 * quantile(before[kind], share), noise), kind

@@ -2,7 +2,6 @@
 
 import pytest
 
-from tests.chaos.tries import retried, unless_busy
 from tests.harness import holds_throughout
 from tests.harness.cluster import find_blame, find_unhealthy, start_mixed
 from tests.harness.files import lines
@@ -11,17 +10,15 @@ from tests.harness.gossip_capture import LATE_S, Watch
 
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize(("burners", "seconds"), [(16, 8), pytest.param(50, 30, marks=pytest.mark.soak)])
-@retried
 def test_busy_handlers_delay_no_ack_and_cause_no_suspicion(launch, tmp_path, burners, seconds):
     burner = f"user:burn=echo >> {tmp_path}/burning; exec timeout {seconds + 10} sh -c 'while :; do :; done'"
     agents = start_mixed(launch, handlers=[burner] * burners)
     victim, ours = agents[0], agents[:2]
-    with unless_busy():
-        with Watch(agents, pinged=ours) as watch:
-            victim.event("burn")
-            holds_throughout(lambda: not find_blame(victim), seconds, "it blames no member", interval_s=0.5)
-        assert len(lines(tmp_path / "burning")) == burners
-        assert [max(watch.latencies(agent)) < LATE_S for agent in ours] == [True, True]
-        assert [found for found in watch.accusations if victim.node in {found.sender, found.node}] == []
-        assert (find_unhealthy(agents), watch.missed) == ([], 0)
-        assert "starting generation" not in victim.log()
+    with Watch(agents, pinged=ours) as watch:
+        victim.event("burn")
+        holds_throughout(lambda: not find_blame(victim), seconds, "it blames no member", interval_s=0.5)
+    assert len(lines(tmp_path / "burning")) == burners
+    assert [max(watch.latencies(agent)) < LATE_S for agent in ours] == [True, True]
+    assert [found for found in watch.accusations if victim.node in {found.sender, found.node}] == []
+    assert (find_unhealthy(agents), watch.missed) == ([], 0)
+    assert "starting generation" not in victim.log()

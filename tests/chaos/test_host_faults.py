@@ -4,7 +4,6 @@ import contextlib
 
 import pytest
 
-from tests.chaos.tries import retried, unless_busy
 from tests.harness import eventually, holds_throughout
 from tests.harness.cluster import find_failed, wait_alive
 from tests.harness.disks import freezable_disk, small_disk
@@ -42,7 +41,6 @@ def begin_fault(stack, fault, agent, disk, directory):
 @pytest.mark.soak
 @pytest.mark.skipif(not (has_controller("memory") and has_controller("pids")), reason="needs control groups version 1")
 @pytest.mark.parametrize("fault", [*SHORTAGES, *DISKS, "clock", "stop"])
-@retried
 def test_no_event_is_lost_while_the_host_has_a_fault(launch, tmp_path, fault):
     handled, options = tmp_path / "handled", {"profile": "lan", "log_level": "INFO"}
     with contextlib.ExitStack() as stack:
@@ -56,7 +54,6 @@ def test_no_event_is_lost_while_the_host_has_a_fault(launch, tmp_path, fault):
             with Watch([victim, peer], pinged=[victim]) as watch:
                 holds_throughout(lambda: not victim.has_ended, FAULT_S, "the agent runs")
         eventually(lambda: len(lines(handled)) == len(load.sent), 30, "each event is handled once")
-    with unless_busy():
-        late = [latency > LATE_S for latency in watch.latencies(victim)]
-        assert sum(late) <= 0.02 * len(late)
-        assert find_failed(peer) == []
+    late = [latency > LATE_S for latency in watch.latencies(victim)]
+    assert sum(late) <= 0.02 * len(late)
+    assert find_failed(peer) == []

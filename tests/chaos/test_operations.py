@@ -14,7 +14,6 @@ from contextlib import ExitStack, suppress
 
 import pytest
 
-from tests.chaos.tries import retried, unless_busy
 from tests.harness import AgentOptions, Endpoint, NeverHeld, eventually, holds_throughout, start_serf, start_serfmp
 from tests.harness.cluster import find_failed, wait_alive, wait_status
 from tests.harness.routed_hosts import RoutedHost, router
@@ -228,14 +227,12 @@ def test_under_packet_loss_a_killed_member_is_declared_failed_and_no_other(tmp_p
 
 
 @pytest.mark.soak
-@retried
-def test_an_agent_that_is_killed_and_restarted_at_once_is_not_declared_failed(launch, tmp_path):
+def test_an_agent_that_is_killed_and_restarted_at_once_is_not_declared_failed(launch):
     peers = [launch.serfmp("one", profile="lan")]
     peers.append(launch.serfmp("two", profile="lan", join=peers))
     agent = launch.serfmp("three", profile="lan", join=peers[:1])
-    with unless_busy():
-        for _ in range(5):
-            wait_status(peers, agent.node, "alive")
-            agent.kill()
-            agent = launch.serfmp(agent.node, profile="lan", join=peers[:1], bind=agent.bind, rpc=agent.options.rpc)
-            holds_throughout(lambda: not find_failed(*peers), 3, "no member is declared failed")
+    for _ in range(5):
+        wait_status(peers, agent.node, "alive")
+        agent.kill()
+        agent = launch.serfmp(agent.node, profile="lan", join=peers[:1], bind=agent.bind, rpc=agent.options.rpc)
+        holds_throughout(lambda: not find_failed(*peers), 3, "no member is declared failed")

@@ -6,7 +6,6 @@ import time
 
 import pytest
 
-from tests.chaos.tries import retried, unless_busy
 from tests.harness import MemberRecord, NeverHeld, eventually, holds_throughout
 from tests.harness.cluster import find_failed, find_unhealthy, start_mixed
 from tests.harness.faults import Fault
@@ -104,7 +103,6 @@ def check_events(agent, victim, load, peer_stream, client, margin):
         pytest.param(ALL_ROLES, list(Fault), 2.0, 1.0, id="all", marks=pytest.mark.soak),
     ],
 )
-@retried
 def test_no_peer_notices_a_fault_of_a_process_and_no_event_is_lost(
     launch, loopback, tmp_path, roles, faults, calm_s, working_s
 ):
@@ -127,12 +125,11 @@ def test_no_peer_notices_a_fault_of_a_process_and_no_event_is_lost(
         )
         check_events(agent, victim, load, streams[0], client, margin)
     assert "starts without the state of its predecessors" not in agent.log()
-    with unless_busy():
-        assert [result for result in results if result[-1] >= working_s] == []
-        excused = {"suspect"} if SILENT & set(faults) else set()
-        assert [found for found in watch.accusations if found.kind not in excused or found.sender == agent.node] == []
-        assert (find_failed(*agents), find_unhealthy(agents)) == ([], [])
-        changes = {record.kind for stream in streams for record in stream.records if isinstance(record, MemberRecord)}
-        assert changes <= {"member-join"}
-        assert client.slowest < DEADLINE_S
-        assert "rpc" in roles or [sent for sent in load.sent if sent.error] == []
+    assert [result for result in results if result[-1] >= working_s] == []
+    excused = {"suspect"} if SILENT & set(faults) else set()
+    assert [found for found in watch.accusations if found.kind not in excused or found.sender == agent.node] == []
+    assert (find_failed(*agents), find_unhealthy(agents)) == ([], [])
+    changes = {record.kind for stream in streams for record in stream.records if isinstance(record, MemberRecord)}
+    assert changes <= {"member-join"}
+    assert client.slowest < DEADLINE_S
+    assert "rpc" in roles or [sent for sent in load.sent if sent.error] == []
