@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import json
 import os
-import socket
 import shlex
+import socket
 import sys
 import time
 from contextlib import suppress

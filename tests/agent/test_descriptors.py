@@ -15,7 +15,6 @@ import pytest
 
 from serfmp.agent.supervisor import EXIT_RESTART_BUDGET
 from tests.harness import Agent, Launcher, eventually
-from tests.harness.cluster import wait_started
 
 DEADLINE_S = 60.0
 BOTH = {"one": "alive", "two": "alive"}
@@ -68,7 +67,7 @@ def test_a_limit_too_low_for_an_agent_ends_the_start_with_the_reason(launch: Lau
 
 @pytest.mark.parametrize("role", ["gossip", "rpc"])
 def test_connections_wait_while_a_process_has_no_descriptor(launch: Launcher, role: str) -> None:
-    one, two = wait_started(launch.serfmp("one")), launch.serfmp("two")
+    one, two = launch.serfmp("one"), launch.serfmp("two")
     pid = pid_of(one, role)
     where = one.bind if role == "gossip" else one.options.rpc
     text = "Error accepting TCP connection" if role == "gossip" else "Failed to accept client"
@@ -93,7 +92,6 @@ def test_connections_wait_while_a_process_has_no_descriptor(launch: Launcher, ro
 
 def test_an_agent_that_cannot_start_its_processes_again_ends_with_the_reason(launch: Launcher) -> None:
     agent = launch.serfmp("one")
-    agent.wait_log("Log data will now stream in", DEADLINE_S)
     resource.prlimit(agent.pid, resource.RLIMIT_NOFILE, (8, 8))
     os.kill(pid_of(agent, "detector"), 9)
     assert agent.wait_exit(DEADLINE_S) == EXIT_RESTART_BUDGET, agent.log() + agent.errors()
@@ -104,7 +102,6 @@ def test_an_agent_that_cannot_start_its_processes_again_ends_with_the_reason(lau
 
 def test_a_process_that_could_not_be_started_again_is_started_when_it_can_be(launch: Launcher) -> None:
     agent = launch.serfmp("one")
-    agent.wait_log("Log data will now stream in", DEADLINE_S)
     before = resource.prlimit(agent.pid, resource.RLIMIT_NOFILE)
     resource.prlimit(agent.pid, resource.RLIMIT_NOFILE, (8, before[1]))
     os.kill(pid_of(agent, "detector"), 9)

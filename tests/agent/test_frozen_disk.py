@@ -36,7 +36,6 @@ def is_free(endpoint: Endpoint, kind: socket.SocketKind) -> bool:
 @pytest.mark.root
 def test_a_stopped_agent_frees_its_ports_while_the_disk_hangs(launch: Launcher, disk: FreezableDisk) -> None:
     agent = launch.serfmp("one", extra=[f"-runtime-dir={disk.path}", f"-metrics-addr=unix:{disk.path}/metrics"])
-    agent.wait_log("Log data will now stream in", DEADLINE_S)
     disk.freeze()
     agent.signal(signal.SIGTERM)
     rpc, gossip = agent.options.rpc, agent.bind

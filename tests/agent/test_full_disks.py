@@ -32,9 +32,7 @@ def disk() -> Iterator[SmallDisk]:
 
 def start(launch: Launcher, tmp_path: Path, *extra: str) -> Agent:
     """Start an agent whose handler records the names of events."""
-    agent = launch.serfmp("one", handlers=[f"user=echo $SERF_USER_EVENT >> {tmp_path / 'seen'}"], extra=extra)
-    agent.wait_log("Log data will now stream in", DEADLINE_S)
-    return agent
+    return launch.serfmp("one", handlers=[f"user=echo $SERF_USER_EVENT >> {tmp_path / 'seen'}"], extra=extra)
 
 
 def seen(tmp_path: Path) -> list[str]:

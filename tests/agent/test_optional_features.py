@@ -29,7 +29,6 @@ FEATURES = {
 
 def imported_features(agent):
     """Return the modules of `FEATURES` that any process has imported."""
-    agent.wait_log("Log data will now stream in", DEADLINE_S)
     return FEATURES.keys() & re.findall(r"import '([\w.]+)' #", agent.errors())
 
 
@@ -60,7 +59,6 @@ def test_a_reload_adds_changes_and_removes_services_and_refuses_those_that_do_no
     file = tmp_path / "c.json"
     file.write_text("{}")
     agent = launch.serfmp("one", extra=[f"-config-file={file}"])
-    agent.wait_log("Log data will now stream in", DEADLINE_S)
     agent.client().tags({"note": "x" * 450})
 
     def reload(*services, tags):

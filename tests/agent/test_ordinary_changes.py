@@ -24,9 +24,7 @@ def write(path: Path, **content: Any) -> None:
 
 
 def start(launch: Launcher, file: Path, *flags: str, **options: Any) -> Agent:
-    agent = launch.serfmp("one", extra=[f"-config-file={file}", *flags], **options)
-    agent.wait_log("Log data will now stream in", DEADLINE_S)
-    return agent
+    return launch.serfmp("one", extra=[f"-config-file={file}", *flags], **options)
 
 
 def reload(agent: Agent, *, ok: bool = True) -> list[str]:

@@ -28,7 +28,6 @@ def write(path: Path, **content: Any) -> None:
 
 def reload(agent: Agent, *texts: str) -> None:
     """Reload, and wait until the agent has written all of these texts."""
-    agent.wait_log("Log data will now stream in", DEADLINE_S)
     before = len(agent.log())
     agent.signal(signal.SIGHUP)
     eventually(lambda: all(text in agent.log()[before:] for text in texts), DEADLINE_S, f"{texts} after the reload")
@@ -84,7 +83,6 @@ def test_a_process_that_is_killed_during_a_reload_restarts_with_the_new_configur
     file, seen = tmp_path / "c.json", tmp_path / "seen"
     write(file, event_handlers=[f"user=echo old >> {seen}"])
     agent = launch.serfmp("one", extra=[f"-config-file={file}"])
-    agent.wait_log("Log data will now stream in", DEADLINE_S)
     write(file, event_handlers=[f"user=echo new >> {seen}"])
     victim = agent.pids_by_role()[role][0]
     agent.signal(signal.SIGHUP)
@@ -108,7 +106,6 @@ def test_a_detector_that_has_lost_its_state_makes_the_workers_use_the_new_handle
     file, seen = tmp_path / "c.json", tmp_path / "seen"
     write(file, event_handlers=[f"user=echo old >> {seen}"])
     agent = launch.serfmp("one", extra=[f"-config-file={file}"])
-    agent.wait_log("Log data will now stream in", DEADLINE_S)
     write(file, event_handlers=[f"user=echo new >> {seen}"])
     with stopped(agent.pids_by_role()["worker"][0]):
         agent.signal(signal.SIGHUP)
@@ -189,7 +186,6 @@ def test_reloads_and_kills_under_load_handle_each_event_exactly_once(launch: Lau
 
     write_version(0)
     agent = launch.serfmp("one", extra=[f"-config-file={file}"])
-    agent.wait_log("Log data will now stream in", DEADLINE_S)
     sent: list[str] = []
     stop = threading.Event()
 

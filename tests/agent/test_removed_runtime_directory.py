@@ -39,7 +39,6 @@ def test_the_agent_restores_its_directory_and_its_sockets(launch: Launcher, tmp_
     one = launch.serfmp("one", profile="wan", handlers=[f"user=echo $SERF_USER_EVENT >> {seen}"])
     two = launch.serfmp("two", profile="wan", join=[one])
     for agent in (one, two):
-        agent.wait_log("Log data will now stream in", DEADLINE_S)
         agent.wait_statuses(BOTH, DEADLINE_S)
     place = runtime(one)
 

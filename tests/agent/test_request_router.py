@@ -35,7 +35,6 @@ def wait_for_runs(client, number):
 def test_requests_wait_for_a_worker_that_is_restarted(launch, tmp_path, loopback):
     service = f"-service=web:{loopback.endpoint().port}"
     agent = launch.serfmp("one", extra=[write_handlers(tmp_path, "deploy"), service, EXEC])
-    agent.wait_log("Log data will now stream in", DEADLINE_S)
     with Client(str(agent.options.rpc)) as client:
         os.kill(agent.pids_by_role()["worker"][0], signal.SIGKILL)
         report = client.service_report()
@@ -48,7 +47,6 @@ def test_requests_wait_for_a_worker_that_is_restarted(launch, tmp_path, loopback
 
 def test_a_request_that_a_worker_has_not_begun_goes_to_its_successor(launch, tmp_path):
     agent = launch.serfmp("one", extra=[write_handlers(tmp_path, "deploy")])
-    agent.wait_log("Log data will now stream in", DEADLINE_S)
     worker = psutil.Process(agent.pids_by_role()["worker"][0])
     worker.suspend()
     with Client(str(agent.options.rpc)) as client, ThreadPoolExecutor(1) as pool:
@@ -64,7 +62,6 @@ def test_a_request_that_a_worker_has_not_begun_goes_to_its_successor(launch, tmp
 def test_a_handler_can_be_run_as_soon_as_the_agent_lists_it(launch, tmp_path):
     """The first two handlers get new workers, the others go to running ones."""
     agent = launch.serfmp("one", extra=[write_handlers(tmp_path), EXEC])
-    agent.wait_log("Log data will now stream in", DEADLINE_S)
     names = []
     with Client(str(agent.options.rpc)) as client:
         for number in range(6):
@@ -79,7 +76,8 @@ def test_a_reload_waits_for_the_end_of_the_start(launch, tmp_path, loopback):
     other, silent = launch.serfmp("other"), loopback.endpoint()
     # The join ends only when the silent seed has had its time.
     with socket.create_server((silent.host, silent.port)):
-        agent = launch.serfmp("one", join=[str(silent), other], extra=[write_handlers(tmp_path)], profile="lan")
+        options = {"join": [str(silent), other], "extra": [write_handlers(tmp_path)], "profile": "lan"}
+        agent = launch.serfmp("one", wait=False, **options).wait_answering()
         with Client(str(agent.options.rpc)) as client:
             assert client.reload().ok
 

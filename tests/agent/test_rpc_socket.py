@@ -45,9 +45,7 @@ def members(address: str) -> str:
 
 
 def on_unix(launch: Launcher, path: Path) -> Agent:
-    agent = launch.serfmp("a", wait=False, extra=[f"-rpc-addr=unix://{path}"])
-    agent.wait_log("Log data will now stream", 60)
-    return agent
+    return launch.serfmp("a", extra=[f"-rpc-addr=unix://{path}"])
 
 
 def test_an_agent_is_commanded_through_a_socket_of_its_user_and_group(launch: Launcher, short: Path) -> None:

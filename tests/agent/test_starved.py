@@ -30,7 +30,6 @@ def test_a_starved_agent_restarts_no_process(launch: Launcher) -> None:
     if not Path("/proc/self/schedstat").exists():
         pytest.skip("this kernel does not tell how long a process waits")
     agent = launch.serfmp("one")
-    agent.wait_log("Log data will now stream in", DEADLINE_S)
     pids = agent.pids_by_role()
     everyone = [pid for group in pids.values() for pid in group]
     with contextlib.ExitStack() as stack:

@@ -8,7 +8,6 @@ import pytest
 from serfmp.client import AgentError, Client
 from serfmp.process.state_files import read_state, write_state
 from tests.harness import eventually
-from tests.harness.cluster import wait_started
 from tests.harness.commands import run_command
 from tests.harness.disks import MountError, freezable_disk, small_disk
 
@@ -104,7 +103,6 @@ def test_a_file_of_a_newer_version_ends_the_start_and_stays(launch, tmp_path):
 
 def test_a_removed_directory_is_created_again(launch, tmp_path):
     agent = start(launch, tmp_path / "state")
-    agent.wait_log("Log data will now stream in", DEADLINE_S)
     shutil.rmtree(tmp_path / "state")
     store(agent)
     agent.kill()
@@ -127,7 +125,7 @@ def test_a_disk_that_fails_refuses_changes_and_keeps_the_confirmed_ones(launch, 
             disk = stack.enter_context(mount())
         except MountError as error:
             pytest.skip(str(error))
-        agent = wait_started(start(launch, disk.path / "state", runs=tmp_path / "runs"))
+        agent = start(launch, disk.path / "state", runs=tmp_path / "runs")
         peer = launch.serfmp("peer", join=[agent], profile="lan")
         store(agent)
         processes = agent.pids_by_role()

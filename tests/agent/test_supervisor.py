@@ -60,7 +60,6 @@ def test_killed_processes_are_restarted_and_handle_the_next_event(launch: Launch
 def test_a_frozen_process_is_replaced(launch: Launcher) -> None:
     agent = launch.serfmp("one")
     # One that had never served would end the start.
-    agent.wait_log("Log data will now stream in", DEADLINE_S)
     old = eventually(lambda: pid_of(agent, "rpc"), DEADLINE_S, "an rpc process")
     os.kill(old, signal.SIGSTOP)
     wait_for_other(agent, "rpc", old)
@@ -69,7 +68,6 @@ def test_a_frozen_process_is_replaced(launch: Launcher) -> None:
 
 def test_no_process_is_replaced_after_all_were_frozen(launch: Launcher) -> None:
     agent = launch.serfmp("one")
-    agent.wait_log("Log data will now stream in", DEADLINE_S)
     before = agent.pids_by_role()
     agent.pause_tree()
     paused_until = time.monotonic() + 2.5  # longer than the watchdog's patience
@@ -224,7 +222,6 @@ def test_a_join_that_fails_ends_the_start_with_the_error(launch: Launcher) -> No
 
 def test_a_reload_without_a_change_is_reported(launch: Launcher) -> None:
     agent = launch.serfmp("one")
-    agent.wait_log("Log data will now stream in", DEADLINE_S)
     agent.signal(signal.SIGHUP)
     agent.wait_log("==> Reloaded: nothing has changed", DEADLINE_S)
     assert agent.statuses() == {"one": "alive"}

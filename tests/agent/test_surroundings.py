@@ -106,7 +106,6 @@ def test_a_worker_that_starts_after_an_upgrade_has_the_running_version(
     shutil.copytree(PACKAGE, copy)
     config.write_text("{}")
     agent = launch.serfmp("a", directory=tmp_path, env={"PYTHONPATH": ""}, extra=[f"-config-file={config}"])
-    agent.wait_log("Log data will now stream", 60)
     if upgrade == "removed":
         shutil.rmtree(copy)
     for module in copy.rglob("*.py"):
@@ -130,7 +129,6 @@ def test_a_worker_that_starts_after_an_upgrade_has_the_running_version(
 def test_no_title_shows_the_key(launch: Launcher, prefix: list[str], flags: list[str]) -> None:
     key = base64.b64encode(bytes(range(32))).decode()
     agent = launch.serfmp("a", prefix=prefix, extra=[*flags, "-encrypt", key])
-    agent.wait_log("Log data will now stream", 60)
     pids = agent.pids_by_role()
     assert {"gossip", "detector", "rpc"} <= pids.keys()
     for pid in (agent.pid, *(pid for some in pids.values() for pid in some)):

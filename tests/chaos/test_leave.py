@@ -37,7 +37,6 @@ class Scene:
     def come(self, name: str) -> Agent:
         """Start a node and wait until all peers see it alive."""
         agent = self.launch.serfmp(name, profile="wan", join=[self.peers[0]], log_level="INFO")
-        agent.wait_log("Log data will now stream in", DEADLINE_S)
         for peer in self.peers:
             self.wait_status(peer, name, {"alive"})
         return agent

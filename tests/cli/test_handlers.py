@@ -13,7 +13,6 @@ import pytest
 
 from serfmp.client import Client
 from tests.harness import Agent, Launcher, eventually, needs_serf
-from tests.harness.cluster import wait_started
 from tests.harness.commands import ROOT, SERFMP, run_command
 from tests.harness.processes import stopped
 
@@ -22,7 +21,7 @@ DEADLINE_S: Final = 60.0
 
 def start(launch: Launcher, tmp_path: Path, *handlers: Any) -> Agent:
     (tmp_path / "agent.json").write_text(json.dumps({"event_handlers": handlers}))
-    return wait_started(launch.serfmp("one", extra=[f"-config-file={tmp_path}/agent.json"]))
+    return launch.serfmp("one", extra=[f"-config-file={tmp_path}/agent.json"])
 
 
 def show(agent: Agent, *words: str, code: int = 0) -> str:

@@ -77,7 +77,6 @@ def test_simultaneous_reloads_are_carried_out_one_after_another(launch: Launcher
     file = tmp_path / "c.json"
     write(file, '"log_level": "info"')
     agent = launch.serfmp("one", extra=[f"-config-file={file}"], log_level="")
-    agent.wait_log("Log data will now", DEADLINE_S)
     write(file, '"log_level": "debug"')
 
     def ask(_number: int) -> ReloadResult:
@@ -120,7 +119,6 @@ def test_a_failed_reload_prints_all_mistakes(launch: Launcher, tmp_path: Path) -
 
 def test_a_reload_with_a_pid_file_needs_a_running_agent(launch: Launcher, tmp_path: Path) -> None:
     agent = launch.serfmp("one")
-    agent.wait_log("Log data will now", DEADLINE_S)
     (file,) = Path(shown(agent)["runtime_dir"]["value"]).glob("*/agent.pid")
     code, output = run("reload", f"-pid-file={file}")
     assert (code, output) == (

@@ -246,8 +246,7 @@ def test_the_examples_of_the_documentation_run(launch: Launcher, tmp_path: Path)
     files = dict(zip(("ops.pem", "ops.key"), authority.issue("ops"), strict=True)) | {"ca.pem": authority.ca}
     cert, key = authority.issue("web1", "web1.example.com")
     extra = [f"-rpc-tls-cert={cert}", f"-rpc-tls-key={key}", f"-rpc-tls-ca={authority.ca}"]
-    secure = launch.serfmp("web1", wait=False, extra=extra)
-    secure.wait_log("Log data will now stream in", 60)
+    secure = launch.serfmp("web1", extra=extra)
     running = {}
     for name, text in EXAMPLES.items():
         path = tmp_path / f"example-{name}.py"

@@ -109,7 +109,7 @@ def test_a_drain_shows_at_once_and_outlives_the_rpc_process(launch):
     assert [found.state for found in report.instances] == ["draining"]
     assert [(row.owner, row.reason) for row in report.drains] == [("", "new kernel")]
     os.kill(agent.pids_by_role()["rpc"][0], signal.SIGKILL)
-    with Client(str(agent.wait_ready().options.rpc)) as client, BusMonitor(*client.bus()) as monitor:
+    with Client(str(agent.wait_answering().options.rpc)) as client, BusMonitor(*client.bus()) as monitor:
         assert client.service_report() == report
         assert [row["reason"] for row in monitor.drains] == ["new kernel"]
         client.undrain()

@@ -40,9 +40,7 @@ def start(launch: Launcher, authority: Authority, *, clients: bool = False, **op
     """Start an agent with certificates, which may require client certificates."""
     cert, key = authority.issue("agent", "127.0.0.1", "localhost")
     extra = [f"-rpc-tls-cert={cert}", f"-rpc-tls-key={key}", *([f"-rpc-tls-ca={authority.ca}"] if clients else [])]
-    agent = launch.serfmp("a", wait=False, **{**options, "extra": [*extra, *options.get("extra", ())]})
-    agent.wait_log("Log data will now stream in", DEADLINE_S)
-    return agent
+    return launch.serfmp("a", **{**options, "extra": [*extra, *options.get("extra", ())]})
 
 
 @pytest.fixture
@@ -333,8 +331,7 @@ def test_hangup_reads_the_certificate_again_and_drops_nobody(
     file = tmp_path / "c.json"
     cert, key = authority.issue("agent", "127.0.0.1", "localhost")
     file.write_text(json.dumps({"rpc_tls_cert": cert, "rpc_tls_key": key}))
-    agent = launch.serfmp("a", wait=False, extra=[f"-config-file={file}"])
-    agent.wait_log("Log data will now stream in", DEADLINE_S)
+    agent = launch.serfmp("a", extra=[f"-config-file={file}"])
     tls = Tls(ca=authority.ca, server_name="localhost")
 
     def serial() -> str:

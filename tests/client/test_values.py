@@ -108,7 +108,7 @@ def test_a_watch_of_the_cluster_follows_values_across_a_restart_of_rpc(start):
     eventually(lambda: has("new"), DEADLINE_S, "the watch has the changes")
     assert watch.take_value_changes() == {"old", "new"}
     os.kill(agent.pids_by_role()["rpc"][0], signal.SIGKILL)
-    with connect(agent.wait_ready()) as client:
+    with connect(agent.wait_answering()) as client:
         assert client.get_value("new").value == b"4"
         client.set_value("newer", b"5")
     eventually(lambda: has("new", "newer"), DEADLINE_S, "the watch has connected again")

@@ -14,7 +14,6 @@ import pytest
 from serfmp.config.tags_file import read_tags_file, tags_file_content
 from serfmp.errors import UserError
 from tests.harness import Launcher, RpcError, eventually
-from tests.harness.cluster import wait_started
 from tests.harness.disks import FreezableDisk, MountError, freezable_disk
 
 DEADLINE_S = 60.0
@@ -82,7 +81,7 @@ def test_tags_outlive_the_agent_and_a_refused_change_leaves_the_file_alone(launc
     def held() -> Any:
         return json.loads(file.read_text())
 
-    agent = wait_started(launch.serfmp("one", extra=[f"-tags-file={file}"]))
+    agent = launch.serfmp("one", extra=[f"-tags-file={file}"])
     assert "Restored" not in agent.log()
     assert not file.exists()
     agent.client().call("tags", {"Tags": {"a": "1", "b": "2"}, "DeleteTags": []})

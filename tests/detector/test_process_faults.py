@@ -19,7 +19,7 @@ DEADLINE_S = 30.0
 
 
 def test_time_in_which_the_detector_was_stopped_is_recorded(launch: Launcher) -> None:
-    agent = launch.serfmp("one").wait_ready()
+    agent = launch.serfmp("one")
 
     def is_recorded() -> bool:
         """Stop the detector once more. On a busy machine, the agent may replace it instead."""
@@ -33,8 +33,8 @@ def test_time_in_which_the_detector_was_stopped_is_recorded(launch: Launcher) ->
 
 
 def test_state_is_exchanged_after_the_gossip_process_died(launch: Launcher) -> None:
-    one = launch.serfmp("one").wait_ready()
-    other = launch.serfmp("other", join=[one]).wait_ready()
+    one = launch.serfmp("one")
+    other = launch.serfmp("other", join=[one])
     for agent in (one, other):
         agent.wait_statuses({"one": "alive", "other": "alive"}, DEADLINE_S)
     position = len(one.log())

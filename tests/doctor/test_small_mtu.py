@@ -20,8 +20,7 @@ pytestmark = [
 def test_the_doctor_proposes_the_largest_packet_size_that_passes(launch, tmp_path, mtu, proposed):
     """The headers of IPv4 and UDP take 28 bytes."""
     narrow = ["unshare", "--net", "sh", "-c", f'ip link set lo up mtu {mtu} && exec "$@"', "sh"]
-    usual = launch.serfmp("usual", prefix=narrow, profile="wan", wait=False)
-    usual.wait_log("Log data will now stream in", 60)
+    usual = launch.serfmp("usual", prefix=narrow, profile="wan")
     inside = ["nsenter", f"--net=/proc/{usual.pid}/ns/net"]
     settings = tmp_path / "agent.json"
     settings.write_text(json.dumps({"packet_size": proposed}))

@@ -44,7 +44,6 @@ class Watching:
         self.configure([self.handler] if is_configured else [])
         extra = [f"-config-file={self._file}", *options.pop("extra", ())]
         self.agent = launch.serfmp("a", extra=extra, **options)
-        self.agent.wait_log("Log data will now stream", 60)
         self.client = Client(str(self.agent.options.rpc))
         self._expected = []
 

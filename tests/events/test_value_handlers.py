@@ -14,7 +14,6 @@ from serfmp.model.values import ValueEntry
 from serfmp.process.packing import pack, unpack
 from serfmp.process.state_files import read_state, write_state
 from tests.harness import eventually
-from tests.harness.cluster import wait_started
 from tests.harness.commands import run_command
 from tests.pages import ROOT
 
@@ -70,7 +69,7 @@ def test_a_response_is_sent_whole_up_to_its_limit_and_not_at_all_beyond(launch, 
     handler = {"on": ["query"], "run": "printf '<%0*d>' $(($(cat) - 2)) 0", "response_limit": 20000}
     (tmp_path / "agent.json").write_text(json.dumps({"event_handlers": [handler]}))
     asker = launch.serfmp("asker")
-    wait_started(launch.serfmp("a", join=[asker], extra=[f"-config-file={tmp_path}/agent.json"]))
+    launch.serfmp("a", join=[asker], extra=[f"-config-file={tmp_path}/agent.json"])
     asker.wait_statuses({"asker": "alive", "a": "alive"}, 60)
     whole, beyond = (run_command(asker, "query", "-node=a", "-timeout=50s", "q", size) for size in ("20000", "20001"))
     assert f"Response from 'a': <{'0' * 19998}>" in whole.stdout

@@ -38,7 +38,6 @@ class Node:
         (directory / "agent.json").write_text(json.dumps({"handlers": [f"{directory}/ops.py"], **settings}))
         self.agent = launch.serfmp("a", extra=[f"-config-file={directory}/agent.json"], **options)
         self.client = Client(str(self.agent.options.rpc), auth=settings.get("rpc_auth", ""))
-        self.agent.wait_log("Log data will now stream", 60)
 
     def write(self, text):
         (self.directory / "ops.py").write_text(HEAD + textwrap.dedent(text))

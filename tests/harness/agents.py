@@ -3,8 +3,8 @@
 An agent's output goes through a pipe, as under a service manager, and a thread writes it to a file. So the agent never
 waits for the test, and the test can read the file at any time. Standard error has a file of its own.
 
-An agent is ready when it answers an RPC handshake. All processes that it started are ended with it, by process id;
-`left_over` returns those that outlived it.
+An agent is ready when it has announced the end of its start. All processes that it started are ended with it, by
+process id; `left_over` returns those that outlived it.
 """
 
 import contextlib
@@ -38,8 +38,11 @@ HANDSHAKE_S = 2.0
 OUTPUT_S = 2.0
 """Maximum seconds to wait for the rest of the output after the agent has ended."""
 
-END_S = 10.0
+END_S = 60.0
 """Maximum seconds until a killed process has ended."""
+
+STARTED = "Log data will now stream in"
+"""What both kinds of agents print at the end of their start."""
 
 ROOT = Path(__file__).resolve().parent.parent.parent
 
@@ -189,17 +192,29 @@ class Agent:
         return self._err.read_text(errors="surrogateescape")
 
     def wait_ready(self, deadline_s: float = READY_S) -> Self:
-        """Wait until RPC answers a handshake. Raise RuntimeError with the output if the agent ends before."""
+        """Wait until all processes serve, `-join` has ended, and the log shows the lines that were held until then.
+
+        Peers can list the agent before that, but its join skips their events. Raise RuntimeError if the agent ends.
+        """
+        eventually(lambda: STARTED in self.log() or self._fail_if_ended(), deadline_s, f"{self!r} has started")
+        return self
+
+    def wait_answering(self, deadline_s: float = READY_S) -> Self:
+        """Wait until RPC answers a handshake, which it does during the start. Raise RuntimeError if the agent ends."""
 
         def answers() -> bool:
-            if self._process.poll() is not None:
-                message = f"{self!r} ended before it was ready:\n{self.log()}{self.errors()}"
-                raise RuntimeError(message)
+            self._fail_if_ended()
             with RpcClient(self.options.rpc, deadline_s=HANDSHAKE_S):
                 return True
 
         eventually(answers, deadline_s, f"{self!r} answers on {self.options.rpc}", ignoring=(OSError, ConnectionLost))
         return self
+
+    def _fail_if_ended(self) -> None:
+        if self.has_ended:
+            self._writer.join(OUTPUT_S)
+            message = f"{self!r} ended before it was ready:\n{self.log()}{self.errors()}"
+            raise RuntimeError(message)
 
     def wait_log(self, text: str, deadline_s: float) -> None:
         """Wait until the output contains a text."""

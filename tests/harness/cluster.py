@@ -26,15 +26,6 @@ def start_mixed(launch: Launcher, **options: Any) -> list[Agent]:
     return agents
 
 
-def wait_started(agent: Agent) -> Agent:
-    """Wait until all processes of an agent serve, its `-join` has ended, and its log shows the lines held until then.
-
-    RPC answers before that. Peers can list the agent while it joins, and the join skips the events up to then.
-    """
-    agent.wait_log("Log data will now stream in", DEADLINE_S)
-    return agent
-
-
 def times_until(agents: Collection[Agent], holds: Callable[[dict[str, str]], bool], what: str) -> list[float]:
     """Wait until the statuses that each agent shows fulfill a condition. Return the monotonic time for each agent."""
 
@@ -54,12 +45,9 @@ def wait_status(agents: Collection[Agent], node: str, status: str) -> list[float
 
 
 def wait_alive(agents: Collection[Agent]) -> list[float]:
-    """Wait until all agents show each other as alive, and have started. Return the monotonic times of the former."""
+    """Wait until all agents show each other as alive. Return the monotonic time for each agent."""
     alive = {(agent.node, "alive") for agent in agents}
-    times = times_until(agents, lambda statuses: alive <= statuses.items(), "all are alive")
-    for agent in agents:
-        wait_started(agent)
-    return times
+    return times_until(agents, lambda statuses: alive <= statuses.items(), "all are alive")
 
 
 def find_unhealthy(agents: Sequence[Agent]) -> list[str]:

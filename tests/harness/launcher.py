@@ -41,11 +41,11 @@ class Launcher:
         self._stack.close()
 
     def serfmp(self, node: str, *, join: Sequence[Agent | str] = (), **options: Any) -> Agent:
-        """Start our agent and wait until it answers. Other keywords: see `AgentOptions`, and `wait=False`."""
+        """Start our agent and wait until it is ready. Other keywords: see `AgentOptions`, and `wait=False`."""
         return self._start(start_serfmp, node, join, options)
 
     def serf(self, node: str, *, join: Sequence[Agent | str] = (), **options: Any) -> Agent:
-        """Start the real agent and wait until it answers. Other keywords: see `AgentOptions`, and `wait=False`."""
+        """Start the real agent and wait until it is ready. Other keywords: see `AgentOptions`, and `wait=False`."""
         return self._start(start_serf, node, join, options)
 
     def options(self, node: str, **options: Any) -> AgentOptions:

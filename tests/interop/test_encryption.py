@@ -12,7 +12,6 @@ from pathlib import Path
 import pytest
 
 from tests.harness import Agent, Launcher, Record, RpcError, UserRecord, eventually
-from tests.harness.cluster import wait_started
 
 DEADLINE_S = 60.0
 KEYS = {length: base64.b64encode(bytes(range(length))).decode() for length in (16, 24, 32)}
@@ -50,7 +49,7 @@ def event_from(sender: Agent) -> Callable[[Record], bool]:
 def talk(one: Agent, two: Agent) -> None:
     """Both know each other, and events go both ways."""
     for agent in (one, two):
-        wait_started(agent).wait_statuses(BOTH, DEADLINE_S)
+        agent.wait_statuses(BOTH, DEADLINE_S)
     streams = {agent.node: agent.stream("user") for agent in (one, two)}
     for sender, receiver in ((one, two), (two, one)):
         sender.event(f"from-{sender.node}")
@@ -166,7 +165,6 @@ def test_an_agent_with_a_label_and_serf_refuse_each_other(launch: Launcher) -> N
 def test_no_process_title_and_no_log_line_shows_the_key(launch: Launcher, method: str) -> None:
     key = KEYS[32]
     one = launch.serfmp("one", extra=[f"-encrypt={key}", f"-start-method={method}"], log_level="TRACE")
-    one.wait_log("Log data will now stream", DEADLINE_S)
     pids = [pid for found in one.pids_by_role().values() for pid in found]
     assert len(pids) >= 4
     secret = base64.b64decode(key)
@@ -177,7 +175,7 @@ def test_no_process_title_and_no_log_line_shows_the_key(launch: Launcher, method
 
 
 def test_a_new_gossip_process_still_has_the_keys(launch: Launcher, tmp_path: Path) -> None:
-    one = wait_started(launch.serfmp("one", extra=[keyring_file(tmp_path, "keys.json", KEYS[24])]))
+    one = launch.serfmp("one", extra=[keyring_file(tmp_path, "keys.json", KEYS[24])])
     (old,) = one.pids_by_role()["gossip"]
     Path(tmp_path / "keys.json").unlink()
     os.kill(old, signal.SIGKILL)

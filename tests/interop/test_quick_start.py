@@ -11,7 +11,6 @@ from pathlib import Path
 import pytest
 
 from tests.harness import Agent, Launcher, MemberRecord, UserRecord, eventually, needs_serf
-from tests.harness.cluster import wait_started
 from tests.harness.commands import SERF, SERFMP, run_command
 
 DEADLINE_S = 60.0
@@ -27,8 +26,7 @@ pairs = pytest.mark.parametrize(("first", "second"), [serfmp_alone, *mixed])
 
 
 def start(launch: Launcher, kind: str, node: str, **options: object) -> Agent:
-    starts = launch.serfmp if kind == "serfmp" else launch.serf
-    return wait_started(starts(node, **options))  # type: ignore[arg-type]
+    return launch.serfmp(node, **options) if kind == "serfmp" else launch.serf(node, **options)  # type: ignore[arg-type]
 
 
 def command(program: Sequence[str], agent: Agent, *words: str) -> str:
@@ -112,7 +110,7 @@ def test_a_handler_runs_with_serfs_environment_and_input(
 
 
 def test_terminate_stops_without_leaving(launch: Launcher) -> None:
-    one = start(launch, "serfmp", "one")
+    one = launch.serfmp("one")
     one.signal(signal.SIGTERM)
     assert one.wait_exit(DEADLINE_S) == 1
     assert "Shutdown without a Leave" in one.log()
@@ -122,7 +120,7 @@ def test_terminate_stops_without_leaving(launch: Launcher) -> None:
 @pytest.mark.linux
 def test_processes_can_start_by_exec(launch: Launcher) -> None:
     one = launch.serfmp("one", extra=["-start-method=fork"])
-    two = start(launch, "serfmp", "two", extra=["-start-method=exec"], join=[one])
+    two = launch.serfmp("two", extra=["-start-method=exec"], join=[one])
     for agent in (one, two):
         agent.wait_statuses({"one": "alive", "two": "alive"}, DEADLINE_S)
     stream = one.stream("user")

@@ -1,8 +1,6 @@
 """The test harness works with the real agent."""
 
 import signal
-import shlex
-import sys
 from collections.abc import Callable, Collection
 
 import psutil
@@ -54,7 +52,6 @@ def test_an_agent_started_with_join_leaves_on_interrupt(launch: Launcher) -> Non
     alpha = launch.serf("alpha")
     beta = launch.serf("beta", join=[alpha])
     alpha.wait_statuses({"alpha": "alive", "beta": "alive"}, DEADLINE_S)
-    beta.wait_log("Log data will now stream in as it occurs:", DEADLINE_S)
     beta.signal(signal.SIGINT)
     assert beta.wait_exit(DEADLINE_S) == 0
     assert "Gracefully shutting down agent" in beta.log()
@@ -72,7 +69,7 @@ def test_a_paused_agent_neither_answers_nor_ends_and_goes_on_when_resumed(launch
 
 
 def test_closing_an_agent_ends_its_handlers_and_their_daemons(launch: Launcher) -> None:
-    daemon = f"user:linger=setsid {shlex.quote(sys.executable)} -c 'import time; time.sleep(600)' >/dev/null 2>&1 & sleep 600"
+    daemon = "user:linger=setsid sleep 601 >/dev/null 2>&1 & sleep 600"
     agent = launch.serf("alpha", handlers=[daemon])
     agent.event("linger")
     # The agent, its shell, the shell's sleep, and the daemon (perhaps with the program that made it one).

@@ -175,7 +175,7 @@ def test_one_version_of_ip_without_a_gateway_is_enough(launch: Launcher, address
         network.ip(f"addr add {address} dev lan")
         host = address.partition("/")[0]
         one = start_in(launch, network, "one", Endpoint(host, 7001), *flags)
-        one.wait_log("Log data will now stream in", DEADLINE_S)
+        one.wait_ready()
         start_in(launch, network, "two", Endpoint(host, 7002), *flags)
         one.wait_log("EventMemberJoin: two", DEADLINE_S)
 
@@ -191,7 +191,7 @@ def test_only_the_start_of_the_agent_needs_a_network(launch: Launcher) -> None:
         assert f"==> Error starting mDNS listener: {cause}; name a network interface with -mdns-iface" in refused.log()
         network.ip("addr add 10.9.0.1/24 dev lan")
         agent = start_in(launch, network, "one", Endpoint("127.0.0.1", 7001), *flags)
-        agent.wait_log("Log data will now stream in", DEADLINE_S)
+        agent.wait_ready()
         network.ip("addr flush dev lan")
         os.kill(agent.pids_by_role()["mdns"][0], signal.SIGKILL)
         agent.wait_log(f"[ERR] agent.mdns: Failed to poll for new hosts: {cause}", DEADLINE_S)

@@ -2,8 +2,8 @@
 
 import os
 import re
-import subprocess
 import shlex
+import subprocess
 import sys
 
 import pytest
@@ -24,7 +24,8 @@ def test_the_readme_names_the_first_way():
 def tools(tmp_path_factory):
     """Return an environment with pipx and uv."""
     directory = tmp_path_factory.mktemp("tools")
-    script = f"{shlex.quote(sys.executable)} -m venv {directory} && {directory}/bin/pip install --no-compile --retries 1 pipx uv"
+    script = f"{shlex.quote(sys.executable)} -m venv {directory}"
+    script += f" && {directory}/bin/pip install --no-compile --retries 1 pipx uv"
     done = subprocess.run(script, shell=True, capture_output=True, text=True, check=False)
     if done.returncode:
         pytest.skip(f"no package index can be reached: {done.stderr[-200:]}")

@@ -6,9 +6,9 @@ import contextlib
 import json
 import os
 import re
+import shlex
 import signal
 import subprocess
-import shlex
 import sys
 from pathlib import Path
 from typing import TYPE_CHECKING

@@ -2,8 +2,8 @@
 
 import os
 import re
-import subprocess
 import shlex
+import subprocess
 import sys
 
 from tests.harness.agents import ROOT

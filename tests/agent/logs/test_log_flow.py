@@ -16,7 +16,6 @@ def test_a_frozen_rpc_process_delays_no_line(launch: Launcher) -> None:
     one = launch.serfmp("one", log_level="INFO")
     two = launch.serfmp("two", join=[one])
     two.wait_statuses({"one": "alive", "two": "alive"}, DEADLINE_S)
-    one.wait_log("Log data will now", DEADLINE_S)
     (frozen,) = one.pids_by_role()["rpc"]
     os.kill(frozen, signal.SIGSTOP)
     for number in range(EVENTS):
