@@ -30,7 +30,7 @@ LIST: Final = ROOT / "scripts/planted_faults.toml"
 REACHES: Final = {
     "near": "the tests in the file and the folder that mirror the module",
     "quick": "the quick tier",
-    "all": "all tests that scripts/test runs beside each other (default)",
+    "all": "all tests that scripts/test and its --long run beside each other (default)",
     "simulator": "calm runs and random histories, for the faults of the failure detector",
 }
 
@@ -55,7 +55,7 @@ for seed in range(16):
 
 # The test of the list fails for every planted fault, because its text is gone.
 PYTEST: Final = ("-m", "pytest", "-q", "-x", "--tb=no", "-rfE", "--ignore=tests/test_planted_faults.py")
-QUICK: Final = ("-m", "quick or smoke", "--hypothesis-profile=quick", "--hypothesis-seed=0", "--timeout=60")
+QUICK: Final = ("-m", "quick or smoke", "--hypothesis-profile=quick", "--timeout=60")
 OTHERS: Final = ("-m", "not (quick or smoke or soak or quiet)")
 NO_TESTS_SELECTED: Final = 5
 """An exit code of pytest."""

@@ -31,7 +31,7 @@ step() {
 
 command_to_repeat() {
     if [ -s "$failed_tests" ]; then
-        case $1 in scripts/with-*) printf '%s ' "$1" ;; esac
+        case $1 in scripts/with*) printf '%s ' "$1" ;; esac
         printf 'scripts/test \\\n'
         sed 's/^/    /; $!s/$/ \\/' "$failed_tests"
     else

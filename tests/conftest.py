@@ -1,8 +1,10 @@
 """Fixtures and marks for all tests."""
 
+import gc
 import os
+import shlex
 import shutil
-from collections import defaultdict
+import signal
 from collections.abc import Callable, Collection, Generator, Iterator
 from pathlib import Path
 
@@ -12,13 +14,17 @@ from hypothesis import HealthCheck, settings
 from serfmp.system import BACK_END
 from tests.harness import Launcher, LoopbackAllocator, NeverHeld, Sniffer, can_sniff
 from tests.harness.programs import OPTIONAL, require
-from tests.harness.tiers import ProcessGuard, is_quick
+from tests.harness.tiers import ProcessGuard, give_marks
 from tests.harness.waiting import PATIENCE
 
 # No deadline per example: the machines that run this are shared, and time is not what these tests are about.
-settings.register_profile("serfmp", deadline=None, suppress_health_check=[HealthCheck.too_slow])
+settings.register_profile("serfmp", deadline=None, derandomize=True, suppress_health_check=[HealthCheck.too_slow])
+settings.register_profile("random", settings.get_profile("serfmp"), derandomize=False)
 settings.register_profile("quick", settings.get_profile("serfmp"), max_examples=10)
 settings.load_profile("serfmp")
+
+# Removed, so that workers and the runs that tests start do not write to it.
+FAILED_TESTS = os.environ.pop("SERFMP_FAILED_TESTS", None)
 
 
 def pytest_configure() -> None:
@@ -27,16 +33,29 @@ def pytest_configure() -> None:
         raise pytest.UsageError("CI=true, but the real serf is not on PATH. Install it (Debian: apt-get install serf)")
 
 
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
+    """Write the failed tests to the file of scripts/steps.sh, which makes a command of them."""
+    if FAILED_TESTS:
+        reports = [*terminalreporter.getreports("failed"), *terminalreporter.getreports("error")]
+        names = sorted({report.nodeid for report in reports})
+        Path(FAILED_TESTS).write_text("".join(f"{shlex.quote(name)}\n" for name in names))
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
+    """Keep the garbage collector away from the collected tests, which it would search again and again."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.freeze()
+        gc.enable()
+
+
 @pytest.hookimpl(tryfirst=True)  # before -m selects by marks
 def pytest_collection_modifyitems(items: list[pytest.Function]) -> None:
-    """Give the mark `quick` to the tests of that tier."""
-    seeds: defaultdict[object, list[object]] = defaultdict(list)
-    for item in items:
-        seed = item.callspec.params.get("seed") if hasattr(item, "callspec") else None
-        if seed not in seeds[item.function]:
-            seeds[item.function].append(seed)
-        if is_quick(item, seeds[item.function].index(seed)):
-            item.add_marker(pytest.mark.quick)
+    """Sort the tests into tiers."""
+    give_marks(items)
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:
@@ -59,6 +78,14 @@ def pytest_runtest_call() -> Generator[None, object, object]:
     except NeverHeld:
         PATIENCE.is_used_up = True
         raise
+
+
+@pytest.fixture(scope="session", autouse=True)
+def children_get_all_signals() -> None:
+    """Keep children from inheriting the ignored signals of `nohup` or `&`. A handler does not outlast `exec`."""
+    for number in (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT):
+        if signal.getsignal(number) is signal.SIG_IGN:
+            signal.signal(number, lambda *_: None)
 
 
 @pytest.fixture(scope="session")

@@ -23,6 +23,7 @@ def run_bench(*words):
     return bench.returncode, output
 
 
+@pytest.mark.long
 @needs_serf
 @pytest.mark.interop
 @pytest.mark.parametrize("section", SECTIONS)

@@ -90,10 +90,8 @@ def prepare(directory: Path) -> dict[str, str]:
     program = directory / "bin/serfmp"
     program.parent.mkdir()
     streaming = " | ".join(f"{command.replace(' ', '?')}*" for command in STREAMING)
-    run, in_terminal = (
-        shlex.join(SERFMP),
-        shlex.join([sys.executable, "-c", "import pty, sys; pty.spawn(sys.argv[1:])"]),
-    )
+    run = shlex.join(SERFMP)
+    in_terminal = shlex.join([sys.executable, "-c", "import pty, sys; pty.spawn(sys.argv[1:])"])
     program.write_text(
         "#!/bin/sh\n"
         'case "$*" in\n'

@@ -73,6 +73,7 @@ AFTER = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.timeout(600)
 def test_the_guides_work_on_a_host_with_the_package():
     require("nginx", "curl", "openssl")

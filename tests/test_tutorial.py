@@ -155,6 +155,7 @@ def test_a_host_needs_at_most_three_commands_for_an_encrypted_cluster(host: str)
     assert 0 < len(re.findall(r"\n|;|&&|\|", commands)) <= 3
 
 
+@pytest.mark.long
 @pytest.mark.root
 @pytest.mark.linux
 @pytest.mark.timeout(900)

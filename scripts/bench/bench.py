@@ -13,6 +13,7 @@ from scripts.bench.table import Table
 from tests.harness import Agent, Launcher
 from tests.harness.agents import ROOT
 from tests.harness.cluster import wait_alive
+from tests.harness.programs import find
 
 OURS: Final = "serfmp"
 SERF: Final = "Serf"
@@ -54,7 +55,7 @@ class Bench:
 
     def require(self, *programs: str) -> None:
         """Skip the section unless these programs are installed."""
-        if missing := [program for program in programs if shutil.which(program) is None]:
+        if missing := [program for program in programs if find(program) is None]:
             raise UnavailableError(f"not installed: {', '.join(missing)}")
 
     def require_root(self) -> None:

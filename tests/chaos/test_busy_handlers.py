@@ -8,6 +8,7 @@ from tests.harness.files import lines
 from tests.harness.gossip_capture import LATE_S, Watch
 
 
+@pytest.mark.quiet
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize(("burners", "seconds"), [(16, 8), pytest.param(50, 30, marks=pytest.mark.soak)])
 def test_busy_handlers_delay_no_ack_and_cause_no_suspicion(launch, tmp_path, burners, seconds):

@@ -20,6 +20,7 @@ def check_blames_no_member(victim, watch, seconds):
     holds_throughout(is_peaceful, seconds, "the frozen agent blames no member", interval_s=0.1)
 
 
+@pytest.mark.quiet
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("pauses", [3, pytest.param(20, marks=pytest.mark.soak)])
 def test_an_agent_that_was_frozen_for_longer_than_a_probe_accuses_no_member(launch, pauses):

@@ -10,7 +10,7 @@ from serfmp.model.rpc_types import list_of
 from serfmp.wire.errors import WireError
 from tests.harness.tiers import examples
 
-SEEDED = settings(derandomize=True, deadline=None, max_examples=examples(200))
+SEEDED = settings(max_examples=examples(200))
 
 
 ODD = st.sampled_from([None, True, 1, 1.5, "a", b"a", [], [1], {}, {"a": None}, {b"a": "b"}, {"a": b"b"}, {"a": 1}])

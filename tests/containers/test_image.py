@@ -95,6 +95,8 @@ def host(programs, tmp_path):
         yield Host(podman, tmp_path, compose)
 
 
+@pytest.mark.long
+@pytest.mark.timeout(900)
 def test_the_example_and_the_guide_work_as_written(host, launch):
     """One test, because building the image takes most of its time."""
     try:

@@ -270,6 +270,7 @@ def test_an_interrupted_run_is_logged_though_the_next_worker_is_killed_as_well(
     assert on.logged("[WARN]", "was cut short")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("killed", ["workers", "detector", "both"])
 def test_kills_under_load_lose_and_repeat_no_event(stage: Any, tmp_path: Path, killed: str) -> None:
     """A worker records that a script begins before it starts it, so at most the interrupted runs are missing."""

@@ -2,11 +2,12 @@
 
 import contextlib
 import os
-import shutil
 from collections.abc import Iterator
 from typing import Any, Final
 
 from playwright.sync_api import Browser, ConsoleMessage, Page, sync_playwright
+
+from tests.harness.programs import find
 
 PROGRAM: Final = "chromium"
 DEADLINE_MS: Final = 60_000
@@ -26,7 +27,7 @@ _OFFLINE: Final = (
 @contextlib.contextmanager
 def start_browser() -> Iterator[Browser]:
     """Run a browser that reaches only loopback. Inside the block, this thread cannot run an asyncio loop."""
-    path = shutil.which(PROGRAM)
+    path = find(PROGRAM)
     if path is None:
         raise FileNotFoundError(f"{PROGRAM} is not on PATH (Debian: apt-get install {PROGRAM})")
     with sync_playwright() as playwright:

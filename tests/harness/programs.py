@@ -6,8 +6,8 @@ import shutil
 import pytest
 
 OPTIONAL = {
-    "serf": ("serf", "tests beside the real Serf"),
-    "chromium": ("chromium", "tests of the page"),
+    "serf": ("serf", "all tests beside the real Serf, and with the stand-in of macOS"),
+    "chromium": ("chromium-headless-shell", "tests of the page"),
     "npx": ("npm", "the linter of the page, and clients for Node"),
     "ip": ("iproute2", "tests in networks of their own"),
     "iptables": ("iptables", "tests with firewalls"),
@@ -29,37 +29,49 @@ OPTIONAL = {
     "lintian": ("lintian", "the check of the Debian package"),
     "man": ("man-db", "the check of the man pages"),
     "pkaction": ("polkitd", "tests of tasks that run as root"),
+    "objdump": ("binutils", "tests of the Debian package"),
     "git": ("git", "tests of the distribution"),
     "zsh": ("zsh", "completion in zsh"),
     "fish": ("fish", "completion in fish"),
     "busybox": ("busybox-static", "tests with containers"),
-    "micromamba": ("", "tests with Traefik, CoreDNS and Podman"),
+    "micromamba": ("", "tests with Consul, Traefik, CoreDNS and Podman (see https://mamba.readthedocs.io)"),
 }
 """Each program with its package in Debian, and what is skipped without it."""
 
 
+PREFERRED = {"chromium": "chromium-headless-shell"}
+"""Programs that are used instead, if they are there. The shell draws no toolbar, so a tab takes a fifth of the time."""
+
+
+def find(program: str) -> str | None:
+    """Return the path of a program; None if it is not on PATH."""
+    return shutil.which(PREFERRED.get(program, program)) or shutil.which(program)
+
+
 def describe_missing(program: str) -> str:
-    """Return what is skipped without a program, and how to get it."""
-    package, purpose = OPTIONAL[program]
-    source = f"Debian: apt-get install {package}" if package else "see https://mamba.readthedocs.io"
-    return f"{program} is not on PATH ({source}); skipped: {purpose}"
+    """Return what is skipped without a program."""
+    return f"{program} is not on PATH; skipped: {OPTIONAL[program][1]}"
 
 
 def require(*programs: str) -> None:
     """Skip the running test unless all these programs of `OPTIONAL` are on PATH."""
     for program in programs:
-        if shutil.which(program) is None:
+        if find(program) is None:
             pytest.skip(describe_missing(program))
 
 
 def list_missing() -> list[str]:
-    """Return a line for each reason why this machine skips tests."""
-    lines = [describe_missing(program) for program in OPTIONAL if shutil.which(program) is None]
+    """Return a line for each reason why this machine skips tests, and the command that installs what it lacks."""
+    missing = [program for program in OPTIONAL if find(program) is None]
+    lines = [describe_missing(program) for program in missing]
     if os.geteuid() != 0:
         lines.append("the user is not root; skipped: tests with namespaces, firewalls, mounts and other users")
+    if packages := dict.fromkeys(filter(None, (OPTIONAL[program][0] for program in missing))):
+        lines.append("On Debian, root installs the programs with this command. The servers among them may stay off:")
+        lines.append(f"    apt-get install --no-install-recommends {' '.join(packages)}")
     return lines
 
 
 if __name__ == "__main__":
     for line in list_missing():
-        print(f"NOTE: {line}")  # noqa: T201
+        print(line)  # noqa: T201

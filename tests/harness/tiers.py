@@ -1,8 +1,9 @@
-"""Decides which tests are in the quick tier (`scripts/test --quick`), and keeps them from starting processes.
+"""Gives tests the marks by which `scripts/test` selects them, and keeps the quick tier from starting processes.
 
-A test is in the tier unless it has a mark of `LEFT_OUT`, is a long simulation, or names a way to start a process.
-For that, the names in its code are followed through its fixtures and the helpers in `tests`. So no list of tests
-needs upkeep.
+- `pure`: the test names no way to start a process. For that, the names in its code are followed through its fixtures
+  and the helpers in `tests`. So no list of tests needs upkeep.
+- `long`: its parameter `seed` has a value beyond the first `SEEDS`. Other tests of that tier carry the mark themselves.
+- `quick`: it is pure, no simulation, and has no mark of `LEFT_OUT`.
 
 Code of `serfmp` is not followed, because nearly all of it leads to some process. `ProcessGuard` fails a test that
 starts one that way. Such a test needs the mark `slow`.
@@ -10,6 +11,7 @@ starts one that way. Such a test needs the mark `slow`.
 
 import inspect
 import sys
+from collections import defaultdict
 from collections.abc import Iterator
 from functools import cache
 from pathlib import Path
@@ -20,12 +22,12 @@ from hypothesis import settings
 
 TESTS = str(Path(__file__).resolve().parents[1])
 
-SIMULATIONS = Path(TESTS, "sim")
+SIMULATIONS = "tests/sim/"
 
-LEFT_OUT = ("slow", "soak", "quiet", "interop", "root")
+LEFT_OUT = frozenset({"slow", "long", "soak", "quiet", "interop", "root"})
 
-QUICK_SEEDS = 2
-"""Number of values of a parameter named `seed` that the tier runs."""
+SEEDS = 2
+"""Number of values of a parameter named `seed` that `scripts/test` runs."""
 
 STARTERS = {
     *("subprocess", "multiprocessing", "fork", "posix_spawn", "create_subprocess_exec"),
@@ -37,12 +39,22 @@ START_EVENTS = frozenset({"subprocess.Popen", "os.fork", "os.forkpty", "os.posix
 """The audit events with which Python announces a new process."""
 
 
-def is_quick(item: pytest.Function, seed_number: int) -> bool:
-    """Return whether a test belongs to the tier. `seed_number` counts the seeds of its function from 0."""
-    if seed_number >= QUICK_SEEDS or item.path.is_relative_to(SIMULATIONS):
-        return False
-    if any(item.get_closest_marker(name) for name in LEFT_OUT):
-        return False
+def give_marks(items: list[pytest.Function]) -> None:
+    """Give the marks `pure`, `long` and `quick`."""
+    seeds: defaultdict[object, list[object]] = defaultdict(list)
+    for item in items:
+        seed = item.callspec.params.get("seed") if hasattr(item, "callspec") else None
+        if seed not in seeds[item.function]:
+            seeds[item.function].append(seed)
+        if seeds[item.function].index(seed) >= SEEDS:
+            item.add_marker(pytest.mark.long)
+        if _is_pure(item):
+            item.add_marker(pytest.mark.pure)
+            if not item.nodeid.startswith(SIMULATIONS) and LEFT_OUT.isdisjoint(m.name for m in item.iter_markers()):
+                item.add_marker(pytest.mark.quick)
+
+
+def _is_pure(item: pytest.Function) -> bool:
     is_property_test = hasattr(item.function, "hypothesis")
     body = item.function.hypothesis.inner_test if is_property_test else item.function
     fixtures = [found[-1].func for found in item._fixtureinfo.name2fixturedefs.values()]
@@ -58,14 +70,20 @@ def names_a_starter(function: FunctionType) -> bool:
         if current in seen:
             continue
         seen.add(current)
-        names = _used_names(current.__code__)
-        if names & STARTERS:
+        if _used_names(current.__code__) & STARTERS:
             return True
-        values = [current.__globals__.get(name) for name in names]
-        # Of a module, only the attributes count that the function may use.
-        values += [vars(value).get(name) for value in values if isinstance(value, ModuleType) for name in names]
-        waiting += [helper for value in values for helper in _own_functions(value)]
+        waiting += _helpers(current)
     return False
+
+
+@cache
+def _helpers(function: FunctionType) -> list[FunctionType]:
+    """Return the functions of `tests` that a function names."""
+    names = _used_names(function.__code__)
+    values = [function.__globals__.get(name) for name in names]
+    # Of a module, only the attributes count that the function may use.
+    values += [vars(value).get(name) for value in values if isinstance(value, ModuleType) for name in names]
+    return [helper for value in values if callable(value) for helper in _own_functions(value)]
 
 
 @cache

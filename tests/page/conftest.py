@@ -1,19 +1,18 @@
 """A browser for each module, and tabs whose console must stay free of errors."""
 
 import os
-import shutil
 
 import pytest
 from playwright.sync_api import expect
 
 from tests.harness.browser import DEADLINE_MS, PROGRAM, Tab, start_browser
+from tests.harness.programs import require
 
 
 @pytest.fixture(scope="module")
 def browser():
-    if shutil.which(PROGRAM) is None:
-        stop = pytest.fail if os.environ.get("CI") == "true" else pytest.skip
-        stop(f"THE PAGE IS NOT TESTED: {PROGRAM} is not on PATH (Debian: apt-get install {PROGRAM})")
+    if os.environ.get("CI") != "true":
+        require(PROGRAM)
     expect.set_options(timeout=DEADLINE_MS)
     with start_browser() as started:
         yield started

@@ -124,6 +124,7 @@ def test_a_member_at_a_new_address_wins_the_vote_though_it_follows_the_rules_of_
     assert agree(others, victim)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("trouble", ["loss", "a pause", "no UDP", "no direct packets"])
 def test_a_living_member_in_trouble_keeps_its_name(trouble: str) -> None:
     cluster, victim, others = joined(7)

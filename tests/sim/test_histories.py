@@ -43,6 +43,7 @@ def outcome_of_new_interpreter(seed: int, hash_seed: int) -> str:
     return subprocess.run(command, env=environment, check=True, capture_output=True, text=True).stdout
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(REPEATED))
 def test_the_same_seed_gives_the_same_trace_in_any_interpreter(seed: int) -> None:
     here = History(seed, 8).run()

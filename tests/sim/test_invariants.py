@@ -30,6 +30,7 @@ def run_seeds() -> None:
         History(seed).run()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("where", "what", "instead", "rule"),
     [

@@ -23,6 +23,7 @@ def list_members(host):
     return sorted((row.name, row.data, row.versions, row.status) for row in host.running_core.serf.members)
 
 
+@pytest.mark.long
 def test_a_cluster_that_starts_formed_behaves_like_one_that_formed_by_joins():
     formed, joined = (Sizing(LargeCluster(0, 20, by_joins=by_joins)) for by_joins in (False, True))
     assert [*map(list_members, formed.cluster.running)] == [*map(list_members, joined.cluster.running)]
@@ -68,6 +69,7 @@ def test_a_running_member_that_is_shown_as_failed_is_counted():
     assert cluster.counters["false failures"] >= len(others)
 
 
+@pytest.mark.long
 def test_the_short_form_gives_table_json_and_plot(tmp_path):
     done = run_sizing("--short", "--json", tmp_path / "figures.json", "--plot", tmp_path / "plot.svg")
     assert done.returncode == 0, done.stdout + done.stderr

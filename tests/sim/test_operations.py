@@ -15,6 +15,7 @@ from serfmp.sim.trial import Figures
 SEEDS = range(3)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("operation", OPERATIONS)
 @pytest.mark.parametrize(("profile", "size"), [(LAN, 8), (WAN, 4)], ids=["lan", "wan"])
 def test_no_operation_is_clearly_worse_than_with_the_rules_of_serf(operation, profile, size):
@@ -23,6 +24,7 @@ def test_no_operation_is_clearly_worse_than_with_the_rules_of_serf(operation, pr
     assert row.shipped.seconds < math.inf
 
 
+@pytest.mark.long
 def test_a_lost_zone_is_found_sooner_than_with_the_rules_of_serf():
     """Small clusters do not show whether neighboring names are probed one after another."""
     row = compare(Case("a zone is lost", LAN, 48, range(1, 3)))
@@ -34,6 +36,7 @@ def test_a_healthy_cluster_sends_hardly_more_packets():
     assert row.shipped.packets < 1.1 * row.without.packets
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("departure", "operation", "figure"),
     [
@@ -49,6 +52,7 @@ def test_the_comparison_notices_a_departure_that_is_missing(departure, operation
     assert figure in Row(row.case, shipped=row.without, without=row.shipped).worse, row.text()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("departure", "operation", "figure"),
     [

@@ -114,6 +114,7 @@ def test_random_histories_keep_the_guarantees_and_meet_each_fault_and_outcome():
     assert counts.keys() >= faults | outcomes | statuses
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("rule", [pytest.param(rule, marks=[pytest.mark.soak] * (rule in RARE)) for rule in RULES])
 def test_a_history_notices_a_missing_rule(rule, monkeypatch):
     function, text, replacement, invariants = RULES[rule]

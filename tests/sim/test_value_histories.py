@@ -79,6 +79,7 @@ def test_a_thousand_histories_hold_their_invariants():
     assert main(["-values", "1000", "-quiet"]) == 0
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("rule", RULES)
 def test_a_history_notices_a_rule_that_is_removed(rule, monkeypatch):
     name, class_name, text, replacement, invariant = RULES[rule]
