@@ -59,7 +59,7 @@ def test_a_reload_adds_changes_and_removes_services_and_refuses_those_that_do_no
     file = tmp_path / "c.json"
     file.write_text("{}")
     agent = launch.serfmp("one", extra=[f"-config-file={file}"])
-    agent.client().tags({"note": "x" * 450})
+    agent.set_tags({"note": "x" * 450})
 
     def reload(*services, tags):
         file.write_text(json.dumps({"services": services}))

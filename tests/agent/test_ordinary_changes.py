@@ -66,7 +66,7 @@ def test_a_reload_compares_with_the_running_values_and_prints_them_as_files_have
 ) -> None:
     write(file := tmp_path / "c.json", tags={"a": "1"})
     agent = start(launch, file)
-    agent.client().tags({"a": "2"})
+    agent.set_tags({"a": "2"})
     eventually(lambda: agent.members()["one"].tags == {"a": "2"}, DEADLINE_S, "the tag has changed")
     later = {"start_join": ["a", "b"], "heal_interval": "1m0.5s", "mdns": {"disable_ipv6": True}}
     write(file, tags={"a": "3"}, advertise="127.0.0.1:9", **later)

@@ -123,7 +123,7 @@ def test_tags_set_at_run_time_survive_a_reload_and_a_killed_detector(launch: Lau
     file, seen = tmp_path / "c.json", tmp_path / "seen"
     write(file, tags={"a": "1", "b": "1"}, event_handlers=[f"user=echo $SERF_TAG_A-$SERF_TAG_RUN >> {seen}"])
     agent = launch.serfmp("one", extra=[f"-config-file={file}"])
-    agent.client().tags({"run": "time"})
+    agent.set_tags({"run": "time"})
     write(file, tags={"a": "2"}, event_handlers=[f"user=echo $SERF_TAG_A-$SERF_TAG_RUN >> {seen}"], bind="127.0.0.1:1")
     reload(agent, "==> Reloaded: tag a: 1 → 2", "==> Reloaded: tag b: 1 → -")
     expected = {"a": "2", "run": "time"}
@@ -142,7 +142,7 @@ def test_a_real_agent_sees_the_change_of_tags(launch: Launcher) -> None:
     one = launch.serfmp("one", tags={"role": "web"})
     two = launch.serf("two", join=[one])
     two.wait_statuses({"one": "alive", "two": "alive"}, DEADLINE_S)
-    one.client().tags({"v": "2"}, ["role"])
+    one.set_tags({"v": "2"}, ["role"])
     eventually(lambda: two.members()["one"].tags == {"v": "2"}, DEADLINE_S, "the real agent has heard")
     two.wait_log("EventMemberUpdate: one", DEADLINE_S)
 

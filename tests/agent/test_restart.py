@@ -44,7 +44,7 @@ def test_a_restart_that_outlasts_the_signs_of_a_crash_is_not_seen(launch, tmp_pa
     new = launch.serfmp("web", profile="lan", extra=extra, join=[observer], bind=old.bind)
     new.wait_log("Service 'web' is passing", DEADLINE_S)
     new.wait_log("joined: 1 nodes", DEADLINE_S)
-    new.client().tags({"done": "1"})
+    new.set_tags({"done": "1"})
     wait_tags(observer, {"done": "1"})
     observer.wait_log("EventMemberUpdate: web", DEADLINE_S)
     assert changes(observer) == ["Join", "Update"]

@@ -26,7 +26,7 @@ import psutil
 from tests.harness import processes
 from tests.harness.addresses import Endpoint
 from tests.harness.records import Member
-from tests.harness.rpc import ConnectionLost, RpcClient, Stream
+from tests.harness.rpc import ConnectionLost, RpcClient, RpcError, Stream
 from tests.harness.waiting import eventually
 
 READY_S = 60.0
@@ -293,6 +293,14 @@ class Agent:
     def event(self, name: str, payload: bytes = b"", *, coalesce: bool = False) -> None:
         """Send a user event."""
         self.client().event(name, payload, coalesce=coalesce)
+
+    def set_tags(self, change: Mapping[str, str], delete: Sequence[str] = ()) -> None:
+        """Delete, then set tags. On a busy machine the real agent can report a timeout, although it has set them."""
+        try:
+            self.client().tags(change, delete)
+        except RpcError as error:
+            if self.kind != "serf" or "timeout waiting for update broadcast" not in str(error):
+                raise
 
     def leave(self) -> None:
         """Request a leave over RPC. The agent then exits."""

@@ -22,7 +22,7 @@ SOURCES = ("serfmp", "packaging", "scripts", "docs", "examples", "requirements.l
 @functools.cache
 def debian_package(version: str = "") -> Path:
     """Return the path of the package. With `version`, it has the same files under that version, for upgrades."""
-    require("dpkg-deb", "objdump")
+    require("dpkg-deb", "objdump", "/usr/bin/pip3")
     CACHE.mkdir(parents=True, exist_ok=True)
     with (CACHE / "lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)

@@ -10,6 +10,7 @@ import pytest
 
 from tests.harness.addresses import LoopbackAllocator
 from tests.harness.agents import Agent, AgentOptions, start_serf, start_serfmp
+from tests.harness.programs import require
 
 needs_serf = pytest.mark.skipif(
     shutil.which("serf") is None, reason="the real serf is not installed (Debian: apt-get install serf)"
@@ -46,6 +47,7 @@ class Launcher:
 
     def serf(self, node: str, *, join: Sequence[Agent | str] = (), **options: Any) -> Agent:
         """Start the real agent and wait until it is ready. Other keywords: see `AgentOptions`, and `wait=False`."""
+        require("serf")
         return self._start(start_serf, node, join, options)
 
     def options(self, node: str, **options: Any) -> AgentOptions:

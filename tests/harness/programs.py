@@ -1,14 +1,16 @@
-"""The programs without which some tests are skipped. `python -m tests.harness.programs` names the missing ones."""
+"""The programs without which some tests are skipped. `scripts/test` begins with the missing ones."""
 
 import os
 import shutil
+import sys
 
 import pytest
 
 OPTIONAL = {
     "serf": ("serf", "all tests beside the real Serf, and with the stand-in of macOS"),
     "chromium": ("chromium-headless-shell", "tests of the page"),
-    "npx": ("npm", "the linter of the page, and clients for Node"),
+    "npx": ("npm", "the linter of the page"),
+    "npm": ("npm", "clients for Node"),
     "ip": ("iproute2", "tests in networks of their own"),
     "iptables": ("iptables", "tests with firewalls"),
     "mkfs.ext4": ("e2fsprogs", "tests with full and frozen disks"),
@@ -29,6 +31,7 @@ OPTIONAL = {
     "lintian": ("lintian", "the check of the Debian package"),
     "man": ("man-db", "the check of the man pages"),
     "pkaction": ("polkitd", "tests of tasks that run as root"),
+    "/usr/bin/pip3": ("python3-pip", "tests of the Debian package"),
     "objdump": ("binutils", "tests of the Debian package"),
     "git": ("git", "tests of the distribution"),
     "zsh": ("zsh", "completion in zsh"),
@@ -48,30 +51,23 @@ def find(program: str) -> str | None:
     return shutil.which(PREFERRED.get(program, program)) or shutil.which(program)
 
 
-def describe_missing(program: str) -> str:
-    """Return what is skipped without a program."""
-    return f"{program} is not on PATH; skipped: {OPTIONAL[program][1]}"
-
-
 def require(*programs: str) -> None:
     """Skip the running test unless all these programs of `OPTIONAL` are on PATH."""
     for program in programs:
         if find(program) is None:
-            pytest.skip(describe_missing(program))
+            pytest.skip(f"{program} is not on PATH")
 
 
-def list_missing() -> list[str]:
-    """Return a line for each reason why this machine skips tests, and the command that installs what it lacks."""
-    missing = [program for program in OPTIONAL if find(program) is None]
-    lines = [describe_missing(program) for program in missing]
+def print_missing() -> None:
+    """Print why this machine skips tests, and the command that installs what it lacks."""
+    missing = {program: OPTIONAL[program] for program in OPTIONAL if find(program) is None}
+    reasons = {f"without {program}": purpose for program, (_, purpose) in missing.items()}
     if os.geteuid() != 0:
-        lines.append("the user is not root; skipped: tests with namespaces, firewalls, mounts and other users")
-    if packages := dict.fromkeys(filter(None, (OPTIONAL[program][0] for program in missing))):
-        lines.append("On Debian, root installs the programs with this command. The servers among them may stay off:")
+        reasons["without root"] = "tests with namespaces, firewalls, mounts and other users"
+    lines = ["This machine skips:", *(f"    {reason:24}{what}" for reason, what in reasons.items())] if reasons else []
+    if packages := dict.fromkeys(package for package, _ in missing.values() if package):
+        lines.append(
+            "On Debian, root installs the programs with this command. The tests need no server that it starts:"
+        )
         lines.append(f"    apt-get install --no-install-recommends {' '.join(packages)}")
-    return lines
-
-
-if __name__ == "__main__":
-    for line in list_missing():
-        print(line)  # noqa: T201
+    sys.stdout.writelines(f"{line}\n" for line in lines)

@@ -127,7 +127,7 @@ def test_members_are_filtered_and_sorted_by_keyboard_and_in_the_address(fleet, t
 
     tab.show("members?q=role%3Ddb")
     expect(names(page)).to_have_text(["old"])
-    fleet.agents["web10"].client().tags({"role": "DB"})
+    fleet.agents["web10"].set_tags({"role": "DB"})
     expect(names(page)).to_have_text(["old", "web10"])
 
     tab.show("members?q=nobody&page=x&sort=%")

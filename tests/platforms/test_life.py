@@ -45,7 +45,7 @@ def list_replaced(node):
 def test_each_child_is_replaced_and_scripts_end_with_their_worker(site, system, fault):
     dns = site.endpoint()
     node, peer = start_pair(site, system, dns_addr=str(dns), log_file="agent.log")
-    node.client().tags({"color": "green"})
+    node.set_tags({"color": "green"})
     start_hanging_script(node)
     until(lambda: len(find_processes(node, *CHILD)) == len(ROLES), "all children run")
     for child in find_processes(node, *CHILD):

@@ -136,7 +136,7 @@ def test_the_timeline_and_why_tell_of_a_member_that_is_killed(launch, loopback):
         entries = (data for kind, data in events if kind == "timeline")
         other = launch.serfmp("b/<i>&", join=[directory.agent])
         seen = [next(entries)]
-        other.client().tags({"svc.web": "80:down"})
+        other.set_tags({"svc.web": "80:down"})
         seen.append(next(entries))
         other.kill()
         seen.append(next(entries))

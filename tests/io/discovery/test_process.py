@@ -42,7 +42,7 @@ def pair(tmp_path_factory):
 @pytest.fixture
 def peer(pair):
     directory, agent = pair
-    agent.client().tags(TAGS, list(agent.members()["web1"].tags.keys() - TAGS.keys()))
+    agent.set_tags(TAGS, list(agent.members()["web1"].tags.keys() - TAGS.keys()))
     eventually(
         lambda: directory.get("/members?name=web1").json()["members"][0]["tags"] == TAGS,
         DEADLINE_S,
@@ -116,7 +116,7 @@ def test_events_follow_a_snapshot_and_have_the_documented_form(directory, peer, 
     with follow(directory) as all_events:
         events = (event for event in all_events if event[0] != "timeline")
         seen = [next(events)]
-        peer.client().tags({"svc.db": "5432"})
+        peer.set_tags({"svc.db": "5432"})
         seen += [next(events), next(events)]
         third = launch.serfmp("web3", join=[directory.agent], tags={"svc.web": "3"})
         seen += [next(events), next(events)]
@@ -183,7 +183,7 @@ def test_with_rpc_auth_each_request_needs_the_token(launch, loopback, tmp_path):
 
 
 def test_an_invalid_tag_of_another_member_is_logged_and_ignored(directory, peer):
-    peer.client().tags({"svc.Bad": "80", "svc.cache": "http"})
+    peer.set_tags({"svc.Bad": "80", "svc.cache": "http"})
     directory.agent.wait_log("Ignoring the tag 'svc.cache' of web1: 'http' does not begin with a port", DEADLINE_S)
     assert list(directory.get("/v1/catalog/services").json()) == ["db", "web"]
 
@@ -283,12 +283,12 @@ def test_a_blocking_query_waits_for_its_own_service(directory, peer):
     indexes = {name: wait(name, 1)[0] for name in ("web", "db", "new")}
     with ThreadPoolExecutor() as pool:
         waiting = {name: pool.submit(wait, name, index) for name, index in indexes.items()}
-        peer.client().tags({"svc.db": "5432", "svc.new": "1"})
+        peer.set_tags({"svc.db": "5432", "svc.new": "1"})
         assert waiting["new"].result() > (indexes["new"], 1)
         assert waiting["db"].result()[0] > indexes["db"]
         assert wait("web", indexes["web"], "1ms") == (indexes["web"], 2)
         assert not waiting["web"].done()
-        peer.client().tags({}, delete=["svc.web", "svc.new"])
+        peer.set_tags({}, delete=["svc.web", "svc.new"])
         assert waiting["web"].result()[1] == 1
         assert wait("new", waiting["new"].result()[0])[1] == 0
 
@@ -340,7 +340,7 @@ def test_requests_during_a_restart_get_the_whole_answer_and_changes_go_on(direct
     eventually(lambda: not processes.is_running(victim), DEADLINE_S, "the process has ended")
     assert (directory.resolve("web.service.serf"), directory.get("/v1/kv/?keys").body) == before
     assert int(directory.get("/v1/catalog/services").headers["X-Consul-Index"]) >= index
-    peer.client().tags({"svc.web": "8080:down"})
+    peer.set_tags({"svc.web": "8080:down"})
     eventually(lambda: directory.resolve("web.service.serf") == [directory.agent.bind.host], DEADLINE_S, "one is left")
 
 
