@@ -139,6 +139,8 @@ def explain_failure(error: OSError, address: str, name: str) -> ConnectError:
     """Return the error for a failed handshake. `name` is the name that the agent's certificate must have."""
     if isinstance(error, ssl.SSLCertVerificationError):
         text = _explain_certificate(error, name)
+    elif isinstance(error, ssl.SSLZeroReturnError):  # how Debian 12's Python reports an unexpected end
+        text = _NO_TLS
     elif isinstance(error, ssl.SSLError):
         text = _find_alert(error) or _describe(error)
     elif isinstance(error, TimeoutError) or "longer than" in str(error):  # asyncio's error
