@@ -167,8 +167,9 @@ def test_a_file_that_cannot_be_read_stays_as_it_is_until_it_can(
     until = time.monotonic() + 0.2
     writing.until(lambda: time.monotonic() > until, "some more attempts")
     assert path.is_symlink()
-    hidden.replace(path)
-    writing.until(lambda: len(lines(path)) > 3, "the file is written")
+    # On the thread that reads, because a read that meets the exchange of the link logs another error.
+    writing.writer._thread.submit(lambda: hidden.replace(path), lambda *_: None)
+    writing.until(lambda: not path.is_symlink() and len(lines(path)) > 3, "the file is written")
     writing.writer.close(5)
     names = "acd" if has_predecessor else "ad"
     assert lines(path) == [*(f"alive: {name} 1.2.3.4:5" for name in names), "clock: 7", *CLOCKS[1:]]
