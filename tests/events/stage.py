@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gc
 import os
 import signal
 import tempfile
@@ -88,9 +87,6 @@ class Stage:
         """Start the first or the next generation of a worker."""
         process = self.processes[name]
         self.statuses.pop(name, None)
-        # Otherwise the child may collect garbage of other tests, and close descriptors whose numbers are in use again.
-        gc.collect()
-        gc.freeze()
         process.start(
             self.loop,
             self.method,
@@ -103,7 +99,6 @@ class Stage:
             config=self.config.to_plain(),
             handlers=tuple(self._assignment.handlers[name]),
         )
-        gc.unfreeze()
 
     def reload(self, *handlers: Any) -> None:
         """Replace the handlers, as a reload does."""
