@@ -75,5 +75,6 @@ def missing_package(name: str) -> str:
 
     # The environment of a checkout has no pip if the pip of the system can install into it.
     own_pip = importlib.util.find_spec("pip") is not None
-    pip = f"{sys.executable} -m pip" if own_pip else f"python3 -m pip --python {sys.executable}"
+    python = f'"{sys.executable}"' if " " in sys.executable else sys.executable  # cmd knows no other quotes
+    pip = f"{python} -m pip" if own_pip else f"python3 -m pip --python {python}"
     return f"{name} is not installed: {pip} install {name}"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import shlex
 import signal
 import socket
 import subprocess
@@ -238,4 +239,4 @@ def test_a_missing_library_is_reported_with_the_command_that_installs_it(
         r"Error starting mDNS listener: dnspython is not installed: (.+ install) dnspython\n", done.stdout
     )
     assert advice is not None, done.stdout
-    assert subprocess.run([*advice[1].split(), "--help"], capture_output=True, check=False).returncode == 0
+    assert subprocess.run([*shlex.split(advice[1]), "--help"], capture_output=True, check=False).returncode == 0
