@@ -8,6 +8,7 @@ import os
 import re
 import shlex
 import signal
+import socket
 import subprocess
 import sys
 from pathlib import Path
@@ -239,13 +240,20 @@ def test_a_check_that_hangs_is_killed_and_leaves_no_file(launch, source, tmp_pat
     assert [path.name for path in tmp_path.glob("*out*")] == [".out.lock"]
 
 
+def has_unread_input(server) -> bool:
+    """Return whether a connection to a server has data that the server has not read."""
+    local = f"{int.from_bytes(socket.inet_aton(server.host), sys.byteorder):08X}:{server.port:04X}"
+    rows = [line.split() for line in Path("/proc/net/tcp").read_text().splitlines()]
+    return any(row[1] == local and int(row[4].partition(":")[2], 16) for row in rows)
+
+
 def test_sigterm_ends_a_renderer_whose_agent_does_not_answer(launch, source, tmp_path) -> None:
     agent = launch.serfmp("alpha")
     with renderer(agent, f"-template={source}:{tmp_path}/out", "-rpc-timeout=0") as process:
         wait_for_line(process, "written")
         agent.pause_tree()
-        process.send_signal(signal.SIGHUP)
-        wait_for_line(process, "read again")
+        process.send_signal(signal.SIGHUP)  # causes a request, unless an earlier one is unanswered
+        eventually(lambda: has_unread_input(agent.options.rpc), DEADLINE_S, "the renderer waits for an answer")
         process.terminate()
         assert process.wait(DEADLINE_S) == 0
 
