@@ -38,6 +38,7 @@ def test_the_short_form_of_a_section_has_figures(tmp_path, section):
     assert [row["label"] for row in rows if row["label"] not in output] == []
 
 
+@pytest.mark.long
 def test_another_checkout_takes_the_place_of_serf(tmp_path):
     (tmp_path / "serfmp").mkdir()
     (tmp_path / "serfmp/__init__.py").touch()

@@ -26,6 +26,7 @@ def waited(pid: int) -> float:
     return int(Path(f"/proc/{pid}/schedstat").read_text(encoding="ascii").split()[1]) / 1e9
 
 
+@pytest.mark.long
 def test_a_starved_agent_restarts_no_process(launch: Launcher) -> None:
     if not Path("/proc/self/schedstat").exists():
         pytest.skip("this kernel does not tell how long a process waits")

@@ -109,6 +109,7 @@ def test_a_removed_directory_is_created_again(launch, tmp_path):
     wait_stored(start(launch, tmp_path / "state"), {"confirmed": b"1"})
 
 
+@pytest.mark.long
 @pytest.mark.root
 @pytest.mark.parametrize(
     ("mount", "begin", "end", "reason"),

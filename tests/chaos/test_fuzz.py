@@ -313,6 +313,7 @@ def fuzz(
         fuzzer.close()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("encrypted", [False, True], ids=["plain", "encrypted"])
 def test_mutated_input_does_not_harm_an_agent(
     launch: Launcher, loopback: LoopbackAllocator, tmp_path: Path, encrypted: bool

@@ -95,11 +95,11 @@ def check_events(agent, victim, load, peer_stream, client, margin):
     ("roles", "faults", "calm_s", "working_s"),
     [
         pytest.param(ALL_ROLES, [Fault.KILL], 0.5, DEADLINE_S, id="kill"),
-        pytest.param(ROLES, [Fault.RAISE, Fault.MEMORY], 0.5, DEADLINE_S, id="raise-memory"),
-        pytest.param(ROLES, [Fault.STOP], 0.5, DEADLINE_S, id="stop"),
+        pytest.param(ROLES, [Fault.RAISE, Fault.MEMORY], 0.5, DEADLINE_S, id="raise-memory", marks=pytest.mark.long),
+        pytest.param(ROLES, [Fault.STOP], 0.5, DEADLINE_S, id="stop", marks=pytest.mark.long),
         # On a busy machine, a process that spins looks as if it waited for a processor.
         pytest.param(ROLES, [Fault.SPIN], 0.5, DEADLINE_S, id="spin", marks=pytest.mark.quiet),
-        pytest.param(["detector"], [Fault.KILL] * 6, 2.0, DEADLINE_S, id="detector-repeatedly"),
+        pytest.param(["detector"], [Fault.KILL] * 6, 2.0, DEADLINE_S, id="detector-repeatedly", marks=pytest.mark.long),
         pytest.param(ALL_ROLES, list(Fault), 2.0, 1.0, id="all", marks=pytest.mark.soak),
     ],
 )

@@ -107,6 +107,7 @@ def end(process: subprocess.Popen[str]) -> tuple[int, str]:
     return process.returncode, errors
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("words", [(name, *words) for name, runs in RUNS.items() for words in runs], ids=" ".join)
 def test_the_exit_code_is_that_of_the_action(one: Agent, words: tuple[str, ...]) -> None:
     kept, closed, full, gone = map(end, [start(one, words, stdout) for stdout in ("kept", "closed", "full", "gone")])

@@ -59,6 +59,7 @@ def test_a_script_inherits_no_descriptors_and_signal_settings(stage: Any, tmp_pa
     assert int(status["SigIgn"], 16) & (1 << signal.SIGQUIT - 1 | 1 << signal.SIGPIPE - 1 | 0xFF) == 0
 
 
+@pytest.mark.long
 def test_a_thousand_scripts_all_end(stage: Any) -> None:
     on = stage(stage_config(*(f"sleep .3; echo ended {number}." for number in range(1000))))
     on.user_events("a")

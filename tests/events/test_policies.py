@@ -96,6 +96,7 @@ def test_retries_survive_a_killed_worker(tmp_path: Path) -> None:
         stage.close()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("killed", ["", "worker-0"])
 def test_runs_keep_their_order_under_load(tmp_path: Path, killed: str) -> None:
     count = 200

@@ -295,6 +295,7 @@ def test_kills_under_load_lose_and_repeat_no_event(stage: Any, tmp_path: Path, k
     assert missing <= len(interrupted) <= 20
 
 
+@pytest.mark.long
 def test_each_event_is_handled_by_exactly_one_version_of_each_handler(stage: Any, tmp_path: Path) -> None:
     def handlers(version: int) -> list[str]:
         """Two handlers that stay, two that are new with each version, in changing order."""

@@ -164,6 +164,7 @@ def test_members_with_invalid_ports_and_odd_names_leave_a_valid_configuration(
         assert [re.sub("-[0-9a-f]{8}$", "", name) for name in balancer.servers] == ["good", "odd_name__x"]
 
 
+@pytest.mark.long
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("restarts", [6, pytest.param(30, marks=pytest.mark.soak)])
 def test_no_request_fails_while_agent_renderer_and_seed_restart(launch, balancer, restarts) -> None:

@@ -315,6 +315,7 @@ def test_hosts_end_with_the_agent(start):
     assert (sorted(node.notes()), node.agent.left_over()) == (["began", "exit", "interrupted"], [])
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kills", [8, pytest.param(100, marks=pytest.mark.soak)])
 def test_no_call_runs_twice_and_each_that_is_cut_short_is_reported(start, kills):
     node = start("""

@@ -7,7 +7,7 @@ import sys
 import pytest
 
 OPTIONAL = {
-    "serf": ("serf", "all tests beside the real Serf, and with the stand-in of macOS"),
+    "serf": ("serf", "all tests beside the real Serf"),
     "chromium": ("chromium-headless-shell", "tests of the page"),
     "npx": ("npm", "the linter of the page"),
     "npm": ("npm", "clients for Node"),

@@ -37,6 +37,7 @@ def test_a_serf_agent_drives_and_runs_an_encrypted_rollout_and_logs_nothing_abou
     assert (failed.returncode, states(failed)) == (1, {"node01": "unknown", "node02": "waiting"})
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("tagged", "serf", "rollouts"),
     [(3, 1, 3), pytest.param(9, 3, 20, marks=[pytest.mark.soak, pytest.mark.timeout(900)])],

@@ -21,6 +21,7 @@ def pytest_collection_modifyitems(items):
     for item in items:
         if item.path.is_relative_to(Path(__file__).parent):
             item.add_marker(pytest.mark.timeout(900))
+            item.add_marker(pytest.mark.long)
 
 
 @pytest.fixture(scope="session", params=[SYSTEM], ids=lambda system: system.name)

@@ -69,6 +69,7 @@ RULES = {
 }
 
 
+@pytest.mark.long
 def test_histories_hold_their_invariants():
     for seed in range(25):
         ValueHistory(seed).play()

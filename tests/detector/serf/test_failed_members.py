@@ -23,7 +23,7 @@ FAULTS = {
 
 
 @pytest.mark.parametrize("fault", FAULTS)
-@pytest.mark.parametrize("periods", [3, 7, 20, 70, 300])
+@pytest.mark.parametrize("periods", [3, 7, 20, *(pytest.param(n, marks=pytest.mark.long) for n in (70, 300))])
 @pytest.mark.parametrize(("seed", "size"), [(0, 4), (1, 5), (2, 10)])
 @pytest.mark.slow
 def test_all_views_are_right_two_seconds_after_a_fault(fault, periods, seed, size):

@@ -219,6 +219,7 @@ def test_traefik_routes_by_tags_and_prometheus_relabels_by_meta(cluster, tmp_pat
         wait_for(lambda: ask_traefik("a.example"), {8002})
 
 
+@pytest.mark.long
 def test_nomad_deploys_three_instances_that_traefik_on_another_node_serves(cluster, tmp_path):
     nomad, traefik = from_conda("nomad"), from_conda("traefik")
     (tmp_path / "nomad.hcl").write_text(NOMAD_CONFIG)

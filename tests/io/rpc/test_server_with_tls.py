@@ -63,6 +63,7 @@ def serial(client: ssl.SSLSocket | socket.socket) -> object:
     return certificate["serialNumber"]
 
 
+@pytest.mark.long
 def test_many_clients_get_ten_thousand_members(stage: RpcStage, tls: ssl.SSLContext) -> None:
     for number in range(10_000):
         stage.state.rows[f"n{number}"] = member(f"n{number}", number, role="web", rack=f"r{number % 50}")
