@@ -17,7 +17,7 @@ import click
 
 from serfmp.cli.command import Command
 from serfmp.cli.flags import boolean, format_flag, integer, offer, offer_paths, parse_tags, switch
-from serfmp.cli.output import complain, say
+from serfmp.cli.output import complain, say, try_flush
 from serfmp.cli.title import show_command_line
 from serfmp.config.declarations import Setting, SettingError, setting_errors
 from serfmp.config.settings import DEFAULT_RPC_ADDRESS, SETTINGS, Handlers, Tags, Texts
@@ -103,6 +103,7 @@ def run(check: bool, config_file: tuple[str, ...], form: str, **flags: Any) -> i
         if rpc is not None:
             rpc.close()
         raise
+    try_flush()  # the agent writes past this buffer, so the warnings would appear only at its end
     from serfmp.agent.supervisor import run_agent
 
     return run_agent(config, source, rpc, store)
