@@ -13,7 +13,7 @@ from hypothesis import HealthCheck, settings
 
 from serfmp.system import BACK_END
 from tests.harness import Launcher, LoopbackAllocator, NeverHeld, Sniffer, can_sniff
-from tests.harness.programs import OPTIONAL, require
+from tests.harness.programs import OPTIONAL, has_root, require
 from tests.harness.tiers import ProcessGuard, give_marks
 from tests.harness.waiting import PATIENCE
 
@@ -22,6 +22,9 @@ settings.register_profile("serfmp", deadline=None, derandomize=True, suppress_he
 settings.register_profile("random", settings.get_profile("serfmp"), derandomize=False)
 settings.register_profile("quick", settings.get_profile("serfmp"), max_examples=10)
 settings.load_profile("serfmp")
+
+# Many images set this. It would hide output that stays in a buffer on the hosts of users.
+os.environ.pop("PYTHONUNBUFFERED", None)
 
 # Removed, so that workers and the runs that tests start do not write to it.
 FAILED_TESTS = os.environ.pop("SERFMP_FAILED_TESTS", None)
@@ -62,7 +65,7 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
     """Skip tests that need root for other users, and those of the Linux back end on the others."""
     if item.get_closest_marker("linux") is not None and BACK_END != "linux":
         pytest.skip("only the Linux back end guarantees this")
-    if item.get_closest_marker("root") is not None and os.geteuid() != 0:
+    if item.get_closest_marker("root") is not None and not has_root():
         pytest.skip("needs root")
 
 

@@ -55,7 +55,7 @@ TESTED_ELSEWHERE = {
 
 HANDLERS = [
     {"name": "deploy", "on": ["user:deploy"], "run": "cat"},
-    {"on": ["query:load"], "run": "uptime"},
+    {"on": ["query:load"], "run": "cat /proc/loadavg"},
     {"on": ["query:check-disk"], "run": "exit 3"},
 ]
 

@@ -6,36 +6,26 @@ They run in a copy of the checkout and in a network namespace, because they use 
 import os
 import re
 import shutil
-import subprocess
 import tempfile
 
 import pytest
 
+from tests.harness.network import isolating_command
 from tests.harness.programs import require
 from tests.pages import ROOT, WALKS
 from tests.terminal import Terminal
 
-ISOLATED = [
-    "unshare",
-    *([] if os.geteuid() == 0 else ["--map-root-user"]),
-    "--net",
-    "--pid",
-    "--kill-child",
-    "--mount-proc",
-]
 NETWORK = "ip link add lan up type veth peer name far && ip addr add 10.0.0.1/24 dev lan && ip link set far up"
 
 
 @pytest.fixture
 def terminal(tmp_path):
-    if not shutil.which("unshare") or subprocess.run([*ISOLATED, "true"], check=False).returncode:
-        pytest.skip("namespaces cannot be made here")
     for name in ("scripts", "serfmp", "examples", "requirements.lock", ".venv"):
         (shutil.copytree if name == "scripts" else os.symlink)(ROOT / name, tmp_path / name)
     environment = {name: value for name, value in os.environ.items() if not name.startswith("SERF_")}
     with tempfile.TemporaryDirectory(prefix="s") as runtime:
         opened = Terminal(
-            [*ISOLATED, "sh", "-c", f"{NETWORK} && ip link set lo up && exec bash"],
+            [*isolating_command(), "sh", "-c", f"{NETWORK} && ip link set lo up && exec bash"],
             cwd=tmp_path,
             env=environment | {"RUNTIME_DIRECTORY": runtime, "PATH": f"{tmp_path}/scripts:{os.environ['PATH']}"},
         )

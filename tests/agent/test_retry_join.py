@@ -23,7 +23,7 @@ def test_an_answer_of_the_agent_itself_does_not_end_the_attempts(launch: Launche
     seed = launch.options("seed")
     own = launch.options("own").bind
     flags = [f"-retry-join={own}", f"-retry-join={seed.bind}", "-retry-interval=1s", "-retry-max=1"]
-    one = launch.serfmp("one", bind=own, extra=flags)
+    one = launch.serfmp("one", bind=own, extra=flags, profile="lan")
     one.wait_log("[INFO] agent: Only this agent itself answered; trying every 1s", DEADLINE_S)
     eventually(lambda: one.log().count(f"Failed to join {seed.bind}") > 3, DEADLINE_S, "more tries than -retry-max")
     launch.serfmp("two", bind=seed.bind)

@@ -196,6 +196,7 @@ while True: pass
 BUSY = "import os, sys; os.sched_setaffinity(0, {int(sys.argv[1])})\nwhile True: pass"
 
 
+@pytest.mark.root
 @pytest.mark.linux
 @pytest.mark.parametrize(("turns", "is_stuck"), [(RUNNING_ITERATIONS - 1, False), (RUNNING_ITERATIONS, True)])
 def test_a_starved_process_is_spared_until_it_has_had_a_processor(stage: Stage, turns: int, is_stuck: bool) -> None:

@@ -24,6 +24,7 @@ from tests.day.world import PROGRAMS, World
 from tests.harness.agents import ROOT
 from tests.harness.discovery import conda_program
 from tests.harness.podman import install_podman
+from tests.harness.programs import has_root
 from tests.harness.visitors import sending
 
 LAST_RELEASE = "0665335"
@@ -77,7 +78,7 @@ def run_day(seed: int, names: Sequence[str], show: Callable[[str], None] = print
 
 def _require_programs() -> str:
     """Return the path of Traefik, if all that a day needs is there."""
-    if os.geteuid():
+    if not has_root():
         raise UnavailableError("needs root")
     if missing := [program for program in (*PROGRAMS, "haproxy") if shutil.which(program) is None]:
         raise UnavailableError(f"NOT INSTALLED: {', '.join(missing)}")

@@ -1,7 +1,6 @@
 """On a network with a small MTU, `doctor` proposes a `packet_size` with which it is content."""
 
 import json
-import os
 import shutil
 import subprocess
 
@@ -12,7 +11,8 @@ from tests.harness.commands import SERFMP
 
 pytestmark = [
     pytest.mark.linux,
-    pytest.mark.skipif(os.name != "posix" or os.geteuid() != 0 or not shutil.which("ip"), reason="needs root and ip"),
+    pytest.mark.root,
+    pytest.mark.skipif(not shutil.which("ip"), reason="needs ip"),
 ]
 
 

@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-import os
 import subprocess
 import sys
 
 import pytest
 
 from tests.harness.agents import ROOT
+from tests.harness.programs import require
 
-pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="mount namespaces need root")
+pytestmark = pytest.mark.root
 
 HOST = """
 ip link set lo up
@@ -34,6 +34,7 @@ exec "$@"
     ],
 )
 def test_only_the_checks_read_the_directory_of_the_unit(command: str, code: int, text: str) -> None:
+    require("ip")
     words = ["unshare", "--mount", "--net", "sh", "-ec", HOST, "sh", sys.executable, "-m", "serfmp", *command.split()]
     done = subprocess.run(words, cwd=ROOT, capture_output=True, text=True, timeout=60, check=False)
     assert text in done.stdout

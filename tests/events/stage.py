@@ -204,9 +204,14 @@ class Stage:
         self.statuses[process.name] = status
 
 
-def stage_config(*handlers: str, **changes: Any) -> AgentConfig:
+def stage_config(*handlers: str | dict[str, Any], **changes: Any) -> AgentConfig:
     """Return the configuration of an agent with these handlers."""
     return structs.replace(AgentConfig(node="alpha", event_handlers=handlers, log_level="DEBUG"), **changes)
+
+
+def unhindered(script: str) -> dict[str, Any]:
+    """Return a handler of user events for hundreds of runs. With the usual nice value, other tests would starve it."""
+    return {"on": ["user"], "run": script, "nice": 0}
 
 
 def process_is_there(pid: int) -> bool:

@@ -91,11 +91,13 @@ def test_a_shortage_delays_scripts_but_loses_none(stage: Any, tmp_path: Path, wh
     )
     worker = on.processes["worker-0"].pid
     before = resource.prlimit(worker, what)
-    in_use = len(list(Path(f"/proc/{worker}/fd").iterdir())) if what == resource.RLIMIT_NOFILE else 20
-    resource.prlimit(worker, what, (in_use + 20, before[1]))
+    limit = len(list(Path(f"/proc/{worker}/fd").iterdir())) + 20 if what == resource.RLIMIT_NOFILE else 1
+    resource.prlimit(worker, what, (limit, before[1]))
     on.user_events("a")
     on.until(lambda: on.logged("[WARN]", "No script can be started", "wait until it is possible"), "it is said")
     (tmp_path / "go").touch()
+    if what == resource.RLIMIT_NPROC:  # it counts all processes of the user, also those of other tests
+        resource.prlimit(worker, what, before)
     on.until(lambda: len(on.logged("script output: ended")) == 60, "all ended")
     assert all(len(on.logged(f"script output: ended {number}.")) == 1 for number in range(60))
     on.until(lambda: on.logged("Scripts can be started again"), "its end is said")

@@ -10,7 +10,7 @@ import pytest
 from serfmp.events.executors.environment_file import read_variables
 from serfmp.model.events import EventKind, MembersChanged, QueryReceived
 from serfmp.model.members import Member, MemberStatus
-from tests.events.stage import Stage, stage_config
+from tests.events.stage import Stage, stage_config, unhindered
 from tests.harness.files import lines
 from tests.harness.waiting import eventually
 
@@ -101,7 +101,7 @@ def test_retries_survive_a_killed_worker(tmp_path: Path) -> None:
 def test_runs_keep_their_order_under_load(tmp_path: Path, killed: str) -> None:
     count = 200
     seen = tmp_path / "seen"
-    stage = stage_with({"run": f"cat >> {seen}; echo $SERF_USER_EVENT >> {seen}", "on": ["user"]}, workers=1)
+    stage = stage_with(unhindered(f"cat >> {seen}; echo $SERF_USER_EVENT >> {seen}"), workers=1)
     try:
         stage.user_events(*(str(number) for number in range(count)))
         if killed:

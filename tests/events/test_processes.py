@@ -16,7 +16,7 @@ from serfmp.model.events import EventKind, MembersChanged, UserEventReceived
 from serfmp.model.members import Member, MemberStatus
 from serfmp.model.run_policy import QUEUE_LIMIT
 from serfmp.system import BACK_END
-from tests.events.stage import process_is_there, stage_config
+from tests.events.stage import process_is_there, stage_config, unhindered
 from tests.harness.files import lines
 
 VERSIONS = (1, 5, 2, 2, 5, 5)
@@ -144,7 +144,7 @@ def test_after_a_script_that_cannot_start_the_next_one_runs(stage: Any) -> None:
 
 
 def test_events_of_one_handler_run_in_order_and_a_slow_handler_delays_no_other(stage: Any, tmp_path: Path) -> None:
-    on = stage(stage_config("user=exec sleep 600", f'user=echo "$SERF_USER_EVENT" >> {tmp_path}/order'))
+    on = stage(stage_config("user=exec sleep 600", unhindered(f'echo "$SERF_USER_EVENT" >> {tmp_path}/order')))
     names = [f"e{number}" for number in range(200)]
     on.user_events(*names)
     on.until(lambda: len(lines(tmp_path / "order")) == 200, "all events were handled beside the hung handler")

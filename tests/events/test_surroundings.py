@@ -15,7 +15,7 @@ from serfmp.model.events import UserEventReceived
 from serfmp.model.handler_runs import HandlerStatus
 from serfmp.process import table
 from serfmp.process.packing import pack
-from tests.events.stage import Stage, stage_config
+from tests.events.stage import Stage, stage_config, unhindered
 from tests.harness.files import lines
 
 Start = Callable[..., Stage]
@@ -97,7 +97,7 @@ def test_a_full_ledger_drops_queued_runs_and_the_worker_continues(
 
 def test_a_burst_for_many_handlers_is_queued_completely_also_if_the_detector_restarts(stage: Start) -> None:
     handlers = [f"user:burst=exec sleep 600 # {number}" for number in range(100)]
-    running = stage(stage_config(*handlers, "user=echo got $SERF_USER_EVENT", workers=1))
+    running = stage(stage_config(*handlers, unhindered("echo got $SERF_USER_EVENT"), workers=1))
     running.user_events(*["burst"] * 400, "last")
     running.until(lambda: running.logged("script output: got"), "the worker has begun")
     running.start_detector()

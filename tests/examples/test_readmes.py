@@ -16,6 +16,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.harness.network import isolating_command
 from tests.harness.programs import require
 from tests.harness.waiting import NeverHeld, eventually
 
@@ -38,13 +39,8 @@ class Shell:
 
     def __init__(self, directory: Path, used: str) -> None:
         """Start the shell. `used` is the directory that the commands use."""
-        prepare = f"rm -rf {used}; mkdir {used}"
-        command = ["sh", "-c", f"{prepare}; exec bash"]
-        if os.geteuid() == 0:
-            require("ip")
-            prepare = f"mkdir -p {used} && mount -t tmpfs none {used} && ip link set lo up"
-            isolated = ["unshare", "--net", "--pid", "--kill-child", "--mount-proc"]
-            command = [*isolated, "sh", "-c", f"{prepare} && exec bash"]
+        prepare = f"mkdir -p {used} && mount -t tmpfs none {used} && ip link set lo up"
+        command = [*isolating_command(), "sh", "-c", f"{prepare} && exec bash"]
         environment = {name: value for name, value in os.environ.items() if not name.startswith("SERF_")}
         # Agents of several examples have the same name and address.
         self._runtime = tempfile.TemporaryDirectory(prefix="s")

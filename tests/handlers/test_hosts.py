@@ -8,8 +8,10 @@ from collections import Counter
 
 import pytest
 
+from serfmp.agent.roles import DEFAULT_NICE
 from serfmp.client import Client
 from serfmp.system.scripts import LIMITS
+from tests.agent.test_priorities import may_raise_priority
 from tests.handlers.node import HEAD, wait_gone
 from tests.harness import eventually
 from tests.harness.certificates import Authority
@@ -146,7 +148,7 @@ FAULTS = {
 def test_a_fault_hurts_only_its_own_call(start):
     limits = {key: value for key, value in {"address_space": "512MiB", "cpu_seconds": 2}.items() if key in LIMITS}
     node = start(f"""
-        @user_event("do", limits={limits})
+        @user_event("do", limits={limits}, nice=0)
         def do(event):
             exec(event.text)
     """)
@@ -223,9 +225,10 @@ def test_hosts_are_replaced_at_their_limits_and_when_their_variables_change(star
     assert first == second != third
     wait_gone(first)
     assert [node.ask("memory") for _ in range(3)] == [b"1", b"2", b"1"]
-    assert node.ask("env") == b"red None / 19 %d" % os.nice(0)
+    of_import = min(os.nice(0) + (0 if may_raise_priority() else DEFAULT_NICE), 19)
+    assert node.ask("env") == b"red None / 19 %d" % of_import
     (tmp_path / "env").write_text("COLOR=blue\n")
-    assert node.ask("env") == b"blue None / 19 %d" % os.nice(0)
+    assert node.ask("env") == b"blue None / 19 %d" % of_import
 
 
 def test_each_unit_of_concurrency_has_a_host(start, gate):

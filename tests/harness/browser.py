@@ -1,7 +1,6 @@
 """Drives the Chromium on PATH with Playwright, which downloads no browser of its own."""
 
 import contextlib
-import os
 from collections.abc import Iterator
 from typing import Any, Final
 
@@ -31,8 +30,7 @@ def start_browser() -> Iterator[Browser]:
     if path is None:
         raise FileNotFoundError(f"{PROGRAM} is not on PATH (Debian: apt-get install {PROGRAM})")
     with sync_playwright() as playwright:
-        # Chromium does not start as root with its sandbox.
-        browser = playwright.chromium.launch(executable_path=path, args=_OFFLINE, chromium_sandbox=os.geteuid() != 0)
+        browser = playwright.chromium.launch(executable_path=path, args=_OFFLINE)
         with contextlib.closing(browser):
             yield browser
 

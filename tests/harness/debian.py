@@ -16,13 +16,15 @@ from tests.harness.programs import require
 
 CACHE = ROOT / "build/test-packages"
 
+BUILD_TOOLS = ("dpkg-deb", "objdump", "/usr/bin/pip3")
+
 SOURCES = ("serfmp", "packaging", "scripts", "docs", "examples", "requirements.lock", "*.md")
 
 
 @functools.cache
 def debian_package(version: str = "") -> Path:
     """Return the path of the package. With `version`, it has the same files under that version, for upgrades."""
-    require("dpkg-deb", "objdump", "/usr/bin/pip3")
+    require(*BUILD_TOOLS)
     CACHE.mkdir(parents=True, exist_ok=True)
     with (CACHE / "lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)

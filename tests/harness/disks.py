@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import contextlib
-import os
 import subprocess
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
+
+from tests.harness.programs import has_root
 
 BLOCK: Final = 4096
 COMMAND_S: Final = 30.0
@@ -85,7 +86,7 @@ def freezable_disk() -> Iterator[FreezableDisk]:
 
 @contextlib.contextmanager
 def _mounted(place: str, *words: str) -> Iterator[None]:
-    if os.geteuid():
+    if not has_root():
         raise MountError("only root can mount file systems")
     _run("mount", *words, place)
     try:

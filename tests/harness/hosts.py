@@ -28,7 +28,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from tests.harness.programs import require
+from tests.harness.programs import has_root, require
 from tests.harness.routed_hosts import in_network_of
 from tests.harness.waiting import eventually, let_pass
 
@@ -68,7 +68,7 @@ find "$1" -depth -type d -delete
 def hosts(*names: str) -> Iterator[list[Host]]:
     """Boot a host for each name, with the addresses 10.0.0.1, 10.0.0.2 and so on. They end with the block."""
     require("ip", "systemd-analyze")
-    if os.geteuid() != 0:
+    if not has_root():
         pytest.skip("hosts with systemd need root")
     addresses = {name: FIRST_ADDRESS + index for index, name in enumerate(names)}
     with ExitStack() as stack:

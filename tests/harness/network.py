@@ -1,17 +1,29 @@
-"""A network namespace in which a test can change interfaces and addresses. Needs root."""
+"""Network namespaces, in which a test can use fixed ports, and change interfaces and addresses."""
 
 import subprocess
 from pathlib import Path
 from typing import Self
 
-from tests.harness.programs import require
+import pytest
+
+from tests.harness.programs import has_root, require
 from tests.harness.waiting import eventually
 
 LIFETIME_S = 1200
 
 
+def isolating_command() -> list[str]:
+    """Return the words that run a program with its own network, mounts and pids. Skip the test if that cannot be."""
+    require("ip")
+    as_user = [] if has_root() else ["--map-current-user", "--keep-caps"]
+    words = ["unshare", *as_user, "--net", "--pid", "--kill-child", "--mount-proc"]
+    if subprocess.run([*words, "true"], capture_output=True, check=False).returncode:
+        pytest.skip("namespaces cannot be made here")
+    return words
+
+
 class NetworkNamespace:
-    """A context manager.
+    """A context manager. Needs root.
 
     Programs that start with `prefix` run in the namespace. It exists until the last of them has ended.
     """

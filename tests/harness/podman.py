@@ -14,7 +14,7 @@ import psutil
 import pytest
 
 from tests.harness.discovery import conda_program, own_network
-from tests.harness.programs import require
+from tests.harness.programs import has_root, require
 from tests.harness.waiting import eventually
 
 DEADLINE_S = 60
@@ -115,7 +115,7 @@ class Podman:
 
 def install_podman() -> None:
     """Install the programs of an engine, or skip the test. Call it outside of a network namespace."""
-    if os.geteuid():
+    if not has_root():
         pytest.skip("needs root")
     require("busybox", "iptables", "micromamba")
     if subprocess.run(["ldd", str(shutil.which("busybox"))], capture_output=True, check=False).returncode == 0:

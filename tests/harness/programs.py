@@ -3,6 +3,7 @@
 import os
 import shutil
 import sys
+from pathlib import Path
 
 import pytest
 
@@ -14,6 +15,7 @@ OPTIONAL = {
     "ip": ("iproute2", "tests in networks of their own"),
     "iptables": ("iptables", "tests with firewalls"),
     "mkfs.ext4": ("e2fsprogs", "tests with full and frozen disks"),
+    "uptime": ("procps", "the commands of the guide to rollouts"),
     "dig": ("bind9-dnsutils", "examples and clients of DNS"),
     "dnsmasq": ("dnsmasq-base", "clients of DNS"),
     "curl": ("curl", "examples of HTTP"),
@@ -46,6 +48,16 @@ PREFERRED = {"chromium": "chromium-headless-shell"}
 """Programs that are used instead, if they are there. The shell draws no toolbar, so a tab takes a fifth of the time."""
 
 
+_OF_ROOT = 1 << 12 | 1 << 21 | 1 << 23
+"""The capabilities NET_ADMIN, SYS_ADMIN and SYS_NICE, which root lacks in an ordinary container."""
+
+
+def has_root() -> bool:
+    """Return whether this process is root, and may make namespaces, mounts and firewalls."""
+    capabilities = int(Path("/proc/self/status").read_text().partition("CapEff:")[2].split()[0], 16)
+    return os.geteuid() == 0 and capabilities & _OF_ROOT == _OF_ROOT
+
+
 def find(program: str) -> str | None:
     """Return the path of a program; None if it is not on PATH."""
     return shutil.which(PREFERRED.get(program, program)) or shutil.which(program)
@@ -62,8 +74,8 @@ def print_missing() -> None:
     """Print why this machine skips tests, and the command that installs what it lacks."""
     missing = {program: OPTIONAL[program] for program in OPTIONAL if find(program) is None}
     reasons = {f"without {program}": purpose for program, (_, purpose) in missing.items()}
-    if os.geteuid() != 0:
-        reasons["without root"] = "tests with namespaces, firewalls, mounts and other users"
+    if not has_root():
+        reasons["without root's rights"] = "tests with namespaces, firewalls, mounts and other users"
     lines = ["This machine skips:", *(f"    {reason:24}{what}" for reason, what in reasons.items())] if reasons else []
     if packages := dict.fromkeys(package for package, _ in missing.values() if package):
         lines.append(

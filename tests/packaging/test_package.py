@@ -11,7 +11,7 @@ import pytest
 from serfmp import __version__
 from serfmp.cli.catalog import COMMANDS, load_command
 from tests.harness.agents import ROOT
-from tests.harness.debian import debian_package
+from tests.harness.debian import BUILD_TOOLS, debian_package
 from tests.harness.programs import require
 
 
@@ -81,7 +81,7 @@ def test_lintian_has_no_error_or_warning_that_is_not_explained() -> None:
     [(["--version=one two"], {}, "one two"), ([], {"SOURCE_DATE_EPOCH": "today"}, "must be a number")],
 )
 def test_wrong_input_ends_the_build_with_its_reason(tmp_path: Path, flags, variables, error: str) -> None:
-    require("dpkg-deb")
+    require(*BUILD_TOOLS)
     done = run(ROOT / "scripts/build-deb", "--output", tmp_path, *flags, **variables)
     assert (done.returncode, list(tmp_path.iterdir())) == (1, [])
     assert error in done.stderr

@@ -258,9 +258,8 @@ def test_sigterm_ends_a_renderer_whose_agent_does_not_answer(launch, source, tmp
         assert process.wait(DEADLINE_S) == 0
 
 
+@pytest.mark.root
 def test_a_full_disk_changes_nothing_and_the_file_follows_when_there_is_room(launch, source, tmp_path) -> None:
-    if os.geteuid():
-        pytest.skip("mounting a small disk needs root")
     disk, agent = tmp_path / "disk", launch.serfmp("alpha", tags={"role": "web"})
     disk.mkdir()
     subprocess.run(["mount", "-t", "tmpfs", "-o", "size=64k", "none", disk], check=True)
@@ -347,7 +346,7 @@ def test_relative_paths_of_a_handler_start_at_its_working_directory_if_the_templ
     wait_for_text(tmp_path / "cwd/out", "found there")
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="lowering a nice value needs root")
+@pytest.mark.root
 def test_a_reload_has_the_priority_of_the_agent_and_no_withheld_token(launch, source, tmp_path) -> None:
     seen = tmp_path / "seen"
     reload = f"echo $(nice) $(cat /proc/self/oom_score_adj) ${{SERF_RPC_AUTH-none}} > {seen}"
@@ -386,6 +385,7 @@ def test_a_removed_file_is_written_again_unless_its_reload_has_moved_it(launch, 
     assert (tmp_path / "moved.log").read_text() == "reloaded\n"
 
 
+@pytest.mark.quiet
 def test_a_handler_keeps_a_file_while_a_script_joins_its_new_agent(launch, source, tmp_path) -> None:
     out, web = tmp_path / "out", launch.serfmp("web", tags={"role": "web"})
     out.write_text("alpha\nweb\n")

@@ -8,9 +8,11 @@ import sys
 
 from tests.harness.agents import ROOT
 from tests.harness.cluster import wait_alive
+from tests.harness.programs import require
 
 
 def test_the_blocks_of_the_page_work(launch, tmp_path):
+    require("uptime")
     pages = "".join((ROOT / "docs" / part / "rollouts.md").read_text() for part in ("guides", "reference"))
     blocks = re.findall(r"(?ms)^```(\w+)\n(.*?)^```", pages)
     assert [kind for kind, _ in blocks] == ["toml", *["sh"] * 6, "python"]

@@ -1,7 +1,6 @@
 """The gossip process tells the reset of a closed port from the ICMP error of a firewall."""
 
 import json
-import os
 import platform
 import shutil
 import sys
@@ -32,7 +31,8 @@ print(json.dumps([errors[port] for port in (1, 2, 3)]))
 
 
 @pytest.mark.linux
-@pytest.mark.skipif(os.geteuid() != 0 or not shutil.which("iptables"), reason="needs root and iptables")
+@pytest.mark.root
+@pytest.mark.skipif(not shutil.which("iptables"), reason="needs iptables")
 @pytest.mark.skipif(KERNEL < (6, 1), reason="older kernels may not queue the ICMP errors of TCP sockets")
 @pytest.mark.parametrize(("host", "iptables"), [("127.0.0.1", "iptables"), ("::1", "ip6tables")])
 def test_only_a_reset_counts_as_a_refused_connection(host, iptables):
