@@ -142,7 +142,10 @@ ANSWERED: Final = ["query", "query-interleaved", "tags", "keys-unencrypted", "ge
 """Vectors of an agent with a tag and a handler that answers, or that change the agent."""
 
 
-@pytest.mark.parametrize("name", ANSWERED)
+# A handler must answer within the recorded timeout of the query, which is less than a second.
+@pytest.mark.parametrize(
+    "name", [pytest.param(name, marks=[pytest.mark.quiet] * ("query" in name)) for name in ANSWERED]
+)
 def test_queries_and_changes_have_the_recorded_answers(launch: Launcher, name: str) -> None:
     answering = launch.serfmp("rpc1", tags={"k": "v"}, handlers=["query:load=echo answer"])
     target = Target((answering.options.rpc.host, answering.options.rpc.port), str(answering.bind).encode())
