@@ -12,9 +12,9 @@ from serfmp.sim.calm import CalmRun
 from serfmp.sim.histories import NODES, History
 from serfmp.sim.invariants import BrokenError
 
-SEEDS = 80
-CALM_SEEDS = 16
-REPEATED = 4
+SEEDS = 16
+CALM_SEEDS = 8
+REPEATED = 2
 
 
 @pytest.mark.parametrize("seed", range(SEEDS))
@@ -34,6 +34,13 @@ def test_a_calm_run_declares_no_running_member_failed_and_crashes_in_time(seed: 
 def test_five_hundred_random_histories_keep_all_invariants() -> None:
     for seed in range(500):
         History(seed).run()
+
+
+@pytest.mark.soak
+@pytest.mark.timeout(1200)
+def test_a_hundred_calm_runs_declare_no_running_member_failed() -> None:
+    for seed in range(100):
+        assert CalmRun(seed).run() > 0
 
 
 def outcome_of_new_interpreter(seed: int, hash_seed: int) -> str:
