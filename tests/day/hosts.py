@@ -62,6 +62,9 @@ if [ "$SERF_VALUE_DELETED" = 1 ]; then rm -f "$SERF_VALUE_KEY"; else cat > "$SER
 """
 
 
+TELL = 'awk \'$1 == "after" && $5 == "passing" { print $2 }\' > told.new && mv told.new told'
+
+
 def read_unit(checkout: Path) -> dict[str, str]:
     """Return the settings of the systemd unit of a checkout. Several lines of `Environment=` are joined."""
     lines = re.findall(r"^(\w+)=(.*)$", (checkout / "packaging/systemd/serfmp.service").read_text(), re.MULTILINE)
@@ -72,6 +75,7 @@ class Host:
     """A host with an agent. Its programs end when `stack` is closed."""
 
     handlers: Mapping[str, str] = {"query:upgrade": UPGRADE, "value:app/": APPLY}
+    is_watching = False
 
     def __init__(self, stack: ExitStack, name: str, directory: Path, checkout: Path) -> None:
         self.name = name
@@ -154,6 +158,21 @@ class Host:
     def read_applied(self) -> dict[str, str]:
         """Return the values that the handler has written to files."""
         return {f"app/{file.name}": file.read_text() for file in self.directory.glob("app/*")}
+
+    def watch_web(self) -> None:
+        """Configure a handler for changes of the service `web`, as a standby has one."""
+        self.is_watching = True
+        handler = {"on": ["service-change:web"], "run": TELL, "cwd": str(self.directory)}
+        self.configure(event_handlers=[*self.settings["event_handlers"], handler])
+
+    def read_told(self) -> list[str]:
+        """Return the nodes whose instances were passing in the last run of that handler."""
+        return (self.directory / "told").read_text().split()
+
+    def rebuild(self) -> None:
+        """Replace the disk of a stopped agent, and restore what the backup has: the configuration and the keyring."""
+        for name in ("State", "Runtime", "app"):
+            shutil.rmtree(self.directory / name, ignore_errors=True)
 
     def start_agent(self) -> None:
         """Do what `systemctl start` does."""

@@ -1,4 +1,6 @@
-"""The three checks of a day: no request fails, everything is right after an operation, and exit codes are true.
+"""The checks of a day: no request fails, everything is right after an operation, and exit codes are true.
+
+Refusing is no way to pass. In a healthy cluster no agent is in doubt, handlers have the facts, and commands work.
 
 An operation gets a `Day`, changes its world, and says when requests may fail. A failed check raises `AssertionError`.
 """
@@ -115,10 +117,22 @@ class Day:
         self.note("the operation has ended")
         let_pass(RIGHT_AFTER_S)
         self._assert_right(RIGHT_AFTER_S)
+        self._assert_sure()
         self.command(self.world.balancer, "doctor")
         now = time.monotonic()
         eventually(lambda: all(one.ended for one in self._requests if one.began < now), DEADLINE_S, "requests end")
         assert not self.list_failed_requests(), "requests have failed while a healthy instance was reachable"
+
+    def _assert_sure(self) -> None:
+        """Fail if an agent of a healthy cluster would refuse an answer or a command."""
+        for host in self.world.hosts:
+            stats = json.loads(host.command("info", "-format=json").stdout)["serf"]
+            doubt = stats.get("doubt") or stats.get("values_doubt")
+            assert not doubt, f"{host.name} doubts a healthy cluster: {doubt}"
+        with self.world.balancer.network.entered():
+            code = ask_dns(DNS, "none.service.serf", "A", RIGHT_AFTER_S).rcode()
+        assert code.name == "NXDOMAIN", f"an unknown name gets {code.name}"
+        self.command(self.world.balancer, "rollout", "deploy", "-service=web", "-dry-run")
 
     def _assert_right(self, after_s: float) -> None:
         if differences := list(self._find_differences()):
@@ -133,6 +147,8 @@ class Day:
         yield from _compare("DNS, SRV", partial(_resolve, world.balancer, "_web._tcp.service.serf", "SRV"), targets)
         yield from _compare("HTTP", partial(_ask_http, world.balancer), names)
         yield from _compare("Consul's API", partial(ask_health, world.balancer), names)
+        if world.balancer.is_watching:
+            yield from _compare("the handler of web", world.balancer.read_told, names)
         members = {host.name: host.status for host in world.hosts}
         for host in world.hosts:
             if host.status == "alive":
@@ -147,9 +163,9 @@ class Day:
                 yield from _compare(balancer, partial(self._sample, balancer, began), pages)
 
     def _ask_members(self, host: Host) -> dict[str, str]:
-        """Return the status of each member, without retired hosts that have left: an agent need not know those."""
+        """Return the status of each member, without retired hosts that are gone: an agent need not know those."""
         members = json.loads(host.command("members", "-format=json").stdout)["members"]
-        gone = {(web.name, "left") for web in self.world.retired}
+        gone = {(host.name, status) for host in self.world.retired for status in ("left", "failed")}
         return dict(sorted({(member["name"], member["status"]) for member in members} - gone))
 
     def _sample(self, balancer: str, since: float) -> list[str]:

@@ -10,7 +10,7 @@ from contextlib import contextmanager
 
 from tests.day.engine import running_engine
 from tests.day.hosts import BAD_RELEASE, DEADLINE_S, WEB_PORT, Host, WebHost, read_unit
-from tests.day.judge import RIGHT_AFTER_S, Day
+from tests.day.judge import RIGHT_AFTER_S, Day, ask_health
 from tests.day.world import at_once
 from tests.harness import eventually
 from tests.harness.agents import ROOT
@@ -279,6 +279,22 @@ def balancer_loses_gossip_port(day: Day) -> None:
         let_pass(ends - time.monotonic())
         _write(day, day.world.balancer, "app/size", "-wait", "-timeout=2s", code=1, says=alone)
         day.command(day.world.balancer, "doctor", code=1)
+        if day.world.balancer.is_watching:
+            assert day.world.balancer.read_told() == [], "the handler has not been told that the web hosts are lost"
+
+
+@operation
+def two_balancers_are_cut_off(day: Day) -> None:
+    world = day.world
+    twin = world.add_twin()
+    twin.start_agent()
+    day.settle()
+    with world.without_gossip_between([twin, world.balancer], world.webs):
+        let_pass(CUT_OFF_S)
+        assert ask_health(twin) == [web.name for web in world.webs], "the second balancer has lost its list"
+    day.settle()
+    twin.stop_agent()
+    world.retire(twin)
 
 
 @operation
@@ -466,6 +482,68 @@ def retired_host(day: Day) -> None:
     web.stop_agent()
     day.settle()
     day.world.retire(web)
+
+
+def _grow_to(day: Day, count: int) -> None:
+    while len(day.world.webs) < count:
+        day.world.add_web().start_agent()
+    day.settle()
+
+
+def _terminate(day: Day, webs: Sequence[WebHost]) -> None:
+    """Switch hosts off without a leave. The first host is never among them, so that one seed stays."""
+    with day.requests_may_fail(then_s=LOST_HOST_S * len(webs)):
+        for web in webs:
+            day.note(f"{web.name} is terminated")
+            day.world.retire(web)
+    day.settle(within_s=LOST_HOST_S * len(webs) + BALANCER_S)
+
+
+@operation
+def hosts_are_replaced(day: Day) -> None:
+    """Terminate more hosts than half of the fleet, one by one. The last is pruned while another agent is off."""
+    world = day.world
+    for _ in range(3):
+        _grow_to(day, 4)
+        _terminate(day, [world.webs[1]])
+        day.command(world.balancer, "value", "get", "app/none", code=1)
+    returning = world.webs[-1]
+    _grow_to(day, 4)
+    returning.end_agent("SIGKILL", is_restart=True)
+    returning.status = "failed"
+    _terminate(day, [world.webs[1]])
+    removed = day.command(world.balancer, "force-leave", "-failed", "-prune").split()
+    assert {returning.name, world.retired[-1].name} <= set(removed), f"not all failed members are removed: {removed}"
+    returning.start_agent()
+
+
+@operation
+def fleet_shrinks_to_half(day: Day) -> None:
+    """Also deploy, which must be refused with a way on that works at once."""
+    world, release = day.world, _draw_word(day)
+    _grow_to(day, 5)
+    _terminate(day, day.random.sample(world.webs[1:], 3))
+    day.command(world.balancer, *_deploy_command(release), code=NOT_STARTED, says="force-leave -failed")
+    day.command(world.balancer, "force-leave", "-failed")
+    _roll_out(day, release)
+    _grow_to(day, 3)
+
+
+@operation
+def first_host_is_rebuilt(day: Day) -> None:
+    """Rebuild it without seeds. It must neither export an empty backup, nor replace a value by a default."""
+    world, first = day.world, day.world.webs[0]
+    _write(day, world.balancer, "app/color", "-wait")
+    first.stop_agent()
+    day.settle()
+    first.rebuild()
+    first.configure(retry_join=[])
+    first.start_agent()
+    first.configure(retry_join=world.seeds)
+    day.command(first, "value", "export", says=world.values["app/color"])
+    day.command(first, "value", "set", "app/color", "default", "-if-missing", "-wait", says="Kept")
+    day.settle()
+    first.restart_agent()
 
 
 @operation

@@ -54,6 +54,8 @@ def run_day(seed: int, names: Sequence[str], show: Callable[[str], None] = print
     names = sorted(names, key=lambda name: name != "upgrade")
     with ExitStack() as stack:
         world = stack.enter_context(World.open(_unpack_last_release(stack) if "upgrade" in names else ROOT))
+        if "upgrade" not in names:  # the last release has no such handlers
+            world.balancer.watch_web()
         for host in world.hosts:
             host.start_agent()
         start_balancers(world.balancer, traefik)

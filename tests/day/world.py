@@ -6,7 +6,7 @@ A world belongs to the thread that opens it, which becomes its router. So severa
 import base64
 import os
 import tempfile
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from pathlib import Path
@@ -51,7 +51,9 @@ class World:
         self.values: dict[str, str] = {}
         """The retained values that each agent must have and apply."""
         self.webs: list[WebHost] = []
-        self.retired: list[WebHost] = []
+        self.twins: list[Host] = []
+        """Further hosts without services, like the balancer's."""
+        self.retired: list[Host] = []
         self.balancer = self.balancer_type(stack, "balancer", self.directory / "balancer", checkout)
         self.seeds = [self._create_web().address for _ in range(3)]
         for web in self.webs:
@@ -68,7 +70,7 @@ class World:
     @property
     def hosts(self) -> list[Host]:
         """All hosts that are not retired."""
-        return [*self.webs, self.balancer]
+        return [*self.webs, *self.twins, self.balancer]
 
     def list_healthy(self) -> list[WebHost]:
         """Return the hosts that should get requests."""
@@ -76,7 +78,8 @@ class World:
         return [web for web in offered if web.is_serving and self.database.exists()]
 
     def _create_web(self) -> WebHost:
-        name = f"web{len(self.webs) + len(self.retired) + 1}"
+        number = len(self.webs) + len(self.retired) + 1
+        name = f"web{number}" if number < 10 else f"web9-{number}"  # rollouts go by the order of names
         web = self.web_type(self._stack, name, self.directory / name, self.checkout)
         web.install_site(self.release, self.database)
         web.start_server()
@@ -89,14 +92,31 @@ class World:
         web.install(self.seeds, self.key)
         return web
 
-    def retire(self, web: WebHost) -> None:
+    def add_twin(self) -> Host:
+        """Install the agent of a second balancer host."""
+        name = f"twin{len(self.retired)}"
+        twin = Host(self._stack, name, self.directory / name, self.checkout)
+        twin.install(self.seeds, self.key, dns_addr=str(DNS), http_addr=str(HTTP))
+        self.twins.append(twin)
+        return twin
+
+    def retire(self, host: Host) -> None:
         """Switch a host off for good."""
-        web.lose()
-        self.webs.remove(web)
-        self.retired.append(web)
+        host.lose()
+        (self.twins if host in self.twins else self.webs).remove(host)
+        self.retired.append(host)
+
+    def without_gossip_between(self, some: Iterable[Host], others: Sequence[Host]) -> AbstractContextManager[None]:
+        """Drop the gossip between two groups of hosts inside the block."""
+        pairs = [pair for one in some for other in others for pair in ((one, other), (other, one))]
+        ends = [f"-s {source.address} -d {target.address}" for source, target in pairs]
+        return dropping(*_match_ports(ends, [self.gossip_port]))
 
     def without_ports(self, host: Host, *ports: int) -> AbstractContextManager[None]:
         """Drop the packets of a host from and to these ports inside the block. The default is the gossip port."""
-        listed = ",".join(map(str, ports or [self.gossip_port]))
-        ends = f"-s {host.address}", f"-d {host.address}"
-        return dropping(*(f"{end} -p {kind} -m multiport --ports {listed}" for end in ends for kind in ("tcp", "udp")))
+        return dropping(*_match_ports([f"-s {host.address}", f"-d {host.address}"], ports or [self.gossip_port]))
+
+
+def _match_ports(ends: Iterable[str], ports: Iterable[int]) -> list[str]:
+    listed = ",".join(map(str, ports))
+    return [f"{end} -p {kind} -m multiport --ports {listed}" for end in ends for kind in ("tcp", "udp")]
