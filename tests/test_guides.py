@@ -15,7 +15,10 @@ from tests.terminal import Terminal
 pytestmark = [pytest.mark.root, pytest.mark.linux]
 
 BEFORE = {
-    "backup": "serfmp value set app/color green",
+    "backup": """
+        serfmp value set app/color green
+        mkdir /etc/systemd/system/serfmp-render.service.d
+        printf '[Service]\\nNice=3\\n' > /etc/systemd/system/serfmp-render.service.d/nice.conf""",
     "render": """echo 'services = [{name = "web", port = 8080}]' > /etc/serfmp/web.toml; systemctl reload serfmp""",
     "new-host": """
         printf '#!/bin/sh\\ncat >> deployed\\n' > /usr/local/bin/deploy
@@ -38,9 +41,12 @@ def check_state_dir(terminal):
 def check_restore(terminal):
     """Check that the backup also restores a host that has lost all its files."""
     key = terminal.run("cat /var/lib/serfmp/keyring.json")
-    terminal.succeed("systemctl disable --now serfmp; rm -rf /etc/serfmp/* /var/lib/serfmp /var/lib/private/serfmp")
+    terminal.succeed("systemctl disable --now serfmp serfmp-render; rm -r /etc/systemd/system/serfmp-render.service.d")
+    terminal.succeed("rm -rf /etc/serfmp/* /var/lib/serfmp /var/lib/private/serfmp /etc/nginx/conf.d/web.conf")
     terminal.walk("docs/guides/backup.md", start="## Restore")
     assert terminal.run("cat /var/lib/serfmp/keyring.json") == key
+    terminal.expect("systemctl show --value --property=Nice serfmp-render", "3")
+    terminal.expect("grep -c :8080 /etc/nginx/conf.d/web.conf", "1")
 
 
 def check_nginx(terminal):

@@ -112,7 +112,7 @@ def run(directory: str, form: str, seeds: tuple[str, ...], key_file: str | None,
         "written": written,
         "keyring_file": config.keyring_file,
         "start_command": "" if subject or site.is_unit else shlex.join(["serfmp", "agent", _config_flag(site)]),
-        "join_command": format_command(config, *_find_endpoint(config, subject), directory),
+        "join_command": format_command(config, _find_endpoints(config, subject), directory),
         "findings": doctor.as_maps(findings),
         "verdict": verdict(findings),
     }
@@ -216,12 +216,12 @@ def _query_own_agent(rpc: RpcOptions, config: AgentConfig) -> Subject | None:
     return None
 
 
-def _find_endpoint(config: AgentConfig, subject: Subject | None) -> tuple[str, int]:
-    """Return the address and the port at which members reach the agent."""
+def _find_endpoints(config: AgentConfig, subject: Subject | None) -> list[tuple[str, int]]:
+    """Return the addresses and ports of the agent and of two other members, so that one seed may be down."""
     if subject is not None:
-        return subject.own.address, subject.own.port
+        return [(member.address, member.port) for member in (subject.own, *subject.choose_peers(2))]
     address = advertised_address(config.bind_host, config.advertise_host)
-    return to_text(address), config.advertise_port or config.bind_port
+    return [(to_text(address), config.advertise_port or config.bind_port)]
 
 
 def _print(result: dict[str, Any], findings: Sequence[Finding]) -> None:

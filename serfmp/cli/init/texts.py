@@ -5,7 +5,7 @@ from __future__ import annotations
 import ipaddress
 import json
 import shlex
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final
 
 from serfmp.config.settings import DEFAULT_PORT, SETTINGS, AgentConfig
@@ -83,10 +83,10 @@ def format_value(value: object) -> str:
     return json.dumps(value, ensure_ascii=False).replace("\x7f", "\\u007f")
 
 
-def format_command(config: AgentConfig, address: str, port: int, directory: str) -> str:
-    """Return the command that adds a host to the cluster of the agent at this address. `directory` is its `-dir`."""
-    own = address if port == DEFAULT_PORT else join_host_port(address, port)
-    seeds = [own, *filter(_is_looked_up, config.retry_join)]
+def format_command(config: AgentConfig, endpoints: Sequence[tuple[str, int]], directory: str) -> str:
+    """Return the command that adds a host to the cluster with members at these endpoints. `directory` is its `-dir`."""
+    members = [address if port == DEFAULT_PORT else join_host_port(address, port) for address, port in endpoints]
+    seeds = [*members, *filter(_is_looked_up, config.retry_join)]
     words = ["serfmp", "init", *(f"-join={seed}" for seed in dict.fromkeys(seeds))]
     if directory:
         words.append(f"-dir={directory}")

@@ -43,9 +43,9 @@ def test_further_hosts_repeat_only_what_fits_every_host() -> None:
         http_addr="10.0.0.1:8500",
         orchestration=True,
     )
-    assert shlex.split(format_command(config, "fd00::1", 7000, ""))[2:] == [
-        *("-join=[fd00::1]:7000", "-join=exec:list web", "-bind=0.0.0.0:7000", "-orchestration", "-label=a b"),
-        *("-dns-addr=127.0.0.1:8600", "-key-file=keyring.json"),
+    assert shlex.split(format_command(config, [("fd00::1", 7000), ("10.0.0.2", 7946)], ""))[2:] == [
+        *("-join=[fd00::1]:7000", "-join=10.0.0.2", "-join=exec:list web", "-bind=0.0.0.0:7000", "-orchestration"),
+        *("-label=a b", "-dns-addr=127.0.0.1:8600", "-key-file=keyring.json"),
     ]
 
 
