@@ -17,7 +17,9 @@ SEEDS = range(3)
 
 @pytest.mark.long
 @pytest.mark.parametrize("operation", OPERATIONS)
-@pytest.mark.parametrize(("profile", "size"), [(LAN, 8), pytest.param(WAN, 4, marks=pytest.mark.soak)], ids=["lan", "wan"])
+@pytest.mark.parametrize(
+    ("profile", "size"), [(LAN, 8), pytest.param(WAN, 4, marks=pytest.mark.soak)], ids=["lan", "wan"]
+)
 def test_no_operation_is_clearly_worse_than_with_the_rules_of_serf(operation, profile, size):
     row = compare(Case(operation, profile, size, SEEDS))
     assert not row.worse, f"\n{HEADING}\n{row.text()}"
