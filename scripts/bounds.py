@@ -46,7 +46,7 @@ PROCESSES: Final = {
 HARMLESS: Final = {
     "Work done in one loop iteration": """
         detector.process:MERGE_BUDGET io.gossip.process:DRAIN_BYTES
-        agent.logs.terminal:BATCH_BYTES detector.serf.reaping:AT_ONCE detector.serf.reaping:REAPED_AT_ONCE
+        agent.logs.terminal:BATCH_BYTES detector.serf.rejoining:AT_ONCE detector.serf.reaping:REAPED_AT_ONCE
         detector.swim.push_pull:ENCODED_AT_ONCE io.rpc.client_connection:_BUFFERS
         io.discovery.page_routes:COORDINATES_AT_ONCE""",
     "Ranges of fields and settings": """

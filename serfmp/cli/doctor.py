@@ -30,7 +30,7 @@ from serfmp.doctor.finding import Finding, Status, verdict
 from serfmp.doctor.handlers import diagnose_all_runs
 from serfmp.doctor.host import diagnose_host
 from serfmp.doctor.orchestration import diagnose_rollouts, diagnose_values
-from serfmp.doctor.seeds import diagnose_configured_seeds, diagnose_seeds
+from serfmp.doctor.seeds import diagnose_configured_seeds, diagnose_seeds, diagnose_solitude
 from serfmp.doctor.services import diagnose_own_services, diagnose_records, diagnose_service_tags, diagnose_services
 from serfmp.doctor.start import diagnose_start
 from serfmp.doctor.systems import diagnose_system
@@ -102,7 +102,8 @@ def examine(
         with connected(rpc) as client:
             subject = query_agent(client)
             findings = [found(Status.OK, f"'{subject.own.name}' with {counted(len(subject.members), 'member')}")]
-            findings += diagnose_seeds(subject, client.stats().get("serf", {}), keyring_file, label)
+            stats = client.stats().get("serf", {})
+            findings += [*diagnose_seeds(subject, stats, keyring_file, label), *diagnose_solitude(subject, stats)]
             findings += diagnose_cluster(subject, client, peers, keyring_file, label)
             findings = _add_services(findings, subject, client)
             settings = subject.settings

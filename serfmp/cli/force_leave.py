@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 import click
 
 from serfmp.cli.command import Command
 from serfmp.cli.connection import RpcOptions, connected, explained, rpc_options
 from serfmp.cli.flags import UsageError, switch
 from serfmp.cli.names import member_names
-from serfmp.cli.output import complain
+from serfmp.cli.output import complain, say
 from serfmp.text.escaping import visible
+
+AT_ONCE: Final = 16
+"""Number of members that `-failed` removes at the same time. Each request waits for its broadcast."""
 
 
 @click.command(
@@ -18,7 +23,12 @@ from serfmp.text.escaping import visible
     usage="[options] name",
     of_serf=True,
     acts=True,
-    examples=["serfmp force-leave -prune web7"],
+    examples=["serfmp force-leave -prune web7", "serfmp force-leave -failed"],
+)
+@switch(
+    "-failed",
+    help="Instead of a name: all failed members, and up to 64 that the agent has not reached since its start. Prints "
+    "their names.",
 )
 @switch(
     "-prune",
@@ -27,10 +37,15 @@ from serfmp.text.escaping import visible
 )
 @rpc_options
 @click.argument("words", nargs=-1, shell_complete=member_names)
-def run(rpc: RpcOptions, prune: bool, words: tuple[str, ...]) -> None:
+def run(rpc: RpcOptions, failed: bool, prune: bool, words: tuple[str, ...]) -> None:
     """Change the state of a failed node to left, so that the cluster stops trying to reach it. Use this for nodes
     that will not come back. A living node refutes it and stays a member.
     """
+    if failed:
+        if words:
+            raise UsageError("-failed takes no name.")
+        _remove_failed(rpc, prune=prune)
+        return
     if len(words) != 1:
         raise UsageError("A node name must be specified to force leave.")
     with connected(rpc) as client, explained("Error force leaving"):
@@ -38,3 +53,22 @@ def run(rpc: RpcOptions, prune: bool, words: tuple[str, ...]) -> None:
             # A warning only, because other agents may know the node. Serf reports no error either.
             complain(f"Warning: the agent does not know a node '{visible(words[0])}'")
         client.force_leave(words[0], prune=prune)
+
+
+def _remove_failed(rpc: RpcOptions, *, prune: bool) -> None:
+    import shlex
+    from concurrent.futures import ThreadPoolExecutor
+
+    def remove(name: str) -> str:
+        with connected(rpc) as client, explained(f"Error force leaving {visible(name)}"):
+            client.force_leave(name, prune=prune)
+        return name
+
+    with connected(rpc) as client, explained("Error force leaving"):
+        names = [member.name for member in client.members() if member.status == "failed"]
+        names += shlex.split(client.stats()["serf"].get("unreached", ""))
+    if not names:
+        complain("No member has failed.")
+    with ThreadPoolExecutor(AT_ONCE) as threads:
+        for name in threads.map(remove, names):
+            say(visible(name))

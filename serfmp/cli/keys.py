@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Mapping
 from typing import Final
 
@@ -13,7 +14,9 @@ from serfmp.cli.flags import UsageError, format_flag, switch
 from serfmp.cli.keygen import make_key
 from serfmp.cli.output import complain, say, show, table
 from serfmp.client import Client, ClientError, KeyResult, KeysError, UnsupportedError
+from serfmp.client.protocol import is_serf
 from serfmp.errors import UserError
+from serfmp.model.doubt import JUST_STARTED, NEW_TIME, describe_refusal
 from serfmp.text.escaping import visible
 from serfmp.text.plurals import first_few
 
@@ -48,7 +51,7 @@ TEXTS: Final = {
 @switch(
     "-force",
     help="With -remove: remove the key even if a node may still need it. With -rotate: leave out failed members, and "
-    "accept an agent without a keyring file.",
+    "accept an agent that is in doubt or has no keyring file.",
 )
 @format_flag()
 @click.option(
@@ -139,9 +142,16 @@ def _choose_operation(given: Mapping[str, object]) -> str:
 
 def _rotate(client: Client, *, force: bool) -> KeyResult:
     """Replace all keys by a new one, and return the result of the last step. Raise at the first step that fails."""
+    if not force and _lacks_keyring_file(client):
+        raise UserError(
+            "No key was changed, because this agent has no keyring_file: it would start again with the old key, and be "
+            "locked out; give every agent a keyring file. Or add -force, and configure the key that keys -list shows"
+        )
     # A member that misses the new key is locked out of its cluster.
-    if doubt := client.stats()["serf"].get("doubt"):
-        raise UserError(f"No key was changed, because {doubt}; wait, or use another agent with -rpc-addr")
+    if not force:
+        _await_cluster(client)
+    if (doubt := client.stats()["serf"].get("doubt")) and not force:
+        raise UserError(f"No key was changed, because {describe_refusal(doubt)}")
     absent = {member.name: member.status for member in client.members() if member.status != "alive"}
     failed = [name for name, status in absent.items() if status == "failed"]
     if failed and not force:
@@ -151,11 +161,6 @@ def _rotate(client: Client, *, force: bool) -> KeyResult:
         )
 
     earlier = client.list_keys()
-    if not force and _lacks_keyring_file(client):
-        raise UserError(
-            "No key was changed, because this agent has no keyring_file: it would start again with the old key, and be "
-            "locked out; give every agent a keyring file. Or add -force, and configure the key that keys -list shows"
-        )
     _warn(sorted(earlier.messages.items()))
     key = make_key()
     client.install_key(key)
@@ -166,6 +171,20 @@ def _rotate(client: Client, *, force: bool) -> KeyResult:
     for old in earlier.keys:
         result = client.remove_key(old)
     return result
+
+
+def _await_cluster(client: Client) -> None:
+    """Wait while an agent without seeds may still be found by its cluster, as a first host that was rebuilt is."""
+
+    def is_new() -> bool:
+        stats = client.stats()
+        is_alone = len(client.members()) == 1 and "doubt" not in stats["serf"]
+        return is_alone and not is_serf(stats) and client.uptime() < NEW_TIME
+
+    if is_new():
+        complain(f"Waiting for up to {NEW_TIME:g}s, because {JUST_STARTED}; -force goes on at once")
+        while is_new():
+            time.sleep(0.5)
 
 
 def _lacks_keyring_file(client: Client) -> bool:

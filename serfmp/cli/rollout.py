@@ -136,7 +136,7 @@ class _Wishes(NamedTuple):
 )
 @switch("-reboot", help="The handler reboots the host: a node succeeds only after its next boot.")
 @switch("-restart", help="The handler restarts the agent: a node succeeds only when its next agent runs.")
-@switch("-force", help="Start a node even if it has the last passing instance of a service.")
+@switch("-force", help="Start a node even if it has the last passing instance of a service, or the agent is in doubt.")
 @switch("-replace", help="Abort the unfinished rollout of this name and start this one, as for a rollback.")
 @payload_file_flag
 @switch("-dry-run", help="Print the plan, check that the nodes have the handler, and start nothing.")

@@ -10,6 +10,7 @@ import os
 import sys
 import time
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Final
 
 import click
@@ -22,6 +23,7 @@ from serfmp.cli.names import value_keys
 from serfmp.cli.output import accept_interrupts, complain, flush, iso_time, say, show, table, write
 from serfmp.client import AgentError, ClientError, UnsureError
 from serfmp.errors import UserError, suggestion
+from serfmp.model.doubt import JUST_STARTED, NEW_TIME
 from serfmp.model.values import ValueEntry
 from serfmp.text.escaping import json_text, visible, visible_lines
 from serfmp.values.limits import validate_key
@@ -133,7 +135,7 @@ def _set(rpc: RpcOptions, form: str, key: str, value: str, if_missing: bool, **w
     require_format(form)
     validate_key(key)
     content = _read_value(value)
-    with connected(rpc) as client:
+    with (_reading if if_missing else connected)(rpc) as client:
         if if_missing and (entry := value_changes.find_present(client, key)):
             return value_changes.keep(client, entry, wait, form)
         return value_changes.change(client, key, content, wait, form)
@@ -145,7 +147,7 @@ def _set(rpc: RpcOptions, form: str, key: str, value: str, if_missing: bool, **w
 def _get(rpc: RpcOptions, form: str, key: str) -> None:
     require_format(form)
     validate_key(key)
-    with connected(rpc) as client, explained(f"Error getting {key}"):
+    with _reading(rpc) as client, explained(f"Error getting {key}"):
         entry = client.get_value(key)
         if entry is None:
             keys = [other.key for other in client.list_values()]
@@ -164,7 +166,7 @@ def _get(rpc: RpcOptions, form: str, key: str) -> None:
 @_prefix_argument
 def _list(rpc: RpcOptions, form: str, prefix: str) -> None:
     require_format(form)
-    with connected(rpc) as client, explained("Error listing values"):
+    with _reading(rpc) as client, explained("Error listing values"):
         entries = client.list_values(prefix)
     if form != "text":
         maps = [_map(entry) for entry in entries]
@@ -252,7 +254,9 @@ def _export(rpc: RpcOptions, form: str, prefix: str) -> None:
     from serfmp.cli.value_files import consul_rows
 
     require_format(form, ("text", "json", "consul"))
-    with connected(rpc) as client, explained("Error exporting values"):
+    with _reading(rpc) as client, explained("Error exporting values"):
+        if client.stats()["serf"].get("values_doubt") == JUST_STARTED:
+            client.list_values("/")  # no key begins with a slash, so this waits for the end of the doubt
         entries = client.list_values(prefix)
         if doubt := client.stats()["serf"].get("values_doubt"):
             complain(f"Warning: the values may be old: {visible(doubt)}")
@@ -289,6 +293,16 @@ def _import(
     printed = "text" if form == "consul" else form
     prefixes = (prefix or "", file.prefix or "")
     return _replace(rpc, printed, wait, "import", file.values, prefixes, prunes=prune, is_dry=dry_run)
+
+
+@contextmanager
+def _reading(rpc: RpcOptions) -> Iterator[Client]:
+    """Connect, and tell a user at a terminal why a new agent may keep the command waiting."""
+    with connected(rpc) as client:
+        with explained("Error querying agent"):
+            if sys.stderr.isatty() and client.stats()["serf"].get("values_doubt") == JUST_STARTED:
+                complain(f"Note: {JUST_STARTED}. It calls no key missing in its first {NEW_TIME:g}s.")
+        yield client
 
 
 def _read_value(word: str) -> bytes:
@@ -339,7 +353,7 @@ def _replace(
     from serfmp.cli.value_changes import require_recent_agent
     from serfmp.text.plurals import counted
 
-    with connected(rpc) as client:
+    with _reading(rpc) as client:
         if not is_dry:
             require_recent_agent(client, operation)
         entries = value_batches.read_present(client)

@@ -21,6 +21,7 @@ from serfmp.client import calls, record_calls
 from serfmp.client.blocking_client import Client, Query
 from serfmp.client.errors import ArgumentError, ClientError, RolloutError
 from serfmp.errors import UserError
+from serfmp.model.doubt import describe_refusal
 from serfmp.model.owned_tags import ORCHESTRATION_FILTER, has_orchestration
 from serfmp.rollout import inquiries, planning, procedures
 from serfmp.rollout.cluster import ClusterView, KnownMember
@@ -67,12 +68,12 @@ class _ClientHost:
     def view(self) -> ClusterView:
         return self._view
 
-    def read_view(self, client: Client, *, needs_records: bool) -> None:
+    def read_view(self, client: Client, *, needs_records: bool, force: bool) -> None:
         """Read the members, unless the view is recent. With `needs_records`, an outdated record is a doubt."""
         began = time.monotonic()
         if began < self._next_read:
             return
-        doubt, members = _find_doubt(client), _read_members(client)
+        doubt, members = "" if force else _find_doubt(client), _read_members(client)
         if needs_records and not doubt:
             outdated = [one.name for one in members if one.status == "alive" and lacks_record(one.tags, one.record)]
             doubt = describe_outdated(outdated) if outdated else ""
@@ -141,14 +142,13 @@ class Rollouts:
     def plan(self, name: str, payload: bytes | str = b"", options: RolloutOptions | None = None) -> RolloutPlan:
         """Return the plan of a new rollout of the handler for `query:NAME`. Nothing is sent to other nodes."""
         stats = self.client.stats()
-        if doubt := stats["serf"].get("doubt"):
-            raise UserError(f"Cannot choose the targets, because {doubt}; wait, or use another agent with -rpc-addr")
-        options = options or RolloutOptions()
-        if (options.drain or options.service) and (outdated := record_calls.find_outdated(self.client)):
-            if not options.force:
-                advice = "see serfmp doctor, use another agent with -rpc-addr, or accept an outage with -force"
-                raise UserError(f"Cannot choose the targets, because {describe_outdated(outdated)}; {advice}")
-            self._warn([f"targets may be missing, because {describe_outdated(outdated)}"])
+        options, doubt = options or RolloutOptions(), stats["serf"].get("doubt")
+        if not doubt and (options.drain or options.service) and (outdated := record_calls.find_outdated(self.client)):
+            doubt = describe_outdated(outdated)
+        if doubt and not options.force:
+            raise UserError(f"Cannot choose the targets, because {describe_refusal(doubt)}")
+        if doubt:
+            self._warn([f"targets may be missing, because {doubt}"])
         members, origin = _read_members(self.client), stats["agent"]["name"]
         payload = payload.encode(errors="surrogateescape") if isinstance(payload, str) else bytes(payload)
         user, _, host = user_at_host().rpartition("@")
@@ -161,7 +161,7 @@ class Rollouts:
     def check(self, plan: RolloutPlan, *, replace: bool = False) -> tuple[str, ...]:
         """Return the problems for which `run` would be refused. It changes nothing."""
         progress, host = RolloutProgress(plan), _ClientHost()
-        host.read_view(self.client, needs_records=False)  # `plan` has waited for them
+        host.read_view(self.client, needs_records=False, force=plan.force)  # `plan` has waited for them
         self._drive(procedures.rehearse(progress, host, replace=replace))
         self._warn(progress.warnings)
         return tuple(progress.problems)
@@ -299,10 +299,14 @@ class Rollouts:
         driver, patience = RolloutDriver(procedure), task.timeout if task.restart else 0.0
         # Only the search for the last instance needs them. Targets say themselves whether they are healthy.
         needs_records = bool(task.drain or task.service) and not progress.force
+
+        def read_view() -> None:
+            self._host.read_view(self.client, needs_records=needs_records, force=progress.force)
+
         try:
             while True:
                 try:
-                    self._run(driver, lambda: self._host.read_view(self.client, needs_records=needs_records), publish)
+                    self._run(driver, read_view, publish)
                     return self._with_newcomers(progress.report())
                 except ClientError as error:
                     patience -= self._connect_again(error, patience)

@@ -230,10 +230,10 @@ class ClientRequests:
             return
 
         def begun() -> None:
-            serf.ignore_old = not request.replay
+            serf.begin_join(request.addresses, replay=request.replay)
 
         def joined(contacted: int, error: str) -> None:
-            serf.ignore_old = False
+            serf.end_join()
             if contacted and serf.lifecycle is Lifecycle.ALIVE:
                 serf.broadcast_join()
             alone = request.needs_others and not serf.members.others_alive()

@@ -12,6 +12,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Callable, Iterator, Mapping
 from random import Random
 from typing import TYPE_CHECKING
@@ -27,21 +28,22 @@ from serfmp.detector.serf.contact import Contact
 from serfmp.detector.serf.failed_members import FailedMembers
 from serfmp.detector.serf.layer import Serf
 from serfmp.detector.serf.leaving import Leaving
-from serfmp.detector.serf.reaping import Reaping, Rejoining
+from serfmp.detector.serf.reaping import reap
+from serfmp.detector.serf.rejoining import Rejoining
 from serfmp.detector.serf.search import Search
 from serfmp.detector.stored_state import LISTS_FILE, REGISTRATIONS_FILE, VALUES_FILE
-from serfmp.detector.swim.context import Context
+from serfmp.detector.swim.context import Context, Ticker
 from serfmp.detector.swim.gossip import Gossip
 from serfmp.detector.swim.node_table import SAVED_FIELDS
 from serfmp.detector.swim.swim import RESYNC_PARTNERS, Swim
 from serfmp.model.core_config import CoreConfig
+from serfmp.model.doubt import OUTLOOK_TABLE, REMEMBERED_TABLE, VALUES_DOUBT_TABLE
 from serfmp.model.events import Event, HandlersChanged
 from serfmp.model.members import Lifecycle, Member, MemberStatus
 from serfmp.model.offers import REGISTRATIONS_TABLE
-from serfmp.model.outlook import OUTLOOK_TABLE, REMEMBERED_TABLE
 from serfmp.model.owned_tags import DRAINS_TABLE
 from serfmp.model.requests import Request, RequestId
-from serfmp.model.values import VALUES_DOUBT_TABLE, VALUES_TABLE
+from serfmp.model.values import VALUES_TABLE
 from serfmp.services.instances import ENCODED_RECORD_TAG
 from serfmp.text.plurals import counted
 from serfmp.wire.messages import Alive, Message
@@ -57,6 +59,9 @@ if TYPE_CHECKING:
 
 RESYNC_AFTER = 1.0
 """Duration of a stop of this process, in seconds, after which it exchanges state with other members."""
+
+UNREACHED_SHOWN = 64
+"""Number of lost members that the statistics name, for `serfmp doctor` and `serfmp force-leave -failed`."""
 
 
 class Core:
@@ -88,8 +93,8 @@ class Core:
         self._leaving = Leaving(self._context, self._swim, self._serf)
         known = {} if found is None else found.alive
         self._expects_peers = bool(config.seeds or config.discovers or known.keys() - {config.node})
-        self._search = Search(self._context, self._swim, self._serf, found or SnapshotState())
-        Reaping(self._context, self._swim, self._serf, self._search, saved.lost, known)
+        Ticker(self._context, config.reap_interval, lambda: reap(self._context, self._serf.members))
+        self._search = Search(self._context, self._swim, self._serf, found or SnapshotState(), saved)
         FailedMembers(self._context, self._swim, self._serf)
         Rejoining(self._context, self._swim, self._serf, known)
         files = files or {}
@@ -101,9 +106,7 @@ class Core:
             self._registry.validate_room = self._validate_instance
         self._tags = AnnouncedTags(self._context, self._swim, saved, files, self._registry)
         self._swim.local.meta = self._tags.next_announcement()
-        self._contact = Contact(
-            self._context, self._swim, self._serf, self._search, saved, known, files.get(LISTS_FILE)
-        )
+        self._contact = Contact(self._context, self._swim, self._serf, saved, known, files.get(LISTS_FILE))
         self._exchange: RecordExchange | None = None
         self._serf.add_message(RECORDS_TYPE, lambda payload: self._require_exchange().receive(payload))
         if saved.record or any(ENCODED_RECORD_TAG in row.meta for row in self._serf.members):
@@ -382,7 +385,7 @@ class Core:
             VALUES_TABLE: values,
             VALUES_DOUBT_TABLE: {} if self._values is None else {"": self._values.doubt},
             OUTLOOK_TABLE: {"": self._contact.outlook},
-            REMEMBERED_TABLE: self._contact.lists.rows,
+            REMEMBERED_TABLE: self._contact.last_lists,
         }
         return tables[name]
 
@@ -390,6 +393,12 @@ class Core:
     def _is_joining(self) -> bool:
         """Whether the node expects a cluster, but has not exchanged state with it. Members may be missing then."""
         return not self._serf.has_joined and (self._expects_peers or self._serf.members.size() > 1)
+
+    def _find_unreached(self) -> list[str]:
+        """Return some lost members that are not listed, while the node is alone or in doubt."""
+        if not (self.is_alone or self._contact.outlook.reason):
+            return []
+        return sorted({*self._contact.find_unlisted(), *self._search.find_lost()})[:UNREACHED_SHOWN]
 
     def stats(self) -> dict[str, str]:
         """Return the statistics that the RPC command `stats` shows under `serf`."""
@@ -411,6 +420,7 @@ class Core:
             "encrypted": "true" if self._context.config.keys else "false",
             **({"joining": "true"} if self._is_joining else {}),
             **self._search.seeds.stats(),
+            **({"unreached": shlex.join(names)} if (names := self._find_unreached()) else {}),
             **({"drain": "; ".join(filter(None, reasons))} if reasons else {}),
             **({} if self._values is None else self._values.stats()),
             **({} if self._exchange is None else self._exchange.stats()),

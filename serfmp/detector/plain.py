@@ -20,8 +20,8 @@ class _Envelope(msgspec.Struct, array_like=True):
     value: Member | Event | HandlersChanged | Request
 
 
-def to_plain(value: Member | Event | HandlersChanged | Request) -> list[Any]:
-    """Return a struct as a list: its tag, then its fields."""
+def to_plain(value: msgspec.Struct) -> list[Any]:
+    """Return a struct as a list: its tag if it has one, then its fields."""
     # The tags of a member can be a read-only mapping, which msgspec does not know.
     plain: list[Any] = msgspec.to_builtins(value, builtin_types=(bytes,), enc_hook=dict)
     return plain

@@ -290,11 +290,10 @@ def _read_state_files(child: Child) -> dict[str, bytes]:
         return {}
     from serfmp.process.state_files import DamagedFileError, read_state
 
-    if config.dns_addr or config.http_addr:
-        try:
-            files[LISTS_FILE] = read_state(f"{config.state_dir}/{LISTS_FILE}", STATE_FORMAT) or b""
-        except UserError as error:  # the other members have all that is in it
-            child.log("WARN", "agent", f"{error}; the agent has no last lists of services until it has joined")
+    try:
+        files[LISTS_FILE] = read_state(f"{config.state_dir}/{LISTS_FILE}", STATE_FORMAT) or b""
+    except UserError as error:  # the other members have all that is in it
+        child.log("WARN", "agent", f"{error}; the agent has no last lists of services until it has joined")
     losses = {DRAINS_FILE: "this node is not drained"}
     if config.orchestration:
         losses[VALUES_FILE] = "the values come back from other members"
@@ -341,6 +340,7 @@ def core_config(child: Child) -> CoreConfig:
         reconnect_timeout=config.reconnect_timeout,
         tombstone_timeout=config.tombstone_timeout,
         heal_interval=config.heal_interval,
+        rejoins=config.rejoin_after_leave,
         coordinates=not config.disable_coordinates,
         keys=config.keys,
         keyring_file=bool(config.keyring_file),
@@ -362,7 +362,6 @@ def core_config(child: Child) -> CoreConfig:
         orchestration=config.orchestration,
         has_state_dir=bool(config.state_dir),
         last_list_timeout=config.last_list_timeout,
-        answers_services=bool(config.dns_addr or config.http_addr),
         version=serfmp.__version__,
     )
 

@@ -17,10 +17,10 @@ from typing import Final
 
 import msgspec
 
+from serfmp.model.doubt import Remembered
 from serfmp.model.events import Event, HandlersChanged
 from serfmp.model.members import Lifecycle, Member, MemberStatus
 from serfmp.model.offers import Registration
-from serfmp.model.outlook import Remembered
 from serfmp.model.owned_tags import Drain, OfferedService
 from serfmp.model.requests import Plain, RequestId
 from serfmp.model.values import ValueEntry
@@ -193,6 +193,24 @@ class SavedIntent(msgspec.Struct, frozen=True, array_like=True):
     time: float
 
 
+class Fate(IntEnum):
+    """How a member and the local node have parted."""
+
+    LOST = 0
+    LEFT = 1
+    FORMER = 2
+    """The local node has left."""
+
+
+class Place(msgspec.Struct, frozen=True, array_like=True):
+    """Where a member was last seen, and when."""
+
+    name: str
+    endpoint: tuple[str, int]
+    fate: Fate
+    seen_at: float
+
+
 class Recovered(msgspec.Struct):
     """The state that a detector finds when it replaces one that was killed."""
 
@@ -226,9 +244,10 @@ class Recovered(msgspec.Struct):
     """Sequence number of the last event that each consumer has acknowledged."""
     answered: dict[RequestId, bool] = msgspec.field(default_factory=dict)
     """Requests that were carried out."""
-    lost: dict[str, tuple[str, float]] = msgspec.field(default_factory=dict)
-    """Name of the last member, and the time of its loss, for each address at which the cluster may be found again."""
+    place: dict[str, Place] = msgspec.field(default_factory=dict)
+    """The members that the search looks for although they are not listed."""
     has_joined: bool = False
+    has_met_peer: bool = False
     tags: dict[str, str] | None = None
     """The operator's tags, without the owned ones."""
     services: tuple[OfferedService, ...] | None = None
@@ -243,8 +262,8 @@ class Recovered(msgspec.Struct):
     values_refused: int = 0
     values_standing: int | None = None
     remembered: dict[str, Remembered] = msgspec.field(default_factory=dict)
-    contact: tuple[float, float, tuple[str, ...]] | None = None
-    """Of `LastLists`: `started`, `stored_until`, and the members that were missing at the start."""
+    contact: tuple[float, bool, int, float] | None = None
+    """The start of the agent, `Facts.had_cluster`, `Peak.shortfall` and `Peak.doubted_until`."""
     record: dict[str, bytes] = msgspec.field(default_factory=dict)
     """The record of services of each member that has one."""
     record_version: dict[str, tuple[str, int]] = msgspec.field(default_factory=dict)

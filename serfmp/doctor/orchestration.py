@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Final
 
 from serfmp.doctor.finding import Finding, Status, list_some
 from serfmp.errors import UserError, system_error_text
+from serfmp.model.doubt import JUST_STARTED
 from serfmp.system import unit
 from serfmp.system.files import own_user
 from serfmp.system.paths import containing_directory
@@ -37,8 +38,12 @@ def diagnose_values(stats: Mapping[str, str]) -> Iterator[Finding]:
     keys, size, refused = (int(stats[name]) for name in ("values", "values_bytes", "values_refused"))
     seen = f"{keys} of {KEYS_LIMIT} keys, {size} of {MAP_LIMIT} bytes"
     delete = "serfmp value list shows the sizes; delete values that are not needed"
-    if doubt := stats.get("values_doubt"):
-        advice = "it cannot say that a key is missing, and render keeps its files: restore its contact with the cluster"
+    doubt = stats.get("values_doubt", "").removeprefix(JUST_STARTED)  # the first host of each cluster begins so
+    if doubt:
+        advice = (
+            "it cannot say that a key is missing, and render keeps its files: restore its contact with the cluster; "
+            "for members that are gone: serfmp force-leave -failed"
+        )
         yield found(Status.WARNING, doubt, advice)
     if future := stats.get("values_future"):
         advice = "it wins over writes that have not seen it: check the clocks of its writers and of this host"

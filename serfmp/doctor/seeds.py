@@ -5,6 +5,7 @@ A seed is asked for its member list, as by `serfmp.doctor.gossip`. That is no jo
 
 from __future__ import annotations
 
+import shlex
 import threading
 import time
 from collections.abc import Iterator, Mapping, Sequence
@@ -17,11 +18,11 @@ from serfmp.bound import Bound
 from serfmp.config.settings import AgentConfig
 from serfmp.doctor import gossip
 from serfmp.doctor.cluster import Subject, local_addresses, read_packet_format
-from serfmp.doctor.finding import Finding, Status, list_some
+from serfmp.doctor.finding import SHOWN, Finding, Status, list_some
 from serfmp.errors import UserError
 from serfmp.io.gossip.resolver import resolve
 from serfmp.io.gossip.seed_commands import COMMAND_S, run_seed_command
-from serfmp.text.plurals import counted
+from serfmp.text.plurals import counted, first_few
 from serfmp.wire.address import SRV_SCHEME, join_host_port
 from serfmp.wire.crypto import Keyring
 from serfmp.wire.join_address import describe_seed, is_command, lacks_port, parse_join_address
@@ -111,6 +112,16 @@ def diagnose_seeds(subject: Subject, stats: Mapping[str, str], keyring_file: str
         yield found(Status.SKIPPED, "they accept connections, but the keys are not known", "set -keyring-file")
     elif answers:
         yield found(Status.OK, "all answered" if len(answers) > 1 else "it answered")
+
+
+def diagnose_solitude(subject: Subject, stats: Mapping[str, str]) -> Iterator[Finding]:
+    """Yield an error if the agent is alone although it has known a cluster, whose members have not left."""
+    lost = [member.name for member in subject.members if member.status == "failed"]
+    lost += shlex.split(stats.get("unreached", ""))
+    if lost and not subject.choose_peers(1):
+        seen = f"this agent is alone, and has lost {first_few(lost, SHOWN)}"
+        advice = "check the network, and run serfmp join ADDRESS; if they are gone for good: serfmp force-leave -failed"
+        yield Finding("cluster", "compared the members with those that the agent has known", Status.ERROR, seen, advice)
 
 
 def diagnose_configured_seeds(config: AgentConfig) -> Iterator[Finding]:

@@ -43,7 +43,7 @@ def diagnose_services(
     if doubt:
         # Clients then get instances that no check has confirmed to this agent.
         status = Status.ERROR if kept else Status.WARNING
-        advice = "see the checks of seeds, failed members and ports; for a member that is gone: serfmp force-leave NODE"
+        advice = "see the checks of seeds and ports; for members that are gone: serfmp force-leave -failed"
         yield found(status, f"they are not known for sure: {describe_doubt(doubt, kept)}", advice)
     elif states and not outages:
         passing = sum(instance.state.is_usable for instance in instances)

@@ -24,9 +24,9 @@ from serfmp.events.handlers.dispatcher import DROPPED, Dispatcher
 from serfmp.events.handlers.invocation import Job
 from serfmp.events.handlers.ledger import Ledger, note_size
 from serfmp.events.handlers.results import Result
+from serfmp.model.doubt import OUTLOOK_TABLE, REMEMBERED_TABLE, Outlook, Remembered
 from serfmp.model.events import EventKind, ServiceChanged, ServiceInstances
 from serfmp.model.handler_specs import HandlerSpec
-from serfmp.model.outlook import OUTLOOK_TABLE, REMEMBERED_TABLE, Outlook, Remembered
 from serfmp.process import frames
 from serfmp.process.loop import Loop
 from serfmp.process.packing import pack, unpack
@@ -146,8 +146,8 @@ class ServiceChanges:
     def _on_remembered(self, name: str, row: Remembered | None) -> None:
         self._plan(self._index.set_remembered(name, row))
 
-    def _answer(self, service: str) -> ServiceInstances | None:
-        return self._index.answer(service, self._outlook.rows[""])
+    def _answer(self, service: str, *, is_for_template: bool = False) -> ServiceInstances | None:
+        return self._index.answer(service, self._outlook.rows[""], with_last_list=is_for_template)
 
     # --- runs ---------------------------------------------------------------------------------------------------------
 
@@ -173,9 +173,10 @@ class ServiceChanges:
             watchers = [
                 one for one in self._watchers.values() if service not in one.unfinished and one.spec.runs(probe)
             ]
-            after = self._answer(service) if watchers else None
-            if after is not None:
-                for watcher in watchers:
+            kinds = {bool(watcher.spec.template) for watcher in watchers}
+            answers = {kind: self._answer(service, is_for_template=kind) for kind in kinds}
+            for watcher in watchers:
+                if (after := answers[bool(watcher.spec.template)]) is not None:
                     self._run_if_changed(watcher, service, after)
 
     def _run_if_changed(self, watcher: _Watcher, service: str, after: ServiceInstances) -> None:

@@ -27,6 +27,7 @@ from serfmp.events.handlers.ledger import NUMBER_STEP, Ledger
 from serfmp.events.handlers.query_answers import QueryAnswers
 from serfmp.events.handlers.runner import STOP_POLL, Runner
 from serfmp.model.check_status import ShowChecks
+from serfmp.model.doubt import VALUES_DOUBT_TABLE, ValuesDoubt
 from serfmp.model.events import (
     Event,
     EventKind,
@@ -40,7 +41,7 @@ from serfmp.model.handler_runs import HandlerStatus, RunHandler, ShowHandlers, S
 from serfmp.model.handler_specs import MEMBER_KINDS, STATE_KINDS, HandlerEvent, HandlerSpec
 from serfmp.model.offers import REGISTRATIONS_TABLE, Registration
 from serfmp.model.owned_tags import ROLLOUT_QUERY
-from serfmp.model.values import VALUES_DOUBT_TABLE, VALUES_TABLE, ValueEntry, ValuesDoubt
+from serfmp.model.values import VALUES_TABLE, ValueEntry
 from serfmp.process import frames
 from serfmp.process.child import Child
 from serfmp.process.detector_channel import DetectorChannel

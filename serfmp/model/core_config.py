@@ -261,8 +261,8 @@ class CoreConfig(Struct, frozen=True):
     orchestration: bool = False
     has_state_dir: bool = False
     last_list_timeout: float = 600.0
-    answers_services: bool = False
-    """Whether the agent serves DNS or HTTP."""
+    rejoins: bool = False
+    """Whether the next agent returns to the cluster after a leave."""
     version: str = ""
     """Version of serfmp, which the node announces with its tags."""
     replay_on_join: bool = False

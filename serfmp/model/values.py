@@ -1,4 +1,4 @@
-"""What the detector publishes about retained values: their entries, and its doubt. `serfmp.values` has the rules."""
+"""What the detector publishes about retained values. `serfmp.values` has the rules."""
 
 from __future__ import annotations
 
@@ -8,9 +8,6 @@ import msgspec
 
 VALUES_TABLE: Final = "values"
 """Name of the detector's table with a `ValueEntry` for each key, tombstones included."""
-
-VALUES_DOUBT_TABLE: Final = "values-doubt"
-"""Name of the detector's table whose only row is the `ValuesDoubt`, with an empty key."""
 
 NEEDS_ORCHESTRATION: Final = (
     "retained values need orchestration: start the agent with -orchestration, or set orchestration = true"
@@ -36,16 +33,3 @@ class ValueEntry(msgspec.Struct, frozen=True, array_like=True, gc=False):
     def rank(self) -> tuple[int, bytes]:
         """The order of the writes of one key: the highest wins."""
         return self.version, self.digest
-
-
-class ValuesDoubt(msgspec.Struct, frozen=True, array_like=True):
-    """Whether an agent may lack keys, because it has not compared its map with that of a peer."""
-
-    reason: str = ""
-    """The doubt as a sentence for the operator; empty if the agent is sure."""
-    is_partial: bool = False
-    """Whether the map has never been complete. Otherwise it is only old, such as the file of an earlier agent."""
-
-    def forbids(self, *, is_empty: bool, is_list: bool) -> bool:
-        """Return whether a read must fail, because its answer would deny keys without evidence."""
-        return bool(self.reason) and (is_empty or (is_list and self.is_partial))

@@ -13,6 +13,7 @@ from serfmp.client.protocol import is_serf
 from serfmp.client.record_calls import members_with_records
 from serfmp.client.watch import MemberWatch
 from serfmp.errors import UserError
+from serfmp.model.doubt import JUST_STARTED, NEW_TIME
 from serfmp.model.offers import RECORD_TAG
 from serfmp.model.owned_tags import has_orchestration
 from serfmp.model.values import NEEDS_ORCHESTRATION
@@ -43,6 +44,8 @@ class FollowedCluster:
         self._own = ""
         self._stats: Mapping[str, str] = {}
         """The section `serf`, as of the last `look`."""
+        self._is_new = False
+        """Whether the agent then had no seeds and waited to be found. That ends by itself."""
         self._has_changed = self._was_lost = False
         self._connected_at = (0, 0.0)
         """Number of the watch's connection, and the wall time at which it was first used."""
@@ -98,6 +101,8 @@ class FollowedCluster:
         if is_ours:
             is_joining = "joining" in serf or "member_time" not in serf
         statuses = {name: str.__str__(node.status) for name, node in self._nodes.items()}
+        is_alone = len(statuses) < 2
+        self._is_new = is_alone and is_joining is False and time.time() < self._connected_at[1] + NEW_TIME
         view = View(
             time.time(),
             self._own,
@@ -105,16 +110,21 @@ class FollowedCluster:
             self._connected_at[1],
             is_joining,
             frozenset(node.name for node, _ in self.kept),
+            is_new=self._is_new,
+            is_blank=is_alone and bool(is_joining) and not self.kept and serf.get("values", "0") == "0",
         )
         return view, list(self._nodes.values())
 
-    def services(self) -> ServiceMap:
-        """Return the instances as of the last `look`. Raise `HeldError` while a new agent waits for records."""
+    def services(self, *, accepts_none: bool) -> ServiceMap:
+        """Return the instances as of the last `look`. Raise `HeldError` while a new agent may lack all or some."""
         # Only during its doubt, which ends: otherwise one member whose record never arrives would freeze the file.
         if "doubt" in self._stats and "records" in self._stats and (unrecorded := self._find_unrecorded()):
             raise HeldError(describe_outdated(unrecorded))
         records = self._watch.records
-        return find_services([*((node, records.get(name, b"")) for name, node in self._nodes.items()), *self.kept])
+        found = find_services([*((node, records.get(name, b"")) for name, node in self._nodes.items()), *self.kept])
+        if self._is_new and not (found or accepts_none):
+            raise HeldError(JUST_STARTED)
+        return found
 
     def _find_unrecorded(self) -> list[str]:
         """Return the living members that have a record of which there is no copy at all."""
@@ -125,12 +135,13 @@ class FollowedCluster:
         """Return the retained values, and follow them. Raise `UserError` if the agent keeps none, or `ClientError`.
 
         Raise `HeldError` if the agent may lack some, unless it has an old complete map and `accepts_old` is set.
+        A new agent without seeds and values answers only when it has waited to be found.
         """
         own = self._nodes.get(self._own)
         if own is None or not has_orchestration(own.tags):
             raise UserError(NEEDS_ORCHESTRATION)  # an older agent would close the connection after the request
         doubt = self._stats.get("values_doubt")
-        if doubt and ("values_partial" in self._stats or not accepts_old):
+        if doubt and doubt != JUST_STARTED and ("values_partial" in self._stats or not accepts_old):
             raise HeldError(doubt)
         try:
             entries = sorted(self._watch.values().items())

@@ -23,6 +23,7 @@ from msgspec.structs import replace
 from serfmp.backoff import doubled
 from serfmp.config.template import RETRY_LIMIT, Template
 from serfmp.errors import UserError
+from serfmp.model.doubt import JUST_STARTED
 from serfmp.text.plurals import counted
 
 RETRY: Final = 1.0
@@ -30,9 +31,6 @@ RETRY: Final = 1.0
 
 PARTIAL_WAIT: Final = 60.0
 """Maximum seconds to wait for missing members if the agent has joined others. Their next reconnect is due by then."""
-
-NEW_AGENT_WAIT: Final = 10.0
-"""Seconds after the start of an agent without seeds in which a script may be about to join it to its cluster."""
 
 SAME_START: Final = 0.1
 """Seconds by which two measurements of the start of one agent may differ."""
@@ -52,6 +50,10 @@ class View(NamedTuple):
     """The members that are not alive, but whose instances are in last lists."""
     is_unattended: bool = False
     """Whether the renderer starts with the agent, instead of being run once by a user or a script."""
+    is_new: bool = False
+    """Whether the agent has no seeds, and waits to be found (`serfmp.model.doubt`)."""
+    is_blank: bool = False
+    """Whether the agent has seeds, has not joined, and has stored neither services nor values."""
 
     @property
     def has_joined(self) -> bool:
@@ -187,16 +189,17 @@ def require_evidence(item: Draft, view: View) -> None:
         verb = "is" if alive == 1 else "are"
         reason = f"{counted(alive, 'member')} {verb} alive, and min_members is {template.min_members}"
         raise HeldError(f"{item.file.path} stays as it is: {reason}")
+    is_early = view.now < view.started + template.join_timeout
+    if item.old is None and view.is_blank and is_early:
+        reason = f"{template.join_timeout:g}s (join_timeout): the agent has not joined its cluster"
+        raise HeldError(f"{item.file.path} is not written for up to {reason}")
     if item.old is None or abs(view.started - memory.started) <= (0 if view.is_joining is None else SAME_START):
         return  # no member can leave the file, or this very agent has forgotten it
     is_alone = len(view.statuses) < 2
     if memory.members is None:
         shrinks = item.new.count(b"\n") < item.old.count(b"\n")
-        wait = min(NEW_AGENT_WAIT, template.join_timeout)
-        is_new = view.is_unattended and view.is_joining is False and view.now < view.started + wait
-        if is_new and is_alone and (shrinks or len(item.new) < len(item.old)):
-            reason = "it would shrink, and the agent has just started and may be about to join a cluster"
-            raise HeldError(f"{item.file.path} stays as it is for up to {wait:g}s: {reason}")
+        if view.is_unattended and view.is_new and is_early and (shrinks or len(item.new) < len(item.old)):
+            raise HeldError(f"{item.file.path} stays as it is: it would shrink, and {JUST_STARTED}")
         is_doubtful = item.new != item.old and (is_alone and shrinks if view.is_joining is None else view.is_joining)
     else:
         missing, known = len(memory.members - view.statuses.keys()), len(memory.members)

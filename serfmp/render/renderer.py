@@ -138,11 +138,12 @@ class Renderer:
             values = cache(self._cluster.values)
             drafts = []
             for template, source, file in group.parts:
-                accepts_old = view.now >= view.started + template.join_timeout or not Path(file.path).exists()
-                read_values = partial(values, accepts_old=accepts_old)
-                render = partial(
-                    source.render, nodes, view.own, read_values=read_values, read_services=self._cluster.services
-                )
+                is_late, exists = view.now >= view.started + template.join_timeout, Path(file.path).exists()
+                read_values = partial(values, accepts_old=is_late or not exists)
+                # `require_evidence` protects a file that exists.
+                accepts_none = is_late or exists or not view.is_unattended
+                read_services = partial(self._cluster.services, accepts_none=accepts_none)
+                render = partial(source.render, nodes, view.own, read_values=read_values, read_services=read_services)
                 try:
                     drafts.append(draft(template, file, render, view.now))
                 except HeldError as error:

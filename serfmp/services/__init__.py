@@ -15,8 +15,7 @@ The state of a service travels in this order:
    `records`: `serfmp.detector.services.own_record` builds the local one, and `serfmp.detector.services.exchange`
    spreads its `record_versions`.
 4. `instances` reads the tags of any member.
-5. `last_lists` decides how sure the agent is, and which lost members it remembers. `serfmp.detector.serf.contact` gives
-   it the facts, and publishes the result.
+5. `serfmp.model.doubt` decides how sure the agent is, and which lost members it remembers.
 6. `answers` joins both into the answer for a service. `serfmp.io.discovery.catalog` indexes it for
    `serfmp.io.discovery.dns_zone`, `serfmp.io.discovery.routes` and `serfmp.io.discovery.consul`.
    `serfmp.io.rpc.service_commands` serves it to the client and to `serfmp.cli.services`.

@@ -1,7 +1,7 @@
 """What an agent answers for a service, and whether it may answer that there is nothing.
 
 Clients keep their servers after an error, but drop them for an empty list. So an answer has two sources. The instances
-in the tags of the members are what the agent knows. *Remembered* members (`serfmp.services.last_lists`) fill the gaps
+in the tags of the members are what the agent knows. *Remembered* members (`serfmp.model.doubt`) fill the gaps
 while it is in doubt, and a service in whose answer they appear is *kept*. An answer that is still empty then is
 replaced by an error.
 
@@ -15,8 +15,8 @@ from collections.abc import Collection, Iterable
 
 from msgspec import structs
 
+from serfmp.model.doubt import Doubt, Outlook, Remembered
 from serfmp.model.members import Member
-from serfmp.model.outlook import Doubt, Outlook, Remembered
 from serfmp.services.instances import TAG_PREFIX, Instance, instances_of
 from serfmp.services.records import make_record, read_record
 

@@ -6,11 +6,11 @@ from collections.abc import Collection
 
 import msgspec
 
+from serfmp.model.doubt import Doubt, Outlook, Remembered
 from serfmp.model.events import ServiceInstances
 from serfmp.model.members import Member
-from serfmp.model.outlook import Outlook, Remembered
 from serfmp.services.answers import may_deny, stands_in
-from serfmp.services.instances import Instance, instance_map, instances_of
+from serfmp.services.instances import Instance, ServiceState, instance_map, instances_of
 from serfmp.wire.errors import WireError
 
 
@@ -72,16 +72,21 @@ class ServiceIndex:
         # Equal instances count too: the row may have ceased to be fresh.
         return changed | {instance.service for instance in self._kept.by_node.get(name, ())}
 
-    def answer(self, service: str, outlook: Outlook) -> ServiceInstances | None:
-        """Return the instances of a service, or None if none is usable and the agent may not say so."""
+    def answer(self, service: str, outlook: Outlook, *, with_last_list: bool = True) -> ServiceInstances | None:
+        """Return the instances of a service, or None if none is usable and the agent may not say so.
+
+        Without `with_last_list` these are the facts, as handlers get them: lost instances are unreachable.
+        """
         found = dict(self._known.by_service.get(service, {}))
-        has_passing = _has_usable(found.values())
-        found |= {
-            key: instance
-            for key, instance in self._kept.by_service.get(service, {}).items()
-            if stands_in(self._remembered[instance.node], instance, has_passing=has_passing)
-        }
-        if not _has_usable(found.values()) and not may_deny(outlook, is_known=bool(found)):
+        has_passing, is_fact = _has_usable(found.values()), outlook.doubt is Doubt.CUT_OFF and not with_last_list
+        for key, instance in self._kept.by_service.get(service, {}).items():
+            remembered = self._remembered[instance.node]
+            if not (with_last_list or remembered.is_fresh):
+                found.setdefault(key, msgspec.structs.replace(instance, state=ServiceState.UNREACHABLE))
+                is_fact = True
+            elif stands_in(remembered, instance, has_passing=has_passing):
+                found[key] = instance
+        if not (_has_usable(found.values()) or is_fact or may_deny(outlook, is_known=bool(found))):
             return None
         instances = [found[key] for key in sorted(found)]
         return tuple((one.node, one.address, one.port, one.state.value, one.id, _details(one)) for one in instances)

@@ -96,6 +96,7 @@ def formed_journal(nodes: Collection[SavedNode], own: str) -> Recovered:
         node=known,
         member=rows,
         has_joined=True,
+        has_met_peer=True,
         values_standing=Standing.SURE.value,
     )
 

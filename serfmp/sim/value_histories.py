@@ -28,9 +28,10 @@ import msgspec
 from serfmp.detector.effects import Answer, Effect, Log, RowChanged
 from serfmp.detector.stored_state import VALUES_FILE
 from serfmp.detector.values.writes import WRITE_RATE, read_values_file
+from serfmp.model.doubt import VALUES_DOUBT_TABLE, ValuesDoubt
 from serfmp.model.requests import AwaitValueRequest, HandledValuesRequest, SetValueRequest
 from serfmp.model.value_status import Goal, ValueState, ValueStatus
-from serfmp.model.values import VALUES_DOUBT_TABLE, VALUES_TABLE, ValueEntry, ValuesDoubt
+from serfmp.model.values import VALUES_TABLE, ValueEntry
 from serfmp.sim.cluster import Cluster
 from serfmp.sim.host import SimulatedHost
 from serfmp.sim.invariants import BrokenError

@@ -6,7 +6,7 @@ A value travels in this order:
 2. `value_map` gives it a version, and decides which of two writes wins. `serfmp.detector.values.retained` owns the map
    and connects the detector's parts. Of these, `serfmp.detector.values.writes` syncs a write before it enters the map.
 3. `serfmp.detector.values.exchange` spreads it to `serfmp.detector.values.peers`, in the messages of
-   `serfmp.wire.value_messages`. `serfmp.detector.values.doubts` decides whether a map may still lack keys, and
+   `serfmp.wire.value_messages`. `serfmp.model.doubt` decides whether a map may still lack keys, and
    `serfmp.detector.values.anomalies` reports wrong clocks and keys that may have returned.
 4. `serfmp.detector.hub` publishes the entry (`serfmp.model.values`) to each `serfmp.process.table_copy`. From their
    copies, `serfmp.io.rpc.value_commands` answers clients and `serfmp.render`, and `serfmp.io.discovery.consul_kv` and

@@ -37,4 +37,4 @@ def test_a_missing_agent_is_an_error(capsys: pytest.CaptureFixture[str]) -> None
 def test_it_has_serfs_flags() -> None:
     serfs = {line.split()[0].partition("=")[0] for line in CASES["none"]["stdout"].splitlines() if line[:3] == "  -"}
     ours = {f"-{name}" for name in run.flags if not name.startswith("rpc-tls")}
-    assert ours == serfs | {"-rpc-timeout", "-rpc-auth-file"}
+    assert ours == serfs | {"-failed", "-rpc-timeout", "-rpc-auth-file"}

@@ -28,10 +28,11 @@ def test_each_change_is_one_line_also_after_the_agent_was_restarted(launch: Laun
 
         assert next_change() == ("member-join", "alpha")
         beta = launch.serfmp("beta", join=[alpha], tags={"role": "web"})
-        launch.serfmp("hidden", join=[alpha], tags={"role": "db"})
+        hidden = launch.serfmp("hidden", join=[alpha], tags={"role": "db"})
         assert next_change() == ("member-join", "beta")
         beta.leave()
         assert next_change() == ("member-leave", "beta")
+        hidden.kill()  # it would join the next agent at the address of its seed
         alpha.kill()
         launch.serfmp("gamma", bind=options.bind, rpc=options.rpc)
         assert [next_change() for _ in range(3)] == [

@@ -32,7 +32,14 @@ def start(launch, directory, name, **options):
 def agent(tmp_path_factory):
     directory = tmp_path_factory.mktemp("agents")
     with LoopbackAllocator() as loopback, Launcher(directory, loopback) as launch:
-        yield start(launch, directory, "one")
+        one = start(launch, directory, "one")
+        # An agent that has met no peer would wait before it calls a key missing.
+        peer = start(launch, directory, "peer", join=[one])
+        with Client(str(one.options.rpc)) as client:
+            eventually(lambda: "values_doubt" not in client.stats()["serf"], DEADLINE_S, "the values are compared")
+        peer.leave()
+        one.wait_statuses({"one": "alive", "peer": "left"}, DEADLINE_S)
+        yield one
 
 
 @pytest.fixture
@@ -258,7 +265,7 @@ def test_a_batch_does_not_take_the_write_of_another_for_its_own(agent, capsys, g
     assert "contested is replaced" in capsys.readouterr().err
 
 
-def test_a_lone_new_agent_denies_a_key_to_the_command_but_not_over_http(launch, loopback, value, tmp_path):
+def test_a_lone_new_agent_denies_no_key_over_http_and_lets_the_command_wait(launch, loopback, value, tmp_path):
     http = loopback.endpoint()
     lone = launch.serfmp("lone", extra=["-orchestration", f"-state-dir={tmp_path}", f"-http-addr={http}"])
 

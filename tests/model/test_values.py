@@ -2,7 +2,8 @@
 
 import pytest
 
-from serfmp.model.values import ValueEntry, ValuesDoubt
+from serfmp.model.doubt import ValuesDoubt
+from serfmp.model.values import ValueEntry
 
 
 def test_the_version_decides_between_two_writes_and_then_the_hash():

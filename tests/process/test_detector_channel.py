@@ -14,10 +14,11 @@ from msgspec import structs
 
 from serfmp.detector import plain
 from serfmp.detector.hub import EVENT_WINDOW, ROWS_PER_SLICE, UPDATES_BURST
+from serfmp.model.doubt import ValuesDoubt
 from serfmp.model.events import Event, HandlersChanged, UserEventReceived
 from serfmp.model.members import Member, MemberStatus
 from serfmp.model.requests import EventRequest, JoinRequest
-from serfmp.model.values import ValueEntry, ValuesDoubt
+from serfmp.model.values import ValueEntry
 from serfmp.process import frames
 from serfmp.process.detector_channel import EVENT_INTERVAL, DetectorChannel
 from serfmp.process.loop import RECEIVE_TIME, Loop

@@ -138,21 +138,29 @@ def test_a_file_with_too_few_members_is_held_without_end():
 
 
 @pytest.mark.parametrize(
-    ("new", "others", "is_unattended", "seconds", "is_held"),
+    ("new", "is_unattended", "is_new", "is_held"),
     [
-        (b"", "", True, 9, True),
-        (b"web=\n", "", True, 9, True),
-        (b"", "", True, 10, False),
-        (b"", "", False, 0, False),
-        (b"", "a", True, 0, False),
-        (b"web=a,b,c\n", "", True, 0, False),
+        (b"", True, True, True),
+        (b"web=\n", True, True, True),
+        (b"", True, False, False),
+        (b"", False, True, False),
+        (b"web=a,b,c\n", True, True, False),
     ],
 )
-def test_a_file_does_not_shrink_in_the_first_seconds_of_a_lone_agent(new, others, is_unattended, seconds, is_held):
+def test_a_file_does_not_shrink_while_its_agent_waits_to_be_found(new, is_unattended, is_new, is_held):
     item = draft(Template("t", "f"), Disk("f", content=b"web=a,b\n"), lambda _serial: new, 0.0)
-    view = View(100 + seconds, "own", dict.fromkeys(["own", *others], "alive"), 100, False, frozenset(), is_unattended)
+    view = View(101, "own", {"own": "alive"}, 100, False, frozenset(), is_unattended, is_new)
     with pytest.raises(HeldError) if is_held else nullcontext():
         require_evidence(item, view)
+
+
+def test_an_agent_that_has_neither_joined_nor_stored_anything_writes_no_file_until_the_timeout():
+    item = draft(Template("t", "f", join_timeout=60), Disk("f"), lambda _serial: b"", 0.0)
+    view = View(159, "own", {"own": "alive"}, 100, True, is_blank=True)
+    with pytest.raises(HeldError, match="is not written for up to 60s"):
+        require_evidence(item, view)
+    require_evidence(item, view._replace(now=160))
+    require_evidence(item, view._replace(is_blank=False))
 
 
 def start_group(old, checked):

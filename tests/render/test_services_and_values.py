@@ -1,6 +1,7 @@
 """`services` and `values` in templates."""
 
 import json
+import shlex
 
 import pytest
 
@@ -9,6 +10,7 @@ from serfmp.errors import UserError
 from serfmp.render.filters import TextMap
 from tests.harness import eventually, needs_serf
 from tests.harness.commands import run_command
+from tests.harness.waiting import let_pass
 from tests.render.test_render import DEADLINE_S, renderer
 from tests.render.test_templates import compiled, node
 
@@ -89,6 +91,7 @@ def test_a_change_of_a_service_or_a_value_renders_again(launch, tmp_path, is_han
 
     destination = tmp_path / "unused" if is_handler else out
     with renderer(agent, f"-template={source}:{destination}"), Client(str(agent.options.rpc)) as client:
+        client.set_value("app/other", b"a new agent without any values would wait")
         wait_for("1 none")
         client.drain()
         wait_for("0 none")
@@ -96,6 +99,18 @@ def test_a_change_of_a_service_or_a_value_renders_again(launch, tmp_path, is_han
         wait_for("0 green")
         client.delete_value("app/color")
         wait_for("0 none")
+
+
+def test_a_new_agent_without_seeds_writes_no_empty_file_until_it_is_found(launch, tmp_path):
+    source, out = tmp_path / "t.j2", tmp_path / "out"
+    source.write_text("{{ services.web | length }}")
+    handlers = [{"render": {"source": str(source), "destination": str(out), "wait": "50ms:1s"}}]
+    handlers[0]["render"]["reload"] = f"cat {shlex.quote(str(out))} >> {shlex.quote(str(tmp_path))}/loaded"
+    (tmp_path / "a.json").write_text(json.dumps({"event_handlers": handlers}))
+    first = launch.serfmp("first", extra=[f"-config-file={tmp_path}/a.json"])
+    let_pass(3)
+    launch.serfmp("web", join=[first], tags={"svc.web": "80"})
+    assert eventually((tmp_path / "loaded").read_text, DEADLINE_S, "a reload", ignoring=(OSError,)) == "1"
 
 
 @pytest.mark.interop

@@ -2,7 +2,7 @@
 
 import pytest
 
-from serfmp.model.outlook import Doubt, Outlook, Remembered
+from serfmp.model.doubt import Doubt, Outlook, Remembered
 from serfmp.services.answers import find_kept, may_deny
 from tests.model.samples import member
 

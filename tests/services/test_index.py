@@ -5,9 +5,9 @@ import random
 import pytest
 from msgspec import structs
 
+from serfmp.model.doubt import Doubt, Outlook, Remembered
 from serfmp.model.members import Member, MemberStatus
 from serfmp.model.offers import Offer
-from serfmp.model.outlook import Doubt, Outlook, Remembered
 from serfmp.services.answers import find_kept
 from serfmp.services.index import ServiceIndex
 from serfmp.services.instances import instances_of

@@ -29,8 +29,20 @@ RULES = {
         "Clock",
     ),
     "a write has its user": ("value_map", "ValueMap", "value, by), clock)", "value), clock)", "Author"),
-    "a new peer is no evidence": ("doubts", "Doubts", "if standing is not Standing.PARTIAL", "if True", "Evidence"),
-    "an agent that has not joined is unsure": ("doubts", "Doubts", "not outlook.knows_members or", "", "Evidence"),
+    "a new peer is no evidence": (
+        "comparison",
+        "Comparison",
+        "if standing is not Standing.PARTIAL",
+        "if True",
+        "Evidence",
+    ),
+    "an agent that has not joined is unsure": (
+        "comparison",
+        "Comparison",
+        "self._contact.outlook,",
+        "type(self._contact.outlook)(),",
+        "Evidence",
+    ),
     "failed members count": ("confirmations", "Confirmations", "(self._peers.failed,", "((),", "Majority"),
     "a report is of one version": (
         "confirmations",

@@ -28,7 +28,7 @@ from serfmp.wire.address import to_text
 from serfmp.wire.messages import Suspect, encode
 
 REMINDED_TIME: Final = 3600.0
-"""Seconds for which a failed member is sent accusations, so that it can refute. Then only `Reaping` contacts it."""
+"""Seconds for which a failed member is sent accusations, so that it can refute. Then only `Search` contacts it."""
 FIRST_COPIES: Final = 3
 """Accusations per period for a member that has just failed. One is too few while members disagree on their turns."""
 

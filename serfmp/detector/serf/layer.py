@@ -10,7 +10,7 @@ intent about the local node, and clocks that are far ahead of those of other nod
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Generator, Iterable
 from contextlib import suppress
 from typing import Final
 
@@ -78,20 +78,21 @@ class Serf:
         self.clock, event_clock, query_clock = self._clocks
         self.lifecycle = saved.lifecycle
         self.leave_ltime = saved.leave_ltime
+        self.has_met_peer = saved.has_met_peer
+        """Whether state was exchanged with another node since the start of the agent."""
         self.has_joined = saved.has_joined
-        """Whether state was exchanged with another node since the start of the agent, or it is its own only seed."""
-        self.is_join_running: Callable[[], bool] = lambda: False
+        """The same, or whether the node is its own only seed."""
         has_history = found is not None and bool(found.event_clock or found.alive.keys() - {config.node})
         self._is_new = not (has_history or config.replay_on_join or len(saved.member) > 1)
         """Whether the node has never met another one, and wants no user events from before that."""
-        self._started_at = context.now if self._is_new and config.seeds and config.departures.search else -math.inf
+        self._started_at = context.now if self._is_new and config.departures.search else -math.inf
         """User events from before this time are not wanted, even if a later exchange of state brings them."""
         self._first_shared_event = 0
         """Lamport time from which user events are passed on in a push/pull."""
         seeds = config.seeds if config.departures.search else ()
         self._seeds = tuple(shared_form(normalize_address(seed, config.default_port)) for seed in seeds)
-        self.ignore_old = False
-        """Whether a join without `-replay` is running: the events of the peer are not delivered."""
+        self._ignores_old = self._wants_replay = False
+        """Whether the running join skips the events of its peers, and whether it wants even those before the start."""
         self.outbox = Outbox(context, saved)
         self.coalescing = Coalescing(context, self.outbox, saved)
         self.members = Members(context, self.clock, self.coalescing, self._refute_leave, self._broadcast_prune, saved)
@@ -145,6 +146,16 @@ class Serf:
         """Set `has_joined`."""
         if not self.has_joined:
             self.has_joined = self._context.changes["has_joined"] = True
+
+    def begin_join(self, addresses: Iterable[str], *, replay: bool) -> None:
+        """Note that a join begins. If the search has been faster, a join of the seeds must skip no event since."""
+        config = self._context.config
+        is_late = self.members.others_alive() and config.departures.search and set(addresses) <= set(config.seeds)
+        self._ignores_old, self._wants_replay = not (replay or is_late), replay
+
+    def end_join(self) -> None:
+        """Note that the join has ended."""
+        self._ignores_old = self._wants_replay = False
 
     def withhold_events(self) -> None:
         """Pass no user event up to now on in a push/pull: members that left and return would handle it again."""
@@ -369,6 +380,8 @@ class Serf:
             yield len(slot.events)
         if remote.status_ltimes.keys() - {self._context.config.node}:
             self._is_new = False
+            if not self.has_met_peer:
+                self.has_met_peer = self._context.changes["has_met_peer"] = True
             self.mark_joined()
         return partners
 
@@ -379,16 +392,16 @@ class Serf:
         Its handlers must not run for earlier events then, either.
         """
         context = self._context
-        if join and self.ignore_old:
+        if join and self._ignores_old:
             return remote.event_ltime
-        if join and started and self.is_join_running():  # with `-replay`
+        if join and started and self._wants_replay:
             self._started_at = -math.inf
             return 0
         is_remembered = context.config.node in remote.status_ltimes and len(remote.status_ltimes) > 1
         is_search = is_remembered or (started and context.config.seeds)
         if self._is_new and is_search and context.departures.search:
             return remote.event_ltime
-        uptime = context.now - self._started_at
+        uptime = context.now - self._started_at if context.config.seeds or remote.seeds else math.inf
         return max((slot.ltime + 1 for slot in remote.events if slot.age > uptime), default=0)
 
     def _spread_clocks(self) -> None:

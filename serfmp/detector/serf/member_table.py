@@ -57,6 +57,10 @@ class RecentIntents:
         """Return the intent about a node."""
         return self._intents.get(node)
 
+    def is_leaving(self, node: str) -> bool:
+        """Return whether the intent about a node says that it has left."""
+        return node in self._intents and self._intents[node].leaving
+
     def upsert(self, node: str, leaving: bool, ltime: int) -> bool:
         """Store an intent if it is later than the stored one. Return whether to broadcast it."""
         present = self._intents.get(node)
@@ -250,8 +254,7 @@ class Members:
 
     def is_unheard_of(self, name: str) -> bool:
         """Return whether a node is no member, and is not known to have left or to have been removed."""
-        intent = self.intents.get(name)
-        has_left = intent is not None and intent.leaving
+        has_left = self.intents.is_leaving(name)
         return not (has_left or name in self._rows or name in self._pruned or self._context.table.get(name))
 
     def add_failed(self, row: SerfMember) -> None:

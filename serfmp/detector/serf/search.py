@@ -1,33 +1,37 @@
-"""Looks for the other members while the node is alone, or misses seeds.
+"""The search for lost members and for seeds. See docs/concepts/absence.md.
 
-See docs/concepts/seeds.md, Finding the others again.
+A seed that is no member is joined as soon as it answers. Any other address is no identity, because another cluster may
+have it now: the node there must prove that it is a lost member. A member that has left stays out, unless it shows that
+it wants this cluster.
 
-The search begins with the agent, and again when the last other member or a seed is gone. A lone node visits its seeds
-and the members that it remembers. A node with peers visits only missing seeds and members of its snapshot, only for
-`EAGER_PERIODS`, and shares this work with its peers: after a restart of all agents, they may have formed two groups.
+The search has two paces:
 
-A visit has three steps, all by TCP, because an ack by UDP may carry the gossip of another cluster:
+* *Rounds* begin with the agent, and again when a seed or the last other member is gone. A round visits the missing
+  seeds. For `EAGER_PERIODS`, or while the node is alone, it also visits some places of members. The members of a
+  cluster share this work.
+* Apart from that, one failed member is tried in each `reconnect_interval`, as by Serf, and one lost member that is not
+  listed in each `heal_interval`: the halves of a long partition have forgotten each other.
 
-1. *Knock*: a ping with a short timeout, so that an address that drops packets is tried again soon.
-2. *Inspect*: read the state of the node there, without sending ours. See `_belongs` for the decision. A seed where no
-   member has ever been is joined without this step, as `-retry-join` does it.
-3. Exchange state.
+A visit uses TCP, because an ack by UDP may carry the gossip of another cluster. It begins with a *knock*, a ping with a
+short timeout, so that an address that drops packets is tried again soon. Unless it is a seed, the node's state is then
+read without sending ours, for `_belongs`.
 
 A lone node also exchanges state with a member that pings it: that member has not noticed its restart.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from functools import partial
-from typing import Annotated, Final, NamedTuple
+from typing import Annotated, Final
 
 from serfmp.bound import Bound
+from serfmp.detector import plain
 from serfmp.detector.effects import Endpoint
-from serfmp.detector.records import SerfMember
+from serfmp.detector.records import Fate, Place, Recovered, SerfMember
 from serfmp.detector.serf.layer import Serf
 from serfmp.detector.serf.seeds import Seeds
-from serfmp.detector.swim.context import Context
+from serfmp.detector.swim.context import Context, Ticker
 from serfmp.detector.swim.node_table import NodeState
 from serfmp.detector.swim.push_pull import SLICE
 from serfmp.detector.swim.swim import Swim
@@ -35,7 +39,7 @@ from serfmp.detector.swim.timers import NO_TIMER
 from serfmp.errors import RemoteError, UserError
 from serfmp.model.members import Lifecycle, MemberStatus
 from serfmp.wire.address import join_host_port, to_text
-from serfmp.wire.join_address import describe_seed, parse_join_address, shared_form
+from serfmp.wire.join_address import parse_join_address, shared_form
 from serfmp.wire.push_pull import PushPullReader
 from serfmp.wire.serf_state import read_push_pull_state
 from serfmp.wire.snapshot import SnapshotState
@@ -43,49 +47,37 @@ from serfmp.wire.snapshot import SnapshotState
 SEARCH_PERIOD: Final = 7 * 86400.0
 """Seconds for which lost members and silent seeds are tried. To merge the parts of a cluster later, join them."""
 EAGER_PERIODS: Final = 300
-"""Probe periods from the start of a search in which its pauses are at most `SHORT_PAUSE`."""
+"""Probe periods from the first round in which the pauses are at most `SHORT_PAUSE`."""
 FIRST_PAUSE: Final = 0.25
 SHORT_PAUSE: Final = 2.0
-LONG_PAUSE: Final = 30.0
-"""First pause between two rounds, the longest within `EAGER_PERIODS`, and the longest of all. In probe periods."""
+"""First pause between two rounds, and the longest within `EAGER_PERIODS`. In probe periods."""
+LONG_PAUSE: Final = 10.0
+"""Seconds between later rounds. A rebuilt seed waits for `NEW_TIME`, and a round may find no member to do its work."""
 KNOCK_PERIODS: Final = 2
 """Timeout of a knock in probe periods. Linux repeats the first packet of a connection after 1 s, then after 3 s."""
 LINGER_PERIODS: Final = 5
 """Probe periods after its leave in which a member may still send pings."""
 SEARCHERS: Final = 3
-"""Average number of the members of a cluster that look for a missing seed in one round."""
+"""Average number of the members of a cluster that do the work of a round."""
 VISITED_PER_ROUND: Final = 4
-"""Number of remembered members that are visited in one round, and of the addresses of each seed."""
-REMOVED_LIMIT: Final[Annotated[int, Bound("the oldest is forgotten")]] = 256
-"""Maximum number of pruned or reaped members that are remembered because they had the address of a seed."""
-
-
-class _Known(NamedTuple):
-    """The member that was last at an address."""
-
-    name: str
-    has_left: bool
+"""Number of places that are visited in one round, and of the addresses of each seed."""
+PLACES_LIMIT: Final[Annotated[int, Bound("the oldest is forgotten", "serfmp.seeds.forgotten")]] = 64
+"""Maximum number of addresses of reaped members that are tried again."""
 
 
 class Search:
-    """The rounds of the search, and the visits in progress."""
+    """The places to look at, the rounds, and the visits in progress."""
 
-    def __init__(self, context: Context, swim: Swim, serf: Serf, snapshot: SnapshotState) -> None:
+    def __init__(self, context: Context, swim: Swim, serf: Serf, snapshot: SnapshotState, saved: Recovered) -> None:
+        config = context.config
         self._context = context
         self._swim = swim
         self._serf = serf
         self.seeds = Seeds(context, serf)
-        self._snapshot = self._parse(snapshot.alive)
-        """The members of the snapshot that have not been seen since the start."""
-        is_wanted = bool(context.config.seeds) and not self._snapshot
-        self._former = self._parse(snapshot.former if is_wanted else {})
-        """The same for the members from before the node's own leave. A node without seeds wants no cluster."""
-        self._removed: dict[Endpoint, _Known] = {}
-        self._stopped: dict[Endpoint, str] = {}
-        """Names of the members at the endpoints of seeds that have left by themselves, as a stopped service does."""
-        self._own: set[Endpoint] = {(to_text(context.config.address), context.config.port)}
+        self._places = saved.place
+        """The members that are looked for although they are not listed, by name."""
         self._aliases: set[Endpoint] = set()
-        """Endpoints of seeds that lead to a member which advertises another one."""
+        """Endpoints of seeds that lead to the local node or to a member, which advertises another one."""
         self._silent: set[Endpoint] = set()
         """Endpoints of seeds that did not answer the last knock."""
         self._busy: set[Endpoint | str] = set()
@@ -93,109 +85,134 @@ class Search:
         self._began = context.now
         self._timer = NO_TIMER
         swim.joiner.on_end = self.seeds.note_join
-        serf.is_join_running = lambda: swim.joiner.is_running
+        serf.members.on_remove = self._note_removal
+        Ticker(context, config.reconnect_interval, self._try_failed)
+        Ticker(context, config.heal_interval, self._try_unlisted)
+        if config.departures.long_rejoin:
+            self._add_places(snapshot.alive, Fate.LOST)
         if context.departures.search:
+            if config.seeds and not self._places:  # a node without seeds wants no cluster after its leave
+                self._add_places(snapshot.former, Fate.FORMER)
             serf.members.on_gone = self._note_gone
             swim.responder.pinged_by = self._handle_ping
-            self._begin()
+            self._plan()
 
-    def _parse(self, addresses: Mapping[str, str]) -> dict[Endpoint, _Known]:
-        """Return the other members of a snapshot by endpoint. `Rejoining` logs invalid addresses."""
-        config, parsed = self._context.config, {}
+    # --- places -------------------------------------------------------------------------------------------------------
+
+    def _add_places(self, addresses: Mapping[str, str], fate: Fate) -> None:
+        """Add the other members of a snapshot. `Rejoining` logs invalid addresses."""
+        config = self._context.config
         for name, address in addresses.items():
             try:
                 host, port, literal = parse_join_address(address, config.default_port)
             except UserError:
                 continue
             if literal and name != config.node:
-                parsed[host, port] = _Known(name, has_left=False)
-        return parsed
+                self._set_place(name, Place(name, (host, port), fate, self._context.now))
+
+    def _set_place(self, name: str, place: Place | None) -> None:
+        if self._places.pop(name, None) or place:
+            self._context.changes["place", name] = None if place is None else plain.to_plain(place)
+        if place is not None:
+            self._places[name] = place
+
+    def _note_removal(self, row: SerfMember) -> None:
+        """Go on looking for a failed member that is reaped. One that never answered may be invented."""
+        self._set_place(row.name, None)
+        is_full = len(self._places) >= PLACES_LIMIT
+        if row.status is MemberStatus.FAILED and (row.answered or not is_full):
+            if is_full:
+                self._set_place(next(iter(self._places)), None)
+                self._context.count("serfmp.seeds.forgotten")
+            self._set_place(row.name, _place(row))
+
+    def _find_unlisted(self) -> list[Place]:
+        """Return the places, without those that are listed again, have left, or are too old."""
+        members, oldest = self._serf.members, self._context.now - SEARCH_PERIOD
+        for name, place in list(self._places.items()):
+            if members.get(name) is not None or members.intents.is_leaving(name) or place.seen_at < oldest:
+                self._set_place(name, None)
+        return list(self._places.values())
+
+    def find_lost(self) -> list[str]:
+        """Return the names of the lost members that are not listed."""
+        return [place.name for place in self._find_unlisted() if place.fate is Fate.LOST]
+
+    def _find_present(self) -> set[Endpoint]:
+        """Return the endpoints at which there is nothing to look for."""
+        own = to_text(self._context.config.address), self._context.config.port
+        return {own, *self._aliases, *(_endpoint(row) for row in self._serf.members if row.is_there)}
+
+    def _find_known(self) -> dict[Endpoint, Place]:
+        """Return the last member at each address. One that is there has precedence, then one that has gone later."""
+        rows = sorted(self._serf.members, key=lambda row: (row.is_there, row.left_at))
+        return {place.endpoint: place for place in (*self._find_unlisted(), *map(_place, rows))}
+
+    # --- the slow pace ------------------------------------------------------------------------------------------------
+
+    def _try_failed(self) -> None:
+        """Try one failed member. The fewer have failed, the more often this is skipped, because peers try, too."""
+        members, context = self._serf.members, self._context
+        failed = [row for row in members if row.status is MemberStatus.FAILED]
+        if not failed or self._serf.lifecycle is not Lifecycle.ALIVE:
+            return
+        alive = members.size() - len(failed) - members.counts[MemberStatus.LEFT]
+        if context.rng.random() > len(failed) / max(1, alive):
+            context.log("DEBUG", "serf", "forgoing reconnect for random throttling")
+            return
+        row = context.rng.choice(failed)
+        context.log("INFO", "serf", f"attempting reconnect to {row.name} {join_host_port(*_endpoint(row))}")
+        self._swim.push_pull.exchange(_endpoint(row), lambda _error: None, join=True, name=row.name)
+
+    def _try_unlisted(self) -> None:
+        present = self._find_present()
+        lost = [place for place in self._find_unlisted() if place.fate is Fate.LOST and place.endpoint not in present]
+        if lost and self._serf.lifecycle is Lifecycle.ALIVE:
+            self._context.count("serfmp.seeds.tried")
+            place = self._context.rng.choice(lost)
+            self._exchange(place.endpoint, name=place.name)
 
     # --- rounds -------------------------------------------------------------------------------------------------------
 
     def _note_gone(self, row: SerfMember) -> None:
-        is_seed = _endpoint(row) in self.seeds.all_endpoints()
-        self._stopped.pop(_endpoint(row), None)
-        if is_seed and row.status is MemberStatus.LEFT:
-            self._stopped[_endpoint(row)] = row.name
+        context, is_seed = self._context, _endpoint(row) in self.seeds.all_endpoints()
         if is_seed or not self._serf.members.others_alive():
-            self._begin()
-
-    def note_removal(self, row: SerfMember) -> None:
-        """Remember a member that is removed from the table, if a seed leads to its address."""
-        if _endpoint(row) in self.seeds.all_endpoints():
-            if len(self._removed) >= REMOVED_LIMIT:
-                del self._removed[next(iter(self._removed))]
-            self._removed[_endpoint(row)] = _Known(row.name, row.status is MemberStatus.LEFT)
-        for remembered in (self._snapshot, self._former, self._stopped):
-            remembered.pop(_endpoint(row), None)
-
-    def _begin(self) -> None:
-        self._began = self._context.now
+            self._began = context.now
+            self._timer.cancel()
+            self._plan()
+        elif self._aliases and self._timer.callback is None:  # the member may be a seed: look at the slow pace
+            self._began = context.now - EAGER_PERIODS * context.profile.probe_interval
+            self._plan()
         self._aliases.clear()
-        self._timer.cancel()
-        self._plan()
 
     def _plan(self) -> None:
         period = self._context.profile.probe_interval
         lasted = (self._context.now - self._began) / period
-        if lasted < EAGER_PERIODS:
-            pause = min(max(FIRST_PAUSE, lasted / 10), SHORT_PAUSE)
-        else:
-            pause = min(lasted / 100, LONG_PAUSE)
-        self._timer = self._context.after(pause * period, self._round)
+        pause = min(max(FIRST_PAUSE, lasted / 10), SHORT_PAUSE) * period if lasted < EAGER_PERIODS else LONG_PAUSE
+        self._timer = self._context.after(pause, self._round)
 
     def _round(self) -> None:
         context, members = self._context, self._serf.members
-        is_alone = not members.others_alive()
-        limit = SEARCH_PERIOD if is_alone else EAGER_PERIODS * context.profile.probe_interval
-        if self._serf.lifecycle is not Lifecycle.ALIVE or context.now - self._began > limit:
+        lasted, is_alone = context.now - self._began, not members.others_alive()
+        if self._serf.lifecycle is not Lifecycle.ALIVE or lasted > SEARCH_PERIOD:
             return
         present = self._find_present()
         seeds = [seed for seed, ends in self.seeds.endpoints.items() if is_alone or not ends or set(ends) - present]
-        remembered = [endpoint for endpoint in self._find_remembered(is_alone) if endpoint not in present]
-        if not seeds and not remembered:
+        places = self._find_unlisted() if is_alone or lasted < EAGER_PERIODS * context.profile.probe_interval else []
+        if is_alone:
+            places += [_place(row) for row in members if not row.is_there]
+        others = dict.fromkeys(place.endpoint for place in places if place.endpoint not in present)
+        if not seeds and not others:
             return
         self._plan()
         if context.rng.random() * members.counts[MemberStatus.ALIVE] < SEARCHERS:
             for seed in seeds:
-                self.visit_seed(seed)
-            self._visit_some(remembered, "")
-
-    def _find_present(self) -> set[Endpoint]:
-        """Return the endpoints at which there is nothing to look for."""
-        return self._own | self._aliases | {_endpoint(row) for row in self._serf.members if row.is_there}
-
-    def _find_remembered(self, is_alone: bool) -> list[Endpoint]:
-        members = self._serf.members
-        for remembered in (self._snapshot, self._former):
-            for endpoint, (name, _) in list(remembered.items()):
-                intent = members.intents.get(name)
-                if members.get(name) is not None or (intent is not None and intent.leaving):
-                    del remembered[endpoint]
-        gone = [_endpoint(row) for row in members if not row.is_there] if is_alone else []
-        return [*self._snapshot, *self._former, *gone]
-
-    def _find_known(self) -> dict[Endpoint, _Known]:
-        """Return the last member at each address. One that is there has precedence, then one that has gone later."""
-        rows = sorted(self._serf.members, key=lambda row: (row.is_there, row.left_at))
-        listed = {_endpoint(row): _Known(row.name, row.status is MemberStatus.LEFT) for row in rows}
-        return self._snapshot | self._removed | listed
-
-    def find_unmet_seeds(self) -> list[str]:
-        """Return the seeds that have never answered, and at whose addresses no member is known to be or have been."""
-        met = self._own | self._aliases | self.seeds.reached | self._removed.keys()
-        met |= {_endpoint(row) for row in self._serf.members}
-        return [describe_seed(seed) for seed, endpoints in self.seeds.endpoints.items() if met.isdisjoint(endpoints)]
-
-    def has_left(self, seed: str) -> bool:
-        """Return whether a seed leads to the address of a member that was removed on purpose."""
-        known = self._find_known()
-        return any(known[endpoint].has_left for endpoint in self.seeds.endpoints.get(seed, ()) if endpoint in known)
+                self._visit_seed(seed)
+            self._visit_some(others, "")
 
     # --- visits -------------------------------------------------------------------------------------------------------
 
-    def visit_seed(self, seed: str) -> None:
+    def _visit_seed(self, seed: str) -> None:
         """Look up a seed, and visit its addresses at which no member is present."""
 
         def visit(endpoints: list[Endpoint], error: str) -> None:
@@ -205,27 +222,21 @@ class Search:
                 return
             self.seeds.set_endpoints(seed, endpoints)
             present = self._find_present()
-            self._visit_some([endpoint for endpoint in endpoints if endpoint not in present], seed)
+            self._visit_some((endpoint for endpoint in endpoints if endpoint not in present), seed)
 
         if seed not in self._busy:
             self._busy.add(seed)
             self._swim.joiner.find_endpoints(seed, visit)
 
-    def _visit_some(self, endpoints: list[Endpoint], seed: str) -> None:
-        context = self._context
-        for endpoint in context.rng.sample(endpoints, min(len(endpoints), VISITED_PER_ROUND)):
-            if endpoint not in self._busy:
-                self._knock(endpoint, seed)
+    def _visit_some(self, endpoints: Iterable[Endpoint], seed: str) -> None:
+        idle = [endpoint for endpoint in endpoints if endpoint not in self._busy]
+        for endpoint in self._context.rng.sample(idle, min(len(idle), VISITED_PER_ROUND)):
+            self._knock(endpoint, seed)
 
     def _knock(self, endpoint: Endpoint, seed: str) -> None:
         context = self._context
         ping = context.create_ping("")  # any agent answers it, and none logs a warning
         context.forget_ping(ping)
-
-        def end(error: str) -> None:
-            self._busy.discard(endpoint)
-            if error and seed:
-                self.seeds.set_error(seed, f"Failed to join {endpoint[0]}: {error}")
 
         def knocked(error: str) -> None:
             # A join that waits for a busy seed is not repeated. One whose first packets were dropped may wait for long.
@@ -235,17 +246,23 @@ class Search:
             else:
                 self._silent.discard(endpoint)
             if error or is_joining or endpoint in self._find_present():
-                end(error)
-            elif seed and endpoint not in self._find_known() and endpoint not in self.seeds.reached:
+                self._end_visit(endpoint, seed, error)
+            elif seed or endpoint in self.seeds.all_endpoints():
                 self._exchange(endpoint, seed)
             else:
-                self._swim.push_pull.inspect(endpoint, partial(self._inspect, endpoint, seed), end)
+                failed = partial(self._end_visit, endpoint, "")
+                self._swim.push_pull.inspect(endpoint, partial(self._inspect, endpoint), failed)
 
         self._busy.add(endpoint)
         context.count("serfmp.search.visits")
         context.ping_by_stream(ping, endpoint, KNOCK_PERIODS * context.profile.probe_interval, knocked)
 
-    def _inspect(self, endpoint: Endpoint, seed: str, reader: PushPullReader) -> Iterator[int]:
+    def _end_visit(self, endpoint: Endpoint, seed: str, error: str) -> None:
+        self._busy.discard(endpoint)
+        if error and seed:
+            self.seeds.set_error(seed, f"Failed to join {endpoint[0]}: {error}")
+
+    def _inspect(self, endpoint: Endpoint, reader: PushPullReader) -> Iterator[int]:
         alive: dict[Endpoint, str] = {}
         listed: set[Endpoint] = set()
         try:
@@ -261,11 +278,8 @@ class Search:
             self._busy.discard(endpoint)
             return
         is_leaving = endpoint in listed and endpoint not in alive
-        is_self = list(alive.values()) == [self._context.config.node]
-        if is_self and not is_leaving:
-            self._aliases.add(endpoint)
-        if not is_leaving and not is_self and self._belongs(endpoint, alive, set(state.seeds)):
-            self._exchange(endpoint, seed)
+        if not is_leaving and self._belongs(endpoint, alive, set(state.seeds)):
+            self._exchange(endpoint)
         else:
             self._busy.discard(endpoint)
 
@@ -276,44 +290,35 @@ class Search:
         """
         if not their_seeds.isdisjoint(map(shared_form, self.seeds.endpoints)):
             return True
-        # The first host often has no seeds, so it runs alone after a reboot. A cluster that does without it waits until
-        # the eager search has ended: by then an operator who has removed the host can have changed the seeds.
-        is_late = self._context.now - self._began >= EAGER_PERIODS * self._context.profile.probe_interval
-        if alive == {endpoint: self._stopped.get(endpoint)} and (is_late or not self._serf.members.others_alive()):
-            return True
         known = self._find_known()
-        # Otherwise the local node may have been moved to another cluster after its leave.
-        if (self.seeds.all_endpoints() - self._own) & self._former.keys():
-            known = self._former | known
-        shared = [known[place] for place, name in alive.items() if place in known and known[place].name == name]
-        if len(shared) > 1 or any(not member.has_left for member in shared):
+        former = {end for end, place in known.items() if place.fate is Fate.FORMER}
+        if former.isdisjoint(self.seeds.all_endpoints()):  # the local node was moved to another cluster after its leave
+            known = {end: place for end, place in known.items() if end not in former}
+        shared = [known[end] for end, name in alive.items() if end in known and known[end].name == name]
+        if len(shared) > 1 or any(place.fate is not Fate.LEFT for place in shared):
             return True
-        return bool(shared) and any(join_host_port(*place) in their_seeds for place in known if place != endpoint)
+        return bool(shared) and any(join_host_port(*end) in their_seeds for end in known if end != endpoint)
 
-    def _exchange(self, endpoint: Endpoint, seed: str) -> None:
+    def _exchange(self, endpoint: Endpoint, seed: str = "", name: str = "") -> None:
         context, serf = self._context, self._serf
         if serf.lifecycle is not Lifecycle.ALIVE:
             return
         known = self._find_known().get(endpoint)
-        if not serf.members.others_alive() and (known is None or known.has_left):
+        if not serf.members.others_alive() and known is not None and known.fate is not Fate.LOST:
             serf.withhold_events()
         alive_before = serf.members.counts[MemberStatus.ALIVE]
 
         def end(error: str) -> None:
-            self._busy.discard(endpoint)
-            if error:
-                if seed:
-                    self.seeds.set_error(seed, f"Failed to join {endpoint[0]}: {error}")
+            self._end_visit(endpoint, seed, error)
+            if error or serf.lifecycle is not Lifecycle.ALIVE:
                 return
-            if seed:
-                self.seeds.reached.add(endpoint)
-            if serf.members.counts[MemberStatus.ALIVE] > alive_before and serf.lifecycle is Lifecycle.ALIVE:
+            if serf.members.counts[MemberStatus.ALIVE] > alive_before:
                 context.log("INFO", "serf", f"Found members of the cluster at {join_host_port(*endpoint)}")
                 serf.broadcast_join()
-            elif seed and serf.members.others_alive() and endpoint not in self._find_known():
+            elif seed and endpoint not in self._find_known() and (serf.members.others_alive() or not serf.has_met_peer):
                 self._aliases.add(endpoint)
 
-        self._swim.push_pull.exchange(endpoint, end, join=True)
+        self._swim.push_pull.exchange(endpoint, end, join=True, name=name)
 
     # --- pings --------------------------------------------------------------------------------------------------------
 
@@ -334,3 +339,7 @@ class Search:
 
 def _endpoint(row: SerfMember) -> Endpoint:
     return to_text(row.address), row.port
+
+
+def _place(row: SerfMember) -> Place:
+    return Place(row.name, _endpoint(row), Fate.LEFT if row.status is MemberStatus.LEFT else Fate.LOST, row.left_at)

@@ -29,8 +29,6 @@ class Seeds:
         self._port = context.config.default_port
         self.endpoints: dict[str, list[Endpoint]] = {self._normalize(seed): [] for seed in context.config.seeds}
         """The last known endpoints of each seed; empty if there are none yet."""
-        self.reached: set[Endpoint] = set()
-        """Those of the endpoints with which state was exchanged."""
         self._answered: set[str] = set()
         self._errors: dict[str, str] = {}
         self._command_errors: dict[str, str] = {}
@@ -62,7 +60,6 @@ class Seeds:
         """Store the result of a lookup."""
         self.endpoints[seed] = endpoints
         self._command_errors.pop(seed, None)
-        self.reached &= self.all_endpoints()
 
     def set_lookup_error(self, seed: str, error: str) -> None:
         """Store why a lookup has failed."""
@@ -86,7 +83,6 @@ class Seeds:
             else:
                 self.set_lookup_error(seed, tried[0].error)
             reached = {attempt.endpoint for attempt in tried if attempt.endpoint is not None and not attempt.error}
-            self.reached |= reached
             if errors := [attempt.error for attempt in tried if attempt.error and not _is_twin(attempt, reached)]:
                 self.set_error(seed, errors[0])
             else:

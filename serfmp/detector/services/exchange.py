@@ -180,7 +180,7 @@ class RecordExchange:
 
     def _take_remembered(self, name: str) -> None:
         """Begin with the record from before a restart. The member is about to leave the last lists, with no gap."""
-        remembered = self._contact.lists.rows.get(name)
+        remembered = self._contact.peak.lost.get(name)
         if remembered is not None and remembered.member.record:
             self._keep(name, make_version(split_entries(remembered.member.record)))
 

@@ -21,15 +21,15 @@ from serfmp.detector.serf.layer import Serf
 from serfmp.detector.swim.context import Context
 from serfmp.detector.swim.gossip import Gossip
 from serfmp.detector.values.anomalies import Anomalies
+from serfmp.detector.values.comparison import Comparison
 from serfmp.detector.values.confirmations import Confirmations
-from serfmp.detector.values.doubts import Doubts
 from serfmp.detector.values.exchange import ValueExchange
 from serfmp.detector.values.peers import ValuePeers
 from serfmp.detector.values.writes import ValueWrites, is_partial_file, read_values_file
 from serfmp.errors import RemoteError, UserError
-from serfmp.model.outlook import Doubt
+from serfmp.model.doubt import Doubt, ValuesDoubt
 from serfmp.model.requests import AwaitValueRequest, HandledValuesRequest, RequestId, SetValueRequest
-from serfmp.model.values import VALUES_TABLE, ValueEntry, ValuesDoubt
+from serfmp.model.values import VALUES_TABLE, ValueEntry
 from serfmp.values.value_map import ValueMap, read_entry
 from serfmp.wire import value_messages as wire
 
@@ -45,7 +45,6 @@ class RetainedValues:
     ) -> None:
         """Continue from the journal, or from the `file` of an earlier agent."""
         self._context = context
-        self._members = serf.members
         self._contact = contact
         self.map = ValueMap(read_values_file(file) if file else saved.value.values(), self._publish)
         self._peers = ValuePeers(context, serf.members)
@@ -56,7 +55,7 @@ class RetainedValues:
         )
         if saved.values_standing is not None:
             standing = wire.Standing(saved.values_standing)
-        self._doubts = Doubts(context, self.map, self._peers, self._exchange, contact, standing)
+        self._comparison = Comparison(context, self.map, self._peers, self._exchange, contact, standing)
         self._confirmations = Confirmations(context, self.map, self._peers, self._writes, self._find_unseen)
         self._anomalies = Anomalies(context, self.map)
         self._refused = saved.values_refused
@@ -73,11 +72,11 @@ class RetainedValues:
     @property
     def doubt(self) -> ValuesDoubt:
         """Whether the agent may lack keys."""
-        return self._doubts.doubt
+        return self._comparison.doubt
 
     def end_batch(self) -> None:
         """Follow the members and messages of this batch."""
-        self._doubts.judge()
+        self._comparison.judge()
         self._writes.note_partial(is_partial=self.doubt.is_partial)
 
     def request(self, id: RequestId, request: SetValueRequest | AwaitValueRequest | HandledValuesRequest) -> None:
@@ -106,8 +105,8 @@ class RetainedValues:
         """Return the members of an earlier agent that may keep values, and why there may be unknown ones."""
         outlook = self._contact.outlook
         if not (self._peers.names or self._peers.failed):
-            return [], self.doubt.reason
-        unseen = [name for name in self._contact.lists.missing if self._members.get(name) is None]
+            return [], "" if outlook.doubt is Doubt.NEW else self.doubt.reason
+        unseen = self._contact.find_unlisted() if outlook.reason else []
         return unseen, outlook.reason if outlook.doubt is Doubt.JOINING else ""
 
     def _follow_member(self, name: str) -> None:
@@ -131,13 +130,13 @@ class RetainedValues:
         match message:
             case wire.ValuesDigest():
                 self._exchange.receive_digest(message)
-                self._doubts.note_digest(message)
+                self._comparison.note_digest(message)
             case wire.ValuesHave():
                 self._exchange.receive_have(message)
-                self._doubts.note_have(message)
+                self._comparison.note_have(message)
             case wire.ValuesEntries():
                 self._merge(message.entries, message.sender)
-                self._doubts.note_entries(message.entries)
+                self._comparison.note_entries(message.entries)
             case wire.ValuesStatusRequest():
                 self._confirmations.receive_status_request(message)
             case wire.ValuesConfirm() | wire.ValuesStatus():

@@ -29,8 +29,9 @@ from serfmp.values.owed import OwedRuns, in_handling_order, public_name, worst_s
 if TYPE_CHECKING:
     from serfmp.events.handlers.dispatcher import Dispatcher
     from serfmp.events.handlers.results import Result
+    from serfmp.model.doubt import ValuesDoubt
     from serfmp.model.handler_specs import HandlerSpec
-    from serfmp.model.values import ValueEntry, ValuesDoubt
+    from serfmp.model.values import ValueEntry
     from serfmp.process.child import Child
     from serfmp.process.detector_channel import DetectorChannel
     from serfmp.process.loop import Timer

@@ -12,7 +12,7 @@ import msgspec
 from serfmp.errors import RemoteError, suggestion
 from serfmp.io.discovery.catalog import Catalog
 from serfmp.io.http_messages import HttpResponse
-from serfmp.model.outlook import Doubt
+from serfmp.model.doubt import JUST_STARTED, Doubt
 from serfmp.services.offer_rules import NAME_RULE, is_offered_name
 from serfmp.text.escaping import json_text, visible
 
@@ -107,7 +107,7 @@ def require_evidence(catalog: Catalog, service: str | None, body: bytes) -> byte
 
 
 def _unsure(catalog: Catalog) -> RequestError:
-    reason = catalog.outlook.reason or "the agent has just started, and no member has joined it"
+    reason = catalog.outlook.reason or JUST_STARTED
     return RequestError(503, f"The answer is not known: {visible(reason)}; try again.")
 
 

@@ -23,9 +23,8 @@ from typing import Final
 from msgspec import structs
 
 from serfmp.io.discovery.listings import CatalogNode, InstanceKey, ListedService, Listing, encode_details
+from serfmp.model.doubt import Doubt, Outlook, Remembered, ValuesDoubt
 from serfmp.model.members import Member, MemberStatus
-from serfmp.model.outlook import Doubt, Outlook, Remembered
-from serfmp.model.values import ValuesDoubt
 from serfmp.services.answers import may_deny
 from serfmp.services.instances import ordinary_tags, read_instances
 from serfmp.text.labels import second_label, zone_label

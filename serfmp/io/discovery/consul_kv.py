@@ -15,7 +15,7 @@ from serfmp.io.discovery.bodies import BodyCache
 from serfmp.io.discovery.catalog import Catalog
 from serfmp.io.discovery.consul_query import ConsulQuery
 from serfmp.io.http_messages import HttpRequest, HttpResponse, Wait
-from serfmp.model.values import ValuesDoubt
+from serfmp.model.doubt import ValuesDoubt
 from serfmp.text.escaping import visible
 
 _TOPIC: Final = "kv"

@@ -11,8 +11,8 @@ from typing import Final, TypeAlias
 
 from msgspec import Struct, field, msgpack
 
+from serfmp.model.doubt import Remembered
 from serfmp.model.members import Member
-from serfmp.model.outlook import Remembered
 from serfmp.services.answers import stands_in
 from serfmp.services.instances import Instance, ServiceState, ordinary_tags
 from serfmp.services.records import InstanceCheck

@@ -15,9 +15,9 @@ from typing import TYPE_CHECKING, Final
 
 from serfmp.io.discovery.catalog import Catalog
 from serfmp.io.discovery.round_trips import RoundTrips
+from serfmp.model.doubt import OUTLOOK_TABLE, REMEMBERED_TABLE, VALUES_DOUBT_TABLE, Outlook, Remembered, ValuesDoubt
 from serfmp.model.offers import REGISTRATIONS_TABLE, Registration
-from serfmp.model.outlook import OUTLOOK_TABLE, REMEMBERED_TABLE, Outlook, Remembered
-from serfmp.model.values import VALUES_DOUBT_TABLE, VALUES_TABLE, ValueEntry, ValuesDoubt
+from serfmp.model.values import VALUES_TABLE, ValueEntry
 from serfmp.process import frames
 from serfmp.process.detector_channel import DetectorChannel
 from serfmp.process.log import LimitedLog

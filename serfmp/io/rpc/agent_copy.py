@@ -4,10 +4,17 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from serfmp.model.doubt import (
+    OUTLOOK_TABLE,
+    REMEMBERED_TABLE,
+    VALUES_DOUBT_TABLE,
+    Outlook,
+    Remembered,
+    ValuesDoubt,
+)
 from serfmp.model.offers import REGISTRATIONS_TABLE, Registration
-from serfmp.model.outlook import OUTLOOK_TABLE, REMEMBERED_TABLE, Outlook, Remembered
 from serfmp.model.owned_tags import DRAINS_TABLE, Drain
-from serfmp.model.values import VALUES_DOUBT_TABLE, VALUES_TABLE, ValueEntry, ValuesDoubt
+from serfmp.model.values import VALUES_TABLE, ValueEntry
 from serfmp.process.replica import Replica
 from serfmp.process.table_copy import TableCopy, TableReceiver
 from serfmp.services.answers import find_kept

@@ -13,6 +13,7 @@ import msgspec
 
 from serfmp.io.rpc.command_group import CommandGroup
 from serfmp.io.rpc.subscriptions import ChangeQueue
+from serfmp.model.doubt import JUST_STARTED
 from serfmp.model.rpc_commands import SERVICE_CHANGE
 from serfmp.process.packing import pack
 from serfmp.services.answers import may_deny, stands_in
@@ -29,8 +30,6 @@ if TYPE_CHECKING:
 
 NODES_PER_STEP: Final = 64
 """Nodes whose instances are read in one loop iteration. All of a large cluster take over a second."""
-
-JUST_STARTED: Final = "the agent has just started, and other members may still find it"
 
 _List: TypeAlias = dict[tuple[str, str], Instance]
 """Instances by node and ID."""

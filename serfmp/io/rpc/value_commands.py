@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Final
 from serfmp.errors import UserError
 from serfmp.io.rpc.command_group import DETECTOR_TIMEOUT, CommandGroup
 from serfmp.io.rpc.subscriptions import ChangeQueue
+from serfmp.model.doubt import Doubt
 from serfmp.model.requests import AwaitValueRequest, SetValueRequest
 from serfmp.model.rpc_commands import MEMBER_VALUE, UNSURE, VALUE, WAIT_LIMIT_S
 from serfmp.model.value_status import Goal, ValueStatus
@@ -95,12 +96,18 @@ class ValueCommands(CommandGroup):
     def _answer_when_sure(
         self, client: Connection, request: ClientRequest, read: Callable[[], list[ValueEntry]], *, is_list: bool
     ) -> None:
-        """Answer with the entries that `read` returns, unless the agent may still lack some after `DOUBT_WAIT`."""
+        """Answer with the entries that `read` returns, unless the agent may still lack some after `DOUBT_WAIT`.
+
+        The time in which an agent without seeds waits to be found does not count, because it ends by itself.
+        """
         loop = self._child.loop
         deadline = loop.clock() + DOUBT_WAIT
 
         def attempt() -> None:
+            nonlocal deadline
             entries, doubt = read(), self._replica.values_doubt
+            if self._replica.outlook.doubt is Doubt.NEW:
+                deadline = loop.clock() + DOUBT_WAIT
             if not doubt.forbids(is_empty=not entries, is_list=is_list):
                 client.answer_with(request, [_value_map(entry) for entry in entries])
             elif loop.clock() < deadline:

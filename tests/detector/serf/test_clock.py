@@ -122,7 +122,7 @@ def test_a_message_that_does_not_spread_does_not_move_a_clock_far() -> None:
 
 def test_events_are_replayed_in_spite_of_a_false_time() -> None:
     rig = Rig()
-    rig.core._serf.ignore_old = True
+    rig.core._serf.begin_join(["peer"], replay=False)
     state = PushPullState(1, event_ltime=2**64 - 1, query_ltime=1)
     rig.merge(encode_push_pull_state(state), join=True)
     rig.take()

@@ -3,12 +3,11 @@
 import pytest
 from msgspec import structs
 
+from serfmp.model.doubt import GRACE, NEW_TIME, OUTLOOK_TABLE, REMEMBERED_TABLE, Doubt
 from serfmp.model.members import MemberStatus
-from serfmp.model.outlook import OUTLOOK_TABLE, REMEMBERED_TABLE, Doubt
-from serfmp.model.requests import ForceLeaveRequest, JoinRequest
+from serfmp.model.requests import ForceLeaveRequest
 from serfmp.services.answers import find_kept
 from serfmp.services.instances import ServiceState, instances_of
-from serfmp.services.last_lists import FRESH_TIME, NEW_TIME, SETTLE_TIME
 from serfmp.sim.cluster import Cluster
 from serfmp.sim.network import Rule
 from serfmp.wire.snapshot import SnapshotState
@@ -24,7 +23,7 @@ class Site:
         self.cluster = cluster = Cluster(seed)
         self.others = [cluster.add(f"n{number}", tags=each) for number, each in enumerate(tags)]
         self.balancer = cluster.add("balancer", tags=own or {})
-        self.restart(answers_services=True, has_state_dir=True, last_list_timeout=timeout)
+        self.restart(has_state_dir=True, last_list_timeout=timeout)
         for host in (*self.others[1:], self.balancer):
             cluster.join(host, self.others[0])
         cluster.run(10)
@@ -98,7 +97,7 @@ def test_a_last_list_ends_at_its_timeout_whatever_restarts(interruption):
     elif interruption == "agent":
         site.restart()
     assert not site.is_ever_empty(TIMEOUT - 65)
-    site.cluster.run(7)
+    site.cluster.run(30)  # the time counts from each verdict
     assert site.answer("web") == site.answer("db") == set()
 
 
@@ -115,7 +114,7 @@ def test_a_member_that_died_during_the_cut_is_dropped_soon_after_its_end():
     site.cluster.run(60)
     site.cluster.crash(site.others[1], silent=True)
     site.cluster.network.heal()
-    site.cluster.run(SETTLE_TIME + 10)
+    site.cluster.run(GRACE + 10)
     assert (site.answer("web"), site.answer("db"), site.outlook.doubt) == ({"n0"}, set(), Doubt.NONE)
 
 
@@ -125,24 +124,80 @@ def test_a_restart_changes_no_answer_and_then_only_empty_services_keep_their_lis
     site.cut()
     site.restart(site.others)
     assert (site.answer("web"), site.answer("db")) == ({"balancer", "n0", "n1"}, {"n2"})
-    site.cluster.run(FRESH_TIME + 1)
+    site.cluster.run(GRACE + 1)
     assert (site.answer("web"), site.answer("db"), site.outlook.knows_names) == ({"balancer"}, {"n2"}, True)
     site.cluster.run(10 * TIMEOUT)
-    assert (site.answer("db"), site.outlook.doubt, site.outlook.knows_names) == (set(), Doubt.MISSING, False)
+    assert (site.answer("db"), site.outlook.doubt) == (set(), Doubt.NONE)
+    assert site.balancer.core.stats()["unreached"] == "n0 n1 n2"
 
 
-def test_a_remembered_member_that_no_other_one_knows_is_missing_until_it_is_removed():
-    site = Site(6, (WEB, DB))
+@pytest.mark.parametrize("has_state_dir", [True, False])
+def test_a_restarted_agent_is_in_a_minority_until_the_members_that_no_other_one_knows_are_removed(has_state_dir):
+    site = Site(6, (WEB, DB, {}))
     for host in site.others:
         site.cluster.crash(host, silent=True)
     site.cluster.replace_agent(site.others[0])
-    site.restart(site.others)
+    if not has_state_dir:
+        site.balancer.files.clear()
+    site.restart(site.others, has_state_dir=has_state_dir)
     site.cluster.run(30)
-    assert (site.answer("db"), site.outlook.doubt) == ({"n1"}, Doubt.MISSING)
-    assert site.outlook.reason == "the agent has not reached 1 member since its start (n1)"
-    site.cluster.request(site.balancer, ForceLeaveRequest("n1", prune=False))
-    site.cluster.run(2)
+    assert (site.answer("db"), site.outlook.doubt) == ({"n1"} if has_state_dir else set(), Doubt.CUT_OFF)
+    assert site.outlook.reason == "the agent has lost contact with 2 members (n1, n2), and may be cut off"
+    site.cluster.request(site.balancer, ForceLeaveRequest("n2", prune=False))
+    site.cluster.run(1)
     assert (site.answer("db"), site.outlook.doubt) == (set(), Doubt.NONE)
+
+
+@pytest.mark.parametrize("removal", ["failed", "pruned"])
+def test_an_agent_that_returns_to_a_majority_is_sure(removal):
+    site = Site(11)
+    site.cluster.crash(site.balancer)
+    site.cluster.crash(site.others[2])
+    site.cluster.run(20)
+    if removal == "pruned":
+        site.cluster.request(site.others[0], ForceLeaveRequest("n2", prune=True))
+        site.cluster.run(5)
+    site.restart(site.others)
+    site.cluster.run(GRACE + 0.6 if removal == "pruned" else 0.5)
+    assert (site.answer("db"), site.outlook.doubt) == (set(), Doubt.NONE)
+
+
+@pytest.mark.parametrize("interruption", [None, "detector", "agent"])
+def test_a_fleet_that_replaces_its_hosts_one_by_one_is_never_in_a_minority(interruption):
+    site = Site(12, (WEB, WEB), timeout=600.0)
+    for number in range(4):
+        site.cluster.crash(site.others.pop(0))
+        assert not site.cluster.run_until(lambda: site.outlook.reason, 10)
+        site.others.append(site.cluster.add(f"new{number}", tags=WEB))
+        site.cluster.join(site.others[-1], site.balancer)
+        site.cluster.run(2)
+    if interruption == "detector":
+        site.cluster.kill(site.balancer)
+    elif interruption == "agent":
+        site.restart(site.others)
+    site.cluster.run(2)
+    assert (site.answer("web"), site.outlook.doubt) == ({"new2", "new3"}, Doubt.NONE)
+
+
+def test_members_that_leave_make_no_minority():
+    site = Site(13)
+    for host in site.others:
+        site.cluster.leave(host)
+    assert not site.cluster.run_until(lambda: site.outlook.reason, 20)
+    assert site.answer("web") == set()
+
+
+def test_a_node_that_rejoins_after_its_leave_keeps_its_lists():
+    site = Site(7)
+    site.restart(site.others, rejoins=True)
+    site.cluster.run(2)
+    site.cut()
+    site.cluster.run(40)
+    site.cluster.leave(site.balancer)
+    site.cluster.run(10)
+    site.restart()
+    site.cluster.run(NEW_TIME + 1)
+    assert (site.answer("web"), site.outlook.doubt) == ({"n0", "n1"}, Doubt.JOINING)
 
 
 def test_a_node_that_has_left_and_has_nothing_to_join_remembers_nothing():
@@ -182,16 +237,22 @@ def test_a_member_that_failed_just_before_a_cut_returns_to_the_list():
     assert (site.answer("web"), site.outlook.doubt) == ({"n0"}, Doubt.CUT_OFF)
 
 
-def test_two_balancers_that_reach_only_each_other_deny_nothing():
-    site = Site(10, (WEB,))
-    twin = site.cluster.add("twin")
-    site.cluster.network.partition(["n0"], ["balancer", "twin"])
-    site.balancer.files.clear()
-    seeds = site.others[0].endpoint[0], twin.endpoint[0]
-    site.restart(seeds=seeds)
-    site.cluster.request(site.balancer, JoinRequest(seeds, replay=False))
-    assert not site.cluster.run_until(lambda: site.outlook.knows_names, TIMEOUT / 2)
-    assert "twin" in site.balancer.statuses()
-    site.cluster.network.heal()
-    site.cluster.run(10)
-    assert (site.answer("web"), site.outlook.doubt) == ({"n0"}, Doubt.NONE)
+@pytest.mark.parametrize("interruption", [None, "detector", "agent", "twin"])
+def test_two_balancers_that_are_cut_off_together_keep_their_lists(interruption):
+    site = Site(10, ({}, WEB, WEB), timeout=600.0)
+    twin = site.others[0]
+    site.cluster.network.partition(["n1", "n2"], ["balancer", twin.name])
+    assert not site.cluster.run_until(lambda: not site.answer("web"), 60)
+    if interruption == "detector":
+        site.cluster.kill(site.balancer)
+    elif interruption == "agent":
+        site.restart([twin])
+    for _ in range(3 if interruption == "twin" else 0):
+        site.cluster.leave(twin)
+        site.cluster.run(5)
+        site.cluster.crash(twin)
+        site.cluster.replace_agent(twin)
+        site.cluster.join(twin, site.balancer)
+        site.cluster.run(2)
+    assert not site.cluster.run_until(lambda: not site.answer("web"), 30)
+    assert (site.answer("web"), site.outlook.doubt) == ({"n1", "n2"}, Doubt.CUT_OFF)

@@ -8,22 +8,16 @@ import pytest
 
 from serfmp.detector.effects import Count, Log, MemberForgotten, OpenStream, Resolve
 from serfmp.detector.records import Recovered
-from serfmp.detector.serf.reaping import (
-    REAP_PAUSE,
-    REAPED_AT_ONCE,
-    REJOIN_PAUSE,
-    SEARCH_PERIOD,
-)
+from serfmp.detector.serf.reaping import REAP_PAUSE, REAPED_AT_ONCE
+from serfmp.detector.serf.search import LONG_PAUSE, SEARCH_PERIOD
 from serfmp.model.core_config import Departures
 from serfmp.model.events import EventKind
 from serfmp.model.members import MemberStatus
 from serfmp.model.requests import ForceLeaveRequest, LeaveRequest
 from serfmp.sim.cluster import PORT, Cluster
 from serfmp.sim.host import SimulatedHost
-from serfmp.wire.address import to_text
-from serfmp.wire.serf_messages import UserEvent
 from serfmp.wire.snapshot import SnapshotState
-from tests.detector.rig import OWN_ADDRESS, Rig
+from tests.detector.rig import Rig
 
 ALIVE, FAILED = MemberStatus.ALIVE, MemberStatus.FAILED
 
@@ -98,22 +92,19 @@ def test_few_failed_members_of_many_are_rarely_tried() -> None:
 
 
 def test_an_unanswered_seed_is_tried_for_a_week_and_its_host_name_resolved_each_time() -> None:
-    rig = Rig(
-        seeds=("seed.example:7000",), reconnect_timeout=10.0, heal_interval=60.0, departures=Departures(search=False)
-    )
-    rig.pass_time(300)
-    resolves = [effect for effect in rig.take() if isinstance(effect, Resolve)]
-    assert len(resolves) == 1, "the next one waits for the answer"
-    assert resolves[0].host == "seed.example"
-    rig.core.resolved(resolves[0].token, (), "no such host", rig.now)
-    rig.pass_time(130)
-    assert [effect.host for effect in rig.take() if isinstance(effect, Resolve)] == ["seed.example"]
-    assert rig.effects.count(Count("serfmp.seeds.tried")) >= 2
+    rig = Rig(seeds=("seed.example:7000",))
+
+    def answer_lookups(seconds: float) -> list[str]:
+        rig.pass_time(seconds)
+        lookups = [effect for effect in rig.take() if isinstance(effect, Resolve)]
+        for lookup in lookups:
+            rig.core.resolved(lookup.token, (), "no such host", rig.now)
+        return [lookup.host for lookup in lookups]
+
+    assert answer_lookups(400) == ["seed.example"], "the next one waits for the answer"
+    assert answer_lookups(LONG_PAUSE + 1) == ["seed.example"]
     rig.now += SEARCH_PERIOD
-    tried = rig.effects.count(Count("serfmp.seeds.tried"))
-    rig.pass_time(300)
-    rig.take()
-    assert rig.effects.count(Count("serfmp.seeds.tried")) <= tried + 1
+    assert answer_lookups(3 * LONG_PAUSE) == []
 
 
 def test_nothing_is_tried_while_the_node_leaves() -> None:
@@ -178,7 +169,7 @@ def test_a_node_at_the_address_of_a_former_member_is_not_joined(ending: str) -> 
     cluster = Cluster(1, reconnect_timeout=reconnect_timeout, tombstone_timeout=20.0, heal_interval=10.0)
     former = cluster.add("former")
     address = f"{former.endpoint[0]}:{PORT}"
-    host = cluster.add("host", seeds=(address,))
+    host = cluster.add("host")
     cluster.join(host, former)
     assert cluster.run_until(lambda: agreed([host, former]), 30)
     if ending == "leaves":
@@ -196,57 +187,5 @@ def test_a_node_at_the_address_of_a_former_member_is_not_joined(ending: str) -> 
     assert set(host.statuses()) <= {"host", "former"}
     assert set(stranger.statuses()) == {"stranger"}
     cluster.crash(stranger)
-    was_removed = ending in {"leaves", "is pruned"}
-    back = cluster.add("former", address=former.config.address, seeds=(address,) if was_removed else ())
-    assert cluster.run_until(lambda: agreed([host, back]), 400)
-
-
-# --- after a restart of the agent -------------------------------------------------------------------------------------
-
-
-def test_an_agent_that_reaches_only_itself_keeps_trying_to_rejoin() -> None:
-    """The host's name may have changed since: then a former member has its address."""
-    rig = Rig(found=SnapshotState({"former": f"{to_text(OWN_ADDRESS)}:{PORT}"}))
-    for _ in range(3):
-        rig.pass_time(2 * REJOIN_PAUSE)
-        [stream] = [effect for effect in rig.take() if isinstance(effect, OpenStream)]
-        rig.core.stream_replied(stream.token, stream.request, "", now=rig.now)
-        rig.core.work(rig.now, 100)
-
-
-def test_a_restarted_agent_continues_with_the_clocks_of_its_snapshot() -> None:
-    rig = Rig(found=SnapshotState({"x": "127.0.0.9:7000"}, 7, 3, 5))
-    assert rig.core._serf.clocks == (8, 4, 6)
-    rig.take()
-    rig.serf(UserEvent(3, "old", b"", coalesce=False))
-    assert rig.events() == []
-    rig.serf(UserEvent(4, "new", b"", coalesce=False))
-    assert len(rig.events()) == 1
-
-
-def test_the_search_goes_on_after_the_first_member_of_the_snapshot_is_found() -> None:
-    cluster = Cluster(1)
-    first, late, host = (cluster.add(name) for name in ("first", "late", "host"))
-    cluster.crash(late)
-    host.snapshot = SnapshotState({other.name: f"{other.endpoint[0]}:{PORT}" for other in (first, late)})
-    cluster.replace_agent(host)
-    assert cluster.run_until(lambda: agreed([first, host]), 1)
-    cluster.run(600)
-    cluster.replace_agent(late)
-    assert cluster.run_until(lambda: agreed([first, late, host]), 301)
-
-
-def test_a_member_of_the_snapshot_that_is_known_to_have_left_is_not_searched() -> None:
-    cluster = Cluster(1)
-    first, gone, host = cluster.add_joined(3)
-    cluster.run(5)
-    cluster.crash(host)
-    cluster.leave(gone)
-    cluster.run(40)
-    cluster.crash(gone)
-    host.snapshot = SnapshotState({other.name: f"{other.endpoint[0]}:{PORT}" for other in (first, gone)})
-    cluster.replace_agent(host)
-    cluster.run(1)
-    cluster.replace_agent(gone)
-    cluster.run(900)
-    assert set(gone.statuses()) == {gone.name}
+    back = cluster.add("former", address=former.config.address)
+    assert cluster.run_until(lambda: agreed([host, back]), 400) == (ending not in {"leaves", "is pruned"})

@@ -1,12 +1,15 @@
-"""An agent that is alone finds the others; a node that was removed on purpose, or a stranger, stays out."""
+"""An agent that is alone finds the others; seeds are always joined; others that were removed on purpose stay out."""
 
 import pytest
 from msgspec import structs
 
+from serfmp.detector.effects import OpenStream
+from serfmp.detector.serf.search import LONG_PAUSE, SEARCHERS
 from serfmp.model.members import MemberStatus
 from serfmp.model.requests import ForceLeaveRequest, JoinRequest
 from serfmp.sim.cluster import Cluster, nth_address
 from serfmp.sim.host import SimulatedHost
+from serfmp.sim.network import Rule
 from serfmp.wire.address import to_text
 from serfmp.wire.snapshot import LEAVE, SnapshotState, replay
 
@@ -112,7 +115,7 @@ def test_after_its_leave_an_agent_looks_for_former_members_only_if_it_still_has_
 @pytest.mark.parametrize("removal", ["leave", "force-leave", "prune"])
 @pytest.mark.parametrize("joins_others", [False, True])
 @pytest.mark.slow
-def test_a_member_that_was_removed_on_purpose_stays_out(seeds, removal, joins_others):
+def test_a_member_that_was_removed_on_purpose_stays_out_unless_it_is_a_seed(seeds, removal, joins_others):
     cluster, (host, removed) = form(seeds, ())
     if removal == "leave":
         leave(cluster, removed)
@@ -124,16 +127,44 @@ def test_a_member_that_was_removed_on_purpose_stays_out(seeds, removal, joins_ot
     cluster.add("other")
     start(cluster, removed, *["other"] * joins_others)
     cluster.run(310)
-    is_stopped_seed = removal == "leave" and bool(seeds) and not joins_others
-    assert (host.name in removed.statuses()) == is_stopped_seed
+    assert (host.name in removed.statuses()) == bool(seeds)
 
 
-def test_a_cluster_takes_its_stopped_seed_back_only_after_some_minutes():
-    cluster, hosts = form((), (address(0),), (address(0),))
-    leave(cluster, hosts[0])
-    start(cluster, hosts[0])
-    assert not cluster.run_until(cluster.is_whole, 280)
-    assert cluster.run_until(cluster.is_whole, 330)
+@pytest.mark.parametrize("away", [1, 1000])
+@pytest.mark.parametrize("removal", ["leave", "crash", "prune", "prune and kill"])
+def test_a_rebuilt_first_host_is_found_while_it_is_new_and_handles_no_old_event(removal, away):
+    cluster, (first, *others) = form((), (address(0),), (address(0),))
+    cluster.send_event(others[0], "deploy")
+    if removal == "leave":
+        leave(cluster, first)
+    else:
+        cluster.crash(first)
+    cluster.run(10)
+    if "prune" in removal:
+        cluster.request(others[0], ForceLeaveRequest(first.name, prune=True))
+        cluster.run(2)
+    for host in others if "kill" in removal else ():
+        cluster.kill(host)
+    cluster.run(away)
+    first.snapshot = None
+    start(cluster, first)
+    assert cluster.run_until(cluster.is_whole, LONG_PAUSE + 2)
+    cluster.run(40)
+    assert first.user_events() == []
+
+
+@pytest.mark.parametrize("is_seed", [True, False])
+def test_a_join_of_the_seeds_skips_no_event_if_the_search_was_faster(is_seed):
+    cluster, (seed, other) = form((), ())
+    cluster.send_event(seed, "old")
+    cluster.run(5)
+    host = cluster.add("n2", seeds=(address(0),))
+    assert cluster.run_until(cluster.is_whole, 1)
+    cluster.network.filter([seed.name, other.name], [host.name], Rule.DROP, Rule.ACCEPT)
+    cluster.send_event(seed, "deploy")
+    cluster.request(host, JoinRequest((address(0) if is_seed else "n0",), replay=False))
+    cluster.run(1)
+    assert len(host.user_events()) == is_seed, "any other join skips the events before it, as with Serf"
 
 
 def test_a_lone_agent_exchanges_state_with_a_member_that_pings_it():
@@ -146,12 +177,19 @@ def test_a_lone_agent_exchanges_state_with_a_member_that_pings_it():
     assert hosts[2].user_events() == []
 
 
-def test_a_cluster_with_a_dead_seed_ends_its_search():
-    cluster, _ = form(*[(address(0), address(9))] * 3)
+def test_a_cluster_with_a_dead_seed_looks_for_it_at_a_rate_that_does_not_grow_with_its_size():
+    cluster, _ = form(*[(address(0), address(99))] * 12)
     cluster.run(300)
-    before = cluster.counters["streams"]
+    knocks, perform = [], cluster.perform
+
+    def count(host, effect):
+        if isinstance(effect, OpenStream) and effect.destination[0] == address(99):
+            knocks.append(host)
+        perform(host, effect)
+
+    cluster.perform = count
     cluster.run(300)
-    assert cluster.counters["streams"] - before <= 3 * (2 * 10 + 4), "regular exchanges, and attempts to heal"
+    assert 0 < len(knocks) <= 1.5 * SEARCHERS * 300 / LONG_PAUSE
 
 
 @pytest.mark.parametrize(

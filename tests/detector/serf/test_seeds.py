@@ -18,7 +18,7 @@ def attempt(address, host, error=""):
 def test_a_lone_node_has_joined_once_every_seed_has_answered():
     seeds, serf = start("one", "two:7946")
     seeds.note_join([attempt("one:7946", "127.0.0.2"), attempt("two", "127.0.0.3", "refused")])
-    assert (serf.has_joined, seeds.error, seeds.reached) == (False, "refused", {("127.0.0.2", 7946)})
+    assert (serf.has_joined, seeds.error) == (False, "refused")
     seeds.note_join([attempt("two", "127.0.0.3")])
     assert (serf.has_joined, seeds.error) == (True, "")
 

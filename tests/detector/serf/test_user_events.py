@@ -168,7 +168,7 @@ def test_a_push_pull_replays_events_in_the_order_of_their_times_and_gossips_none
 def test_a_join_without_replay_delivers_no_earlier_events(join: bool, ignore_old: bool, expected: list[int]) -> None:
     rig = Rig()
     rig.take()
-    rig.core._serf.ignore_old = ignore_old
+    rig.core._serf._ignores_old = ignore_old
     merge(rig, join, event_ltime=8, events=(EventSlot(3, (("a", b""),)),))
     assert [ltime for ltime, *_ in got(rig)] == expected
     receive(rig, 8)

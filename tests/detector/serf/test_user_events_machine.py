@@ -55,9 +55,9 @@ class UserEventsMachine(RuleBasedStateMachine):
         events = tuple(EventSlot(time, (("e", payload),)) for time, payload in slots.items())
         state = encode_push_pull_state(PushPullState(ltime=1, event_ltime=ltime, events=events, query_ltime=1))
         serf = self.rig.core._serf
-        serf.ignore_old = ignore_old
+        serf._ignores_old = ignore_old
         self.rig.merge(state, join=True)
-        serf.ignore_old = False
+        serf.end_join()
         if ltime > 0:
             self.clock = max(self.clock, ltime)
         if ignore_old:

@@ -6,8 +6,8 @@ import pytest
 from msgspec.structs import replace
 
 from serfmp.detector.services import exchange
+from serfmp.model.doubt import OUTLOOK_TABLE, Doubt
 from serfmp.model.offers import RECORD_TAG, Offer
-from serfmp.model.outlook import OUTLOOK_TABLE, Doubt
 from serfmp.model.owned_tags import OfferedService
 from serfmp.model.registry_requests import DeregisterRequest, MaintenanceRequest, RegisterRequest
 from serfmp.model.requests import TagsRequest

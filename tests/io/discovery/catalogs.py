@@ -8,9 +8,9 @@ from serfmp.io.discovery.bodies import BodyCache
 from serfmp.io.discovery.catalog import Catalog
 from serfmp.io.discovery.consul import ConsulRoutes
 from serfmp.io.http_messages import HttpRequest
+from serfmp.model.doubt import Outlook
 from serfmp.model.members import Member, MemberStatus
 from serfmp.model.offers import Offer, Verdict
-from serfmp.model.outlook import Outlook
 from serfmp.process.loop import Loop
 from serfmp.services.records import InstanceCheck, RecordedInstance, make_record
 

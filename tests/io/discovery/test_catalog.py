@@ -7,9 +7,9 @@ import zlib
 import pytest
 
 from serfmp.io.discovery.catalog import Catalog
+from serfmp.model.doubt import Remembered
 from serfmp.model.members import Member, MemberStatus
 from serfmp.model.offers import Offer, Verdict
-from serfmp.model.outlook import Remembered
 from serfmp.services.answers import find_kept
 from serfmp.services.instances import instances_of
 from serfmp.services.records import InstanceCheck, RecordedInstance, make_record

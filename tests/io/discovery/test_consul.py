@@ -8,8 +8,8 @@ import pytest
 from serfmp.io.discovery.answers import RequestError
 from serfmp.io.discovery.consul import STATES_PERIOD
 from serfmp.io.http_messages import Wait
+from serfmp.model.doubt import Doubt, Outlook, Remembered
 from serfmp.model.members import MemberStatus
-from serfmp.model.outlook import Doubt, Outlook, Remembered
 from tests.io.discovery.catalogs import Reader, make_member, offer
 
 

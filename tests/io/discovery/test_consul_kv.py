@@ -6,7 +6,7 @@ from serfmp.io.discovery.bodies import BodyCache
 from serfmp.io.discovery.catalog import Catalog
 from serfmp.io.discovery.consul_kv import KeyValueRoute
 from serfmp.io.http_messages import HttpRequest, Wait
-from serfmp.model.outlook import Outlook
+from serfmp.model.doubt import Outlook
 
 
 def test_a_delete_ends_the_wait_for_its_prefix_but_not_for_another_key():

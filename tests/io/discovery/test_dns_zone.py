@@ -15,8 +15,8 @@ import pytest
 
 from serfmp.io.discovery.catalog import Catalog
 from serfmp.io.discovery.dns_zone import KEPT_LIMIT, LOOPBACK_SIZE, NETWORK_SIZE, STREAM_SIZE, Zone
+from serfmp.model.doubt import Doubt, Outlook
 from serfmp.model.members import Member, MemberStatus
-from serfmp.model.outlook import Doubt, Outlook
 from serfmp.text.labels import label_digest
 from tests.io.discovery.catalogs import make_member, offer
 

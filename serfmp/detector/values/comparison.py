@@ -1,15 +1,10 @@
-"""Decides whether the agent may say that a key does not exist, and publishes that as its `ValuesDoubt`.
+"""Finds out whether the agent has *compared* its map, and publishes its `ValuesDoubt` (`serfmp.model.doubt`).
 
-The agent is sure once it has *compared* its map: it has had everything that a peer had at one moment. An equal sum
-shows that, and so does a have whose entries have all arrived. It stays sure until it stops, also in a partition.
+It has compared when it has had everything that a peer had at one moment. An equal sum shows that, and so does a have
+whose entries have all arrived. It is then sure until it stops, also in a partition.
 
 A peer that began without entries and has not compared either is no evidence: two new nodes would agree that there are
 no values. But in a new cluster all are like that, so they count together.
-
-An agent without peers is sure while it knows its cluster and no other member there has orchestration.
-
-Neither exception holds for an empty map while a seed has never answered, because all values may be behind that seed. A
-write or the end of the search for the seed ends this doubt, so that a new cluster with a dead seed can begin.
 """
 
 from __future__ import annotations
@@ -24,9 +19,8 @@ from serfmp.detector.swim.context import Context
 from serfmp.detector.swim.timers import NO_TIMER
 from serfmp.detector.values.exchange import ValueExchange
 from serfmp.detector.values.peers import ValuePeers
-from serfmp.model.outlook import Doubt
-from serfmp.model.values import VALUES_DOUBT_TABLE, ValuesDoubt
-from serfmp.values.value_map import WRITER_LIMIT, ValueMap
+from serfmp.model.doubt import JUST_STARTED, VALUES_DOUBT_TABLE, ValuesDoubt, judge_values
+from serfmp.values.value_map import ValueMap
 from serfmp.wire.value_messages import Standing, ValuesDigest, ValuesHave, Write, hash_write
 
 PROBE_INTERVAL: Final = 2.0
@@ -41,12 +35,9 @@ WITNESSES: Final = 16
 WITNESS_TIME: Final = 10.0
 """Seconds for which the agent looks for a complete map before it believes these peers."""
 
-SEEDS_INTERVAL: Final = 0.2
-"""Minimum seconds between two looks at the seeds. Each reads the whole member table."""
 
-
-class Doubts:
-    """The doubt of one agent. The owner calls `judge` at the end of each batch."""
+class Comparison:
+    """The evidence of one agent. The owner calls `judge` at the end of each batch."""
 
     def __init__(
         self,
@@ -64,15 +55,11 @@ class Doubts:
         self._contact = contact
         self._has_compared = standing is Standing.SURE
         self._is_partial = standing is Standing.PARTIAL
-        self._had_peers = any(entry.writer != context.config.node[:WRITER_LIMIT] for entry in values.entries.values())
         self._awaited: set[bytes] = set()
         """Hashes in the last have of a peer with a complete map whose entries have not arrived."""
         self._witnesses: set[str] = set()
         """Peers without a complete map that have no more than this agent."""
         self._believe_at = math.inf
-        self._silent_seed = ""
-        """A seed that has never answered, while that is a reason for doubt."""
-        self._seeds_due = -math.inf
         self._probe_at = math.inf
         self._timer = NO_TIMER
         self.doubt = ValuesDoubt()
@@ -112,20 +99,9 @@ class Doubts:
             self._witnesses.add(peer)
             self._believe_at = min(self._believe_at, self._context.now + WITNESS_TIME)
 
-    def _follow_seeds(self) -> None:
-        if self._values.entries or self._has_compared:
-            self._silent_seed = ""
-        elif self._context.now >= self._seeds_due:
-            self._seeds_due = self._context.now + SEEDS_INTERVAL
-            self._silent_seed = next(iter(self._contact.find_awaited_seeds()), "")
-            if not self._silent_seed:
-                self._seeds_due = math.inf
-            elif self._witnesses:  # the members behind the seed need their time, too
-                self._believe_at = self._context.now + WITNESS_TIME
-
     def _is_new_cluster(self) -> bool:
         peers = self._peers
-        if not self._witnesses or self._silent_seed or not self._contact.outlook.knows_members:
+        if not self._witnesses or not self._contact.outlook.knows_members:
             return False
         if len(self._witnesses) >= WITNESSES and self._context.now >= self._believe_at:
             return True
@@ -138,12 +114,12 @@ class Doubts:
         if self._has_compared and self._exchange.standing is Standing.SURE:
             return
         context = self._context
-        self._follow_seeds()
         self._has_compared = self._has_compared or self._is_new_cluster()
         reason = "" if self._has_compared else self._find_reason()
         if not reason:
             self._is_partial = not self._values.entries
-        doubt = ValuesDoubt(reason, bool(reason) and self._is_partial)
+        # The first host of a new cluster lists what was written to it.
+        doubt = ValuesDoubt(reason, self._is_partial and reason not in {"", JUST_STARTED})
         if doubt != self.doubt:
             self.doubt = doubt
             context.effects.append(RowChanged(VALUES_DOUBT_TABLE, "", doubt))
@@ -162,16 +138,12 @@ class Doubts:
         self._context.changes["values_standing"] = self._exchange.standing.value
 
     def _find_reason(self) -> str:
-        outlook = self._contact.outlook
-        if self._silent_seed and outlook.knows_members:
-            return f"the agent has found no values, and has not reached the seed {self._silent_seed}"
-        if self._peers.names:
-            return "the agent has not compared its values with another member"
-        if self._peers.failed:
-            return "the other members with orchestration have failed before the agent could compare its values"
-        if not outlook.knows_members or (self._had_peers and outlook.doubt in {Doubt.NEW, Doubt.MISSING}):
-            return outlook.reason or "the agent has just started, and has not met the other writers of its values"
-        return ""
+        return judge_values(
+            self._contact.outlook,
+            is_partial=self._is_partial,
+            living_peers=len(self._peers.names),
+            failed_peers=len(self._peers.failed),
+        )
 
     def _look_for_evidence(self) -> None:
         context, peers = self._context, self._peers

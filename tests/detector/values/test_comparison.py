@@ -3,10 +3,9 @@
 import pytest
 
 from serfmp.detector.effects import SendPacket
-from serfmp.detector.serf.search import EAGER_PERIODS
-from serfmp.detector.values.doubts import WITNESS_TIME, WITNESSES
+from serfmp.detector.values.comparison import WITNESS_TIME, WITNESSES
+from serfmp.model.doubt import NEW_TIME, VALUES_DOUBT_TABLE, ValuesDoubt
 from serfmp.model.requests import SetValueRequest
-from serfmp.model.values import VALUES_DOUBT_TABLE, ValuesDoubt
 from serfmp.sim.cluster import Cluster
 from tests.detector.values.test_retained import NOBODY, ask, start, values
 
@@ -22,6 +21,8 @@ def is_sure(*hosts):
 def test_the_only_agent_with_orchestration_is_sure_alone_and_among_others():
     cluster = Cluster(1)
     only = cluster.add("only", orchestration=True)
+    assert not cluster.run_until(lambda: is_sure(only), NEW_TIME - 1)
+    cluster.run(1.01)
     assert is_sure(only)
     plain = cluster.add("plain")
     joiner = cluster.add("joiner", orchestration=True, seeds=NOBODY)
@@ -29,26 +30,36 @@ def test_the_only_agent_with_orchestration_is_sure_alone_and_among_others():
     assert doubt(joiner) == ValuesDoubt("the agent has not joined its cluster", is_partial=True)
     cluster.join(joiner, plain)
     cluster.run(1)
-    assert "has not reached the seed" in doubt(joiner).reason
-    cluster.run(EAGER_PERIODS)
     assert is_sure(joiner)
 
 
-@pytest.mark.parametrize("end", ["seed", "write", "time"])
-def test_new_nodes_that_reach_only_each_other_wait_for_a_silent_seed(end):
+def test_a_new_agent_without_seeds_lists_its_own_write_but_calls_no_other_key_missing():
+    cluster = Cluster(1)
+    first = cluster.add("first", orchestration=True)
+    ask(cluster, first, SetValueRequest("own", b"1"))
+    assert doubt(first).forbids(is_empty=True, is_list=False)
+    assert not doubt(first).forbids(is_empty=False, is_list=True)
+    cluster.run(NEW_TIME)
+    cluster.crash(first)
+    cluster.replace_agent(first)
+    assert is_sure(first), "it has stored the values of its cluster of one"
+
+
+def test_two_new_nodes_that_meet_each_other_first_do_not_agree_that_there_are_no_values():
     cluster, (old,) = start(1)
     ask(cluster, old, SetValueRequest("theirs", b"1"))
     one, two = (cluster.add(name, seeds=NOBODY) for name in ("one", "two"))
-    cluster.join(one, two)
-    cluster.join(two, one)
-    cluster.run(60)
-    assert all("has not reached the seed" in doubt(host).reason for host in (one, two))
-    if end == "seed":
-        cluster.join(one, old)
-    elif end == "write":
-        ask(cluster, one, SetValueRequest("own", b"1"))
-    assert cluster.run_until(lambda: is_sure(one, two), EAGER_PERIODS if end == "time" else 5)
-    assert list(values(two)) == {"seed": ["theirs"], "write": ["own"], "time": []}[end]
+    perform = cluster.perform
+
+    def silence_the_old_one(host, effect):
+        if not (host is old and b"theirs" in repr(effect).encode()):
+            perform(host, effect)
+
+    cluster.perform = silence_the_old_one
+    for host in (one, two):
+        cluster.join(host, old)
+    assert not cluster.run_until(lambda: any(is_sure(host) and not values(host) for host in (one, two)), 5)
+    assert values(one) == {}, "the entry has not arrived"
 
 
 @pytest.mark.parametrize(("count", "seconds"), [(2, 1), (5, 2), (2 * WITNESSES, WITNESS_TIME + 3)])

@@ -1,0 +1,67 @@
+"""The join with the members of the snapshot. See docs/internals/protocol/serf.md, Auto-rejoin after restart.
+
+Each member is tried once, until one answers to its name: its address may now belong to another cluster. `Search` looks
+for the others.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Final
+
+from serfmp.detector.serf.layer import Serf
+from serfmp.detector.swim.context import Context
+from serfmp.detector.swim.swim import Swim
+from serfmp.errors import UserError
+from serfmp.model.members import Lifecycle
+from serfmp.wire.join_address import parse_join_address
+
+AT_ONCE: Final = 3
+"""Number of members of the snapshot that are tried at the same time."""
+
+OLDEST: Final = 64
+"""Number of members at the start of the snapshot that are tried first. Later ones may have been invented."""
+
+
+class Rejoining:
+    """The attempts for the members in `alive`, which contains their addresses by name."""
+
+    def __init__(self, context: Context, swim: Swim, serf: Serf, alive: Mapping[str, str]) -> None:
+        self._context = context
+        self._swim = swim
+        self._serf = serf
+        members = [member for member in alive.items() if member[0] != context.config.node]
+        oldest, others = members[:OLDEST], members[OLDEST:]
+        for group in (oldest, others):
+            context.rng.shuffle(group)
+        self._untried = others + oldest
+        self._running = 0
+        if alive:
+            context.after(0.0, self._continue)
+
+    def _continue(self) -> None:
+        if self._serf.members.others_alive() or self._serf.lifecycle is not Lifecycle.ALIVE:
+            return
+        while self._untried and self._running < AT_ONCE:
+            self._try(*self._untried.pop())
+        if not self._running:
+            self._context.log("WARN", "serf", "Failed to re-join any previously known node")
+
+    def _try(self, name: str, address: str) -> None:
+        context = self._context
+
+        def done(error: str) -> None:
+            self._running -= 1
+            if not error and self._serf.members.is_there(name) and not context.is_repeated("re-joined"):
+                context.log("INFO", "serf", f"Re-joined to previously known node: {name}: {address}")
+            self._continue()
+
+        try:
+            parsed = parse_join_address(address, context.config.default_port)
+        except UserError as error:
+            context.log("WARN", "serf", f"Failed to re-join '{name}': {error}")
+            return
+        if parsed.literal:
+            context.log("INFO", "serf", f"Attempting re-join to previously known node: {name}: {address}")
+            self._running += 1
+            self._swim.push_pull.exchange((parsed.host, parsed.port), done, join=True, name=name)

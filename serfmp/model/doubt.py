@@ -1,0 +1,204 @@
+"""When an agent doubts that it knows its cluster. docs/concepts/absence.md explains these rules to operators.
+
+1. **New.** An agent knows nothing until it has exchanged its members, records and values with a peer. An agent without
+   seeds waits `NEW_TIME` for that. Until then it answers from what it has stored, or with an error, never with "none".
+2. **Minority.** The *peak* is the highest number of members that were alive together within `last_list_timeout`, less
+   those that have left since. An agent that reaches half of the peak or less may be the one that is cut off. A service
+   that would be empty then keeps its last list. Lost members get `GRACE` to return: after a restart of the agent, and
+   after the majority is back.
+3. Doubt is for answers that machines act on (`serfmp.services.answers`). Handlers get the facts. A command that
+   changes the cluster refuses while there is a `reason`, and goes on with `-force`.
+
+`serfmp.detector.serf.contact` supplies the facts, and publishes the results. Times are seconds of one monotonic clock.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from enum import StrEnum
+from typing import Final
+
+import msgspec
+
+from serfmp.model.members import Member
+from serfmp.text.plurals import counted, first_few
+
+OUTLOOK_TABLE: Final = "outlook"
+"""Name of the detector's table whose only row is the `Outlook`, with an empty key."""
+
+REMEMBERED_TABLE: Final = "remembered"
+"""Name of the detector's table with a `Remembered` for each lost member with services, while there is a doubt."""
+
+VALUES_DOUBT_TABLE: Final = "values-doubt"
+"""Name of the detector's table whose only row is the `ValuesDoubt`, with an empty key."""
+
+NEW_TIME: Final = 30.0
+"""Seconds for which an agent without seeds waits to be found. Serf's agents look for it at this interval."""
+
+GRACE: Final = 6.0
+"""Seconds in which agents that restart together, or were cut off together, return one by one."""
+
+JUST_STARTED: Final = "the agent has just started, and no member has joined it"
+"""`Doubt.NEW` as a sentence."""
+
+NOT_JOINED: Final = "the agent has not joined its cluster"
+
+_NAMES_SHOWN: Final = 3
+
+
+class Doubt(StrEnum):
+    """Why an agent may not know its cluster."""
+
+    NONE = ""
+    NEW = "new"
+    """It has just started, and knows of no cluster. It may be one by itself, so it only withholds "none"."""
+    JOINING = "joining"
+    """It has seeds or remembers members, and has reached none."""
+    MISSING = "missing"
+    """It has just restarted, and has not reached all members that were alive before."""
+    FETCHING = "fetching"
+    """It has just learned of members whose records it still lacks."""
+    CUT_OFF = "cut-off"
+    """It is in a minority."""
+
+
+class Outlook(msgspec.Struct, frozen=True, array_like=True):
+    """How sure an agent is of its cluster."""
+
+    doubt: Doubt = Doubt.NONE
+    reason: str = ""
+    """The doubt as a sentence for the operator. Empty for `NONE` and `NEW`."""
+    knows_members: bool = True
+    """Whether the agent has a member list that is, or was, that of its cluster."""
+    knows_names: bool = True
+    """Whether it knows or remembers which services the cluster has."""
+
+
+class ValuesDoubt(msgspec.Struct, frozen=True, array_like=True):
+    """Whether an agent may lack keys, because it has not compared its map with that of a peer."""
+
+    reason: str = ""
+    """The doubt as a sentence for the operator; empty if the agent is sure."""
+    is_partial: bool = False
+    """Whether the map has never been complete. Otherwise it is only old, such as the file of an earlier agent."""
+
+    def forbids(self, *, is_empty: bool, is_list: bool) -> bool:
+        """Return whether a read must fail, because its answer would deny keys without evidence."""
+        return bool(self.reason) and (is_empty or (is_list and self.is_partial))
+
+
+class Remembered(msgspec.Struct, frozen=True, array_like=True):
+    """A lost member: it was alive within `last_list_timeout`, and has neither returned nor left."""
+
+    member: Member
+    """As it was last seen alive."""
+    at: float
+    """When that was."""
+    is_fresh: bool = False
+    """Whether the agent has just restarted, and has had no time to reach the member."""
+
+
+class Peak(msgspec.Struct):
+    """The peak, as the number of members by which the living ones fall short of it."""
+
+    timeout: float
+    on_change: Callable[[str], None]
+    """Called with the name of each member whose entry in `lost` has changed."""
+    lost: dict[str, Remembered] = {}
+    shortfall: int = 0
+    """At most the number of lost members. It is less if new members have taken their places."""
+    doubted_until: float = -math.inf
+    """The end of the last minority, with its grace."""
+    _reached: int = 0
+
+    def note_loss(self, row: Remembered) -> None:
+        """Record that a member has failed."""
+        self.shortfall += row.member.name not in self.lost
+        self.lost[row.member.name] = row
+        self.on_change(row.member.name)
+
+    def fill_place(self, name: str) -> None:
+        """Record that a member is new, or that a lost one has returned or left."""
+        self.shortfall = max(0, self.shortfall - 1)
+        if self.lost.pop(name, None) is not None:
+            self.on_change(name)
+
+    def expire(self, now: float, started: float) -> None:
+        """Forget what is too old."""
+        for name, row in list(self.lost.items()):
+            if now >= row.at + self.timeout:
+                del self.lost[name]
+                self.on_change(name)
+            elif row.is_fresh and now >= started + GRACE:
+                self.note_loss(Remembered(row.member, row.at))
+        self.shortfall = min(self.shortfall, len(self.lost))
+
+    def follow_minority(self, now: float, alive: int, *, is_answered: bool, is_joining: bool) -> None:
+        """Set `doubted_until`. `alive` includes the agent itself. A majority that it finds by joining needs no grace.
+
+        Members fail one by one, and services would be empty meanwhile. So an agent that has lost a member, and whose
+        probes none has answered since, reaches only itself.
+        """
+        reached = alive if is_answered else 1
+        if self.lost and 2 * reached <= alive + self.shortfall:
+            self.doubted_until = math.inf
+        elif self.doubted_until == math.inf or (not self.lost and now < self.doubted_until):
+            has_grace = self.lost and reached > self._reached and not is_joining
+            self.doubted_until = now + GRACE if has_grace else now
+        self._reached = reached
+
+
+class Facts(msgspec.Struct, frozen=True):
+    """What `judge` needs besides the peak."""
+
+    uptime: float
+    has_exchanged: bool
+    """Whether the agent has exchanged state with a peer."""
+    awaits_seeds: bool
+    """Whether it has seeds or `-discover`, and may not be its own only seed."""
+    had_cluster: bool
+    """Whether an earlier agent has left it the names of other members."""
+    has_lists: bool
+    """Whether it remembers lost members with services."""
+    lacking_records: int = 0
+
+
+def judge(now: float, facts: Facts, peak: Peak) -> Outlook:
+    """Return how sure an agent is."""
+    is_minority = now < peak.doubted_until
+    if not facts.has_exchanged:
+        is_waiting = facts.uptime < NEW_TIME
+        if facts.awaits_seeds or (facts.had_cluster and (is_waiting or is_minority)):
+            return Outlook(Doubt.JOINING, NOT_JOINED, False, facts.has_lists)
+        if is_waiting and not (facts.lacking_records or is_minority):
+            return Outlook(Doubt.NEW)
+    if facts.uptime < GRACE and (missing := [name for name, row in peak.lost.items() if row.is_fresh]):
+        names = f"{counted(len(missing), 'member')} since its start ({first_few(missing, _NAMES_SHOWN)})"
+        return Outlook(Doubt.MISSING, f"the agent has not reached {names}", False, facts.has_lists)
+    if facts.lacking_records:
+        reason = f"the agent has not fetched the services of {counted(facts.lacking_records, 'member')} yet"
+        return Outlook(Doubt.FETCHING, reason, knows_names=facts.has_lists)
+    if is_minority:
+        names = f"{counted(len(peak.lost), 'member')} ({first_few(list(peak.lost), _NAMES_SHOWN)})"
+        return Outlook(Doubt.CUT_OFF, f"the agent has lost contact with {names}, and may be cut off")
+    return Outlook()
+
+
+def judge_values(outlook: Outlook, *, is_partial: bool, living_peers: int, failed_peers: int) -> str:
+    """Return why an agent that has not compared its values may lack some. Its peers are those with orchestration."""
+    if living_peers:
+        return "the agent has not compared its values with another member"
+    if failed_peers:
+        return "the other members with orchestration have failed before the agent could compare its values"
+    if outlook.doubt is Doubt.NEW and is_partial:
+        return JUST_STARTED
+    return "" if outlook.knows_members else outlook.reason
+
+
+def describe_refusal(reason: str) -> str:
+    """Return the reason for which a command refuses, with the ways on."""
+    cure = "remove members that are gone with serfmp force-leave -failed"
+    if reason == NOT_JOINED:
+        cure = "correct what serfmp doctor reports"
+    return f"{reason}; wait, use another agent with -rpc-addr, {cure}, or go on with -force"

@@ -1,0 +1,102 @@
+"""The rules of doubt, without a cluster."""
+
+import random
+
+import pytest
+
+from serfmp.model.doubt import GRACE, NEW_TIME, Doubt, Facts, Outlook, Peak, Remembered, judge, judge_values
+from serfmp.model.members import Member, MemberStatus
+
+TIMEOUT = 600.0
+
+
+def lost(name, at=0.0, is_fresh=False):
+    return Remembered(Member(name, bytes(4), 1, {}, MemberStatus.ALIVE, (1, 5, 2, 2, 5, 4)), at, is_fresh)
+
+
+def peak_without(*names, alive):
+    peak = Peak(TIMEOUT, lambda _name: None)
+    for name in names:
+        peak.note_loss(lost(name))
+    follow(peak, 0.0, alive)
+    return peak
+
+
+def follow(peak, now, alive, is_answered=True):
+    peak.follow_minority(now, alive, is_answered=is_answered, is_joining=False)
+    return doubt(peak, now)
+
+
+def doubt(peak, now, **changes):
+    facts = {"uptime": 1e6, "has_exchanged": True, "awaits_seeds": False, "had_cluster": False, "has_lists": False}
+    return judge(now, Facts(**facts | changes), peak).doubt
+
+
+@pytest.mark.parametrize(
+    ("uptime", "facts", "expected"),
+    [
+        (NEW_TIME - 1, {}, Doubt.NEW),
+        (NEW_TIME, {}, Doubt.NONE),
+        (NEW_TIME - 1, {"had_cluster": True}, Doubt.JOINING),
+        (NEW_TIME, {"had_cluster": True}, Doubt.NONE),
+        (1e6, {"awaits_seeds": True}, Doubt.JOINING),
+        (0.1, {"has_exchanged": True, "lacking_records": 1}, Doubt.FETCHING),
+        (0.1, {"has_exchanged": True, "had_cluster": True}, Doubt.NONE),
+    ],
+)
+def test_an_agent_is_new_until_its_first_exchange(uptime, facts, expected):
+    assert doubt(peak_without(alive=1), 0.0, **{"uptime": uptime, "has_exchanged": False} | facts) is expected
+
+
+@pytest.mark.parametrize(("failed", "alive", "is_sure"), [(0, 1, True), (1, 1, False), (1, 2, True), (2, 2, False)])
+def test_half_of_the_peak_is_a_minority(failed, alive, is_sure):
+    assert (doubt(peak_without(*"abc"[:failed], alive=alive), 0.0) is Doubt.NONE) == is_sure
+
+
+def test_an_agent_that_no_member_answers_is_a_minority_from_its_first_loss():
+    assert follow(peak_without("a", alive=9), 0.0, 9, is_answered=False) is Doubt.CUT_OFF
+
+
+def test_a_minority_ends_after_a_grace_if_members_return():
+    peak = peak_without("a", "b", alive=1)
+    peak.fill_place("a")
+    assert (follow(peak, 10.0, 2), follow(peak, 9.9 + GRACE, 2)) == (Doubt.CUT_OFF, Doubt.CUT_OFF)
+    assert follow(peak, 10.0 + GRACE, 2) is Doubt.NONE
+
+
+def test_a_minority_ends_at_once_if_members_are_removed_or_too_old():
+    removed, old = peak_without("a", "b", alive=2), peak_without("a", "b", alive=2)
+    removed.fill_place("a")
+    old.expire(TIMEOUT - 1, started=0.0)
+    assert (follow(removed, 1.0, 2), follow(old, TIMEOUT - 1, 2)) == (Doubt.NONE, Doubt.CUT_OFF)
+    old.expire(TIMEOUT, started=0.0)
+    assert follow(old, TIMEOUT, 2) is Doubt.NONE
+
+
+@pytest.mark.parametrize("seed", range(2))
+def test_the_peak_is_the_highest_number_of_members_that_were_alive_together(seed):
+    rng, peak, alive, highest = random.Random(seed), peak_without(alive=1), ["own"], 1
+    for number in range(500):
+        step = rng.choice(["join", "fail", "fail", "return"])
+        if step == "fail" and len(alive) > 1:
+            peak.note_loss(lost(alive.pop(rng.randrange(1, len(alive)))))
+        else:
+            alive.append(rng.choice(list(peak.lost)) if step == "return" and peak.lost else f"n{number}")
+            peak.fill_place(alive[-1])
+        highest = max(highest, len(alive))
+        assert len(alive) + peak.shortfall == highest
+
+
+@pytest.mark.parametrize(
+    ("outlook", "has_stored", "living", "failed", "is_sure"),
+    [
+        (Outlook(), False, 0, 0, True),
+        (Outlook(), True, 1, 0, False),
+        (Outlook(), True, 0, 1, False),
+        (Outlook(Doubt.NEW), False, 0, 0, False),
+        (Outlook(Doubt.NEW), True, 0, 0, True),
+        (Outlook(Doubt.JOINING, "no join", knows_members=False), True, 0, 0, False),
+    ],
+)
+def test_values_need_a_comparison_unless_no_member_can_have_others(outlook, has_stored, living, failed, is_sure):
+    assert (not judge_values(outlook, is_partial=not has_stored, living_peers=living, failed_peers=failed)) == is_sure
