@@ -15,6 +15,7 @@ from typing import Final
 
 from scripts.bench.bench import Bench
 from scripts.bench.discovery import LATE_S, start_agent
+from serfmp.client import Client
 from tests.harness import Endpoint
 from tests.harness.discovery import DEADLINE_S, own_network
 from tests.harness.gossip_capture import time_ping
@@ -38,6 +39,8 @@ def measure(bench: Bench) -> None:
             members = sizes[column]
             flags = ["-orchestration", f"-state-dir={bench.directory}/{members}-{time.monotonic_ns()}"]
             agent, server = start_agent(bench, members, {"many": members // 10}, flags)
+            with Client(str(agent.options.rpc)) as client:
+                client.set_value("app/color", b"green")  # a new agent without values answers 503
             memory, cpu, stop = pss_mb(agent.pid), cpu_time(agent.pid), threading.Event()
             delays, peak = [], memory
             with ThreadPoolExecutor(PAGES) as pool:

@@ -23,7 +23,7 @@ def run_or_skip(seed, names):
         pytest.skip(str(error))
 
 
-@pytest.mark.long
+@pytest.mark.quiet  # the balancers have only seconds to follow a drain
 @pytest.mark.linux
 def test_a_short_day_has_no_outage_and_no_false_verdict():
     run_or_skip(0, SHORT_DAY)

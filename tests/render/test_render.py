@@ -390,7 +390,7 @@ def test_a_handler_keeps_a_file_while_a_script_joins_its_new_agent(launch, sourc
     out, web = tmp_path / "out", launch.serfmp("web", tags={"role": "web"})
     out.write_text("alpha\nweb\n")
     alpha = start_with_handler(launch, tmp_path)
-    alpha.wait_log("may be about to join", DEADLINE_S)
+    alpha.wait_log("it would shrink, and the agent has just started", DEADLINE_S)
     assert out.read_text() == "alpha\nweb\n"
     alpha.join(web)
     wait_for_text(out, f"web {web.bind.host}")
