@@ -227,14 +227,15 @@ def test_scripts_end_when_the_supervisor_dies(stage: Any, tmp_path: Path) -> Non
 
 
 def test_a_hung_handler_loses_its_oldest_events_beyond_the_limit(stage: Any, tmp_path: Path) -> None:
-    on = stage(stage_config(f"touch {tmp_path}/runs; exec sleep 600", log_level="WARN"))
+    on = stage(stage_config(f"echo $$ >> {tmp_path}/runs; exec sleep 600", log_level="WARN"))
     on.user_events("first")
-    on.until((tmp_path / "runs").exists, "it runs")
+    on.until(lambda: lines(tmp_path / "runs"), "it runs")
     on.user_events(*(f"e{number}" for number in range(QUEUE_LIMIT + 10)))
     dropped = re.compile(r"the (\d+) oldest that waited were dropped")
     on.until(lambda: sum(int(dropped.findall(line)[0]) for line in on.logged("were dropped")) == 10, "10 are dropped")
     assert len(on.logged("were dropped")) <= 3
     on.restart("worker-0")
+    os.kill(int(lines(tmp_path / "runs")[0]), signal.SIGKILL)  # as the supervisor does
     on.user_events("last")
     on.until(lambda: on.acknowledged == QUEUE_LIMIT + 12, "the next worker reads the ledger")
 

@@ -78,8 +78,8 @@ def print_missing() -> None:
         reasons["without root's rights"] = "tests with namespaces, firewalls, mounts and other users"
     lines = ["This machine skips:", *(f"    {reason:24}{what}" for reason, what in reasons.items())] if reasons else []
     if packages := dict.fromkeys(package for package, _ in missing.values() if package):
-        lines.append(
-            "On Debian, root installs the programs with this command. The tests need no server that it starts:"
-        )
-        lines.append(f"    apt-get install --no-install-recommends {' '.join(packages)}")
+        lines.append("On Debian, root installs the programs with this command:")
+        lines.append(f"    apt-get update && apt-get install --no-install-recommends {' '.join(packages)}")
+        lines.append("Debian then starts their servers. The tests need none, and that of serf takes an agent's ports:")
+        lines.append("    systemctl disable --now serf")
     sys.stdout.writelines(f"{line}\n" for line in lines)
