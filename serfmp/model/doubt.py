@@ -43,6 +43,7 @@ JUST_STARTED: Final = "the agent has just started, and no member has joined it"
 """`Doubt.NEW` as a sentence."""
 
 NOT_JOINED: Final = "the agent has not joined its cluster"
+"""`Doubt.JOINING` as a sentence."""
 
 _NAMES_SHOWN: Final = 3
 

@@ -23,7 +23,7 @@ from msgspec.structs import replace
 from serfmp.backoff import doubled
 from serfmp.config.template import RETRY_LIMIT, Template
 from serfmp.errors import UserError
-from serfmp.model.doubt import JUST_STARTED
+from serfmp.model.doubt import JUST_STARTED, NOT_JOINED
 from serfmp.text.plurals import counted
 
 RETRY: Final = 1.0
@@ -191,7 +191,7 @@ def require_evidence(item: Draft, view: View) -> None:
         raise HeldError(f"{item.file.path} stays as it is: {reason}")
     is_early = view.now < view.started + template.join_timeout
     if item.old is None and view.is_blank and is_early:
-        reason = f"{template.join_timeout:g}s (join_timeout): the agent has not joined its cluster"
+        reason = f"{template.join_timeout:g}s (join_timeout): {NOT_JOINED}"
         raise HeldError(f"{item.file.path} is not written for up to {reason}")
     if item.old is None or abs(view.started - memory.started) <= (0 if view.is_joining is None else SAME_START):
         return  # no member can leave the file, or this very agent has forgotten it
@@ -209,7 +209,7 @@ def require_evidence(item: Draft, view: View) -> None:
     if not is_doubtful or view.now >= since + template.join_timeout:
         return
     if not view.has_joined:
-        reason = f"{template.join_timeout:g}s (join_timeout): the agent has not joined its cluster"
+        reason = f"{template.join_timeout:g}s (join_timeout): {NOT_JOINED}"
     elif view.now < _joined_at(memory, view) + PARTIAL_WAIT:
         reason = f"{min(template.join_timeout, PARTIAL_WAIT):g}s: the agent does not know most of its former members"
     else:
