@@ -121,3 +121,12 @@ def test_a_drain_shows_at_once_and_outlives_the_rpc_process(launch):
         client.tags(delete="svc.web")
         until(monitor, lambda item: item.topic == "service.changed" and not item.body["state"], "the service is gone")
         assert monitor.instances == {}
+
+
+def test_stats_show_a_drain_and_its_end_as_soon_as_they_are_confirmed(launch):
+    with Client(str(launch.serfmp("a").options.rpc)) as client:
+        for reason in "new kernel", "", "new disk":
+            client.drain(reason)
+            assert client.stats()["serf"].get("drain") == reason
+            client.undrain()
+            assert "drain" not in client.stats()["serf"]

@@ -80,7 +80,7 @@ class AgentCopy(Replica):
         return find_stale(self.members(), self._lost.rows.values())
 
     def serf_stats(self) -> dict[str, str]:
-        """Return the section `serf` of `stats`, with the doubts."""
+        """Return the section `serf` of `stats`, with the doubts and drains. The detector's part can be a second old."""
         values = self.values_doubt
         doubts = {
             "doubt": self.doubt,
@@ -93,6 +93,8 @@ class AgentCopy(Replica):
             # By this key a renderer knows that missing records are on their way. The detector's statistics have it
             # only some time after the first member with a record.
             stats.setdefault("records", "0")
+        if self.drains:
+            stats["drain"] = "; ".join(drain.reason for drain in self.drains.values() if drain.reason)
         return stats
 
     def _report_drain(self, _owner: str, _drain: Drain | None) -> None:

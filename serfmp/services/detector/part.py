@@ -167,11 +167,9 @@ class ServicesPart(DetectorPart):
 
     def stats(self) -> dict[str, str]:
         """See `DetectorPart`."""
-        reasons = [drain.reason for drain in self._tags.drains.values()]
         return {
             **self._describe_unlisted(),
             **self._describe_absent(),
-            **({"drain": "; ".join(filter(None, reasons))} if reasons else {}),
             **({} if self._exchange is None else self._exchange.stats()),
         }
 

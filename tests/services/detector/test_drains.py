@@ -1,7 +1,7 @@
 """Who ends a drain, and what a restart leaves of it."""
 
 from serfmp.detector.effects import StoreState
-from serfmp.model.owned_tags import LocalService
+from serfmp.model.owned_tags import DRAINS_TABLE, LocalService
 from serfmp.model.requests import DrainRequest, HealthRequest
 from serfmp.sim.cluster import Cluster
 from tests.detector.serf.announcing import DB, START, ask, of_type, start, tags
@@ -65,4 +65,4 @@ def test_a_restarted_agent_is_drained_from_its_first_announcement():
         assert cluster.run_until(lambda number=number: number in host.answers, 5)
         cluster.replace_agent(host)
         assert next(host.core.members()).tags == expected
-        assert host.core.stats().get("drain") == ("new disk" if drain else None)
+        assert [row.reason for row in host.core.table(DRAINS_TABLE).values()] == (["new disk"] if drain else [])
