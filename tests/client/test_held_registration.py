@@ -203,11 +203,16 @@ sys.stdin.read()"""
         agent = restart(launch, agent)
         start_and_stop("stopped")
         everything = dict.fromkeys(["dead", "late", "stopped"], "draining")
-        eventually(lambda: find_states() == everything, DEADLINE_S, "the last maintenance is announced")
+
+        def has_all():
+            assert find_states() == everything, agent.log()
+            return True
+
+        has_all()
         agent.pause_tree()
         let_pass(LEASE + 1)
         agent.resume_tree()
-        holds_throughout(lambda: find_states() == everything, 2 * REVIEW_PERIOD, "no instance ends", interval_s=0.2)
+        holds_throughout(has_all, 2 * REVIEW_PERIOD, "no instance ends", interval_s=0.2)
         late.send_signal(signal.SIGCONT)
         eventually(lambda: "dead" not in find_states(), DEADLINE_S, "the instance is removed", interval_s=0.2)
         assert find_states() == {"late": "draining", "stopped": "draining"}

@@ -58,18 +58,24 @@ def test_a_change_is_in_the_next_local_answer_beside_the_configured_services(dir
     assert directory.get("/v1/agent/service/db1").json()["Tags"] == ["primary"]
 
 
-def test_a_confirmed_change_is_in_all_answers_of_the_agent_at_once(directory):
-    def count_passing():
-        path = "/v1/health/service/web?passing&near=n2&peer=&partition=default&hash=1"
-        found = directory.get(path).json(), directory.resolve("web.service.serf"), client.services("web", passing=True)
-        return set(map(len, found))
-
+def test_a_confirmed_change_is_in_all_answers_of_the_confirming_process_at_once(directory):
+    """One process serves HTTP and DNS, and another RPC. Each gets a change before its own answer, not the other's."""
+    path = "/v1/health/service/web?passing&near=n2&peer=&partition=default&hash=1"
+    send(directory.http, "service/register", WEB | {"ID": "down", "Check": {"TTL": "10m"}})  # so no list is unsure
     steps = [("register", 1), ("maintenance/web?enable=true", 0), ("maintenance/web?enable=false", 1)]
+    for write, count in [*steps, ("deregister/web", 0)] * 3:
+        assert send(directory.http, f"service/{write}", WEB).status == 200
+        assert len(directory.get(path).json()) == len(directory.resolve("web.service.serf")) == count, write
     with Client(str(directory.agent.options.rpc)) as client:
-        send(directory.http, "service/register", WEB | {"ID": "down", "Check": {"TTL": "10m"}})  # so no list is unsure
-        for path, count in [*steps, ("deregister/web", 0)] * 3:
-            assert send(directory.http, f"service/{path}", WEB).status == 200
-            assert count_passing() == {count}, path
+        calls = [
+            (client.register_service, {"name": "web", "port": 80}, 1),
+            (client.begin_maintenance, "web", 0),
+            (client.end_maintenance, "web", 1),
+            (client.deregister_service, "web", 0),
+        ]
+        for call, argument, count in calls * 3:
+            call(argument)
+            assert len(client.services("web", passing=True)) == count, call
 
 
 def test_a_refused_registration_is_logged_at_a_bounded_rate(directory):
