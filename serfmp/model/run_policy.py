@@ -1,4 +1,4 @@
-"""The options of a handler: how it runs, queues and retries. Each is declared here and nowhere else.
+"""The options of a handler: how it runs, queues and retries.
 
 The default of a field is that of the string form. The forms `object` and `render`, and each `order`, may have others.
 Times are in seconds, sizes in bytes; 0 means no limit.

@@ -2,15 +2,17 @@
 
 A target gets a *slot* only after all earlier targets have had a slot, and only while fewer than `parallel` slots
 are open. A slot closes when its target has finished. Since order and number are fixed in the plan, and a finished node
-stays finished, any number of drivers together keep to the window. They need not know of each other.
+stays finished, any number of drivers together keep to the window. They need not know of each other. After the
+soak, all canaries get a slot at once, but only to respond.
 
 A tagged target is asked to start again and again, which is also the poll. `serfmp.rollout.untagged` runs the others.
 
 The driver's view of the cluster (`serfmp.rollout.target_health`) can delay a start, but never changes the order. A
 target that is absent before its handler can have begun is named, and not judged. Later, the release may be the cause.
 
-A target that is busy with another rollout is the exception: it gives up its slot and goes last
-(`serfmp.rollout.deferrals`). A rollback has its own rule for the size of the window (`serfmp.rollout.rollback`).
+A target that is busy with another rollout is the exception: it gives up its slot (`serfmp.rollout.deferrals`). Once
+it is free, it goes last, or next if it is down or must be rolled back. A rollback has its own rule for the size of the
+window (`serfmp.rollout.rollback`).
 
 After a *halt* no slot opens, and the step ends when the open slots have closed. Their polls cannot start a run then,
 and withdraw the drains that still wait.

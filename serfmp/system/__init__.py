@@ -6,7 +6,7 @@ ability, not for the system. A missing optimization is never an error: the funct
 neutral value that its docstring names.
 
 An interface that differs much takes its functions from the module of the same name in `linux`, `posix` or `windows`.
-Where `linux` has no such module, as for `scripts`, Linux uses that of `posix`.
+Where `linux` has no such module, as for `scripts`, Linux uses that of `posix`. Only `guard` does nothing on Linux.
 
 * The agent's processes: `children`, `guard`, `signals`, `signal_mask`, `reload_signal`, `title`, `memory`, `bus`,
   `polling` and `descriptors`.

@@ -3,13 +3,14 @@
 A ping that goes through the detector needs six wake-ups in two processes. On a busy host each waits for its turn, and
 peers suspect a member that lives. So the detector leaves the payload of its acks here, and an ack needs one wake-up.
 
-The detector still answers a ping
+A ping is left to the detector
 
 * if its main loop has not run for `STALE_AFTER` seconds, so that an ack is evidence of a live detector;
 * if a suspect, alive or dead message of the packet names this node: the detector refutes first, and its ack carries the
   refutation;
 * if the node is alone: it exchanges state with a member that pings it;
-* if the ping is for another node, cannot be decoded, or shares its packet with another ping.
+* if the ping is for another node, cannot be decoded, is not the first message of its packet, or shares the packet with
+  another ping.
 
 These acks carry no gossip.
 """

@@ -1,1 +1,1 @@
-"""The rpc process: server of the RPC protocol. Imports `model`, `process`, and `io.monitor`, which runs in it too."""
+"""The rpc process: server of the RPC protocol. `io.monitor` runs in it too."""

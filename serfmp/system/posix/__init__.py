@@ -1,1 +1,1 @@
-"""The back end for macOS. It uses only what POSIX and psutil offer, so it also runs on Linux."""
+"""The back end for macOS, and for Linux where `linux` has no module. It uses only what POSIX and psutil offer."""
