@@ -50,17 +50,25 @@ def store(client: Client, progress: RolloutProgress, now: float, on_wait: Callab
     name = progress.plan.task.name
     try:
         release = make_release(progress, read(client)[0].get(name), now)
-        return write(client, name, encode_release(release), on_wait, {*progress.passed_over, *progress.failed})
+        stuck = {*progress.passed_over, *progress.failed}
+        on_minority = progress.warn if progress.plan.rollback else None
+        return write(client, name, encode_release(release), on_wait, stuck, on_minority)
     except ClientError as error:  # it would end the procedure, which a new connection could not continue
         return f"{error}; if the problem persists, use another agent with -rpc-addr"
 
 
 def write(
-    client: Client, name: str, value: bytes | None, on_wait: Callable[[str], None], stuck: Collection[str] = ()
+    client: Client,
+    name: str,
+    value: bytes | None,
+    on_wait: Callable[[str], None],
+    stuck: Collection[str] = (),
+    on_minority: Callable[[str], None] | None = None,
 ) -> str:
     """Set or delete the value of a name. Return why `value set -wait` would fail; empty if it would not.
 
     `on_wait` gets a text if members are slow. Those that a rollback has found `stuck` need not confirm.
+    With `on_minority` a majority is enough, so that a host with a full disk cannot keep a rollback open.
     """
     key = key_of(name)
     if value is None:
@@ -74,6 +82,9 @@ def write(
         if status.version != done.version:
             return "a concurrent write replaced it"
         missing = [node for node in status.missing if node not in stuck]
+    if missing and status.has_majority and on_minority is not None:
+        on_minority(f"{names(missing)} did not confirm the desired release; run serfmp doctor there")
+        missing = []
     return describe_write(status, missing)
 
 

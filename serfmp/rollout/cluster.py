@@ -6,7 +6,8 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
-from serfmp.model.services.instances import ServiceState, read_instances, states_by_service
+from serfmp.model.services.instances import DRAIN_TAG, ServiceState, read_instances, states_by_service
+from serfmp.model.services.texts import describe_maintenance
 
 if TYPE_CHECKING:
     from serfmp.rollout.progress import RolloutProgress
@@ -51,11 +52,17 @@ class ClusterView:
         self._states: dict[str, dict[str, list[ServiceState]]] = {}
         self.instances: defaultdict[str, dict[str, ServiceState]] = defaultdict(dict)
         """The instances of all members, by service and node."""
+        self._maintained: set[tuple[str, str]] = set()
+        """The nodes and services that are `draining` because of maintenance mode, which no undrain ends."""
         for member in self.members:
             self.statuses[member.name] = member.status
             status = "alive" if member.status == "alive" else "failed"
             found = read_instances(member.name, "", status, member.tags, member.record)
             self._states[member.name] = states_by_service(found)
+            drained = [one for one in found if one.state is ServiceState.DRAINING]
+            if drained and DRAIN_TAG not in member.tags:
+                by_drain = {one.service for one in drained if not describe_maintenance(one)}
+                self._maintained |= {(member.name, one.service) for one in drained if one.service not in by_drain}
             if member.status == "alive" or recent is None or member.name in recent:
                 for service, state in self.services(member.name).items():
                     self.instances[service][member.name] = state
@@ -74,10 +81,14 @@ class ClusterView:
         states = self._states.get(node, {}).get(service, [])
         return len(states) - states.count(ServiceState.FAILING), len(states)
 
-    def find_drained(self, nodes: Iterable[str]) -> dict[str, list[str]]:
+    def find_drained(self, nodes: Iterable[str], *, with_maintenance: bool = True) -> dict[str, list[str]]:
         """Return the drained services of each of these nodes that has any."""
         found = {
-            node: [name for name, state in self.services(node).items() if state is ServiceState.DRAINING]
+            node: [
+                name
+                for name, state in self.services(node).items()
+                if state is ServiceState.DRAINING and (with_maintenance or (node, name) not in self._maintained)
+            ]
             for node in nodes
         }
         return {node: services for node, services in found.items() if services}

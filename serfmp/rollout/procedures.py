@@ -36,7 +36,7 @@ from serfmp.rollout.slot import POLL
 from serfmp.rollout.status_queries import OLD_AGENT, absorb, find, find_forgetful, refresh, refusals
 from serfmp.rollout.steps import SILENT, Gather, Procedure, Wait
 from serfmp.rollout.target_health import SETTLE, TargetHealth
-from serfmp.rollout.texts import grouped, names, time_span
+from serfmp.rollout.texts import UNVERIFIED_RELEASE, grouped, names, time_span
 from serfmp.rollout.window import RolloutWindow
 
 ENDED_ELSEWHERE: Final = "the rollout was ended by another command"
@@ -326,7 +326,7 @@ def _keep(progress: RolloutProgress, host: DriverHost) -> bool:
     """Store the kept release. Return whether that is verified."""
     if error := host.keep(progress):
         success = "" if progress.plan.rollback else "all nodes succeeded, but "
-        progress.problems.append(f"{success}new hosts may not install the release: {error}")
+        progress.problems.append(f"{success}{UNVERIFIED_RELEASE}: {error}")
         return False
     progress.is_kept = True
     untagged = set(find_newcomers(progress.plan, host.view().members)).difference(tagged_members(host.view().members))
@@ -364,14 +364,14 @@ def name_drains(progress: RolloutProgress, host: DriverHost, succeeded: Collecti
     """Warn of the drained targets. The tags of targets that have `succeeded` or withdrawn get time to arrive."""
     withdrawn = [target for target, one in progress.stored.items() if one.state is RunState.WAITING and one.version]
     for _ in range(round(SETTLE / POLL)):
-        if not host.view().find_drained([*succeeded, *withdrawn]):
+        if not host.view().find_drained([*succeeded, *withdrawn], with_maintenance=False):
             break
         yield Wait(POLL)
     # Other successes look drained only because the end of their own drain is on its way.
     others = [target for target in progress.plan.targets if progress.status(target).state is not RunState.OK]
     # A target that never got its turn was drained by whatever keeps it busy, and must stay so.
     others = [target for target in others if progress.is_started(target) or target not in progress.moved]
-    drained = host.view().find_drained([*succeeded, *others])
+    drained = host.view().find_drained([*succeeded, *others], with_maintenance=False)
     remedy = "to restore it, run 'serfmp undrain' there"
     for text in grouped({node: f"still has {', '.join(drained[node])} drained; {remedy}" for node in drained}):
         progress.warn(text)

@@ -2,11 +2,14 @@
 
 import json
 import shlex
+import shutil
+from contextlib import contextmanager
 
 import pytest
 
 from serfmp.client import Client
 from serfmp.client.rollouts import Rollouts
+from serfmp.values.detector.writes import VALUES_FILE
 from tests.harness.rollouts import Fleet, finish
 
 pytestmark = pytest.mark.linux
@@ -25,6 +28,16 @@ def follow_advice(fleet, done):
     """Run the command in the last line of the output."""
     _serfmp, _rollout, *words = shlex.split(done.stdout.splitlines()[-1].partition(": ")[2])
     return fleet.run("web1", *words)
+
+
+@contextmanager
+def unwritable(fleet, node):
+    """Let a node fail to store its values, as a full disk does."""
+    file = fleet.state_dir(node) / VALUES_FILE
+    file.unlink()
+    (file / "obstacle").mkdir(parents=True)
+    yield
+    shutil.rmtree(file)
 
 
 def read_releases(fleet):
@@ -77,3 +90,23 @@ def test_wrong_rollbacks_start_nothing(fleet):
         assert (done.returncode, text in done.stderr) == (2, True), done.stderr
     assert fleet.run("web1", "deploy", "v1", "-rollback", "-service=web", "-dry-run").returncode == 0
     assert fleet.begun("v1") == []
+
+
+def test_a_host_that_is_no_target_and_cannot_store_the_release_does_not_keep_a_rollback_open(fleet):
+    fleet.add("balancer", tags={})
+    fleet.wait_alive()
+    assert fleet.run("web1", "deploy", "v2", "-service=web", "-keep").returncode == 0
+    with unwritable(fleet, "balancer"):
+        done = fleet.run("web1", "deploy", "v1", "-rollback")
+    assert (done.returncode, "This is now the desired release" in done.stdout) == (0, True), done.stdout + done.stderr
+    assert "balancer did not confirm the desired release" in done.stderr
+    assert fleet.run("web1", "deploy", "v3", "-service=web", "-keep", "-dry-run").returncode == 0
+
+
+def test_a_rollback_that_no_majority_confirms_is_finished_without_running_again(fleet):
+    assert fleet.run("web1", "deploy", "v2", "-service=web", "-keep").returncode == 0
+    with unwritable(fleet, "web2"), unwritable(fleet, "web3"):
+        failed = fleet.run("web1", "deploy", "v1", "-rollback")
+    assert (failed.returncode, "but that is not confirmed" in failed.stdout) == (1, True), failed.stdout
+    assert follow_advice(fleet, failed).returncode == 0
+    assert sorted(fleet.begun("v1")) == ["web1", "web2", "web3"]

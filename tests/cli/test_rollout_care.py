@@ -204,3 +204,13 @@ def test_the_records_and_drains_of_0_2_0_open(launch, tmp_path):
         assert [drain.owner for drain in client.service_report().drains] == ["rollout bad", ""]
         assert rollouts.run(rollouts.plan("bad")).outcome == "ok"
         assert [(drain.reason, drain.service) for drain in client.service_report().drains] == [("update", "")]
+
+
+def test_maintenance_mode_is_no_drain_to_warn_about_but_hides_no_drain_of_the_node(launch, tmp_path):
+    fleet = Fleet(launch, tmp_path / "fleet", extra=["-registration"])
+    with Client(str(fleet.add("a").options.rpc)) as client:
+        client.begin_maintenance(client.register_service({"name": "web", "port": 80}))
+        done = fleet.run("a", "deploy", "v1", "-gate=0")
+        assert (done.returncode, "undrain" in done.stderr) == (0, False), done.stderr
+        client.drain()
+        assert "a still has web drained" in fleet.run("a", "deploy", "v2", "-gate=0").stderr

@@ -15,7 +15,7 @@ from serfmp.rollout.messages import FAILURES, HostState, RolloutPlan, RolloutTas
 from serfmp.rollout.planning import RolloutOptions
 from serfmp.rollout.progress import RolloutOutcome, RolloutReport
 from serfmp.rollout.rollback import default_max_failures, is_hotfix
-from serfmp.rollout.texts import filter_flags, release_label, time_span
+from serfmp.rollout.texts import UNVERIFIED_RELEASE, filter_flags, release_label, time_span
 from serfmp.text.quoting import shell_line
 
 Advice = list[tuple[str, str]]
@@ -115,8 +115,12 @@ def _advise_repeat(report: RolloutReport, kept: KeptRelease | None) -> Advice:
     flags += [f"-max-failures={budget}"] if budget != default_max_failures(plan) else []
     flags += ["-force"] if plan.force or _needs_force(report) else []
     flags += [] if task.keep == bool(kept) else ["-keep" if task.keep else "-keep=false"]
-    if not report.uncovered or any(status.state is not RunState.OK for status in report.nodes.values()):
+    if any(status.state is not RunState.OK for status in report.nodes.values()):
         advice.append(_suggest(purpose, task.name, task.payload, ["-rollback", *flags]))
+    elif not report.uncovered:
+        is_unverified = any(UNVERIFIED_RELEASE in problem for problem in report.problems)
+        resume = "Once that is fixed, confirm the desired release", command_for(report, "resume")  # it runs no handler
+        advice.append(resume if is_unverified else _suggest(purpose, task.name, task.payload, ["-rollback", *flags]))
     if report.uncovered:  # without -rollback, which would inherit the filters that missed them
         flags = ["-replace", *(f"-node={node}" for node in report.uncovered)]
         flags += [f"-drain={time_span(task.drain)}"] if task.drain else []

@@ -24,7 +24,7 @@ from serfmp.rollout.kept import KeptReport
 from serfmp.rollout.messages import ACTIVE, FAILURES, FINISHED, LastRun, NodeStatus, RolloutPlan, RolloutTask, RunState
 from serfmp.rollout.progress import RolloutOutcome, RolloutReport, RolloutStatus, RolloutSummary
 from serfmp.rollout.releases import describe_run, group_by_release
-from serfmp.rollout.texts import names, release_label
+from serfmp.rollout.texts import UNVERIFIED_RELEASE, names, release_label
 from serfmp.system.terminal import enable_escapes
 from serfmp.text.escaping import visible, visible_lines
 from serfmp.text.plurals import counted
@@ -362,8 +362,10 @@ def _print_summary(report: RolloutReport, advice: Sequence[tuple[str, str]], whe
             say("This is now the desired release. New hosts install it automatically.")
         elif report.is_kept and report.plan.rollback:
             say("This is now the desired release. Matching hosts that lack it will install it as soon as they can.")
+        elif any(UNVERIFIED_RELEASE in problem for problem in report.problems):
+            say("This may have become the desired release, but that is not confirmed.")
         elif report.plan.rollback and report.outcome is not RolloutOutcome.OK:
-            say("The desired release is unchanged, so new hosts still install it.")
+            say("This rollback did not change the desired release, which new hosts install.")
         elif report.outcome is RolloutOutcome.FAILED:
             say("This did not become the desired release, so new hosts will not install it.")
     for purpose, command in advice:
