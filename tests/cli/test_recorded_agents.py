@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 import re
+import shutil
 import signal
 import socket
 import time
@@ -210,8 +211,10 @@ def test_snapshots_replays_and_joins_in_the_background(stage: Stage) -> None:
         "snap-after-leave": None,
         "snap-rejoin-flag": None,
     }.items():
-        case = SIGNALS[key]
-        words = [stage.ours(word).replace("=snA", f"={snapshot}") for word in case.argv[1:]]
+        case, path = SIGNALS[key], snapshot
+        if key == "snap-after-leave":  # on a copy, because -rejoin could not undo this start: a documented deviation
+            path = shutil.copy(snapshot, stage.directory / "copy")
+        words = [stage.ours(word).replace("=snA", f"={path}") for word in case.argv[1:]]
         agent = stage.start_agent(words)
         known = {"sn-a": "alive"} if key == "snap-after-leave" else {"sn-a": "alive", "sn-b": "alive"}
         agent.wait_statuses(known, 60)
