@@ -21,6 +21,9 @@ from tests.harness.waiting import let_pass
 BALANCER_S = 2.5
 """Seconds in which a balancer follows its agent. haproxy asks once a second, and Traefik applies a change in two."""
 
+WATCH_RETRY_S = 5.0
+"""Seconds after which Traefik asks again when its agent has closed a watch."""
+
 DEAD_SERVICE_S = 2.5 + 1.5
 """Seconds in which a killed service is out. After a quiet time, Traefik applies a change at once."""
 
@@ -453,7 +456,7 @@ def database_fails_three_times(day: Day) -> None:
         with day.requests_may_fail(then_s=RECOVERY_S):
             day.world.database.unlink()
             day.settle()
-            verdict = day.command(day.world.balancer, "doctor", code=1)
+            verdict = day.command(day.pick_web(), "doctor", code=1)  # other hosts only warn
             assert "web" in verdict.partition("\n")[0], f"the first line of doctor does not name web:\n{verdict}"
             day.world.database.touch()
 
@@ -498,6 +501,7 @@ def killed_deploy(day: Day) -> None:
     balancer.kill("deploy")
     balancer.end_agent("SIGKILL", is_restart=True)
     balancer.start_agent()
+    let_pass(WATCH_RETRY_S)  # longer than the drain, which Traefik would miss
     day.command(day.pick_web(), "rollout", "-resume", "deploy")
     _record_release(day, release)
     retired_host(day)
