@@ -3,7 +3,7 @@
 A target gets a *slot* only after all earlier targets have had a slot, and only while fewer than `parallel` slots
 are open. A slot closes when its target has finished. Since order and number are fixed in the plan, and a finished node
 stays finished, any number of drivers together keep to the window. They need not know of each other. After the
-soak, all canaries get a slot at once, but only to respond.
+soak, all canaries get a slot concurrently, but only to respond.
 
 A tagged target is asked to start again and again, which is also the poll. `serfmp.rollout.untagged` runs the others.
 
