@@ -159,7 +159,8 @@ def abort(progress: RolloutProgress, absent: Collection[str] = (), *, kill: bool
 
 def _absent(progress: RolloutProgress, host: DriverHost) -> set[str]:
     """Return the participants that are asked, but not waited for."""
-    return {*host.view().find_absent(progress.plan.participants), *progress.unclaimed, *progress.passed_over}
+    left_out = {*progress.absent, *progress.unclaimed, *progress.passed_over}
+    return left_out.union(host.view().find_absent(progress.plan.participants))
 
 
 # --- claims -----------------------------------------------------------------------------------------------------------
@@ -298,9 +299,10 @@ def _run(progress: RolloutProgress, host: DriverHost) -> Procedure[RolloutWindow
 
 def _take_in(progress: RolloutProgress, host: DriverHost, window: RolloutWindow) -> Procedure[bool]:
     """Run the hosts that have come since the plan. Return whether none is left."""
+    gone: set[str] = set()  # they catch up instead; to ask a flapping host whenever it returns would never end
     while progress.plan.task.keep:
         yield Wait(0.0 if window.is_halted else VIEW_AGE)  # for a view with the hosts that joined during the last run
-        late = find_late(progress, host.view())
+        late = [node for node in find_late(progress, host.view()) if node not in gone]
         if not late or window.is_halted:
             return not late
         # Newcomers cannot know that the rollout was replaced, and would install its release over the newer one.
@@ -314,7 +316,8 @@ def _take_in(progress: RolloutProgress, host: DriverHost, window: RolloutWindow)
         progress.problems += claim.problems
         if not is_claimed:
             return False
-        ready = [node for node in late if node not in claim.absent]
+        gone.update(claim.absent)
+        ready = [node for node in late if node not in gone]
         progress.admit(ready)
         _defer_unclaimed(progress, claim.deferred)
         window.admit(ready)

@@ -33,14 +33,18 @@ def excuse_absent(progress: RolloutProgress, host: DriverHost, refused: dict[str
     """Return the refusals without the silent targets that turn out to be absent. The rollout goes on without them."""
     plan = progress.plan
     silent = [node for node in refused if refused[node] == SILENT and node != plan.keeper and not plan.is_named(node)]
-    for _ in range(0 if plan.rollback else round(DETECTION / POLL)):  # a rollback defers them instead
-        if host.is_interrupted or host.view().doubt or len(host.view().find_absent(silent)) == len(silent):
+    waits_left = 0 if plan.rollback else round(DETECTION / POLL)  # a rollback defers them instead
+    while True:
+        # One failure is enough. Hosts that block incoming traffic rejoin again and again, and rarely fail together.
+        progress.absent |= host.view().find_absent(silent)
+        silent = [node for node in silent if node not in progress.absent]
+        if host.is_interrupted or host.view().doubt or not silent or not waits_left:
             break
+        waits_left -= 1
         wait = f"Waiting up to {time_span(DETECTION)} to find out whether unresponsive nodes are down: {names(silent)}"
         progress.waits = [f"{wait}. To exclude one, press Ctrl-C and rerun with -skip"]
         yield Wait(POLL)
     progress.waits = []
-    progress.absent |= host.view().find_absent(silent)
     return {node: reason for node, reason in refused.items() if node not in progress.absent}
 
 

@@ -1,0 +1,56 @@
+"""Hosts that block incoming traffic never respond, but they rejoin whenever they are marked as failed."""
+
+import pytest
+
+from serfmp.rollout.refusals import DETECTION
+from serfmp.sim.rollout_hosts import SimulatedTagged
+from tests.rollout.world import KEEP, Operator, states
+
+
+class Firewalled(SimulatedTagged):
+    """It looks failed for two seconds of every ten, from the second `offset`."""
+
+    offset = 0
+
+    @property
+    def status(self):
+        return "failed" if (self.world.scheduler.now - self.offset) % 10 < 2 else "alive"
+
+    def receive(self, query, respond):
+        pass
+
+
+def add_firewalled(operator):
+    for name, offset in ("x", 2), ("y", 7):  # they never look failed together
+        operator.nodes[name] = Firewalled(operator.world, name)
+        operator.nodes[name].offset = offset
+
+
+@pytest.mark.parametrize("options", [KEEP, {"drain": 1}])
+def test_flapping_targets_are_skipped(options):
+    operator = Operator("abc")
+    add_firewalled(operator)
+    report = operator.roll(payload=b"v2", **options)
+    assert (report.outcome, states(report), report.problems) == ("ok", "a:ok b:ok c:ok x:skipped y:skipped", ())
+    assert report.is_kept == ("keep" in options)
+
+
+def test_flapping_newcomers_are_waited_for_only_once():
+    operator = Operator("ab")
+    progress = operator.begin(payload=b"v2", **KEEP)
+    operator.wait(operator.started)
+    add_firewalled(operator)
+    operator.wait(lambda: progress.stored["b"].state == "ok")
+    finished_at = operator.world.scheduler.now
+    report = operator.finish(progress)
+    assert (report.outcome, states(report), report.problems) == ("ok", "a:ok b:ok", ())
+    assert operator.kept().payload == b"v2"
+    assert operator.world.scheduler.now < finished_at + 2 * DETECTION
+
+
+def test_a_silent_target_that_never_fails_is_still_refused():
+    operator = Operator("abc")
+    add_firewalled(operator)
+    operator.nodes["c"].receive = lambda _query, _respond: None
+    report = operator.roll(payload=b"v2", drain=1)
+    assert (report.outcome, report.problems[0], operator.started()) == ("refused", "c is not responding", "")
