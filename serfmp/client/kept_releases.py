@@ -83,7 +83,8 @@ def write(
             return "a concurrent write replaced it"
         missing = [node for node in status.missing if node not in stuck]
     if missing and status.has_majority and on_minority is not None:
-        on_minority(f"{names(missing)} did not confirm the desired release; run serfmp doctor there")
+        risk = "and may give the old one to new hosts if no other member is up"
+        on_minority(f"{names(missing)} did not confirm the desired release, {risk}; run serfmp doctor there")
         missing = []
     return describe_write(status, missing)
 

@@ -238,8 +238,8 @@ class Rollouts:
     def check(self, plan: RolloutPlan, *, replace: bool = False) -> tuple[str, ...]:
         """Return the problems for which `run` would be refused. It changes nothing."""
         progress, host = RolloutProgress(plan), _ClientHost(self.client, self._on_warning)
-        host.read_view(self.client, needs_records=False, force=plan.force)  # `plan` has waited for them
-        self._drive(procedures.rehearse(progress, host, replace=replace))
+        read_view = partial(host.read_view, self.client, needs_records=False, force=plan.force)  # `plan` awaited them
+        self._run(RolloutDriver(procedures.rehearse(progress, host, replace=replace)), read_view, lambda: None)
         self._warn(progress.warnings)
         return tuple(progress.problems)
 

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping
+from itertools import starmap
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
-from serfmp.model.services.instances import DRAIN_TAG, ServiceState, read_instances, states_by_service
+from serfmp.model.services.instances import DRAIN_TAG, Instance, ServiceState, read_instances, states_by_service
+from serfmp.model.services.records import read_entry, split_entries
 from serfmp.model.services.texts import describe_maintenance
 
 if TYPE_CHECKING:
@@ -39,6 +41,15 @@ def _combine(states: list[ServiceState]) -> ServiceState:
     return ServiceState.FAILING if ServiceState.FAILING in states else states[0]
 
 
+def _find_maintained(member: KnownMember, instances: list[Instance]) -> set[str]:
+    """Return the services of a member that are in maintenance mode, and have no drain besides."""
+    maintained = {one.service for one in instances if describe_maintenance(one)}
+    if not maintained or DRAIN_TAG in member.tags:
+        return set()
+    entries = filter(None, starmap(read_entry, split_entries(member.record).items()))
+    return maintained.difference(entry.definition.name.lower() for entry in entries if entry.is_drained)
+
+
 class ClusterView:
     """The members at one moment. With a `doubt`, which is a reason and its cure, nothing follows from the view.
 
@@ -59,10 +70,7 @@ class ClusterView:
             status = "alive" if member.status == "alive" else "failed"
             found = read_instances(member.name, "", status, member.tags, member.record)
             self._states[member.name] = states_by_service(found)
-            drained = [one for one in found if one.state is ServiceState.DRAINING]
-            if drained and DRAIN_TAG not in member.tags:
-                by_drain = {one.service for one in drained if not describe_maintenance(one)}
-                self._maintained |= {(member.name, one.service) for one in drained if one.service not in by_drain}
+            self._maintained.update((member.name, service) for service in _find_maintained(member, found))
             if member.status == "alive" or recent is None or member.name in recent:
                 for service, state in self.services(member.name).items():
                     self.instances[service][member.name] = state

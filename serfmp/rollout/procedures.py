@@ -84,7 +84,7 @@ def rehearse(progress: RolloutProgress, host: DriverHost, *, replace: bool = Fal
     health = TargetHealth(progress)
     health.look(host.view(), 0.0)
     # What `replace` takes back into service is not known before.
-    if not (replace and claims) and (outage := health.find_outage(plan.targets[0], ())):
+    if progress.counted and not (replace and claims) and (outage := health.find_outage(progress.counted[0], ())):
         (progress.warnings if progress.force else progress.problems).append(outage)
     unknown = {node: OLD_AGENT for node, reply in gather.replies.items() if not reply.level}
     unknown |= dict.fromkeys(plan.untagged, "does not have orchestration enabled")
@@ -299,10 +299,10 @@ def _run(progress: RolloutProgress, host: DriverHost) -> Procedure[RolloutWindow
 
 def _take_in(progress: RolloutProgress, host: DriverHost, window: RolloutWindow) -> Procedure[bool]:
     """Run the hosts that have come since the plan. Return whether none is left."""
-    gone: set[str] = set()  # they catch up instead; to ask a flapping host whenever it returns would never end
+    tried: set[str] = set()  # silent since the last run; asking a flapping host whenever it returns would never end
     while progress.plan.task.keep:
         yield Wait(0.0 if window.is_halted else VIEW_AGE)  # for a view with the hosts that joined during the last run
-        late = [node for node in find_late(progress, host.view()) if node not in gone]
+        late = [node for node in find_late(progress, host.view()) if node not in tried]
         if not late or window.is_halted:
             return not late
         # Newcomers cannot know that the rollout was replaced, and would install its release over the newer one.
@@ -316,9 +316,10 @@ def _take_in(progress: RolloutProgress, host: DriverHost, window: RolloutWindow)
         progress.problems += claim.problems
         if not is_claimed:
             return False
-        gone.update(claim.absent)
-        ready = [node for node in late if node not in gone]
-        progress.admit(ready)
+        ready = [node for node in late if node not in claim.absent]
+        tried = set() if ready else tried.union(late)
+        progress.admit(late)  # also the silent ones: the claim may still reach them, and then the end must, too
+        progress.absent |= claim.absent
         _defer_unclaimed(progress, claim.deferred)
         window.admit(ready)
         yield window

@@ -126,7 +126,9 @@ class TargetHealth:
             return ""
         for service in self._endangered(target):
             others = {node: state for node, state in self.view.instances[service].items() if node != target}
-            serving = [node for node, state in others.items() if state is ServiceState.PASSING and node not in busy]
+            # A skipped host that looks alive again may be flapping, and as unreachable for clients as for the driver.
+            unusable = {*busy, *self._progress.absent}
+            serving = [node for node, state in others.items() if state is ServiceState.PASSING and node not in unusable]
             if self._progress.force:  # it does not wait for the tags of the targets that have just finished
                 serving += [node for node in others if self._is_returning(node)]
             if others and all(map(self._has_just_failed, serving)):

@@ -6,6 +6,7 @@ import shutil
 import signal
 import sys
 
+import psutil
 import pytest
 
 from serfmp.client import Client
@@ -15,6 +16,7 @@ from serfmp.system.user import user_at_host
 from tests.harness import Launcher, LoopbackAllocator
 from tests.harness.agents import ROOT
 from tests.harness.commands import LIMIT_S, run_command
+from tests.harness.processes import send
 from tests.harness.rollouts import Fleet, finish, states
 from tests.harness.waiting import eventually
 
@@ -206,11 +208,23 @@ def test_the_records_and_drains_of_0_2_0_open(launch, tmp_path):
         assert [(drain.reason, drain.service) for drain in client.service_report().drains] == [("update", "")]
 
 
-def test_maintenance_mode_is_no_drain_to_warn_about_but_hides_no_drain_of_the_node(launch, tmp_path):
+@pytest.mark.parametrize("service", ["", "web"])
+def test_maintenance_mode_is_no_drain_to_warn_about_but_hides_no_drain(launch, tmp_path, service):
     fleet = Fleet(launch, tmp_path / "fleet", extra=["-registration"])
     with Client(str(fleet.add("a").options.rpc)) as client:
         client.begin_maintenance(client.register_service({"name": "web", "port": 80}))
         done = fleet.run("a", "deploy", "v1", "-gate=0")
         assert (done.returncode, "undrain" in done.stderr) == (0, False), done.stderr
-        client.drain()
+        client.drain(service=service)
         assert "a still has web drained" in fleet.run("a", "deploy", "v2", "-gate=0").stderr
+
+
+def test_a_dry_run_notices_that_a_silent_target_has_failed(launch, tmp_path):
+    fleet = Fleet(launch, tmp_path / "fleet", profile="lan")
+    a, _, hung = map(fleet.add, "abc")
+    fleet.wait_alive()
+    with Client(str(a.options.rpc)) as client:
+        rollouts = Rollouts(client)
+        plan = rollouts.plan("deploy", "v1")
+        send([psutil.Process(pids[0]) for pids in hung.pids_by_role().values()], signal.SIGSTOP)
+        assert (plan.targets, rollouts.check(plan)) == (("a", "b", "c"), ())

@@ -43,7 +43,7 @@ def test_flapping_newcomers_are_waited_for_only_once():
     operator.wait(lambda: progress.stored["b"].state == "ok")
     finished_at = operator.world.scheduler.now
     report = operator.finish(progress)
-    assert (report.outcome, states(report), report.problems) == ("ok", "a:ok b:ok", ())
+    assert (report.outcome, states(report), report.problems) == ("ok", "a:ok b:ok x:skipped y:skipped", ())
     assert operator.kept().payload == b"v2"
     assert operator.world.scheduler.now < finished_at + 2 * DETECTION
 
@@ -54,3 +54,23 @@ def test_a_silent_target_that_never_fails_is_still_refused():
     operator.nodes["c"].receive = lambda _query, _respond: None
     report = operator.roll(payload=b"v2", drain=1)
     assert (report.outcome, report.problems[0], operator.started()) == ("refused", "c is not responding", "")
+
+
+def test_flapping_targets_do_not_count_as_serving():
+    operator = Operator("a")
+    add_firewalled(operator)
+    report = operator.roll(payload=b"v2", service="web", drain=1)
+    assert (report.outcome, operator.started()) == ("refused", "")
+    assert report.problems[0].startswith("a has the last passing instance of web")
+
+
+def test_a_newcomer_that_was_down_at_its_claim_runs_if_it_returns_during_the_run_of_another():
+    operator = Operator("ab")
+    progress = operator.begin(payload=b"v2", **{**KEEP, "drain": 20})
+    operator.wait(operator.started)
+    _, late = operator.add("c"), operator.add("d")
+    operator.wait(lambda: progress.stored["b"].state == "ok")
+    late.crash()
+    operator.wait(lambda: "d" in progress.absent)
+    late.restart()
+    assert (states(operator.finish(progress)), operator.listed()) == ("a:ok b:ok c:ok d:ok", "ok")
