@@ -404,6 +404,16 @@ def test_a_removed_file_is_written_again_unless_its_reload_has_moved_it(launch, 
     assert (tmp_path / "moved.log").read_text() == "reloaded\n"
 
 
+def test_a_file_that_is_removed_during_a_run_of_its_handler_is_written_again(launch, source, tmp_path) -> None:
+    out, trap = tmp_path / "out", tmp_path / "trap"
+    alpha = start_with_handler(launch, tmp_path, reload=f"if [ -e {trap} ]; then rm {out} {trap}; fi")
+    alpha.wait_log("script errors", DEADLINE_S)
+    trap.touch()
+    launch.serfmp("beta", tags={"role": "web"}, join=[alpha])
+    eventually(lambda: not trap.exists(), DEADLINE_S, "the file is removed")
+    wait_for_text(out, "beta")
+
+
 @pytest.mark.quiet
 def test_a_handler_keeps_a_file_while_a_script_joins_its_new_agent(launch, source, tmp_path) -> None:
     out, web = tmp_path / "out", launch.serfmp("web", tags={"role": "web"})

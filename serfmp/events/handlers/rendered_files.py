@@ -25,7 +25,7 @@ class _File(msgspec.Struct):
     spec: HandlerSpec
     path: Path
     was_seen: bool = False
-    """Whether it has existed since that run. A reload may move it away, and must not run again and again for that."""
+    """Whether it has existed since it was last recreated. A reload that moves it away must not cause endless runs."""
 
 
 class RenderedFiles:
@@ -49,7 +49,7 @@ class RenderedFiles:
 
     def note_result(self, spec: HandlerSpec, result: Result) -> None:
         """Note the end of a run. A failed run is logged and repeated as with any handler."""
-        self._files.pop(spec.identity, None)
+        former = self._files.pop(spec.identity, None)
         if result.code != 0 or not isinstance(spec.action, Render):
             return
         warnings = re.findall(r"\[WARN\] (render: [^\r\n]*)", (result.output + result.errors).decode(errors="replace"))
@@ -59,6 +59,7 @@ class RenderedFiles:
         self._warnings[spec.identity] = warnings
         if _follows_cluster(spec):
             file = self._files[spec.identity] = _File(spec, Path(spec.run.directory, spec.action.destination))
+            file.was_seen = former is not None and former.was_seen  # it may have been removed during this run
             self._look([file])
 
     def _poll(self) -> None:
