@@ -13,6 +13,7 @@ import pytest
 from serfmp.client import Client, Freshness, RolloutError, UnsureError
 from serfmp.client.rollouts import Rollouts
 from serfmp.rollout.kept import KeptRelease, encode_release, key_of
+from serfmp.services.detector.saved import LISTS_FILE
 from tests.harness import NeverHeld, eventually
 from tests.harness.commands import run_command
 from tests.harness.discovery import DEADLINE_S, Directory, ask_dns, http_get
@@ -83,7 +84,8 @@ class Site:
     def restarted(self):
         """Restart with the last known instances in `state_dir`, and reach no member."""
         (web,) = self.start_cluster(2)
-        eventually(lambda: b"web1" in read_all(self.directory / "state"), DEADLINE_S, "the member is stored")
+        stored = self.directory / "state" / LISTS_FILE  # not its temporary file, which a kill would leave unused
+        eventually(lambda: stored.exists() and b"web1" in stored.read_bytes(), DEADLINE_S, "the member is stored")
         self.agent.kill()
         web.kill()
         self.start(f"-retry-join={web.bind}")
@@ -109,12 +111,6 @@ class Site:
         snapshot.write_text("".join(f"alive: {name} {address}\n" for name, address in known.items()))
         self.start(f"-retry-join={seed.bind}", f"-snapshot={snapshot}")
         self.wait_doubt("cut-off")
-
-
-def read_all(directory):
-    with suppress(FileNotFoundError):  # a file that was being replaced
-        return b"".join(path.read_bytes() for path in directory.iterdir() if path.is_file())
-    return b""
 
 
 def show(nodes):
