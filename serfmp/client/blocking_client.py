@@ -304,7 +304,7 @@ class Client(BaseClient):
             return -1
         self.is_selected = True
         for subscription in self._selected:
-            subscription.begin_reading()
+            subscription.prepare_select()
         home = self._home or self._find_home()
         return home.descriptor if home.lost is None else -1
 

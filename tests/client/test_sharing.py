@@ -274,6 +274,15 @@ def test_a_program_waits_for_a_watch_of_values_and_a_stream_at_once(agent, uses_
     assert client.fileno() == -1
 
 
+def test_select_wakes_for_a_change_that_has_arrived_before_it_is_called(agent):
+    with connect(agent) as client, connect(agent) as writer:
+        watch, descriptor = client.watch_values("shape"), client.fileno()
+        writer.set_value("shape", b"round")
+        assert select.select([descriptor], [], [], DEADLINE_S)[0]
+        assert select.select([client], [], [], 0)[0]
+        assert watch.next_value(DEADLINE_S).value == b"round"
+
+
 def test_the_asyncio_client_waits_for_a_watch_of_values(agent):
     async def main():
         async with AsyncClient(str(agent.options.rpc)) as client, await client.watch_values() as watch:
