@@ -83,8 +83,10 @@ def rehearse(progress: RolloutProgress, host: DriverHost, *, replace: bool = Fal
         explain(progress, host, refused, replace=replace)
     health = TargetHealth(progress)
     health.look(host.view(), 0.0)
+    if not progress.counted:
+        progress.problems.append(f"all targets are down: {names(plan.targets)}; try again when one is back")
     # What `replace` takes back into service is not known before.
-    if progress.counted and not (replace and claims) and (outage := health.find_outage(progress.counted[0], ())):
+    elif not (replace and claims) and (outage := health.find_outage(progress.counted[0], ())):
         (progress.warnings if progress.force else progress.problems).append(outage)
     unknown = {node: OLD_AGENT for node, reply in gather.replies.items() if not reply.level}
     unknown |= dict.fromkeys(plan.untagged, "does not have orchestration enabled")

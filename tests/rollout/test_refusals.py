@@ -2,9 +2,10 @@
 
 import pytest
 
+from serfmp.rollout import procedures
 from serfmp.rollout.refusals import DETECTION
 from serfmp.sim.rollout_hosts import SimulatedTagged
-from tests.rollout.world import KEEP, Operator, states
+from tests.rollout.world import KEEP, Operator, plan_for, states
 
 
 class Firewalled(SimulatedTagged):
@@ -74,3 +75,11 @@ def test_a_newcomer_that_was_down_at_its_claim_runs_if_it_returns_during_the_run
     operator.wait(lambda: "d" in progress.absent)
     late.restart()
     assert (states(operator.finish(progress)), operator.listed()) == ("a:ok b:ok c:ok d:ok", "ok")
+
+
+def test_a_dry_run_does_not_pass_if_all_targets_turn_out_to_be_down():
+    operator = Operator("a")
+    add_firewalled(operator)
+    plan = plan_for(operator.world, 1, nodes=["[xy]"])
+    report = operator.finish(operator.launch(plan, procedures.rehearse))
+    assert report.problems == ("all targets are down: x, y; try again when one is back",)
