@@ -56,8 +56,9 @@ def outcome_of_new_interpreter(seed: int, hash_seed: int) -> str:
 def test_the_same_seed_gives_the_same_trace_in_any_interpreter(seed: int) -> None:
     here = History(seed, 8).run()
     assert here == History(seed, 8).run()
-    assert outcome_of_new_interpreter(seed, 1) == outcome_of_new_interpreter(seed, 2)
-    assert here.trace_hash in outcome_of_new_interpreter(seed, 3)
+    elsewhere = outcome_of_new_interpreter(seed, 1)
+    assert elsewhere == outcome_of_new_interpreter(seed, 2)
+    assert here.trace_hash in elsewhere
     assert here.trace_hash != History(seed + REPEATED, 8).run().trace_hash
 
 

@@ -17,8 +17,8 @@ from serfmp.detector.swim.suspicion import Suspicion
 from serfmp.sim.histories import History
 from serfmp.sim.invariants import BrokenError
 
-SEEDS = (102, 268, *range(104, 180))
-"""Each missing rule breaks the run of at least one of them, most of them that of the first two."""
+SEEDS = (102, 268, 117, *range(104, 180))
+"""Each missing rule breaks the run of at least one of them, most of them that of the first three."""
 
 
 def nothing(*_args: object, **_settings: object) -> None:

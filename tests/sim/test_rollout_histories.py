@@ -99,8 +99,19 @@ RULES = {
     "the list has the report's word": (status_queries._summarize, "is_ended=is_ended or", "is_ended=False and", "word"),
 }
 
-# Hundreds of histories pass before one depends on these rules.
-RARE = {"the keeper waits for the timeout", "a run waits for the disk", "all claims come first"}
+# For rules that few histories depend on. If the histories change, the search only takes longer.
+FIRST_SEEDS = {
+    "an abort cancels the drain": 437,
+    "a run waits for the disk": 407,
+    "a kill ends the handler": 202,
+    "the gate waits for the restart": 185,
+    "a silent node stops": 113,
+    "the gate waits for the reboot": 89,
+    "an abort cancels the gate": 86,
+    "the pause stops": 73,
+    "finished nodes are looked at": 64,
+    "an unknown ID that has ended is remembered": 62,
+}
 
 
 def compile_without_rule(function, text, replacement):
@@ -133,12 +144,12 @@ def test_random_histories_keep_the_guarantees_and_meet_each_fault_and_outcome():
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("rule", [pytest.param(rule, marks=[pytest.mark.soak] * (rule in RARE)) for rule in RULES])
+@pytest.mark.parametrize("rule", RULES)
 def test_a_history_notices_a_missing_rule(rule, monkeypatch):
     function, text, replacement, invariants = RULES[rule]
     remove_rule(monkeypatch, function, text, replacement)
     with pytest.raises(BrokenError, match=f"^({invariants}): "):  # noqa: PT012
-        for seed in range(SEEDS):
+        for seed in (FIRST_SEEDS.get(rule, 0), *range(SEEDS)):
             RolloutHistory(seed).run()
 
 
