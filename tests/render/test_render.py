@@ -19,6 +19,7 @@ import psutil
 import pytest
 
 from serfmp.client import Client
+from serfmp.config.template import FILE_POLL
 from serfmp.render.commands import RunningCommand
 from serfmp.render.plan import ShellCommand
 from tests.harness import Agent, Launcher, eventually
@@ -412,6 +413,17 @@ def test_a_file_that_is_removed_during_a_run_of_its_handler_is_written_again(lau
     launch.serfmp("beta", tags={"role": "web"}, join=[alpha])
     eventually(lambda: not trap.exists(), DEADLINE_S, "the file is removed")
     wait_for_text(out, "beta")
+
+
+def test_a_slow_reload_that_moves_the_file_runs_once_for_each_change(launch, source, tmp_path) -> None:
+    source.write_text("{{ self.tags.role }}")
+    out, live = tmp_path / "out", tmp_path / "live"
+    alpha = start_with_handler(launch, tmp_path, reload=f"sleep {1.5 * FILE_POLL}; mv {out} {live}")
+    wait_for_text(live, "web")
+    for role in "db", "cache":
+        alpha.set_tags({"role": role})
+        wait_for_text(live, role)
+    assert b"recreating it" not in alpha.log_after(0)
 
 
 @pytest.mark.quiet

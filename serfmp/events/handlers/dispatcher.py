@@ -221,6 +221,8 @@ class Dispatcher:
             if invocation is None:
                 return
             self._ledger.begin(invocation)
+            if invocation.spec.template:
+                self._rendered_files.note_start(invocation.spec)
             try:
                 run = self._runner.start(invocation, partial(self._on_result, invocation))
             except ShortageError as error:

@@ -25,7 +25,9 @@ class _File(msgspec.Struct):
     spec: HandlerSpec
     path: Path
     was_seen: bool = False
-    """Whether it has existed since it was last recreated. A reload that moves it away must not cause endless runs."""
+    """Whether it has existed between runs since it was last recreated. A reload may move it away in each run."""
+    is_running: bool = False
+    """Whether the next run has started. Until its end, the file may exist only for its reload to move it."""
 
 
 class RenderedFiles:
@@ -46,6 +48,11 @@ class RenderedFiles:
         self._thread = BackgroundThread(child.loop, "rendered files")
         self._is_looking = False
         child.loop.call_every(FILE_POLL, self._poll)
+
+    def note_start(self, spec: HandlerSpec) -> None:
+        """Note the start of a run."""
+        if file := self._files.get(spec.identity):
+            file.is_running = True
 
     def note_result(self, spec: HandlerSpec, result: Result) -> None:
         """Note the end of a run. A failed run is logged and repeated as with any handler."""
@@ -76,6 +83,8 @@ class RenderedFiles:
     def _on_looked(self, files: list[_File], existing: list[bool] | None, _error: str) -> None:
         self._is_looking = False
         for file, exists in zip(files, existing or (), strict=False):
+            if file.is_running:
+                continue
             if exists:
                 file.was_seen = True
             elif file.was_seen and self._files.get(file.spec.identity) is file and file.spec in self._ledger.handlers:
