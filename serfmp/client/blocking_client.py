@@ -297,14 +297,18 @@ class Client(BaseClient):
             shared.stop()
 
     def fileno(self) -> int:
-        """Return the descriptor on which items arrive, for `select`, or -1. This implies `keep_to_one_thread`."""
+        """Return the descriptor on which items arrive, for `select`, or -1. This implies `keep_to_one_thread`.
+
+        Any call, including this one, may move items from the descriptor into their subscriptions. So before each wait,
+        get the descriptor again, then check that no subscription `is_ready`. `wait_any` is simpler.
+        """
         FORKS.check()
         self.keep_to_one_thread()
         if self.is_closed:
             return -1
         self.is_selected = True
         for subscription in self._selected:
-            subscription.prepare_select()
+            subscription.begin_reading()
         home = self._home or self._find_home()
         return home.descriptor if home.lost is None else -1
 

@@ -35,10 +35,6 @@ class Records(Subscription[T]):
     def begin_reading(self) -> None:
         """Prepare for a wait. Each read calls it."""
 
-    def prepare_select(self) -> None:
-        """Prepare for a wait on `Client.fileno`."""
-        self.begin_reading()
-
     def __iter__(self) -> Self:
         return self
 

@@ -144,11 +144,6 @@ class ValueWatch(BaseValueWatch, BlockingWatch[QueueLink]):
     _echo: Any = None
     """A second subscription, which makes the descriptor of `Client.fileno` readable at each change."""
 
-    def prepare_select(self) -> None:
-        """Subscribe if necessary. Otherwise read nothing: `select` would sleep through what is taken here."""
-        if self._echo is None or self._echo.lost is not None:
-            self.begin_reading()
-
     def begin_reading(self) -> None:
         """Serve a program that waits with `select`: queue the changes that have woken it."""
         if not self._client.is_selected or self._ended:

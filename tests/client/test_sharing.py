@@ -266,21 +266,21 @@ def test_a_program_waits_for_a_watch_of_values_and_a_stream_at_once(agent, uses_
         assert (watch.take().value, watch.lost) == (b"red", None)
         for value in (b"green", None) if uses_select else ():
             writer.set_value("color", value) if value else writer.delete_value("color")
-            while (entry := watch.next_value(0)) is None:
-                assert select.select([client], [], [], DEADLINE_S)[0]
-            assert entry.value == value
+            while (descriptor := client.fileno()) >= 0 and not watch.is_ready:
+                assert select.select([descriptor], [], [], DEADLINE_S)[0]
+            assert watch.take().value == value
         watch.close()
         assert list(client.subscriptions) == [stream.sequence]
     assert client.fileno() == -1
 
 
-def test_select_wakes_for_a_change_that_has_arrived_before_it_is_called(agent):
+def test_select_sleeps_again_after_a_change_is_taken(agent):
     with connect(agent) as client, connect(agent) as writer:
         watch, descriptor = client.watch_values("shape"), client.fileno()
         writer.set_value("shape", b"round")
         assert select.select([descriptor], [], [], DEADLINE_S)[0]
-        assert select.select([client], [], [], 0)[0]
-        assert watch.next_value(DEADLINE_S).value == b"round"
+        assert eventually(watch.take, DEADLINE_S, "the change is queued").value == b"round"
+        assert not select.select([client], [], [], 0)[0]
 
 
 def test_the_asyncio_client_waits_for_a_watch_of_values(agent):
