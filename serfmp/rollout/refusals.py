@@ -72,6 +72,12 @@ def explain(progress: RolloutProgress, host: DriverHost, refused: dict[str, str]
         progress.problems.append("to abort the other rollout and run this one, add -replace")
     if not others or others.issuperset(progress.counted):
         return
+    # -skip cannot count them as down: operators also use it to leave a healthy instance serving.
+    if progress.plan.spares_last_instance and (silent := [node for node in refused if refused[node] == SILENT]):
+        progress.problems.append(
+            f"passing instances on {names(silent)} count as serving even with -skip; "
+            "check that clients can reach them, or the rollout may take down the last reachable instance"
+        )
     if not progress.plan.task.keep:
         progress.problems.append(f"to continue without the nodes that are not ready, add {skip_flags(others)}")
         return

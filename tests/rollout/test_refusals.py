@@ -57,6 +57,15 @@ def test_a_silent_target_that_never_fails_is_still_refused():
     assert (report.outcome, report.problems[0], operator.started()) == ("refused", "c is not responding", "")
 
 
+@pytest.mark.parametrize(("options", "warns"), [({"drain": 1}, True), ({"drain": 1, **KEEP}, True), ({}, False)])
+def test_the_advice_to_skip_a_silent_target_warns_that_it_counts_as_serving(options, warns):
+    operator = Operator("ab")
+    operator.nodes["b"].receive = lambda _query, _respond: None
+    problems = operator.roll(payload=b"v2", **options).problems
+    assert "-skip=b" in problems[-1]
+    assert any("on b count as serving even with -skip" in problem for problem in problems) == warns
+
+
 def test_flapping_targets_do_not_count_as_serving():
     operator = Operator("a")
     add_firewalled(operator)
