@@ -415,6 +415,19 @@ def test_a_file_that_is_removed_during_a_run_of_its_handler_is_written_again(lau
     wait_for_text(out, "beta")
 
 
+def test_a_file_that_is_removed_during_the_second_of_two_adjacent_runs_is_written_again(launch, source, tmp_path):
+    source.write_text("{{ self.tags.role }}")
+    out, gate, removed = tmp_path / "out", tmp_path / "gate", tmp_path / "removed"
+    remove_once = f"if grep -q db {out} && mkdir {removed}; then rm {out}; touch {removed}/done; fi"
+    alpha = start_with_handler(launch, tmp_path, reload=f"until [ -e {gate} ]; do sleep 0.05; done; {remove_once}")
+    wait_for_text(out, "web")
+    alpha.set_tags({"role": "db"})
+    gate.touch()
+    eventually((removed / "done").exists, DEADLINE_S, "the file is removed")
+    alpha.wait_log("was removed; recreating it", DEADLINE_S)
+    wait_for_text(out, "db")
+
+
 def test_a_slow_reload_that_moves_the_file_runs_once_for_each_change(launch, source, tmp_path) -> None:
     source.write_text("{{ self.tags.role }}")
     out, live = tmp_path / "out", tmp_path / "live"

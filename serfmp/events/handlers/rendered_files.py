@@ -73,8 +73,9 @@ class RenderedFiles:
         current = {spec.identity for spec in self._ledger.handlers}
         self._files = {identity: file for identity, file in self._files.items() if identity in current}
         self._warnings = {identity: texts for identity, texts in self._warnings.items() if identity in current}
-        if self._files and not self._is_looking:  # a frozen disk must not fill the queue of the thread
-            self._look(list(self._files.values()))
+        idle = [file for file in self._files.values() if not file.is_running]
+        if idle and not self._is_looking:  # a frozen disk must not fill the queue of the thread
+            self._look(idle)
 
     def _look(self, files: list[_File]) -> None:
         self._is_looking = True
@@ -83,8 +84,6 @@ class RenderedFiles:
     def _on_looked(self, files: list[_File], existing: list[bool] | None, _error: str) -> None:
         self._is_looking = False
         for file, exists in zip(files, existing or (), strict=False):
-            if file.is_running:
-                continue
             if exists:
                 file.was_seen = True
             elif file.was_seen and self._files.get(file.spec.identity) is file and file.spec in self._ledger.handlers:
