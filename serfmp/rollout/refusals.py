@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from typing import Final
 
+from serfmp.model.services.instances import ServiceState
 from serfmp.rollout.cluster import DriverHost
 from serfmp.rollout.messages import NO_HANDLER
 from serfmp.rollout.progress import RolloutProgress
@@ -73,9 +74,12 @@ def explain(progress: RolloutProgress, host: DriverHost, refused: dict[str, str]
     if not others or others.issuperset(progress.counted):
         return
     # -skip cannot count them as down: operators also use it to leave a healthy instance serving.
-    if progress.plan.spares_last_instance and (silent := [node for node in refused if refused[node] == SILENT]):
+    view = host.view()
+    silent = [node for node in refused if refused[node] == SILENT]
+    serving = [node for node in silent if ServiceState.PASSING in view.services(node).values()]
+    if progress.plan.spares_last_instance and serving:
         progress.problems.append(
-            f"passing instances on {names(silent)} count as serving even with -skip; "
+            f"passing instances on {names(serving)} count as serving even with -skip; "
             "check that clients can reach them, or the rollout may take down the last reachable instance"
         )
     if not progress.plan.task.keep:

@@ -1,5 +1,7 @@
 """Hosts that block incoming traffic never respond, but they rejoin whenever they are marked as failed."""
 
+import math
+
 import pytest
 
 from serfmp.rollout import procedures
@@ -64,6 +66,15 @@ def test_the_advice_to_skip_a_silent_target_warns_that_it_counts_as_serving(opti
     problems = operator.roll(payload=b"v2", **options).problems
     assert "-skip=b" in problems[-1]
     assert any("on b count as serving even with -skip" in problem for problem in problems) == warns
+
+
+def test_the_advice_to_skip_a_silent_target_has_no_warning_if_its_service_is_down():
+    operator = Operator("abc")
+    operator.nodes["c"].receive = lambda _query, _respond: None
+    operator.nodes["c"].healthy_at = math.inf
+    problems = operator.roll(payload=b"v2", drain=1).problems
+    assert "-skip=c" in problems[-1]
+    assert not any("count as serving" in problem for problem in problems)
 
 
 def test_flapping_targets_do_not_count_as_serving():
