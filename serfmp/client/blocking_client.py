@@ -300,7 +300,8 @@ class Client(BaseClient):
         """Return the descriptor on which items arrive, for `select`, or -1. This implies `keep_to_one_thread`.
 
         Any call, including this one, may move items from the descriptor into their subscriptions. So before each wait,
-        get the descriptor again, then check that no subscription `is_ready`. `wait_any` is simpler.
+        get the descriptor again, then check that it is not -1 and that no subscription `is_ready`. After the wait, read
+        with a time limit of 0, as in `next_event(0)`, because `take` reads nothing. `wait_any` is simpler.
         """
         FORKS.check()
         self.keep_to_one_thread()
