@@ -302,6 +302,15 @@ paths:
                     description: Matching members skipped because they had left or failed, with their status.
                     additionalProperties: {type: string}
                   problems: {type: array, items: {type: string}, description: "Node errors, such as a full disk."}
+                  remedies:
+                    type: array
+                    description: For an unfinished deploy or rollback, the commands that repair the fleet, the best one first.
+                    items:
+                      type: object
+                      required: [purpose, command]
+                      properties:
+                        purpose: {type: string}
+                        command: {type: string}
         default: {$ref: "#/components/responses/Error"}
   /page:
     get:
@@ -495,6 +504,7 @@ components:
         host: {type: string, description: "Where the command ran, as reported by the client."}
         service: {type: string, description: The only service that it drains and checks. Empty for all.}
         keep: {type: boolean, description: Whether it becomes the desired release for its name on success.}
+        rollback: {type: boolean, description: Whether it was started with `-rollback`.}
     KeptRelease:
       type: object
       required: [id, name, payload, hosts, lacking]
@@ -513,6 +523,8 @@ components:
               node: {type: string}
               state: {type: string, enum: [waiting, running, failed, later, skipped, unable, unknown]}
               detail: {type: string, description: The reason.}
+        previous: {type: string, description: The payload of the previous desired release. Empty if there was none.}
+        undoes_previous: {type: boolean, description: Whether a rollback replaced the previous release.}
     Release:
       type: object
       description: The live members whose last run of a name had the same payload and state.

@@ -11,7 +11,7 @@ from serfmp.model.doubt import REMOVE_FAILED
 from serfmp.model.value_status import ValueState, ValueStatus
 from serfmp.model.values import RELEASES_PREFIX
 from serfmp.rollout.kept import KeptRelease, encode_release, key_of, make_release, read_releases
-from serfmp.rollout.messages import RolloutPlan
+from serfmp.rollout.messages import RolloutPlan, RunState
 from serfmp.rollout.progress import RolloutProgress
 from serfmp.rollout.texts import filter_flags, names
 from serfmp.text.quoting import shell_line
@@ -23,6 +23,8 @@ QUIET_WAIT: Final = 5.0
 """Seconds of `WRITE_WAIT` after which the operator learns which members are slow."""
 
 NO_VALUES: Final = "orchestration is not enabled on this agent; use another agent with -rpc-addr"
+
+_REPLACED: Final = "a concurrent write replaced it"
 
 
 def find_obstacle(stats: Mapping[str, str]) -> str:
@@ -50,43 +52,56 @@ def store(client: Client, progress: RolloutProgress, now: float, on_wait: Callab
     name = progress.plan.task.name
     try:
         release = make_release(progress, read(client)[0].get(name), now)
-        stuck = {*progress.passed_over, *progress.failed}
-        on_minority = progress.warn if progress.plan.rollback else None
-        return write(client, name, encode_release(release), on_wait, stuck, on_minority)
+        succeeded = {node for node in progress.counted if progress.status(node).state is RunState.OK}
+        status = _write(client, name, encode_release(release), on_wait, succeeded)
     except ClientError as error:  # it would end the procedure, which a new connection could not continue
         return f"{error}; if the problem persists, use another agent with -rpc-addr"
+    if status is None:
+        return _REPLACED
+    lacking = [one.node for one in status.members if not one.is_stored and one.state is not ValueState.DOWN]
+    # A host with a full disk must not keep a rollout open, unless it is a target of a deploy.
+    if lacking and _has_reached_majority(status) and (progress.plan.rollback or succeeded.isdisjoint(lacking)):
+        risk = "and may give the old one to new hosts if no other member is up"
+        progress.warn(f"{names(lacking)} did not confirm the desired release, {risk}; run serfmp doctor there")
+        return _describe_replacement(status)
+    return describe_write(status, status.missing)
 
 
-def write(
-    client: Client,
-    name: str,
-    value: bytes | None,
-    on_wait: Callable[[str], None],
-    stuck: Collection[str] = (),
-    on_minority: Callable[[str], None] | None = None,
-) -> str:
-    """Set or delete the value of a name. Return why `value set -wait` would fail; empty if it would not.
+def delete(client: Client, name: str, on_wait: Callable[[str], None]) -> str:
+    """Delete the release of a name. Return why that is not verified; empty if it is."""
+    status = _write(client, name, None, on_wait, None)
+    return _REPLACED if status is None else describe_write(status, status.missing)
 
-    `on_wait` gets a text if members are slow. Those that a rollback has found `stuck` need not confirm.
-    With `on_minority` a majority is enough, so that a host with a full disk cannot keep a rollback open.
+
+def _write(
+    client: Client, name: str, value: bytes | None, on_wait: Callable[[str], None], awaited: Collection[str] | None
+) -> ValueStatus | None:
+    """Set or delete the value of a name. Return where it is stored; None if another write has replaced it.
+
+    It waits for a majority and for the `awaited` members, which are all if that is None. `on_wait` gets a text if they
+    are slow.
     """
     key = key_of(name)
     if value is None:
         done = client.delete_value(key, wait_s=QUIET_WAIT)
     else:
         done = client.set_value(key, value, wait_s=QUIET_WAIT)
-    status, missing = ValueStatus(done.version, done.members), [node for node in done.missing if node not in stuck]
-    if missing and done.members:
-        on_wait(f"waiting up to {WRITE_WAIT:g}s for {names(missing)} to confirm the change to the desired release")
+    status = ValueStatus(done.version, done.members)
+    # Failed members are missing only if the agent may be partitioned.
+    may_be_cut_off = any(one.node in done.missing and one.state is ValueState.DOWN for one in done.members)
+    needs_all = awaited is None or may_be_cut_off or not _has_reached_majority(status)
+    slow = [node for node in done.missing if needs_all or node in (awaited or ())]
+    if slow and done.members:
+        on_wait(f"waiting up to {WRITE_WAIT:g}s for {names(slow)} to confirm the change to the desired release")
         status = client.value_status(key, wait_s=WRITE_WAIT - QUIET_WAIT, until="stored")
-        if status.version != done.version:
-            return "a concurrent write replaced it"
-        missing = [node for node in status.missing if node not in stuck]
-    if missing and status.has_majority and on_minority is not None:
-        risk = "and may give the old one to new hosts if no other member is up"
-        on_minority(f"{names(missing)} did not confirm the desired release, {risk}; run serfmp doctor there")
-        missing = []
-    return describe_write(status, missing)
+    return status if status.version == done.version else None
+
+
+def _has_reached_majority(status: ValueStatus) -> bool:
+    """Return whether the write is on a disk, and most members have responded. Then no partition hides it."""
+    present = [one for one in status.members if not one.is_absent]
+    reached = [one for one in present if one.is_stored or one.state is ValueState.LACKING]
+    return not status.doubt and any(one.is_stored for one in present) and 2 * len(reached) > len(present)
 
 
 def describe_write(status: ValueStatus, missing: Sequence[str]) -> str:
@@ -97,8 +112,12 @@ def describe_write(status: ValueStatus, missing: Sequence[str]) -> str:
         return f"{names(missing)} did not confirm the write{cure}"
     if status.members and not status.has_majority:
         return "the write was not confirmed by a majority of members"
+    return _describe_replacement(status)
+
+
+def _describe_replacement(status: ValueStatus) -> str:
     if replaced := [one.node for one in status.members if one.state is ValueState.REPLACED]:
-        return f"a concurrent write replaced it on {names(replaced)}"
+        return f"{_REPLACED} on {names(replaced)}"
     return ""
 
 

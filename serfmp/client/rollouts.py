@@ -17,7 +17,7 @@ import re
 import secrets
 import shlex
 import time
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any, Final, TypeVar
 
@@ -31,8 +31,8 @@ from serfmp.model.owned_tags import ORCHESTRATION_FILTER, has_orchestration
 from serfmp.model.services.instances import ServiceState as ServiceState  # noqa: PLC0414  programs import it from here
 from serfmp.model.services.instances import lacks_record
 from serfmp.model.services.texts import describe_outdated
-from serfmp.rollout import newcomers, planning, procedures, rollback, status_queries
-from serfmp.rollout.cluster import VIEW_AGE, ClusterView, KnownMember
+from serfmp.rollout import newcomers, planning, procedures, remedies, rollback, status_queries
+from serfmp.rollout.cluster import VIEW_AGE, ClusterView, KnownMember, as_seen_by, assume_crashes
 from serfmp.rollout.kept import KeptReport, report_on
 from serfmp.rollout.messages import (
     ACTIVE,
@@ -43,12 +43,15 @@ from serfmp.rollout.messages import (
     HostState,
     LastRun,
     ListRuns,
+    Reply,
     RolloutPlan,
+    RolloutTask,
     unpack_plan,
 )
 from serfmp.rollout.planning import RolloutOptions
 from serfmp.rollout.progress import RolloutOutcome, RolloutProgress, RolloutReport, RolloutStatus, RolloutSummary
 from serfmp.rollout.releases import find_last_runs
+from serfmp.rollout.remedies import Remedy
 from serfmp.rollout.slot import DOUBT_TIME
 from serfmp.rollout.steps import TICK, Procedure, RolloutDriver, RolloutQuery, Survey
 from serfmp.rollout.texts import grouped, names
@@ -101,12 +104,12 @@ class _ClientHost:
     def keep(self, progress: RolloutProgress) -> str:
         return kept_releases.store(self.client, progress, self.wall_time(), self._on_warning)
 
-    def read_view(self, client: Client, *, needs_records: bool, force: bool) -> None:
+    def read_view(self, client: Client, plan: RolloutPlan, *, needs_records: bool, force: bool) -> None:
         """Read the members, unless the view is recent. With `needs_records`, an outdated record is a doubt."""
         began = time.monotonic()
         if began < self._next_read:
             return
-        members, sections = _read_members(client), client.stats()
+        members, sections = as_seen_by(plan, read_members(client)), client.stats()
         self.node, stats = sections["agent"]["name"], sections["serf"]
         doubt, recent = "" if force else describe_refusal(stats), stats.get("recently_absent")
         if self._connections not in {0, client.connections}:  # the client has connected again by itself
@@ -133,7 +136,8 @@ def _find_parent() -> str:
     return rollout if re.fullmatch(ID_PATTERN, rollout) else ""
 
 
-def _read_members(client: Client) -> list[KnownMember]:
+def read_members(client: Client) -> list[KnownMember]:
+    """Return the members with their records."""
     return [
         KnownMember(one.name, one.status, one.tags, record)
         for one, record in client.do(record_calls.members_with_records())
@@ -189,6 +193,11 @@ class Rollouts:
     @_client_errors()
     def plan(self, name: str, payload: bytes | str = b"", options: RolloutOptions | None = None) -> RolloutPlan:
         """Return the plan of a new rollout of the handler for `query:NAME`. Nothing is sent to other nodes."""
+        return self._plan(name, payload, options, is_rollback=False)
+
+    def _plan(
+        self, name: str, payload: bytes | str, options: RolloutOptions | None, *, is_rollback: bool
+    ) -> RolloutPlan:
         stats = self.client.stats()
         options, doubt, refusal = (
             options or RolloutOptions(),
@@ -201,7 +210,9 @@ class Rollouts:
             raise UserError(f"Cannot select targets: {refusal}")
         if doubt:
             self._warn([f"targets may be missing, because {doubt}"])
-        members, origin = _read_members(self.client), stats["agent"]["name"]
+        members, origin = read_members(self.client), stats["agent"]["name"]
+        if is_rollback:
+            members = assume_crashes(members, name)
         payload = payload.encode(errors="surrogateescape") if isinstance(payload, str) else bytes(payload)
         user, _, host = user_at_host().rpartition("@")
         rollout = secrets.token_hex(4)
@@ -221,24 +232,23 @@ class Rollouts:
     def plan_rollback(self, name: str, payload: bytes | str, **options: Any) -> RolloutPlan:
         """Return the plan of a rollback. `options` are fields of `RolloutOptions`, and override the desired release."""
         if not payload:
-            raise UserError(
-                "-rollback requires the version to return to; run serfmp rollout -list to see earlier versions"
-            )
+            raise UserError(rollback.ask_for_version(kept_releases.find(self.client, name)))
         stats = self.client.stats()["serf"]
         if "values" not in stats:
             raise UserError(f"Cannot read the desired release: {kept_releases.NO_VALUES}, or use -replace")
         if (refusal := describe_refusal(stats)) and not options.get("force"):
             raise UserError(f"Cannot select targets: {refusal}")
         options |= {key: calls.as_list(options[key]) for key in ("nodes", "skip") if key in options}
-        kept, members = kept_releases.read(self.client)[0].get(name), _read_members(self.client)
-        plan = self.plan(name, payload, rollback.make_options(options, kept, members))
+        kept, members = kept_releases.read(self.client)[0].get(name), read_members(self.client)
+        plan = self._plan(name, payload, rollback.make_options(options, kept, members), is_rollback=True)
         return rollback.convert(plan, options, kept)
 
     @_client_errors()
     def check(self, plan: RolloutPlan, *, replace: bool = False) -> tuple[str, ...]:
         """Return the problems for which `run` would be refused. It changes nothing."""
         progress, host = RolloutProgress(plan), _ClientHost(self.client, self._on_warning)
-        read_view = partial(host.read_view, self.client, needs_records=False, force=plan.force)  # `plan` awaited them
+        # Planning has waited for the records.
+        read_view = partial(host.read_view, self.client, plan, needs_records=False, force=plan.force)
         self._run(RolloutDriver(procedures.rehearse(progress, host, replace=replace)), read_view, lambda: None)
         self._warn(progress.warnings)
         return tuple(progress.problems)
@@ -256,7 +266,7 @@ class Rollouts:
     def resume(self, rollout: str, skip: Sequence[str] = (), *, force: bool = False) -> RolloutReport:
         """Continue a rollout, like `run`. The targets in `skip` are not started, and do not count."""
         plan, skip = self._find(rollout, must_be_unique=True), calls.as_list(skip)
-        self._warn(planning.check_skip(set(skip).difference(plan.targets), _read_members(self.client)))
+        self._warn(planning.check_skip(set(skip).difference(plan.targets), read_members(self.client)))
         self._require_values(plan)
         progress = RolloutProgress(plan, skip, force=force)
         if not progress.force and (refusal := describe_refusal(self.client.stats()["serf"])):
@@ -308,7 +318,7 @@ class Rollouts:
         progress = self._find_all(rollout, must_be_unique=True)
         self._drive(procedures.abort(progress, self._absent(progress.plan), kill=kill))
         host = _ClientHost(self.client, self._on_warning)
-        read_view = partial(host.read_view, self.client, needs_records=False, force=False)
+        read_view = partial(host.read_view, self.client, progress.plan, needs_records=False, force=False)
         self._run(RolloutDriver(procedures.name_drains(progress, host)), read_view, lambda: None)
         return self._with_members(progress.report())
 
@@ -318,12 +328,27 @@ class Rollouts:
 
         With `unfinished`, leave out those that are `ok` or `ended`, which is much cheaper in a large cluster.
         """
-        history = History.OPEN if unfinished else History.ALL
-        summaries, problems = self._drive(status_queries.list_all(self._tagged_members(), history))
-        if doubt := _find_doubt(self.client):
-            problems.append(f"rollouts may be missing, because {doubt}")
-        self._warn(problems)
+        summaries, _ = self._survey(ListRuns(history=History.OPEN if unfinished else History.ALL))
         return tuple(one for one in summaries if name in {"", one.task.name})
+
+    @_client_errors()
+    def find_trouble(self) -> tuple[Sequence[RolloutSummary], Mapping[str, Sequence[LastRun]]]:
+        """Return the unfinished rollouts, and by node the last runs that are failed or aborted deploys."""
+        summaries, replies = self._survey(ListRuns(wants_last_runs=True, history=History.OPEN))
+        return summaries, {node: [run for run in one.last_runs if run.is_rejected] for node, one in replies.items()}
+
+    @_client_errors()
+    def remedies(self, report: RolloutReport) -> tuple[Remedy, ...]:
+        """Return the rollbacks for a deploy that has not finished, or how to repeat a rollback. The best is first."""
+        plan, kept = report.plan, kept_releases.find(self.client, report.plan.task.name)
+        found = self._drive(remedies.find_remedies(report, kept))
+        # Older agents do not say what they ran. The very first deploy has nothing to go back to.
+        is_unknown = not (found or kept or plan.rollback) and plan.participants and remedies.needs_remedy(report, kept)
+        if is_unknown and any(one.task.payload != plan.task.payload for one in self._list_before(plan.task)):
+            found = [remedies.undo_to_unknown(plan)]
+        if "values" not in self.client.stats()["serf"]:  # -rollback needs them
+            return tuple(dataclasses.replace(one, is_rollback=False) for one in found)
+        return tuple(found)
 
     @_client_errors()
     def last_runs(self, name: str) -> dict[str, LastRun]:
@@ -338,7 +363,7 @@ class Rollouts:
         if obstacle := kept_releases.find_obstacle(self.client.stats()["serf"]):
             raise UserError(f"Cannot read the desired releases: {obstacle}")
         releases, problems = kept_releases.read(self.client)
-        members = _read_members(self.client)
+        members = read_members(self.client)
         matching = [member for release in releases.values() for member in release.select(members)]
         gather = Survey(ListRuns(wants_last_runs=True, history=History.NONE), planning.tagged_members(matching))
         self._drive(step for step in [gather])
@@ -356,7 +381,7 @@ class Rollouts:
         releases, _ = kept_releases.read(self.client)
         if name not in releases:  # it is deleted all the same, so that a second command verifies the first
             self._on_warning(f"No desired release named '{name}'{suggestion(name, releases)}")
-        return tuple(filter(None, [kept_releases.write(self.client, name, None, self._on_warning)]))
+        return tuple(filter(None, [kept_releases.delete(self.client, name, self._on_warning)]))
 
     def settle(self) -> None:
         """Wait until the agent has ended the requests to nodes, for some seconds at most.
@@ -368,8 +393,21 @@ class Rollouts:
             while answers.next_answer(max(0.0, until - time.monotonic())) is not None:
                 pass
 
+    def _list_before(self, task: RolloutTask) -> Sequence[RolloutSummary]:
+        """Return the earlier rollouts with the name of a task; none unless that is the newest."""
+        named = self.list(task.name)
+        return named[:-1] if named and named[-1].task.id == task.id else ()
+
+    def _survey(self, request: ListRuns) -> tuple[Sequence[RolloutSummary], Mapping[str, Reply]]:
+        survey = Survey(request, self._tagged_members())
+        summaries = self._drive(status_queries.summarize_all(survey, request.history))
+        self._warn(grouped(status_queries.refusals(survey)))
+        if doubt := _find_doubt(self.client):
+            self._on_warning(f"rollouts may be missing, because {doubt}")
+        return summaries, survey.replies
+
     def _tagged_members(self) -> Collection[str]:
-        members = planning.tagged_members(_read_members(self.client))
+        members = planning.tagged_members(read_members(self.client))
         if not members:
             raise UserError(
                 "No live member stores rollout records: start the agents with -orchestration, "
@@ -382,7 +420,7 @@ class Rollouts:
             self._on_warning(text)
 
     def _absent(self, plan: RolloutPlan) -> Collection[str]:
-        return ClusterView(_read_members(self.client), _find_doubt(self.client)).find_absent(plan.participants)
+        return ClusterView(read_members(self.client), _find_doubt(self.client)).find_absent(plan.participants)
 
     def _find(self, rollout: str, *, must_be_unique: bool = False) -> RolloutPlan:
         if not re.match(ID_PATTERN, rollout):
@@ -393,7 +431,7 @@ class Rollouts:
         """Return a rollout with the newcomers that it has taken in."""
         progress = RolloutProgress(self._find(rollout, must_be_unique=must_be_unique))
         if progress.plan.task.keep:
-            self._drive(newcomers.find_admitted(progress, _read_members(self.client)))
+            self._drive(newcomers.find_admitted(progress, read_members(self.client)))
         return progress
 
     def _find_attempt(self, name: str, node: str) -> str:
@@ -426,7 +464,7 @@ class Rollouts:
 
     def _with_members(self, report: RolloutReport) -> RolloutReport:
         """Add the members that have come or gone since the plan."""
-        members = _read_members(self.client)
+        members = read_members(self.client)
         absent = {**report.absent, **ClusterView(members).find_absent(report.plan.targets)}
         return dataclasses.replace(report, newcomers=planning.find_newcomers(report.plan, members), absent=absent)
 
@@ -456,7 +494,7 @@ class Rollouts:
         needs_records = progress.plan.spares_last_instance and not progress.force
 
         def read_view() -> None:
-            self._host.read_view(self.client, needs_records=needs_records, force=progress.force)
+            self._host.read_view(self.client, progress.plan, needs_records=needs_records, force=progress.force)
 
         first_client = self.client
         try:

@@ -1,4 +1,4 @@
-"""Checks retained values, open rollouts, kept releases, drained hosts, and the state directory."""
+"""Checks the key-value store, drained hosts, and the state directory."""
 
 from __future__ import annotations
 
@@ -9,27 +9,18 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-from serfmp.client.rollouts import Rollouts
 from serfmp.doctor.finding import Finding, Status, list_some
-from serfmp.errors import UserError, system_error_text
+from serfmp.errors import system_error_text
 from serfmp.model.doubt import awaits_values
 from serfmp.model.services.instances import Instance, ServiceState
 from serfmp.model.services.texts import describe_maintenance
-from serfmp.rollout.messages import HostState
-from serfmp.rollout.releases import describe_run
 from serfmp.system import unit
 from serfmp.system.files import is_shared, own_user
 from serfmp.system.paths import advise_on_directory, containing_directory
 from serfmp.text.plurals import counted
-from serfmp.text.quoting import shell_line
 from serfmp.values.limits import KEYS_LIMIT, MAP_LIMIT
-
-if TYPE_CHECKING:
-    from serfmp.client import Client
-    from serfmp.rollout.kept import KeptReport
-    from serfmp.rollout.progress import RolloutSummary
 
 NEARLY_FULL: Final = 0.9
 """Share of a limit of retained values from which the doctor warns."""
@@ -70,66 +61,6 @@ def diagnose_values(stats: Mapping[str, str]) -> Iterator[Finding]:
         yield found(Status.OK, f"{seen}; agents that are in sync report the digest {stats['values_digest']}")
 
 
-def diagnose_rollouts(client: Client) -> Iterator[Finding]:
-    """Yield the rollouts that block others. Raise `ClientError`."""
-    found = partial(Finding, "rollouts", "requested the unfinished rollouts of all members with orchestration")
-    silent: list[str] = []
-    try:
-        summaries = Rollouts(client, on_warning=silent.append).list(unfinished=True)
-    except UserError as error:
-        yield found(Status.SKIPPED, str(error))
-        return
-    findings = [found(Status.WARNING, *texts) for texts in _describe_claims(summaries)]
-    if silent:
-        advice = "rollouts cannot start until these nodes respond: run serfmp doctor on them, or use -skip"
-        findings.append(found(Status.WARNING, "; ".join(silent), advice))
-    yield from findings or [found(Status.OK, "no stopped rollouts are blocking new ones")]
-
-
-def diagnose_releases(client: Client) -> Iterator[Finding]:
-    """Yield which hosts lack a kept release; nothing if no release is kept. Raise `ClientError`."""
-    found = partial(Finding, "kept releases", "asked the matching members whether they have the desired releases")
-    if "values_doubt" in client.stats()["serf"]:  # `diagnose_values` reports that
-        return
-    problems: list[str] = []
-    for report in Rollouts(client, on_warning=problems.append).kept().values():
-        yield found(*judge_release(report))
-    for problem in problems:
-        yield found(Status.WARNING, problem)
-
-
-def judge_release(report: KeptReport) -> tuple[Status, str, str]:
-    """Return the status, the observation and the advice for one desired release."""
-    title, hosts, lacking = report.release.title, counted(len(report.hosts), "host"), report.lacking
-    if behind := {node: one.detail for node, one in lacking.items() if one.is_behind}:
-        show = shell_line("serfmp", "rollout", "-show", report.release.name)
-        advice = f"{show} lists them; a new rollout with -keep puts all hosts on the same release"
-        return Status.WARNING, f"{title} is missing on {len(behind)} of {hosts}: {list_some(behind)}", advice
-    seen = f"{title} is installed on {len(report.hosts) - len(lacking)} of {hosts}"
-    if lacking:
-        seen += f", and the others do not need to catch up: {list_some(_describe_hosts(report, lacking))}"
-        if len(lacking) == len(report.hosts):
-            return Status.WARNING, seen, "new hosts still install it; to change that, deploy with -keep"
-    if skipped := [node for node in lacking if _serves_other_release(report, node)]:
-        seen = (
-            f"{title} is the desired release, but some hosts run a different one: "
-            f"{list_some(_describe_hosts(report, skipped))}"
-        )
-        return Status.WARNING, seen, "deploy to it without -skip, or run serfmp drain on that host"
-    return Status.OK, seen, ""
-
-
-def _serves_other_release(report: KeptReport, node: str) -> bool:
-    run = report.last_runs.get(node)
-    has_other = run is not None and run.payload != report.release.payload
-    return has_other and report.hosts[node].state is HostState.SKIPPED and node not in report.idle
-
-
-def _describe_hosts(report: KeptReport, nodes: Iterable[str]) -> dict[str, str]:
-    runs = {node: f" and is running {describe_run(run)}" for node, run in report.last_runs.items()}
-    return {node: report.hosts[node].detail + runs.get(node, "") for node in nodes}
-
-
 def diagnose_drains(instances: Iterable[Instance], own: str) -> Iterator[Finding]:
     """Yield the other nodes that have drained instances."""
     drained: defaultdict[str, set[str]] = defaultdict(set)
@@ -140,16 +71,6 @@ def diagnose_drains(instances: Iterable[Instance], own: str) -> Iterator[Finding
         seen = list_some({node: f"drained for {', '.join(sorted(services))}" for node, services in drained.items()})
         advice = "unless a rollout or maintenance is in progress, run serfmp undrain on that host"
         yield Finding("drained hosts", "read the other members' instances", Status.WARNING, seen, advice)
-
-
-def _describe_claims(summaries: Iterable[RolloutSummary]) -> Iterator[tuple[str, str]]:
-    for summary in summaries:
-        task = summary.task
-        if summary.status in {"stopped", "paused"}:
-            nodes = counted(len(summary.held_by), "node")
-            seen = f"rollout {task.id} of {task.name} is {summary.status}, and is still open on {nodes}"
-            resume = f"serfmp rollout -resume {task.id}, or serfmp rollout -abort {task.id}"
-            yield seen, f"it blocks other rollouts with this name: {resume}"
 
 
 def diagnose_state_dir(directory: str) -> Iterator[Finding]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from enum import StrEnum
 from typing import Final
 
 import msgspec
@@ -65,3 +66,24 @@ class Drain(msgspec.Struct, frozen=True, array_like=True):
     def key(self) -> str:
         """Owner and service as one text. The file has it in the place of the owner, so older agents can read it."""
         return f"{self.owner}{KEY_SEPARATOR}{self.service}" if self.service else self.owner
+
+
+class Disappearance(StrEnum):
+    """When a service went missing. The agent cannot tell a crash from a deliberate stop."""
+
+    IN_RUN = "in-run"
+    """The last run is in progress, or has failed."""
+    AFTER_RUN = "after-run"
+    """The last run succeeded."""
+    BEFORE_DEPLOY = "before-deploy"
+    """The last run succeeded, and a later deploy has left the node alone."""
+
+
+class MissingService(msgspec.Struct, frozen=True, array_like=True):
+    """A service that a rollout deployed to a node, for the time in which it has no instance there."""
+
+    name: str
+    rollout: str
+    """The name of the rollout that deployed it."""
+    since: Disappearance
+    is_drained: bool = False

@@ -13,12 +13,12 @@ travels in this order:
    `cluster`, and `untagged` runs targets without orchestration. `deferrals` puts busy targets last, `waits` explains
    slow ones, and `rollback` has the rules of `-rollback`.
 4. `node` answers the requests on each target and on the keeper. `runs` drains, runs the handler and waits at the gate,
-   where `registered` judges registered instances. `run_store` stores each state first. `worker.part` and
-   `worker.registered_health` connect them to the first worker.
+   where `registered` judges registered instances, and `expected` remembers those that have vanished. `run_store` stores
+   each state first. `worker.part` and `worker.registered_health` are the `run_host` in the first worker.
 5. `progress` collects the responses, and makes the report that `serfmp.cli.commands.rollout.view` prints. `texts`
    names nodes.
-6. `status_queries` reads the stored runs later, for the commands, `serfmp.doctor.orchestration` and
-   `serfmp.discovery.page.rollout_routes`. `releases` says what runs where.
+6. `status_queries` reads the stored runs later, for the commands, `serfmp.doctor.rollouts` and
+   `serfmp.discovery.page.rollout_routes`. `releases` says what runs where, and `remedies` which rollback to suggest.
 7. With `-keep`, `newcomers` adds the hosts that come meanwhile, and `kept` is the record that a success leaves.
    `catch_up` brings each later host to it, connected to the worker by `worker.kept_releases`.
 

@@ -34,6 +34,7 @@ from serfmp.rollout.kept import KeptRelease
 from serfmp.rollout.messages import (
     ACTIVE,
     FAILURES,
+    VERDICT_ABORTED,
     HostState,
     ListRuns,
     NodeStatus,
@@ -47,9 +48,10 @@ from serfmp.rollout.messages import (
     unpack_plan,
 )
 from serfmp.rollout.node import RolloutNode
-from serfmp.rollout.planning import tagged_members
-from serfmp.rollout.run_store import StoredRun
-from serfmp.rollout.runs import RunHost
+from serfmp.rollout.planning import match_members, tagged_members
+from serfmp.rollout.rollback import is_hotfix
+from serfmp.rollout.run_host import RunHost
+from serfmp.rollout.run_store import Expectation, StoredRun
 from serfmp.rollout.status_queries import refusals
 from serfmp.rollout.steps import Gather, RolloutQuery
 from serfmp.rollout.texts import describe_conflict, names
@@ -158,6 +160,9 @@ class CatchUp:
     def look(self) -> None:
         """Do what is due, and look again later while the node is behind."""
         releases = self._cluster.releases
+        for release in releases.values():
+            self._end_superseded(release)
+            self._notice_exclusion(release)
         standings = {one.name: one for one in self.standings() if one.state in _UNSETTLED}
         self._efforts = {
             name: self._efforts[name] if self._is_for(name, one.release) else _Effort(one.release, self._arrives(name))
@@ -185,6 +190,34 @@ class CatchUp:
 
     def _is_for(self, name: str, release: str) -> bool:
         return name in self._efforts and self._efforts[name].release == release
+
+    # --- what a release says about the time before it -----------------------------------------------------------------
+
+    def _end_superseded(self, release: KeptRelease) -> None:
+        """End the rollouts from before a release. The node has missed their end, and their other nodes may be gone."""
+        for run in list(self._store.find_named(release.name)):
+            if not (run.task and run.is_open) or run.state in ACTIVE or not self._predates(run, run.task, release):
+                continue
+            # A rollout whose command did not know the release yet only seems older. The clocks can save it.
+            is_older = run.task.created <= release.created and not self._is_driven(release.name)
+            if is_older and self._host.name not in release.skipped and self._assess(release):
+                self._store.change(run.id, _abort, lambda _error: None)
+
+    def _notice_exclusion(self, release: KeptRelease) -> None:
+        """Stop announcing the missing services of a node that a release has left out."""
+        own, last = self._cluster.own(), self._store.find_last(release.name)
+        if not (own and last and last.task and last.expected) or last.state is not RunState.OK:
+            return
+        if is_hotfix(release) or not self._predates(last, last.task, release):
+            return
+        # Not `select`: the node's record may not show yet what is missing.
+        if not match_members([own], release.nodes, release.tags):
+            self._runs.expected.weaken(release.name, last.expected, Expectation.LEFT_OUT)
+        elif not (release.rollback and last.expected.get(release.service) is Expectation.DEPLOYED):
+            self._runs.expected.weaken(release.name, [release.service], Expectation.LEFT_OUT)
+
+    def _predates(self, run: StoredRun, task: RolloutTask, release: KeptRelease) -> bool:
+        return release.id not in {run.id, task.catches_up} and not self._is_later(run, task, release)
 
     # --- where the node stands ----------------------------------------------------------------------------------------
 
@@ -437,3 +470,7 @@ class CatchUp:
         for run in attempts:
             if run is not first:
                 self._store.forget(run.id)
+
+
+def _abort(run: StoredRun) -> StoredRun:
+    return replace(run, is_ended=True, verdict=run.verdict or VERDICT_ABORTED) if run.task else run

@@ -1,4 +1,8 @@
-"""The cluster as the agent of a driver sees it: members, and their instances. Stale instances play no part."""
+"""The cluster as the agent of a driver sees it: members, and their instances. Stale instances play no part.
+
+A missing service (`serfmp.model.services.missing`) counts as a failing instance if it went missing during a run. After
+a successful run it may have been stopped on purpose, so it counts only where the reader has called `assume_crashes`.
+"""
 
 from __future__ import annotations
 
@@ -7,11 +11,14 @@ from collections.abc import Collection, Iterable, Mapping
 from itertools import starmap
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
+from serfmp.model.owned_tags import Disappearance
 from serfmp.model.services.instances import DRAIN_TAG, Instance, ServiceState, read_instances, states_by_service
+from serfmp.model.services.missing import read_missing
 from serfmp.model.services.records import read_entry, split_entries
 from serfmp.model.services.texts import describe_maintenance
 
 if TYPE_CHECKING:
+    from serfmp.rollout.messages import RolloutPlan
     from serfmp.rollout.progress import RolloutProgress
 
 VIEW_AGE: Final = 1.5
@@ -27,6 +34,21 @@ class KnownMember(NamedTuple):
     tags: Mapping[str, str]
     record: bytes = b""
     """The agent's copy of the member's record of services; empty if it has none."""
+    crashed_after: str = ""
+    """A rollout name. The services that went missing after its successful run count as failing."""
+
+
+def assume_crashes(members: Iterable[KnownMember], name: str) -> list[KnownMember]:
+    """Return the members so that the missing services which rollouts of this name deployed count as crashed."""
+    return [member._replace(crashed_after=name) for member in members]
+
+
+def as_seen_by(plan: RolloutPlan, members: Iterable[KnownMember]) -> list[KnownMember]:
+    """Return the members for the driver of a plan. A deploy restarts the application on its targets in any case."""
+    if plan.rollback:
+        return assume_crashes(members, plan.task.name)
+    targets = set(plan.targets) if plan.task.keep or plan.task.service else ()
+    return [one._replace(crashed_after=plan.task.name) if one.name in targets else one for one in members]
 
 
 def services_of(member: KnownMember) -> dict[str, ServiceState]:
@@ -39,6 +61,18 @@ def _combine(states: list[ServiceState]) -> ServiceState:
     if any(state.is_usable for state in states):
         return ServiceState.PASSING
     return ServiceState.FAILING if ServiceState.FAILING in states else states[0]
+
+
+def _read_missing(member: KnownMember) -> dict[str, list[ServiceState]]:
+    """Return the missing services that count as instances."""
+    found = {}
+    for one in read_missing(member.record):
+        if one.since is Disappearance.IN_RUN or (
+            one.since is Disappearance.AFTER_RUN and one.rollout == member.crashed_after
+        ):
+            state = ServiceState.DRAINING if one.is_drained else ServiceState.FAILING
+            found[one.name] = [state if member.status == "alive" else ServiceState.UNREACHABLE]
+    return found
 
 
 def _find_maintained(member: KnownMember, instances: list[Instance]) -> set[str]:
@@ -69,7 +103,7 @@ class ClusterView:
             self.statuses[member.name] = member.status
             status = "alive" if member.status == "alive" else "failed"
             found = read_instances(member.name, "", status, member.tags, member.record)
-            self._states[member.name] = states_by_service(found)
+            self._states[member.name] = _read_missing(member) | states_by_service(found)
             self._maintained.update((member.name, service) for service in _find_maintained(member, found))
             if member.status == "alive" or recent is None or member.name in recent:
                 for service, state in self.services(member.name).items():

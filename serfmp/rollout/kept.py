@@ -14,7 +14,7 @@ import json
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Annotated
+from typing import Annotated, Final
 
 import msgspec
 from msgspec import Meta
@@ -23,7 +23,7 @@ from serfmp.errors import UserError
 from serfmp.model.owned_tags import has_orchestration
 from serfmp.model.pickles import loads_older_pickles
 from serfmp.model.values import RELEASES_PREFIX, ValueEntry
-from serfmp.rollout.cluster import ClusterView, KnownMember
+from serfmp.rollout.cluster import ClusterView, KnownMember, assume_crashes
 from serfmp.rollout.messages import (
     CATCH_UP_LEVEL,
     NAME_LIMIT,
@@ -47,6 +47,9 @@ from serfmp.rollout.progress import RolloutProgress
 from serfmp.rollout.releases import find_last_runs
 from serfmp.rollout.steps import SILENT
 from serfmp.rollout.texts import release_label
+
+_PAYLOADS: Final = ("payload", "previous")
+"""The fields with bytes, which are text in JSON."""
 
 
 class KeptRelease(msgspec.Struct, frozen=True, kw_only=True):
@@ -75,16 +78,29 @@ class KeptRelease(msgspec.Struct, frozen=True, kw_only=True):
     size: Annotated[int, Meta(ge=1)] = 1
     """The number of targets."""
     usual_time: Seconds = 0.0
-    """The longest run, from drain to gate. Only a rollback uses the last four fields."""
+    """The longest run, from drain to gate. Only a rollback uses this field and the three before it."""
+    rollback: bool = False
+    """Whether a rollback stored it. Then hosts whose application has crashed catch up too."""
+    previous: Annotated[bytes, Meta(max_length=PAYLOAD_LIMIT)] = b""
+    """The last other payload that was desired; empty if that is not known."""
+    undoes_previous: bool = False
+    """Whether a rollback replaced `previous`, which is therefore nothing to go back to."""
 
     def select(self, members: Iterable[KnownMember]) -> list[KnownMember]:
         """Return the living members that match the filters."""
         living = (member for member in members if member.status == "alive")
-        return match_members(living, self.nodes, self.tags, self.service)
+        return match_members(
+            assume_crashes(living, self.name) if self.rollback else living, self.nodes, self.tags, self.service
+        )
 
     def precedes(self, task: RolloutTask) -> bool:
         """Return whether this release was kept before a rollout began."""
         return self.id != task.id and self.serial <= task.follows
+
+    def describe_previous(self) -> str:
+        """Return a sentence about the previous release; empty if none is known."""
+        fate = ", which was rolled back" if self.undoes_previous else ""
+        return f"The previous one was {release_label(self.previous)}{fate}." if self.previous else ""
 
     @property
     def title(self) -> str:
@@ -127,7 +143,8 @@ def key_of(name: str) -> str:
 
 def encode_release(release: KeptRelease) -> bytes:
     """Return the value for a release."""
-    fields = msgspec.structs.asdict(release) | {"payload": release.payload.decode(errors="surrogateescape")}
+    fields = msgspec.structs.asdict(release)
+    fields |= {key: fields[key].decode(errors="surrogateescape") for key in _PAYLOADS}
     return json.dumps(fields).encode()
 
 
@@ -148,8 +165,9 @@ def read_releases(entries: Iterable[ValueEntry]) -> tuple[dict[str, KeptRelease]
 
 def _decode(key: str, value: bytes) -> KeptRelease:
     fields = json.loads(value)
-    if isinstance(fields, dict) and isinstance(payload := fields.get("payload"), str):
-        fields["payload"] = payload.encode(errors="surrogateescape")
+    for name in _PAYLOADS if isinstance(fields, dict) else ():
+        if isinstance(payload := fields.get(name), str):
+            fields[name] = payload.encode(errors="surrogateescape")
     release = msgspec.convert(fields, KeptRelease, builtin_types=(bytes,))
     release.select(())  # compiles the filters
     if key != key_of(release.name):
@@ -189,7 +207,12 @@ def make_release(progress: RolloutProgress, former: KeptRelease | None, now: flo
         parallel=plan.parallel,
         size=task.size,
         usual_time=min(max((status.seconds for status in succeeded), default=0.0), SECONDS_LIMIT),
+        rollback=plan.rollback,
     )
+    if former and former.payload == task.payload:
+        release = msgspec.structs.replace(release, previous=former.previous, undoes_previous=former.undoes_previous)
+    elif former:
+        release = msgspec.structs.replace(release, previous=former.payload, undoes_previous=plan.rollback)
     if plan.rollback and former:
         # Flags such as -gate=0 were meant for one emergency, not for every later host and rollback.
         settings = ("drain", "gate", "soak", "timeout", "parallel", "size", "usual_time")

@@ -179,6 +179,12 @@ class RolloutTask(msgspec.Struct, frozen=True, array_like=True):
     ancestors: Annotated[tuple[int, ...], Meta(max_length=ANCESTORS_LIMIT)] = ()
     """The pids of the first command and of its ancestors. They identify a parent on `origin` whose ID did not reach the
     command, as in a task or under sudo."""
+    rollback: bool = False
+    """`RolloutPlan.rollback`, repeated because the list of rollouts has only their tasks."""
+
+    def covers(self, service: str) -> bool:
+        """Return whether the drain and the gate apply to a service."""
+        return self.service in {"", service}
 
     @property
     def gate_soak(self) -> float:
@@ -227,9 +233,11 @@ class RolloutPlan(msgspec.Struct, frozen=True, array_like=True):
     first_canary: Count = 0
     """Index of the first target that served `services`. An earlier target is a canary if the release repairs it."""
     rollback: bool = False
-    """Whether the driver follows `serfmp.rollout.rollback`. Nodes ignore it."""
+    """Whether the driver follows `serfmp.rollout.rollback`."""
     usual_time: Seconds = 0.0
     """For a rollback: the longest run of the desired release, from drain to gate; 0 if that is not known."""
+    left_alone: tuple[str, ...] = ()
+    """The members that are no targets only because `RolloutTask.service` is missing there."""
 
     @property
     def spares_last_instance(self) -> bool:
@@ -445,6 +453,11 @@ class LastRun(msgspec.Struct, frozen=True, array_like=True):
     id: RolloutId
     payload: bytes
     state: RunState
+    is_rejected: bool = False
+    """Whether it is a deploy that has failed on this node, or was aborted."""
+    previous: bytes = b""
+    """The last other payload that the node ran successfully, in a rollout that was not aborted. It is empty if there is
+    none, if a rollback has undone it, or if the request has no name."""
 
 
 class Reply(msgspec.Struct, frozen=True, array_like=True):

@@ -33,7 +33,6 @@ from serfmp.rollout.messages import (
     Detail,
     EndRun,
     History,
-    LastRun,
     ListRuns,
     Mark,
     MarkRun,
@@ -50,8 +49,10 @@ from serfmp.rollout.messages import (
     StartRun,
     unpack_plan,
 )
-from serfmp.rollout.run_store import Change, RunDisk, RunStore, StoredRun, adopt
-from serfmp.rollout.runs import SAVE_RETRY, OwnRuns, RunHost
+from serfmp.rollout.releases import list_last_runs
+from serfmp.rollout.run_host import RunHost
+from serfmp.rollout.run_store import Change, Expectation, RunDisk, RunStore, StoredRun, adopt
+from serfmp.rollout.runs import SAVE_RETRY, OwnRuns
 from serfmp.rollout.texts import describe_conflict
 from serfmp.text.quoting import shell_line
 
@@ -60,9 +61,6 @@ PARTIAL_PLANS: Final[Annotated[int, Bound("the oldest is dropped; its driver rep
 
 LONG_POLLS_LIMIT: Final[Annotated[int, Bound("the node responds at once")]] = 256
 """Maximum number of requests of rollouts whose responses wait for the end of a run."""
-
-LAST_RUNS_LIMIT: Final[Annotated[int, Bound("the names that ran longest ago are left out")]] = 16
-"""Maximum number of rollout names for which the web UI shows the release of one host."""
 
 LOST: Final = "has lost its record of this rollout, and may already have run the handler"
 
@@ -90,6 +88,7 @@ class RolloutNode:
         self.store = RunStore(disk, filter(None, adopted.values()))
         self.runs = OwnRuns(host, self.store, self._release)
         self.releases: Releases | None = None
+        self.store.has_release = lambda name: bool(self.releases and self.releases.known_serial(name))
         self._parts: dict[str, dict[int, bytes]] = {}
         self._long_polls: dict[Respond, str] = {}
         """The requests whose responses wait for the end of a run, with their IDs."""
@@ -149,17 +148,12 @@ class RolloutNode:
         entries = tuple(self._entry(run, task) for run, task in tasks if is_wanted(run, task))
         ended = tuple(run.id for run in store if run.is_ended and not run.task)
         standings = self.releases.standings() if self.releases else ()
-        last_runs = self._list_last_runs(name) if request.wants_last_runs else ()
+        last_runs = list_last_runs(self.store, name) if request.wants_last_runs else ()
         if history is History.NONE and not name:  # the asker wants to know about desired releases
             last_runs = tuple(run for run in last_runs if any(one.name == run.name for one in standings))
+        elif history is History.OPEN and not name:  # the asker looks for trouble
+            last_runs = tuple(run for run in last_runs if run.is_rejected)
         return Reply(entries=entries, level=LEVEL, ended=ended, standings=standings, last_runs=last_runs)
-
-    def _list_last_runs(self, name: str) -> tuple[LastRun, ...]:
-        found: dict[str, LastRun] = {}
-        for run in reversed(self.store.stored.values()):
-            if run.task and name in {"", run.task.name} and run.state not in {RunState.WAITING, RunState.DRAINING}:
-                found.setdefault(run.task.name, LastRun(run.task.name, run.id, run.task.payload, run.state))
-        return tuple(found.values())[:LAST_RUNS_LIMIT]
 
     def _reply(self, rollout: str, error: str = "", detail: Detail = Detail.NONE) -> Reply:
         run = self.store.get(rollout)
@@ -268,6 +262,8 @@ class RolloutNode:
             raise RemoteError(f"invalid rollout plan: it has the ID {plan.task.id}, not {claim.id}")
         if self._host.name in plan.participants:
             self._store(claim.id, lambda run: self._claim(run, plan, packed), respond)
+        elif self._host.name in plan.left_alone:
+            self.runs.expected.weaken(plan.task.name, [plan.task.service], Expectation.LEFT_ALONE)
 
     def _assemble(self, claim: ClaimRun) -> bytes | None:
         """Keep a part of a plan. Return the plan if it is complete."""
@@ -290,7 +286,8 @@ class RolloutNode:
                 raise UserError("cannot detect a reboot, because its system has no boot ID")
             self._require_free(plan.task.name)
         status = NodeStatus() if is_target else None
-        return replace(run, task=plan.task, plan=packed, status=status, node=self._host.name)
+        task = replace(plan.task, rollback=plan.rollback)  # a command of version 0.7.0 marks only the plan
+        return replace(run, task=task, plan=packed, status=status, node=self._host.name)
 
     def _require_free(self, name: str) -> None:
         """Raise `UserError` if the name is claimed. Drivers read the ID from the text (`serfmp.rollout.procedures`)."""

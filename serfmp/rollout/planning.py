@@ -11,8 +11,9 @@ from serfmp.bound import Bound
 from serfmp.errors import UserError, suggestion
 from serfmp.model.owned_tags import ORCHESTRATION_QUERIES, has_orchestration
 from serfmp.model.pickles import loads_older_pickles
-from serfmp.model.services.instances import ServiceState
-from serfmp.rollout.cluster import KnownMember, services_of
+from serfmp.model.services.instances import ServiceState, read_instances
+from serfmp.model.services.missing import read_missing
+from serfmp.rollout.cluster import KnownMember, assume_crashes, services_of
 from serfmp.rollout.messages import (
     ANCESTORS_LIMIT,
     HOST_LIMIT,
@@ -30,7 +31,7 @@ from serfmp.rollout.messages import (
     encode,
     pack_plan,
 )
-from serfmp.rollout.texts import names, skip_flags
+from serfmp.rollout.texts import names, skip_flags, suggest_rollout
 from serfmp.text.filters import Filter, FilterError
 from serfmp.wire.serf_messages import INTERNAL
 
@@ -86,6 +87,11 @@ def make_plan(
     options = replace(options, service=options.service.lower())
     nodes = [options.nodes] if isinstance(options.nodes, str) else list(options.nodes)
     skip = [options.skip] if isinstance(options.skip, str) else list(options.skip)
+    # With -service, a missing application may have been stopped on purpose, but hardly on every host.
+    # Without it, the handler runs there anyway, so those hosts should go first.
+    includes_crashed = not _is_offered(options.service, members) if options.service else options.keep
+    if includes_crashed:
+        members = assume_crashes(members, name)
     matching = _choose(members, nodes, options, skip)
     absent = sorted((member.name, member.status) for member in matching if member.status != "alive")
     states = {one.name: _read_gated(one, options.service) for one in matching if one.status == "alive"}
@@ -125,6 +131,7 @@ def make_plan(
             f"most {UNTAGGED_LIMIT} such nodes"
         )
     keepers = sorted(set(tagged).difference(skip), key=lambda node: (node not in targets, node))
+    stopped = _find_missing(options.service, match_members(members, nodes, options.tags))
     times = float(options.timeout), float(options.drain), float(options.gate)
     task = RolloutTask(
         *(rollout, name, payload, *times, ends_agent, created, origin, size),
@@ -156,6 +163,7 @@ def make_plan(
         options.force,
         tuple(sorted(services)),
         first_canary,
+        left_alone=tuple(sorted(stopped.difference(targets, skip))[:ABSENT_LIMIT]),
     )
     if named := [node for node, _ in absent if plan.is_named(node) and node not in skip]:
         raise UserError(
@@ -174,8 +182,14 @@ def fits(plan: RolloutPlan) -> bool:
 
 
 def find_warnings(plan: RolloutPlan) -> list[str]:
-    """Return what the operator must know about the untagged targets of a plan."""
-    warnings = []
+    """Return what the operator must know about the untagged targets of a plan, and the hosts that it leaves alone."""
+    task, warnings = plan.task, []
+    if plan.left_alone:
+        command = suggest_rollout(task.name, task.payload, [f"-node={node}" for node in plan.left_alone])
+        warnings.append(
+            f"leaving out {names(plan.left_alone)}, where {task.service} was deployed but is not running. "
+            f"If it has crashed, run this afterward: {command}"
+        )
     if plan.untagged and not plan.keeper:
         warnings.append(
             "no member has orchestration enabled, so this rollout will not be recorded and cannot be resumed"
@@ -218,6 +232,18 @@ def require_known(flag: str, given: Iterable[str], known: Collection[str], what:
             raise UserError(f"Invalid -{flag}: '{name}' is not a {what}{suggestion(name, known)}")
 
 
+def _is_offered(service: str, members: Iterable[KnownMember]) -> bool:
+    """Return whether a live member has an instance of a service, in any state."""
+    found = (read_instances(one.name, "", "alive", one.tags, one.record) for one in members if one.status == "alive")
+    return any(instance.service == service for instances in found for instance in instances)
+
+
+def _find_missing(service: str, members: Iterable[KnownMember]) -> set[str]:
+    """Return the live members on which a service is missing."""
+    live = [one for one in members if one.status == "alive"] if service else []
+    return {one.name for one in live if any(missing.name == service for missing in read_missing(one.record))}
+
+
 def _read_gated(member: KnownMember, only: str) -> dict[str, bool]:
     """Return whether each gated service of a member passes."""
     return {name: state is ServiceState.PASSING for name, state in services_of(member).items() if only in {"", name}}
@@ -234,6 +260,11 @@ def _choose(
     if options.service:
         offered = {name for member in members for name in services_of(member)}
         if options.service not in offered:
+            if stopped := _find_missing(options.service, members):
+                raise UserError(
+                    f"{options.service} is not running on any host. To start it on {names(stopped)}, "
+                    "select them with -node instead of -service"
+                )
             known = f"available services: {names(offered)}" if offered else "no member has any services"
             raise UserError(f"Unknown service '{options.service}'{suggestion(options.service, offered)}; {known}")
     return match_members(members, nodes, options.tags, options.service)

@@ -7,7 +7,6 @@ that. So a missing stored run never lets such a node start.
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
-from typing import Final
 
 from serfmp.errors import RemoteError, UserError
 from serfmp.rollout import rollback
@@ -31,15 +30,21 @@ from serfmp.rollout.messages import (
 from serfmp.rollout.newcomers import find_admitted, find_late
 from serfmp.rollout.planning import find_newcomers, tagged_members
 from serfmp.rollout.progress import RolloutOutcome, RolloutProgress, RolloutStatus
-from serfmp.rollout.refusals import CLAIMED, blame_doubt, can_go_on, describe_refusal, excuse_absent, explain
+from serfmp.rollout.refusals import (
+    CLAIMED,
+    ask_excluded,
+    blame_doubt,
+    can_go_on,
+    describe_refusal,
+    excuse_absent,
+    explain,
+)
 from serfmp.rollout.slot import POLL
 from serfmp.rollout.status_queries import OLD_AGENT, absorb, find, find_forgetful, refresh, refusals
 from serfmp.rollout.steps import SILENT, Gather, Procedure, Wait
 from serfmp.rollout.target_health import SETTLE, TargetHealth
-from serfmp.rollout.texts import UNVERIFIED_RELEASE, grouped, names, time_span
+from serfmp.rollout.texts import ENDED_ELSEWHERE, UNVERIFIED_RELEASE, grouped, names, time_span
 from serfmp.rollout.window import RolloutWindow
-
-ENDED_ELSEWHERE: Final = "the rollout was ended by another command"
 
 
 def begin(progress: RolloutProgress, host: DriverHost, *, replace: bool = False, kill: bool = False) -> Procedure[None]:
@@ -81,6 +86,7 @@ def rehearse(progress: RolloutProgress, host: DriverHost, *, replace: bool = Fal
         _defer_unclaimed(progress, refused)
     else:
         explain(progress, host, refused, replace=replace)
+    yield from ask_excluded(progress, host)
     health = TargetHealth(progress)
     health.look(host.view(), 0.0)
     if not progress.counted:
@@ -274,6 +280,7 @@ def _run(progress: RolloutProgress, host: DriverHost) -> Procedure[RolloutWindow
     hasty = [node for node in progress.counted if progress.levels.get(node, 0) < GATE_SOAK_LEVEL]
     if plan.task.gate_soak and hasty:
         progress.warn(f"nodes with an older serfmp or without orchestration ignore this -soak: {names(hasty)}")
+    yield from ask_excluded(progress, host)
     drained = host.view().find_drained(plan.targets)
     window = RolloutWindow(progress, host)
     yield window

@@ -203,6 +203,15 @@ class RolloutProgress:
         """The counted targets that have failed."""
         return [target for target in self.counted if self.status(target).state in FAILURES]
 
+    @property
+    def unavailable(self) -> set[str]:
+        """The hosts that the driver cannot rely on to serve, whatever their tags say.
+
+        A host that was found absent may be flapping, and a silent one as unreachable for clients as for the driver. The
+        handler of another rollout may restart the service at any moment.
+        """
+        return {*self.absent, *self.silent, *self.occupied}
+
     def is_started(self, target: str) -> bool:
         """Return whether a target has reported that it is beyond `waiting`."""
         return self.stored[target].state is not RunState.WAITING

@@ -7,10 +7,11 @@ from typing import Final
 
 from serfmp.model.services.instances import ServiceState
 from serfmp.rollout.cluster import DriverHost
-from serfmp.rollout.messages import NO_HANDLER
+from serfmp.rollout.messages import NO_HANDLER, ShowRun
+from serfmp.rollout.planning import tagged_members
 from serfmp.rollout.progress import RolloutProgress
 from serfmp.rollout.slot import POLL
-from serfmp.rollout.steps import SILENT, Procedure, Wait
+from serfmp.rollout.steps import SILENT, Gather, Procedure, Wait
 from serfmp.rollout.texts import grouped, names, skip_flags, time_span
 
 DETECTION: Final = 20.0
@@ -49,6 +50,20 @@ def excuse_absent(progress: RolloutProgress, host: DriverHost, refused: dict[str
     return {node: reason for node, reason in refused.items() if node not in progress.absent}
 
 
+def ask_excluded(progress: RolloutProgress, host: DriverHost) -> Procedure[None]:
+    """Find out whether the hosts that the operator has excluded can be relied on to serve.
+
+    Operators use -skip to leave a healthy instance serving, but also to get past a host that does not respond.
+    """
+    plan, view = progress.plan, host.view()
+    excluded = sorted(set(plan.left_out).intersection(tagged_members(view.members)))
+    serving = [node for node in excluded if ServiceState.PASSING in view.services(node, plan.task.service).values()]
+    if plan.spares_last_instance and serving:
+        gather = Gather([ShowRun(plan.task.id)], serving)
+        yield gather
+        progress.silent.update(gather.silent)
+
+
 def blame_doubt(host: DriverHost, refused: dict[str, str]) -> list[str]:
     """Return the agent's doubt as the only problem if nodes are silent. To skip them would not end the doubt."""
     doubt = host.view().doubt
@@ -73,15 +88,6 @@ def explain(progress: RolloutProgress, host: DriverHost, refused: dict[str, str]
         progress.problems.append("to abort the other rollout and run this one, add -replace")
     if not others or others.issuperset(progress.counted):
         return
-    # -skip cannot count them as down: operators also use it to leave a healthy instance serving.
-    view = host.view()
-    silent = [node for node in refused if refused[node] == SILENT]
-    serving = [node for node in silent if ServiceState.PASSING in view.services(node).values()]
-    if progress.plan.spares_last_instance and serving:
-        progress.problems.append(
-            f"passing instances on {names(serving)} count as serving even with -skip; "
-            "check that clients can reach them, or the rollout may take down the last reachable instance"
-        )
     if not progress.plan.task.keep:
         progress.problems.append(f"to continue without the nodes that are not ready, add {skip_flags(others)}")
         return

@@ -1,6 +1,6 @@
 """The rules of a *rollback*: a rollout that replaces its predecessor, and that no single host can hold up.
 
-Only the driver knows the difference, so a rollback also works on older agents.
+These rules are the driver's, so a rollback also works on older agents. A node only skips a release that it still has.
 
 - A target that cannot start is deferred (`serfmp.rollout.deferrals`), and finally *passed over*. That prevents a
   success, but is no failure of the release. Unlike a skipped host, it catches up later.
@@ -23,13 +23,14 @@ from typing import Any, Final
 import msgspec
 
 from serfmp.errors import UserError
-from serfmp.rollout.cluster import KnownMember
+from serfmp.rollout.cluster import KnownMember, assume_crashes
 from serfmp.rollout.kept import KeptRelease
 from serfmp.rollout.messages import RolloutPlan, RunState
 from serfmp.rollout.planning import RolloutOptions, match_members
 from serfmp.rollout.progress import RolloutProgress
 from serfmp.rollout.slot import Slot
 from serfmp.rollout.target_health import TargetHealth
+from serfmp.rollout.texts import release_label, suggest_rollout
 
 PATIENCE: Final = 30.0
 """Seconds for which one target can hold up a rollback, unless runs usually take longer."""
@@ -65,6 +66,7 @@ def make_options(given: Mapping[str, Any], kept: KeptRelease | None, members: Se
     excluded = set() if "nodes" in given else set(kept.skipped).difference(kept.given_up)
     skip = (*options.skip, *sorted(member.name for member in members if member.name in excluded))
     options = replace(replace(inherited, **given), tags={**kept.tags, **options.tags}, skip=skip)
+    members = assume_crashes(members, kept.name)
     covered = kept.select(members)
     selected = [
         member
@@ -79,6 +81,21 @@ def make_options(given: Mapping[str, Any], kept: KeptRelease | None, members: Se
     return replace(options, keep=given.get("keep", covers_all), parallel=given.get("parallel", parallel))
 
 
+def ask_for_version(kept: KeptRelease | None) -> str:
+    """Return the error for a rollback without a version. Only the operator knows which release is the bad one."""
+    text = "-rollback requires the version to return to"
+    if kept is None or not kept.payload:
+        return f"{text}; run serfmp rollout -list to see earlier versions"
+    label = release_label(kept.payload)
+    lines = [
+        f"{text}. The desired release is {label}. {kept.describe_previous()}".rstrip(),
+        f"To undo an unfinished deploy: {suggest_rollout(kept.name, kept.payload, ['-rollback'])}",
+    ]
+    if kept.previous and not kept.undoes_previous:
+        lines.append(f"To undo {label}: {suggest_rollout(kept.name, kept.previous, ['-rollback'])}")
+    return "\n".join(lines)
+
+
 def is_hotfix(kept: KeptRelease) -> bool:
     """Return whether a release selects nodes by their names. Its filter then says nothing about the fleet."""
     return any(re.fullmatch(r"[\w.|-]+", expression) for expression in kept.nodes)
@@ -88,7 +105,8 @@ def convert(plan: RolloutPlan, given: Collection[str], kept: KeptRelease | None)
     """Return a plan from `make_options` as a rollback. `given` are the names of the operator's options."""
     budget = plan.max_failures if "max_failures" in given else default_max_failures(plan)
     usual_time = kept.usual_time if kept else 0.0
-    return msgspec.structs.replace(plan, rollback=True, max_failures=budget, usual_time=usual_time)
+    task = msgspec.structs.replace(plan.task, rollback=True)
+    return msgspec.structs.replace(plan, task=task, rollback=True, max_failures=budget, usual_time=usual_time)
 
 
 def default_max_failures(plan: RolloutPlan) -> int:

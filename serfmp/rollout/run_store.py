@@ -7,8 +7,9 @@ response shows a state that a crash could take back.
 
 from __future__ import annotations
 
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator
+from enum import IntEnum
 from typing import Annotated, Final, Protocol
 
 import msgspec
@@ -18,7 +19,9 @@ from serfmp.bound import Bound
 from serfmp.errors import RemoteError, UserError
 from serfmp.rollout.messages import ACTIVE, Mark, NodeStatus, Pause, RolloutId, RolloutTask, RunState, unpack_plan
 
-ENTRIES_LIMIT: Final[Annotated[int, Bound("the oldest one that has ended is forgotten", memory="it * 128 * 1024")]] = 64
+ENTRIES_LIMIT: Final[
+    Annotated[int, Bound("the oldest ended one of the busiest name is forgotten", memory="it * 128 * 1024")]
+] = 64
 """Maximum number of rollouts that a node remembers."""
 
 UNUSED_KEPT: Final = 16
@@ -26,6 +29,18 @@ UNUSED_KEPT: Final = 16
 
 CHANGES_LIMIT: Final[Annotated[int, Bound("the request is refused")]] = 512
 """Maximum number of requests of rollouts that wait for the disk."""
+
+
+class Expectation(IntEnum):
+    """How much a node still belongs to a registered service that was deployed to it (`serfmp.rollout.expected`)."""
+
+    DEPLOYED = 0
+    LEFT_ALONE = 1
+    """A deploy began while the service was missing. The rollback of that deploy leaves the node alone too."""
+    LEFT_OUT = 2
+    """A desired release was stored without the node. The service is not announced, but its own gate waits for it."""
+    RETIRED = 3
+    """The operator has drained it while it was missing. Nothing waits for it."""
 
 
 class StoredRun(msgspec.Struct, frozen=True, array_like=True):
@@ -67,6 +82,10 @@ class StoredRun(msgspec.Struct, frozen=True, array_like=True):
     """Whether the handler is a task, which the next worker can follow."""
     follows: int = 0
     """The serial of the newest kept release that was known at the start of the run (`serfmp.rollout.kept`)."""
+    owns_drain: bool = False
+    """Whether no drain of an earlier run was left at the start, so that a withdrawal ends the drain."""
+    expected: dict[str, Expectation] = {}
+    """The registered services that this run, or an earlier one of its name, has deployed."""
 
     @property
     def state(self) -> RunState:
@@ -115,6 +134,8 @@ class RunStore:
         self._serial = max((run.serial for run in self.stored.values()), default=0)
         self._changes: deque[tuple[str, Change, Callable[[str], None]]] = deque()
         self.is_saving = False
+        self.has_release: Callable[[str], bool] = lambda _name: False
+        """Returns whether a name has a desired release."""
 
     def get(self, rollout: str) -> StoredRun:
         """Return the stored run, or an empty one."""
@@ -127,13 +148,18 @@ class RunStore:
 
     def find_last(self, name: str) -> StoredRun | None:
         """Return the newest run of a name that has started."""
-        return next((run for run in self._find_named(name) if run.state is not RunState.WAITING), None)
+        return next((run for run in self.find_named(name) if run.state is not RunState.WAITING), None)
 
     def find_active(self, name: str) -> StoredRun | None:
         """Return the run of a name that is between its start and its end."""
-        return next((run for run in self._find_named(name) if run.state in ACTIVE), None)
+        return next((run for run in self.find_named(name) if run.state in ACTIVE), None)
 
-    def _find_named(self, name: str) -> Iterator[StoredRun]:
+    def is_last(self, run: StoredRun) -> bool:
+        """Return whether a run is the newest of its name that has started."""
+        return run.task is not None and run is self.find_last(run.task.name)
+
+    def find_named(self, name: str) -> Iterator[StoredRun]:
+        """Yield the runs of a name, the newest first."""
         return (run for run in reversed(self.stored.values()) if run.task and run.task.name == name)
 
     def forget(self, rollout: str) -> None:
@@ -189,8 +215,31 @@ class RunStore:
                 )
             # A script that repeats a refused rollout must not erase the history of the node.
             unused = [run for run in closed if run.state is RunState.WAITING and not run.marks]
-            self.forget(min(unused if len(unused) > UNUSED_KEPT else closed, key=self._is_evidence).id)
+            victim = self._choose_victim(unused if len(unused) > UNUSED_KEPT else closed)
+            # The node would install that release again, which would push out the next one, and so on.
+            if victim.task and self._is_evidence(victim) and self.has_release(victim.task.name):
+                raise UserError(
+                    f"needs all its {ENTRIES_LIMIT} rollout records for desired releases and unfinished rollouts; "
+                    "delete a desired release with serfmp rollout -forget=NAME, or abort a rollout"
+                )
+            self.forget(victim.id)
+
+    def _choose_victim(self, runs: list[StoredRun]) -> StoredRun:
+        """Return the oldest run of the name that has most, so that a busy name does not erase the history of others."""
+        names = {run.id: run.task.name if run.task else "" for run in runs}
+        counts = Counter(names.values())
+
+        def rank(run: StoredRun) -> tuple[bool, bool, bool, int]:
+            is_evidence = self._is_evidence(run)
+            return (
+                is_evidence and self.has_release(names[run.id]),
+                is_evidence,
+                self.is_last(run),
+                -counts[names[run.id]],
+            )
+
+        return min(runs, key=rank)
 
     def _is_evidence(self, run: StoredRun) -> bool:
         """Return whether the node would catch up with a kept release if it forgot this run."""
-        return run.task is not None and bool(run.follows or run.task.keep) and run is self.find_last(run.task.name)
+        return run.task is not None and bool(run.follows or run.task.keep) and self.is_last(run)

@@ -16,7 +16,9 @@ agent: the successor follows it to its end, and judges it only by its own result
 
 A node that has failed stays drained until a later rollout of the same name succeeds, or the operator undrains it. The
 end of a rollout takes a node that is `draining` back to `waiting` and into service, and interrupts its gate. A driver
-that halts withdraws a drain too; such a node can start again.
+that halts withdraws a drain too, and so does a restart of the agent; such a node can start again.
+
+A healthy node that a rollback finds on its release goes from `waiting` through `checking` to `ok`.
 
 Until the rollout ends, a node that is `ok` becomes `unhealthy` if a service of its gate fails: a *relapse*. The node
 stays in service then, because the cause may be a database that all nodes share. A driver drains a canary again.
@@ -26,14 +28,24 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping
 from functools import partial
-from typing import Final, Protocol
+from typing import Final
 
-import msgspec
 from msgspec.structs import replace
 
 from serfmp.errors import UserError
-from serfmp.rollout.messages import ACTIVE, OUTPUT_LIMIT, RELAPSE, NodeStatus, RolloutTask, RunState, describe_end
-from serfmp.rollout.registered import InstanceHealth, count_healthy, find_obstacles, find_shortages
+from serfmp.rollout.expected import ExpectedServices
+from serfmp.rollout.messages import (
+    ACTIVE,
+    OUTPUT_LIMIT,
+    RELAPSE,
+    VERDICT_OK,
+    NodeStatus,
+    RolloutTask,
+    RunState,
+    describe_end,
+)
+from serfmp.rollout.registered import count_healthy, find_obstacles, find_shortages
+from serfmp.rollout.run_host import RunEnd, RunHost
 from serfmp.rollout.run_store import RunStore, StoredRun
 
 GATE_POLL: Final = 0.05
@@ -60,88 +72,6 @@ SAVE_RETRY: Final = 1.0
 VANISHED: Final = "the node no longer offers it"
 
 
-class RunEnd(msgspec.Struct, frozen=True):
-    """How a handler has ended."""
-
-    reason: str = ""
-    """Why it has failed; empty for success."""
-    code: int | None = None
-    output: bytes = b""
-    is_killed: bool = False
-    """Whether a signal from outside the agent ended it, as during a shutdown of the host."""
-    is_withheld: bool = False
-    """Whether it waited for an attempt that was not begun."""
-    is_unknown: bool = False
-    """Whether it is a task that has left no result, or that still runs while the agent stops."""
-
-
-class RunHost(Protocol):
-    """The agent, as a rollout sees it. It calls all callbacks later, never within the call."""
-
-    name: str
-    boot: str
-    """Changes when the host boots; empty if it is not known."""
-    agent: str
-    """Changes when the agent starts, but not when only its worker does."""
-
-    def now(self) -> float:
-        """Return the seconds of a monotonic clock."""
-
-    def wall_time(self) -> float:
-        """Return the seconds since the epoch. They are only shown, and decide nothing."""
-
-    def call_later(self, seconds: float, callback: Callable[[], None]) -> object:
-        """Call `callback()` after this time."""
-
-    def check_handler(self, name: str) -> None:
-        """Raise `UserError` unless exactly one handler is for the query with this name."""
-
-    def run(self, task: RolloutTask, on_end: Callable[[RunEnd], None]) -> None:
-        """Run the handler."""
-
-    def is_task(self, name: str) -> bool:
-        """Return whether the handler for the query with this name is a task."""
-
-    def follow(self, task: RolloutTask, on_end: Callable[[RunEnd], None]) -> None:
-        """Take over the task that an earlier worker has run. `kill` and `output` then apply to it."""
-
-    def kill(self, task: RolloutTask) -> None:
-        """End the handler, and do not try it again."""
-
-    def withhold(self, task: RolloutTask) -> None:
-        """Let a running attempt of the handler finish, and begin no other."""
-
-    def output(self, task: RolloutTask) -> bytes:
-        """Return the output of the running handler until now."""
-
-    def pid(self, task: RolloutTask) -> int:
-        """Return the process of the running handler; 0 if there is none."""
-
-    def drain(self, task: RolloutTask, is_drained: bool, done: Callable[[str], None]) -> None:
-        """Begin or end the drain that belongs to rollouts with this name, then call `done(error)`."""
-
-    def services(self) -> Collection[str]:
-        """Return the names of the node's services, configured and registered."""
-
-    def registered(self, since: float | None = None) -> Collection[InstanceHealth]:
-        """Return the registered instances. With `since`, say which checks have not confirmed them since that time."""
-
-    def begin_gate(self, services: Collection[str]) -> None:
-        """Run the checks of these services now."""
-
-    def hurry(self, services: Collection[str], every: float) -> None:
-        """Run each check of these services that has not begun within `every` seconds. That sets no service down."""
-
-    def failing(self) -> Mapping[str, str]:
-        """Return the configured services whose checks have failed `fall` times in a row, with the reasons."""
-
-    def unverified(self, since: float) -> Mapping[str, str]:
-        """Return the configured services whose checks have not passed often enough since this time, with reasons."""
-
-    def on_state(self, task: RolloutTask, status: NodeStatus) -> None:
-        """Log and count a new state of the run."""
-
-
 class OwnRuns:
     """The runs of one node. `on_finished(id)` is called when the last state of a run is stored."""
 
@@ -149,6 +79,7 @@ class OwnRuns:
         self._host = host
         self._store = store
         self._on_finished = on_finished
+        self.expected = ExpectedServices(host, store)
         self._draining: dict[str, object] = {}
         """The rollouts whose runs wait for the end of `-drain`. The value identifies the timer of that wait."""
         self._killed: set[str] = set()
@@ -162,11 +93,12 @@ class OwnRuns:
 
     def recover(self) -> None:
         """Deal with the runs that an earlier worker has left unfinished."""
+        self.expected.review()
         for run in list(self._store.stored.values()):
             task = run.task
             if task is None or run.state not in ACTIVE:
                 self._watch(run.id)
-            elif run.state is RunState.DRAINING and run.is_ended:
+            elif run.state is RunState.DRAINING:
                 self._withdraw(task)
             elif run.state is RunState.RUNNING and run.is_task:
                 self._host.follow(task, partial(self._on_end, task))
@@ -192,23 +124,45 @@ class OwnRuns:
                 run = replace(run, follows=follows, serial=self._store.next_serial)
             version = run.status.version + 1 if run.status else 1
             state = RunState.DRAINING if task.drain else RunState.RUNNING
+            if task.rollback and self._has_release(task):
+                state = RunState.CHECKING
             status = NodeStatus(state, version, None, self._host.wall_time())
             run = replace(run, status=status, boot=self._host.boot, agent=self._host.agent)
-            run = replace(run, offered=tuple(self._host.services()), is_task=self._host.is_task(task.name))
+            run = replace(run, owns_drain=not self._host.has_drain(task), expected=self.expected.at_start(task))
+            missing = self.expected.find_missing(task)
+            run = replace(run, offered=(*self._host.services(), *missing), is_task=self._host.is_task(task.name))
             instances = self._host.registered()
             run = replace(run, registered=tuple(one.id for one in instances), healthy=count_healthy(instances))
-            return replace(run, failing=tuple(self._find_failing({})), excused=self._find_excused(task))
+            return replace(run, failing=(*self._find_failing({}), *missing), excused=self._find_excused(task))
 
         def on_saved(error: str) -> None:
             if is_new and not error:
                 self._publish(task)
-                if task.drain:
+                if self._store.get(task.id).state is RunState.CHECKING:
+                    self._finish(task, RunState.OK, "it already had this release")
+                elif task.drain:
                     self._host.drain(task, True, lambda error: self._on_drained(task, error))
                 else:
                     self._run(task)
             done(error)
 
         self._store.change(task.id, begin, on_saved)
+
+    def _has_release(self, task: RolloutTask) -> bool:
+        """Return whether a rollback finds the node healthy on its release. Installing it again could only do harm."""
+        last = self._store.find_last(task.name)
+        if last is None or last.task is None or last.state is not RunState.OK:
+            return False
+        if (last.task.payload, last.task.service) != (task.payload, task.service) or self._host.has_drain(task):
+            return False
+        if self.expected.find_missing(task) or any(map(task.covers, self._find_failing(last.healthy))):
+            return False
+        # An equal payload proves nothing: it may be a branch that was reverted. So the deploy that is undone must have
+        # spared the node, or its last run must be an earlier try of this rollback: unfinished, or on a few hosts.
+        later = [run.task for run in self._store.find_named(task.name) if run.task and run.serial > last.serial]
+        was_spared = any(other.payload != task.payload for other in later)
+        was_only_a_try = last.verdict != VERDICT_OK or (task.keep and not last.task.keep)
+        return was_spared or (last.task.rollback and was_only_a_try)
 
     def find_conflict(self, task: RolloutTask) -> RolloutTask | None:
         """Return the task of an active run with another name, for which this task must wait."""
@@ -266,6 +220,8 @@ class OwnRuns:
 
     def _on_drained(self, task: RolloutTask, error: str) -> None:
         if error:
+            if self._store.get(task.id).owns_drain:  # a drain and its end take effect even if the disk fails
+                self._host.drain(task, False, lambda _error: None)
             self._finish(task, RunState.FAILED, f"cannot drain: {error}")
         else:
             token = self._draining[task.id] = object()
@@ -273,17 +229,15 @@ class OwnRuns:
             self._host.call_later(seconds, lambda: self._after_drain(task, token))
 
     def _after_drain(self, task: RolloutTask, token: object) -> None:
-        # The timer of a withdrawn drain must not shorten the next drain.
-        if self._draining.get(task.id) is not token:
+        # The timer of a withdrawn drain must not shorten the next drain. After a stop, the next agent withdraws it.
+        if self._draining.get(task.id) is not token or self.is_stopping:
             return
         del self._draining[task.id]
         self._enter(task, RunState.RUNNING, lambda: self._run(task))
 
     def _withdraw(self, task: RolloutTask) -> None:
-        """Give up a run whose handler has not begun. The drain stays if an earlier rollout has failed."""
-        earlier = self._find_earlier(task)
-        was_drained = any(run.task and run.task.drain for run in earlier if run.state is not RunState.OK)
-        if was_drained or task.id in self._handed_over:
+        """Give up a run whose handler has not begun. A drain stays if an earlier run had left it."""
+        if not self._store.get(task.id).owns_drain or task.id in self._handed_over:
             self._finish(task, RunState.WAITING)
         else:
             self._undrain(task, lambda: self._finish(task, RunState.WAITING))
@@ -345,7 +299,7 @@ class OwnRuns:
 
     def _find_excused(self, task: RolloutTask) -> tuple[str, ...]:
         """Return the failing services that are not what this rollout is about, as far as the node can know."""
-        excused, earlier = set(self._find_failing({})), self._find_earlier(task)
+        excused, earlier = {*self._find_failing({}), *self.expected.find_missing(task)}, self._find_earlier(task)
         for run in earlier:
             if run.task and run.state is not RunState.OK:  # this run is to repair what that run has broken
                 excused -= {run.task.service} if run.task.service else excused.difference(run.failing)
@@ -474,6 +428,7 @@ class OwnRuns:
             status = replace(old, state=state, version=old.version + 1, seconds=max(0.0, now - old.started))
             if state is RunState.OK:
                 status = replace(status, verified=tuple(self._gated(task)), excused=run.excused)
+                run = replace(run, expected=self.expected.at_success(task))
             elif state is RunState.RUNNING:  # a reload during the drain may have replaced the handler
                 run = replace(run, is_task=self._host.is_task(task.name))
             elif state is RunState.WAITING:
@@ -495,6 +450,7 @@ class OwnRuns:
         self._store.change(task.id, change, on_saved)
 
     def _publish(self, task: RolloutTask) -> None:
+        self.expected.review()
         self._host.on_state(task, self._store.get(task.id).status or NodeStatus())
 
 

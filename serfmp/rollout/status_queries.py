@@ -169,7 +169,9 @@ def refusals(gather: Gather) -> dict[str, str]:
 def _summarize(by_node: dict[str, RunEntry], *, is_ended: bool) -> RolloutSummary:
     entries = by_node.values()
     # An older node has only a part of the task.
-    task = max((entry.task for entry in entries), key=lambda task: (task.keep, bool(task.author or task.canary)))
+    task = max(
+        (entry.task for entry in entries), key=lambda task: (task.rollback, task.keep, bool(task.author or task.canary))
+    )
     counts = dict(sum((Counter(entry.counts) for entry in entries), Counter[RunState]()))
     if task.keep:
         task = replace(task, size=max(task.size, sum(counts.values())))

@@ -126,8 +126,7 @@ class TargetHealth:
             return ""
         for service in self._endangered(target):
             others = {node: state for node, state in self.view.instances[service].items() if node != target}
-            # A skipped host that looks alive again may be flapping, and as unreachable for clients as for the driver.
-            unusable = {*busy, *self._progress.absent}
+            unusable = self._progress.unavailable.union(busy)
             serving = [node for node, state in others.items() if state is ServiceState.PASSING and node not in unusable]
             if self._progress.force:  # it does not wait for the tags of the targets that have just finished
                 serving += [node for node in others if self._is_returning(node)]
@@ -136,6 +135,12 @@ class TargetHealth:
                 fact = f"{target} has the last passing instance of {service}, which {down} on {names(others)}"
                 return f"{fact}; {self._advise(others)}"
         return ""
+
+    def has_lost_peer(self, target: str) -> bool:
+        """Return whether a service of a target is failing on another one that has not started."""
+        waiting = [node for node in self._counted if node != target and not self._progress.is_started(node)]
+        instances = [self.view.instances[name] for name in self._endangered(target)]
+        return any(states.get(node) is ServiceState.FAILING for states in instances for node in waiting)
 
     def has_substitute(self, target: str, canaries: Collection[str]) -> bool:
         """Return whether each gated service of a target is also on a living node that is no canary, and not drained."""

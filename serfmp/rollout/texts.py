@@ -21,6 +21,8 @@ LABEL_LENGTH: Final = 64
 UNVERIFIED_RELEASE: Final = "new hosts may not install the release"
 """Part of the problem after a write of the desired release that may or may not have worked."""
 
+ENDED_ELSEWHERE: Final = "the rollout was ended by another command"
+
 _PLURALS: Final = {
     "has": "have",
     "is": "are",
@@ -46,6 +48,17 @@ def filter_flags(nodes: Sequence[str], tags: Mapping[str, str], service: str) ->
     """Return the flags that select the same members."""
     flags = [*(f"-node={node}" for node in nodes), *(f"-tag={key}={value}" for key, value in tags.items())]
     return [*flags, *([f"-service={service}"] if service else [])]
+
+
+def suggest_rollout(name: str, payload: bytes, flags: Sequence[str]) -> str:
+    """Return the command for a new rollout. A payload that cannot be typed, such as a signed one, becomes FILE."""
+    text, words = payload.decode(errors="surrogateescape"), [name]
+    if not text.isprintable():
+        flags = [*flags, "-payload-file=FILE"]
+    elif text:
+        words.append(text)
+    line = [*flags, "--", *words] if any(word.startswith("-") for word in words) else [*words, *flags]
+    return f"serfmp rollout {shell_line(*line)}"
 
 
 def release_label(payload: bytes) -> str:

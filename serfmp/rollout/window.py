@@ -201,6 +201,8 @@ class RolloutWindow:
         is_silent = not slot.is_reached and now >= slot.since + GATHER_TIME and not self._health.view.doubt
         if target not in progress.occupied and not (is_silent and self._plan.rollback):
             return False
+        if is_silent:
+            progress.silent.add(target)
         progress.defer(target, progress.occupied.get(target, SILENT))
         self._health.forget_start(target)
         self._number_targets()
@@ -238,7 +240,10 @@ class RolloutWindow:
                 progress.pass_over(target, reason)
 
     def _open_slots(self, now: float) -> None:
-        # Only the first of the queue is considered. Passing it would break the order on which other drivers rely.
+        if self._plan.rollback and self._queue and self._health.has_lost_peer(self._queue[0]):
+            # The bad release has crashed since the plan was made. Those hosts have nothing to lose.
+            self._queue = deque(sorted(self._queue, key=self._health.is_down, reverse=True))
+        # Otherwise only the first of the queue is considered, because other drivers rely on the order.
         while self._queue and not self.is_halted and self._may_open(self._queue[0], now):
             self._health.on_start(self._queue[0])
             self._open(self._queue.popleft(), now)
@@ -417,11 +422,16 @@ class RolloutWindow:
 
     def _judge_drains(self) -> None:
         """Halt if a target has become the last passing instance before its handler."""
-        if self.is_halted or self._health.view.doubt or self._progress.force:
+        if self.is_halted or self._progress.force:
             return
-        busy = list(self._slots)
-        for target in [name for name in busy if self._stored(name) in {RunState.WAITING, RunState.DRAINING}]:
-            if outage := self._health.find_outage(target, busy):
+        # Also with a stale view: that is what one of two hosts has when the other dies. A driver that is partitioned
+        # from its target cannot withdraw anything, and waits for the network instead.
+        health, busy = self._health, list(self._slots)
+        reachable = [name for name in busy if health.view.statuses.get(name) == "alive"]
+        for target in [name for name in reachable if self._stored(name) in {RunState.WAITING, RunState.DRAINING}]:
+            outage = health.find_outage(target, busy)
+            # If the release that a rollback undoes is crashing, this target has it too, and only its handler helps.
+            if outage and not (self._plan.rollback and health.has_lost_peer(target)):
                 self._halt(outage)
 
     def _halt(self, problem: str) -> None:

@@ -15,19 +15,18 @@ from random import Random
 from typing import Final
 
 from serfmp.errors import UserError
+from serfmp.model.owned_tags import MissingService
 from serfmp.rollout.catch_up import CatchUp
 from serfmp.rollout.cluster import ClusterView, KnownMember
 from serfmp.rollout.kept import KeptRelease, make_release
 from serfmp.rollout.messages import QUERY, EndRun, NodeStatus, Reply, RolloutTask, decode, decode_request, encode
 from serfmp.rollout.node import RolloutNode
 from serfmp.rollout.progress import RolloutProgress
+from serfmp.rollout.registered import InstanceHealth
+from serfmp.rollout.run_host import RunEnd
 from serfmp.rollout.run_store import StoredRun
-from serfmp.rollout.runs import RunEnd
 from serfmp.rollout.steps import Procedure, RolloutDriver, RolloutQuery
 from serfmp.sim.network import Network, Scheduler
-
-COMMAND_TICK: Final = 0.25
-"""Seconds between two polls of a command that gets no answers."""
 
 SERF_RUN: Final = 8.0
 """Longest run of a Serf agent in seconds. It is below every timeout, because later runs have no guarantee."""
@@ -160,9 +159,12 @@ class SimulatedClocks:
     def view(self) -> ClusterView:
         """Return the members as they were a moment ago."""
         if self.world.scheduler.now >= self._view_expires:
-            self._view = ClusterView(self.world.members(self.name), self.world.find_doubt(self.name))
+            self._view = ClusterView(self._read_members(), self.world.find_doubt(self.name))
             self._view_expires = self.world.scheduler.now + VIEW_AGE * self.world.rng.random()
         return self._view
+
+    def _read_members(self) -> list[KnownMember]:
+        return self.world.members(self.name)
 
     def send(self, query: RolloutQuery, poll: Callable[[], None] = lambda: None) -> None:
         """Send a query. `poll` is called after each response."""
@@ -406,11 +408,24 @@ class SimulatedTagged(SimulatedTarget):
         self.is_drained = self.world.truth(task.id, self.name).is_drained = is_drained
         self.call_later(0.01, lambda: done(""))
 
+    def has_drain(self, task: RolloutTask) -> bool:
+        """Return whether it is drained."""
+        del task
+        return self.is_drained
+
+    def is_drained_by_operator(self, service: str) -> bool:
+        """Return False: only rollouts drain it."""
+        del service
+        return False
+
+    def expect(self, services: tuple[MissingService, ...]) -> None:
+        """Do nothing: its services are configured."""
+
     def services(self) -> tuple[str, ...]:
         """Return the names of the services."""
         return self.offers
 
-    def registered(self, since: float | None = None) -> tuple[()]:
+    def registered(self, since: float | None = None) -> tuple[InstanceHealth, ...]:
         """Return no instance: its services are configured."""
         del since
         return ()
@@ -446,6 +461,9 @@ class SimulatedTagged(SimulatedTarget):
 
 class SimulatedCommand(SimulatedClocks):
     """One `serfmp rollout` on the host `name`: the `DriverHost` of a real `RolloutDriver`."""
+
+    tick = 0.25
+    """Seconds between two polls while it gets no answers."""
 
     def __init__(self, world: RolloutWorld, name: str) -> None:
         super().__init__(world, name)
@@ -486,7 +504,7 @@ class SimulatedCommand(SimulatedClocks):
                 on_done()
 
         def tick() -> None:
-            self.call_later(COMMAND_TICK, tick)
+            self.call_later(self.tick, tick)
             poll()
 
         tick()

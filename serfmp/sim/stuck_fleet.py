@@ -17,7 +17,7 @@ from serfmp.rollout.kept import KeptRelease
 from serfmp.rollout.messages import RolloutPlan, RolloutTask
 from serfmp.rollout.planning import RolloutOptions, make_plan
 from serfmp.rollout.progress import RolloutProgress, RolloutReport
-from serfmp.rollout.runs import RunEnd
+from serfmp.rollout.run_host import RunEnd
 from serfmp.rollout.steps import RolloutQuery
 from serfmp.sim.invariants import BrokenError
 from serfmp.sim.network import Conditions, Network, Scheduler
@@ -81,6 +81,10 @@ class ScriptedHost(SimulatedTagged):
         super().drain(task, is_drained, done)
         self.drains = self.drains | {task.name} if is_drained else self.drains - {task.name}
         self.is_drained = bool(self.drains)
+
+    def has_drain(self, task: RolloutTask) -> bool:
+        """Return whether this name has drained it."""
+        return task.name in self.drains
 
     def run(self, task: RolloutTask, on_end: Callable[[RunEnd], None]) -> None:
         """Run the handler."""

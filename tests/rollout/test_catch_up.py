@@ -9,8 +9,8 @@ from msgspec.structs import replace
 from serfmp.rollout import procedures, status_queries
 from serfmp.rollout.catch_up import RETRY
 from serfmp.rollout.messages import EndRun, StartRun, claims, decode, encode, pack_plan, unpack_plan
+from serfmp.rollout.run_host import RunEnd
 from serfmp.rollout.run_store import ENTRIES_LIMIT, StoredRun
-from serfmp.rollout.runs import RunEnd
 from tests.rollout.world import KEEP, Operator, break_for_good, fail_handlers, pass_time, plan_for, send
 
 

@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from serfmp.doctor.finding import Status
-from serfmp.doctor.orchestration import judge_release
+from serfmp.doctor.rollouts import judge_release
 from serfmp.errors import UserError
 from serfmp.model.values import ValueEntry
 from serfmp.rollout import procedures

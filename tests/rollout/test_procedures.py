@@ -7,8 +7,8 @@ import pytest
 from serfmp.rollout import procedures, status_queries
 from serfmp.rollout.cluster import ClusterView
 from serfmp.rollout.messages import EndRun, StartRun, claims, pack_plan
+from serfmp.rollout.run_host import RunEnd
 from serfmp.rollout.run_store import ENTRIES_LIMIT
-from serfmp.rollout.runs import RunEnd
 from tests.rollout.world import Operator, break_for_good, fail_handlers, plan_for, send, states
 
 

@@ -1,7 +1,5 @@
 """Hosts that block incoming traffic never respond, but they rejoin whenever they are marked as failed."""
 
-import math
-
 import pytest
 
 from serfmp.rollout import procedures
@@ -59,22 +57,17 @@ def test_a_silent_target_that_never_fails_is_still_refused():
     assert (report.outcome, report.problems[0], operator.started()) == ("refused", "c is not responding", "")
 
 
-@pytest.mark.parametrize(("options", "warns"), [({"drain": 1}, True), ({"drain": 1, **KEEP}, True), ({}, False)])
-def test_the_advice_to_skip_a_silent_target_warns_that_it_counts_as_serving(options, warns):
+@pytest.mark.parametrize(
+    ("is_silent", "options", "outcome"),
+    [(True, {"drain": 1}, "refused"), (True, KEEP, "refused"), (True, {}, "ok"), (False, {"drain": 1}, "ok")],
+)
+def test_a_skipped_host_counts_as_serving_only_if_it_responds(is_silent, options, outcome):
     operator = Operator("ab")
-    operator.nodes["b"].receive = lambda _query, _respond: None
-    problems = operator.roll(payload=b"v2", **options).problems
-    assert "-skip=b" in problems[-1]
-    assert any("on b count as serving even with -skip" in problem for problem in problems) == warns
-
-
-def test_the_advice_to_skip_a_silent_target_has_no_warning_if_its_service_is_down():
-    operator = Operator("abc")
-    operator.nodes["c"].receive = lambda _query, _respond: None
-    operator.nodes["c"].healthy_at = math.inf
-    problems = operator.roll(payload=b"v2", drain=1).problems
-    assert "-skip=c" in problems[-1]
-    assert not any("count as serving" in problem for problem in problems)
+    if is_silent:
+        operator.nodes["b"].receive = lambda _query, _respond: None
+    report = operator.roll(payload=b"v2", skip=["b"], **options)
+    assert (report.outcome, operator.started()) == (outcome, "a" if outcome == "ok" else "")
+    assert outcome == "ok" or report.problems[0].startswith("a has the last passing instance of web")
 
 
 def test_flapping_targets_do_not_count_as_serving():

@@ -5,7 +5,8 @@ import math
 import pytest
 
 from serfmp.rollout.messages import EndRun, NodeStatus, ShowRun, StartRun
-from serfmp.rollout.runs import SHUTDOWN_NOTICE, RunEnd
+from serfmp.rollout.run_host import RunEnd
+from serfmp.rollout.runs import SHUTDOWN_NOTICE
 from tests.rollout.world import (
     Operator,
     break_for_good,

@@ -11,7 +11,7 @@ from serfmp.rollout.messages import (
 )
 from serfmp.rollout.planning import RolloutOptions, make_plan
 from serfmp.rollout.progress import RolloutProgress
-from serfmp.rollout.runs import RunEnd
+from serfmp.rollout.run_host import RunEnd
 from serfmp.rollout.steps import Gather, ask
 from serfmp.sim.network import Conditions, Network, Scheduler
 from serfmp.sim.rollout_hosts import RolloutWorld, SimulatedCommand, SimulatedTagged, SimulatedTarget

@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from serfmp.rollout import procedures
-from serfmp.rollout.runs import RunEnd
+from serfmp.rollout.run_host import RunEnd
 from serfmp.sim.network import Conditions
 from tests.rollout.world import KEEP, Operator, break_for_good, pass_time, plan_for, states
 

@@ -227,7 +227,8 @@ def test_a_rollback_changes_only_the_version_of_the_desired_release():
     before = fleet.kept
     report = fleet.finish(fleet.roll_back(gate=0, drain=0, parallel="100%", tags={"svc.web": ".*"}))
     assert (list(report.nodes), fleet.kept.payload) == (list("abc"), GOOD)
-    assert replace(fleet.kept, payload=BAD, id=before.id, serial=before.serial) == before
+    version = {"payload": GOOD, "id": fleet.kept.id, "serial": fleet.kept.serial}
+    assert fleet.kept == replace(before, **version, rollback=True, previous=BAD, undoes_previous=True)
 
 
 def test_a_host_that_lost_its_service_to_the_bad_release_prevents_a_success():

@@ -32,7 +32,8 @@ from serfmp.doctor.discovery import diagnose_discovery
 from serfmp.doctor.finding import Finding, Status, verdict
 from serfmp.doctor.handlers import diagnose_all_runs
 from serfmp.doctor.host import diagnose_host
-from serfmp.doctor.orchestration import diagnose_drains, diagnose_releases, diagnose_rollouts, diagnose_values
+from serfmp.doctor.orchestration import diagnose_drains, diagnose_values
+from serfmp.doctor.rollouts import diagnose_releases, diagnose_rollouts
 from serfmp.doctor.sandbox import diagnose_sandbox
 from serfmp.doctor.seeds import diagnose_configured_seeds, diagnose_seeds, diagnose_solitude
 from serfmp.doctor.services import diagnose_own_services, diagnose_records, diagnose_service_tags, diagnose_services

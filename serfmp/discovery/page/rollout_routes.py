@@ -24,6 +24,7 @@ from serfmp.rollout.messages import ID_PATTERN, History, ListRuns, Reply, unpack
 from serfmp.rollout.newcomers import find_admitted
 from serfmp.rollout.progress import RolloutProgress, RolloutStatus, RolloutSummary
 from serfmp.rollout.releases import find_last_runs, group_by_release
+from serfmp.rollout.remedies import find_remedies
 from serfmp.rollout.steps import TICK, Procedure, RolloutDriver, RolloutQuery, Survey
 from serfmp.rollout.texts import grouped, release_label
 from serfmp.text.escaping import visible
@@ -173,7 +174,10 @@ class RolloutRoutes:
             for node, one in report.nodes.items()
         ]
         notes = [*report.problems, *report.warnings]
-        return {"id": rollout, "error": "", "nodes": rows, "absent": report.plan.absent, "problems": notes}, len(living)
+        kept = read_releases(self._values.values())[0].get(report.plan.task.name)
+        advice = [one.advice for one in (yield from find_remedies(report, kept))]
+        fields = {"id": rollout, "error": "", "nodes": rows, "absent": report.plan.absent, "problems": notes}
+        return {**fields, "remedies": [{"purpose": text, "command": line} for text, line in advice]}, len(living)
 
 
 def _pause(asked: int) -> float:
@@ -195,6 +199,7 @@ def _describe(summary: RolloutSummary) -> _Fields:
         "host": task.host,
         "service": task.service,
         "keep": task.keep,
+        "rollback": task.rollback,
     }
 
 
@@ -224,4 +229,6 @@ def _describe_kept(report: KeptReport) -> _Fields:
         "lacking": [
             {"node": node, "state": one.state.value, "detail": one.detail} for node, one in report.lacking.items()
         ],
+        "previous": release.previous.decode(errors="replace"),
+        "undoes_previous": release.undoes_previous,
     }

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from serfmp.process.child import Child
     from serfmp.process.detector_channel import DetectorChannel
     from serfmp.rollout.node import RolloutNode
-    from serfmp.rollout.runs import RunHost
+    from serfmp.rollout.run_host import RunHost
     from serfmp.rollout.steps import RolloutQuery
     from serfmp.values.worker.runs import ValueRuns
 

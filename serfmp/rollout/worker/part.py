@@ -22,12 +22,13 @@ from serfmp.events.handlers.results import Fate, Result
 from serfmp.events.part import WorkerAccess, WorkerPart
 from serfmp.model.events import EventKind, QueryReceived
 from serfmp.model.handler_specs import HandlerSpec, Task
-from serfmp.model.owned_tags import ROLLOUT_QUERY
-from serfmp.model.requests import DrainRequest, RespondRequest
+from serfmp.model.owned_tags import DRAINS_TABLE, ROLLOUT_QUERY, Drain, MissingService
+from serfmp.model.requests import DrainRequest, ExpectRequest, RespondRequest
 from serfmp.model.values import RELEASES_PREFIX
 from serfmp.process.child import Child
 from serfmp.process.detector_channel import DetectorChannel
 from serfmp.process.state_files import StateFile, list_state_files
+from serfmp.process.table_copy import TableCopy
 from serfmp.rollout.messages import (
     FAILURES,
     FINISHED,
@@ -45,8 +46,8 @@ from serfmp.rollout.messages import (
 )
 from serfmp.rollout.node import RolloutNode
 from serfmp.rollout.registered import InstanceHealth
+from serfmp.rollout.run_host import RunEnd
 from serfmp.rollout.run_store import StoredRun
-from serfmp.rollout.runs import RunEnd
 from serfmp.rollout.worker.registered_health import RegisteredHealth
 from serfmp.services.worker.checks import Checks
 from serfmp.services.worker.local_checks import LocalChecks
@@ -84,6 +85,10 @@ class RolloutWorker(WorkerPart):
         self.queries = {ROLLOUT_QUERY: self._on_query}
         self._counters = child.metrics.counters
         self._host = _WorkerHost(child, detector, worker.dispatcher, local.checks, self._registered)
+        self.tables = [self._host.drains]
+        self._host.drains.on_change = lambda _key, _drain: self._review_services()
+        self._host.drains.on_complete = self._on_new_detector
+        local.on_change.append(self._review_services)
         self._files = _RunFiles(child)
         self._node: RolloutNode | None = None
         self._early: deque[QueryReceived] = deque(maxlen=EARLY_LIMIT)
@@ -111,8 +116,17 @@ class RolloutWorker(WorkerPart):
         """Let a node that has failed to catch up try again at once."""
         if self._kept is not None:
             self._kept.catch_up.retry_now()
+        self._review_services()
 
     change_handlers = configure
+
+    def _review_services(self) -> None:
+        if self._node is not None and not self._is_stopping:
+            self._node.runs.expected.review()
+
+    def _on_new_detector(self) -> None:
+        self._host.expected = None
+        self._review_services()
 
     def _on_value(self, key: str) -> None:
         if self._node is None or not key.startswith(RELEASES_PREFIX):
@@ -122,7 +136,7 @@ class RolloutWorker(WorkerPart):
 
             self._kept = KeptReleases(self._child, self._detector, self._values, self._host, self._node)
             self._node.releases = self._kept.catch_up
-            self.tables, self.on_frame = [self._kept.completeness], self._kept.on_frame
+            self.tables, self.on_frame = [self._host.drains, self._kept.completeness], self._kept.on_frame
             self._subscribe()
         self._kept.read_values()
 
@@ -258,6 +272,9 @@ class _WorkerHost:
         self._registered = registered
         self._dispatcher = dispatcher
         self._checks = checks
+        self.drains = TableCopy(DRAINS_TABLE, Drain)
+        self.expected: tuple[MissingService, ...] | None = None
+        """The services of the last `ExpectRequest`; None if the detector may have been restarted since."""
         self.name = child.config.node
         self.boot = boot_id()
         self.agent = f"{self.boot} {child.start.agent_started_at}"
@@ -348,6 +365,18 @@ class _WorkerHost:
     def drain(self, task: RolloutTask, is_drained: bool, done: Callable[[str], None]) -> None:
         request = DrainRequest(is_drained, f"rollout {task.id}", f"rollout {task.name}", task.service)
         self._detector.ask(request, lambda _value, error: done(error))
+
+    def has_drain(self, task: RolloutTask) -> bool:
+        own = [drain for drain in self.drains.rows.values() if drain.owner == f"rollout {task.name}"]
+        return not self.drains.complete or any(not drain.service or task.covers(drain.service) for drain in own)
+
+    def is_drained_by_operator(self, service: str) -> bool:
+        return any(not drain.owner and drain.service in {"", service} for drain in self.drains.rows.values())
+
+    def expect(self, services: tuple[MissingService, ...]) -> None:
+        if self._registered is not None and services != self.expected:
+            self.expected = services
+            self._detector.ask(ExpectRequest(services), lambda _value, _error: None)
 
     def services(self) -> list[str]:
         configured = [service.name for service in self._child.config.services]

@@ -29,7 +29,7 @@ from serfmp.detector.swim.context import Context
 from serfmp.detector.swim.timers import NO_TIMER
 from serfmp.errors import UserError, suggestion
 from serfmp.model.definitions import OWN_RECORD_TABLE, RECORD_TAG, RecordVersion
-from serfmp.model.owned_tags import LocalService
+from serfmp.model.owned_tags import LocalService, MissingService
 from serfmp.model.requests import DrainRequest, HealthRequest, RequestId, TagsRequest
 from serfmp.model.services.announcing import (
     choose_tagged,
@@ -84,6 +84,8 @@ class AnnouncedTags(Announcer):
         """Builds the local record; None until the node has needed a record."""
         self._saved_record = saved.record.get(config.node, b"")
         self._registry = registry
+        self._expected: tuple[MissingService, ...] = ()
+        """See `ExpectRequest`."""
         self._tagged = self.services
         """The services that have a tag."""
         self._choose_tagged()
@@ -168,6 +170,7 @@ class AnnouncedTags(Announcer):
             return None
         # While the first announcement is deferred, or the node is drained, there is no former state worth keeping.
         keeps_former = not self._drains.is_node_drained and not self._meta.is_deferred
+        offered = self._find_offered() if self._expected else ()
         record = self._record.build(
             self.services,
             self._tagged,
@@ -175,12 +178,18 @@ class AnnouncedTags(Announcer):
             passing=self._deadlines,
             awaited=self._awaited if keeps_former else (),
             drained={drain.service for drain in self.drains.values()},
+            missing=[one for one in self._expected if one.name not in offered],
         )
         node = self._context.config.node
         if self._registry is not None and record != self.own_record.get(node):
             self.own_record[node] = record
             self._context.effects.append(RowChanged(OWN_RECORD_TABLE, node, record))
         return record
+
+    def expect(self, services: tuple[MissingService, ...]) -> None:
+        """See `ExpectRequest`."""
+        self._expected = services
+        self._plan_update()
 
     def validate_instance(self, instance: RecordedInstance, spare_bytes: int) -> None:
         """Raise `UserError` unless a registered instance fits beside the others, and into the spare bytes."""
@@ -329,13 +338,17 @@ class AnnouncedTags(Announcer):
         self._drains.request(id, request)
 
     def _require_offered(self, service: str) -> None:
+        offered = self._find_offered().union(one.name for one in self._expected)
+        if service not in offered:
+            raise UserError(f"this node has no service {service!r}{suggestion(service, offered)}")
+
+    def _find_offered(self) -> set[str]:
         offered = {one.name for one in self.services}
         # Services that the operator has written as tags can be drained, too.
         offered |= {instance.service for instance in read_instances("", "", "alive", self.tags)}
         if self._registry is not None:
             offered |= {instance.definition.name.lower() for instance in self._registry.instances.values()}
-        if service not in offered:
-            raise UserError(f"this node has no service {service!r}{suggestion(service, offered)}")
+        return offered
 
     # --- announcing ---------------------------------------------------------------------------------------------------
 

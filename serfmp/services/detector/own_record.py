@@ -8,7 +8,8 @@ from msgspec.structs import replace
 
 from serfmp.errors import UserError
 from serfmp.model.definitions import RecordVersion, ServiceDefinition, Verdict
-from serfmp.model.owned_tags import LocalService
+from serfmp.model.owned_tags import LocalService, MissingService
+from serfmp.model.services.missing import MISSING_KEY, encode_missing
 from serfmp.model.services.record_versions import make_version
 from serfmp.model.services.records import (
     INSTANCES_LIMIT,
@@ -28,6 +29,7 @@ class OwnRecord:
         """Continue from the record that a killed detector has announced."""
         self._entries: Entries = {}
         self._instances = {instance.definition.id: instance for instance in read_record(saved)}
+        self._missing: list[MissingService] = []
         self._version: RecordVersion | None = None
 
     def build(
@@ -39,6 +41,7 @@ class OwnRecord:
         passing: Collection[str],
         awaited: Collection[str],
         drained: Collection[str],
+        missing: Iterable[MissingService] = (),
     ) -> RecordVersion:
         """Return the record. `passing` and `awaited` have IDs; `drained` has names, and an empty one for the node."""
         wanted = dict(registered)
@@ -56,9 +59,11 @@ class OwnRecord:
             is_drained = "" in drained or instance.definition.name.lower() in drained
             if is_drained != instance.is_drained:
                 wanted[id] = replace(instance, is_drained=is_drained)
-        if self._version is None or wanted != self._instances:
+        missing = [replace(one, is_drained="" in drained or one.name in drained) for one in missing]
+        if self._version is None or wanted != self._instances or missing != self._missing:
             self._entries = {id: self._encode(instance) for id, instance in wanted.items()}
-            self._instances, self._version = wanted, make_version(self._entries)
+            self._instances, self._missing = wanted, missing
+            self._version = make_version(self._entries | ({MISSING_KEY: encode_missing(missing)} if missing else {}))
         return self._version
 
     def validate_room(self, instance: RecordedInstance, tagged: Iterable[LocalService], spare_bytes: int) -> None:

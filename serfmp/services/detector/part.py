@@ -20,6 +20,7 @@ from serfmp.model.requests import (
     CausesRequest,
     DampingRequest,
     DrainRequest,
+    ExpectRequest,
     HealthRequest,
     Plain,
     RequestId,
@@ -76,6 +77,7 @@ class ServicesPart(DetectorPart):
             HealthRequest: self._report_health,
             DampingRequest: self._excuse_falls,
             DrainRequest: self._drain,
+            ExpectRequest: self._expect,
             AnnouncementRequest: self._await_announcement,
             CausesRequest: CauseQueries(context, core.members, core.sent_queries).request,
             HeartbeatAgesRequest: self._tell_heartbeat_ages,
@@ -133,6 +135,10 @@ class ServicesPart(DetectorPart):
     def _drain(self, id: RequestId, request: DrainRequest) -> None:
         self._tags.request_drain(id, request)
         self._damping.note_drain_request()
+
+    def _expect(self, id: RequestId, request: ExpectRequest) -> None:
+        self._tags.expect(request.services)
+        self._answer(id)
 
     def _await_announcement(self, id: RequestId, _request: AnnouncementRequest) -> None:
         self._tags.after_update(lambda: self._answer(id))

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from serfmp.events.part import WorkerAccess, WorkerPart
 from serfmp.model.check_status import ShowChecks
 from serfmp.model.definitions import REGISTRATIONS_TABLE, Registration
@@ -19,6 +21,8 @@ class LocalChecks(WorkerPart):
         self.registrations = TableCopy(REGISTRATIONS_TABLE, Registration, self._on_registration)
         self.tables = [self.registrations] if worker.child.config.registration else []
         self._is_outdated = False
+        self.on_change: list[Callable[[], None]] = []
+        """Called after a change of the registrations or the configuration."""
         worker.child.respond_to(ShowChecks, lambda _question: self.checks.rows())
         self.configure()
 
@@ -28,6 +32,8 @@ class LocalChecks(WorkerPart):
         registered = self.registrations.rows.values()
         self.checks.heartbeats = list_heartbeats(registered)
         self.checks.configure({spec.id: spec for spec in self._child.config.services} | list_probes(registered))
+        for callback in self.on_change:
+            callback()
 
     def stop(self) -> None:
         """End the runs of all checks."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import signal
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
@@ -13,7 +14,14 @@ from click.core import ParameterSource
 
 from serfmp.cli.command import Command
 from serfmp.cli.commands.event import name_and_payload, payload_file_flag
-from serfmp.cli.commands.rollout.advice import Advice, advise, advise_catch_up, advise_rollback, command_for
+from serfmp.cli.commands.rollout.advice import (
+    Advice,
+    advise,
+    advise_catch_up,
+    advise_rollback,
+    advise_without_agent,
+    command_for,
+)
 from serfmp.cli.commands.rollout.view import (
     ProgressView,
     print_forgotten,
@@ -38,6 +46,7 @@ from serfmp.errors import UserError
 from serfmp.rollout.kept import KeptRelease
 from serfmp.rollout.planning import RolloutOptions, require_known
 from serfmp.rollout.progress import RolloutOutcome, RolloutReport, RolloutStatus
+from serfmp.rollout.remedies import needs_remedy
 from serfmp.text.escaping import visible
 
 EXIT_NOT_OK: Final = 1
@@ -233,7 +242,7 @@ def run(
             print_list(form, rollouts.list(*words), *words)
         elif mode == "abort":
             report = rollouts.abort(abort, kill=kill)
-            print_report(form, report)
+            print_report(form, report, advise_rollback(rollouts, report, None))
             code = EXIT_NOT_OK if report.problems else 0
         elif mode == "show" and wishes.output:
             _print_output(rollouts, show, wishes.output)
@@ -370,7 +379,7 @@ def _show(wishes: _Wishes, rollouts: Rollouts, view: ProgressView, form: str, ro
         if task.keep:
             view.warn(str(error))
             code = code or EXIT_NOT_OK
-    advice = _advise(wishes, report) + (advise_catch_up(kept) if kept else [])
+    advice = advise_rollback(rollouts, report, None) + _advise(wishes, report) + (advise_catch_up(kept) if kept else [])
     last_runs = rollouts.last_runs(task.name) if rollout == task.name and task.payload else {}
     print_report(form, report, advice, kept, last_runs)
     return code or (EXIT_NOT_OK if kept and rollout in {task.name, kept.release.id} and not kept.is_complete else 0)
@@ -393,14 +402,10 @@ def _follow(wishes: _Wishes, rollouts: Rollouts, view: ProgressView, drive: Call
     except KeyboardInterrupt:
         view.close()
         if view.last is not None:
-            resume = f"Continue with: {command_for(view.last, 'resume', wishes.skip)}"
-            complain(
-                "Handlers that are already running will continue. "
-                f"{'To continue, repeat the rollback.' if view.last.plan.rollback else resume}"
-            )
+            _print_last_words(view.last, releases.get(view.last.plan.task.name), wishes)
         return EXIT_INTERRUPTED
     previous = releases.get(report.plan.task.name)
-    view.finish(report, _advise(wishes, report) + advise_rollback(rollouts, report, previous))
+    view.finish(report, advise_rollback(rollouts, report, previous) + _advise(wishes, report))
     if wishes.output and report.outcome is not RolloutOutcome.REFUSED:
         try:
             _print_output(rollouts, report.plan.task.id, wishes.output)
@@ -411,6 +416,20 @@ def _follow(wishes: _Wishes, rollouts: Rollouts, view: ProgressView, drive: Call
     if report.status is RolloutStatus.PAUSED and report.outcome is RolloutOutcome.UNFINISHED:
         return EXIT_INTERRUPTED
     return _EXIT_CODES.get(report.outcome, EXIT_NOT_OK)
+
+
+def _print_last_words(report: RolloutReport, kept: KeptRelease | None, wishes: _Wishes) -> None:
+    """Say how to go on after a second signal, which leaves no time to ask the hosts."""
+    complain("Handlers that are already running will continue.")
+    if report.plan.rollback:
+        complain("To continue, repeat the rollback.")
+        return
+    report = dataclasses.replace(report, outcome=RolloutOutcome.INTERRUPTED)
+    advice = advise_without_agent(report, kept)
+    if not advice and needs_remedy(report, kept):
+        advice = [("To see how to roll back", command_for(report, "show"))]
+    for purpose, command in [*advice, ("Continue with", command_for(report, "resume", wishes.skip))]:
+        complain(visible(f"{purpose}: {command}"))
 
 
 def _warn_about_new_hosts(view: ProgressView, report: RolloutReport, previous: KeptRelease) -> None:

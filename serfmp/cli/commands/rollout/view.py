@@ -82,7 +82,7 @@ class ProgressView:
     def warn(self, text: str) -> None:
         """Print a warning above the live table."""
         self.close()
-        complain(visible(f"Warning: {text}"))
+        complain(visible(f"Warning: {with_address(text)}"))
 
     def close(self) -> None:
         """Remove the live table."""
@@ -248,6 +248,8 @@ def _print_lacking(kept: KeptReport) -> None:
     release, rows = kept.release, _lacking_rows(kept)
     share = f"{len(kept.hosts) - len(rows)} of {counted(len(kept.hosts), 'host')}"
     say(visible(f"The desired release is {release.title}, from rollout {release.id}. It is installed on {share}."))
+    if previous := release.describe_previous():
+        say(visible(previous))
     if rows:
         say(_table([_HOST_COLUMNS, *rows]))
 
@@ -288,6 +290,7 @@ def _describe_kept(kept: KeptReport) -> dict[str, Plain]:
             {"node": node, "state": str(one.state), "run": one.run or None, "detail": one.detail}
             for node, one in kept.hosts.items()
         ],
+        "previous": release.previous.decode(errors="replace") or None,
     }
 
 
@@ -303,6 +306,7 @@ def print_list(form: str, summaries: Sequence[RolloutSummary], name: str = "") -
                 "status": str(one.status),
                 "keep": one.task.keep,
                 "unreported": one.unreported,
+                "rollback": one.task.rollback,
             }
             for one in summaries
         ]
@@ -314,7 +318,7 @@ def print_list(form: str, summaries: Sequence[RolloutSummary], name: str = "") -
                 one.task.id,
                 _local_time(one.task.created),
                 one.task.name,
-                release_label(one.task.payload),
+                release_label(one.task.payload) + (" (rollback)" if one.task.rollback else ""),
                 str(one.status),
                 _describe_share(one),
                 sum(one.counts.get(state, 0) for state in FAILURES),
@@ -394,6 +398,7 @@ def _heading(plan: RolloutPlan, *, has_id: bool = True) -> str:
     parts += ["pause after the canaries"] if task.pause else []
     parts += [f"up to {counted(plan.max_failures, 'failure')}"] if plan.max_failures else []
     parts += [f"{task.drain:g}s drain"] if task.drain else []
+    parts += [f"{task.gate:g}s gate" if task.gate else "no gate"] if plan.rollback else []
     parts += [f"service {task.service} only"] if task.service else []
     parts += ["with agent restart" if task.restart else "with reboot"] if task.reboot else []
     parts += ["as the desired release"] if task.keep else []

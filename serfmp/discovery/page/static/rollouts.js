@@ -25,10 +25,11 @@ function progress(rollout) {
 }
 
 export function rolloutTable(rollouts) {
-  const name = ({ id, name: text, payload }) => [
+  const name = ({ id, name: text, payload, rollback }) => [
     ui.link(href("rollout", { id }), text),
     " ",
     payload && ui.code(payload),
+    rollback && ui.faint(" rollback"),
   ];
   const columns = [
     { title: "Rollout", cell: name },
@@ -58,9 +59,11 @@ export function lackingTable(hosts) {
 
 function keptCards(kept = []) {
   const share = ({ hosts, lacking }) => `${ui.number(hosts - lacking.length)} of ${ui.count(hosts, "host")}`;
+  const previous = (one) => one.previous && [ui.code(one.previous), one.undoes_previous && ui.faint(" rolled back")];
   const columns = [
     { title: "Release", cell: releaseName },
     { title: "Rollout", cell: ({ id }) => ui.link(href("rollout", { id }), id) },
+    { title: "Previous", cell: previous },
     { title: "Installed on", class: "wide", cell: share },
   ];
   const hosts = lackingHosts(kept);
@@ -122,19 +125,20 @@ const NODE_COLUMNS = [
   { title: "Last output", class: "wide", cell: (row) => row.detail && html("pre", {}, row.detail) },
 ];
 
-function summary(rollout, { absent = {}, problems = [] }) {
+function summary(rollout, { absent = {}, problems = [], remedies = [] }) {
   const isWaiting = ["stopped", "paused"].includes(rollout.status);
   const missing = Object.entries(absent).map(([node, status]) => `${node} (${status})`);
   const command = (flag) => ui.code(`serfmp rollout -${flag} ${rollout.id}`);
   const facts = ui.facts([
     ["ID", ui.code(rollout.id)],
-    ["Payload", rollout.payload && ui.code(rollout.payload)],
+    ["Payload", rollout.payload && [ui.code(rollout.payload), rollout.rollback && ui.faint(" rollback")]],
     ["Started", [ui.time(rollout.created), " from ", ui.memberLink(rollout.origin)]],
     ["By", rollout.user && author(rollout)],
     ["Service", rollout.service],
     ["Nodes", progress(rollout)],
     ["Not included", missing.join(", ")],
     ["Problems", problems.join("; ")],
+    ...remedies.map((one) => [one.purpose, ui.code(one.command)]),
     ["To resume", isWaiting && command("resume")],
     ["To abort", isWaiting && command("abort")],
   ]);

@@ -1,0 +1,167 @@
+"""Checks for unfinished rollouts, hosts that serve a rejected release, missing services and desired releases."""
+
+from __future__ import annotations
+
+import contextlib
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from functools import partial
+from typing import TYPE_CHECKING
+
+from serfmp.client import kept_releases
+from serfmp.client.rollouts import Rollouts, read_members
+from serfmp.doctor.finding import Finding, Status, list_some
+from serfmp.errors import UserError
+from serfmp.model.owned_tags import Disappearance, MissingService
+from serfmp.model.services.missing import read_missing
+from serfmp.rollout import remedies
+from serfmp.rollout.cluster import ClusterView, KnownMember
+from serfmp.rollout.messages import HostState, LastRun
+from serfmp.rollout.progress import RolloutStatus
+from serfmp.rollout.releases import describe_run
+from serfmp.rollout.texts import names, release_label, suggest_rollout
+from serfmp.text.plurals import counted
+from serfmp.text.quoting import shell_line
+
+if TYPE_CHECKING:
+    from serfmp.client import Client
+    from serfmp.rollout.kept import KeptReport
+    from serfmp.rollout.progress import RolloutSummary
+
+
+def diagnose_rollouts(client: Client) -> Iterator[Finding]:
+    """Yield the rollouts that block others, and what failed or aborted ones have left behind. Raise `ClientError`."""
+    found = partial(Finding, "rollouts", "requested the unfinished rollouts of all members with orchestration")
+    silent: list[str] = []
+    try:
+        summaries, rejected = Rollouts(client, on_warning=silent.append).find_trouble()
+    except UserError as error:
+        yield found(Status.SKIPPED, str(error))
+        return
+    rollouts, members = Rollouts(client), read_members(client)
+    # The rollback of an unfinished rollout repairs the other two problems of its name.
+    unfinished = {summary.task.name for summary in summaries}
+    texts = [
+        *_describe_claims(rollouts, summaries),
+        *_describe_rejected(rollouts, rejected, ClusterView(members), unfinished),
+        *_describe_missing(rollouts, members, summaries),
+    ]
+    if silent:
+        advice = "rollouts cannot start until these nodes respond: run serfmp doctor on them, or use -skip"
+        texts.append(("; ".join(silent), advice))
+    findings = [found(Status.WARNING, seen, advice) for seen, advice in texts]
+    yield from findings or [found(Status.OK, "no stopped rollouts are blocking new ones")]
+
+
+def _describe_claims(rollouts: Rollouts, summaries: Iterable[RolloutSummary]) -> Iterator[tuple[str, str]]:
+    for summary in summaries:
+        task = summary.task
+        if summary.status in {RolloutStatus.STOPPED, RolloutStatus.PAUSED}:
+            nodes = counted(len(summary.held_by), "node")
+            seen = f"rollout {task.id} of {task.name} is {summary.status}, and is still open on {nodes}"
+            advice = f"serfmp rollout -resume {task.id}, or serfmp rollout -abort {task.id}"
+            if rollback := _find_rollback(rollouts, task.id):
+                advice = f"roll back with {rollback}; otherwise run {advice}"
+            yield seen, f"it blocks other rollouts with this name: {advice}"
+
+
+def _describe_rejected(
+    rollouts: Rollouts, rejected: Mapping[str, Sequence[LastRun]], view: ClusterView, unfinished: set[str]
+) -> Iterator[tuple[str, str]]:
+    releases = kept_releases.read_known(rollouts.client)
+    serving: defaultdict[tuple[str, str, bytes], list[str]] = defaultdict(list)
+    for node, runs in rejected.items():
+        for run in runs:
+            kept = releases.get(run.name)
+            is_desired = kept is not None and kept.payload == run.payload
+            if run.name not in unfinished and not is_desired and not view.is_down(node, kept.service if kept else ""):
+                serving[run.id, run.name, run.payload].append(node)
+    for (rollout, name, payload), nodes in serving.items():
+        seen = f"{name} {release_label(payload)} failed or was aborted, but is in service on {names(nodes)}"
+        rollback = _find_rollback(rollouts, rollout)
+        yield seen, f"roll back with {rollback}, or deploy again" if rollback else "deploy a working release"
+
+
+def _describe_missing(
+    rollouts: Rollouts, members: Iterable[KnownMember], summaries: Iterable[RolloutSummary]
+) -> Iterator[tuple[str, str]]:
+    releases = kept_releases.read_known(rollouts.client)
+    running = {summary.task.name for summary in summaries if summary.status is RolloutStatus.RUNNING}
+    nodes: defaultdict[MissingService, list[str]] = defaultdict(list)
+    for member in members:
+        missing = read_missing(member.record) if member.status == "alive" else ()
+        # Several rollout names may expect one service. The one with a desired release, or else the newest, installs it.
+        for one in {one.name: one for one in sorted(missing, key=lambda one: one.rollout in releases)}.values():
+            if not (one.rollout in running and one.since is Disappearance.IN_RUN):
+                nodes[one].append(member.name)
+    for one, group in nodes.items():
+        retire = f"if you stopped it on purpose, run {shell_line('serfmp', 'drain', f'-service={one.name}')} there"
+        seen = f"{one.name} was deployed to {names(group)}, but is not running there"
+        yield seen, f"if it has crashed, {_advise_repair(rollouts, one, group)}; {retire}"
+
+
+def _advise_repair(rollouts: Rollouts, missing: MissingService, nodes: list[str]) -> str:
+    name = missing.rollout
+    with contextlib.suppress(UserError):
+        last_runs, kept = rollouts.last_runs(name), kept_releases.find(rollouts.client, name)
+        run = last_runs.get(nodes[0])
+        if run and missing.since is Disappearance.BEFORE_DEPLOY:  # a rollback would leave it alone
+            flags = [f"-node={node}" for node in nodes]
+            return f"run {suggest_rollout(name, kept.payload if kept else run.payload, flags)}"
+        if run:
+            report = rollouts.show(run.id)
+            if found := rollouts.remedies(report) or remedies.undo(report.plan, kept, last_runs):
+                return f"roll back with {found[0].command}"
+    return "deploy a working release with -rollback"
+
+
+def _find_rollback(rollouts: Rollouts, rollout: str) -> str:
+    """Return the command that `serfmp rollout -show` suggests first; empty if it suggests no rollback."""
+    with contextlib.suppress(UserError):
+        if found := rollouts.remedies(rollouts.show(rollout)):
+            return found[0].command
+    return ""
+
+
+def diagnose_releases(client: Client) -> Iterator[Finding]:
+    """Yield which hosts lack a kept release; nothing if no release is kept. Raise `ClientError`."""
+    found = partial(Finding, "kept releases", "asked the matching members whether they have the desired releases")
+    if "values_doubt" in client.stats()["serf"]:  # `diagnose_values` reports that
+        return
+    problems: list[str] = []
+    for report in Rollouts(client, on_warning=problems.append).kept().values():
+        yield found(*judge_release(report))
+    for problem in problems:
+        yield found(Status.WARNING, problem)
+
+
+def judge_release(report: KeptReport) -> tuple[Status, str, str]:
+    """Return the status, the observation and the advice for one desired release."""
+    title, hosts, lacking = report.release.title, counted(len(report.hosts), "host"), report.lacking
+    if behind := {node: one.detail for node, one in lacking.items() if one.is_behind}:
+        show = shell_line("serfmp", "rollout", "-show", report.release.name)
+        advice = f"{show} lists them; a new rollout with -keep puts all hosts on the same release"
+        return Status.WARNING, f"{title} is missing on {len(behind)} of {hosts}: {list_some(behind)}", advice
+    seen = f"{title} is installed on {len(report.hosts) - len(lacking)} of {hosts}"
+    if lacking:
+        seen += f", and the others do not need to catch up: {list_some(_describe_hosts(report, lacking))}"
+        if len(lacking) == len(report.hosts):
+            return Status.WARNING, seen, "new hosts still install it; to change that, deploy with -keep"
+    if skipped := [node for node in lacking if _serves_other_release(report, node)]:
+        seen = (
+            f"{title} is the desired release, but some hosts run a different one: "
+            f"{list_some(_describe_hosts(report, skipped))}"
+        )
+        return Status.WARNING, seen, "deploy to it without -skip, or run serfmp drain on that host"
+    return Status.OK, seen, ""
+
+
+def _serves_other_release(report: KeptReport, node: str) -> bool:
+    run = report.last_runs.get(node)
+    has_other = run is not None and run.payload != report.release.payload
+    return has_other and report.hosts[node].state is HostState.SKIPPED and node not in report.idle
+
+
+def _describe_hosts(report: KeptReport, nodes: Iterable[str]) -> dict[str, str]:
+    runs = {node: f" and is running {describe_run(run)}" for node, run in report.last_runs.items()}
+    return {node: report.hosts[node].detail + runs.get(node, "") for node in nodes}

@@ -1,0 +1,34 @@
+"""*Missing* services: those that a rollout deployed to a node, and that have no instance there now.
+
+An application that registers itself takes its instance along when it exits. The node lists such services in one entry
+of its record. That entry is no valid instance, so DNS, the catalog and agents of all releases ignore it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+import msgspec
+
+from serfmp.model.owned_tags import MissingService
+from serfmp.model.services.records import split_entries
+
+MISSING_KEY: Final = "\0missing"
+"""The key of the entry. No ID has this character."""
+
+_ENTRY: Final = msgspec.msgpack.Decoder(tuple[MissingService, ...])
+
+
+def encode_missing(services: Sequence[MissingService]) -> bytes:
+    """Return the entry for these services."""
+    return msgspec.msgpack.encode(services)
+
+
+def read_missing(record: bytes) -> tuple[MissingService, ...]:
+    """Return the missing services of a compressed record; none if their entry is invalid."""
+    entry = split_entries(record).get(MISSING_KEY)
+    try:
+        return _ENTRY.decode(entry) if entry else ()
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+        return ()
