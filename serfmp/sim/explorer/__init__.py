@@ -1,0 +1,19 @@
+"""Tries every fault at every step of a small deploy and of its remedy: `python -m serfmp.sim.explorer`.
+
+A *setup* is a fleet that serves a good release, a deploy of a new one, and what the operator does afterward. A *step*
+is a moment at which a host stores a state. A *history* is a setup with faults, each at a step of the history without
+it. The real driver, nodes and remedies run on the `hosts`, and each `history` is replayed from its start. `suites` has
+the setups and the search, and `accepted` the violations that the manual describes.
+
+The rules are judged by what the hosts do, never by the driver's view:
+
+    serving   no drain or handler begins on the last serving host, if the others went down long enough ago
+    verdict   a command is `ok` only if every live host of the service has started its release, and is not drained
+    advice    a deploy that has changed a host and does not finish suggests the rollback to the good release first
+    good      a rollback does not reduce the number of hosts that serve the good release
+    outage    a remedy does not give up while no host serves and its handler would work
+    restore   in the end, a healthy host whose handler never began is not drained
+    stopped   with -service, an application that the operator has stopped stays stopped
+    catch-up  after a remedy with -keep is `ok`, a host that returns gets its release without a command
+    repair    every command ends, and once the faults are over, one more command repairs the fleet
+"""

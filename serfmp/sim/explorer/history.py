@@ -1,0 +1,461 @@
+"""One history of the explorer: the operator's commands, the faults, and the rules that `serfmp.sim.explorer` lists."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import astuple, dataclass
+from enum import StrEnum
+from functools import partial
+from itertools import count
+from random import Random
+from typing import Any, Final, NamedTuple
+
+from serfmp.errors import UserError
+from serfmp.rollout import procedures, rollback
+from serfmp.rollout.cluster import assume_crashes
+from serfmp.rollout.messages import RolloutPlan, RolloutTask, RunState
+from serfmp.rollout.planning import RolloutOptions, make_plan
+from serfmp.rollout.progress import RolloutOutcome, RolloutProgress
+from serfmp.rollout.remedies import Remedy, find_remedies
+from serfmp.rollout.steps import Procedure
+from serfmp.sim.explorer.hosts import HANDLER_TIME, NAME, OPERATOR, SERVICE, AppCommand, AppHost, AppWorld
+from serfmp.sim.network import Conditions, Network, Scheduler
+
+GOOD: Final = b"good"
+NEW: Final = b"new"
+FIX: Final = b"fix"
+
+BALANCER: Final = "l"
+
+DRAIN: Final = 10.0
+GATE: Final = 2.0
+
+NOTICE_TIME: Final = 8.0
+"""Seconds in which gossip reports a dead host to a driver."""
+
+ANNOUNCE_TIME: Final = 4.0
+"""Seconds in which a driver learns what a live host announces."""
+
+COMMAND_TIME: Final = 400.0
+"""Seconds within which every command must end."""
+
+CATCH_UP_TIME: Final = 150.0
+
+QUICK_HANDLER: Final = 0.5
+"""Seconds of a handler before and after the part of a history in which faults are tried."""
+
+
+class Release(StrEnum):
+    """What the new release does. It crashes only after its deploy has ended."""
+
+    WORKS = "works"
+    DOES_NOT_START = "does not start"
+    CRASHES_ON_A = "crashes on a"
+    CRASHES_EVERYWHERE = "crashes everywhere"
+    SERVER_DOWN = "server down"
+    """No handler works, not even that of a remedy."""
+
+
+class Twist(StrEnum):
+    """What else happens around the deploy."""
+
+    NONE = ""
+    PAUSE = "pause"
+    """It pauses after one canary."""
+    ABORT = "abort"
+    """It is aborted in that pause."""
+    LATE = "late"
+    """The last host is down meanwhile, and then catches up."""
+    UNDRAINED = "undrained"
+    """An earlier deploy failed on the first host, and the operator has undrained it."""
+    STOPPED = "stopped"
+    """The operator has stopped the application on the last host."""
+
+
+class Cure(StrEnum):
+    """A command that follows the deploy."""
+
+    ADVICE = "advice"
+    """The first one that the previous command has suggested, or else a rollback."""
+    ROLLBACK = "rollback"
+    FIX = "fix"
+    """A deploy of another release, with -replace."""
+
+
+class Fault(StrEnum):
+    """What goes wrong at a step."""
+
+    POWER_LOSS = "power loss"
+    LEAVE = "leave"
+    FIREWALL = "firewall"
+    AGENT_RESTART = "agent restart"
+    FAILING_CHECK = "failing check"
+    FAILING_HANDLER = "failing handler"
+    CRASH = "application crashes"
+    RETIRE = "retire"
+    """The operator drains the host, and stops its application."""
+    OTHER_ROLLOUT = "other rollout"
+    OTHER_DRAIN = "other rollout with -drain"
+    CRASH_EVERYWHERE = "release crashes"
+    CTRL_C = "Ctrl-C"
+    ABORT = "abort"
+    KILL_AND_RESUME = "kill and resume"
+    ROLLBACK = "rollback"
+
+
+class Incident(NamedTuple):
+    """A fault in a history."""
+
+    at: int
+    """Seconds since the good release was deployed."""
+    fault: Fault
+    host: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class Setup:
+    """A history without faults."""
+
+    fleet: str = "abl"
+    """One letter for each host. The commands run on the `BALANCER`, or else on the first host."""
+    registers: bool = False
+    flags: str = "-service -drain"
+    """Those of the deploys. There are also -tag, -keep and -parallel."""
+    release: Release = Release.WORKS
+    twist: Twist = Twist.NONE
+    cures: tuple[Cure, ...] = ()
+
+    @property
+    def home(self) -> str:
+        """The host on which the commands run."""
+        return BALANCER if BALANCER in self.fleet else self.fleet[0]
+
+    def __str__(self) -> str:
+        """Return a description on one line."""
+        fleet, registers, *others, cures = astuple(self)
+        return ", ".join(filter(None, [fleet, "registered" if registers else "configured", *others, "+".join(cures)]))
+
+
+class History:
+    """Plays a setup with faults. Afterward `violations` has the broken rules, and `story` what happened."""
+
+    def __init__(self, setup: Setup, incidents: Sequence[Incident] = ()) -> None:
+        self.setup, self.incidents = setup, tuple(incidents)
+        self.violations: set[str] = set()
+        self.story: list[str] = []
+        self.steps: list[int] = []
+        """The times at which one more fault can be tried: during the cures if there are any."""
+        self.has_overlooked_crash = False
+        """Whether a deploy did not target a host whose registered application had crashed after a successful run."""
+        rng, self._clock = Random(1), Scheduler()
+        self._world = world = AppWorld(rng, self._clock, Network(rng, Conditions(), self._clock), lambda *_: None, 0.0)
+        self._nodes = {
+            name: AppHost(world, name, self, is_web=name != BALANCER, registers=setup.registers) for name in setup.fleet
+        }
+        world.nodes.update(self._nodes)
+        self._hosts = [host for host in self._nodes.values() if host.is_web]
+        self._home = self._nodes[setup.home]
+        self._ids = count(1)
+        self._commands: list[AppCommand] = []
+        self._main: AppCommand | None = None
+        """The last command of the operator."""
+        self._advice: list[Remedy] = []
+        self._struck: set[str] = set()
+        """The hosts that have had a fault of their own."""
+        self._began = self._clock.now
+        self._spread_releases()
+        self._play()
+        steps = sorted({at for at in self.steps if not incidents or at > incidents[-1].at})
+        self._repair()
+        self.steps = steps
+
+    def _play(self) -> None:
+        setup, world = self.setup, self._world
+        self._prepare()
+        for incident in self.incidents:
+            self._clock.after(incident.at, partial(self._inject, incident.fault, incident.host))
+        if setup.twist is Twist.LATE:
+            self._hosts[-1].crash()
+            self._wait(NOTICE_TIME)
+        self._wait(3)
+        if setup.release is Release.DOES_NOT_START:
+            world.broken_releases.add(NEW)
+        world.is_server_down = setup.release is Release.SERVER_DOWN
+        pause: dict[str, Any] = {"canary": 1, "pause": True} if setup.twist in {Twist.PAUSE, Twist.ABORT} else {}
+        self._main = self._deploy(NEW, **pause)
+        self._settle()
+        if setup.twist is Twist.ABORT:
+            self._inject(Fault.ABORT)
+            self._settle()
+        elif setup.twist is Twist.LATE:
+            self._hosts[-1].restart()
+        if setup.release is Release.CRASHES_ON_A:
+            self._inject(Fault.CRASH, "a")
+        elif setup.release is Release.CRASHES_EVERYWHERE:
+            self._inject(Fault.CRASH_EVERYWHERE)
+        if setup.cures:
+            self.steps = [self._find_next_step()]
+            self._wait(NOTICE_TIME + 1)
+            for cure in setup.cures:
+                self._cure(cure)
+        if any(host.is_healthy and host.drains and not host.has_run_handler for host in self._find_fleet()):
+            self._break("restore: a host stays drained")
+
+    def _prepare(self) -> None:
+        """Deploy the good release. The story begins after that."""
+        self._world.handler_time = QUICK_HANDLER
+        self._deploy(GOOD)
+        self._settle()
+        if self.setup.twist is Twist.UNDRAINED:
+            self._hosts[0].fails_handlers = True
+            self._deploy(GOOD)
+            self._settle()
+            self._hosts[0].fails_handlers = False
+            self._hosts[0].drains.clear()
+        elif self.setup.twist is Twist.STOPPED:
+            self._hosts[-1].is_stopped = True
+            self._hosts[-1].set_running(is_running=False)
+        for host in self._hosts:
+            host.has_run_handler = False
+        self._world.handler_time = HANDLER_TIME
+        self._began, self.steps, self.story = self._clock.now, [0], []
+
+    def _repair(self) -> None:
+        """End all faults. Then hosts catch up, and the operator repeats the last cure."""
+        report = self._main.progress.report() if self._main else None
+        self._say("the faults end")
+        self._world.is_server_down, self._world.handler_time = False, QUICK_HANDLER
+        for host in self._hosts:
+            host.is_sick = host.is_firewalled = host.fails_handlers = False
+            if not host.is_up:
+                host.restart(reboots=True)
+                if not host.is_stopped:
+                    host.start_application()
+        self._wait(2)
+        if self.setup.cures and report and report.outcome is RolloutOutcome.OK and report.plan.task.keep:
+            payload = report.plan.task.payload
+            self._wait(CATCH_UP_TIME, lambda: self._serves_everywhere(payload))
+            if not self._serves_everywhere(payload):
+                self._break("catch-up: a host stays behind")
+        if any(command.progress.plan.task.name != NAME for command in self._commands):
+            self._deploy(b"", name="config", keep=False)  # only that ends the drains of its name
+            self._settle()
+        is_fix = not self.setup.cures or self.setup.cures[-1] is Cure.FIX
+        payload = self._cure(Cure.FIX if is_fix else Cure.ROLLBACK)
+        named = {node for command in self._commands for node in command.progress.plan.left_alone}
+        if crashed := [host.name for host in self._find_fleet() if host.name in named and not host.is_running]:
+            self._begin(NAME, payload, {"nodes": crashed}, is_rollback=False)  # as the warning says
+            self._settle()
+        if not self._serves_everywhere(payload):
+            self._break("repair: one more command is not enough")
+
+    # --- the operator -------------------------------------------------------------------------------------------------
+
+    def _cure(self, cure: Cure) -> bytes:
+        """Run a command to its end. Return its release."""
+        payload, good = FIX if cure is Cure.FIX else GOOD, self._find_serving(GOOD)
+        if cure is Cure.FIX:
+            self._main = self._deploy(FIX)
+        # A careful operator does not accept an outage.
+        elif cure is Cure.ADVICE and self._advice and "force" not in self._advice[0].options:
+            remedy = self._advice[0]
+            self._main = self._begin(NAME, remedy.payload, remedy.options, is_rollback=remedy.is_rollback)
+        else:
+            self._main = self._roll_back()
+        self._settle()
+        if cure is not Cure.FIX and len(self._find_serving(GOOD) - self._struck) < len(good - self._struck):
+            self._break("good: a rollback takes out a good host")
+        is_stopped = self._main is not None and (self._main.is_interrupted or self._main.progress.is_aborted)
+        is_hindered = self._world.is_server_down or self._struck or is_stopped
+        if not is_hindered and not any(host.serves for host in self._hosts):
+            self._break("outage: the remedy gives up")
+        return payload
+
+    def _find_options(self) -> dict[str, Any]:
+        flags = self.setup.flags.split()
+        given: dict[str, Any] = {"tags": {"role": SERVICE}} if "-tag" in flags else {"service": SERVICE}
+        given |= {"drain": DRAIN if "-drain" in flags else 0.0, "parallel": 2 if "-parallel" in flags else 1}
+        return given | {"timeout": 60.0, "gate": GATE, "keep": "-keep" in flags}
+
+    def _deploy(self, payload: bytes, name: str = NAME, **options: Any) -> AppCommand | None:
+        return self._begin(name, payload, self._find_options() | options, is_rollback=False)
+
+    def _roll_back(self) -> AppCommand | None:
+        return self._begin(NAME, GOOD, {} if NAME in self._home.releases else self._find_options(), is_rollback=True)
+
+    def _begin(self, name: str, payload: bytes, given: Mapping[str, Any], *, is_rollback: bool) -> AppCommand | None:
+        """Plan and start a rollout as `serfmp.client.rollouts` does. Return None if planning fails."""
+        kept, members, home = self._home.releases.get(name), self._world.members(), self._home.name
+        self._say(f"$ rollout {name} {payload.decode()}{' -rollback' if is_rollback else ''}")
+        if doubt := self._world.find_doubt(home):
+            self._say(f"refused: {doubt}")
+            return None
+        try:
+            options = rollback.make_options(given, kept, members) if is_rollback else RolloutOptions(**given)
+            members = assume_crashes(members, name) if is_rollback else members
+            rollout, follows = f"{next(self._ids):08x}", kept.serial if kept else 0
+            plan = make_plan(rollout, name, payload, options, members, home, self._clock.now, follows=follows)
+        except UserError as refusal:
+            self._say(f"refused: {refusal}")
+            return None
+        if is_rollback:
+            plan = rollback.convert(plan, given, kept)
+        elif name == NAME:
+            self.has_overlooked_crash |= any(host.name not in plan.targets for host in self._hosts if host.has_vanished)
+        return self._launch(plan, lambda command: procedures.begin(command.progress, command, replace=True))
+
+    def _launch(self, plan: RolloutPlan, act: Callable[[AppCommand], Procedure[object]]) -> AppCommand:
+        command = AppCommand(self._world, self._home.name, RolloutProgress(plan))
+
+        def procedure() -> Procedure[None]:
+            yield from act(command)
+            report = command.progress.report()
+            self._say(f"{plan.task.name} ends as {report.outcome}" + "".join(f"; {text}" for text in report.problems))
+            if plan.task.name == NAME:
+                self._check_verdict(command)
+                self._advice = yield from find_remedies(report, self._home.releases.get(NAME))
+                self._check_advice(command)
+
+        self._commands.append(command)
+        command.drive(procedure(), lambda: None)
+        return command
+
+    # --- faults -------------------------------------------------------------------------------------------------------
+
+    def _inject(self, fault: Fault, name: str = "") -> None:
+        self._note_step(f"FAULT: {fault} {name}".rstrip())
+        main = self._main
+        if name:
+            self._strike(fault, self._nodes[name])
+        elif fault is Fault.CRASH_EVERYWHERE:
+            self._world.broken_releases.add(NEW)
+            for host in self._hosts:
+                self._strike(Fault.CRASH, host)
+        elif fault is Fault.ROLLBACK:
+            self._main = self._roll_back() or main
+        elif main and fault is Fault.CTRL_C:
+            main.is_interrupted = True
+        elif main and fault is Fault.ABORT:
+            self._launch(main.progress.plan, lambda command: procedures.abort(command.progress))
+        elif main and main.is_up and fault is Fault.KILL_AND_RESUME:
+            main.crash()
+            self._main = self._launch(main.progress.plan, lambda command: procedures.resume(command.progress, command))
+
+    def _strike(self, fault: Fault, host: AppHost) -> None:
+        if fault is not Fault.CRASH:
+            self._struck.add(host.name)
+        match fault:
+            case Fault.POWER_LOSS | Fault.LEAVE if host.is_up:
+                host.crash()
+                host.has_left, host.is_running = fault is Fault.LEAVE, False
+            case Fault.AGENT_RESTART if host.is_up:
+                host.crash()
+                self._clock.after(0.5, host.restart)
+            case Fault.FAILING_CHECK:
+                host.is_sick = True
+            case Fault.FIREWALL:
+                host.is_firewalled = True
+            case Fault.FAILING_HANDLER:
+                host.fails_handlers = True
+            case Fault.CRASH if host.installed == NEW:
+                host.set_running(is_running=False)
+            case Fault.RETIRE:
+                if host.registers:
+                    host.drains.add(OPERATOR)
+                host.is_stopped = True
+                host.set_running(is_running=False)
+            case Fault.OTHER_ROLLOUT | Fault.OTHER_DRAIN:
+                drain = DRAIN if fault is Fault.OTHER_DRAIN else 0.0
+                self._deploy(b"", name="config", nodes=[host.name], keep=False, drain=drain)
+
+    # --- the rules ----------------------------------------------------------------------------------------------------
+
+    def on_state(self, host: AppHost, task: RolloutTask, state: RunState) -> None:
+        """See `Witness`."""
+        what = "catching up with" if task.catches_up else task.name
+        self._note_step(f"{host.name} is {state}: {what} {task.payload.decode()}".rstrip())
+
+    def on_outage(self, host: AppHost, task: RolloutTask, cause: str) -> None:
+        """See `Witness`."""
+        others = [other for other in self._hosts if other is not host and not other.is_stopped]
+        now = self._clock.now
+        is_known = all(now >= one.out_since + (ANNOUNCE_TIME if one.is_up else NOTICE_TIME) for one in others)
+        # Without a command, the hosts that have started finish.
+        is_driven = any(command.is_up and command.progress.plan.task.id == task.id for command in self._commands)
+        if others and is_known and (is_driven or task.catches_up):
+            self._break(f"serving: the {cause} begins")
+
+    def on_handler(self, host: AppHost, task: RolloutTask) -> None:
+        """See `Witness`."""
+        if host.is_stopped and task.service:
+            self._break("stopped: the application is installed again")
+
+    def _check_verdict(self, command: AppCommand) -> None:
+        report, task = command.progress.report(), command.progress.plan.task
+        is_alone = not any(other.is_up for other in self._commands if other is not command)
+        if report.outcome is RolloutOutcome.OK and is_alone:
+            for host in self._find_fleet():
+                has_release = host.installed == task.payload and host.has_started and NAME not in host.drains
+                if not has_release and host.name not in report.absent:
+                    self._break("verdict: ok, but a host does not serve the release")
+
+    def _check_advice(self, command: AppCommand) -> None:
+        for remedy in self._advice:
+            self._say(f"advice: {remedy.command}")
+        report, task = command.progress.report(), command.progress.plan.task
+        is_last = not any(other.is_up for other in self._commands if other is not command)
+        has_changed_host = any(host.installed == NEW for host in self._hosts)
+        kept = self._home.releases.get(NAME)
+        is_unfinished = report.outcome is not RolloutOutcome.OK and not (kept and kept.id == task.id)
+        is_due = task.payload == NEW and is_last and has_changed_host and is_unfinished and not report.is_ended
+        is_due |= task.payload == NEW and has_changed_host and command.progress.is_aborted and not report.problems
+        if is_due and is_unfinished and [one.payload for one in self._advice[:1]] != [GOOD]:
+            self._break("advice: the rollback is not suggested")
+
+    def _find_fleet(self) -> list[AppHost]:
+        """Return the live hosts that belong to the service."""
+        return [host for host in self._hosts if host.is_up and not host.is_stopped and OPERATOR not in host.drains]
+
+    def _find_serving(self, payload: bytes) -> set[str]:
+        return {host.name for host in self._hosts if host.serves and host.installed == payload}
+
+    def _serves_everywhere(self, payload: bytes) -> bool:
+        return self._find_serving(payload).issuperset(host.name for host in self._find_fleet())
+
+    def _break(self, rule: str) -> None:
+        self.violations.add(rule)
+        self._say(f"BROKEN {rule}")
+
+    # --- time and story -----------------------------------------------------------------------------------------------
+
+    def _spread_releases(self) -> None:
+        for host in self._hosts:
+            for release in self._home.releases.values():
+                if host.is_up and not host.is_firewalled and host.releases.get(release.name) != release:
+                    host.receive_release(release)
+        self._clock.after(1.0, self._spread_releases)
+
+    def _wait(self, seconds: float, is_done: Callable[[], bool] = lambda: False) -> None:
+        end = self._clock.now + seconds
+        while not is_done() and self._clock.step(end):
+            for host in self._hosts:
+                host.out_since = math.inf if host.serves else min(host.out_since, self._clock.now)
+
+    def _settle(self) -> None:
+        """Wait until the commands have ended, and the hosts have finished their runs."""
+        self._wait(COMMAND_TIME, lambda: not any(command.is_up for command in self._commands))
+        if any(command.is_up for command in self._commands):
+            self._break("repair: a command does not end")
+        self._wait(DRAIN + HANDLER_TIME + GATE, lambda: not any(host.handlers or host.drains for host in self._hosts))
+        self._wait(2)
+
+    def _find_next_step(self) -> int:
+        return math.ceil(self._clock.now - self._began + 0.1)
+
+    def _note_step(self, text: str) -> None:
+        self.steps.append(self._find_next_step())
+        self._say(text)
+
+    def _say(self, text: str) -> None:
+        self.story.append(f"{self._clock.now - self._began:5.1f} {text}")

@@ -1,0 +1,245 @@
+"""The hosts of the explorer. Each has an application, whose true state may differ from what its agent announces."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Final, Protocol
+
+from serfmp.model.owned_tags import MissingService
+from serfmp.rollout.cluster import KnownMember, as_seen_by
+from serfmp.rollout.messages import NodeStatus, RolloutTask, RunState
+from serfmp.rollout.progress import RolloutProgress
+from serfmp.rollout.registered import InstanceHealth
+from serfmp.rollout.run_host import RunEnd
+from serfmp.rollout.steps import RolloutQuery
+from serfmp.services.detector.own_record import OwnRecord
+from serfmp.sim.rollout_hosts import RolloutWorld, SimulatedCommand, SimulatedTagged
+
+NAME: Final = "deploy"
+SERVICE: Final = "web"
+
+HANDLER_TIME: Final = 6.0
+START_TIME: Final = 0.3
+"""Seconds from the end of the handler until the application is up."""
+
+OPERATOR: Final = ""
+"""The owner of a drain from `serfmp drain`."""
+
+
+class Witness(Protocol):
+    """Is called when a host acts."""
+
+    def on_state(self, host: AppHost, task: RolloutTask, state: RunState) -> None:
+        """Note that a host has stored a state."""
+
+    def on_outage(self, host: AppHost, task: RolloutTask, cause: str) -> None:
+        """Note that a drain or handler takes a serving host out of service."""
+
+    def on_handler(self, host: AppHost, task: RolloutTask) -> None:
+        """Note that a handler begins."""
+
+
+@dataclass(slots=True)
+class AppWorld(RolloutWorld):
+    """A cluster in which every host sees the same members."""
+
+    broken_releases: set[bytes] = field(default_factory=set)
+    """The releases that do not start."""
+    is_server_down: bool = False
+    """Whether every handler fails at its download, and leaves the application alone."""
+    handler_time: float = HANDLER_TIME
+
+    def members(self, seen_by: str = "") -> list[KnownMember]:
+        """Return what each host has announced."""
+        del seen_by
+        return [node.own() for node in self.nodes.values() if isinstance(node, AppHost)]
+
+    def find_doubt(self, name: str) -> str:
+        """Return a doubt as an agent has it: if half of the members, or fewer, are alive."""
+        del name
+        statuses = [node.status for node in self.nodes.values() if node.status != "left"]
+        return "it may be partitioned" if 2 * statuses.count("alive") <= len(statuses) else ""
+
+
+class AppHost(SimulatedTagged):
+    """A host with a handler for every name. If its application `registers`, the instance exists only while it runs."""
+
+    world: AppWorld
+
+    def __init__(self, world: AppWorld, name: str, witness: Witness, *, is_web: bool, registers: bool) -> None:
+        self._witness = witness
+        self.is_web = is_web
+        self.registers = registers
+        self.is_running = is_web
+        self.has_started = True
+        """Whether the installed release came up, even if it has crashed since."""
+        self.is_stopped = False
+        """Whether the operator has stopped the application. A configured service is removed from the configuration."""
+        self.is_sick = False
+        """Whether its check fails for a cause that no release repairs."""
+        self.is_firewalled = False
+        """Whether it only gossips, and neither commands nor clients reach it."""
+        self.fails_handlers = False
+        self.has_run_handler = False
+        self.out_since = math.inf
+        """When it stopped serving."""
+        self.drains: set[str] = set()
+        """The owners of its drains."""
+        self.handlers: dict[str, Callable[[RunEnd], None]] = {}
+        self._was_serving: dict[str, bool] = {}
+        """Whether it served at the start of each run."""
+        self._expected: tuple[MissingService, ...] = ()
+        self._record = OwnRecord(b"")
+        super().__init__(world, name)
+        self._last_announced = self.own()
+
+    @property
+    def is_healthy(self) -> bool:
+        """Whether a client would get an answer."""
+        return self.is_up and self.is_running and not (self.is_sick or self.is_firewalled)
+
+    @property
+    def serves(self) -> bool:
+        """Whether it gets requests, and answers them."""
+        return self.is_healthy and not self.drains
+
+    @property
+    def has_vanished(self) -> bool:
+        """Whether its registered application has crashed after it had come up."""
+        return self.registers and self.has_started and not (self.is_running or self.is_stopped)
+
+    def set_running(self, *, is_running: bool) -> None:
+        """Start or end the application, and call the node as its worker would."""
+        self.is_running = is_running
+        self.is_stopped &= not is_running
+        if self.is_up:
+            self.catch_up.look()
+            self._node.runs.expected.review()
+
+    def start_application(self) -> None:
+        """Start the installed release."""
+        self.has_started = self.installed not in self.world.broken_releases
+        self.set_running(is_running=self.has_started)
+
+    def crash(self) -> None:
+        """Kill the agent with its handlers."""
+        self._last_announced = self.own()
+        super().crash()
+        self.handlers.clear()
+
+    # --- what the agent knows -----------------------------------------------------------------------------------------
+
+    def services(self) -> tuple[str, ...]:
+        """See `RunHost`."""
+        is_gone = not self.is_running and (self.registers or self.is_stopped)
+        return (SERVICE,) if self.is_web and not is_gone else ()
+
+    def registered(self, since: float | None = None) -> tuple[InstanceHealth, ...]:
+        """See `RunHost`."""
+        del since
+        found = self.services() if self.registers else ()
+        return tuple(InstanceHealth(name, name, "refused" if self.is_sick else "") for name in found)
+
+    def failing(self) -> dict[str, str]:
+        """See `RunHost`."""
+        is_failing = not self.registers and (self.is_sick or not self.is_running)
+        return dict.fromkeys(self.services(), "refused") if is_failing else {}
+
+    @property
+    def tags(self) -> dict[str, str]:
+        """The tags that it announces."""
+        state = ":out" if self.drains else ":down" if self.is_sick or not self.is_running else ""
+        services = {f"svc.{name}": f"80{state}" for name in self.services()}
+        return {"serfmp": "1", "role": SERVICE if self.is_web else "", **services}
+
+    def own(self) -> KnownMember:
+        """Return the host as a member. Of a host that is down, the others keep what it last announced."""
+        if not self.is_up:
+            return self._last_announced._replace(status=self.status)
+        record = b""
+        if missing := [one for one in self._expected if one.name not in self.services()]:
+            drained = {SERVICE} if self.drains else ()
+            record = self._record.build((), (), {}, passing=(), awaited=(), drained=drained, missing=missing).record
+        return KnownMember(self.name, self.status, self.tags, record)
+
+    def expect(self, services: tuple[MissingService, ...]) -> None:
+        """See `RunHost`."""
+        self._expected = services
+
+    def receive(self, query: RolloutQuery, respond: Callable[[bytes], None]) -> None:
+        """Handle a request."""
+        if not self.is_firewalled:
+            super().receive(query, respond)
+
+    def check_handler(self, name: str) -> None:
+        """Accept any name."""
+
+    def drain(self, task: RolloutTask, is_drained: bool, done: Callable[[str], None]) -> None:
+        """See `RunHost`."""
+        error = ""
+        if not is_drained:
+            self.drains.discard(task.name)
+        elif task.service and not (self.services() or self.drains or self._expected):
+            error = f"this node has no service '{SERVICE}'"
+        else:
+            self.drains.add(task.name)
+        self.call_later(0.01, lambda: done(error))
+
+    def has_drain(self, task: RolloutTask) -> bool:
+        """See `RunHost`."""
+        return task.name in self.drains
+
+    def is_drained_by_operator(self, service: str) -> bool:
+        """See `RunHost`."""
+        del service
+        return OPERATOR in self.drains
+
+    # --- the handler --------------------------------------------------------------------------------------------------
+
+    def run(self, task: RolloutTask, on_end: Callable[[RunEnd], None]) -> None:
+        """Stop the application, install the release, and start it."""
+        if self._was_serving.get(task.id) and self.is_healthy:
+            self._witness.on_outage(self, task, "handler")
+        self._witness.on_handler(self, task)
+        self.has_run_handler, self.handlers[task.id] = True, on_end
+        fails = self.fails_handlers or self.world.is_server_down
+        if not fails:
+            self.has_started = False
+            self.set_running(is_running=False)
+        self.call_later(self.world.handler_time, lambda: self._end(task, fails=fails))
+
+    def kill(self, task: RolloutTask) -> None:
+        """See `RunHost`."""
+        self.call_later(0.01, lambda: self._end(task, fails=True))
+
+    def _end(self, task: RolloutTask, *, fails: bool) -> None:
+        if on_end := self.handlers.pop(task.id, None):
+            if not fails:
+                self.installed = task.payload if task.name == NAME else self.installed
+                self.world.scheduler.after(START_TIME, self.start_application)
+            on_end(RunEnd("exit status 1" if fails else "", int(fails)))
+
+    def on_state(self, task: RolloutTask, status: NodeStatus) -> None:
+        """See `RunHost`."""
+        if status.state is RunState.WAITING:
+            self._was_serving.pop(task.id, None)
+        elif status.state in {RunState.DRAINING, RunState.RUNNING} and task.id not in self._was_serving:
+            self._was_serving[task.id] = self.serves
+            if self.serves and task.drain:
+                self._witness.on_outage(self, task, "drain")
+        self._witness.on_state(self, task, status.state)
+
+
+class AppCommand(SimulatedCommand):
+    """A command that reads the members as `serfmp.client.rollouts` does."""
+
+    tick = 1.0
+
+    def __init__(self, world: AppWorld, name: str, progress: RolloutProgress) -> None:
+        super().__init__(world, name)
+        self.progress = progress
+
+    def _read_members(self) -> list[KnownMember]:
+        return as_seen_by(self.progress.plan, self.world.members())

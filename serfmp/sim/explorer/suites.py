@@ -1,0 +1,124 @@
+"""The setups of the explorer, the faults that are tried in each, and the search."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import product
+from typing import Final, NamedTuple
+
+from serfmp.sim.explorer.history import BALANCER, Cure, Fault, History, Incident, Release, Setup, Twist
+
+
+class Suite(NamedTuple):
+    """Setups, and the faults to try at each of their steps."""
+
+    setups: Sequence[Setup]
+    faults: Sequence[Fault] = ()
+
+
+_REMOTE_FAULTS: Final = (Fault.POWER_LOSS, Fault.LEAVE, Fault.FIREWALL)
+"""They spare the host of the command."""
+
+_COMMAND_FAULTS: Final = (Fault.CTRL_C, Fault.ABORT, Fault.KILL_AND_RESUME, Fault.ROLLBACK)
+
+_HOST_FAULTS: Final = (
+    Fault.AGENT_RESTART,
+    Fault.FAILING_CHECK,
+    Fault.FAILING_HANDLER,
+    Fault.CRASH,
+    Fault.OTHER_ROLLOUT,
+    Fault.OTHER_DRAIN,
+)
+
+_KEEP: Final = "-service -drain -keep"
+_GUIDE: Final = "-tag -drain -keep"
+"""The flags with which the guides deploy an application that registers itself."""
+
+_BOTH: Final = (False, True)
+
+_ENDINGS: Final = (
+    *((release, Twist.NONE) for release in Release),
+    (Release.WORKS, Twist.PAUSE),
+    (Release.WORKS, Twist.ABORT),
+    (Release.CRASHES_ON_A, Twist.PAUSE),
+    (Release.WORKS, Twist.STOPPED),
+    (Release.DOES_NOT_START, Twist.STOPPED),
+)
+
+SUITES: Final[Mapping[str, Suite]] = {
+    # Each bad release with each remedy, and no other fault.
+    "remedies": Suite(
+        [
+            Setup(fleet, registers, flags, release, twist, cures)
+            for fleet, registers, flags, (release, twist), cures in product(
+                ("abl", "abcl"),
+                _BOTH,
+                (_KEEP, "-service -drain", "-service -keep", _GUIDE, "-tag -drain"),
+                _ENDINGS,
+                ((Cure.ROLLBACK,), (Cure.ADVICE, Cure.ADVICE), (Cure.FIX,)),
+            )
+            if twist is not Twist.STOPPED or "-service" in flags  # -tag selects that host on purpose
+        ]
+    ),
+    # A remedy while a host is catching up with the bad release.
+    "catch-up": Suite(
+        [
+            Setup("abcl", registers, flags, release, Twist.LATE, (cure,))
+            for registers, flags, release, cure in product(
+                _BOTH,
+                (_KEEP, _GUIDE),
+                (Release.WORKS, Release.CRASHES_ON_A, Release.CRASHES_EVERYWHERE),
+                (Cure.ROLLBACK, Cure.FIX),
+            )
+        ]
+    ),
+    # A fault at each step of a remedy.
+    "troubled": Suite(
+        [
+            Setup("abl", False, _KEEP, cures=(Cure.ROLLBACK,)),
+            Setup("abl", False, _KEEP, cures=(Cure.FIX,)),
+            Setup("abl", True, _KEEP, cures=(Cure.ROLLBACK,)),
+            Setup("abl", True, _KEEP, Release.DOES_NOT_START, cures=(Cure.ADVICE,)),
+            Setup("abl", True, _GUIDE, twist=Twist.ABORT, cures=(Cure.ADVICE,)),
+            Setup("abcl", True, _KEEP, Release.CRASHES_EVERYWHERE, cures=(Cure.ROLLBACK,)),
+            Setup("abcl", True, _KEEP, Release.CRASHES_ON_A, cures=(Cure.ROLLBACK,)),
+            Setup("abl", True, _GUIDE, Release.CRASHES_ON_A, cures=(Cure.FIX,)),
+        ],
+        (Fault.POWER_LOSS, Fault.AGENT_RESTART, Fault.CRASH, Fault.CRASH_EVERYWHERE, Fault.CTRL_C, Fault.RETIRE),
+    ),
+    # A fault at each step of a deploy of a release that works.
+    "deploys": Suite(
+        [
+            *(
+                Setup(fleet, registers, flags)
+                for fleet, registers, flags in product(("ab", "abl", "abc"), _BOTH, ("-service -drain", "-service"))
+            ),
+            Setup("abc", flags="-service -drain -parallel"),
+            Setup(twist=Twist.UNDRAINED),
+        ],
+        (*_REMOTE_FAULTS, *_HOST_FAULTS, *_COMMAND_FAULTS),
+    ),
+}
+
+
+def explore(setup: Setup, faults: Sequence[Fault], depth: int, before: Sequence[Incident] = ()) -> Iterator[History]:
+    """Yield the histories with up to `depth` faults. One that breaks a rule gets no more faults."""
+    history = History(setup, before)
+    yield history
+    if len(before) < depth and not history.violations:
+        for incident in _list_incidents(setup, history.steps, faults):
+            yield from explore(setup, faults, depth, (*before, incident))
+
+
+def _list_incidents(setup: Setup, steps: Sequence[int], faults: Sequence[Fault]) -> Iterator[Incident]:
+    hosts = setup.fleet.replace(BALANCER, "")
+    for at, fault in product(steps, faults):
+        if fault is Fault.RETIRE:
+            if at == steps[0]:  # only between commands
+                yield Incident(at, fault, hosts[-1])
+        elif fault in {*_COMMAND_FAULTS, Fault.CRASH_EVERYWHERE}:
+            yield Incident(at, fault)
+        else:
+            yield from (
+                Incident(at, fault, name) for name in hosts if name != setup.home or fault not in _REMOTE_FAULTS
+            )
