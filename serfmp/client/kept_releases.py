@@ -60,7 +60,7 @@ def store(client: Client, progress: RolloutProgress, now: float, on_wait: Callab
         return _REPLACED
     lacking = [one.node for one in status.members if not one.is_stored and one.state is not ValueState.DOWN]
     # A host with a full disk must not keep a rollout open, unless it is a target of a deploy.
-    if lacking and _has_reached_majority(status) and (progress.plan.rollback or succeeded.isdisjoint(lacking)):
+    if lacking and _has_majority(status, succeeded) and (progress.plan.rollback or succeeded.isdisjoint(lacking)):
         risk = "and may give the old one to new hosts if no other member is up"
         progress.warn(f"{names(lacking)} did not confirm the desired release, {risk}; run serfmp doctor there")
         return _describe_replacement(status)
@@ -89,7 +89,7 @@ def _write(
     status = ValueStatus(done.version, done.members)
     # Failed members are missing only if the agent may be partitioned.
     may_be_cut_off = any(one.node in done.missing and one.state is ValueState.DOWN for one in done.members)
-    needs_all = awaited is None or may_be_cut_off or not _has_reached_majority(status)
+    needs_all = awaited is None or may_be_cut_off or not _has_majority(status, awaited)
     slow = [node for node in done.missing if needs_all or node in (awaited or ())]
     if slow and done.members:
         on_wait(f"waiting up to {WRITE_WAIT:g}s for {names(slow)} to confirm the change to the desired release")
@@ -97,10 +97,10 @@ def _write(
     return status if status.version == done.version else None
 
 
-def _has_reached_majority(status: ValueStatus) -> bool:
-    """Return whether the write is on a disk, and most members have responded. Then no partition hides it."""
+def _has_majority(status: ValueStatus, targets: Collection[str]) -> bool:
+    """Return whether most members have the write. Others than the targets need only respond: a disk may be full."""
     present = [one for one in status.members if not one.is_absent]
-    reached = [one for one in present if one.is_stored or one.state is ValueState.LACKING]
+    reached = [one for one in present if one.is_stored or (one.state is ValueState.LACKING and one.node not in targets)]
     return not status.doubt and any(one.is_stored for one in present) and 2 * len(reached) > len(present)
 
 

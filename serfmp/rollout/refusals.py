@@ -20,6 +20,8 @@ DETECTION: Final = 20.0
 CLAIMED: Final = re.compile(r"(?s)(holds|still runs) '.*' for rollout ([0-9a-f]{8}); ")
 """The refusal of a node whose name is claimed. It is read from the text, because nodes of level 0 send nothing else."""
 
+NAME_IS_HELD: Final = "to abort the other rollout and run this one, add -replace"
+
 
 def describe_refusal(refusal: str) -> str:
     """Return a refusal for a command that has already aborted the other rollout, so that its advice does not apply."""
@@ -85,7 +87,7 @@ def explain(progress: RolloutProgress, host: DriverHost, refused: dict[str, str]
     progress.problems += grouped(refused)
     others = {node for node, text in refused.items() if replace or not CLAIMED.match(text)}
     if len(others) < len(refused):
-        progress.problems.append("to abort the other rollout and run this one, add -replace")
+        progress.problems.append(NAME_IS_HELD)
     if not others or others.issuperset(progress.counted):
         return
     if not progress.plan.task.keep:

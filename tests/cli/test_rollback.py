@@ -1,6 +1,7 @@
 """`serfmp rollout -rollback`, the advice that leads to it, and what runs where."""
 
 import json
+import re
 import shlex
 import shutil
 from contextlib import contextmanager
@@ -10,6 +11,7 @@ import pytest
 from serfmp.client import Client
 from serfmp.client.rollouts import Rollouts
 from serfmp.values.detector.writes import VALUES_FILE
+from tests.harness.commands import run_command
 from tests.harness.rollouts import Fleet, finish
 
 pytestmark = pytest.mark.linux
@@ -25,8 +27,8 @@ def fleet(launch, tmp_path):
 
 
 def follow_advice(fleet, done):
-    """Run the command in the last line of the output."""
-    _serfmp, _rollout, *words = shlex.split(done.stdout.splitlines()[-1].partition(": ")[2])
+    """Run the first command that the output suggests."""
+    words = shlex.split(re.search(r"(?m)^[^:]+: serfmp rollout (.*)", done.stdout)[1])
     return fleet.run("web1", *words)
 
 
@@ -46,7 +48,7 @@ def read_releases(fleet):
 
 
 @pytest.mark.parametrize("keep", [["-keep"], []], ids=["desired", "history"])
-def test_a_failed_deploy_ends_with_the_command_that_rolls_it_back(fleet, keep):
+def test_a_failed_deploy_first_suggests_the_command_that_rolls_it_back(fleet, keep):
     assert fleet.run("web1", "deploy", "v1", "-service=web", "-drain=10ms", *keep).returncode == 0
     fleet.hook("v2", "[ $SERF_SELF_NAME != web2 ] || exit 1")
     failed = fleet.run("web1", "deploy", "v2", "-service=web", "-drain=10ms", *keep)
@@ -56,6 +58,38 @@ def test_a_failed_deploy_ends_with_the_command_that_rolls_it_back(fleet, keep):
     assert read_releases(fleet) == "web1:v1:ok web2:v1:ok web3:v1:ok"
     listed = [json.loads(fleet.run("web3", "-list", name, "-format=json").stdout) for name in ("deploy", "patch")]
     assert [[one["payload"] for one in found["rollouts"]] for found in listed] == [["v1", "v2", "v1"], []]
+    assert [one["rollback"] for one in listed[0]["rollouts"]] == [False, False, True]
+    assert sorted(fleet.begun("v1")) == ["web1", "web1", "web2", "web2", "web3"]
+    assert "120s gate" in done.stdout.splitlines()[0]
+
+
+def test_every_place_suggests_the_same_rollback_for_a_paused_and_an_aborted_canary(fleet):
+    def ask_doctor():
+        return run_command(fleet.agents["web3"], "doctor").stdout
+
+    flags, rollback = ["-service=web", "-drain=10ms"], "deploy v2 -rollback"
+    assert fleet.run("web1", "deploy", "v1", *flags, "-keep").returncode == 0
+    assert fleet.run("web1", "deploy", "v2", *flags).returncode == 0  # v1 stays the desired release
+    paused = fleet.run("web1", "deploy", "v3", *flags, "-canary=1", "-pause")
+    refused, shown = fleet.run("web1", "deploy", "v4", *flags), fleet.run("web2", "-show", "deploy")
+    assert f"roll back with serfmp rollout {rollback}" in " ".join(ask_doctor().split())
+    aborted = fleet.run("web1", "-abort", "deploy")
+    for done in (paused, refused, shown, aborted):
+        first, second, *_ = re.findall(r"(?m)^(?:Roll|Or|Continue|Abort).*: serfmp rollout \S+ (.*)", done.stdout)
+        assert (first, second) == (rollback, "deploy v1 -rollback"), done.stdout
+    assert "v3 failed or was aborted, but is in service on web1" in " ".join(ask_doctor().split())
+    assert (follow_advice(fleet, aborted).returncode, sorted(fleet.begun("v2")[3:])) == (0, ["web1"])
+    assert "aborted" not in ask_doctor()
+
+
+def test_the_desired_release_remembers_the_previous_one(fleet):
+    for version in ("v1", "v2", "v2"):
+        assert fleet.run("web1", "deploy", version, "-service=web", "-keep").returncode == 0
+    assert "The previous one was v1." in fleet.run("web2", "-show", "deploy").stdout
+    assert "To undo v2: serfmp rollout deploy v1 -rollback" in fleet.run("web2", "deploy", "-rollback").stderr
+    assert fleet.run("web1", "deploy", "v1", "-rollback").returncode == 0
+    asked = fleet.run("web1", "deploy", "-rollback").stderr
+    assert ("v2, which was rolled back" in asked, "deploy v2" in asked) == (True, False), asked
 
 
 def test_a_rollback_from_python_passes_a_hung_handler_and_says_how_to_terminate_it(fleet):
@@ -92,14 +126,17 @@ def test_wrong_rollbacks_start_nothing(fleet):
     assert fleet.begun("v1") == []
 
 
-def test_a_host_that_is_no_target_and_cannot_store_the_release_does_not_keep_a_rollback_open(fleet):
+def test_a_host_that_is_no_target_and_cannot_store_the_release_does_not_keep_a_rollout_open(fleet):
     fleet.add("balancer", tags={})
     fleet.wait_alive()
     assert fleet.run("web1", "deploy", "v2", "-service=web", "-keep").returncode == 0
     with unwritable(fleet, "balancer"):
-        done = fleet.run("web1", "deploy", "v1", "-rollback")
-    assert (done.returncode, "This is now the desired release" in done.stdout) == (0, True), done.stdout + done.stderr
-    assert "balancer did not confirm the desired release" in done.stderr
+        for words in (["v1", "-rollback"], ["v3", "-service=web", "-keep"]):
+            done = fleet.run("web1", "deploy", *words)
+            assert (done.returncode, "is now the desired release" in done.stdout) == (0, True), (
+                done.stdout + done.stderr
+            )
+            assert "balancer did not confirm the desired release" in done.stderr
     assert fleet.run("web1", "deploy", "v3", "-service=web", "-keep", "-dry-run").returncode == 0
 
 

@@ -191,6 +191,20 @@ def test_a_host_that_lacks_the_kept_release_is_shown_with_the_reason(fleet, tab)
     expect(tab.show().locator("h1")).to_have_text("1 host cannot catch up")
 
 
+def test_the_previous_release_and_the_rollback_of_an_unfinished_deploy_are_shown(fleet, tab):
+    fleet.hook("v3", "exit 1")
+    codes = [
+        fleet.run("web1", "deploy", one, "-tag=role=web", "-keep", "-force").returncode for one in ("v1", "v2", "v3")
+    ]
+    assert codes == [0, 0, 1]
+    page = tab.show("rollouts")
+    expect(row(page, "deploy v2", "v1", "0 of 1 host")).to_be_visible()
+    row(page, "deploy v3", "stopped").get_by_role("link", name="deploy").click()
+    expect(page.locator("dl")).to_contain_text(re.compile("serfmp rollout deploy v2 -rollback.*To resume"))
+    assert fleet.run("web1", "deploy", "v2", "-rollback", "-force").returncode == 0
+    expect(row(tab.show("rollouts"), "deploy v2 rollback", "ok")).to_be_visible()
+
+
 def test_hostile_names_stay_text(fleet, tab, launch, tmp_path):
     web1 = fleet.agents["web1"]
     tags = {"<b>": HOSTILE, "__proto__": "x" * 200, "turn": "a\u202eb", "svc.db": "1"}

@@ -280,3 +280,16 @@ def test_a_turn_does_not_take_longer_in_a_large_cluster():
     operator.spread()
     pass_time(operator, 20)
     assert [node for node, _ in operator.starts] == [node.name for node in late]
+
+
+@pytest.mark.parametrize(("nodes", "is_ended"), [((), True), (("a|b",), False)])
+def test_a_returning_host_ends_the_rollouts_that_predate_its_desired_release(nodes, is_ended):
+    operator = Operator("abc")
+    paused = operator.roll(payload=b"old", canary=1, pause=True, **KEEP)
+    operator.nodes["c"].crash()
+    pass_time(operator, 10)
+    assert operator.roll(payload=b"new", replace=True, nodes=nodes, **KEEP).outcome == "ok"
+    operator.nodes["c"].restart()
+    operator.spread()
+    pass_time(operator, 5)
+    assert decode(operator.nodes["c"].files[paused.plan.task.id], StoredRun).is_ended == is_ended

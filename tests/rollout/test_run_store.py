@@ -2,6 +2,7 @@
 
 import pytest
 
+from serfmp.rollout.kept import KeptRelease
 from serfmp.rollout.messages import (
     EndRun,
     ListRuns,
@@ -45,3 +46,34 @@ def test_a_change_that_the_disk_refuses_is_not_remembered():
     world.nodes["a"].disk_error = "no space left on device"
     reply = claim(world, plan_for(world, 0))
     assert (reply.has_plan, reply.error) == (False, "cannot write its rollout record: no space left on device")
+
+
+def run_on_a(world, number, name, **options):
+    plan = plan_for(world, number, name, b"v1", **options)
+    replies = [send(world, one) for one in (*claims(plan.task.id, pack_plan(plan)), StartRun(plan.task.id))]
+    send(world, EndRun(plan.task.id))
+    return replies[0].error
+
+
+def make_world_with_all_handlers():
+    world = make_world("a")
+    world.nodes["a"].check_handler = lambda _name: None
+    return world
+
+
+def test_a_busy_name_does_not_erase_the_history_of_another():
+    world = make_world_with_all_handlers()
+    for number in range(ENTRIES_LIMIT + 10):
+        assert run_on_a(world, number, "api" if number < 3 else "web") == ""
+    assert [entry.task.name for entry in send(world, ListRuns()).entries].count("api") == 3
+
+
+@pytest.mark.parametrize("is_desired", [False, True])
+def test_a_node_refuses_to_forget_that_it_has_a_desired_release(is_desired):
+    world = make_world_with_all_handlers()
+    for number in range(ENTRIES_LIMIT):
+        assert run_on_a(world, number, f"app{number}", keep=True) == ""
+        if is_desired:
+            release = KeptRelease(name=f"app{number}", payload=b"v1", id=f"{number:08x}", serial=1)
+            world.nodes["a"].releases[release.name] = release
+    assert ("-forget" in run_on_a(world, 99, "another")) == is_desired

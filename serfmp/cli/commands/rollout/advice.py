@@ -13,7 +13,7 @@ from serfmp.model.doubt import REMOVE_FAILED
 from serfmp.rollout.kept import KeptRelease, KeptReport
 from serfmp.rollout.messages import FAILURES, HostState, RunState
 from serfmp.rollout.progress import RolloutOutcome, RolloutReport, RolloutStatus
-from serfmp.rollout.refusals import CLAIMED
+from serfmp.rollout.refusals import NAME_IS_HELD
 from serfmp.rollout.remedies import Remedy, needs_force, needs_remedy, repeat_rollback, undo
 from serfmp.rollout.texts import UNVERIFIED_RELEASE
 from serfmp.text.quoting import shell_line
@@ -60,7 +60,7 @@ def advise_rollback(rollouts: Rollouts, report: RolloutReport, kept: KeptRelease
     """
     try:
         found = rollouts.remedies(report)
-        if report.outcome is RolloutOutcome.REFUSED and any(CLAIMED.search(text) for text in report.problems):
+        if NAME_IS_HELD in report.problems:
             unfinished = rollouts.list(report.plan.task.name, unfinished=True)
             stopped = [one.task.id for one in unfinished if one.status is not RolloutStatus.RUNNING]
             found = rollouts.remedies(rollouts.show(stopped[-1])) if stopped else found

@@ -1,0 +1,99 @@
+"""Rollouts and `doctor` on real agents whose application registers itself, and vanishes when it exits."""
+
+import re
+import shlex
+
+import pytest
+
+from serfmp.client import Client
+from serfmp.client.rollouts import read_members
+from serfmp.model.services.missing import read_missing
+from tests.harness import eventually
+from tests.harness.commands import LIMIT_S, SERFMP, run_command
+from tests.harness.rollouts import Fleet
+
+pytestmark = pytest.mark.linux
+
+DEPLOY = ["-service=web", "-drain=10ms", "-gate=3s", "-keep"]
+
+
+@pytest.fixture
+def fleet(launch, tmp_path):
+    fleet = Fleet(launch, tmp_path / "fleet", extra=["-registration"])
+    for node in ("web1", "web2"):
+        fleet.add(node)
+        at(fleet, node, "services", "register", "web", "-port=80")
+    addresses = " ".join(f"{node}) rpc={agent.options.rpc};;" for node, agent in fleet.agents.items())
+    services = f"case $SERF_SELF_NAME in {addresses} esac; SERF_RPC_ADDR=$rpc {shlex.join(SERFMP)} services"
+    for version in ("v1", "v2"):
+        fleet.hook(version, f"{services} register web -port=80")
+    fleet.hook("broken", f"{services} deregister web")
+    fleet.wait_alive()
+    wait_for(fleet, web1="passing", web2="passing")
+    assert fleet.run("web1", "deploy", "v1", *DEPLOY).returncode == 0
+    return fleet
+
+
+def at(fleet, node, *words):
+    return run_command(fleet.agents[node], *words)
+
+
+def wait_for(fleet, **expected):
+    """Wait until web1 sees the state of each instance, or since when it is missing."""
+
+    def read():
+        with Client(str(fleet.agents["web1"].options.rpc)) as client:
+            missing = {one.name: service.since for one in read_members(client) for service in read_missing(one.record)}
+            listed = {one.node: one.state for one in client.services("web")}
+        return missing | listed
+
+    eventually(lambda: read() == expected, LIMIT_S, f"the service is {expected}")
+
+
+def follow(fleet, text):
+    command = re.search(r"serfmp rollout ((?:-rpc-addr=\S+ )?deploy [^;\n]+)", text)[1]
+    return fleet.run("web1", *shlex.split(command))
+
+
+def test_the_printed_rollback_repairs_a_release_that_does_not_start_and_spares_the_other_host(fleet):
+    failed = fleet.run("web1", "deploy", "broken", *DEPLOY)
+    wait_for(fleet, web1="in-run", web2="passing")
+    assert (failed.returncode, follow(fleet, failed.stdout).returncode) == (1, 0)
+    assert fleet.begun("v1") == ["web1", "web2", "web1"]
+    wait_for(fleet, web1="passing", web2="passing")
+
+
+def test_the_rollback_that_doctor_prints_repairs_a_crash_also_after_a_restart_of_the_agent(fleet):
+    assert fleet.run("web1", "deploy", "v2", *DEPLOY).returncode == 0
+    at(fleet, "web2", "services", "deregister", "web")
+    wait_for(fleet, web1="passing", web2="after-run")
+    fleet.restart("web2")
+    fleet.wait_alive()
+    advice = eventually(
+        lambda: re.search(r"deployed to web2, but .*", " ".join(at(fleet, "web1", "doctor").stdout.split())),
+        LIMIT_S,
+        "doctor warns",
+    )
+    assert follow(fleet, advice[0]).returncode == 0
+    assert fleet.begun("v1")[2:] == ["web2", "web1"]
+
+
+def test_a_deploy_leaves_a_stopped_application_alone_and_prints_the_command_that_starts_it(fleet):
+    at(fleet, "web2", "services", "deregister", "web")
+    wait_for(fleet, web1="passing", web2="after-run")
+    done = fleet.run("web1", "deploy", "v2", *DEPLOY)
+    assert (done.returncode, fleet.begun("v2")) == (0, ["web1"])
+    wait_for(fleet, web1="passing")
+    assert fleet.run("web1", "deploy", "typo", "-node=web2", "-gate=1s").returncode == 1
+    assert fleet.run("web1", "-abort", "deploy").returncode == 0
+    assert follow(fleet, done.stderr).returncode == 0
+    wait_for(fleet, web1="passing", web2="passing")
+
+
+def test_a_drain_retires_a_host_and_a_deploy_takes_the_others_if_none_offers_the_service(fleet):
+    for node in fleet.agents:
+        at(fleet, node, "services", "deregister", "web")
+    wait_for(fleet, web1="after-run", web2="after-run")
+    assert at(fleet, "web2", "drain", "-service=web").returncode == 0
+    wait_for(fleet, web1="after-run")
+    assert (fleet.run("web1", "deploy", "v2", *DEPLOY).returncode, fleet.begun("v2")) == (0, ["web1"])

@@ -1,0 +1,83 @@
+"""No single fault breaks a rule of the explorer, except as the manual describes it."""
+
+import json
+from pathlib import Path
+
+import pytest
+
+from serfmp.sim.explorer.__main__ import main, search
+from serfmp.sim.explorer.accepted import LIMITS, find_limit
+from serfmp.sim.explorer.history import Cure, Fault, History, Incident, Release, Setup, Twist
+from serfmp.sim.explorer.suites import SUITES
+
+MANUAL = " ".join((Path(__file__).parents[2] / "docs/reference/rollouts.md").read_text().split())
+KEEP = "-service -drain -keep"
+
+EXAMPLES = [
+    (Setup("abl", True, KEEP, Release.CRASHES_ON_A, cures=(Cure.FIX,)), ()),
+    (Setup("abl", True, "-tag -drain", Release.DOES_NOT_START, cures=(Cure.FIX,)), ()),
+    (Setup("abl", False, KEEP, cures=(Cure.ROLLBACK,)), [Incident(52, Fault.CRASH, "b")]),
+    (Setup("abl", False, KEEP, cures=(Cure.FIX,)), [Incident(52, Fault.CRASH_EVERYWHERE)]),
+    (Setup("abl"), [Incident(4, Fault.FIREWALL, "b")]),
+]
+"""A history for each of the `LIMITS`."""
+
+
+def require_no_violation(suite, setups):
+    for setup in setups:
+        stories = search(suite, 1, setup).stories
+        assert not stories, "\n".join(next(iter(stories.values())))
+
+
+def test_the_remedies_repair_a_pair_whose_application_registers_itself():
+    setups = [one for one in SUITES["remedies"].setups if (one.fleet, one.registers, one.flags) == ("abl", True, KEEP)]
+    assert len(setups) == 30
+    require_no_violation("remedies", setups)
+
+
+def list_parts():
+    for name, suite in SUITES.items():
+        size = 1 if suite.faults else 100
+        for start in range(0, len(suite.setups), size):
+            yield pytest.param(name, suite.setups[start : start + size], id=f"{name}-{start}")
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("suite", "setups"), list(list_parts()))
+def test_no_single_fault_breaks_a_rule(suite, setups):
+    require_no_violation(suite, setups)
+
+
+@pytest.mark.parametrize(("limit", "example"), list(zip(LIMITS, EXAMPLES, strict=True)))
+def test_each_accepted_violation_occurs_and_is_in_the_manual(limit, example):
+    history = History(*example)
+    assert {find_limit(history, violation) for violation in history.violations} == {limit}
+    assert limit.sentence in MANUAL
+
+
+@pytest.mark.parametrize("flags", [KEEP, "-tag -drain -keep"])
+@pytest.mark.parametrize("release", [Release.DOES_NOT_START, Release.CRASHES_ON_A, Release.CRASHES_EVERYWHERE])
+def test_a_rollback_needs_no_excuse_after_a_crash(release, flags):
+    assert History(Setup("abl", True, flags, release, cures=(Cure.ADVICE,))).violations == set()
+
+
+def test_a_crashed_host_that_is_off_during_the_rollback_catches_up():
+    history = History(
+        Setup("abcl", True, KEEP, Release.CRASHES_ON_A, cures=(Cure.ROLLBACK,)), [Incident(62, Fault.POWER_LOSS, "a")]
+    )
+    assert (history.violations, any("a is ok: catching up with good" in line for line in history.story)) == (
+        set(),
+        True,
+    )
+
+
+def test_the_rollback_of_a_deploy_that_left_a_stopped_application_alone_does_so_too():
+    history = History(Setup("abcl", True, KEEP, Release.DOES_NOT_START, Twist.STOPPED, (Cure.ADVICE,)))
+    assert (history.violations, [line for line in history.story if " c is " in line]) == (set(), [])
+
+
+@pytest.mark.slow
+def test_the_command_counts_the_histories_of_the_selected_setups(capsys):
+    assert main(["catch-up", "-only=configured, -tag", "-json", "-jobs=1"]) == 0
+    row = json.loads(capsys.readouterr().out)
+    assert row == {"suite": "catch-up", "histories": 6, "accepted": 0, "violating": 0, "causes": {}}
