@@ -1,0 +1,57 @@
+"""The whole stories of some histories of the explorer, so that a change of behavior shows as a diff.
+
+After an intended change, run `.venv/bin/python -m tests.sim.test_stories`, and review `git diff tests/data/stories`.
+"""
+
+from pathlib import Path
+
+import pytest
+
+from serfmp.sim.explorer.history import Cure, Fault, History, Incident, Release, Setup, Twist
+
+DIRECTORY = Path(__file__).parents[1] / "data" / "stories"
+KEEP, TAG = "-service -drain -keep", "-tag -drain -keep"
+ADVICE, ROLLBACK, FIX = (Cure.ADVICE,), (Cure.ROLLBACK,), (Cure.FIX,)
+
+STORIES = {
+    "deploy-two-at-a-time": (Setup("abcl", flags="-service -drain -parallel"),),
+    "release-does-not-start": (Setup("abl", True, KEEP, Release.DOES_NOT_START, cures=ADVICE),),
+    "release-crashes-on-one-host": (Setup("abcl", True, KEEP, Release.CRASHES_ON_A, cures=ROLLBACK),),
+    "release-crashes-everywhere": (Setup("abcl", True, TAG, Release.CRASHES_EVERYWHERE, cures=ROLLBACK),),
+    "fix-after-a-crash-everywhere": (Setup("abl", True, KEEP, Release.CRASHES_EVERYWHERE, cures=FIX),),
+    "fix-leaves-out-a-crashed-host": (Setup("abcl", True, KEEP, Release.CRASHES_ON_A, cures=FIX),),
+    "download-server-is-down": (Setup("abcl", False, KEEP, Release.SERVER_DOWN, cures=ADVICE * 2),),
+    "aborted-canary": (Setup("abl", False, KEEP, twist=Twist.ABORT, cures=ADVICE),),
+    "paused-canary-crashes": (Setup("abl", False, KEEP, Release.CRASHES_ON_A, Twist.PAUSE, ADVICE),),
+    "stopped-application": (Setup("abcl", True, KEEP, Release.DOES_NOT_START, Twist.STOPPED, ADVICE),),
+    "rollback-while-a-host-catches-up": (Setup("abcl", False, KEEP, twist=Twist.LATE, cures=ROLLBACK),),
+    "crash-loop-during-a-rollback": (Setup("abl", False, KEEP, cures=ROLLBACK), Incident(52, Fault.CRASH_EVERYWHERE)),
+    "interrupted-rollback": (Setup("abl", False, KEEP, cures=ROLLBACK), Incident(62, Fault.CTRL_C)),
+    "crashed-host-is-off-during-the-rollback": (
+        Setup("abcl", True, KEEP, Release.CRASHES_ON_A, cures=ROLLBACK),
+        Incident(62, Fault.POWER_LOSS, "a"),
+    ),
+    "pair-loses-a-host-during-the-drain": (Setup("ab"), Incident(4, Fault.POWER_LOSS, "b")),
+    "peer-fails-after-an-undrain": (Setup(twist=Twist.UNDRAINED), Incident(4, Fault.FAILING_CHECK, "b")),
+    "agent-restarts-during-the-drain": (Setup(), Incident(5, Fault.AGENT_RESTART, "a")),
+    "host-leaves-before-its-turn": (Setup("abcl"), Incident(5, Fault.LEAVE, "c")),
+    "host-is-in-another-rollout": (Setup("abl"), Incident(0, Fault.OTHER_ROLLOUT, "a")),
+    "abort-during-the-drain": (Setup(), Incident(5, Fault.ABORT)),
+    "command-is-killed-and-resumed": (Setup("abcl"), Incident(15, Fault.KILL_AND_RESUME)),
+    "rollback-replaces-a-running-deploy": (Setup(), Incident(15, Fault.ROLLBACK)),
+}
+
+
+def tell(name):
+    setup, *incidents = STORIES[name]
+    return "".join(f"{line}\n" for line in [str(setup), *History(setup, incidents).story])
+
+
+@pytest.mark.parametrize("name", STORIES)
+def test_a_history_has_its_expected_story(name):
+    assert tell(name) == (DIRECTORY / f"{name}.txt").read_text()
+
+
+if __name__ == "__main__":
+    for story in STORIES:
+        (DIRECTORY / f"{story}.txt").write_text(tell(story))
