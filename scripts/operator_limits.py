@@ -29,7 +29,7 @@ TOPICS: Final = {
         values.detector.confirmations:WAITS_LIMIT""",
     "Rollouts": """
         rollout.messages:TARGETS_LIMIT rollout.messages:UNTAGGED_LIMIT rollout.messages:PAYLOAD_LIMIT
-        rollout.messages:OUTPUT_LIMIT rollout.run_store:ENTRIES_LIMIT""",
+        rollout.messages:OUTPUT_LIMIT rollout.messages:ENTRIES_LIMIT""",
     "DNS and HTTP": """
         discovery.dns.server:CLIENT_LIMIT discovery.http.api:CLIENT_LIMIT discovery.http.api:IDLE_TIME
         io.http_connection:HEAD_LIMIT discovery.http.api:BODY_LIMIT io.http_connection:BEHIND_LIMIT""",

@@ -281,7 +281,7 @@ def test_a_feature_names_all_its_rules_and_parts_and_only_modules_that_exist(fea
     assert {module for module in MODULES if module.rpartition(".")[0] == feature} - named == set()
 
 
-@pytest.mark.parametrize("package", ["serfmp.client", "serfmp.system"])
+@pytest.mark.parametrize("package", ["serfmp.client", "serfmp.system", "serfmp.rollout.driver", "serfmp.rollout.node"])
 def test_the_map_of_a_large_package_names_all_its_files(package: str) -> None:
     quoted = {f"{package}.{name}" for name in re.findall(r"`(\w+)`", MODULES[package].read_text())}
     assert {module for module in MODULES if module.rpartition(".")[0] == package} - quoted == set()
@@ -291,6 +291,11 @@ def test_the_core_imports_no_feature() -> None:
     core = [module for module in MODULES if is_within(module, CORE)]
     importers = {module for module in core if any(is_within(other, FEATURES) for other in import_graph()[module])}
     assert importers == set()
+
+
+def test_a_node_knows_nothing_of_the_driver_of_a_rollout() -> None:
+    node = [one for one in MODULES if is_within(one, {"serfmp.rollout"}) and "rollout.driver" not in one]
+    assert [(one, other) for one in node for other in import_graph()[one] if "rollout.driver" in other] == []
 
 
 def test_swim_knows_nothing_of_serf() -> None:

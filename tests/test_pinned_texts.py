@@ -13,7 +13,7 @@ from serfmp.config.interfaces import INTERFACE_NOTICE
 from serfmp.errors import UserError
 from serfmp.model import doubt, registry_requests, rpc_commands
 from serfmp.rollout import messages
-from serfmp.rollout.refusals import CLAIMED
+from serfmp.rollout.driver.refusals import CLAIMED
 from serfmp.system import unit
 from serfmp.text.objects import read_object, read_text
 from tests.pages import ROOT

@@ -10,9 +10,10 @@ from serfmp.client.errors import ClientError
 from serfmp.model.doubt import REMOVE_FAILED
 from serfmp.model.value_status import ValueState, ValueStatus
 from serfmp.model.values import RELEASES_PREFIX
-from serfmp.rollout.kept import KeptRelease, encode_release, key_of, make_release, read_releases
+from serfmp.rollout.driver.keep import make_release
+from serfmp.rollout.driver.tracker import RolloutProgress
+from serfmp.rollout.kept import KeptRelease, encode_release, key_of, read_releases
 from serfmp.rollout.messages import RolloutPlan, RunState
-from serfmp.rollout.progress import RolloutProgress
 from serfmp.rollout.texts import filter_flags, names
 from serfmp.text.quoting import shell_line
 

@@ -31,8 +31,12 @@ from serfmp.model.owned_tags import ORCHESTRATION_FILTER, has_orchestration
 from serfmp.model.services.instances import ServiceState as ServiceState  # noqa: PLC0414  programs import it from here
 from serfmp.model.services.instances import lacks_record
 from serfmp.model.services.texts import describe_outdated
-from serfmp.rollout import newcomers, planning, procedures, remedies, rollback, status_queries
+from serfmp.rollout import planning
 from serfmp.rollout.cluster import VIEW_AGE, ClusterView, KnownMember, as_seen_by, assume_crashes
+from serfmp.rollout.driver import keep, procedures, remedies, rollback, status_queries
+from serfmp.rollout.driver.remedies import Remedy
+from serfmp.rollout.driver.slot import DOUBT_TIME
+from serfmp.rollout.driver.tracker import RolloutProgress
 from serfmp.rollout.kept import KeptReport, report_on
 from serfmp.rollout.messages import (
     ACTIVE,
@@ -49,10 +53,8 @@ from serfmp.rollout.messages import (
     unpack_plan,
 )
 from serfmp.rollout.planning import RolloutOptions
-from serfmp.rollout.progress import RolloutOutcome, RolloutProgress, RolloutReport, RolloutStatus, RolloutSummary
+from serfmp.rollout.progress import RolloutOutcome, RolloutReport, RolloutStatus, RolloutSummary
 from serfmp.rollout.releases import find_last_runs
-from serfmp.rollout.remedies import Remedy
-from serfmp.rollout.slot import DOUBT_TIME
 from serfmp.rollout.steps import TICK, Procedure, RolloutDriver, RolloutQuery, Survey
 from serfmp.rollout.texts import grouped, names
 from serfmp.system.user import list_ancestors, user_at_host
@@ -401,7 +403,7 @@ class Rollouts:
     def _survey(self, request: ListRuns) -> tuple[Sequence[RolloutSummary], Mapping[str, Reply]]:
         survey = Survey(request, self._tagged_members())
         summaries = self._drive(status_queries.summarize_all(survey, request.history))
-        self._warn(grouped(status_queries.refusals(survey)))
+        self._warn(grouped(survey.refusals))
         if doubt := _find_doubt(self.client):
             self._on_warning(f"rollouts may be missing, because {doubt}")
         return summaries, survey.replies
@@ -431,7 +433,7 @@ class Rollouts:
         """Return a rollout with the newcomers that it has taken in."""
         progress = RolloutProgress(self._find(rollout, must_be_unique=must_be_unique))
         if progress.plan.task.keep:
-            self._drive(newcomers.find_admitted(progress, read_members(self.client)))
+            self._drive(keep.find_admitted(progress, read_members(self.client)))
         return progress
 
     def _find_attempt(self, name: str, node: str) -> str:

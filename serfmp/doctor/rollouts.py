@@ -14,8 +14,8 @@ from serfmp.doctor.finding import Finding, Status, list_some
 from serfmp.errors import UserError
 from serfmp.model.owned_tags import Disappearance, MissingService
 from serfmp.model.services.missing import read_missing
-from serfmp.rollout import remedies
 from serfmp.rollout.cluster import ClusterView, KnownMember
+from serfmp.rollout.driver import remedies
 from serfmp.rollout.messages import HostState, LastRun
 from serfmp.rollout.progress import RolloutStatus
 from serfmp.rollout.releases import describe_run

@@ -9,17 +9,14 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping
 from itertools import starmap
-from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
+from typing import Final, NamedTuple
 
 from serfmp.model.owned_tags import Disappearance
 from serfmp.model.services.instances import DRAIN_TAG, Instance, ServiceState, read_instances, states_by_service
 from serfmp.model.services.missing import read_missing
 from serfmp.model.services.records import read_entry, split_entries
 from serfmp.model.services.texts import describe_maintenance
-
-if TYPE_CHECKING:
-    from serfmp.rollout.messages import RolloutPlan
-    from serfmp.rollout.progress import RolloutProgress
+from serfmp.rollout.messages import RolloutPlan
 
 VIEW_AGE: Final = 1.5
 """Maximum seconds between two readings of the members by a driver, also if a reading was slow."""
@@ -143,24 +140,3 @@ class ClusterView:
         """Return the status of each of these nodes that has left or failed."""
         statuses = {} if self.doubt else {node: self.statuses.get(node, "left") for node in nodes}
         return {node: status for node, status in statuses.items() if status != "alive"}
-
-
-class DriverHost(Protocol):
-    """What a driver needs besides queries."""
-
-    token: int
-    """A random number that no other driver has."""
-    is_interrupted: bool
-    """Whether the operator wants the rollout to stop."""
-
-    def wall_time(self) -> float:
-        """Return the seconds since the epoch."""
-
-    def view(self) -> ClusterView:
-        """Return the cluster. The driver calls this with each poll, so the host may keep a view for a moment."""
-
-    def known_serial(self, name: str) -> int:
-        """Return the serial of the kept release of a name; 0 if the agent knows none."""
-
-    def keep(self, progress: RolloutProgress) -> str:
-        """Store the kept release of a rollout on the members. Return why that is not verified; empty if it is."""

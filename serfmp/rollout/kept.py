@@ -1,7 +1,7 @@
-"""The *kept release* of a name: the record that a rollout with `-keep` leaves, and which hosts lack it.
+"""The *desired release* of a name: the record that a rollout with `-keep` leaves, and which hosts lack it.
 
 The record is a retained value with JSON, so it spreads, survives restarts and is backed up like any other.
-`serfmp.rollout.catch_up` brings a host to it.
+`serfmp.rollout.node.catch_up` brings a host to it.
 
 Clocks do not order runs and releases. Each release has a `serial` above that of the release before it, and each run
 stores the highest serial that its command or its node knew at its start (`StoredRun.follows`).
@@ -29,7 +29,6 @@ from serfmp.rollout.messages import (
     NAME_LIMIT,
     PAYLOAD_LIMIT,
     SECONDS_LIMIT,
-    UNTAGGED_LIMIT,
     Epoch,
     HostState,
     LastRun,
@@ -43,7 +42,6 @@ from serfmp.rollout.messages import (
     Standing,
 )
 from serfmp.rollout.planning import match_members
-from serfmp.rollout.progress import RolloutProgress
 from serfmp.rollout.releases import find_last_runs
 from serfmp.rollout.steps import SILENT
 from serfmp.rollout.texts import release_label
@@ -94,8 +92,13 @@ class KeptRelease(msgspec.Struct, frozen=True, kw_only=True):
         )
 
     def precedes(self, task: RolloutTask) -> bool:
-        """Return whether this release was kept before a rollout began."""
+        """Return whether this release was stored before a rollout began."""
         return self.id != task.id and self.serial <= task.follows
+
+    @property
+    def is_hotfix(self) -> bool:
+        """Whether it selects nodes by their names. Its filter then says nothing about the fleet."""
+        return any(re.fullmatch(r"[\w.|-]+", expression) for expression in self.nodes)
 
     def describe_previous(self) -> str:
         """Return a sentence about the previous release; empty if none is known."""
@@ -111,7 +114,7 @@ class KeptRelease(msgspec.Struct, frozen=True, kw_only=True):
 @loads_older_pickles
 @dataclass(frozen=True, slots=True)
 class KeptReport:
-    """A kept release, and how far the hosts are."""
+    """A desired release, and how far the hosts are."""
 
     release: KeptRelease
     hosts: Mapping[str, Standing]
@@ -135,7 +138,7 @@ class KeptReport:
 
 
 def key_of(name: str) -> str:
-    """Return the key of the value with the kept release of a name. A name may have characters that no key has."""
+    """Return the key of the value with the desired release of a name. A name may have characters that no key has."""
     if re.fullmatch(r"[A-Za-z0-9_][A-Za-z0-9_.:@-]*", name):
         return RELEASES_PREFIX + name
     return f"{RELEASES_PREFIX}+{hashlib.sha256(name.encode(errors='surrogateescape')).hexdigest()[:32]}"
@@ -172,51 +175,6 @@ def _decode(key: str, value: bytes) -> KeptRelease:
     release.select(())  # compiles the filters
     if key != key_of(release.name):
         raise UserError(f"it has the name '{release.name}'")
-    return release
-
-
-def find_unaided(progress: RolloutProgress) -> list[str]:
-    """Return the targets that have succeeded, but whose agents cannot catch up."""
-    succeeded = [target for target in progress.plan.targets if progress.status(target).state is RunState.OK]
-    return [one for one in succeeded if one in progress.untagged or progress.levels.get(one, 0) < CATCH_UP_LEVEL]
-
-
-def make_release(progress: RolloutProgress, former: KeptRelease | None, now: float) -> KeptRelease:
-    """Return the record of a rollout that has succeeded. `now` is in seconds since the epoch."""
-    plan, task = progress.plan, progress.plan.task
-    # The clock only continues the order after a release was forgotten.
-    serial = max(int(now * 1000), task.follows + 1, former.serial + 1 if former else 0)
-    succeeded = [status for status in progress.stored.values() if status.state is RunState.OK]
-    release = KeptRelease(
-        name=task.name,
-        payload=task.payload,
-        id=task.id,
-        serial=former.serial if former and former.id == task.id else serial,
-        created=task.created,
-        origin=task.origin,
-        nodes=plan.nodes,
-        tags=plan.tags,
-        service=task.service,
-        drain=task.drain,
-        gate=task.gate,
-        soak=task.gate_soak,
-        skipped=tuple(sorted(progress.skip.union(plan.left_out))),
-        unaided=tuple(find_unaided(progress)[:UNTAGGED_LIMIT]),
-        given_up=tuple(sorted(progress.skip.intersection(plan.targets))),
-        timeout=task.timeout,
-        parallel=plan.parallel,
-        size=task.size,
-        usual_time=min(max((status.seconds for status in succeeded), default=0.0), SECONDS_LIMIT),
-        rollback=plan.rollback,
-    )
-    if former and former.payload == task.payload:
-        release = msgspec.structs.replace(release, previous=former.previous, undoes_previous=former.undoes_previous)
-    elif former:
-        release = msgspec.structs.replace(release, previous=former.payload, undoes_previous=plan.rollback)
-    if plan.rollback and former:
-        # Flags such as -gate=0 were meant for one emergency, not for every later host and rollback.
-        settings = ("drain", "gate", "soak", "timeout", "parallel", "size", "usual_time")
-        return msgspec.structs.replace(release, **{name: getattr(former, name) for name in settings})
     return release
 
 

@@ -85,6 +85,14 @@ HOST_LIMIT: Final[Annotated[int, Bound("the rest is left out")]] = 64
 ANCESTORS_LIMIT: Final[Annotated[int, Bound("the more distant ones are left out")]] = 16
 """Maximum number of a command's ancestors among which a rollout looks for the handler that started it."""
 
+ENTRIES_LIMIT: Final[
+    Annotated[int, Bound("the oldest ended one of the busiest name is forgotten", memory="it * 128 * 1024")]
+] = 64
+"""Maximum number of rollouts that a node remembers."""
+
+UNUSED_KEPT: Final = 16
+"""Number of ended rollouts without a run that are kept at the expense of older ones that ran."""
+
 VERDICT_OK: Final = "ok"
 
 VERDICT_ABORTED: Final = "it was aborted or replaced"
@@ -169,11 +177,11 @@ class RolloutTask(msgspec.Struct, frozen=True, array_like=True):
     may_lack_others: bool = False
     """Whether all targets may become canaries, because the first targets cannot serve as canaries."""
     keep: bool = False
-    """Whether newcomers are taken in, and a success stores the kept release (`serfmp.rollout.kept`)."""
+    """Whether newcomers are taken in, and a success stores the desired release (`serfmp.rollout.kept`)."""
     follows: Serial = 0
-    """The serial of the kept release that the first command knew; 0 if it knew none."""
+    """The serial of the desired release that the first command knew; 0 if it knew none."""
     catches_up: str = ""
-    """For a run that a node has begun by itself: the ID of the kept release."""
+    """For a run that a node has begun by itself: the ID of the desired release."""
     parent: str = ""
     """The ID of the rollout whose handler started this one, and may be waiting for it."""
     ancestors: Annotated[tuple[int, ...], Meta(max_length=ANCESTORS_LIMIT)] = ()
@@ -198,7 +206,7 @@ class RolloutTask(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def needs_verdict(self) -> bool:
-        """Whether only the verdict shows a success, because a soak or the kept release follows the last run."""
+        """Whether only the verdict shows a success, because a soak or the desired release follows the last run."""
         return self.keep or (bool(self.soak and self.canary) and (self.canary == self.size or self.may_lack_others))
 
     @property
@@ -233,7 +241,7 @@ class RolloutPlan(msgspec.Struct, frozen=True, array_like=True):
     first_canary: Count = 0
     """Index of the first target that served `services`. An earlier target is a canary if the release repairs it."""
     rollback: bool = False
-    """Whether the driver follows `serfmp.rollout.rollback`."""
+    """Whether the driver follows `serfmp.rollout.driver.rollback`."""
     usual_time: Seconds = 0.0
     """For a rollback: the longest run of the desired release, from drain to gate; 0 if that is not known."""
     left_alone: tuple[str, ...] = ()
@@ -249,7 +257,7 @@ class RolloutPlan(msgspec.Struct, frozen=True, array_like=True):
         return any(node in expression.split("|") for expression in self.nodes)
 
     def following(self, serial: int) -> RolloutPlan:
-        """Return the plan for newcomers, which may not know of a release that was kept since the plan was made."""
+        """Return the plan for newcomers, which may not know of a release that was stored since the plan was made."""
         return replace(self, task=replace(self.task, follows=max(serial, self.task.follows)))
 
     def extended(self, newcomers: Sequence[str]) -> RolloutPlan:
@@ -404,7 +412,7 @@ class RunEntry(msgspec.Struct, frozen=True, array_like=True):
 
 
 class HostState(StrEnum):
-    """Whether a host has a kept release."""
+    """Whether a host has a desired release."""
 
     CURRENT = "current"
     WAITING = "waiting"
@@ -420,7 +428,7 @@ class HostState(StrEnum):
 
 
 class Place(IntEnum):
-    """How close a host that serves is to its turn (`serfmp.rollout.catch_up`)."""
+    """How close a host that serves is to its turn (`serfmp.rollout.node.catch_up`)."""
 
     NONE = 0
     QUEUED = 1
@@ -428,7 +436,7 @@ class Place(IntEnum):
 
 
 class Standing(msgspec.Struct, frozen=True, array_like=True):
-    """How far a host is with a kept release."""
+    """How far a host is with a desired release."""
 
     name: str
     release: str
@@ -487,7 +495,7 @@ class Reply(msgspec.Struct, frozen=True, array_like=True):
     """With `entries`: the IDs that have ended on the node before their plans arrived."""
     pause: Pause | None = None
     standings: tuple[Standing, ...] = ()
-    """With `entries`: one for each kept release that the node knows and matches."""
+    """With `entries`: one for each desired release that the node knows and matches."""
     delay: str = ""
     """Why a node that was asked to start is still waiting, as a phrase that follows its name."""
     has_conflict: bool = False

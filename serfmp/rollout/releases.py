@@ -3,48 +3,10 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Mapping
-from typing import Annotated, Final
+from collections.abc import Mapping
 
-from serfmp.bound import Bound
-from serfmp.rollout.messages import FAILURES, VERDICT_ABORTED, LastRun, Reply, RolloutTask, RunState
-from serfmp.rollout.run_store import RunStore, StoredRun
+from serfmp.rollout.messages import LastRun, Reply, RunState
 from serfmp.rollout.texts import release_label
-
-LAST_RUNS_LIMIT: Final[Annotated[int, Bound("the names that ran longest ago are left out")]] = 16
-"""Maximum number of rollout names for which the web UI shows the release of one host."""
-
-
-def list_last_runs(store: RunStore, name: str) -> tuple[LastRun, ...]:
-    """Return a node's last run of this name, or of each name if it is empty."""
-    found: dict[str, LastRun] = {}
-    for run in reversed(store.stored.values()):
-        task = run.task
-        has_begun = run.state not in {RunState.WAITING, RunState.DRAINING}
-        if task and has_begun and name in {"", task.name} and task.name not in found:
-            previous = _find_previous(store.find_named(name), task.payload) if name else b""
-            found[task.name] = LastRun(task.name, run.id, task.payload, run.state, _is_rejected(run, task), previous)
-    return tuple(found.values())[:LAST_RUNS_LIMIT]
-
-
-def _is_rejected(run: StoredRun, task: RolloutTask) -> bool:
-    # Patches and plain commands install no release, and a host that fails to catch up retries with the desired one.
-    is_deploy = task.payload and (task.keep or task.service or task.drain) and not (task.reboot or task.catches_up)
-    return bool(is_deploy) and (run.state in FAILURES or _was_aborted(run, task))
-
-
-def _was_aborted(run: StoredRun, task: RolloutTask) -> bool:
-    return run.verdict == VERDICT_ABORTED and not task.rollback  # each repetition of a rollback aborts the last one
-
-
-def _find_previous(newest_first: Iterable[StoredRun], payload: bytes) -> bytes:
-    for run in newest_first:
-        if run.task and run.state is RunState.OK and not _was_aborted(run, run.task):
-            if run.task.payload != payload:
-                return run.task.payload
-            if run.task.rollback:
-                break
-    return b""
 
 
 def find_last_runs(name: str, replies: Mapping[str, Reply]) -> dict[str, LastRun]:

@@ -19,16 +19,7 @@ from typing import Annotated, Final, Generic, Protocol, TypeVar
 
 from serfmp.bound import Bound
 from serfmp.errors import RemoteError
-from serfmp.rollout.messages import (
-    QUERY,
-    QUERY_TIME,
-    ClaimRun,
-    EndRun,
-    Reply,
-    RunRequest,
-    decode,
-    encode,
-)
+from serfmp.rollout.messages import QUERY, QUERY_TIME, ClaimRun, EndRun, Reply, RunRequest, decode, encode
 
 TICK: Final = 0.1
 """Maximum seconds between two calls of `RolloutDriver.poll`."""
@@ -188,6 +179,11 @@ class Gather:
         self._rounds = 0
         self._next_round = 0.0
         self._is_over = False
+
+    @property
+    def refusals(self) -> dict[str, str]:
+        """The nodes that have refused or are silent, each with the reason."""
+        return {node: reply.error for node, reply in self.replies.items() if reply.error} | self.silent
 
     def advance(self, now: float) -> bool:
         """See `Step`. Rounds are counted, not seconds, because a round of a large cluster takes longer."""

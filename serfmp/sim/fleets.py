@@ -23,12 +23,12 @@ from random import Random
 from typing import Final
 
 from serfmp.errors import UserError
-from serfmp.rollout import procedures, rollback
-from serfmp.rollout.catch_up import ARRIVAL_TIME
+from serfmp.rollout.driver import procedures, rollback
+from serfmp.rollout.driver.tracker import RolloutProgress
 from serfmp.rollout.kept import KeptRelease, report_on
 from serfmp.rollout.messages import ListRuns, RolloutPlan
+from serfmp.rollout.node.catch_up import ARRIVAL_TIME
 from serfmp.rollout.planning import RolloutOptions, make_plan
-from serfmp.rollout.progress import RolloutProgress
 from serfmp.rollout.steps import GATHER_TIME, Gather
 from serfmp.sim.invariants import BrokenError
 from serfmp.sim.network import Conditions, Network, Scheduler

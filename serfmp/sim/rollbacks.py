@@ -18,9 +18,9 @@ from collections.abc import Callable
 from random import Random
 from typing import Final
 
+from serfmp.rollout.driver.rollback import PATIENCE
 from serfmp.rollout.messages import RunState
 from serfmp.rollout.progress import RolloutOutcome, RolloutReport
-from serfmp.rollout.rollback import PATIENCE
 from serfmp.rollout.steps import GATHER_TIME
 from serfmp.sim.invariants import BrokenError
 from serfmp.sim.network import Conditions

@@ -16,15 +16,16 @@ from typing import Final
 
 from serfmp.errors import UserError
 from serfmp.model.owned_tags import MissingService
-from serfmp.rollout.catch_up import CatchUp
 from serfmp.rollout.cluster import ClusterView, KnownMember
-from serfmp.rollout.kept import KeptRelease, make_release
+from serfmp.rollout.driver.keep import make_release
+from serfmp.rollout.driver.tracker import RolloutProgress
+from serfmp.rollout.kept import KeptRelease
 from serfmp.rollout.messages import QUERY, EndRun, NodeStatus, Reply, RolloutTask, decode, decode_request, encode
-from serfmp.rollout.node import RolloutNode
-from serfmp.rollout.progress import RolloutProgress
-from serfmp.rollout.registered import InstanceHealth
-from serfmp.rollout.run_host import RunEnd
-from serfmp.rollout.run_store import StoredRun
+from serfmp.rollout.node.catch_up import CatchUp
+from serfmp.rollout.node.registered import InstanceHealth
+from serfmp.rollout.node.requests import RolloutNode
+from serfmp.rollout.node.run_host import RunEnd
+from serfmp.rollout.node.run_store import StoredRun
 from serfmp.rollout.steps import Procedure, RolloutDriver, RolloutQuery
 from serfmp.sim.network import Network, Scheduler
 

@@ -6,8 +6,8 @@ from collections.abc import Callable
 from typing import Final
 
 from serfmp.model.services.instances import ServiceState
+from serfmp.rollout.driver.tracker import RolloutProgress
 from serfmp.rollout.messages import FAILURES, FINISHED, QUERY, VERDICT_OK, EndRun, StartRun, decode_request
-from serfmp.rollout.progress import RolloutProgress
 from serfmp.rollout.steps import RolloutQuery
 from serfmp.sim.rollout_hosts import SimulatedCommand, SimulatedTagged, TrueRun
 

@@ -32,11 +32,11 @@ from random import Random
 from typing import Final
 
 from serfmp.errors import UserError
-from serfmp.rollout import procedures, status_queries
+from serfmp.rollout.driver import procedures, status_queries
+from serfmp.rollout.driver.tracker import RolloutProgress
 from serfmp.rollout.messages import FINISHED, RELAPSE, EndRun, NodeStatus, RolloutPlan, RunState, decode, unpack_plan
+from serfmp.rollout.node.run_store import StoredRun
 from serfmp.rollout.planning import RolloutOptions, make_plan, tagged_members
-from serfmp.rollout.progress import RolloutProgress
-from serfmp.rollout.run_store import StoredRun
 from serfmp.rollout.steps import Procedure
 from serfmp.sim.fleets import FleetHistory
 from serfmp.sim.invariants import BrokenError

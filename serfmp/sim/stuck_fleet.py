@@ -12,12 +12,13 @@ from functools import partial
 from random import Random
 from typing import Any, Final
 
-from serfmp.rollout import procedures, rollback
+from serfmp.rollout.driver import procedures, rollback
+from serfmp.rollout.driver.tracker import RolloutProgress
 from serfmp.rollout.kept import KeptRelease
 from serfmp.rollout.messages import RolloutPlan, RolloutTask
+from serfmp.rollout.node.run_host import RunEnd
 from serfmp.rollout.planning import RolloutOptions, make_plan
-from serfmp.rollout.progress import RolloutProgress, RolloutReport
-from serfmp.rollout.run_host import RunEnd
+from serfmp.rollout.progress import RolloutReport
 from serfmp.rollout.steps import RolloutQuery
 from serfmp.sim.invariants import BrokenError
 from serfmp.sim.network import Conditions, Network, Scheduler

@@ -7,8 +7,8 @@ from serfmp.doctor.finding import Status
 from serfmp.doctor.rollouts import judge_release
 from serfmp.errors import UserError
 from serfmp.model.values import ValueEntry
-from serfmp.rollout import procedures
 from serfmp.rollout.cluster import KnownMember
+from serfmp.rollout.driver import procedures
 from serfmp.rollout.kept import KeptRelease, KeptReport, encode_release, key_of, read_releases, report_on
 from serfmp.rollout.messages import LEVEL, HostState, LastRun, Reply, RunEntry, RunState, Standing
 from serfmp.values.limits import validate_key

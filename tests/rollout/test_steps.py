@@ -4,11 +4,9 @@ from random import Random
 
 import pytest
 
-from serfmp.rollout import procedures
-from serfmp.rollout.messages import (
-    PAYLOAD_LIMIT,
-)
-from serfmp.rollout.progress import RolloutProgress
+from serfmp.rollout.driver import procedures
+from serfmp.rollout.driver.tracker import RolloutProgress
+from serfmp.rollout.messages import PAYLOAD_LIMIT
 from serfmp.rollout.steps import QUERY_RATE
 from serfmp.sim.rollout_hosts import SimulatedCommand
 from serfmp.wire.serf_messages import NodeFilter, QueryMessage, TagFilter, encode_filter, encode_serf

@@ -2,16 +2,12 @@
 
 from random import Random
 
-from serfmp.rollout import procedures, status_queries
+from serfmp.rollout.driver import procedures, status_queries
+from serfmp.rollout.driver.tracker import RolloutProgress
 from serfmp.rollout.kept import report_on
-from serfmp.rollout.messages import (
-    ListRuns,
-    claims,
-    pack_plan,
-)
+from serfmp.rollout.messages import ListRuns, claims, pack_plan
+from serfmp.rollout.node.run_host import RunEnd
 from serfmp.rollout.planning import RolloutOptions, make_plan
-from serfmp.rollout.progress import RolloutProgress
-from serfmp.rollout.run_host import RunEnd
 from serfmp.rollout.steps import Gather, ask
 from serfmp.sim.network import Conditions, Network, Scheduler
 from serfmp.sim.rollout_hosts import RolloutWorld, SimulatedCommand, SimulatedTagged, SimulatedTarget

@@ -3,8 +3,8 @@
 import pytest
 from msgspec.structs import replace
 
-from serfmp.rollout import procedures
-from serfmp.rollout.run_host import RunEnd
+from serfmp.rollout.driver import procedures
+from serfmp.rollout.node.run_host import RunEnd
 from serfmp.sim.network import Conditions
 from tests.rollout.world import KEEP, Operator, break_for_good, pass_time, plan_for, states
 

@@ -4,8 +4,8 @@ from collections import Counter
 
 import pytest
 
-from serfmp.rollout import procedures
-from serfmp.rollout.catch_up import CatchUp
+from serfmp.rollout.driver import procedures
+from serfmp.rollout.node.catch_up import CatchUp
 from serfmp.sim.fleets import FleetHistory
 from serfmp.sim.invariants import BrokenError
 from serfmp.sim.rollouts import main

@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from serfmp.errors import UserError
-from serfmp.rollout import procedures, rollback
+from serfmp.rollout.driver import procedures, rollback
 from serfmp.rollout.planning import RolloutOptions
 from serfmp.sim.invariants import BrokenError
 from serfmp.sim.rollbacks import RollbackHistory

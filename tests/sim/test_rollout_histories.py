@@ -5,12 +5,14 @@ from collections import Counter
 
 import pytest
 
-from serfmp.rollout import planning, procedures, refusals, run_store, status_queries
-from serfmp.rollout.node import RolloutNode
-from serfmp.rollout.runs import OwnRuns
-from serfmp.rollout.target_health import TargetHealth
-from serfmp.rollout.untagged import UntaggedTargets
-from serfmp.rollout.window import RolloutWindow
+from serfmp.rollout import planning
+from serfmp.rollout.driver import procedures, refusals, status_queries
+from serfmp.rollout.driver.target_health import TargetHealth
+from serfmp.rollout.driver.untagged import UntaggedTargets
+from serfmp.rollout.driver.window import RolloutWindow
+from serfmp.rollout.node import run_store
+from serfmp.rollout.node.requests import RolloutNode
+from serfmp.rollout.node.runs import OwnRuns
 from serfmp.sim.invariants import BrokenError
 from serfmp.sim.rollouts import RolloutHistory, main
 

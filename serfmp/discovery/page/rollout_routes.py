@@ -17,14 +17,15 @@ from serfmp.errors import RemoteError, UserError
 from serfmp.model.members import MemberStatus
 from serfmp.model.owned_tags import ORCHESTRATION_FILTER, has_orchestration
 from serfmp.model.requests import QueryRequest
-from serfmp.rollout import status_queries
 from serfmp.rollout.cluster import KnownMember
+from serfmp.rollout.driver import status_queries
+from serfmp.rollout.driver.keep import find_admitted
+from serfmp.rollout.driver.remedies import find_remedies
+from serfmp.rollout.driver.tracker import RolloutProgress
 from serfmp.rollout.kept import KeptReport, read_releases, report_on
 from serfmp.rollout.messages import ID_PATTERN, History, ListRuns, Reply, unpack_plan
-from serfmp.rollout.newcomers import find_admitted
-from serfmp.rollout.progress import RolloutProgress, RolloutStatus, RolloutSummary
+from serfmp.rollout.progress import RolloutStatus, RolloutSummary
 from serfmp.rollout.releases import find_last_runs, group_by_release
-from serfmp.rollout.remedies import find_remedies
 from serfmp.rollout.steps import TICK, Procedure, RolloutDriver, RolloutQuery, Survey
 from serfmp.rollout.texts import grouped, release_label
 from serfmp.text.escaping import visible
@@ -135,7 +136,7 @@ class RolloutRoutes:
         tagged = self._tagged()
         gather = Survey(ListRuns(wants_last_runs=history is History.ALL, history=history), tagged)
         summaries = yield from status_queries.summarize_all(gather, history)
-        problems = grouped(status_queries.refusals(gather))
+        problems = grouped(gather.refusals)
         releases, unreadable = read_releases(self._values.values())
         kept = [_describe_kept(report_on(one, self._members(), gather.replies)) for _, one in sorted(releases.items())]
         # A success keeps its counts, also if one of its nodes has failed since and its stored run is out of reach.

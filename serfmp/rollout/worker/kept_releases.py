@@ -1,6 +1,6 @@
-"""Connects `serfmp.rollout.catch_up` to the first worker: values, members and queries.
+"""Connects `serfmp.rollout.node.catch_up` to the first worker: values, members and queries.
 
-The worker loads this module, and follows the members, only once it has seen a kept release.
+The worker loads this module, and follows the members, only once it has seen a desired release.
 """
 
 from __future__ import annotations
@@ -14,15 +14,15 @@ from serfmp.model.owned_tags import ORCHESTRATION_FILTER
 from serfmp.model.requests import QueryRequest
 from serfmp.process import frames
 from serfmp.process.table_copy import TableCopy
-from serfmp.rollout.catch_up import CatchUp
 from serfmp.rollout.cluster import ClusterView, KnownMember
 from serfmp.rollout.kept import KeptRelease, read_releases
+from serfmp.rollout.node.catch_up import CatchUp
 
 if TYPE_CHECKING:
     from serfmp.process.child import Child
     from serfmp.process.detector_channel import DetectorChannel
-    from serfmp.rollout.node import RolloutNode
-    from serfmp.rollout.run_host import RunHost
+    from serfmp.rollout.node.requests import RolloutNode
+    from serfmp.rollout.node.run_host import RunHost
     from serfmp.rollout.steps import RolloutQuery
     from serfmp.values.worker.runs import ValueRuns
 
@@ -53,7 +53,7 @@ class KeptReleases:
         self.catch_up = CatchUp(host, self, node)
 
     def read_values(self) -> None:
-        """Follow a change of the kept releases."""
+        """Follow a change of the desired releases."""
         self.releases, problems = read_releases(self._values.entries.values())
         for problem in problems:
             if problem not in self._problems:

@@ -1,4 +1,4 @@
-"""Connects the node's side of rollouts (`serfmp.rollout.node`) to a worker: queries, handlers, checks, drain and disk.
+"""Connects `serfmp.rollout.node` to a worker: queries, handlers, checks, drain and disk.
 
 Each rollout has a file `rollout-ID` in `state_dir`. Requests wait until all files have been read. If one cannot be
 read, the node refuses every request, because it does not know what it has run; the next request tries again.
@@ -44,10 +44,10 @@ from serfmp.rollout.messages import (
     decode_request,
     encode,
 )
-from serfmp.rollout.node import RolloutNode
-from serfmp.rollout.registered import InstanceHealth
-from serfmp.rollout.run_host import RunEnd
-from serfmp.rollout.run_store import StoredRun
+from serfmp.rollout.node.registered import InstanceHealth
+from serfmp.rollout.node.requests import RolloutNode
+from serfmp.rollout.node.run_host import RunEnd
+from serfmp.rollout.node.run_store import StoredRun
 from serfmp.rollout.worker.registered_health import RegisteredHealth
 from serfmp.services.worker.checks import Checks
 from serfmp.services.worker.local_checks import LocalChecks

@@ -1,4 +1,4 @@
-"""Tells the gate of a rollout how the registered instances of the node are (`serfmp.rollout.registered`).
+"""Tells the gate of a rollout how the registered instances of the node are (`serfmp.rollout.node.registered`).
 
 Their states are in the worker's copy of the registrations. A heartbeat that changes no state does not reach that copy,
 so the detector is asked for the last heartbeats while a gate waits for one.
@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final
 from serfmp.model.definitions import Verdict
 from serfmp.model.registry_requests import HeartbeatAgesRequest
 from serfmp.model.services.texts import describe_heartbeat
-from serfmp.rollout.registered import InstanceHealth
+from serfmp.rollout.node.registered import InstanceHealth
 
 if TYPE_CHECKING:
     from serfmp.model.definitions import RegisteredCheck, Registration

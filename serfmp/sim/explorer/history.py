@@ -12,12 +12,13 @@ from random import Random
 from typing import Any, Final, NamedTuple
 
 from serfmp.errors import UserError
-from serfmp.rollout import procedures, rollback
 from serfmp.rollout.cluster import assume_crashes
+from serfmp.rollout.driver import procedures, rollback
+from serfmp.rollout.driver.remedies import Remedy, find_remedies
+from serfmp.rollout.driver.tracker import RolloutProgress
 from serfmp.rollout.messages import RolloutPlan, RolloutTask, RunState
 from serfmp.rollout.planning import RolloutOptions, make_plan
-from serfmp.rollout.progress import RolloutOutcome, RolloutProgress
-from serfmp.rollout.remedies import Remedy, find_remedies
+from serfmp.rollout.progress import RolloutOutcome
 from serfmp.rollout.steps import Procedure
 from serfmp.sim.explorer.hosts import HANDLER_TIME, NAME, OPERATOR, SERVICE, AppCommand, AppHost, AppWorld
 from serfmp.sim.network import Conditions, Network, Scheduler

@@ -9,10 +9,10 @@ from typing import Final, Protocol
 
 from serfmp.model.owned_tags import MissingService
 from serfmp.rollout.cluster import KnownMember, as_seen_by
+from serfmp.rollout.driver.tracker import RolloutProgress
 from serfmp.rollout.messages import NodeStatus, RolloutTask, RunState
-from serfmp.rollout.progress import RolloutProgress
-from serfmp.rollout.registered import InstanceHealth
-from serfmp.rollout.run_host import RunEnd
+from serfmp.rollout.node.registered import InstanceHealth
+from serfmp.rollout.node.run_host import RunEnd
 from serfmp.rollout.steps import RolloutQuery
 from serfmp.services.detector.own_record import OwnRecord
 from serfmp.sim.rollout_hosts import RolloutWorld, SimulatedCommand, SimulatedTagged

@@ -43,10 +43,10 @@ from serfmp.client import ClientError, kept_releases
 from serfmp.client.protocol import is_serf
 from serfmp.client.rollouts import Rollouts
 from serfmp.errors import UserError
+from serfmp.rollout.driver.remedies import needs_remedy
 from serfmp.rollout.kept import KeptRelease
 from serfmp.rollout.planning import RolloutOptions, require_known
 from serfmp.rollout.progress import RolloutOutcome, RolloutReport, RolloutStatus
-from serfmp.rollout.remedies import needs_remedy
 from serfmp.text.escaping import visible
 
 EXIT_NOT_OK: Final = 1

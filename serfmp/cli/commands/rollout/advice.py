@@ -10,11 +10,11 @@ from click.core import ParameterSource
 from serfmp.client import ClientError
 from serfmp.client.rollouts import Rollouts
 from serfmp.model.doubt import REMOVE_FAILED
+from serfmp.rollout.driver.refusals import NAME_IS_HELD
+from serfmp.rollout.driver.remedies import Remedy, needs_force, needs_remedy, repeat_rollback, undo
 from serfmp.rollout.kept import KeptRelease, KeptReport
 from serfmp.rollout.messages import FAILURES, HostState, RunState
 from serfmp.rollout.progress import RolloutOutcome, RolloutReport, RolloutStatus
-from serfmp.rollout.refusals import NAME_IS_HELD
-from serfmp.rollout.remedies import Remedy, needs_force, needs_remedy, repeat_rollback, undo
 from serfmp.rollout.texts import UNVERIFIED_RELEASE
 from serfmp.text.quoting import shell_line
 

@@ -1,0 +1,103 @@
+"""The targets of a rollout that cannot start at their turn, and the other rollouts that occupy its targets.
+
+A target that is busy with another rollout is *deferred*: it gives up its slot and goes last, so that it holds up no
+other target. A rollback also defers a target that is silent or refuses its claim. A deferred target is polled, even
+through a reboot, and returns to the queue when it is free.
+
+Other targets are polled while they are drained, because another rollout may be restarting them. If one says so, it is
+*occupied*, and its outage is no failure of this rollout.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Collection, Iterator
+
+from serfmp.rollout.cluster import ClusterView
+from serfmp.rollout.driver.refusals import describe_refusal
+from serfmp.rollout.driver.slot import POLL_AGAIN
+from serfmp.rollout.driver.target_health import SETTLE
+from serfmp.rollout.driver.tracker import RolloutProgress
+from serfmp.rollout.messages import DRIVER_TIMEOUT, Reply, ShowRun, claims, pack_plan
+from serfmp.rollout.steps import RolloutQuery, ask, fits_query, in_batches
+
+
+class Deferrals:
+    """Follows `progress.deferred` and `progress.occupied`. `on_reply(node, reply)` gets the responses to its polls."""
+
+    def __init__(self, progress: RolloutProgress, on_reply: Callable[[str, Reply], None]) -> None:
+        self._progress = progress
+        self._on_reply = on_reply
+        self._free_at: dict[str, float] = {}
+        """When each deferred target that has become free returns to the queue."""
+        self._had_conflict: set[str] = set()
+        self._polled_at = -math.inf
+        self._polls: Iterator[RolloutQuery] = iter(())
+        self.deferred_at: dict[str, float] = {}
+        """When each target was first deferred."""
+        self.settled_at = -math.inf
+        """Until this time, the tags may show an outage that another rollout is about to end."""
+
+    def on_reply(self, node: str, reply: Reply, now: float) -> None:
+        """Note whether a deferred target has become free. `progress` has absorbed the reply."""
+        progress = self._progress
+        if reply.has_conflict:
+            self._had_conflict.add(node)
+        if node not in progress.deferred:
+            return
+        if reason := describe_refusal(reply.error) or progress.occupied.get(node):
+            progress.deferred[node] = reason
+            self._free_at.pop(node, None)
+        elif reply.has_plan:
+            # The other rollout now drains its next target. The tags must show that before this one is drained too.
+            self._free_at.setdefault(node, now + SETTLE if node in self._had_conflict else now)
+        if reply.has_plan:
+            progress.unclaimed.discard(node)
+
+    def release(self, view: ClusterView, now: float) -> list[str]:
+        """End the deferrals that are over, and return their targets."""
+        progress = self._progress
+        if progress.deferred or progress.occupied:
+            self.settled_at = now + SETTLE
+        for target, status in view.find_absent(progress.deferred).items():
+            # An occupied target may be in a planned reboot. Any other was silent because it had gone down.
+            if target not in progress.occupied and target not in self._free_at and not progress.plan.is_named(target):
+                del progress.deferred[target]
+                progress.absent[target] = status
+        released = []
+        for target in list(progress.deferred):
+            self.deferred_at.setdefault(target, now)
+            # A delayed request or another driver may have started it.
+            if now >= self._free_at.get(target, math.inf) or progress.is_started(target):
+                self._free_at.pop(target, None)
+                del progress.deferred[target]
+                released.append(target)
+        return released
+
+    @property
+    def has_free(self) -> bool:
+        """Whether a deferred target is about to return to the queue."""
+        return bool(self._free_at)
+
+    def next_query(self, view: ClusterView, busy: Collection[str], now: float) -> RolloutQuery | None:
+        """Return a poll that is due. The window polls the `busy` targets."""
+        query = next(self._polls, None)
+        if query is None and now >= self._polled_at + POLL_AGAIN:
+            self._polled_at, self._polls = now, self._make_polls(view, busy)
+            query = next(self._polls, None)
+        return query
+
+    def _make_polls(self, view: ClusterView, busy: Collection[str]) -> Iterator[RolloutQuery]:
+        progress, rollout = self._progress, self._progress.plan.task.id
+        unclaimed = sorted(progress.unclaimed.intersection(progress.deferred))
+        watched = {*progress.deferred, *progress.occupied, *view.find_drained(progress.counted)}
+        show = ShowRun(rollout, driver_timeout=DRIVER_TIMEOUT)
+        for batch in in_batches(show, sorted(watched.difference(busy, unclaimed, progress.untagged))):
+            yield ask(show, batch, self._on_reply)
+
+        def on_claim(node: str, reply: Reply) -> None:
+            if node in unclaimed and not reply.is_pending:
+                self._on_reply(node, reply)
+
+        for part in claims(rollout, pack_plan(progress.plan)) if unclaimed else ():
+            yield ask(part, unclaimed if fits_query(part, unclaimed) else (), on_claim)

@@ -1,0 +1,84 @@
+"""What `-keep` adds to a rollout: *newcomers*, which join or return before its end, and the desired release.
+
+A newcomer is claimed with a longer plan under the same ID. The first targets keep the plan that they have, so a later
+command begins with the targets that all plans share, and asks the other matching members whether they take part.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from msgspec.structs import replace
+
+from serfmp.rollout.cluster import ClusterView, KnownMember
+from serfmp.rollout.driver.tracker import RolloutProgress
+from serfmp.rollout.kept import KeptRelease
+from serfmp.rollout.messages import CATCH_UP_LEVEL, SECONDS_LIMIT, UNTAGGED_LIMIT, RunState, ShowRun
+from serfmp.rollout.planning import find_newcomers, fits, tagged_members
+from serfmp.rollout.steps import Gather, Procedure
+
+
+def find_late(progress: RolloutProgress, view: ClusterView) -> list[str]:
+    """Return the living members that the rollout should take in. Beyond the limits of a plan, they catch up instead."""
+    if view.doubt:
+        return []
+    returned = [name for name in progress.absent if view.statuses.get(name) == "alive"]
+    late = [name for name in _find_candidates(progress, view.members) if name not in progress.skip]
+    return [*returned, *(late if late and fits(progress.plan.extended(late)) else ())]
+
+
+def find_admitted(progress: RolloutProgress, members: Sequence[KnownMember]) -> Procedure[None]:
+    """Add the members that an earlier command has taken in."""
+    if progress.plan.task.keep:
+        gather = Gather([ShowRun(progress.plan.task.id)], _find_candidates(progress, members))
+        yield gather
+        progress.admit(sorted(node for node, reply in gather.replies.items() if reply.has_plan))
+
+
+def _find_candidates(progress: RolloutProgress, members: Sequence[KnownMember]) -> list[str]:
+    return sorted(set(find_newcomers(progress.plan, members)).intersection(tagged_members(members)))
+
+
+def find_unaided(progress: RolloutProgress) -> list[str]:
+    """Return the targets that have succeeded, but whose agents cannot catch up."""
+    succeeded = [target for target in progress.plan.targets if progress.status(target).state is RunState.OK]
+    return [one for one in succeeded if one in progress.untagged or progress.levels.get(one, 0) < CATCH_UP_LEVEL]
+
+
+def make_release(progress: RolloutProgress, former: KeptRelease | None, now: float) -> KeptRelease:
+    """Return the record of a rollout that has succeeded. `now` is in seconds since the epoch."""
+    plan, task = progress.plan, progress.plan.task
+    # The clock only continues the order after a release was forgotten.
+    serial = max(int(now * 1000), task.follows + 1, former.serial + 1 if former else 0)
+    succeeded = [status for status in progress.stored.values() if status.state is RunState.OK]
+    release = KeptRelease(
+        name=task.name,
+        payload=task.payload,
+        id=task.id,
+        serial=former.serial if former and former.id == task.id else serial,
+        created=task.created,
+        origin=task.origin,
+        nodes=plan.nodes,
+        tags=plan.tags,
+        service=task.service,
+        drain=task.drain,
+        gate=task.gate,
+        soak=task.gate_soak,
+        skipped=tuple(sorted(progress.skip.union(plan.left_out))),
+        unaided=tuple(find_unaided(progress)[:UNTAGGED_LIMIT]),
+        given_up=tuple(sorted(progress.skip.intersection(plan.targets))),
+        timeout=task.timeout,
+        parallel=plan.parallel,
+        size=task.size,
+        usual_time=min(max((status.seconds for status in succeeded), default=0.0), SECONDS_LIMIT),
+        rollback=plan.rollback,
+    )
+    if former and former.payload == task.payload:
+        release = replace(release, previous=former.previous, undoes_previous=former.undoes_previous)
+    elif former:
+        release = replace(release, previous=former.payload, undoes_previous=plan.rollback)
+    if plan.rollback and former:
+        # Flags such as -gate=0 were meant for one emergency, not for every later host and rollback.
+        settings = ("drain", "gate", "soak", "timeout", "parallel", "size", "usual_time")
+        return replace(release, **{name: getattr(former, name) for name in settings})
+    return release

@@ -1,0 +1,427 @@
+"""What changes a rollout, as procedures for `RolloutDriver`: begin, resume and end; and the dry run.
+
+Only `begin` claims the targets of the plan. A participant without a stored run may have run, and lost or forgotten
+that. So a missing stored run never lets such a node start.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+
+from serfmp.errors import RemoteError, UserError
+from serfmp.rollout.cluster import VIEW_AGE
+from serfmp.rollout.driver import rollback
+from serfmp.rollout.driver.keep import find_admitted, find_late, find_unaided
+from serfmp.rollout.driver.refusals import (
+    CLAIMED,
+    ask_excluded,
+    blame_doubt,
+    can_go_on,
+    describe_refusal,
+    excuse_absent,
+    explain,
+)
+from serfmp.rollout.driver.slot import POLL
+from serfmp.rollout.driver.status_queries import OLD_AGENT, absorb, find, find_forgetful, refresh
+from serfmp.rollout.driver.target_health import SETTLE, TargetHealth
+from serfmp.rollout.driver.tracker import DriverHost, RolloutProgress
+from serfmp.rollout.driver.window import RolloutWindow
+from serfmp.rollout.messages import (
+    ACTIVE,
+    FAILURES,
+    FINISHED,
+    GATE_SOAK_LEVEL,
+    VERDICT_ABORTED,
+    VERDICT_OK,
+    EndRun,
+    RunState,
+    ShowRun,
+    claims,
+    describe_end,
+    pack_plan,
+    unpack_plan,
+)
+from serfmp.rollout.planning import find_newcomers, tagged_members
+from serfmp.rollout.progress import RolloutOutcome, RolloutStatus
+from serfmp.rollout.steps import SILENT, Gather, Procedure, Wait
+from serfmp.rollout.texts import ENDED_ELSEWHERE, UNVERIFIED_RELEASE, grouped, names, time_span
+
+
+def begin(progress: RolloutProgress, host: DriverHost, *, replace: bool = False, kill: bool = False) -> Procedure[None]:
+    """Claim all participants of a new rollout and run it. If one is not ready, end the rollout and start nothing.
+
+    `replace` aborts the rollouts that have claimed the name, and waits for their handlers unless it may `kill` them.
+    """
+    progress.is_driving = True
+    replace |= progress.plan.rollback
+    progress.kills = kill and progress.plan.rollback
+    if (yield from _claim(progress, host, progress.plan.participants, replace=replace, kill=kill)):
+        window = yield from _run(progress, host)
+        if not window.is_blocked or progress.has_started or progress.observed:
+            return
+    progress.is_driving = False
+    progress.outcome = RolloutOutcome.REFUSED
+    # The nodes that did not respond to the claim are named already. If one has the claim, the next rollout ends it.
+    yield from end(progress, _absent(progress, host) | progress.silent)
+
+
+def rehearse(progress: RolloutProgress, host: DriverHost, *, replace: bool = False) -> Procedure[None]:
+    """Add the problems for which `begin` would be refused, and warnings about targets that cannot say."""
+    plan = progress.plan
+    replace |= plan.rollback
+    tagged = [target for target in plan.targets if target not in progress.untagged]
+    gather = Gather([ShowRun(plan.task.id, probe=plan.task.name)], tagged)
+    yield gather
+    absorb(progress, gather)
+    refused = yield from excuse_absent(progress, host, gather.refusals)
+    claims = {node: found for node, text in refused.items() if (found := CLAIMED.match(text))}
+    for rollout in sorted({found[2] for found in claims.values()}):
+        claimed = [node for node, found in claims.items() if found[2] == rollout]
+        other = None if replace else (yield from _find_claimant(progress, rollout, claimed))
+        has_ended = other is not None and (yield from _has_ended(other, host))
+        for node in claimed:
+            if replace or (has_ended and claims[node][1] == "holds"):
+                del refused[node]
+    if can_go_on(progress, host, refused):
+        _defer_unclaimed(progress, refused)
+    else:
+        explain(progress, host, refused, replace=replace)
+    yield from ask_excluded(progress, host)
+    health = TargetHealth(progress)
+    health.look(host.view(), 0.0)
+    if not progress.counted:
+        progress.problems.append(f"all targets are down: {names(plan.targets)}; try again when one is back")
+    # What `replace` takes back into service is not known before.
+    elif not (replace and claims) and (outage := health.find_outage(progress.counted[0], ())):
+        (progress.warnings if progress.force else progress.problems).append(outage)
+    unknown = {node: OLD_AGENT for node, reply in gather.replies.items() if not reply.level}
+    unknown |= dict.fromkeys(plan.untagged, "does not have orchestration enabled")
+    for text in grouped(unknown):
+        progress.warn(f"{text}, so the handler cannot be checked in advance")
+
+
+def resume(progress: RolloutProgress, host: DriverHost) -> Procedure[None]:
+    """Continue a rollout. If a participant is not ready, start nothing."""
+    yield from find_admitted(progress, host.view().members)
+    plan = progress.plan
+    replies = yield from refresh(progress, plan.participants, _absent(progress, host))
+    if progress.ended or (yield from find_forgetful(replies)):
+        progress.problems.append("the rollout has ended and cannot be resumed; start a new one")
+        yield from end(progress, _absent(progress, host))
+        return
+    needed = set(map(progress.recorder, progress.counted)) - {""}
+    refused = {node: SILENT for node in needed if node not in replies}
+    for node, reply in replies.items():
+        if node in needed and (reply.error or not reply.has_plan):
+            refused[node] = reply.error or "has no record of this rollout, and may already have run the handler"
+    if not plan.task.reboot:  # there, an absent target may be in its run
+        refused = yield from excuse_absent(progress, host, refused)
+    if can_go_on(progress, host, refused):  # only `begin` may claim them
+        for node, reason in refused.items():
+            progress.pass_over(node, reason)
+    elif refused:
+        progress.problems += blame_doubt(host, refused) or grouped(refused)
+        progress.silent.update(refused)
+        progress.outcome = RolloutOutcome.REFUSED
+        return
+    progress.is_driving = True
+    yield from _run(progress, host)
+
+
+def end(
+    progress: RolloutProgress, absent: Collection[str] = (), *, kill: bool = False, verdict: str = ""
+) -> Procedure[bool]:
+    """End a rollout on all participants. Return whether all have confirmed it. Running handlers go on unless `kill`."""
+    plan = progress.plan
+    verdict = progress.verdict or verdict or (VERDICT_ABORTED if progress.is_aborted else "")
+    gather = Gather([EndRun(plan.task.id, kill, verdict)], plan.participants, absent=absent)
+    yield gather
+    absorb(progress, gather)
+    remaining = {node: reason for node, reason in gather.refusals.items() if node not in progress.ended}
+    for text in grouped({node: reason for node, reason in remaining.items() if node not in absent}):
+        progress.problems.append(
+            f"could not confirm that the rollout ended: {text}; run serfmp rollout -abort {plan.task.id} to retry"
+        )
+    return not remaining
+
+
+def abort(progress: RolloutProgress, absent: Collection[str] = (), *, kill: bool = False) -> Procedure[bool]:
+    """Like `end`, but add a problem for each node that cannot stop as it was asked."""
+    is_confirmed = yield from end(progress, absent, kill=kill, verdict=VERDICT_ABORTED)
+    unstopped = {}
+    for target, status in progress.stored.items():
+        is_running = status.state is RunState.RUNNING
+        if status.state not in ACTIVE or (is_running and not kill):
+            continue
+        if target in progress.untagged:
+            if is_running:
+                unstopped[target] = "does not have orchestration enabled, so its handler cannot be terminated"
+        elif progress.levels.get(target) == 0:
+            effect = "will still start its handler" if status.state is RunState.DRAINING else f"is still {status.state}"
+            unstopped[target] = f"{OLD_AGENT}, which cannot cancel a run: it {effect}"
+        elif is_running:
+            progress.warn(f"sent SIGTERM to the handler on {target}; SIGKILL follows after the grace period")
+    progress.problems += grouped(unstopped)
+    return is_confirmed
+
+
+def _absent(progress: RolloutProgress, host: DriverHost) -> set[str]:
+    """Return the participants that are asked, but not waited for."""
+    left_out = {*progress.absent, *progress.unclaimed, *progress.passed_over}
+    return left_out.union(host.view().find_absent(progress.plan.participants))
+
+
+# --- claims -----------------------------------------------------------------------------------------------------------
+
+
+def _claim(
+    progress: RolloutProgress, host: DriverHost, nodes: Sequence[str], *, replace: bool = False, kill: bool = False
+) -> Procedure[bool]:
+    """Claim participants, and end the rollouts in the way that are over or replaced. Return whether it worked."""
+    plan = progress.plan
+    requests = claims(plan.task.id, pack_plan(plan))
+    handled: set[str] = set()
+    waits_left = plan.task.timeout / POLL if replace else 0
+    unready: dict[str, str] = {}  # the nodes whose refusal is no claim; they are not asked again
+    is_cleared = True
+    while True:
+        gather = Gather(requests, nodes)
+        yield gather
+        absorb(progress, gather)
+        refused = unready | (yield from excuse_absent(progress, host, gather.refusals))
+        claimants = {node: found[2] for node, text in refused.items() if (found := CLAIMED.match(text))}
+        unready = {node: text for node, text in refused.items() if node not in claimants}
+        if not refused or (unready and not plan.rollback) or host.is_interrupted or progress.ended:
+            break
+        nodes = tuple(claimants)
+        if others := sorted(set(claimants.values()) - handled):
+            for other in others:
+                claimed = [node for node in claimants if claimants[node] == other]
+                is_cleared &= yield from _clear(progress, other, claimed, host, replace=replace, kill=kill)
+            handled.update(others)
+        elif is_cleared and can_go_on(progress, host, refused):
+            _defer_unclaimed(progress, refused)
+            return True
+        elif claimants and waits_left > 0:
+            waits_left -= 1
+            progress.warn(
+                f"waiting up to {time_span(plan.task.timeout)} for the replaced rollout to finish on {names(nodes)}; "
+                "to terminate its handlers, press Ctrl-C and rerun with -kill"
+                + ("" if plan.rollback else ", or use -rollback to pass over stuck hosts")
+            )
+            yield Wait(POLL)
+        else:
+            break
+    explain(progress, host, refused, replace=replace)
+    return not refused
+
+
+def _defer_unclaimed(progress: RolloutProgress, refused: dict[str, str]) -> None:
+    progress.unclaimed.update(refused)
+    for node, refusal in refused.items():
+        progress.defer(node, describe_refusal(refusal))
+    for text in grouped(progress.deferred):
+        progress.warn(f"continuing with the other nodes first, because {text}")
+
+
+def _clear(
+    progress: RolloutProgress, rollout: str, claimed: list[str], host: DriverHost, *, replace: bool, kill: bool
+) -> Procedure[bool]:
+    """End the rollout that has claimed these nodes, if it is replaced or over. Return whether its plan was found."""
+    other = yield from _find_claimant(progress, rollout, claimed)
+    if other is None:
+        return False
+    yield from find_admitted(other, host.view().members)
+    if other.plan.task.keep:
+        other.admit(claimed)  # a newcomer that does not match any more
+    absent = _absent(other, host) | (progress.silent if progress.plan.rollback else set())
+    if replace:
+        yield from abort(other, absent, kill=kill)
+        if other.plan.task.payload == progress.plan.task.payload:
+            progress.suspects |= {node for node, status in other.stored.items() if status.state in ACTIVE}
+        started = {node for node in other.plan.targets if other.is_started(node)}
+        if progress.plan.rollback and (outside := started.difference(progress.plan.targets, absent)):
+            other.warn(f"it also ran on {names(outside)}, which this rollback does not cover")
+            if not progress.plan.nodes:  # with -node, the operator has chosen the hosts
+                progress.uncovered |= outside
+        for text in (*other.problems, *other.warnings):
+            progress.warn(f"replaced rollout {rollout}: {text}")
+    elif (yield from _has_ended(other, host)):
+        yield from end(other, absent)
+    return True
+
+
+def _find_claimant(progress: RolloutProgress, rollout: str, claimed: list[str]) -> Procedure[RolloutProgress | None]:
+    try:
+        return RolloutProgress(unpack_plan((yield from find(rollout, claimed))))
+    except (UserError, RemoteError) as error:
+        progress.warn(str(error))
+        return None
+
+
+def _has_ended(other: RolloutProgress, host: DriverHost) -> Procedure[bool]:
+    """Return whether a rollout that has claimed a name is over."""
+    replies = yield from refresh(other, other.plan.participants, _absent(other, host))
+    return bool(other.ended or other.report().status is RolloutStatus.OK or (yield from find_forgetful(replies)))
+
+
+# --- running ----------------------------------------------------------------------------------------------------------
+
+
+def _run(progress: RolloutProgress, host: DriverHost) -> Procedure[RolloutWindow]:
+    plan = progress.plan
+    old = [target for target in plan.targets if progress.levels.get(target) == 0 and target not in progress.untagged]
+    if old and plan.task.service:
+        progress.warn(f"-service does not limit the drain or health gate on nodes with an older serfmp: {names(old)}")
+    if old and plan.task.restart:
+        progress.warn(
+            f"nodes with an older serfmp pass the health gate only if the restart upgrades them: {names(old)}"
+        )
+    hasty = [node for node in progress.counted if progress.levels.get(node, 0) < GATE_SOAK_LEVEL]
+    if plan.task.gate_soak and hasty:
+        progress.warn(f"nodes with an older serfmp or without orchestration ignore this -soak: {names(hasty)}")
+    yield from ask_excluded(progress, host)
+    drained = host.view().find_drained(plan.targets)
+    window = RolloutWindow(progress, host)
+    yield window
+    has_all = yield from _take_in(progress, host, window)
+    progress.waits = []
+    if progress.passed_over or progress.uncovered:
+        progress.problems.append(_describe_left_behind(progress))
+    if not progress.ended:
+        yield from _drain_canaries(progress, host, window.find_fallen_canaries())
+        # Before the release is stored, all nodes are asked, because any of them may know of an abort.
+        yield from _look_again(progress, host, is_over=_is_over(progress, window) and not plan.task.keep)
+    progress.is_driving = False
+    if progress.ended:
+        # Another command has ended the rollout. Nodes that missed this would hold its name until the next one.
+        yield from end(progress, _absent(progress, host))
+        is_cut_short = any(progress.status(target).state is RunState.WAITING for target in progress.counted)
+        # If a second driver has merely finished first, all is well, and this command must not report a problem.
+        if is_cut_short or (progress.is_aborted and not progress.verdict):
+            progress.problems.append(ENDED_ELSEWHERE)
+    elif has_all and _is_over(progress, window):
+        yield from _conclude(progress, host)
+    yield from name_drains(progress, host, [one for one in drained if progress.status(one).state is RunState.OK])
+    return window
+
+
+def _take_in(progress: RolloutProgress, host: DriverHost, window: RolloutWindow) -> Procedure[bool]:
+    """Run the hosts that have come since the plan. Return whether none is left."""
+    tried: set[str] = set()  # silent since the last run; asking a flapping host whenever it returns would never end
+    while progress.plan.task.keep:
+        yield Wait(0.0 if window.is_halted else VIEW_AGE)  # for a view with the hosts that joined during the last run
+        late = [node for node in find_late(progress, host.view()) if node not in tried]
+        if not late or window.is_halted:
+            return not late
+        # Newcomers cannot know that the rollout was replaced, and would install its release over the newer one.
+        yield from refresh(progress, progress.plan.participants, _absent(progress, host))
+        if progress.ended:
+            return False
+        # A host that refuses does not become a target, so a resume can claim it again.
+        claim = RolloutProgress(progress.plan.following(host.known_serial(progress.plan.task.name)))
+        claim.admit(late)
+        is_claimed = yield from _claim(claim, host, late)
+        progress.problems += claim.problems
+        if not is_claimed:
+            return False
+        ready = [node for node in late if node not in claim.absent]
+        tried = set() if ready else tried.union(late)
+        progress.admit(late)  # also the silent ones: the claim may still reach them, and then the end must, too
+        progress.absent |= claim.absent
+        _defer_unclaimed(progress, claim.deferred)
+        window.admit(ready)
+        yield window
+    return True
+
+
+def _keep(progress: RolloutProgress, host: DriverHost) -> bool:
+    """Store the desired release. Return whether that is verified."""
+    if error := host.keep(progress):
+        success = "" if progress.plan.rollback else "all nodes succeeded, but "
+        progress.problems.append(f"{success}{UNVERIFIED_RELEASE}: {error}")
+        return False
+    progress.is_kept = True
+    untagged = set(find_newcomers(progress.plan, host.view().members)).difference(tagged_members(host.view().members))
+    if unaided := untagged.union(find_unaided(progress)):
+        progress.warn(f"hosts with an older serfmp or without orchestration will not catch up: {names(unaided)}")
+    return True
+
+
+def _conclude(progress: RolloutProgress, host: DriverHost) -> Procedure[None]:
+    """End a rollout whose targets have all finished. A success counts only if no abort has reached the nodes first."""
+    verdict = _find_verdict(progress)
+    is_kept = progress.plan.task.keep
+    is_good = verdict == VERDICT_OK or rollback.may_keep(progress)
+    if is_kept and not (is_good and _keep(progress, host)):
+        return  # the rollout stays open, so that a resume can skip the failed nodes, or repeat the write
+    if is_kept or verdict != VERDICT_OK:
+        progress.verdict = verdict
+    yield from end(progress, _absent(progress, host), verdict=verdict)
+    if not progress.is_aborted:
+        progress.verdict = progress.verdict or verdict  # nodes of level 0 do not repeat it
+    elif not progress.verdict:
+        progress.problems.append(ENDED_ELSEWHERE)
+
+
+def _drain_canaries(progress: RolloutProgress, host: DriverHost, canaries: list[str]) -> Procedure[None]:
+    """Drain these canaries again. Otherwise a release that crashes would get requests whenever its checks pass."""
+    yield Gather([ShowRun(progress.plan.task.id, drain=True)], canaries, absent=_absent(progress, host))
+    for _ in range(round(SETTLE / POLL)):  # for `name_drains`, which reads the tags
+        if len(host.view().find_drained(canaries)) == len(canaries):
+            break
+        yield Wait(POLL)
+
+
+def name_drains(progress: RolloutProgress, host: DriverHost, succeeded: Collection[str] = ()) -> Procedure[None]:
+    """Warn of the drained targets. The tags of targets that have `succeeded` or withdrawn get time to arrive."""
+    withdrawn = [target for target, one in progress.stored.items() if one.state is RunState.WAITING and one.version]
+    for _ in range(round(SETTLE / POLL)):
+        if not host.view().find_drained([*succeeded, *withdrawn], with_maintenance=False):
+            break
+        yield Wait(POLL)
+    # Other successes look drained only because the end of their own drain is on its way.
+    others = [target for target in progress.plan.targets if progress.status(target).state is not RunState.OK]
+    # A target that never got its turn was drained by whatever keeps it busy, and must stay so.
+    others = [target for target in others if progress.is_started(target) or target not in progress.moved]
+    drained = host.view().find_drained([*succeeded, *others], with_maintenance=False)
+    remedy = "to restore it, run 'serfmp undrain' there"
+    for text in grouped({node: f"still has {', '.join(drained[node])} drained; {remedy}" for node in drained}):
+        progress.warn(text)
+
+
+def _look_again(progress: RolloutProgress, host: DriverHost, *, is_over: bool) -> Procedure[None]:
+    """Ask the targets for the last time, and end the driver timeout. At the end, only those with services have news."""
+    succeeded = [one for one in progress.counted if progress.status(one).state is RunState.OK]
+    watched = {one for one in succeeded if progress.stored[one].verified and not host.view().has_left(one)}
+    if occupied := watched.intersection(progress.occupied):
+        progress.warn(
+            f"another rollout has taken {names(occupied)} out of service, and is now "
+            "responsible for the health checks there"
+        )
+        watched -= occupied
+    # Another driver may have got further, and a target that is silent is not known to run any more.
+    nodes = watched if is_over else set(map(progress.recorder, progress.counted)) - {""}
+    replies = yield from refresh(progress, sorted(nodes), _absent(progress, host) - watched, None if is_over else 0.0)
+    for target in sorted(watched.difference(replies)):
+        if not host.view().has_left(target):
+            progress.judge(target, RunState.UNKNOWN, "it passed its health gate, but has stopped responding")
+
+
+def _is_over(progress: RolloutProgress, window: RolloutWindow) -> bool:
+    states = {progress.status(target).state for target in progress.counted}
+    return states <= FINISHED and (window.is_soaked or not states.isdisjoint(FAILURES))
+
+
+def _describe_left_behind(progress: RolloutProgress) -> str:
+    return f"not rolled back: {names({*progress.passed_over, *progress.uncovered})}"
+
+
+def _find_verdict(progress: RolloutProgress) -> str:
+    """Return what the stored runs of the targets would not show later."""
+    for target in progress.counted:
+        if status := progress.judged.get(target):
+            return describe_end(f"{target} ended in state {status.state}: {status.detail}")
+    if progress.passed_over or progress.uncovered:
+        return describe_end(_describe_left_behind(progress))
+    return VERDICT_OK if {progress.status(target).state for target in progress.counted} == {RunState.OK} else ""

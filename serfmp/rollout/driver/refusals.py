@@ -1,0 +1,105 @@
+"""Deals with nodes that refuse a rollout or do not respond: goes on without them, or explains the fix."""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+from serfmp.model.services.instances import ServiceState
+from serfmp.rollout.driver.slot import POLL
+from serfmp.rollout.driver.tracker import DriverHost, RolloutProgress
+from serfmp.rollout.messages import NO_HANDLER, ShowRun
+from serfmp.rollout.planning import tagged_members
+from serfmp.rollout.steps import SILENT, Gather, Procedure, Wait
+from serfmp.rollout.texts import grouped, names, skip_flags, time_span
+
+DETECTION: Final = 20.0
+"""Seconds for which a driver waits to learn whether a silent target has failed."""
+
+CLAIMED: Final = re.compile(r"(?s)(holds|still runs) '.*' for rollout ([0-9a-f]{8}); ")
+"""The refusal of a node whose name is claimed. It is read from the text, because nodes of level 0 send nothing else."""
+
+NAME_IS_HELD: Final = "to abort the other rollout and run this one, add -replace"
+
+
+def describe_refusal(refusal: str) -> str:
+    """Return a refusal for a command that has already aborted the other rollout, so that its advice does not apply."""
+    found = CLAIMED.match(refusal)
+    if found is None:
+        return refusal
+    if found[1] == "holds":
+        return f"has not recorded that rollout {found[2]} was aborted"
+    return f"is still running its handler for rollout {found[2]} (-kill terminates it)"
+
+
+def excuse_absent(progress: RolloutProgress, host: DriverHost, refused: dict[str, str]) -> Procedure[dict[str, str]]:
+    """Return the refusals without the silent targets that turn out to be absent. The rollout goes on without them."""
+    plan = progress.plan
+    silent = [node for node in refused if refused[node] == SILENT and node != plan.keeper and not plan.is_named(node)]
+    waits_left = 0 if plan.rollback else round(DETECTION / POLL)  # a rollback defers them instead
+    while True:
+        # One failure is enough. Hosts that block incoming traffic rejoin again and again, and rarely fail together.
+        progress.absent |= host.view().find_absent(silent)
+        silent = [node for node in silent if node not in progress.absent]
+        if host.is_interrupted or host.view().doubt or not silent or not waits_left:
+            break
+        waits_left -= 1
+        wait = f"Waiting up to {time_span(DETECTION)} to find out whether unresponsive nodes are down: {names(silent)}"
+        progress.waits = [f"{wait}. To exclude one, press Ctrl-C and rerun with -skip"]
+        yield Wait(POLL)
+    progress.waits = []
+    return {node: reason for node, reason in refused.items() if node not in progress.absent}
+
+
+def ask_excluded(progress: RolloutProgress, host: DriverHost) -> Procedure[None]:
+    """Find out whether the hosts that the operator has excluded can be relied on to serve.
+
+    Operators use -skip to leave a healthy instance serving, but also to get past a host that does not respond.
+    """
+    plan, view = progress.plan, host.view()
+    excluded = sorted(set(plan.left_out).intersection(tagged_members(view.members)))
+    serving = [node for node in excluded if ServiceState.PASSING in view.services(node, plan.task.service).values()]
+    if plan.spares_last_instance and serving:
+        gather = Gather([ShowRun(plan.task.id)], serving)
+        yield gather
+        progress.silent.update(gather.silent)
+
+
+def blame_doubt(host: DriverHost, refused: dict[str, str]) -> list[str]:
+    """Return the agent's doubt as the only problem if nodes are silent. To skip them would not end the doubt."""
+    doubt = host.view().doubt
+    return [doubt] if doubt and SILENT in refused.values() else []
+
+
+def can_go_on(progress: RolloutProgress, host: DriverHost, refused: dict[str, str]) -> bool:
+    """Return whether this is a rollback that has a target left without the nodes that refuse."""
+    has_target = any(target not in refused for target in progress.counted)
+    has_keeper = progress.plan.keeper not in refused
+    return progress.plan.rollback and has_target and has_keeper and not blame_doubt(host, refused)
+
+
+def explain(progress: RolloutProgress, host: DriverHost, refused: dict[str, str], *, replace: bool) -> None:
+    """Add the problems of the nodes that refuse a new rollout, and how to get past them."""
+    if doubts := blame_doubt(host, refused):
+        progress.problems += doubts
+        return
+    progress.problems += grouped(refused)
+    others = {node for node, text in refused.items() if replace or not CLAIMED.match(text)}
+    if len(others) < len(refused):
+        progress.problems.append(NAME_IS_HELD)
+    if not others or others.issuperset(progress.counted):
+        return
+    if not progress.plan.task.keep:
+        progress.problems.append(f"to continue without the nodes that are not ready, add {skip_flags(others)}")
+        return
+    # With -keep, a skipped host never catches up. For a host that is still being set up, that means no release at all.
+    if new := {node for node in others if refused[node].startswith(NO_HANDLER)}:
+        progress.problems.append(
+            f"finish setting up {names(new)}, or stop the agent there, and try again: a host that is down "
+            "catches up when it returns, but one that you exclude with -skip does not get this release"
+        )
+    if stuck := others - new:
+        progress.problems.append(
+            f"repair {names(stuck)} and try again, or add {skip_flags(stuck)} to leave the current release there. "
+            "To roll back, use -rollback, which passes over stuck hosts and lets them catch up later"
+        )

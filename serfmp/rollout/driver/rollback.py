@@ -1,0 +1,137 @@
+"""The rules of a *rollback*: a rollout that replaces its predecessor, and that no single host can hold up.
+
+These rules are the driver's, so a rollback also works on older agents. A node only skips a release that it still has.
+
+- A target that cannot start is deferred (`deferrals`), and finally *passed over*. That prevents a
+  success, but is no failure of the release. Unlike a skipped host, it catches up later.
+- The version may be mistyped. So the window is 1 until the release is *proven*, which takes one target that is `ok`.
+  Failed targets stay drained and go first in the next plan, so a repeated typo harms no further host.
+- A target that takes far longer than the desired release did leaves the window. It looks the same as a typo, so it
+  counts as a failure meanwhile.
+- The release becomes the desired one only after every target was tried. Hosts that catch up do not notice a release
+  that crashes after its gate, and would all install it.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import replace
+from typing import Any, Final
+
+import msgspec
+
+from serfmp.errors import UserError
+from serfmp.rollout.cluster import KnownMember, assume_crashes
+from serfmp.rollout.driver.slot import Slot
+from serfmp.rollout.driver.target_health import TargetHealth
+from serfmp.rollout.driver.tracker import RolloutProgress
+from serfmp.rollout.kept import KeptRelease
+from serfmp.rollout.messages import RolloutPlan, RunState
+from serfmp.rollout.planning import RolloutOptions, match_members
+from serfmp.rollout.texts import release_label, suggest_rollout
+
+PATIENCE: Final = 30.0
+"""Seconds for which one target can hold up a rollback, unless runs usually take longer."""
+
+FAILURE_PERCENT: Final = 5
+"""Share of the targets that may fail, unless the operator sets `max_failures`. One always may."""
+
+_FILTERS: Final = frozenset({"nodes", "tags", "service"})
+
+
+def make_options(given: Mapping[str, Any], kept: KeptRelease | None, members: Sequence[KnownMember]) -> RolloutOptions:
+    """Return the options of a rollback: those `given`, and the others from the desired release. Raise `UserError`."""
+    options = RolloutOptions(**given)
+    if str(options.canary) != "0" or options.pause or options.soak or options.reboot or options.restart:
+        raise UserError("-rollback cannot be used with -canary, -pause, -soak, -reboot or -restart; use -replace")
+    if (kept is None or kept.is_hotfix) and _FILTERS.isdisjoint(given):
+        cause = (
+            "the desired release covers only individual nodes" if kept else "there is no desired release with this name"
+        )
+        raise UserError(f"-rollback requires -service, -tag or -node (and -drain, if needed), because {cause}")
+    if kept is None:
+        return options
+    inherited = RolloutOptions(
+        nodes=() if kept.is_hotfix else kept.nodes,
+        tags=kept.tags,
+        service=kept.service,
+        timeout=kept.timeout,
+        drain=kept.drain,
+        gate=kept.gate,
+        soak=kept.soak if options.gate else 0.0,  # without canaries, the soak is a part of the gate
+    )
+    # A host that was excluded from the desired release stays excluded, unless the operator names it.
+    excluded = set() if "nodes" in given else set(kept.skipped).difference(kept.given_up)
+    skip = (*options.skip, *sorted(member.name for member in members if member.name in excluded))
+    options = replace(replace(inherited, **given), tags={**kept.tags, **options.tags}, skip=skip)
+    members = assume_crashes(members, kept.name)
+    covered = kept.select(members)
+    selected = [
+        member
+        for member in match_members(members, options.nodes, options.tags, options.service.lower())
+        if member.status == "alive"
+    ]
+    if selected == covered and not kept.is_hotfix:  # other words for the same hosts must not narrow the release
+        options = replace(options, nodes=kept.nodes, tags=kept.tags)
+    # A rollback of some hosts must not take the desired release away from the others.
+    covers_all = {member.name for member in selected}.issuperset(member.name for member in covered)
+    parallel = max(1, kept.parallel * min(len(covered), kept.size) // kept.size)  # the fleet may have shrunk
+    return replace(options, keep=given.get("keep", covers_all), parallel=given.get("parallel", parallel))
+
+
+def ask_for_version(kept: KeptRelease | None) -> str:
+    """Return the error for a rollback without a version. Only the operator knows which release is the bad one."""
+    text = "-rollback requires the version to return to"
+    if kept is None or not kept.payload:
+        return f"{text}; run serfmp rollout -list to see earlier versions"
+    label = release_label(kept.payload)
+    lines = [
+        f"{text}. The desired release is {label}. {kept.describe_previous()}".rstrip(),
+        f"To undo an unfinished deploy: {suggest_rollout(kept.name, kept.payload, ['-rollback'])}",
+    ]
+    if kept.previous and not kept.undoes_previous:
+        lines.append(f"To undo {label}: {suggest_rollout(kept.name, kept.previous, ['-rollback'])}")
+    return "\n".join(lines)
+
+
+def convert(plan: RolloutPlan, given: Collection[str], kept: KeptRelease | None) -> RolloutPlan:
+    """Return a plan from `make_options` as a rollback. `given` are the names of the operator's options."""
+    budget = plan.max_failures if "max_failures" in given else default_max_failures(plan)
+    usual_time = kept.usual_time if kept else 0.0
+    task = msgspec.structs.replace(plan.task, rollback=True)
+    return msgspec.structs.replace(plan, task=task, rollback=True, max_failures=budget, usual_time=usual_time)
+
+
+def default_max_failures(plan: RolloutPlan) -> int:
+    """Return the failure budget of a rollback without `max_failures`."""
+    return max(1, plan.task.size * FAILURE_PERCENT // 100)
+
+
+def has_room(progress: RolloutProgress, health: TargetHealth, target: str, slots: Collection[Slot], now: float) -> bool:
+    """Return whether the window of a rollback has room for this target."""
+    plan, is_proven = progress.plan, _is_proven(progress)
+    if is_proven and health.is_down(target):  # it carries no traffic, so it has nothing to lose
+        return True
+    window = plan.parallel if is_proven else 1
+    # An application that always needs minutes to start is not stuck, and must keep to the window.
+    patience = max(plan.task.drain + PATIENCE, 2 * plan.usual_time) if plan.usual_time else math.inf
+    holders = [slot.target for slot in slots if slot.was_serving and now < slot.opened_at + patience]
+    at_risk = {slot.target for slot in slots} | _find_harmed(progress)
+    # Stuck hosts use up the failure budget before they narrow the window.
+    out_of_service = len(holders) + (health.count_down(target, holders) or 0) if holders else 0
+    return len(holders) < window and max(len(at_risk), out_of_service) < window + plan.max_failures
+
+
+def may_keep(progress: RolloutProgress) -> bool:
+    """Return whether a rollback that has tried all targets makes its release the desired one, though some lack it."""
+    return progress.plan.rollback and _is_proven(progress) and len(_find_harmed(progress)) <= progress.plan.max_failures
+
+
+def _is_proven(progress: RolloutProgress) -> bool:
+    return any(progress.status(target).state is RunState.OK for target in progress.counted)
+
+
+def _find_harmed(progress: RolloutProgress) -> set[str]:
+    """Return the targets that have failed, or that still run this payload for a replaced rollout."""
+    return {*progress.failed, *(progress.suspects & progress.unclaimed)}

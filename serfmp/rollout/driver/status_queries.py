@@ -1,0 +1,191 @@
+"""Procedures that only read the stored runs of the nodes: find, refresh, list and output."""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from typing import Annotated, Final
+
+from msgspec.structs import replace
+
+from serfmp.bound import Bound
+from serfmp.errors import UserError
+from serfmp.rollout.driver.tracker import RolloutProgress
+from serfmp.rollout.messages import (
+    ENTRIES_LIMIT,
+    UNUSED_KEPT,
+    Detail,
+    History,
+    ListRuns,
+    Reply,
+    RunEntry,
+    RunState,
+    ShowRun,
+)
+from serfmp.rollout.progress import RolloutStatus, RolloutSummary, find_status
+from serfmp.rollout.steps import Gather, Procedure, Survey
+from serfmp.rollout.texts import grouped, names
+
+PLAN_SOURCES: Final = 3
+"""Maximum number of nodes that are asked for the plan, one after another."""
+
+OUTPUTS_AT_ONCE: Final[Annotated[int, Bound("the others are asked afterwards")]] = 16
+"""Maximum number of nodes that are asked for their output at one time. Each may respond over TCP."""
+
+RECHECKED_LIMIT: Final[Annotated[int, Bound("older ones count as stopped")]] = 32
+"""Maximum number of stopped rollouts about which all members are asked, in case they have ended elsewhere."""
+
+OLD_AGENT: Final = "runs an older serfmp"
+
+_HELD: Final = frozenset({RolloutStatus.STOPPED, RolloutStatus.PAUSED})
+_OVER: Final = frozenset({RolloutStatus.OK, RolloutStatus.ENDED})
+
+
+def find(rollout: str, members: Collection[str]) -> Procedure[bytes]:
+    """Return the compressed plan of a rollout from one of these tagged members. Raise `UserError` if none has it."""
+    asked: set[str] = set()
+    silent = ""
+    for _ in range(PLAN_SOURCES):
+        others = [node for node in members if node not in asked]
+        survey = Gather([ShowRun(rollout)], others, is_enough=lambda reply: reply.has_plan)
+        yield survey
+        source = next((node for node, reply in survey.replies.items() if reply.has_plan), None)
+        if source is None:
+            silent = f" ({names(survey.silent)} did not respond)" if survey.silent else ""
+            break
+        fetch = Gather([ShowRun(rollout, Detail.PLAN)], [source])
+        yield fetch
+        if packed := fetch.replies.get(source, Reply()).data:
+            return packed
+        asked.add(source)
+    if asked:
+        raise UserError(
+            f"Did not receive the plan for rollout {rollout} from {names(asked)}; check that TCP connections to "
+            "this node are allowed"
+        )
+    raise UserError(
+        f"No node has a record of rollout {rollout}{silent}; run serfmp rollout -list to see recent rollouts"
+    )
+
+
+def refresh(
+    progress: RolloutProgress, nodes: Iterable[str], absent: Collection[str] = (), driver_timeout: float | None = None
+) -> Procedure[dict[str, Reply]]:
+    """Ask participants for their state, and return their replies. Nodes that are `absent` are not waited for."""
+    request = ShowRun(
+        progress.plan.task.id, Detail.MARKS, driver_timeout, pause=None if driver_timeout is None else progress.pause
+    )
+    gather = Gather([request], nodes, absent=absent)
+    yield gather
+    absorb(progress, gather)
+    return gather.replies
+
+
+def find_forgetful(replies: dict[str, Reply]) -> Procedure[list[str]]:
+    """Return the participants that have not stored a rollout, but so many others that they may have forgotten it.
+
+    A node forgets only rollouts that have ended.
+    """
+    gather = Survey(ListRuns(), [node for node, reply in replies.items() if not (reply.has_plan or reply.error)])
+    yield gather
+    # The list lacks the stored runs without a plan, which count as unused.
+    return [node for node, reply in gather.replies.items() if len(reply.entries) >= ENTRIES_LIMIT - UNUSED_KEPT - 1]
+
+
+def read_outputs(
+    progress: RolloutProgress, targets: Sequence[str], absent: Collection[str] = ()
+) -> Procedure[tuple[dict[str, bytes], dict[str, str]]]:
+    """Return the end of the output of these targets, and for each target without output a phrase that says why.
+
+    Of an untagged target there is only the last line.
+    """
+    rollout = progress.plan.task.id
+    tagged = [target for target in targets if target not in progress.untagged]
+    replies: dict[str, Reply] = {}
+    if len(tagged) < len(targets) and progress.plan.keeper:
+        replies |= yield from refresh(progress, [progress.plan.keeper], absent)
+    data: dict[str, Reply] = {}
+    for start in range(0, len(tagged), OUTPUTS_AT_ONCE):
+        gather = Gather([ShowRun(rollout, Detail.OUTPUT)], tagged[start : start + OUTPUTS_AT_ONCE], absent=absent)
+        yield gather
+        absorb(progress, gather)
+        data |= gather.replies
+    outputs, missing = {}, {}
+    for target in targets:
+        is_tagged, status = target not in progress.untagged, progress.stored[target]
+        reply = data.get(target) if is_tagged else replies.get(progress.plan.keeper)
+        if reply is None or not reply.has_plan:
+            whose = "" if is_tagged else f"is tracked by {progress.plan.keeper}, which "
+            missing[target] = whose + ("is not responding" if reply is None else "has no record of this rollout")
+        elif status.state in {RunState.WAITING, RunState.DRAINING}:
+            missing[target] = "has not run its handler"
+        elif status.state is RunState.RUNNING and not (is_tagged and reply.level):
+            cause = OLD_AGENT if is_tagged else "does not have orchestration enabled"
+            missing[target] = f"{cause}, so its output is available only after its handler exits"
+        else:
+            outputs[target] = reply.data if is_tagged else f"{status.detail}\n".encode(errors="surrogateescape")
+    return outputs, missing
+
+
+def list_all(
+    members: Collection[str], history: History = History.ALL
+) -> Procedure[tuple[list[RolloutSummary], list[str]]]:
+    """Return the rollouts that these tagged members remember, the oldest first, and the problems with members."""
+    survey = Survey(ListRuns(history=history), members)
+    summaries = yield from summarize_all(survey, history)
+    return summaries, grouped(survey.refusals)
+
+
+def summarize_all(survey: Survey, history: History) -> Procedure[list[RolloutSummary]]:
+    """Run a survey that asks for this history, and return the rollouts, the oldest first."""
+    yield survey
+    summaries = _summarize_replies(survey.replies)
+    if history is History.ALL:
+        return summaries
+    # A node that was down may hold a rollout that has ended on all others, and those have not mentioned it.
+    if held := tuple(one.task.id for one in summaries if one.status in _HELD)[-RECHECKED_LIMIT:]:
+        again = Survey(ListRuns(history=history, ids=held), survey.replies)
+        yield again
+        summaries = _summarize_replies(survey.replies | again.replies)
+    newest = {one.task.name: one for one in summaries} if history is History.LATEST else {}
+    return [one for one in summaries if one.status not in _OVER or one is newest.get(one.task.name)]
+
+
+def _summarize_replies(replies: Mapping[str, Reply]) -> list[RolloutSummary]:
+    found: defaultdict[str, dict[str, RunEntry]] = defaultdict(dict)
+    for node, reply in sorted(replies.items()):
+        for entry in reply.entries:
+            found[entry.task.id][node] = entry
+    ended = {rollout for reply in replies.values() for rollout in reply.ended}
+    summaries = [_summarize(by_node, is_ended=rollout in ended) for rollout, by_node in found.items()]
+    return sorted(summaries, key=lambda summary: summary.task.created)
+
+
+def absorb(progress: RolloutProgress, gather: Gather) -> None:
+    """Pass the result of a step to `progress`."""
+    for node, reply in gather.replies.items():
+        progress.absorb(node, reply)
+    progress.silent.update(gather.silent)
+    if progress.has_started:
+        progress.silent |= {node for node, reply in gather.replies.items() if not reply.has_plan}
+
+
+def _summarize(by_node: dict[str, RunEntry], *, is_ended: bool) -> RolloutSummary:
+    entries = by_node.values()
+    # An older node has only a part of the task.
+    task = max(
+        (entry.task for entry in entries), key=lambda task: (task.rollback, task.keep, bool(task.author or task.canary))
+    )
+    counts = dict(sum((Counter(entry.counts) for entry in entries), Counter[RunState]()))
+    if task.keep:
+        task = replace(task, size=max(task.size, sum(counts.values())))
+    status = find_status(
+        task,
+        counts,
+        is_driven=any(entry.is_driven for entry in entries),
+        is_ended=is_ended or any(entry.is_ended for entry in entries),
+        # A node that has missed a success may have been sent an abort since.
+        is_ok=max((entry.is_ok for entry in entries if entry.is_ok is not None), default=None),
+        pause=max((entry.pause for entry in entries if entry.pause), default=None),
+    )
+    return RolloutSummary(task, counts, tuple(node for node, entry in by_node.items() if not entry.is_ended), status)

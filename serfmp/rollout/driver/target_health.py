@@ -1,0 +1,193 @@
+"""Judges from the driver's view of the cluster whether finished targets are healthy, and whether the next may start.
+
+Tags cost no query, and Serf agents have them too. But they arrive later than a node's response. So a finished target
+that looks unhealthy is only *unsure* at first: no other target starts, and the node is asked. It has failed if it says
+so, or if it still looks unhealthy after `SETTLE` without having denied it.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection
+from typing import Final
+
+from serfmp.model.doubt import WITH_FORCE
+from serfmp.model.services.instances import ServiceState
+from serfmp.rollout.cluster import ClusterView
+from serfmp.rollout.driver.tracker import RolloutProgress
+from serfmp.rollout.messages import FAILURES, RELAPSE, Reply, RunState
+from serfmp.rollout.texts import names
+
+SETTLE: Final = 6.0
+"""Seconds within which a change of tags has reached the driver."""
+
+TRUST: Final = 2.0
+"""Seconds for which a node's word that it is healthy outweighs its tags."""
+
+
+class TargetHealth:
+    """The health of the targets of one driver. Call `look` before the other methods."""
+
+    view: ClusterView
+
+    def __init__(self, progress: RolloutProgress) -> None:
+        self._progress = progress
+        self._task = progress.plan.task
+        self._counted: list[str] = []
+        self._unfailed: set[str] = set()
+        self.admit(progress.counted)
+        self.unsure: list[str] = []
+        self.unused_at: dict[str, float] = {}
+        """Since when a target that is `ok` seems to get no requests."""
+        self._troubled_at: dict[str, float] = {}
+        self._trusted_until: dict[str, float] = {}
+        self._now = -math.inf
+        self._excused: dict[str, set[str]] = {}
+        self._started: dict[str, dict[str, ServiceState]] = {}
+        """The services of each target before this driver started it."""
+        self._healthy_before: dict[tuple[str, str], int] = {}
+        """The number of instances that were not failing before the start, by target and service."""
+
+    def admit(self, targets: Collection[str]) -> None:
+        """Also judge these targets."""
+        self._counted = list(dict.fromkeys([*self._counted, *targets]))
+        self._unfailed |= {target for target in targets if self._progress.status(target).state not in FAILURES}
+
+    def look(self, view: ClusterView, now: float) -> None:
+        """Take a new view into account: update `unsure`, and judge the finished targets that have failed since."""
+        self.view, self.unsure, self._now = view, [], now
+        if view.doubt:
+            self._troubled_at.clear()
+        elif self._task.gate:
+            for target in self._counted:
+                if self._progress.status(target).state is RunState.OK:
+                    self._look_at(target, now)
+
+    def on_reply(self, node: str, reply: Reply) -> None:
+        """Note a node's word about its health."""
+        if reply.level and reply.status is not None and reply.status.state is RunState.OK:
+            self._trusted_until[node] = self._now + TRUST
+            self._troubled_at.pop(node, None)
+
+    def on_start(self, target: str) -> None:
+        """Note which services of a target fail before its start. They are excused unless they are all it has."""
+        services = self.view.services(target, self._task.service)
+        failing = {name for name, state in services.items() if state is not ServiceState.PASSING}
+        self._excused[target] = failing if len(failing) < len(services) else set()
+        self._started[target] = self.view.services(target)
+        for name in services:
+            self._healthy_before[target, name], _ = self.view.count_instances(target, name)
+
+    def forget_start(self, target: str) -> None:
+        """Undo `on_start` for a target that could not start."""
+        self._started.pop(target, None)
+
+    def is_down(self, target: str) -> bool:
+        """Return whether a target has gated services, and none of them passes."""
+        return self.view.is_down(target, self._task.service)
+
+    def find_trouble(self, target: str, tolerated: ServiceState = ServiceState.PASSING) -> str:
+        """Return why a target is not alive with the services of its gate up; empty if it is."""
+        status = self.view.statuses.get(target, "unknown")
+        if status != "alive":
+            return f"its status is {status}"
+        services = self.view.services(target, self._task.service)
+        if self._progress.levels.get(target):
+            gated = set(self._progress.stored[target].verified)
+        else:
+            before = {name for name in self._started.get(target, ()) if self._task.service in {"", name}}
+            gated = before.union(services).difference(self._excused.get(target, ()))
+        troubles = []
+        for name in sorted(gated):
+            healthy, total = self.view.count_instances(target, name)
+            # Counted, because a deploy may replace instances, and leave the old ones behind as failing.
+            expected = self._healthy_before.get((target, name), total)
+            if services.get(name) not in {ServiceState.PASSING, tolerated}:
+                troubles.append(f"{name} is {services.get(name, 'gone')}")
+            elif healthy < expected:
+                troubles.append(f"{name} has {healthy} of {expected} instances")
+        return "; ".join(troubles)
+
+    def count_down(self, target: str, busy: Collection[str]) -> int | None:
+        """Return how many targets that are not `busy` have a service down that passes on this target.
+
+        Return None if no service passes on it, so that its start takes nothing away.
+        """
+        idle = set(self._counted).difference(busy) if self.view.instances else set()
+        counts = [
+            sum(node in idle and state is not ServiceState.PASSING for node, state in self.view.instances[name].items())
+            for name in self._endangered(target)
+        ]
+        return max(counts, default=None)
+
+    def find_outage(self, target: str, busy: Collection[str]) -> str:
+        """Return why the start of a target would take a service down, and the ways on; empty if it would not."""
+        if not self._progress.plan.spares_last_instance:
+            return ""
+        for service in self._endangered(target):
+            others = {node: state for node, state in self.view.instances[service].items() if node != target}
+            unusable = self._progress.unavailable.union(busy)
+            serving = [node for node, state in others.items() if state is ServiceState.PASSING and node not in unusable]
+            if self._progress.force:  # it does not wait for the tags of the targets that have just finished
+                serving += [node for node in others if self._is_returning(node)]
+            if others and all(map(self._has_just_failed, serving)):
+                down = "may be down" if serving else "is down"
+                fact = f"{target} has the last passing instance of {service}, which {down} on {names(others)}"
+                return f"{fact}; {self._advise(others)}"
+        return ""
+
+    def has_lost_peer(self, target: str) -> bool:
+        """Return whether a service of a target is failing on another one that has not started."""
+        waiting = [node for node in self._counted if node != target and not self._progress.is_started(node)]
+        instances = [self.view.instances[name] for name in self._endangered(target)]
+        return any(states.get(node) is ServiceState.FAILING for states in instances for node in waiting)
+
+    def has_substitute(self, target: str, canaries: Collection[str]) -> bool:
+        """Return whether each gated service of a target is also on a living node that is no canary, and not drained."""
+        in_service = {ServiceState.PASSING, ServiceState.FAILING}
+        return all(
+            any(state in in_service and node not in canaries for node, state in self.view.instances[name].items())
+            for name in self._progress.stored[target].verified
+        )
+
+    def _advise(self, others: Collection[str]) -> str:
+        """Return what the operator can do about a last instance, or must expect."""
+        if self._progress.force:
+            return "continuing because of -force, so expect an outage"
+        if len(self.view.find_absent(others)) < len(others):
+            return f"repair another instance, or accept an outage {WITH_FORCE}"
+        return f"start another instance, or accept an outage {WITH_FORCE}"
+
+    def _is_returning(self, node: str) -> bool:
+        """Return whether a target has passed its gate under this driver, and may only seem to be drained."""
+        is_ok = node in self._started and self._progress.status(node).state is RunState.OK
+        return is_ok and node not in self._progress.unused and not self.find_trouble(node, ServiceState.DRAINING)
+
+    def _endangered(self, target: str) -> list[str]:
+        """Return the services that a target's run may set down, and that pass before its start."""
+        drains_all = self._task.drain and self._progress.levels.get(target) == 0
+        only = "" if drains_all else self._task.service
+        services = self._started[target] if target in self._started else self.view.services(target)
+        return [name for name, state in services.items() if state is ServiceState.PASSING and only in {"", name}]
+
+    def _has_just_failed(self, node: str) -> bool:
+        """Return whether a target has failed under this driver. Its checks and its tags may not show the harm yet."""
+        return node in self._unfailed and self._progress.status(node).state in FAILURES
+
+    def _look_at(self, target: str, now: float) -> None:
+        # A leave, a drain and another rollout's restart are no fault of the release.
+        # The end of this rollout's own drain may not have arrived either.
+        is_planned = self.view.has_left(target) or target in self._progress.occupied
+        trouble = "" if is_planned else self.find_trouble(target, tolerated=ServiceState.DRAINING)
+        if trouble or not self.find_trouble(target):
+            self.unused_at.pop(target, None)
+        elif now >= self.unused_at.setdefault(target, now) + SETTLE:
+            self._progress.unused.add(target)
+        if not trouble:
+            self._troubled_at.pop(target, None)
+            self._trusted_until.pop(target, None)
+        elif now >= self._trusted_until.get(target, -math.inf):
+            if now >= self._troubled_at.setdefault(target, now) + SETTLE:
+                self._progress.judge(target, RunState.UNHEALTHY, f"{RELAPSE}: {trouble}")
+            else:
+                self.unsure.append(target)

@@ -1,0 +1,121 @@
+"""Runs the targets without orchestration, such as agents of Serf, for the window of a rollout.
+
+Such a target stores nothing, and runs its handler for every query that it gets. So the driver first *marks* it as
+running at the keeper. Only the driver whose token wins sends the plain query, once. That driver also judges timeout and
+health gate (`RolloutProgress.observed`), and reports each state with a further mark.
+
+Without a keeper, the driver's own observations are all that is known of a target.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+
+from msgspec.structs import replace
+
+from serfmp.rollout.driver.slot import DUE, POLL_AGAIN, Slot
+from serfmp.rollout.driver.target_health import TargetHealth
+from serfmp.rollout.driver.tracker import DriverHost, RolloutProgress
+from serfmp.rollout.messages import QUERY_TIME, Mark, MarkRun, NodeStatus, Reply, RunState, describe_end
+from serfmp.rollout.steps import RolloutQuery, ask
+
+
+class UntaggedTargets:
+    """The untagged targets of one driver. `on_reply(node, reply)` gets the responses of the keeper."""
+
+    def __init__(
+        self, progress: RolloutProgress, host: DriverHost, health: TargetHealth, on_reply: Callable[[str, Reply], None]
+    ) -> None:
+        self._progress = progress
+        self._host = host
+        self._health = health
+        self._on_reply = on_reply
+        self._task = progress.plan.task
+        self._keeper = progress.plan.keeper
+
+    def next_query(self, slot: Slot, now: float, *, is_halted: bool) -> RolloutQuery | None:
+        """Return the plain query for the target, or a mark for the keeper, if one is due."""
+        observed = self._progress.observed.get(slot.target)
+        if observed is not None:
+            is_stored = observed.state is self._progress.stored[slot.target].state
+            return None if is_stored else self._mark(slot, observed, now)
+        if is_halted:
+            # A mark may have won without its response having arrived. `waiting` gives the target back.
+            return self._mark(slot, NodeStatus(RunState.WAITING), now)
+        if self._health.view.find_absent([slot.target]):
+            return None
+        self._progress.starting.add(slot.target)
+        # An old win is not used: this process may have been stopped for longer than the keeper waits.
+        if not self._keeper or now < slot.won_at + QUERY_TIME:
+            return self._send_plain(slot, now)
+        return self._mark(slot, NodeStatus(RunState.RUNNING, started=self._host.wall_time()), now)
+
+    def observe(self, slot: Slot, now: float, *, is_halted: bool) -> None:
+        """Judge the timeout and the health gate of a target that this driver has started."""
+        status = self._progress.observed.get(slot.target)
+        if status is None:
+            # With a keeper, the slot stays open until the keeper has taken the target back.
+            if is_halted and not self._keeper:
+                slot.is_idle = True
+            return
+        if status.state is RunState.RUNNING and now >= slot.started_at + self._task.timeout:
+            # Not `failed`, because Serf's silence has all these meanings.
+            self._set(slot, RunState.UNKNOWN, "no response: the handler failed, printed nothing, or is still running")
+        elif status.state is RunState.CHECKING:
+            self._judge_gate(slot, status, now)
+        if not self._keeper:
+            self._progress.stored[slot.target] = self._progress.observed[slot.target]
+
+    def _judge_gate(self, slot: Slot, status: NodeStatus, now: float) -> None:
+        """Judge by the member's status and tags, because the target cannot be asked for its checks."""
+        if slot.gate_at is None:
+            slot.gate_at = now
+        trouble = self._health.find_trouble(slot.target) if self._task.gate else ""
+        if not trouble:
+            self._set(slot, RunState.OK, status.detail)
+        elif now >= slot.gate_at + self._task.gate:
+            self._set(slot, RunState.UNHEALTHY, describe_end(trouble))
+
+    def _mark(self, slot: Slot, status: NodeStatus, now: float) -> RolloutQuery | None:
+        if not self._keeper or now < slot.asked_at + POLL_AGAIN:
+            return None
+        slot.asked_at = now
+
+        def on_reply(node: str, reply: Reply) -> None:
+            if node != self._keeper:
+                return
+            self._on_reply(node, reply)
+            if status.state is RunState.WAITING:
+                slot.is_idle = True
+            if self._has_won(reply):
+                # `now` is when the mark was sent. The keeper cannot have begun to wait earlier.
+                slot.won_at = max(slot.won_at, now)
+
+        return ask(MarkRun(self._task.id, Mark(slot.position, self._host.token, status)), [self._keeper], on_reply)
+
+    def _has_won(self, reply: Reply) -> bool:
+        return any(mark.token == self._host.token and mark.status.state is RunState.RUNNING for mark in reply.marks)
+
+    def _send_plain(self, slot: Slot, now: float) -> RolloutQuery:
+        slot.started_at = slot.since = now
+        # With this status `next_query` never comes here again, also if the query is lost.
+        self._progress.observed[slot.target] = NodeStatus(RunState.RUNNING, started=self._host.wall_time())
+        on_answer = partial(self._on_plain_answer, slot)
+        return RolloutQuery(self._task.name, self._task.payload, (slot.target,), self._task.timeout, on_answer)
+
+    def _on_plain_answer(self, slot: Slot, node: str, payload: bytes, is_failure: bool) -> None:
+        # Only the first answer before the timeout counts.
+        if node != slot.target or self._progress.observed[node].state is not RunState.RUNNING:
+            return
+        if is_failure:
+            reason, _, errors = payload.partition(b"\n")
+            self._set(slot, RunState.FAILED, describe_end(reason.decode(errors="replace"), errors))
+        else:
+            self._set(slot, RunState.CHECKING, describe_end("", payload))
+
+    def _set(self, slot: Slot, state: RunState, detail: str) -> None:
+        old = self._progress.observed[slot.target]
+        seconds = max(0.0, self._host.wall_time() - old.started)  # the wall clock may have been set back
+        self._progress.observed[slot.target] = replace(old, state=state, seconds=seconds, detail=detail)
+        slot.asked_at = DUE  # other drivers wait for this mark

@@ -1,0 +1,535 @@
+"""The step that runs the targets of a rollout: order, window, canaries and the failure budget.
+
+A target gets a *slot* only after all earlier targets have had a slot, and only while fewer than `parallel` slots
+are open. A slot closes when its target has finished. Since order and number are fixed in the plan, and a finished node
+stays finished, any number of drivers together keep to the window. They need not know of each other. After the
+soak, all canaries get a slot concurrently, but only to respond.
+
+A tagged target is asked to start again and again, which is also the poll. `untagged` runs the others.
+
+The driver's view of the cluster (`target_health`) can delay a start, but never changes the order. A
+target that is absent before its handler can have begun is named, and not judged. Later, the release may be the cause.
+
+A target that is busy with another rollout is the exception: it gives up its slot (`deferrals`). Once
+it is free, it goes last, or next if it is down or must be rolled back. A rollback has its own rule for the size of the
+window (`rollback`).
+
+After a *halt* no slot opens, and the step ends when the open slots have closed. Their polls cannot start a run then,
+and withdraw the drains that still wait.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Sequence
+
+from serfmp.rollout.driver import rollback
+from serfmp.rollout.driver.deferrals import Deferrals
+from serfmp.rollout.driver.slot import (
+    DOUBT_TIME,
+    DUE,
+    POLL,
+    POLL_AGAIN,
+    SILENCE,
+    SLOW_RUN,
+    Slot,
+    advise_skip,
+    describe_slot,
+)
+from serfmp.rollout.driver.target_health import SETTLE, TargetHealth
+from serfmp.rollout.driver.tracker import DriverHost, RolloutProgress
+from serfmp.rollout.driver.untagged import UntaggedTargets
+from serfmp.rollout.messages import (
+    ACTIVE,
+    DRIVER_TIMEOUT,
+    FINISHED,
+    MARK_GRACE,
+    QUERY_TIME,
+    Reply,
+    RunState,
+    ShowRun,
+    StartRun,
+)
+from serfmp.rollout.progress import RolloutOutcome
+from serfmp.rollout.steps import GATHER_TIME, SILENT, RolloutQuery, ask, in_batches
+from serfmp.rollout.texts import grouped, names, time_span
+from serfmp.text.plurals import counted
+
+
+class RolloutWindow:
+    """Runs the targets that have not finished. All participants have the plan, and `progress` has their replies."""
+
+    def __init__(self, progress: RolloutProgress, host: DriverHost) -> None:
+        self._progress = progress
+        self._host = host
+        self._plan = plan = progress.plan
+        self._task = plan.task
+        self._positions: dict[str, int] = {}
+        self._canaries: list[str] = []
+        self._recall_order()
+        self._queue = deque(self._find_startable(progress.in_order(progress.counted)))
+        self._slots: dict[str, Slot] = {}
+        self._polled_at = -math.inf
+        self._now = -math.inf
+        self._health = TargetHealth(progress)
+        self._untagged = UntaggedTargets(progress, host, self._health, self._on_reply)
+        self._looked_at = -math.inf
+        self._deferrals = Deferrals(progress, self._on_reply)
+        self._blocked_at: dict[str, float] = {}
+        """Since when nothing runs, and the next target cannot start, for each kind of obstacle."""
+        self._soak_ends: float | None = None
+        """When the soak ends. None before the soak, and infinite once the canaries are asked at its end."""
+        # An earlier driver may have soaked the canaries. Their states do not show that, but two other things do: a
+        # later target has started, or the nodes have stored the pause that follows the soak.
+        end = self._canaries_end
+        self._is_past = self._has_started_beyond_canaries()
+        has_open_canaries = any(self._stored(name) not in FINISHED for name in self._canaries)
+        has_paused = progress.pause is not None and progress.pause.position >= end and not has_open_canaries
+        self.is_soaked = not plan.canary or self._is_past or has_paused
+        # Nodes of level 0 store no pause, so with only such nodes, each resume would pause again.
+        is_pause_ahead = not self.is_soaked and any(progress.levels.values())
+        # A driver that finds the canaries finished and soaked is the resume after the pause, and must pass it.
+        self._is_before_pause = self._task.pause and (has_open_canaries or is_pause_ahead)
+        self.is_halted = False
+        self.is_blocked = False
+        """Whether it has halted because a start would take a service down, or the agent does not know the cluster."""
+
+    def advance(self, now: float) -> bool:
+        """See `Step`."""
+        self._health.look(self._host.view(), now)
+        # Targets that an earlier driver has started are still busy, and take their places in the window.
+        if self._now == -math.inf:
+            for target in self._progress.counted:
+                if self._stored(target) in ACTIVE:
+                    self._open(target, now)
+        self._now = now
+        self._progress.waits = []
+        self._close_slots(now)
+        self._end_deferrals(now)
+        self._replace_canaries()
+        self._judge_failures()
+        self._judge_drains()
+        if self._progress.ended:
+            self._halt("")
+        elif self._host.is_interrupted and not self.is_halted:
+            self._progress.outcome = RolloutOutcome.INTERRUPTED
+            self._halt("")
+        self._open_slots(now)
+        if self._slots:
+            self._blocked_at.clear()  # a target that finishes may remove an obstacle
+            return False
+        if not (self._queue or self.is_halted) and self._progress.deferred:
+            self._wait_for_deferred(now)
+        is_pending = self._queue or self._progress.deferred or self._health.unsure
+        # If all targets are canaries, no later start has waited for the soak.
+        return self.is_halted or not (is_pending or self._is_soaking(now))
+
+    def next_query(self, now: float) -> RolloutQuery | None:
+        """See `Step`."""
+        for slot in self._slots.values():
+            if slot.target in self._progress.untagged:
+                query = self._untagged.next_query(slot, now, is_halted=self.is_halted)
+                if query is not None:
+                    return query
+        query = self._query_tagged(now) or self._query_finished(now)
+        return query or (None if self.is_halted else self._deferrals.next_query(self._health.view, self._slots, now))
+
+    def admit(self, targets: Sequence[str]) -> None:
+        """Also run these targets, which `progress` has admitted. The step can then be yielded again."""
+        self._plan = self._progress.plan
+        self._number_targets()
+        self._queue.extend(self._find_startable(targets))
+        self._health.admit(targets)
+
+    def find_fallen_canaries(self) -> list[str]:
+        """Return the canaries that have failed after their gate, before any later target, and can be drained."""
+        if self._is_past or not self._task.drain:
+            return []
+        fallen = [name for name in self._canaries if self._progress.stored[name].verified]
+        fallen = [name for name in fallen if self._progress.status(name).state is RunState.UNHEALTHY]
+        return [name for name in fallen if self._health.has_substitute(name, self._canaries)]
+
+    # --- slots --------------------------------------------------------------------------------------------------------
+
+    def _stored(self, target: str) -> RunState:
+        return self._progress.stored[target].state
+
+    def _find_startable(self, targets: Sequence[str]) -> list[str]:
+        return [name for name in targets if not (self._progress.is_started(name) or name in self._progress.deferred)]
+
+    def _number_targets(self) -> None:
+        self._positions = {name: position for position, name in enumerate(self._progress.in_order(self._plan.targets))}
+
+    def _recall_order(self) -> None:
+        """Find the canaries. If one still waits although a later target has started, an earlier driver put it last."""
+        progress = self._progress
+        while True:
+            self._number_targets()
+            self._canaries = progress.find_canaries()
+            waiting = [name for name in self._canaries if not (progress.is_started(name) or name in progress.moved)]
+            if not (waiting and self._has_started_beyond_canaries()):
+                return
+            progress.move_last(waiting[0])
+
+    def _has_started_beyond_canaries(self) -> bool:
+        end = self._canaries_end
+        return any(self._progress.is_started(name) for name, position in self._positions.items() if position >= end)
+
+    @property
+    def _canaries_end(self) -> int:
+        """The position after the last canary."""
+        if len(self._canaries) < self._plan.canary:
+            return len(self._plan.targets)
+        return self._positions[self._canaries[-1]] + 1 if self._canaries else 0
+
+    def _replace_canaries(self) -> None:
+        """Let the next target take the place of a canary that gets no requests, with a new soak."""
+        if not self._is_past and (canaries := self._progress.find_canaries()) != self._canaries:
+            self._canaries, self._soak_ends, self.is_soaked = canaries, None, False
+
+    def _close_slots(self, now: float) -> None:
+        for slot in list(self._slots.values()):
+            if slot.target in self._progress.untagged:
+                self._untagged.observe(slot, now, is_halted=self.is_halted)
+            if self._is_closed(slot, now):
+                del self._slots[slot.target]
+                self._progress.starting.discard(slot.target)
+            elif wait := describe_slot(self._progress, slot, now, is_absent=bool(self._find_absence(slot.target))):
+                self._progress.waits.append(wait)
+
+    def _find_absence(self, target: str) -> str | None:
+        return self._health.view.find_absent([target]).get(target)
+
+    def _defer(self, slot: Slot, now: float) -> bool:
+        """Put a target last if it cannot start now. Return whether it has given up its slot."""
+        progress, target = self._progress, slot.target
+        if self.is_halted or slot.state is not RunState.WAITING or target in progress.untagged:
+            return False
+        # A target that has never responded was not asked to start, so the release cannot be what silenced it.
+        is_silent = not slot.is_reached and now >= slot.since + GATHER_TIME and not self._health.view.doubt
+        if target not in progress.occupied and not (is_silent and self._plan.rollback):
+            return False
+        if is_silent:
+            progress.silent.add(target)
+        progress.defer(target, progress.occupied.get(target, SILENT))
+        self._health.forget_start(target)
+        self._number_targets()
+        return True
+
+    def _end_deferrals(self, now: float) -> None:
+        for target in self._deferrals.release(self._health.view, now):
+            if self._progress.is_started(target):
+                self._open(target, now)
+            elif self._plan.rollback or (self._health.is_down(target) and not self._plan.canary):
+                self._queue.appendleft(target)  # it has the bad release, or the last instance may be waiting for it
+            else:
+                self._queue.append(target)
+                for name in (target, *self._progress.deferred):  # those that are still busy go after it
+                    self._progress.move_last(name)
+                self._number_targets()
+
+    def _wait_for_deferred(self, now: float) -> None:
+        """Wait for the deferred targets, which are all that is left."""
+        progress, deferred = self._progress, self._progress.deferred
+        if self._deferrals.has_free:
+            return
+        reasons = "; ".join(grouped(deferred))
+        if not self._plan.rollback:
+            limit = time_span(self._task.timeout)
+            way = f"To finish without waiting, press Ctrl-C and {advise_skip(progress, deferred)}"
+            progress.waits.append(f"Waiting up to {limit}, because {reasons}. {way}")
+            if self._has_waited("deferred", self._task.timeout, now):
+                self._halt(f"timed out after {limit} waiting for another rollout to finish on {names(deferred)}")
+        elif now < max(self._deferrals.deferred_at[target] for target in deferred) + rollback.PATIENCE:
+            limit = time_span(rollback.PATIENCE)
+            progress.waits.append(f"Waiting up to {limit} before passing over the remaining nodes: {reasons}")
+        else:
+            for target, reason in list(deferred.items()):
+                progress.pass_over(target, reason)
+
+    def _open_slots(self, now: float) -> None:
+        if self._plan.rollback and self._queue and self._health.has_lost_peer(self._queue[0]):
+            # The bad release has crashed since the plan was made. Those hosts have nothing to lose.
+            self._queue = deque(sorted(self._queue, key=self._health.is_down, reverse=True))
+        # Otherwise only the first of the queue is considered, because other drivers rely on the order.
+        while self._queue and not self.is_halted and self._may_open(self._queue[0], now):
+            self._health.on_start(self._queue[0])
+            self._open(self._queue.popleft(), now)
+
+    def _may_open(self, target: str, now: float) -> bool:
+        health = self._health
+        # A finished target that looks unhealthy may turn out to be the failure that stops the rollout.
+        if health.unsure:
+            return False
+        if not self._has_room(target, now):
+            # Without an open slot, only the `suspects` of a rollback can fill the window.
+            obstacle = "this version may be causing the handlers to hang; check it, and add -kill to try again"
+            return self._wait_for("room", obstacle, self._task.timeout, now)
+        if self._positions[target] >= self._canaries_end:
+            if self._is_soaking(now):
+                return False
+            if self._is_before_pause:
+                self._progress.mark_pause(self._canaries_end)
+                self._halt("")
+                return False
+        # With a stale view, the target may have the last passing instance without the driver seeing that.
+        if health.view.doubt:
+            return self._wait_for("doubt", f"no nodes can start while {health.view.doubt}", DOUBT_TIME, now)
+        self._blocked_at.pop("doubt", None)
+        outage = health.find_outage(target, self._slots)
+        if outage and not self._progress.force:
+            # The tags may not show yet that the last target is back in service. Another rollout's target takes longer.
+            seconds = self._task.timeout if now < self._deferrals.settled_at else SETTLE
+            return self._wait_for("outage", outage, seconds, now)
+        if outage:
+            self._progress.warn(outage)
+        return True
+
+    def _wait_for(self, kind: str, obstacle: str, seconds: float, now: float) -> bool:
+        """Halt if an obstacle outlasts all open slots by this time. Return False."""
+        if self._slots:
+            return False
+        if self._has_waited(kind, seconds, now):
+            self.is_blocked = not self._progress.deferred
+            self._halt(obstacle)
+        elif self._has_waited(kind, SETTLE, now):
+            reasons = "; ".join([*grouped(self._progress.occupied | self._progress.deferred), obstacle])
+            self._progress.waits.append(f"Waiting up to {time_span(seconds)}, because {reasons}")
+        return False
+
+    def _has_waited(self, kind: str, seconds: float, now: float) -> bool:
+        return now >= self._blocked_at.setdefault(kind, now) + seconds
+
+    def _is_soaking(self, now: float) -> bool:
+        """Return whether the canaries, which have finished, must stay healthy for longer."""
+        if self.is_soaked:
+            return False
+        if self._soak_ends is None:
+            self._soak_ends = now + self._task.soak
+        elif now >= self._soak_ends:
+            # Gossip reports a dead host later than a short soak ends. So each canary must respond afterwards.
+            self._soak_ends = math.inf
+            for canary in self._canaries:
+                self._open(canary, now)
+        elif self._soak_ends == math.inf:
+            self.is_soaked = self._health.unused_at.keys().isdisjoint(self._canaries)
+        else:
+            soak = time_span(self._task.soak)
+            self._progress.waits.append(
+                f"Waiting {soak} for the canaries to soak: {names(self._canaries)}. It is safe to stop with Ctrl-C"
+            )
+        return not self.is_soaked
+
+    def _has_room(self, target: str, now: float) -> bool:
+        if self._plan.rollback:
+            return rollback.has_room(self._progress, self._health, target, self._slots.values(), now)
+        # One target may always run: the rollout may be what repairs the others.
+        if not self._slots:
+            return True
+        canary = self._canaries_end
+        waits_for_canary = (
+            self._positions[target] >= canary and min(map(self._positions.__getitem__, self._slots)) < canary
+        )
+        # Targets whose service is down take capacity away just as busy ones do, so they narrow the window.
+        down = self._health.count_down(target, self._slots) or 0
+        return len(self._slots) + down < self._plan.parallel and not waits_for_canary
+
+    def _open(self, target: str, now: float) -> None:
+        index, was_serving = self._plan.targets.index(target), not self._health.is_down(target)
+        self._slots[target] = Slot(target, index, self._stored(target), now, now, now, was_serving)
+        self._is_past |= self._positions[target] >= self._canaries_end
+
+    def _is_closed(self, slot: Slot, now: float) -> bool:
+        """Return whether a slot is free again. Closing it too early lets more than `parallel` targets be down."""
+        state, task = self._stored(slot.target), self._task
+        absence = self._find_absence(slot.target)
+        if state is not slot.state:
+            slot.state, slot.since = state, now
+        if self._has_ended(slot, is_absent=bool(absence)):
+            return True
+        if slot.target in self._progress.passed_over or self._defer(slot, now):
+            return True
+        if absence and self._is_gone(slot, absence, now):
+            return True
+        # The driver itself may be the one that is partitioned. It stops, instead of blaming one target after another.
+        if (doubt := self._health.view.doubt) and not task.reboot and now >= slot.responded_at + DOUBT_TIME:
+            self._halt(f"{slot.target} is not responding, and {doubt}")
+            return True
+        if now < slot.since + self._find_patience(slot):
+            return False
+        recorder = self._progress.recorder(slot.target)
+        who = slot.target if recorder == slot.target else f"{recorder}, which tracks {slot.target},"
+        problem = f"timed out after {task.timeout:g}s: {who} has not reported a result"
+        if self._plan.rollback:
+            self._progress.judge(slot.target, RunState.UNKNOWN, problem)
+        else:  # the target may still be busy, so no other target may take its place
+            self._halt(problem)
+        return True
+
+    def _has_ended(self, slot: Slot, *, is_absent: bool) -> bool:
+        """Return whether the target has finished its run, or can no longer begin it."""
+        if observed := self._progress.observed.get(slot.target):
+            # This driver has started an untagged target. Other drivers learn of its end only from the keeper, so the
+            # slot stays open until the keeper has stored it.
+            return observed.state is slot.state and slot.state in FINISHED
+        # After the soak, a finished canary gets a slot again, and must respond. It may have crashed meanwhile.
+        owes_response = not (slot.is_reached or is_absent or self.is_halted or slot.target in self._progress.untagged)
+        was_withdrawn = slot.state is RunState.WAITING and slot.is_idle
+        return (slot.state in FINISHED and not owes_response) or was_withdrawn
+
+    def _find_patience(self, slot: Slot) -> float:
+        """Return the seconds for which a target may stay in its state."""
+        task = self._task
+        patience = task.timeout + QUERY_TIME  # a change of the state is seen up to one query later
+        if slot.state is RunState.DRAINING:
+            patience += task.drain
+        elif slot.state is RunState.CHECKING:
+            patience += task.gate + task.gate_soak
+        if slot.target in self._progress.untagged:
+            # Longer than the keeper, which waits `MARK_GRACE` for a dead driver and then stores `unknown`.
+            patience += 2 * MARK_GRACE
+        return patience
+
+    def _is_gone(self, slot: Slot, status: str, now: float) -> bool:
+        """Return whether the rollout goes on without an absent target, which is then named or judged."""
+        # A failed member may only be cut off. Then its handler follows its drain, and it may still report a success.
+        has_left = status != "failed"
+        is_untouched = slot.state is RunState.WAITING and slot.started_at == -math.inf
+        # An autoscaler has removed the host during its drain. Counting that as a failure would stop a good release.
+        left_before_handler = has_left and now < slot.drained_until
+        may_be_victim = not (is_untouched or left_before_handler)
+        if may_be_victim:
+            if self._task.restart and now >= slot.responded_at + SLOW_RUN:  # a brief absence is the restart itself
+                self._progress.warn(
+                    f"the agent on {slot.target} has not come back after {time_span(SLOW_RUN)}; waiting until "
+                    "-timeout. Check its log on that host"
+                )
+            may_return = self._task.reboot or not (has_left or now >= slot.responded_at + DOUBT_TIME)
+            if may_return:
+                return False
+            self._progress.judge(slot.target, RunState.UNKNOWN, f"it disappeared during its run (status: {status})")
+        elif self._plan.is_named(slot.target):  # skipping a host that the user asked for would be a false "ok"
+            self._progress.judge(
+                slot.target, RunState.UNKNOWN, f"it was requested with -node, but its status is {status}"
+            )
+        else:
+            self._progress.absent[slot.target] = status
+        return True
+
+    def _judge_failures(self) -> None:
+        # Not `is_halted`: a failure after an interrupt is still reported.
+        if self._progress.problems:
+            return
+        failed = self._progress.failed
+        canaries = [name for name in failed if name in self._canaries]
+        if canaries:  # the budget does not cover them
+            self._halt(f"canary {canaries[0]} failed")
+        elif len(failed) > self._plan.max_failures:
+            nodes = counted(len(failed), "node", "nodes")
+            self._halt(f"{nodes} failed, which exceeds -max-failures={self._plan.max_failures}")
+
+    def _judge_drains(self) -> None:
+        """Halt if a target has become the last passing instance before its handler."""
+        if self.is_halted or self._progress.force:
+            return
+        # Also with a stale view: that is what one of two hosts has when the other dies. A driver that is partitioned
+        # from its target cannot withdraw anything, and waits for the network instead.
+        health, busy = self._health, list(self._slots)
+        reachable = [name for name in busy if health.view.statuses.get(name) == "alive"]
+        for target in [name for name in reachable if self._stored(name) in {RunState.WAITING, RunState.DRAINING}]:
+            outage = health.find_outage(target, busy)
+            # If the release that a rollback undoes is crashing, this target has it too, and only its handler helps.
+            if outage and not (self._plan.rollback and health.has_lost_peer(target)):
+                self._halt(outage)
+
+    def _halt(self, problem: str) -> None:
+        """Open no further slot. `problem` is empty if nothing went wrong."""
+        self.is_halted = True
+        if problem and problem not in self._progress.problems:
+            self._progress.problems.append(problem)
+
+    def _on_reply(self, node: str, reply: Reply) -> None:
+        if slot := self._slots.get(node):
+            slot.responded_at = self._now
+            if not slot.is_reached:
+                slot.is_reached, slot.asked_at = True, DUE
+        progress = self._progress
+        progress.absorb(node, reply)
+        self._health.on_reply(node, reply)
+        self._deferrals.on_reply(node, reply, self._now)
+        is_stuck = self._plan.rollback and node != self._plan.keeper and not progress.is_started(node)
+        if reply.error and is_stuck:
+            if slot:  # it has refused to start, as with a full disk
+                progress.pass_over(node, reply.error)
+        elif reply.error:
+            self._halt(f"{node} {reply.error}")
+        elif reply.is_ended:
+            self._halt("")
+
+    # --- tagged targets -----------------------------------------------------------------------------------------------
+
+    def _query_tagged(self, now: float) -> RolloutQuery | None:
+        slots = [slot for slot in self._slots.values() if slot.target not in self._progress.untagged]
+        if now >= self._polled_at + POLL:
+            # A node delays its response to `start` until the run ends or `LONG_POLL` passes, but not to `show`.
+            interval = POLL if self.is_halted else POLL_AGAIN
+            # All targets that are due are marked first, because their names may need several queries.
+            for slot in slots:
+                if now >= slot.asked_at + interval:
+                    slot.asked_at = DUE
+                    self._polled_at = now
+        due = [slot for slot in slots if slot.asked_at == DUE]
+        ready = [slot for slot in due if slot.is_reached]
+        may_start = not self.is_halted and bool(ready)
+        rollout = self._task.id
+        request = (
+            StartRun(rollout, DRIVER_TIMEOUT, self._progress.kills)
+            if may_start
+            else ShowRun(rollout, driver_timeout=DRIVER_TIMEOUT, withdraw=self.is_halted)
+        )
+        batch = next(in_batches(request, [slot.target for slot in (ready if may_start else due)]), None)
+        if batch is None:
+            return None
+        for slot in map(self._slots.__getitem__, batch):
+            slot.asked_at = now
+            if may_start:
+                if slot.started_at == -math.inf and slot.state is RunState.WAITING:
+                    # An autoscaler drains a host before it ends it. A drain that another rollout left is no such sign.
+                    was_busy = slot.target in self._deferrals.deferred_at
+                    is_drained = not was_busy and self._health.view.find_drained([slot.target])
+                    slot.drained_until = math.inf if is_drained else now + self._task.drain
+                slot.started_at = now
+                self._progress.starting.add(slot.target)
+
+        def on_reply(node: str, reply: Reply) -> None:
+            self._on_reply(node, reply)
+            # `now` is when this query was sent. If the last `start` had expired by then, none can arrive after this
+            # response, and a target that is waiting stays so.
+            if self.is_halted and (slot := self._slots.get(node)):
+                slot.is_idle |= reply.is_ended or now >= slot.started_at + QUERY_TIME
+
+        return ask(request, batch, on_reply, is_direct=self._may_ask_directly(batch, now))
+
+    def _may_ask_directly(self, targets: list[str], now: float) -> bool:
+        """Return whether a poll can do without gossip, in which every member would pass on the start of each target."""
+        # A lost withdrawal would let a handler run. And an agent that has just restarted drops direct queries.
+        if self.is_halted or self._task.reboot:
+            return False
+        return all(now < self._slots[target].responded_at + SILENCE for target in targets)
+
+    def _query_finished(self, now: float) -> RolloutQuery | None:
+        """Ask targets that look unhealthy. Without a slot, ask the canaries or the first, for the driver timeout."""
+        if self.is_halted or now < self._looked_at + POLL:
+            return None
+        nodes = self._health.unsure
+        if not nodes and not self._slots:
+            nodes = self._canaries or self._progress.counted[:1]
+        request = ShowRun(self._task.id, driver_timeout=DRIVER_TIMEOUT)
+        # Untagged targets share one keeper, or have none.
+        recorders = dict.fromkeys(self._progress.recorder(node) for node in nodes)
+        batch = next(in_batches(request, [recorder for recorder in recorders if recorder]), None)
+        if batch is None:
+            return None
+        self._looked_at = now
+        return ask(request, batch, self._on_reply)

@@ -1,0 +1,474 @@
+"""Brings a node to the desired releases (`serfmp.rollout.kept`), without a command.
+
+A node is *behind* if it matches a release, and its last run of that name is older. It then makes a run like that of a
+rollout (`runs`), with an ID of its own for each attempt. A rollout that starts the node has priority.
+
+A node that serves nothing begins at once. A node that serves needs its *turn*, and asks the other matching nodes twice:
+
+1. As `queued`. It waits for each node that catches up or has failed to, for a rollout that is under way, and for queued
+   nodes with a lower name. Meanwhile it asks only these again.
+2. As `claimed`, which makes all others wait. So of two nodes that reach each other, at most one begins.
+
+A node that *arrives* behind carries no traffic yet, so it needs no turn if up-to-date nodes offer its services. It asks
+only once: if there are none, the fleet comes to depend on it, and it takes its turn like a node that was serving.
+
+A failed attempt leaves the node drained, unless it has the last healthy instance of a service.
+"""
+
+from __future__ import annotations
+
+import math
+import zlib
+from collections.abc import Collection, Iterator, Mapping
+from dataclasses import dataclass, field
+from typing import Annotated, Final, Protocol
+
+from msgspec.structs import replace
+
+from serfmp.backoff import doubled
+from serfmp.bound import Bound
+from serfmp.errors import UserError
+from serfmp.model.services.instances import ServiceState
+from serfmp.rollout.cluster import ClusterView, KnownMember, services_of
+from serfmp.rollout.kept import KeptRelease
+from serfmp.rollout.messages import (
+    ACTIVE,
+    FAILURES,
+    VERDICT_ABORTED,
+    HostState,
+    ListRuns,
+    NodeStatus,
+    Place,
+    RolloutPlan,
+    RolloutTask,
+    RunState,
+    Standing,
+    describe_end,
+    pack_plan,
+    unpack_plan,
+)
+from serfmp.rollout.node.requests import RolloutNode
+from serfmp.rollout.node.run_host import RunHost
+from serfmp.rollout.node.run_store import Expectation, StoredRun
+from serfmp.rollout.planning import match_members, tagged_members
+from serfmp.rollout.steps import Gather, RolloutQuery
+from serfmp.rollout.texts import describe_conflict, names
+
+LOOK_EVERY: Final = 0.5
+"""Seconds between two looks of a node that is behind or busy. Other nodes look only when something has changed."""
+
+ARRIVAL_POLL: Final = 0.1
+"""`LOOK_EVERY` for an arriving node, which serves the wrong release until it begins."""
+
+ARRIVAL_TIME: Final = 5.0
+"""Seconds for which a new agent counts as arriving after it first synchronized its values."""
+
+RETRY: Final = 10.0
+"""Seconds until a failed attempt is repeated, doubled for each further failure."""
+
+RETRY_LIMIT: Final[Annotated[int, Bound("the pause does not grow further")]] = 60
+"""Maximum seconds between two attempts of a node to catch up with a desired release."""
+
+RESPONSE_RATE: Final = 20
+"""Responses per second that a node causes while it waits for its turn, at most."""
+
+TURN_PAUSE: Final = 1.0
+"""Seconds until a waiting node asks again, for each node that goes first. No turn is shorter."""
+
+RUN_TIMEOUT: Final = 600.0
+"""`RolloutTask.timeout` of an attempt. It matters only to a command that resumes the attempt."""
+
+_UNSETTLED: Final = frozenset({HostState.WAITING, HostState.RUNNING, HostState.FAILED})
+
+
+class KeptHost(Protocol):
+    """What the agent knows of its cluster. It calls `CatchUp.look` after a change of releases, handlers or itself."""
+
+    @property
+    def releases(self) -> Mapping[str, KeptRelease]:
+        """The desired releases by name."""
+
+    def own(self) -> KnownMember | None:
+        """Return the node as a member; None until the members have arrived."""
+
+    def view(self) -> ClusterView:
+        """Return the cluster."""
+
+    def values_doubt(self) -> str:
+        """Return why the agent may have an outdated release; empty if it is sure."""
+
+    def seconds_in_cluster(self) -> float:
+        """Return the time since the agent first synchronized its values: 0 until then, infinite if it is unknown."""
+
+    def send(self, query: RolloutQuery) -> None:
+        """Send a request to other nodes."""
+
+
+@dataclass(slots=True)
+class _Effort:
+    """What a node has done to get one release. Times are of the monotonic clock."""
+
+    release: str
+    is_arriving: bool = False
+    """Whether the node arrived behind, and has yet to find out whether it needs a turn."""
+    obstacle: str = ""
+    """Why it has not begun, as a phrase that follows its name."""
+    place: Place = Place.NONE
+    round: Gather | None = None
+    ahead: Collection[str] = ()
+    """The nodes that went first in the last round. While there are any, only they are asked."""
+    ask_at: float = -math.inf
+    failed_run: str = ""
+    pause: float = RETRY
+    retry_at: float = -math.inf
+    is_starting: bool = False
+    has_undrained: bool = False
+    """Whether the drain of the last failure was ended. A drain that remains has another owner."""
+    served: Collection[str] = field(default_factory=tuple)
+    """The services that passed at the start of the present attempt."""
+
+
+class CatchUp:
+    """The desired releases on one node."""
+
+    def __init__(self, host: RunHost, cluster: KeptHost, node: RolloutNode) -> None:
+        self._host = host
+        self._cluster = cluster
+        self._store = node.store
+        self._runs = node.runs
+        self._is_driven = node.is_name_driven
+        self._efforts: dict[str, _Effort] = {}
+        self._is_planned = False
+
+    def known_serial(self, name: str) -> int:
+        """See `Releases`."""
+        release = self._cluster.releases.get(name)
+        return release.serial if release else 0
+
+    def standings(self) -> tuple[Standing, ...]:
+        """See `Releases`."""
+        return tuple(filter(None, map(self._assess, self._cluster.releases.values())))
+
+    def retry_now(self) -> None:
+        """End the pauses after failures, because an operator may have repaired the handler."""
+        for effort in self._efforts.values():
+            effort.retry_at = -math.inf
+        self.look()
+
+    def look(self) -> None:
+        """Do what is due, and look again later while the node is behind."""
+        releases = self._cluster.releases
+        for release in releases.values():
+            self._end_superseded(release)
+            self._notice_exclusion(release)
+        standings = {one.name: one for one in self.standings() if one.state in _UNSETTLED}
+        self._efforts = {
+            name: self._efforts[name] if self._is_for(name, one.release) else _Effort(one.release, self._arrives(name))
+            for name, one in standings.items()
+        }
+        for run in list(self._store.stored.values()):
+            if run.task and run.task.catches_up and run.state is RunState.DRAINING and self._does_harm(run.task):
+                self._runs.withdraw(run.id)
+        for name, standing in standings.items():
+            self._pursue(releases[name], standing, self._efforts[name])
+        if standings and not self._is_planned:
+            self._is_planned = True
+            is_urgent = any(effort.is_arriving for effort in self._efforts.values())
+            self._host.call_later(ARRIVAL_POLL if is_urgent else LOOK_EVERY, self._look_again)
+
+    def _look_again(self) -> None:
+        self._is_planned = False
+        self.look()
+
+    def _arrives(self, name: str) -> bool:
+        """Return whether the host is new or has booted. If only its agent has restarted, it carries traffic."""
+        last = self._store.find_last(name)
+        has_stayed_up = last and last.boot and last.boot == self._host.boot
+        return not has_stayed_up and self._cluster.seconds_in_cluster() < ARRIVAL_TIME
+
+    def _is_for(self, name: str, release: str) -> bool:
+        return name in self._efforts and self._efforts[name].release == release
+
+    # --- what a release says about the time before it -----------------------------------------------------------------
+
+    def _end_superseded(self, release: KeptRelease) -> None:
+        """End the rollouts from before a release. The node has missed their end, and their other nodes may be gone."""
+        for run in list(self._store.find_named(release.name)):
+            if not (run.task and run.is_open) or run.state in ACTIVE or not self._predates(run, run.task, release):
+                continue
+            # A rollout whose command did not know the release yet only seems older. The clocks can save it.
+            is_older = run.task.created <= release.created and not self._is_driven(release.name)
+            if is_older and self._host.name not in release.skipped and self._assess(release):
+                self._store.change(run.id, _abort, lambda _error: None)
+
+    def _notice_exclusion(self, release: KeptRelease) -> None:
+        """Stop announcing the missing services of a node that a release has left out."""
+        own, last = self._cluster.own(), self._store.find_last(release.name)
+        if not (own and last and last.task and last.expected) or last.state is not RunState.OK:
+            return
+        if release.is_hotfix or not self._predates(last, last.task, release):
+            return
+        # Not `select`: the node's record may not show yet what is missing.
+        if not match_members([own], release.nodes, release.tags):
+            self._runs.expected.weaken(release.name, last.expected, Expectation.LEFT_OUT)
+        elif not (release.rollback and last.expected.get(release.service) is Expectation.DEPLOYED):
+            self._runs.expected.weaken(release.name, [release.service], Expectation.LEFT_OUT)
+
+    def _predates(self, run: StoredRun, task: RolloutTask, release: KeptRelease) -> bool:
+        return release.id not in {run.id, task.catches_up} and not self._is_later(run, task, release)
+
+    # --- where the node stands ----------------------------------------------------------------------------------------
+
+    def _assess(self, release: KeptRelease) -> Standing | None:
+        """Return the standing of the node; None if it does not match."""
+        own = self._cluster.own()
+        if own is None or not release.select([own]):
+            return None
+        effort = self._efforts[release.name] if self._is_for(release.name, release.id) else _Effort(release.id)
+        last = self._store.find_last(release.name)
+        state, detail = self._judge(release, last, effort)
+        run = last.id if last and state in {HostState.RUNNING, HostState.FAILED, HostState.LATER} else ""
+        return Standing(release.name, release.id, state, describe_end(detail), run, effort.place)
+
+    def _judge(self, release: KeptRelease, last: StoredRun | None, effort: _Effort) -> tuple[HostState, str]:
+        if last and last.task and (verdict := self._judge_run(release, last, last.task)):
+            return verdict
+        if self._host.name in release.skipped and not self._is_rebuilt(release):
+            return HostState.SKIPPED, "was excluded with -skip"
+        try:
+            self._host.check_handler(release.name)
+        except UserError as refusal:
+            return HostState.UNABLE, str(refusal)
+        if last and last.task and last.status and last.task.catches_up == release.id:
+            cause = last.status.detail or last.state
+            return HostState.FAILED, f"failed to catch up and {effort.obstacle or 'will retry'}: {cause}"
+        return HostState.WAITING, effort.obstacle or "is about to catch up"
+
+    def _is_rebuilt(self, release: KeptRelease) -> bool:
+        """Return whether the node only has the name of a skipped target. That may forget one rollout, but not all."""
+        has_history = any(run.task and not run.task.catches_up for run in self._store.stored.values())
+        return self._host.name in release.given_up and not has_history
+
+    def _judge_run(self, release: KeptRelease, last: StoredRun, task: RolloutTask) -> tuple[HostState, str] | None:
+        """Return what the last run shows; None if the node is behind."""
+        if last.state in ACTIVE:
+            if task.catches_up:
+                return HostState.RUNNING, f"is catching up: {last.state}"
+            return HostState.WAITING, f"is part of rollout {last.id}"
+        is_own = release.id in {last.id, task.catches_up}
+        if not (is_own or self._is_later(last, task, release)):
+            return None
+        # A run that has relapsed has installed its release.
+        if task.payload == release.payload and last.status and (last.state is RunState.OK or last.status.verified):
+            return HostState.CURRENT, ""
+        later = f"ran a later rollout ({task.catches_up or last.id}, result: {last.state})"
+        return None if is_own else (HostState.LATER, later)
+
+    def _is_later(self, run: StoredRun, task: RolloutTask, release: KeptRelease) -> bool:
+        # A rollout may have begun before the record of its predecessor had spread. Then the node's own order shows it.
+        kept = self._store.get(release.id)
+        is_after_claim = kept.task is not None and not task.catches_up and run.serial > kept.serial
+        # An older agent has stored no serial, but it has the whole plan.
+        return is_after_claim or (run.follows or unpack_plan(run.plan).task.follows) >= release.serial
+
+    # --- the turn -----------------------------------------------------------------------------------------------------
+
+    def _pursue(self, release: KeptRelease, standing: Standing, effort: _Effort) -> None:
+        """Take the next step towards the desired release: wait, ask for a turn, or begin."""
+        now, has_failed = self._host.now(), standing.state is HostState.FAILED
+        if effort.is_starting:  # the run is not on the disk yet, so a second one would begin
+            return
+        # Back off once for each failed run. Otherwise a broken handler would run in a tight loop.
+        is_new_failure = has_failed and effort.failed_run != standing.run
+        if is_new_failure:
+            effort.failed_run, effort.retry_at = standing.run, now + effort.pause
+            effort.pause = doubled(effort.pause, RETRY_LIMIT)
+        self._restore_last_instance(release, effort, now)
+        served = self._find_own(release, ServiceState.PASSING)
+
+        # A node that cannot begin gives up its place in line. Otherwise failed nodes would block each other.
+        if self._store.find_active(release.name) or now < effort.retry_at:
+            effort.place, effort.round, effort.is_arriving = Place.NONE, None, False
+            return
+        if obstacle := self._find_obstacle(release, () if effort.is_arriving else served):
+            effort.obstacle, effort.place, effort.round = obstacle, Place.NONE, None
+            # Once load balancers have had time to find a new host, it carries traffic like any other.
+            effort.is_arriving &= self._cluster.seconds_in_cluster() < ARRIVAL_TIME
+            return
+
+        if not served:
+            may_begin = True  # no request can fail
+        elif effort.is_arriving:
+            # A new host serves its image's release. If it queued, it would serve that release until its turn.
+            may_begin = self._is_spare(release, effort, served, now)
+        else:
+            # Hosts that return from a partition are behind together. All at once, they would take the service down.
+            may_begin = self._has_turn(release, effort, now, has_failed=has_failed)
+        if may_begin:
+            effort.served = served
+            self._begin(release, effort, has_failed=has_failed)
+
+    def _find_own(self, release: KeptRelease, state: ServiceState) -> list[str]:
+        """Return the node's services that a run may set down, and that are in this state."""
+        own = self._cluster.own()
+        states = services_of(own) if own else {}
+        return [name for name in states if states[name] is state and release.service in {"", name}]
+
+    def _find_others(self, service: str) -> list[ServiceState]:
+        """Return the states of a service on the other nodes."""
+        return [state for node, state in self._cluster.view().instances[service].items() if node != self._host.name]
+
+    def _restore_last_instance(self, release: KeptRelease, effort: _Effort, now: float) -> None:
+        """End the drain of a failed attempt if a service is healthy here, and passes nowhere else."""
+        last, drained = self._store.find_last(release.name), self._find_own(release, ServiceState.DRAINING)
+        if not (drained and last and last.task and last.task.catches_up and last.state in FAILURES):
+            effort.has_undrained = False
+        elif not effort.has_undrained and self._cluster.seconds_in_cluster():  # until then, it knows no other node
+            healthy = self._runs.find_healthy().intersection(drained)
+            if any(ServiceState.PASSING not in self._find_others(service) for service in healthy):
+                # The next attempt must see that the node serves again.
+                effort.has_undrained, effort.retry_at = True, max(effort.retry_at, now + RETRY)
+                self._host.drain(last.task, False, lambda _error: None)  # it takes effect even if the disk fails
+
+    def _find_obstacle(self, release: KeptRelease, served: Collection[str]) -> str:
+        """Return why the node must not begin, whatever the other nodes respond."""
+        if self._is_driven(release.name):
+            return "is waiting for the current rollout to finish"
+        if conflict := self._runs.find_conflict(self._make_task(release)):
+            return describe_conflict(conflict)
+        if doubt := self._cluster.values_doubt() or (served and self._cluster.view().doubt):
+            return f"is waiting because {doubt}"
+        if service := self._find_last_instance(release, served):
+            return f"has the last passing instance of {service}, and is waiting for another to pass"
+        return ""
+
+    def _find_last_instance(self, release: KeptRelease, served: Collection[str]) -> str:
+        """Return a service that would go down. As in a rollout, one with a single instance does not count."""
+        for service in served if release.drain or release.service else ():
+            others = self._find_others(service)
+            if others and ServiceState.PASSING not in others:
+                return service
+        return ""
+
+    def _does_harm(self, task: RolloutTask) -> bool:
+        """Return whether an attempt is outdated, or has come to take the last instance."""
+        if not self._is_for(task.name, task.catches_up):
+            return True
+        return bool(self._find_last_instance(self._cluster.releases[task.name], self._efforts[task.name].served))
+
+    def _ask_peers(self, release: KeptRelease, effort: _Effort, now: float) -> Gather:
+        """Begin or continue a round of questions, and return it. `effort.round` is None once the round is over."""
+        if effort.round is None:
+            peers = set(tagged_members(release.select(self._cluster.view().members))) - {self._host.name}
+            effort.round = Gather([ListRuns(release.name)], sorted(peers.intersection(effort.ahead) or peers))
+        gather = effort.round
+        if gather.advance(now):
+            effort.round = None
+        else:
+            while query := gather.next_query(now):
+                self._cluster.send(query)
+        return gather
+
+    def _is_spare(self, release: KeptRelease, effort: _Effort, served: Collection[str], now: float) -> bool:
+        """Continue to ask the other nodes. Return whether each service passes on one with this or a later release."""
+        replies = self._ask_peers(release, effort, now).replies
+        effort.is_arriving = effort.round is not None
+        up_to_date = [
+            node
+            for node, reply in replies.items()
+            for one in reply.standings
+            if one.name == release.name and one.state in {HostState.CURRENT, HostState.LATER}
+        ]
+        instances = self._cluster.view().instances
+        return all(ServiceState.PASSING in map(instances[service].get, up_to_date) for service in served)
+
+    def _has_turn(self, release: KeptRelease, effort: _Effort, now: float, *, has_failed: bool) -> bool:
+        """Continue to ask the other nodes. Return whether the node may begin."""
+        if now < effort.ask_at:
+            return False
+        effort.place = max(effort.place, Place.QUEUED)
+        gather = self._ask_peers(release, effort, now)
+        if effort.round is not None:
+            return False
+        effort.ahead = blockers = dict(self._find_blockers(release, gather, has_failed=has_failed))
+        if blockers:
+            cause = blockers[min(blockers)]
+            effort.obstacle = f"is waiting for {names(node for node in blockers if blockers[node] == cause)} ({cause})"
+            # Only the head of the queue must look often. Blockers may all go at once, as when a rollout stops.
+            longest = len(self._cluster.view().members) / RESPONSE_RATE
+            pause = min(TURN_PAUSE * (len(blockers) - len(gather.silent)), longest)
+            effort.place, effort.ask_at = Place.QUEUED, now + max(TURN_PAUSE, pause)
+            return False
+        has_claimed, effort.place = effort.place is Place.CLAIMED, Place.CLAIMED
+        return has_claimed
+
+    def _find_blockers(self, release: KeptRelease, gather: Gather, *, has_failed: bool) -> Iterator[tuple[str, str]]:
+        """Yield the nodes that go first, each with the cause."""
+        yield from gather.refusals.items()
+        for node, reply in gather.replies.items():
+            for entry in reply.entries:
+                if entry.task.name == release.name and (entry.is_driven or not ACTIVE.isdisjoint(entry.counts)):
+                    yield node, f"rollout {entry.task.id} is in progress"
+            for other in (one for one in reply.standings if one.name == release.name):
+                waits_for_us = has_failed and other.state is not HostState.FAILED
+                is_ahead = other.place is Place.QUEUED and node < self._host.name and not waits_for_us
+                if other.state is HostState.RUNNING or other.place is Place.CLAIMED or is_ahead:
+                    yield node, "catching up first"
+                # The release may not install any more. Nodes that have failed must not wait for each other.
+                elif other.state is HostState.FAILED and not has_failed:
+                    yield node, "failed to catch up"
+
+    # --- an attempt ---------------------------------------------------------------------------------------------------
+
+    def _make_task(self, release: KeptRelease) -> RolloutTask:
+        seed = f"{release.id} {self._host.name} {self._store.next_serial} {self._host.wall_time()}"
+        return RolloutTask(
+            f"{zlib.crc32(seed.encode(errors='surrogateescape')):08x}",
+            *(release.name, release.payload, RUN_TIMEOUT, release.drain, release.gate),
+            *(False, self._host.wall_time(), release.origin, 1),
+            service=release.service,
+            soak=release.soak,
+            catches_up=release.id,
+        )
+
+    def _begin(self, release: KeptRelease, effort: _Effort, *, has_failed: bool) -> None:
+        name, task = self._host.name, self._make_task(release)
+        if has_failed and effort.served and not any(map(self._find_others, effort.served)):
+            task = replace(task, drain=0.0)  # otherwise each retry of the only instance would be an outage
+        effort.obstacle, effort.is_arriving, effort.has_undrained = "", False, False
+        # With a plan, commands can show and abort the attempt by its ID.
+        plan = pack_plan(RolloutPlan(task, (name,), (), "", 1, 0, 0))
+
+        def on_started(error: str) -> None:
+            effort.is_starting, effort.place, effort.round = False, Place.NONE, None
+            if error:
+                effort.obstacle, effort.retry_at = error, self._host.now() + RETRY
+
+        def on_stored(error: str) -> None:
+            if error or self._cluster.releases.get(release.name) != release or self._is_overtaken(release, last):
+                on_started(error)
+            else:
+                self._runs.start(task, on_started, release.serial)
+
+        effort.is_starting, last = True, self._store.find_last(release.name)
+        self._forget_attempts(release)
+        self._store.change(
+            task.id, lambda run: replace(run, task=task, plan=plan, status=NodeStatus(), node=name), on_stored
+        )
+
+    def _is_overtaken(self, release: KeptRelease, last: StoredRun | None) -> bool:
+        """Return whether a rollout has started the node while its disk was busy."""
+        newest = self._store.find_last(release.name)
+        return newest is not None and newest.serial > (last.serial if last else 0)
+
+    def _forget_attempts(self, release: KeptRelease) -> None:
+        """Remove all failed attempts but the first, which shows what had failed before, so that they fill no store."""
+        attempts = [run for run in self._store.stored.values() if run.task and run.task.catches_up == release.id]
+        first = next((run for run in attempts if run.state is not RunState.WAITING), None)
+        for run in attempts:
+            if run is not first:
+                self._store.forget(run.id)
+
+
+def _abort(run: StoredRun) -> StoredRun:
+    return replace(run, is_ended=True, verdict=run.verdict or VERDICT_ABORTED) if run.task else run

@@ -1,0 +1,422 @@
+"""A tagged node in rollouts: answers the requests of drivers, as a target and as the keeper of untagged targets.
+
+Three rules make any number of drivers safe, without a leader:
+
+- A claim reserves the handler's name for one ID. Two rollouts of the same name with a common target cannot both get all
+  their claims.
+- A node starts once for an ID, and never after the ID has ended (`runs`). It also remembers the end of
+  an ID that it does not know, because the claim may still be on its way.
+- The first token that marks an untagged target has it. Only that driver sends the target its query. If the driver's
+  marks stop, the keeper waits for the timeout and then stores `unknown`.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterable
+from typing import Annotated, Final, Protocol
+
+from msgspec.structs import replace
+
+from serfmp.bound import Bound
+from serfmp.errors import RemoteError, UserError
+from serfmp.rollout.messages import (
+    ACTIVE,
+    FINISHED,
+    LEVEL,
+    LONG_POLL,
+    MARK_GRACE,
+    OUTPUT_LIMIT,
+    UNTAGGED_LIMIT,
+    VERDICT_OK,
+    ClaimRun,
+    Detail,
+    EndRun,
+    History,
+    ListRuns,
+    Mark,
+    MarkRun,
+    NodeStatus,
+    Pause,
+    Reply,
+    RolloutPlan,
+    RolloutTask,
+    RunEntry,
+    RunRequest,
+    RunState,
+    ShowRun,
+    Standing,
+    StartRun,
+    unpack_plan,
+)
+from serfmp.rollout.node.last_runs import list_last_runs
+from serfmp.rollout.node.run_host import RunHost
+from serfmp.rollout.node.run_store import Change, Expectation, RunDisk, RunStore, StoredRun, adopt
+from serfmp.rollout.node.runs import SAVE_RETRY, OwnRuns
+from serfmp.rollout.texts import describe_conflict
+from serfmp.text.quoting import shell_line
+
+PARTIAL_PLANS: Final[Annotated[int, Bound("the oldest is dropped; its driver repeats it", memory="it * 40 * 1024")]] = 8
+"""Maximum number of plans of rollouts of which only some parts have arrived."""
+
+LONG_POLLS_LIMIT: Final[Annotated[int, Bound("the node responds at once")]] = 256
+"""Maximum number of requests of rollouts whose responses wait for the end of a run."""
+
+LOST: Final = "has lost its record of this rollout, and may already have run the handler"
+
+Respond = Callable[[Reply], None]
+
+
+class Releases(Protocol):
+    """The desired releases that the node knows (`catch_up`)."""
+
+    def known_serial(self, name: str) -> int:
+        """Return the serial of the desired release of a name; 0 if there is none."""
+
+    def standings(self) -> tuple[Standing, ...]:
+        """Return how far the node is with each release that it matches."""
+
+
+class RolloutNode:
+    """The rollouts of one node, beginning with the `stored` runs."""
+
+    def __init__(self, host: RunHost, disk: RunDisk, stored: Iterable[StoredRun]) -> None:
+        self._host = host
+        adopted = {run.id: adopt(run, host.name) for run in stored}
+        for rollout in [rollout for rollout, run in adopted.items() if run is None]:
+            disk.remove(rollout)
+        self.store = RunStore(disk, filter(None, adopted.values()))
+        self.runs = OwnRuns(host, self.store, self._release)
+        self.releases: Releases | None = None
+        self.store.has_release = lambda name: bool(self.releases and self.releases.known_serial(name))
+        self._parts: dict[str, dict[int, bytes]] = {}
+        self._long_polls: dict[Respond, str] = {}
+        """The requests whose responses wait for the end of a run, with their IDs."""
+        self._driven_until: dict[str, float] = {}
+        """Time until which a driver counts as present, by ID."""
+        self._starting: set[str] = set()
+        self._watched: dict[tuple[str, int], float] = {}
+        """Time at which an untagged target becomes `unknown`, by ID and position."""
+        self.runs.recover()
+        for run in self.store.stored.values():
+            for mark in run.marks:
+                self._watch(run, mark)
+
+    def handle(self, request: RunRequest, respond: Respond) -> None:
+        """Carry out a request. `respond` is called at most once. Raise `RemoteError` for an invalid plan."""
+        match request:
+            case ClaimRun():
+                self._on_claim(request, respond)
+            case StartRun(rollout, driver_timeout, kill):
+                self._note_driver(rollout, driver_timeout)
+                self._on_start(rollout, respond, kill=kill)
+            case ShowRun(rollout, detail, driver_timeout, probe, withdraw, pause, drain):
+                if driver_timeout is not None:
+                    self._note_driver(rollout, driver_timeout)
+                if withdraw:
+                    self.runs.withdraw(rollout)
+                if drain:
+                    self.runs.drain_again(rollout)
+                if pause and rollout in self.store.stored:
+                    self._on_pause(rollout, pause, lambda _stored: respond(self._reply(rollout, "", detail)))
+                else:
+                    respond(self._reply(rollout, self._probe(probe), detail))
+            case ListRuns():
+                respond(self._list(request))
+            case EndRun():
+                self._on_end(request, respond)
+            case MarkRun(rollout, mark):
+                self._on_mark(rollout, mark, respond)
+
+    def is_name_driven(self, name: str) -> bool:
+        """Return whether a command is asking this node about a rollout of this name."""
+        return any(run.task and run.task.name == name and self._is_driven(run) for run in self.store.stored.values())
+
+    def _list(self, request: ListRuns) -> Reply:
+        store, name = self.store.stored.values(), request.name
+        history = History.OPEN if name and request.history is History.ALL else request.history
+        tasks = [
+            (run, run.task) for run in store if run.task and not run.task.catches_up and name in {"", run.task.name}
+        ]
+        newest = {task.name: run for run, task in tasks}
+
+        def is_wanted(run: StoredRun, task: RolloutTask) -> bool:
+            is_latest = history is History.LATEST and run is newest[task.name]
+            is_open = run.is_open and history is not History.NONE
+            return history is History.ALL or is_latest or is_open or run.id in request.ids
+
+        entries = tuple(self._entry(run, task) for run, task in tasks if is_wanted(run, task))
+        ended = tuple(run.id for run in store if run.is_ended and not run.task)
+        standings = self.releases.standings() if self.releases else ()
+        last_runs = list_last_runs(self.store, name) if request.wants_last_runs else ()
+        if history is History.NONE and not name:  # the asker wants to know about desired releases
+            last_runs = tuple(run for run in last_runs if any(one.name == run.name for one in standings))
+        elif history is History.OPEN and not name:  # the asker looks for trouble
+            last_runs = tuple(run for run in last_runs if run.is_rejected)
+        return Reply(entries=entries, level=LEVEL, ended=ended, standings=standings, last_runs=last_runs)
+
+    def _reply(self, rollout: str, error: str = "", detail: Detail = Detail.NONE) -> Reply:
+        run = self.store.get(rollout)
+        status = run.status
+        if status is not None and status.state in ACTIVE:
+            status = replace(status, seconds=max(0.0, self._host.wall_time() - status.started))
+        output = run.output
+        if detail is Detail.OUTPUT and run.task is not None and run.state is RunState.RUNNING:
+            output = self._host.output(run.task)[-OUTPUT_LIMIT:]
+        is_idle = status is not None and run.is_open and run.state not in ACTIVE
+        find_conflict = self.runs.find_conflict if run.state is RunState.WAITING else self.runs.find_planned_outage
+        conflict = find_conflict(run.task) if run.task and is_idle else None
+        return Reply(
+            error or (LOST if run.is_lost and not run.is_ended else ""),
+            run.task is not None,
+            run.is_ended,
+            status,
+            run.marks if detail is Detail.MARKS else (),
+            {Detail.PLAN: run.plan, Detail.OUTPUT: output}.get(detail, b""),
+            level=LEVEL,
+            is_driven=self._is_driven(run),
+            verdict=run.verdict,
+            relapse=self.runs.review(rollout),
+            disk_error=self.runs.disk_errors.get(rollout, ""),
+            pause=run.pause,
+            delay=describe_conflict(conflict)
+            if conflict and run.state is RunState.WAITING
+            else self._describe_delay(run),
+            has_conflict=conflict is not None,
+        )
+
+    def _describe_delay(self, run: StoredRun) -> str:
+        other = self.store.find_active(run.task.name) if run.task and run.is_open else None
+        if other is None or other is run or not other.is_ended or other.state is not RunState.RUNNING:
+            return ""
+        abort = shell_line("serfmp", "rollout", "-abort", other.id, "-kill")
+        return f"must first finish installing the desired release; to stop it: {abort}"
+
+    def _entry(self, run: StoredRun, task: RolloutTask) -> RunEntry:
+        statuses = [run.status, *(mark.status for mark in run.marks)]
+        counts = dict(Counter(status.state for status in statuses if status))
+        is_ok = run.verdict == VERDICT_OK if run.verdict else None
+        return RunEntry(task, counts, run.is_ended, self._is_driven(run), is_ok, run.pause)
+
+    def _note_driver(self, rollout: str, seconds: float) -> None:
+        self._driven_until[rollout] = self._host.now() + seconds
+        self._driven_until = {known: until for known, until in self._driven_until.items() if known in self.store.stored}
+
+    def _is_driven(self, run: StoredRun) -> bool:
+        return not run.is_ended and run.id in self._driven_until and self._host.now() < self._driven_until[run.id]
+
+    def _probe(self, name: str) -> str:
+        try:
+            if name:
+                self._host.check_handler(name)
+                self._require_free(name)
+        except UserError as refusal:
+            return str(refusal)
+        return ""
+
+    def _store(self, rollout: str, change: Change, respond: Respond, detail: Detail = Detail.NONE) -> None:
+        """Respond when a change is stored or refused, or after `LONG_POLL` that the disk has not finished."""
+        waiting = [respond]
+
+        def respond_once(reply: Reply) -> None:
+            if waiting:
+                waiting.pop()(reply)
+
+        self._host.call_later(LONG_POLL, lambda: respond_once(Reply(is_pending=True)))
+        self.store.change(rollout, change, lambda error: respond_once(self._reply(rollout, error, detail)))
+
+    def _on_pause(self, rollout: str, pause: Pause, respond: Respond) -> None:
+        def change(run: StoredRun) -> StoredRun:
+            return replace(run, pause=max(pause, run.pause or pause)) if run.task else run
+
+        self._store(rollout, change, respond)
+
+    def _on_end(self, request: EndRun, respond: Respond) -> None:
+        def on_stored(reply: Reply) -> None:
+            if reply.is_ended:
+                self.runs.cancel(request.id, kill=request.kill)
+            state = self.store.get(request.id).state
+            # The response waits for a run that is being cancelled, so that the next rollout finds the name free.
+            if reply.is_ended and state in ACTIVE and (request.kill or state is not RunState.RUNNING):
+                self._begin_long_poll(request.id, lambda last: respond(replace(last, marks=reply.marks)))
+            else:
+                respond(reply)
+
+        self._store(request.id, lambda run: self._end(run, request.verdict), on_stored, Detail.MARKS)
+
+    def _end(self, run: StoredRun, verdict: str) -> StoredRun:
+        return replace(run, is_ended=True, verdict=run.verdict or verdict)
+
+    # --- claims -------------------------------------------------------------------------------------------------------
+
+    def _on_claim(self, claim: ClaimRun, respond: Respond) -> None:
+        if claim.id in self.store.stored:
+            if claim.part == claim.parts - 1:
+                respond(self._reply(claim.id))
+            return
+        packed = self._assemble(claim)
+        if packed is None:
+            return
+        plan = unpack_plan(packed)
+        if plan.task.id != claim.id:
+            raise RemoteError(f"invalid rollout plan: it has the ID {plan.task.id}, not {claim.id}")
+        if self._host.name in plan.participants:
+            self._store(claim.id, lambda run: self._claim(run, plan, packed), respond)
+        elif self._host.name in plan.left_alone:
+            self.runs.expected.weaken(plan.task.name, [plan.task.service], Expectation.LEFT_ALONE)
+
+    def _assemble(self, claim: ClaimRun) -> bytes | None:
+        """Keep a part of a plan. Return the plan if it is complete."""
+        parts = self._parts.pop(claim.id, {})
+        parts[claim.part] = claim.data
+        if all(number in parts for number in range(claim.parts)):
+            return b"".join(parts[number] for number in range(claim.parts))
+        if len(self._parts) >= PARTIAL_PLANS:
+            del self._parts[next(iter(self._parts))]
+        self._parts[claim.id] = parts
+        return None
+
+    def _claim(self, run: StoredRun, plan: RolloutPlan, packed: bytes) -> StoredRun:
+        if run.id in self.store.stored:
+            return run
+        is_target = self._host.name in plan.targets
+        if is_target:
+            self._host.check_handler(plan.task.name)
+            if plan.task.reboot and not plan.task.restart and not self._host.boot:
+                raise UserError("cannot detect a reboot, because its system has no boot ID")
+            self._require_free(plan.task.name)
+        status = NodeStatus() if is_target else None
+        task = replace(plan.task, rollback=plan.rollback)  # a command of version 0.7.0 marks only the plan
+        return replace(run, task=task, plan=packed, status=status, node=self._host.name)
+
+    def _require_free(self, name: str) -> None:
+        """Raise `UserError` if the name is claimed. Drivers read the ID from the text (`driver.refusals`)."""
+        for other in self.store.stored.values():
+            if other.is_open and other.status is not None and other.task is not None and other.task.name == name:
+                if other.task.catches_up:  # it gives way at the start
+                    continue
+                if other.is_ended:
+                    raise UserError(
+                        f"still runs '{name}' for rollout {other.id}; "
+                        f"wait for its handler, or terminate it with 'serfmp rollout -abort {other.id} -kill'"
+                    )
+                raise UserError(
+                    f"holds '{name}' for rollout {other.id}; finish it with 'serfmp rollout -resume {other.id}', "
+                    f"or cancel it with '-abort {other.id}'"
+                )
+
+    # --- the own run --------------------------------------------------------------------------------------------------
+
+    def _on_start(self, rollout: str, respond: Respond, *, kill: bool) -> None:
+        run = self.store.get(rollout)
+        if run.task is None or run.status is None:
+            respond(self._reply(rollout, "" if run.is_ended else LOST))
+            return
+
+        def on_started(error: str) -> None:
+            self._starting.remove(rollout)
+            if error or self.store.get(rollout).state not in ACTIVE:
+                self._release(rollout, error)
+
+        other = self.store.find_active(run.task.name)
+        if other and other.task and other.task.catches_up and run.state is RunState.WAITING and run.is_open:
+            self.runs.hand_over(other.task, run.task)
+            self._on_end(EndRun(other.id, kill), lambda _reply: None)
+        self._begin_long_poll(rollout, respond)
+        # Repetitions that queued behind a frozen disk would start the run after the driver has got its refusal.
+        if rollout not in self._starting:
+            self._starting.add(rollout)
+            known = self.releases.known_serial(run.task.name) if self.releases else 0
+            self.runs.start(run.task, on_started, max(known, run.task.follows))
+
+    def _begin_long_poll(self, rollout: str, respond: Respond) -> None:
+        self._long_polls[respond] = rollout
+        if len(self._long_polls) > LONG_POLLS_LIMIT:
+            self._end_long_poll(respond)
+        else:
+            self._host.call_later(LONG_POLL, lambda: self._end_long_poll(respond))
+
+    def _release(self, rollout: str, error: str = "") -> None:
+        for respond in [respond for respond, polled in self._long_polls.items() if polled == rollout]:
+            self._end_long_poll(respond, error)
+
+    def _end_long_poll(self, respond: Respond, error: str = "") -> None:
+        if (rollout := self._long_polls.pop(respond, None)) is not None:
+            respond(self._reply(rollout, error))
+
+    # --- marks --------------------------------------------------------------------------------------------------------
+
+    def _on_mark(self, rollout: str, mark: Mark, respond: Respond) -> None:
+        def change(run: StoredRun) -> StoredRun:
+            if run.task is None:
+                raise UserError(LOST)
+            old = _find_mark(run, mark.position)
+            if old is None and len(run.marks) >= UNTAGGED_LIMIT:
+                raise UserError(
+                    f"is already tracking {UNTAGGED_LIMIT} nodes without orchestration, which is the maximum"
+                )
+            return _with_mark(run, mark) if self._accepts(run, old, mark) else run
+
+        def on_saved(error: str) -> None:
+            run = self.store.get(rollout)
+            stored = _find_mark(run, mark.position)
+            if stored is not None and stored.token == mark.token:
+                # Also for a repeated mark: its driver sends the query only when a response has reached it.
+                self._watch(run, stored)
+            respond(replace(self._reply(rollout, error), marks=(stored,) if stored else ()))
+
+        self.store.change(rollout, change, on_saved)
+
+    def _accepts(self, run: StoredRun, old: Mark | None, new: Mark) -> bool:
+        """Return whether a mark replaces the stored mark. With `waiting`, a driver gives a target back."""
+        state = new.status.state
+        if old is None or (old.status.state is RunState.WAITING and old.token != new.token):
+            return state is RunState.WAITING or (state is RunState.RUNNING and not run.is_ended)
+        if old.token != new.token:
+            return False
+        match old.status.state:
+            case RunState.RUNNING:
+                return state is not RunState.RUNNING
+            case RunState.CHECKING | RunState.UNKNOWN:
+                return state in FINISHED and state is not old.status.state
+        return False
+
+    def _watch(self, run: StoredRun, mark: Mark) -> None:
+        if run.task is None or mark.status.state not in ACTIVE:
+            return
+        key = run.id, mark.position
+        seconds = (run.task.timeout if mark.status.state is RunState.RUNNING else run.task.gate) + MARK_GRACE
+        is_new = key not in self._watched
+        self._watched[key] = self._host.now() + seconds
+        if is_new:
+            self._expire(*key)
+
+    def _expire(self, rollout: str, position: int) -> None:
+        """Store `unknown` for an active mark whose time is over. Otherwise look again later."""
+
+        def change(run: StoredRun) -> StoredRun:
+            mark = _find_mark(run, position)
+            if mark is None or mark.status.state not in ACTIVE or self._host.now() < self._watched[rollout, position]:
+                return run
+            detail = "the rollout command exited without reporting a result"
+            return _with_mark(run, replace(mark, status=replace(mark.status, state=RunState.UNKNOWN, detail=detail)))
+
+        def on_saved(_error: str) -> None:
+            mark = _find_mark(self.store.get(rollout), position)
+            if mark is None or mark.status.state not in ACTIVE:
+                del self._watched[rollout, position]
+            else:
+                self._host.call_later(SAVE_RETRY, lambda: self._expire(rollout, position))
+
+        self.store.change(rollout, change, on_saved)
+
+
+def _find_mark(run: StoredRun, position: int) -> Mark | None:
+    return next((mark for mark in run.marks if mark.position == position), None)
+
+
+def _with_mark(run: StoredRun, mark: Mark) -> StoredRun:
+    old = _find_mark(run, mark.position)
+    status = replace(mark.status, version=old.status.version + 1 if old else 1)
+    others = [other for other in run.marks if other is not old]
+    return replace(run, marks=(*others, replace(mark, status=status)))

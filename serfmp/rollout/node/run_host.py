@@ -1,0 +1,103 @@
+"""What a node's runs need from the agent: its handlers, drains and health checks."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping
+from typing import Protocol
+
+import msgspec
+
+from serfmp.model.owned_tags import MissingService
+from serfmp.rollout.messages import NodeStatus, RolloutTask
+from serfmp.rollout.node.registered import InstanceHealth
+
+
+class RunEnd(msgspec.Struct, frozen=True):
+    """How a handler has ended."""
+
+    reason: str = ""
+    """Why it has failed; empty for success."""
+    code: int | None = None
+    output: bytes = b""
+    is_killed: bool = False
+    """Whether a signal from outside the agent ended it, as during a shutdown of the host."""
+    is_withheld: bool = False
+    """Whether it waited for an attempt that was not begun."""
+    is_unknown: bool = False
+    """Whether it is a task that has left no result, or that still runs while the agent stops."""
+
+
+class RunHost(Protocol):
+    """The agent, as a rollout sees it. It calls all callbacks later, never within the call."""
+
+    name: str
+    boot: str
+    """Changes when the host boots; empty if it is not known."""
+    agent: str
+    """Changes when the agent starts, but not when only its worker does."""
+
+    def now(self) -> float:
+        """Return the seconds of a monotonic clock."""
+
+    def wall_time(self) -> float:
+        """Return the seconds since the epoch. They are only shown, and decide nothing."""
+
+    def call_later(self, seconds: float, callback: Callable[[], None]) -> object:
+        """Call `callback()` after this time."""
+
+    def check_handler(self, name: str) -> None:
+        """Raise `UserError` unless exactly one handler is for the query with this name."""
+
+    def run(self, task: RolloutTask, on_end: Callable[[RunEnd], None]) -> None:
+        """Run the handler."""
+
+    def is_task(self, name: str) -> bool:
+        """Return whether the handler for the query with this name is a task."""
+
+    def follow(self, task: RolloutTask, on_end: Callable[[RunEnd], None]) -> None:
+        """Take over the task that an earlier worker has run. `kill` and `output` then apply to it."""
+
+    def kill(self, task: RolloutTask) -> None:
+        """End the handler, and do not try it again."""
+
+    def withhold(self, task: RolloutTask) -> None:
+        """Let a running attempt of the handler finish, and begin no other."""
+
+    def output(self, task: RolloutTask) -> bytes:
+        """Return the output of the running handler until now."""
+
+    def pid(self, task: RolloutTask) -> int:
+        """Return the process of the running handler; 0 if there is none."""
+
+    def drain(self, task: RolloutTask, is_drained: bool, done: Callable[[str], None]) -> None:
+        """Begin or end the drain that belongs to rollouts with this name, then call `done(error)`."""
+
+    def has_drain(self, task: RolloutTask) -> bool:
+        """Return whether a rollout with this name has drained the services of the task."""
+
+    def is_drained_by_operator(self, service: str) -> bool:
+        """Return whether `serfmp drain` has drained this service, or the node."""
+
+    def expect(self, services: tuple[MissingService, ...]) -> None:
+        """Announce each of these services as missing while it has no instance."""
+
+    def services(self) -> Collection[str]:
+        """Return the names of the node's services, configured and registered."""
+
+    def registered(self, since: float | None = None) -> Collection[InstanceHealth]:
+        """Return the registered instances. With `since`, say which checks have not confirmed them since that time."""
+
+    def begin_gate(self, services: Collection[str]) -> None:
+        """Run the checks of these services now."""
+
+    def hurry(self, services: Collection[str], every: float) -> None:
+        """Run each check of these services that has not begun within `every` seconds. That sets no service down."""
+
+    def failing(self) -> Mapping[str, str]:
+        """Return the configured services whose checks have failed `fall` times in a row, with the reasons."""
+
+    def unverified(self, since: float) -> Mapping[str, str]:
+        """Return the configured services whose checks have not passed often enough since this time, with reasons."""
+
+    def on_state(self, task: RolloutTask, status: NodeStatus) -> None:
+        """Log and count a new state of the run."""

@@ -1,0 +1,469 @@
+"""A node's own run in a rollout: drain, handler, health gate, undrain.
+
+    waiting -> [draining] -> running -> [checking] -> ok, failed, unhealthy or interrupted
+
+Each state is on the disk before its work begins. So a successor of a killed worker knows that a run may have begun, and
+never repeats it. It only continues a health gate, which does no harm twice. If the disk refuses a later state, the
+write is repeated, and drivers see the earlier state until it succeeds.
+
+Runs with different names *conflict* if they act on the same service, or if one of them stops the agent. The second run
+stays `waiting`. It holds nothing meanwhile, and an active run never waits for another, so runs cannot deadlock.
+A handler may wait for a rollout that it has started, though, so that rollout does not conflict with its *parent*.
+A plain command never waits, because it is how an operator inspects a host whose patch hangs.
+
+A script ends with its agent, so the handler of a reboot or a restart may have no result. A *task* runs outside the
+agent: the successor follows it to its end, and judges it only by its own result.
+
+A node that has failed stays drained until a later rollout of the same name succeeds, or the operator undrains it. The
+end of a rollout takes a node that is `draining` back to `waiting` and into service, and interrupts its gate. A driver
+that halts withdraws a drain too, and so does a restart of the agent; such a node can start again.
+
+A healthy node that a rollback finds on its release goes from `waiting` through `checking` to `ok`.
+
+Until the rollout ends, a node that is `ok` becomes `unhealthy` if a service of its gate fails: a *relapse*. The node
+stays in service then, because the cause may be a database that all nodes share. A driver drains a canary again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping
+from functools import partial
+from typing import Final
+
+from msgspec.structs import replace
+
+from serfmp.errors import UserError
+from serfmp.rollout.messages import (
+    ACTIVE,
+    OUTPUT_LIMIT,
+    RELAPSE,
+    VERDICT_OK,
+    NodeStatus,
+    RolloutTask,
+    RunState,
+    describe_end,
+)
+from serfmp.rollout.node.expected import ExpectedServices
+from serfmp.rollout.node.registered import count_healthy, find_obstacles, find_shortages
+from serfmp.rollout.node.run_host import RunEnd, RunHost
+from serfmp.rollout.node.run_store import RunStore, StoredRun
+
+GATE_POLL: Final = 0.05
+"""Seconds between two looks at the health checks during a gate."""
+
+GATE_EVERY: Final = 0.5
+"""Maximum seconds between two runs of a check during a gate."""
+
+LAST_GATE: Final = 3.0
+"""Seconds for the gate of a handler that has outlasted its rollout. The next rollout may be waiting."""
+
+SHUTDOWN_NOTICE: Final = 10.0
+"""Seconds for which a node waits for a shutdown after the handler of a reboot has failed."""
+
+WATCH_EVERY: Final = 1.0
+"""Maximum seconds between two runs of a check after the gate, while the node watches for a relapse."""
+
+WATCH_TIME: Final = 600.0
+"""Seconds beyond the soak for which a node watches. After that it looks only when a request arrives."""
+
+SAVE_RETRY: Final = 1.0
+"""Seconds until a state or the end of a drain that could not be written is written again."""
+
+VANISHED: Final = "the node no longer offers it"
+
+
+class OwnRuns:
+    """The runs of one node. `on_finished(id)` is called when the last state of a run is stored."""
+
+    def __init__(self, host: RunHost, store: RunStore, on_finished: Callable[[str], None]) -> None:
+        self._host = host
+        self._store = store
+        self._on_finished = on_finished
+        self.expected = ExpectedServices(host, store)
+        self._draining: dict[str, object] = {}
+        """The rollouts whose runs wait for the end of `-drain`. The value identifies the timer of that wait."""
+        self._killed: set[str] = set()
+        self._handed_over: set[str] = set()
+        self._relapsed: set[str] = set()
+        """The rollouts whose relapse is on its way to the disk."""
+        self.disk_errors: dict[str, str] = {}
+        """Why the next step of a run cannot be stored, by ID."""
+        self.is_stopping = False
+        """Whether the agent stops. Then no run begins, and the next worker judges open gates."""
+
+    def recover(self) -> None:
+        """Deal with the runs that an earlier worker has left unfinished."""
+        self.expected.review()
+        for run in list(self._store.stored.values()):
+            task = run.task
+            if task is None or run.state not in ACTIVE:
+                self._watch(run.id)
+            elif run.state is RunState.DRAINING:
+                self._withdraw(task)
+            elif run.state is RunState.RUNNING and run.is_task:
+                self._host.follow(task, partial(self._on_end, task))
+            elif run.state is RunState.CHECKING or (task.reboot and run.state is RunState.RUNNING):
+                self._begin_gate(task, None)
+            else:
+                self._finish(
+                    task, RunState.INTERRUPTED, (f"the agent or its worker exited while the run was {run.state}")
+                )
+
+    def start(self, task: RolloutTask, done: Callable[[str], None], follows: int = 0) -> None:
+        """Begin the run, unless it has begun or must wait for another. Call `done(error)` when that is decided."""
+        is_new = False
+
+        def begin(run: StoredRun) -> StoredRun:
+            nonlocal is_new
+            if not self._may_start(run) or self._store.find_active(task.name) or self.find_conflict(task):
+                return run
+            if self.is_stopping:
+                raise UserError("is stopping")
+            is_new = True
+            if follows:  # the node may have caught up since its claim, and this run is the later one
+                run = replace(run, follows=follows, serial=self._store.next_serial)
+            version = run.status.version + 1 if run.status else 1
+            state = RunState.DRAINING if task.drain else RunState.RUNNING
+            if task.rollback and self._has_release(task):
+                state = RunState.CHECKING
+            status = NodeStatus(state, version, None, self._host.wall_time())
+            run = replace(run, status=status, boot=self._host.boot, agent=self._host.agent)
+            run = replace(run, owns_drain=not self._host.has_drain(task), expected=self.expected.at_start(task))
+            missing = self.expected.find_missing(task)
+            run = replace(run, offered=(*self._host.services(), *missing), is_task=self._host.is_task(task.name))
+            instances = self._host.registered()
+            run = replace(run, registered=tuple(one.id for one in instances), healthy=count_healthy(instances))
+            return replace(run, failing=(*self._find_failing({}), *missing), excused=self._find_excused(task))
+
+        def on_saved(error: str) -> None:
+            if is_new and not error:
+                self._publish(task)
+                if self._store.get(task.id).state is RunState.CHECKING:
+                    self._finish(task, RunState.OK, "it already had this release")
+                elif task.drain:
+                    self._host.drain(task, True, lambda error: self._on_drained(task, error))
+                else:
+                    self._run(task)
+            done(error)
+
+        self._store.change(task.id, begin, on_saved)
+
+    def _has_release(self, task: RolloutTask) -> bool:
+        """Return whether a rollback finds the node healthy on its release. Installing it again could only do harm."""
+        last = self._store.find_last(task.name)
+        if last is None or last.task is None or last.state is not RunState.OK:
+            return False
+        if (last.task.payload, last.task.service) != (task.payload, task.service) or self._host.has_drain(task):
+            return False
+        if self.expected.find_missing(task) or any(map(task.covers, self._find_failing(last.healthy))):
+            return False
+        # An equal payload proves nothing: it may be a branch that was reverted. So the deploy that is undone must have
+        # spared the node, or its last run must be an earlier try of this rollback: unfinished, or on a few hosts.
+        later = [run.task for run in self._store.find_named(task.name) if run.task and run.serial > last.serial]
+        was_spared = any(other.payload != task.payload for other in later)
+        was_only_a_try = last.verdict != VERDICT_OK or (task.keep and not last.task.keep)
+        return was_spared or (last.task.rollback and was_only_a_try)
+
+    def find_conflict(self, task: RolloutTask) -> RolloutTask | None:
+        """Return the task of an active run with another name, for which this task must wait."""
+        for run in () if task.is_plain else self._store.stored.values():
+            other = run.task
+            if not other or run.state not in ACTIVE or other.name == task.name or self._is_parent(other, task):
+                continue
+            # A new host may need several releases before any gate can pass, so it installs them concurrently.
+            if other.catches_up and task.catches_up:
+                continue
+            if _overlap(task, other, {*run.offered, *self._host.services()}):
+                return other
+        return None
+
+    def find_planned_outage(self, task: RolloutTask) -> RolloutTask | None:
+        """Return a conflicting run that takes the node out of service. Any other run excuses no failing check."""
+        other = self.find_conflict(task)
+        return other if other and (other.drain or other.reboot) else None
+
+    def _is_parent(self, parent: RolloutTask, task: RolloutTask) -> bool:
+        """Return whether the handler of `parent` has started `task`."""
+        is_local = task.origin == self._host.name  # pids mean nothing on other hosts
+        return parent.id == task.parent or (is_local and self._host.pid(parent) in task.ancestors)
+
+    def find_healthy(self) -> set[str]:
+        """Return the services that would get requests if the node were not drained."""
+        return set(self._host.services()).difference(self._find_failing({}))
+
+    def cancel(self, rollout: str, *, kill: bool) -> None:
+        """Cut the run of an ended rollout short. A gate notices the end by itself."""
+        run = self._store.get(rollout)
+        if run.task is None:
+            return
+        if rollout in self._draining:
+            self.withdraw(rollout)
+        elif kill and run.state is RunState.RUNNING and rollout not in self._killed:
+            self._killed.add(rollout)
+            self._host.kill(run.task)
+        elif run.state is RunState.RUNNING:
+            self._host.withhold(run.task)
+
+    def withdraw(self, rollout: str) -> None:
+        """Take the node back into service if it still waits in its drain."""
+        task = self._store.get(rollout).task
+        if task is not None and self._draining.pop(rollout, None):
+            self._withdraw(task)
+
+    def hand_over(self, attempt: RolloutTask, successor: RolloutTask) -> None:
+        """Let a rollout inherit the drain of a catch-up attempt, so that the old release does not serve in between."""
+        if successor.drain and successor.service == attempt.service:
+            self._handed_over.add(attempt.id)
+
+    def _may_start(self, run: StoredRun) -> bool:
+        return run.state is RunState.WAITING and not run.is_ended
+
+    def _on_drained(self, task: RolloutTask, error: str) -> None:
+        if error:
+            if self._store.get(task.id).owns_drain:  # a drain and its end take effect even if the disk fails
+                self._host.drain(task, False, lambda _error: None)
+            self._finish(task, RunState.FAILED, f"cannot drain: {error}")
+        else:
+            token = self._draining[task.id] = object()
+            seconds = 0.0 if self._store.get(task.id).is_ended else task.drain
+            self._host.call_later(seconds, lambda: self._after_drain(task, token))
+
+    def _after_drain(self, task: RolloutTask, token: object) -> None:
+        # The timer of a withdrawn drain must not shorten the next drain. After a stop, the next agent withdraws it.
+        if self._draining.get(task.id) is not token or self.is_stopping:
+            return
+        del self._draining[task.id]
+        self._enter(task, RunState.RUNNING, lambda: self._run(task))
+
+    def _withdraw(self, task: RolloutTask) -> None:
+        """Give up a run whose handler has not begun. A drain stays if an earlier run had left it."""
+        if not self._store.get(task.id).owns_drain or task.id in self._handed_over:
+            self._finish(task, RunState.WAITING)
+        else:
+            self._undrain(task, lambda: self._finish(task, RunState.WAITING))
+
+    def _run(self, task: RolloutTask) -> None:
+        if self.is_stopping:
+            self._finish(task, RunState.INTERRUPTED, "the agent stopped before the handler could start")
+        elif self._store.get(task.id).is_ended:
+            self._withdraw(task)
+        else:
+            self._host.run(task, lambda end: self._on_end(task, end))
+
+    def _on_end(self, task: RolloutTask, end: RunEnd, *, has_waited: bool = False) -> None:
+        if task.id in self._killed:
+            self._finish(task, RunState.INTERRUPTED, end=replace(end, reason="terminated by -kill"))
+        elif end.is_withheld:
+            self._finish(task, RunState.INTERRUPTED, "the handler was waiting to be retried")
+        elif self._store.get(task.id).is_task:
+            self._on_task_end(task, end)
+        elif not end.reason or (task.reboot and (end.is_killed or self.is_stopping)):
+            self._begin_gate(task, replace(end, reason=""))
+        elif self.is_stopping:
+            self._finish(task, RunState.INTERRUPTED, end=replace(end, reason=f"the agent stopped ({end.reason})"))
+        elif task.reboot and not task.restart and end.code and not has_waited:
+            # A shutdown can make the handler fail before it reaches the agent: systemd first cancels all jobs, which
+            # fails a `systemctl start`. The run stays `running` on the disk, so the next agent begins its gate.
+            self._host.call_later(SHUTDOWN_NOTICE, lambda: self._on_end(task, end, has_waited=True))
+        else:
+            self._finish(task, RunState.FAILED, end=end)
+
+    def _on_task_end(self, task: RolloutTask, end: RunEnd) -> None:
+        if end.is_unknown:
+            if not self.is_stopping:  # otherwise the run stays `running` on the disk, for the next agent
+                self._finish(task, RunState.INTERRUPTED, end=end)
+        # A task that requests a reboot and then waits for it is killed by the shutdown. A restart kills no task.
+        elif not end.reason or (end.is_killed and task.reboot and not task.restart):
+            self._begin_gate(task, replace(end, reason=""))
+        else:
+            self._finish(task, RunState.FAILED, end=end)
+
+    # --- the gate -----------------------------------------------------------------------------------------------------
+
+    def _find_earlier(self, task: RolloutTask) -> list[StoredRun]:
+        """Return the earlier runs with this name that concern its services: newest first, up to the last success."""
+        found = []
+        for run in reversed(self._store.stored.values()):
+            other = run.task
+            if other is None or other.id == task.id or other.name != task.name or run.state is RunState.WAITING:
+                continue
+            if not task.service or other.service in {"", task.service}:
+                found.append(run)
+                if run.state is RunState.OK and other.service in {"", task.service}:
+                    break
+        return found
+
+    def _find_failing(self, healthy_before: Mapping[str, int]) -> dict[str, str]:
+        """Return the services that are down or have lost registered instances, each with the reason."""
+        return {**find_shortages(self._host.registered(), healthy_before), **self._host.failing()}
+
+    def _find_excused(self, task: RolloutTask) -> tuple[str, ...]:
+        """Return the failing services that are not what this rollout is about, as far as the node can know."""
+        excused, earlier = {*self._find_failing({}), *self.expected.find_missing(task)}, self._find_earlier(task)
+        for run in earlier:
+            if run.task and run.state is not RunState.OK:  # this run is to repair what that run has broken
+                excused -= {run.task.service} if run.task.service else excused.difference(run.failing)
+        if excused.issuperset(self._host.services()):  # one of them must be meant
+            excused.intersection_update(earlier[0].excused if earlier else ())
+        return () if task.service else tuple(sorted(excused))
+
+    def _gated(self, task: RolloutTask) -> list[str]:
+        run = self._store.get(task.id)
+        excused = run.excused
+        services = dict.fromkeys([*run.offered, *self._host.services()]) if task.gate else {}
+        return [name for name in services if task.service in {"", name} and name not in excused]
+
+    def _begin_gate(self, task: RolloutTask, end: RunEnd | None) -> None:
+        since = self._host.now()
+        if task.gate_soak or self._find_obstacle(task, since):
+            self._host.begin_gate(self._gated(task))
+            is_late = self._store.get(task.id).is_ended
+            kept_until = since + LAST_GATE if is_late else since
+            self._enter(task, RunState.CHECKING, lambda: self._judge(task, since, kept_until, since), end=end)
+        else:
+            self._pass(task, end)
+
+    def _find_obstacle(self, task: RolloutTask, since: float) -> str:
+        run = self._store.get(task.id)
+        if task.restart:
+            if run.agent == self._host.agent:
+                return "the agent has not restarted"
+        elif task.reboot and run.boot == self._host.boot:
+            return "the host has not rebooted"
+        obstacles = find_obstacles(self._host.registered(since), run.healthy, run.registered)
+        return self._describe({**obstacles, **self._host.unverified(since)}, self._gated(task))
+
+    def _describe(self, reasons: Mapping[str, str], services: Collection[str]) -> str:
+        """Return what is wrong with these services. A service that has vanished has no check that could fail."""
+        reasons = {**reasons, **dict.fromkeys(set(services).difference(self._host.services()), VANISHED)}
+        return "; ".join(f"{name}: {reasons[name]}" for name in services if name in reasons)
+
+    def _judge(self, task: RolloutTask, since: float, kept_until: float, obstructed_at: float) -> None:
+        """Look at the gate. Before `kept_until`, the end of the rollout does not cancel it."""
+        if self.is_stopping:
+            return
+        obstacle, now = self._find_obstacle(task, since), self._host.now()
+        if not obstacle and now >= obstructed_at + task.gate_soak:
+            self._pass(task, None)
+        elif obstacle and now >= since + task.gate:
+            self._finish(task, RunState.UNHEALTHY, obstacle)
+        elif self._store.get(task.id).is_ended and now >= kept_until:
+            self._finish(
+                task, RunState.INTERRUPTED, f"aborted at the health gate: {obstacle or 'the soak had not finished'}"
+            )
+        else:
+            self._host.hurry(self._gated(task), GATE_EVERY)
+            last = now if obstacle else obstructed_at
+            self._host.call_later(GATE_POLL, lambda: self._judge(task, since, kept_until, last))
+
+    def _pass(self, task: RolloutTask, end: RunEnd | None) -> None:
+        ignored = [name for name in self._store.get(task.id).excused if name in self._find_failing({})]
+        note = f"not verified (already failing before the run): {', '.join(ignored)}" if task.gate and ignored else ""
+        earlier = self._find_earlier(task)
+        # Without a stored success, a drain may be left from a rollout that the node does not remember.
+        if task.drain or [run.state for run in earlier] != [RunState.OK]:
+            self._undrain(task, lambda: self._finish(task, RunState.OK, note, end))
+        else:
+            self._finish(task, RunState.OK, note, end)
+
+    def _undrain(self, task: RolloutTask, then: Callable[[], None]) -> None:
+        def on_undrained(error: str) -> None:
+            if error:
+                self.disk_errors[task.id] = f"cannot undrain: {error}"
+                self._host.call_later(SAVE_RETRY, lambda: self._undrain(task, then))
+            else:
+                then()
+
+        self._host.drain(task, False, on_undrained)
+
+    # --- after the gate -----------------------------------------------------------------------------------------------
+
+    def review(self, rollout: str) -> str:
+        """Return the reason if the node has a relapse, and begin to store it."""
+        run = self._store.get(rollout)
+        task, verified = run.task, _watched(run)
+        is_watching = bool(verified) and not self.is_stopping
+        trouble = self._describe(self._find_failing(run.healthy), verified) if is_watching else ""
+        if task is None or not trouble or self.find_planned_outage(task):  # the other rollout's gate judges that
+            return ""
+        reason = describe_end(f"{RELAPSE}: {trouble}")
+        if rollout not in self._relapsed:
+            self._relapsed.add(rollout)
+            self._finish(task, RunState.UNHEALTHY, reason)
+        return reason
+
+    def drain_again(self, rollout: str) -> None:
+        """Drain a node that has had a relapse. After the end of the rollout, a later run may have repaired it."""
+        run = self._store.get(rollout)
+        if run.task and not run.is_ended and (run.state is RunState.UNHEALTHY or self.review(rollout)):
+            self._host.drain(run.task, True, lambda _error: None)  # it takes effect even if the disk fails
+
+    def _watch(self, rollout: str, seconds: float = 0.0) -> None:
+        """Look for a relapse. `seconds` have passed since the gate."""
+        run = self._store.get(rollout)
+        if run.task and _watched(run) and seconds < run.task.soak + WATCH_TIME and not self.review(rollout):
+            self._host.hurry(_watched(run), WATCH_EVERY)
+            self._host.call_later(WATCH_EVERY / 2, lambda: self._watch(rollout, seconds + WATCH_EVERY / 2))
+
+    # --- states -------------------------------------------------------------------------------------------------------
+
+    def _finish(self, task: RolloutTask, state: RunState, reason: str = "", end: RunEnd | None = None) -> None:
+        def on_stored() -> None:
+            self._killed.discard(task.id)
+            self._handed_over.discard(task.id)
+            self._relapsed.discard(task.id)
+            self._on_finished(task.id)
+            self._watch(task.id)
+
+        self._enter(task, state, on_stored, reason, end)
+
+    def _enter(
+        self, task: RolloutTask, state: RunState, then: Callable[[], None], reason: str = "", end: RunEnd | None = None
+    ) -> None:
+        """Store the next state, however long that takes, and then call `then`."""
+        now = self._host.wall_time()
+
+        def change(run: StoredRun) -> StoredRun:
+            old = run.status or NodeStatus()
+            status = replace(old, state=state, version=old.version + 1, seconds=max(0.0, now - old.started))
+            if state is RunState.OK:
+                status = replace(status, verified=tuple(self._gated(task)), excused=run.excused)
+                run = replace(run, expected=self.expected.at_success(task))
+            elif state is RunState.RUNNING:  # a reload during the drain may have replaced the handler
+                run = replace(run, is_task=self._host.is_task(task.name))
+            elif state is RunState.WAITING:
+                status = NodeStatus(version=status.version)
+            if end is not None:
+                status = replace(status, code=end.code, detail=describe_end(end.reason, end.output))
+                run = replace(run, output=end.output[-OUTPUT_LIMIT:])
+            return replace(run, status=replace(status, detail=describe_end(reason)) if reason else status)
+
+        def on_saved(error: str) -> None:
+            if error:
+                self.disk_errors[task.id] = f"is {state}, but {error}"
+                self._host.call_later(SAVE_RETRY, lambda: self._store.change(task.id, change, on_saved))
+            else:
+                self.disk_errors.pop(task.id, None)
+                self._publish(task)
+                then()
+
+        self._store.change(task.id, change, on_saved)
+
+    def _publish(self, task: RolloutTask) -> None:
+        self.expected.review()
+        self._host.on_state(task, self._store.get(task.id).status or NodeStatus())
+
+
+def _overlap(one: RolloutTask, other: RolloutTask, services: Collection[str]) -> bool:
+    """Return whether two runs would disturb each other on a node with these services."""
+    services = {*services, one.service, other.service} - {""}  # a service may be only a tag
+    return one.reboot or other.reboot or any(_acts_on(one, name) and _acts_on(other, name) for name in services)
+
+
+def _acts_on(task: RolloutTask, service: str) -> bool:
+    return task.service == service if task.service else bool(task.drain)
+
+
+def _watched(run: StoredRun) -> tuple[str, ...]:
+    """Return the services whose failure would be a relapse."""
+    return run.status.verified if run.status and run.state is RunState.OK and run.is_open else ()
