@@ -119,7 +119,7 @@ def has_room(progress: RolloutProgress, health: TargetHealth, target: str, slots
     holders = [slot.target for slot in slots if slot.was_serving and now < slot.opened_at + patience]
     at_risk = {slot.target for slot in slots} | _find_harmed(progress)
     # Stuck hosts use up the failure budget before they narrow the window.
-    out_of_service = len(holders) + (health.count_down(target, holders) or 0) if holders else 0
+    out_of_service = len(holders) + health.count_down(target, holders) if holders else 0
     return len(holders) < window and max(len(at_risk), out_of_service) < window + plan.max_failures
 
 

@@ -13,6 +13,7 @@ from typing import Final
 
 from serfmp.model.doubt import WITH_FORCE
 from serfmp.model.services.instances import ServiceState
+from serfmp.rollout import capacity
 from serfmp.rollout.cluster import ClusterView
 from serfmp.rollout.driver.tracker import RolloutProgress
 from serfmp.rollout.messages import FAILURES, RELAPSE, Reply, RunState
@@ -108,33 +109,38 @@ class TargetHealth:
                 troubles.append(f"{name} has {healthy} of {expected} instances")
         return "; ".join(troubles)
 
-    def count_down(self, target: str, busy: Collection[str]) -> int | None:
-        """Return how many targets that are not `busy` have a service down that passes on this target.
-
-        Return None if no service passes on it, so that its start takes nothing away.
-        """
+    def count_down(self, target: str, busy: Collection[str]) -> int:
+        """Return how many targets that are not `busy` have a service down that passes on this target."""
         idle = set(self._counted).difference(busy) if self.view.instances else set()
-        counts = [
-            sum(node in idle and state is not ServiceState.PASSING for node, state in self.view.instances[name].items())
+        down = (
+            self.view.instances[name].keys() - capacity.find_serving(self.view, name)
             for name in self._endangered(target)
-        ]
-        return max(counts, default=None)
+        )
+        return max((len(idle & nodes) for nodes in down), default=0)
 
     def find_outage(self, target: str, busy: Collection[str]) -> str:
         """Return why the start of a target would take a service down, and the ways on; empty if it would not."""
         if not self._progress.plan.spares_last_instance:
             return ""
-        for service in self._endangered(target):
-            others = {node: state for node, state in self.view.instances[service].items() if node != target}
-            unusable = self._progress.unavailable.union(busy)
-            serving = [node for node, state in others.items() if state is ServiceState.PASSING and node not in unusable]
-            if self._progress.force:  # it does not wait for the tags of the targets that have just finished
-                serving += [node for node in others if self._is_returning(node)]
-            if others and all(map(self._has_just_failed, serving)):
-                down = "may be down" if serving else "is down"
-                fact = f"{target} has the last passing instance of {service}, which {down} on {names(others)}"
-                return f"{fact}; {self._advise(others)}"
-        return ""
+        progress = self._progress
+        outage = capacity.find_outage(
+            self.view,
+            target,
+            self._endangered(target),
+            unavailable=progress.unavailable.union(busy),
+            # The checks and tags of a target that has failed under this driver may not show the harm yet.
+            doubtful=[node for node in self._unfailed if progress.status(node).state in FAILURES],
+            # -force does not wait for the tags of the targets that have just finished.
+            returning=list(filter(self._is_returning, self._started)) if progress.force else (),
+        )
+        if outage is None:
+            return ""
+        down = "is down" if outage.is_certain else "may be down"
+        fact = f"{target} has the last passing instance of {outage.service}, which {down} on {names(outage.others)}"
+        if progress.force:
+            return f"{fact}; continuing because of -force, so expect an outage"
+        cure = "repair" if len(self.view.find_absent(outage.others)) < len(outage.others) else "start"
+        return f"{fact}; {cure} another instance, or accept an outage {WITH_FORCE}"
 
     def has_lost_peer(self, target: str) -> bool:
         """Return whether a service of a target is failing on another one that has not started."""
@@ -150,17 +156,9 @@ class TargetHealth:
             for name in self._progress.stored[target].verified
         )
 
-    def _advise(self, others: Collection[str]) -> str:
-        """Return what the operator can do about a last instance, or must expect."""
-        if self._progress.force:
-            return "continuing because of -force, so expect an outage"
-        if len(self.view.find_absent(others)) < len(others):
-            return f"repair another instance, or accept an outage {WITH_FORCE}"
-        return f"start another instance, or accept an outage {WITH_FORCE}"
-
     def _is_returning(self, node: str) -> bool:
         """Return whether a target has passed its gate under this driver, and may only seem to be drained."""
-        is_ok = node in self._started and self._progress.status(node).state is RunState.OK
+        is_ok = self._progress.status(node).state is RunState.OK
         return is_ok and node not in self._progress.unused and not self.find_trouble(node, ServiceState.DRAINING)
 
     def _endangered(self, target: str) -> list[str]:
@@ -169,10 +167,6 @@ class TargetHealth:
         only = "" if drains_all else self._task.service
         services = self._started[target] if target in self._started else self.view.services(target)
         return [name for name, state in services.items() if state is ServiceState.PASSING and only in {"", name}]
-
-    def _has_just_failed(self, node: str) -> bool:
-        """Return whether a target has failed under this driver. Its checks and its tags may not show the harm yet."""
-        return node in self._unfailed and self._progress.status(node).state in FAILURES
 
     def _look_at(self, target: str, now: float) -> None:
         # A leave, a drain and another rollout's restart are no fault of the release.

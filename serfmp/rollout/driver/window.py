@@ -332,7 +332,7 @@ class RolloutWindow:
             self._positions[target] >= canary and min(map(self._positions.__getitem__, self._slots)) < canary
         )
         # Targets whose service is down take capacity away just as busy ones do, so they narrow the window.
-        down = self._health.count_down(target, self._slots) or 0
+        down = self._health.count_down(target, self._slots)
         return len(self._slots) + down < self._plan.parallel and not waits_for_canary
 
     def _open(self, target: str, now: float) -> None:

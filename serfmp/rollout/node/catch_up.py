@@ -29,6 +29,7 @@ from serfmp.backoff import doubled
 from serfmp.bound import Bound
 from serfmp.errors import UserError
 from serfmp.model.services.instances import ServiceState
+from serfmp.rollout.capacity import Outage, find_outage, find_serving
 from serfmp.rollout.cluster import ClusterView, KnownMember, services_of
 from serfmp.rollout.kept import KeptRelease
 from serfmp.rollout.messages import (
@@ -314,10 +315,6 @@ class CatchUp:
         states = services_of(own) if own else {}
         return [name for name in states if states[name] is state and release.service in {"", name}]
 
-    def _find_others(self, service: str) -> list[ServiceState]:
-        """Return the states of a service on the other nodes."""
-        return [state for node, state in self._cluster.view().instances[service].items() if node != self._host.name]
-
     def _restore_last_instance(self, release: KeptRelease, effort: _Effort, now: float) -> None:
         """End the drain of a failed attempt if a service is healthy here, and passes nowhere else."""
         last, drained = self._store.find_last(release.name), self._find_own(release, ServiceState.DRAINING)
@@ -325,7 +322,7 @@ class CatchUp:
             effort.has_undrained = False
         elif not effort.has_undrained and self._cluster.seconds_in_cluster():  # until then, it knows no other node
             healthy = self._runs.find_healthy().intersection(drained)
-            if any(ServiceState.PASSING not in self._find_others(service) for service in healthy):
+            if any(find_serving(self._cluster.view(), service) <= {self._host.name} for service in healthy):
                 # The next attempt must see that the node serves again.
                 effort.has_undrained, effort.retry_at = True, max(effort.retry_at, now + RETRY)
                 self._host.drain(last.task, False, lambda _error: None)  # it takes effect even if the disk fails
@@ -338,23 +335,19 @@ class CatchUp:
             return describe_conflict(conflict)
         if doubt := self._cluster.values_doubt() or (served and self._cluster.view().doubt):
             return f"is waiting because {doubt}"
-        if service := self._find_last_instance(release, served):
-            return f"has the last passing instance of {service}, and is waiting for another to pass"
+        if outage := self._find_outage(release, served):
+            return f"has the last passing instance of {outage.service}, and is waiting for another to pass"
         return ""
 
-    def _find_last_instance(self, release: KeptRelease, served: Collection[str]) -> str:
-        """Return a service that would go down. As in a rollout, one with a single instance does not count."""
-        for service in served if release.drain or release.service else ():
-            others = self._find_others(service)
-            if others and ServiceState.PASSING not in others:
-                return service
-        return ""
+    def _find_outage(self, release: KeptRelease, served: Collection[str]) -> Outage | None:
+        spares_last_instance = served and (release.drain or release.service)
+        return find_outage(self._cluster.view(), self._host.name, served) if spares_last_instance else None
 
     def _does_harm(self, task: RolloutTask) -> bool:
         """Return whether an attempt is outdated, or has come to take the last instance."""
         if not self._is_for(task.name, task.catches_up):
             return True
-        return bool(self._find_last_instance(self._cluster.releases[task.name], self._efforts[task.name].served))
+        return bool(self._find_outage(self._cluster.releases[task.name], self._efforts[task.name].served))
 
     def _ask_peers(self, release: KeptRelease, effort: _Effort, now: float) -> Gather:
         """Begin or continue a round of questions, and return it. `effort.round` is None once the round is over."""
@@ -379,8 +372,7 @@ class CatchUp:
             for one in reply.standings
             if one.name == release.name and one.state in {HostState.CURRENT, HostState.LATER}
         ]
-        instances = self._cluster.view().instances
-        return all(ServiceState.PASSING in map(instances[service].get, up_to_date) for service in served)
+        return all(find_serving(self._cluster.view(), service).intersection(up_to_date) for service in served)
 
     def _has_turn(self, release: KeptRelease, effort: _Effort, now: float, *, has_failed: bool) -> bool:
         """Continue to ask the other nodes. Return whether the node may begin."""
@@ -433,7 +425,11 @@ class CatchUp:
 
     def _begin(self, release: KeptRelease, effort: _Effort, *, has_failed: bool) -> None:
         name, task = self._host.name, self._make_task(release)
-        if has_failed and effort.served and not any(map(self._find_others, effort.served)):
+        if (
+            has_failed
+            and effort.served
+            and all(self._cluster.view().instances[one].keys() <= {name} for one in effort.served)
+        ):
             task = replace(task, drain=0.0)  # otherwise each retry of the only instance would be an outage
         effort.obstacle, effort.is_arriving, effort.has_undrained = "", False, False
         # With a plan, commands can show and abort the attempt by its ID.
