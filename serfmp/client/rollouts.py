@@ -36,6 +36,7 @@ from serfmp.rollout.cluster import VIEW_AGE, ClusterView, KnownMember, as_seen_b
 from serfmp.rollout.driver import keep, procedures, remedies, rollback, status_queries
 from serfmp.rollout.driver.remedies import Remedy
 from serfmp.rollout.driver.slot import DOUBT_TIME
+from serfmp.rollout.driver.target import Phase
 from serfmp.rollout.driver.tracker import RolloutProgress
 from serfmp.rollout.kept import KeptReport, report_on
 from serfmp.rollout.messages import (
@@ -525,8 +526,8 @@ class Rollouts:
             self._host = _ClientHost(self.client, self._on_warning)
 
     def _is_in_own_run(self, progress: RolloutProgress) -> bool:
-        node = self._host.node
-        return node in progress.starting or (node in progress.plan.targets and progress.status(node).state in ACTIVE)
+        own = progress.targets.get(self._host.node)
+        return own is not None and (own.phase is Phase.STARTING or own.status.state in ACTIVE)
 
     def _connect_again(self, error: ClientError, seconds: float) -> float:
         """Replace the connection, and return the time that it took. Raise `error` if it is not possible in time."""

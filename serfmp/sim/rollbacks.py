@@ -115,7 +115,9 @@ class RollbackHistory:
         self._say("rolls back")
         progress = fleet.roll_back(kill=kill)
         limit = HOST_TIME * len(fleet.hosts) + 2 * PATIENCE
-        fleet.wait(lambda: all(progress.stored[name].state is RunState.OK for name in healthy), limit, "the rollback")
+        fleet.wait(
+            lambda: all(progress.targets[name].stored.state is RunState.OK for name in healthy), limit, "the rollback"
+        )
         report = fleet.finish(progress)
         self._say(f"{report.outcome} is the outcome: {dict(report.counts)} {report.problems}")
         self._require(all(fleet.hosts[name].installed == GOOD for name in healthy), "honest: a host lacks the release")

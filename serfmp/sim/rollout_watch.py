@@ -49,7 +49,7 @@ class DriverWatch:
             for node in sorted(set(query.nodes) - self._asked):
                 self._asked.add(node)
                 run = self._truth(node)
-                if not (run.is_busy or run.handler_runs or self._progress.stored[node].version):
+                if not (run.is_busy or run.handler_runs or self._progress.targets[node].stored.version):
                     self._on_start(node)
             left = [node for node in query.nodes if self._command.view().has_left(node)]
             self._require(not left or self._plan.task.reboot, f"left: the driver waits for {left}")
@@ -81,11 +81,13 @@ class DriverWatch:
         """Return whether a target has not stayed sick, and this driver has not seen it without requests."""
         status = self._progress.status(name)
         stays_sick = status.state in FINISHED and "web" not in status.verified
-        return name not in self._progress.unused and not (stays_sick and name in self._world.idle[self._plan.task.id])
+        return not self._progress.targets[name].is_unused and not (
+            stays_sick and name in self._world.idle[self._plan.task.id]
+        )
 
     def _is_ours(self, node: str) -> bool:
         """Return whether this driver has started a node that is still busy."""
-        return node in self._asked and self._truth(node).is_busy and node not in self._progress.judged
+        return node in self._asked and self._truth(node).is_busy and not self._progress.targets[node].judged
 
     def _find_fallen(self) -> list[str]:
         """Return the targets that have passed their gate, and whose release has crashed some time ago."""

@@ -33,6 +33,7 @@ from typing import Final
 
 from serfmp.errors import UserError
 from serfmp.rollout.driver import procedures, status_queries
+from serfmp.rollout.driver.target import Phase
 from serfmp.rollout.driver.tracker import RolloutProgress
 from serfmp.rollout.messages import FINISHED, RELAPSE, EndRun, NodeStatus, RolloutPlan, RunState, decode, unpack_plan
 from serfmp.rollout.node.run_store import StoredRun
@@ -153,7 +154,7 @@ class RolloutHistory:
             self._terminate(lost)
         while self._commands[-1].is_up:
             self._pass(0.5)
-            if len(others) > 1 and progress.stored[others[0].name].state is RunState.OK:
+            if len(others) > 1 and progress.targets[others[0].name].stored.state is RunState.OK:
                 self._terminate(others[0], leaves=True)
         report = progress.report()
         missed = [name for name, one in report.nodes.items() if nodes[name].is_up and one.state is not RunState.OK]
@@ -335,7 +336,8 @@ class RolloutHistory:
         self._require(len(busy) < plan.parallel, f"window: {node} starts for {rollout} beside {busy}")
         earlier = counted[: counted.index(node)]
         not_ok = [name for name in earlier if not self._may_be_ok(rollout, name)]
-        idle = world.idle[rollout].union(*(progress.unused for progress in self._drivers))
+        unused = (name for progress in self._drivers for name, one in progress.targets.items() if one.is_unused)
+        idle = world.idle[rollout].union(unused)
         if len(set(earlier) - idle) >= plan.canary:  # otherwise it may be a canary in the place of another
             canaries = set(not_ok).intersection(plan.targets[: plan.canary]) - idle
             self._require(not canaries, f"window: {node} starts for {rollout} before the canaries {canaries} are ok")
@@ -343,9 +345,10 @@ class RolloutHistory:
 
     def _is_given_up(self, rollout: str, node: str) -> bool:
         """Return whether a node is skipped, or a driver has counted it as gone. It has no place in the window."""
-        drivers = (progress for progress in self._drivers if progress.plan.task.id == rollout)
+        drivers = (one for one in self._drivers if one.plan.task.id == rollout and node in one.targets)
+        targets = [progress.targets[node] for progress in drivers]
         is_gone = any(
-            node in one.absent or one.judged.get(node, NodeStatus()).state is RunState.UNKNOWN for one in drivers
+            one.phase is Phase.ABSENT or (one.judged or NodeStatus()).state is RunState.UNKNOWN for one in targets
         )
         return (rollout, node) in self._skipped or is_gone
 
@@ -416,7 +419,7 @@ class RolloutHistory:
                 is_true = True  # if all its services failed before, the node may not know which one is meant
             elif status.detail.startswith(RELAPSE):
                 # Another rollout may have begun, and a driver cannot tell a lost response from a failure.
-                is_true = run.has_failed or len(self._plans) > 1 or name in progress.judged
+                is_true = run.has_failed or len(self._plans) > 1 or bool(progress.targets[name].judged)
             elif status.state in FINISHED and status.state is not RunState.UNKNOWN:
                 is_drained = run.is_drained or not progress.plan.task.drain or status.state is RunState.INTERRUPTED
                 is_true = not is_tagged or (
@@ -424,7 +427,7 @@ class RolloutHistory:
                 )
             elif (
                 status.state is RunState.SKIPPED
-                and name not in progress.absent
+                and progress.targets[name].phase is not Phase.ABSENT
                 and progress.recorder(name) in progress.ended
             ):
                 is_true = not run.handler_runs or progress.recorder(name) in self._wiped

@@ -149,7 +149,7 @@ def test_a_host_that_becomes_free_waits_for_the_soak_of_the_canary_that_replaced
     operator = make_operator("abc")
     finish_patch = begin_hung_patch(operator, "c")
     progress = operator.begin(service="web", drain=1, canary=1, soak=200)
-    operator.wait(lambda: progress.stored["a"].state == "ok")
+    operator.wait(lambda: progress.targets["a"].stored.state == "ok")
     finish_patch()
     if is_resumed:
         operator.command.crash()

@@ -4,8 +4,8 @@ A target that is busy with another rollout is *deferred*: it gives up its slot a
 other target. A rollback also defers a target that is silent or refuses its claim. A deferred target is polled, even
 through a reboot, and returns to the queue when it is free.
 
-Other targets are polled while they are drained, because another rollout may be restarting them. If one says so, it is
-*occupied*, and its outage is no failure of this rollout.
+Other targets are polled while they are drained, because another rollout may be restarting them. If one says so, it has
+a *conflict*, and its outage is no failure of this rollout.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ from collections.abc import Callable, Collection, Iterator
 from serfmp.rollout.cluster import ClusterView
 from serfmp.rollout.driver.refusals import describe_refusal
 from serfmp.rollout.driver.slot import POLL_AGAIN
+from serfmp.rollout.driver.target import Phase
 from serfmp.rollout.driver.target_health import SETTLE
 from serfmp.rollout.driver.tracker import RolloutProgress
 from serfmp.rollout.messages import DRIVER_TIMEOUT, Reply, ShowRun, claims, pack_plan
@@ -23,7 +24,7 @@ from serfmp.rollout.steps import RolloutQuery, ask, fits_query, in_batches
 
 
 class Deferrals:
-    """Follows `progress.deferred` and `progress.occupied`. `on_reply(node, reply)` gets the responses to its polls."""
+    """Follows the targets that are deferred or have a conflict. `on_reply(node, reply)` gets their responses."""
 
     def __init__(self, progress: RolloutProgress, on_reply: Callable[[str, Reply], None]) -> None:
         self._progress = progress
@@ -40,38 +41,37 @@ class Deferrals:
 
     def on_reply(self, node: str, reply: Reply, now: float) -> None:
         """Note whether a deferred target has become free. `progress` has absorbed the reply."""
-        progress = self._progress
         if reply.has_conflict:
             self._had_conflict.add(node)
-        if node not in progress.deferred:
+        target = self._progress.targets.get(node)
+        if target is None or target.phase is not Phase.DEFERRED:
             return
-        if reason := describe_refusal(reply.error) or progress.occupied.get(node):
-            progress.deferred[node] = reason
+        if reason := describe_refusal(reply.error) or target.conflict:
+            target.defer(reason)
             self._free_at.pop(node, None)
         elif reply.has_plan:
             # The other rollout now drains its next target. The tags must show that before this one is drained too.
             self._free_at.setdefault(node, now + SETTLE if node in self._had_conflict else now)
-        if reply.has_plan:
-            progress.unclaimed.discard(node)
+        target.is_claimed |= reply.has_plan
 
     def release(self, view: ClusterView, now: float) -> list[str]:
         """End the deferrals that are over, and return their targets."""
-        progress = self._progress
-        if progress.deferred or progress.occupied:
+        progress, deferred, released = self._progress, self._progress.find(Phase.DEFERRED), []
+        if deferred or progress.conflicts:
             self.settled_at = now + SETTLE
-        for target, status in view.find_absent(progress.deferred).items():
-            # An occupied target may be in a planned reboot. Any other was silent because it had gone down.
-            if target not in progress.occupied and target not in self._free_at and not progress.plan.is_named(target):
-                del progress.deferred[target]
-                progress.absent[target] = status
-        released = []
-        for target in list(progress.deferred):
-            self.deferred_at.setdefault(target, now)
+        absent = view.find_absent(deferred)
+        for name in deferred:
+            target = progress.targets[name]
+            # A target with a conflict may be in a planned reboot. Any other was silent because it had gone down.
+            if name in absent and not (target.conflict or name in self._free_at or progress.plan.is_named(name)):
+                target.lose(absent[name])
+                continue
+            self.deferred_at.setdefault(name, now)
             # A delayed request or another driver may have started it.
-            if now >= self._free_at.get(target, math.inf) or progress.is_started(target):
-                self._free_at.pop(target, None)
-                del progress.deferred[target]
-                released.append(target)
+            if now >= self._free_at.get(name, math.inf) or target.is_started:
+                self._free_at.pop(name, None)
+                target.return_from(Phase.DEFERRED)
+                released.append(name)
         return released
 
     @property
@@ -89,8 +89,9 @@ class Deferrals:
 
     def _make_polls(self, view: ClusterView, busy: Collection[str]) -> Iterator[RolloutQuery]:
         progress, rollout = self._progress, self._progress.plan.task.id
-        unclaimed = sorted(progress.unclaimed.intersection(progress.deferred))
-        watched = {*progress.deferred, *progress.occupied, *view.find_drained(progress.counted)}
+        deferred = progress.find(Phase.DEFERRED)
+        unclaimed = sorted(name for name in deferred if not progress.targets[name].is_claimed)
+        watched = {*deferred, *progress.conflicts, *view.find_drained(progress.counted)}
         show = ShowRun(rollout, driver_timeout=DRIVER_TIMEOUT)
         for batch in in_batches(show, sorted(watched.difference(busy, unclaimed, progress.untagged))):
             yield ask(show, batch, self._on_reply)

@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from msgspec.structs import replace
 
 from serfmp.rollout.cluster import ClusterView, KnownMember
+from serfmp.rollout.driver.target import Phase
 from serfmp.rollout.driver.tracker import RolloutProgress
 from serfmp.rollout.kept import KeptRelease
 from serfmp.rollout.messages import CATCH_UP_LEVEL, SECONDS_LIMIT, UNTAGGED_LIMIT, RunState, ShowRun
@@ -22,7 +23,7 @@ def find_late(progress: RolloutProgress, view: ClusterView) -> list[str]:
     """Return the living members that the rollout should take in. Beyond the limits of a plan, they catch up instead."""
     if view.doubt:
         return []
-    returned = [name for name in progress.absent if view.statuses.get(name) == "alive"]
+    returned = [name for name in progress.find(Phase.ABSENT) if view.statuses.get(name) == "alive"]
     late = [name for name in _find_candidates(progress, view.members) if name not in progress.skip]
     return [*returned, *(late if late and fits(progress.plan.extended(late)) else ())]
 
@@ -50,7 +51,7 @@ def make_release(progress: RolloutProgress, former: KeptRelease | None, now: flo
     plan, task = progress.plan, progress.plan.task
     # The clock only continues the order after a release was forgotten.
     serial = max(int(now * 1000), task.follows + 1, former.serial + 1 if former else 0)
-    succeeded = [status for status in progress.stored.values() if status.state is RunState.OK]
+    succeeded = [target.stored for target in progress.targets.values() if target.stored.state is RunState.OK]
     release = KeptRelease(
         name=task.name,
         payload=task.payload,

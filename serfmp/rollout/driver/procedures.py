@@ -23,6 +23,7 @@ from serfmp.rollout.driver.refusals import (
 )
 from serfmp.rollout.driver.slot import POLL
 from serfmp.rollout.driver.status_queries import OLD_AGENT, absorb, find, find_forgetful, refresh
+from serfmp.rollout.driver.target import Phase
 from serfmp.rollout.driver.target_health import SETTLE, TargetHealth
 from serfmp.rollout.driver.tracker import DriverHost, RolloutProgress
 from serfmp.rollout.driver.window import RolloutWindow
@@ -57,7 +58,7 @@ def begin(progress: RolloutProgress, host: DriverHost, *, replace: bool = False,
     progress.kills = kill and progress.plan.rollback
     if (yield from _claim(progress, host, progress.plan.participants, replace=replace, kill=kill)):
         window = yield from _run(progress, host)
-        if not window.is_blocked or progress.has_started or progress.observed:
+        if not window.is_blocked or progress.has_started or any(one.observed for one in progress.targets.values()):
             return
     progress.is_driving = False
     progress.outcome = RolloutOutcome.REFUSED
@@ -118,7 +119,7 @@ def resume(progress: RolloutProgress, host: DriverHost) -> Procedure[None]:
         refused = yield from excuse_absent(progress, host, refused)
     if can_go_on(progress, host, refused):  # only `begin` may claim them
         for node, reason in refused.items():
-            progress.pass_over(node, reason)
+            progress.targets[node].pass_over(reason)
     elif refused:
         progress.problems += blame_doubt(host, refused) or grouped(refused)
         progress.silent.update(refused)
@@ -149,7 +150,7 @@ def abort(progress: RolloutProgress, absent: Collection[str] = (), *, kill: bool
     """Like `end`, but add a problem for each node that cannot stop as it was asked."""
     is_confirmed = yield from end(progress, absent, kill=kill, verdict=VERDICT_ABORTED)
     unstopped = {}
-    for target, status in progress.stored.items():
+    for target, status in ((name, one.stored) for name, one in progress.targets.items()):
         is_running = status.state is RunState.RUNNING
         if status.state not in ACTIVE or (is_running and not kill):
             continue
@@ -167,7 +168,8 @@ def abort(progress: RolloutProgress, absent: Collection[str] = (), *, kill: bool
 
 def _absent(progress: RolloutProgress, host: DriverHost) -> set[str]:
     """Return the participants that are asked, but not waited for."""
-    left_out = {*progress.absent, *progress.unclaimed, *progress.passed_over}
+    left_out = {*progress.find(Phase.ABSENT), *progress.find(Phase.PASSED_OVER)}
+    left_out |= {name for name, target in progress.targets.items() if not target.is_claimed}
     return left_out.union(host.view().find_absent(progress.plan.participants))
 
 
@@ -217,10 +219,10 @@ def _claim(
 
 
 def _defer_unclaimed(progress: RolloutProgress, refused: dict[str, str]) -> None:
-    progress.unclaimed.update(refused)
     for node, refusal in refused.items():
+        progress.targets[node].is_claimed = False
         progress.defer(node, describe_refusal(refusal))
-    for text in grouped(progress.deferred):
+    for text in grouped(progress.find(Phase.DEFERRED)):
         progress.warn(f"continuing with the other nodes first, because {text}")
 
 
@@ -237,9 +239,10 @@ def _clear(
     absent = _absent(other, host) | (progress.silent if progress.plan.rollback else set())
     if replace:
         yield from abort(other, absent, kill=kill)
+        started = {node for node, target in other.targets.items() if target.is_started}
         if other.plan.task.payload == progress.plan.task.payload:
-            progress.suspects |= {node for node, status in other.stored.items() if status.state in ACTIVE}
-        started = {node for node in other.plan.targets if other.is_started(node)}
+            for node in started.intersection(progress.targets):
+                progress.targets[node].is_suspect |= other.targets[node].stored.state in ACTIVE
         if progress.plan.rollback and (outside := started.difference(progress.plan.targets, absent)):
             other.warn(f"it also ran on {names(outside)}, which this rollback does not cover")
             if not progress.plan.nodes:  # with -node, the operator has chosen the hosts
@@ -286,8 +289,8 @@ def _run(progress: RolloutProgress, host: DriverHost) -> Procedure[RolloutWindow
     yield window
     has_all = yield from _take_in(progress, host, window)
     progress.waits = []
-    if progress.passed_over or progress.uncovered:
-        progress.problems.append(_describe_left_behind(progress))
+    if left_behind := _describe_left_behind(progress):
+        progress.problems.append(left_behind)
     if not progress.ended:
         yield from _drain_canaries(progress, host, window.find_fallen_canaries())
         # Before the release is stored, all nodes are asked, because any of them may know of an abort.
@@ -325,11 +328,11 @@ def _take_in(progress: RolloutProgress, host: DriverHost, window: RolloutWindow)
         progress.problems += claim.problems
         if not is_claimed:
             return False
-        ready = [node for node in late if node not in claim.absent]
+        ready = [node for node in late if claim.targets[node].phase is not Phase.ABSENT]
         tried = set() if ready else tried.union(late)
         progress.admit(late)  # also the silent ones: the claim may still reach them, and then the end must, too
-        progress.absent |= claim.absent
-        _defer_unclaimed(progress, claim.deferred)
+        progress.lose(claim.find(Phase.ABSENT))
+        _defer_unclaimed(progress, claim.find(Phase.DEFERRED))
         window.admit(ready)
         yield window
     return True
@@ -375,7 +378,7 @@ def _drain_canaries(progress: RolloutProgress, host: DriverHost, canaries: list[
 
 def name_drains(progress: RolloutProgress, host: DriverHost, succeeded: Collection[str] = ()) -> Procedure[None]:
     """Warn of the drained targets. The tags of targets that have `succeeded` or withdrawn get time to arrive."""
-    withdrawn = [target for target, one in progress.stored.items() if one.state is RunState.WAITING and one.version]
+    withdrawn = [name for name, target in progress.targets.items() if target.stored.version and not target.is_started]
     for _ in range(round(SETTLE / POLL)):
         if not host.view().find_drained([*succeeded, *withdrawn], with_maintenance=False):
             break
@@ -383,7 +386,7 @@ def name_drains(progress: RolloutProgress, host: DriverHost, succeeded: Collecti
     # Other successes look drained only because the end of their own drain is on its way.
     others = [target for target in progress.plan.targets if progress.status(target).state is not RunState.OK]
     # A target that never got its turn was drained by whatever keeps it busy, and must stay so.
-    others = [target for target in others if progress.is_started(target) or target not in progress.moved]
+    others = [target for target in others if progress.targets[target].is_started or target not in progress.moved]
     drained = host.view().find_drained([*succeeded, *others], with_maintenance=False)
     remedy = "to restore it, run 'serfmp undrain' there"
     for text in grouped({node: f"still has {', '.join(drained[node])} drained; {remedy}" for node in drained}):
@@ -393,8 +396,8 @@ def name_drains(progress: RolloutProgress, host: DriverHost, succeeded: Collecti
 def _look_again(progress: RolloutProgress, host: DriverHost, *, is_over: bool) -> Procedure[None]:
     """Ask the targets for the last time, and end the driver timeout. At the end, only those with services have news."""
     succeeded = [one for one in progress.counted if progress.status(one).state is RunState.OK]
-    watched = {one for one in succeeded if progress.stored[one].verified and not host.view().has_left(one)}
-    if occupied := watched.intersection(progress.occupied):
+    watched = {one for one in succeeded if progress.targets[one].stored.verified and not host.view().has_left(one)}
+    if occupied := watched.intersection(progress.conflicts):
         progress.warn(
             f"another rollout has taken {names(occupied)} out of service, and is now "
             "responsible for the health checks there"
@@ -405,7 +408,7 @@ def _look_again(progress: RolloutProgress, host: DriverHost, *, is_over: bool) -
     replies = yield from refresh(progress, sorted(nodes), _absent(progress, host) - watched, None if is_over else 0.0)
     for target in sorted(watched.difference(replies)):
         if not host.view().has_left(target):
-            progress.judge(target, RunState.UNKNOWN, "it passed its health gate, but has stopped responding")
+            progress.targets[target].judge(RunState.UNKNOWN, "it passed its health gate, but has stopped responding")
 
 
 def _is_over(progress: RolloutProgress, window: RolloutWindow) -> bool:
@@ -414,14 +417,15 @@ def _is_over(progress: RolloutProgress, window: RolloutWindow) -> bool:
 
 
 def _describe_left_behind(progress: RolloutProgress) -> str:
-    return f"not rolled back: {names({*progress.passed_over, *progress.uncovered})}"
+    nodes = progress.uncovered.union(progress.find(Phase.PASSED_OVER))
+    return f"not rolled back: {names(nodes)}" if nodes else ""
 
 
 def _find_verdict(progress: RolloutProgress) -> str:
     """Return what the stored runs of the targets would not show later."""
     for target in progress.counted:
-        if status := progress.judged.get(target):
+        if status := progress.targets[target].judged:
             return describe_end(f"{target} ended in state {status.state}: {status.detail}")
-    if progress.passed_over or progress.uncovered:
-        return describe_end(_describe_left_behind(progress))
+    if left_behind := _describe_left_behind(progress):
+        return describe_end(left_behind)
     return VERDICT_OK if {progress.status(target).state for target in progress.counted} == {RunState.OK} else ""

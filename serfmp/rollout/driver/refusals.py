@@ -7,6 +7,7 @@ from typing import Final
 
 from serfmp.model.services.instances import ServiceState
 from serfmp.rollout.driver.slot import POLL
+from serfmp.rollout.driver.target import Phase
 from serfmp.rollout.driver.tracker import DriverHost, RolloutProgress
 from serfmp.rollout.messages import NO_HANDLER, ShowRun
 from serfmp.rollout.planning import tagged_members
@@ -39,8 +40,9 @@ def excuse_absent(progress: RolloutProgress, host: DriverHost, refused: dict[str
     waits_left = 0 if plan.rollback else round(DETECTION / POLL)  # a rollback defers them instead
     while True:
         # One failure is enough. Hosts that block incoming traffic rejoin again and again, and rarely fail together.
-        progress.absent |= host.view().find_absent(silent)
-        silent = [node for node in silent if node not in progress.absent]
+        progress.lose(host.view().find_absent(silent))
+        absent = progress.find(Phase.ABSENT)
+        silent = [node for node in silent if node not in absent]
         if host.is_interrupted or host.view().doubt or not silent or not waits_left:
             break
         waits_left -= 1
@@ -48,7 +50,7 @@ def excuse_absent(progress: RolloutProgress, host: DriverHost, refused: dict[str
         progress.waits = [f"{wait}. To exclude one, press Ctrl-C and rerun with -skip"]
         yield Wait(POLL)
     progress.waits = []
-    return {node: reason for node, reason in refused.items() if node not in progress.absent}
+    return {node: reason for node, reason in refused.items() if node not in absent}
 
 
 def ask_excluded(progress: RolloutProgress, host: DriverHost) -> Procedure[None]:

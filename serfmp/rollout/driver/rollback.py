@@ -134,4 +134,7 @@ def _is_proven(progress: RolloutProgress) -> bool:
 
 def _find_harmed(progress: RolloutProgress) -> set[str]:
     """Return the targets that have failed, or that still run this payload for a replaced rollout."""
-    return {*progress.failed, *(progress.suspects & progress.unclaimed)}
+    return {
+        *progress.failed,
+        *(name for name, one in progress.targets.items() if one.is_suspect and not one.is_claimed),
+    }

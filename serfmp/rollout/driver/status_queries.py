@@ -112,7 +112,7 @@ def read_outputs(
         data |= gather.replies
     outputs, missing = {}, {}
     for target in targets:
-        is_tagged, status = target not in progress.untagged, progress.stored[target]
+        is_tagged, status = target not in progress.untagged, progress.targets[target].stored
         reply = data.get(target) if is_tagged else replies.get(progress.plan.keeper)
         if reply is None or not reply.has_plan:
             whose = "" if is_tagged else f"is tracked by {progress.plan.keeper}, which "

@@ -94,7 +94,7 @@ class TargetHealth:
             return f"its status is {status}"
         services = self.view.services(target, self._task.service)
         if self._progress.levels.get(target):
-            gated = set(self._progress.stored[target].verified)
+            gated = set(self._progress.targets[target].stored.verified)
         else:
             before = {name for name in self._started.get(target, ()) if self._task.service in {"", name}}
             gated = before.union(services).difference(self._excused.get(target, ()))
@@ -144,7 +144,7 @@ class TargetHealth:
 
     def has_lost_peer(self, target: str) -> bool:
         """Return whether a service of a target is failing on another one that has not started."""
-        waiting = [node for node in self._counted if node != target and not self._progress.is_started(node)]
+        waiting = [node for node in self._counted if node != target and not self._progress.targets[node].is_started]
         instances = [self.view.instances[name] for name in self._endangered(target)]
         return any(states.get(node) is ServiceState.FAILING for states in instances for node in waiting)
 
@@ -153,13 +153,15 @@ class TargetHealth:
         in_service = {ServiceState.PASSING, ServiceState.FAILING}
         return all(
             any(state in in_service and node not in canaries for node, state in self.view.instances[name].items())
-            for name in self._progress.stored[target].verified
+            for name in self._progress.targets[target].stored.verified
         )
 
     def _is_returning(self, node: str) -> bool:
         """Return whether a target has passed its gate under this driver, and may only seem to be drained."""
         is_ok = self._progress.status(node).state is RunState.OK
-        return is_ok and node not in self._progress.unused and not self.find_trouble(node, ServiceState.DRAINING)
+        return (
+            is_ok and not self._progress.targets[node].is_unused and not self.find_trouble(node, ServiceState.DRAINING)
+        )
 
     def _endangered(self, target: str) -> list[str]:
         """Return the services that a target's run may set down, and that pass before its start."""
@@ -171,17 +173,17 @@ class TargetHealth:
     def _look_at(self, target: str, now: float) -> None:
         # A leave, a drain and another rollout's restart are no fault of the release.
         # The end of this rollout's own drain may not have arrived either.
-        is_planned = self.view.has_left(target) or target in self._progress.occupied
+        is_planned = self.view.has_left(target) or bool(self._progress.targets[target].conflict)
         trouble = "" if is_planned else self.find_trouble(target, tolerated=ServiceState.DRAINING)
         if trouble or not self.find_trouble(target):
             self.unused_at.pop(target, None)
         elif now >= self.unused_at.setdefault(target, now) + SETTLE:
-            self._progress.unused.add(target)
+            self._progress.targets[target].is_unused = True
         if not trouble:
             self._troubled_at.pop(target, None)
             self._trusted_until.pop(target, None)
         elif now >= self._trusted_until.get(target, -math.inf):
             if now >= self._troubled_at.setdefault(target, now) + SETTLE:
-                self._progress.judge(target, RunState.UNHEALTHY, f"{RELAPSE}: {trouble}")
+                self._progress.targets[target].judge(RunState.UNHEALTHY, f"{RELAPSE}: {trouble}")
             else:
                 self.unsure.append(target)

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Protocol
 
 from msgspec.structs import replace
 
 from serfmp.rollout.cluster import ClusterView
+from serfmp.rollout.driver.target import Phase, Target
 from serfmp.rollout.messages import (
     FAILURES,
     FINISHED,
@@ -34,38 +35,18 @@ class RolloutProgress:
         self.plan = plan
         self.force = force or plan.force
         self.skip = frozenset(skip)
-        self.absent: dict[str, str] = {}
-        """The targets that this driver has found absent, with their status. They are treated as if in `skip`."""
-        self.occupied: dict[str, str] = {}
-        """The targets that last said that another rollout is running on them, each with that phrase."""
-        self.deferred: dict[str, str] = {}
-        """The targets that cannot start now, each with the reason (`deferrals`)."""
+        self.targets = {name: self._make_target(name) for name in plan.targets}
         self.moved: dict[str, None] = {}
         """The targets that have lost their place in the order of the plan, and come after all others."""
-        self.unclaimed: set[str] = set()
-        """The targets of a rollback that have not accepted its claim."""
-        self.suspects: set[str] = set()
-        """The targets that ran the same payload for a replaced rollout. It may be what makes them hang."""
         self.uncovered: set[str] = set()
         """The nodes that ran the replaced rollout, but that a rollback's filters miss. They prevent a success."""
         self.kills = False
         """Whether a rollback also terminates the handlers of hosts that are catching up."""
-        self.passed_over: dict[str, str] = {}
-        """The targets that a rollback has given up on, each with the reason. They prevent a success."""
-        self.unused: set[str] = set()
-        """The targets that are `ok`, but get no requests. They are no canaries."""
         self.untagged = frozenset(plan.untagged)
-        self.stored = dict.fromkeys(plan.targets, NodeStatus())
-        """The newest status that each target or its keeper has reported."""
-        self.observed: dict[str, NodeStatus] = {}
-        """The status of the untagged targets that this driver has sent their query. The keeper gets it afterwards."""
-        self.starting: set[str] = set()
         self.silent: set[str] = set()
         """Participants that did not respond to the last request to all."""
         self.ended: set[str] = set()
         """Participants on which the rollout has ended."""
-        self.judged: dict[str, NodeStatus] = {}
-        """The failures that this driver has seen, and that the targets have not reported."""
         self.levels: dict[str, int] = {}
         """The `Reply.level` of each participant that has responded."""
         self.is_driving = False
@@ -85,31 +66,32 @@ class RolloutProgress:
     @property
     def has_started(self) -> bool:
         """Whether any target is known to have started."""
-        return any(status.version for status in self.stored.values())
+        return any(target.stored.version for target in self.targets.values())
 
     @property
     def counted(self) -> list[str]:
         """The targets that count for the window, the budget of failures and the result, in their order."""
-        others = self.skip.union(self.absent, self.passed_over)
-        return [target for target in self.plan.targets if target not in others]
+        return [name for name, target in self.targets.items() if target.counts]
 
     @property
     def failed(self) -> list[str]:
         """The counted targets that have failed."""
-        return [target for target in self.counted if self.status(target).state in FAILURES]
+        return [name for name in self.counted if self.status(name).state in FAILURES]
+
+    @property
+    def conflicts(self) -> dict[str, str]:
+        """The targets on which another rollout is running, each with that phrase."""
+        return {name: target.conflict for name, target in self.targets.items() if target.conflict}
 
     @property
     def unavailable(self) -> set[str]:
-        """The hosts that the driver cannot rely on to serve, whatever their tags say.
+        """The hosts that the driver cannot rely on to serve, whatever their tags say."""
+        return self.silent.union(name for name, target in self.targets.items() if not target.may_serve)
 
-        A host that was found absent may be flapping, and a silent one as unreachable for clients as for the driver. The
-        handler of another rollout may restart the service at any moment.
-        """
-        return {*self.absent, *self.silent, *self.occupied}
-
-    def is_started(self, target: str) -> bool:
-        """Return whether a target has reported that it is beyond `waiting`."""
-        return self.stored[target].state is not RunState.WAITING
+    def find(self, phase: Phase) -> dict[str, str]:
+        """Return the targets in a phase in their order, each with the reason."""
+        found = [name for name, target in self.targets.items() if target.phase is phase]
+        return {name: self.targets[name].reason for name in self.in_order(found)}
 
     def in_order(self, targets: Iterable[str]) -> list[str]:
         """Return targets, which are in the order of the plan, with the `moved` ones at the end."""
@@ -123,21 +105,22 @@ class RolloutProgress:
 
     def defer(self, target: str, reason: str) -> None:
         """Let the other targets go ahead of one that cannot start now."""
-        self.deferred[target] = reason
+        self.targets[target].defer(reason)
         self.move_last(target)
 
-    def pass_over(self, target: str, reason: str) -> None:
-        """Give up on a target that a rollback cannot start."""
-        self.deferred.pop(target, None)
-        self.occupied.pop(target, None)
-        self.passed_over[target] = reason
+    def lose(self, absent: Mapping[str, str]) -> None:
+        """Go on without these targets, which have failed or left."""
+        for name, status in absent.items():
+            self.targets[name].lose(status)
 
     def admit(self, nodes: Sequence[str]) -> None:
         """Count these members as targets: newcomers, or targets that were absent."""
         self.plan = self.plan.extended(nodes)
         for node in nodes:
-            self.stored.setdefault(node, NodeStatus())
-            self.absent.pop(node, None)
+            self.targets.setdefault(node, self._make_target(node)).return_from(Phase.ABSENT)
+
+    def _make_target(self, name: str) -> Target:
+        return Target(Phase.SKIPPED if name in self.skip else Phase.PLANNED)
 
     def absorb(self, node: str, reply: Reply) -> None:
         """Take a participant's reply into account."""
@@ -157,22 +140,17 @@ class RolloutProgress:
             self._disk_errors[node] = reply.disk_error
         if reply.delay:
             self.warn(f"{node} {reply.delay}")
-        self.occupied.pop(node, None)
-        if (reply.delay or reply.has_conflict) and node in self.stored:
-            self.occupied[node] = reply.delay or "is busy with another rollout"
         if reply.is_ended:
             self.ended.add(node)
-        if reply.status is not None and node in self.stored and node not in self.untagged:
-            self._update(node, reply.status)
-            if reply.relapse:
-                self.judge(node, RunState.UNHEALTHY, reply.relapse)
+        if target := self.targets.get(node):
+            target.conflict = reply.delay or ("is busy with another rollout" if reply.has_conflict else "")
+            if reply.status is not None and node not in self.untagged:
+                target.update(reply.status)
+                if reply.relapse:
+                    target.judge(RunState.UNHEALTHY, reply.relapse)
         for mark in reply.marks if node == self.plan.keeper else ():
             if mark.position < len(self.plan.targets) and self.plan.targets[mark.position] in self.untagged:
-                self._update(self.plan.targets[mark.position], mark.status)
-
-    def judge(self, target: str, state: RunState, reason: str) -> None:
-        """Count a target as failed, whatever it has reported."""
-        self.judged.setdefault(target, replace(self.status(target), state=state, detail=describe_end(reason)))
+                self.targets[self.plan.targets[mark.position]].update(mark.status)
 
     def warn(self, text: str) -> None:
         """Add a warning, once."""
@@ -185,13 +163,13 @@ class RolloutProgress:
 
     def status(self, target: str) -> NodeStatus:
         """Return the best knowledge about a target."""
-        reported = self.observed.get(target) or self.stored[target]
-        return reported if reported.state in FAILURES else self.judged.get(target, reported)
+        return self.targets[target].status
 
     def find_canaries(self) -> list[str]:
         """Return the canaries: the first targets that serve the new release, or may do so after their run."""
-        others = self.unused.union(filter(self._stays_sick, self.plan.targets[: self.plan.first_canary]))
-        return [target for target in self.in_order(self.counted) if target not in others][: self.plan.canary]
+        sick = set(filter(self._stays_sick, self.plan.targets[: self.plan.first_canary]))
+        able = [name for name in self.in_order(self.counted) if not (name in sick or self.targets[name].is_unused)]
+        return able[: self.plan.canary]
 
     def _stays_sick(self, target: str) -> bool:
         status, wanted = self.status(target), set(self.plan.services)
@@ -221,38 +199,44 @@ class RolloutProgress:
         status = find_status(
             self.plan.task, counts, is_driven=is_driven, is_ended=bool(self.ended), is_ok=is_ok, pause=self.pause
         )
-        problems = dict.fromkeys([*self.problems, *([failure] if failure and not self.judged else [])])
-        warnings = (*self.warnings, *grouped(self._disk_errors))
-        canaries, is_ended = tuple(self.find_canaries()), bool(self.ended)
+        has_judged = any(target.judged for target in self.targets.values())
         return RolloutReport(
-            *(self.plan, outcome, nodes, tuple(problems), is_ended, (), status, warnings, canaries, dict(self.absent)),
+            plan=self.plan,
+            outcome=outcome,
+            nodes=nodes,
+            problems=tuple(dict.fromkeys([*self.problems, *([failure] if failure and not has_judged else [])])),
+            is_ended=bool(self.ended),
+            status=status,
+            warnings=(*self.warnings, *grouped(self._disk_errors)),
+            canaries=tuple(self.find_canaries()),
+            absent=self.find(Phase.ABSENT),
             waits=tuple(self.waits),
             is_kept=self.is_kept,
             uncovered=tuple(sorted(self.uncovered)),
         )
 
-    def _update(self, target: str, status: NodeStatus) -> None:
-        if status.version >= self.stored[target].version:
-            self.stored[target] = status
-
-    def _shown(self, target: str) -> NodeStatus:
-        status, recorder = self.status(target), self.recorder(target)
-        if status.state in FINISHED or target in self.observed:
+    def _shown(self, name: str) -> NodeStatus:
+        target, recorder = self.targets[name], self.recorder(name)
+        status, has_ended = target.status, recorder in self.ended
+        if status.state in FINISHED or target.observed:
             return status
-        if target in self.absent:
-            return replace(status, state=RunState.SKIPPED, detail=f"its member status is {self.absent[target]}")
-        if target in self.passed_over:
-            return replace(status, state=RunState.SKIPPED, detail=describe_end(f"it {self.passed_over[target]}"))
-        if target in self.deferred and recorder not in self.ended:
-            return replace(status, detail=describe_end(f"it {self.deferred[target]}"))
-        if recorder in self.silent:
-            whose = "" if recorder == target else f"{recorder}, which tracks it, has "
-            return replace(status, state=RunState.UNKNOWN, detail=f"{whose}no record, or is not responding")
-        if status.state is not RunState.WAITING:
-            return status
-        if target in self.skip or recorder in self.ended:
-            return replace(status, state=RunState.SKIPPED)
-        return replace(status, state=RunState.STARTING) if target in self.starting else status
+        match target.phase:
+            case Phase.ABSENT:
+                return replace(status, state=RunState.SKIPPED, detail=f"its member status is {target.reason}")
+            case Phase.PASSED_OVER:
+                return replace(status, state=RunState.SKIPPED, detail=describe_end(f"it {target.reason}"))
+            case Phase.DEFERRED if not has_ended:
+                return replace(status, detail=describe_end(f"it {target.reason}"))
+            case _ if recorder in self.silent:
+                whose = "" if recorder == name else f"{recorder}, which tracks it, has "
+                return replace(status, state=RunState.UNKNOWN, detail=f"{whose}no record, or is not responding")
+            case _ if target.is_started:
+                return status
+            case Phase.SKIPPED | Phase.DEFERRED:
+                return replace(status, state=RunState.SKIPPED)
+            case Phase.PLANNED | Phase.STARTING:
+                state = RunState.STARTING if target.phase is Phase.STARTING else RunState.WAITING
+                return replace(status, state=RunState.SKIPPED if has_ended else state)
 
 
 class DriverHost(Protocol):

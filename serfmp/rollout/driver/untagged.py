@@ -2,7 +2,7 @@
 
 Such a target stores nothing, and runs its handler for every query that it gets. So the driver first *marks* it as
 running at the keeper. Only the driver whose token wins sends the plain query, once. That driver also judges timeout and
-health gate (`RolloutProgress.observed`), and reports each state with a further mark.
+health gate (`Target.observed`), and reports each state with a further mark.
 
 Without a keeper, the driver's own observations are all that is known of a target.
 """
@@ -36,16 +36,16 @@ class UntaggedTargets:
 
     def next_query(self, slot: Slot, now: float, *, is_halted: bool) -> RolloutQuery | None:
         """Return the plain query for the target, or a mark for the keeper, if one is due."""
-        observed = self._progress.observed.get(slot.target)
-        if observed is not None:
-            is_stored = observed.state is self._progress.stored[slot.target].state
+        target = self._progress.targets[slot.target]
+        if observed := target.observed:
+            is_stored = observed.state is target.stored.state
             return None if is_stored else self._mark(slot, observed, now)
         if is_halted:
             # A mark may have won without its response having arrived. `waiting` gives the target back.
             return self._mark(slot, NodeStatus(RunState.WAITING), now)
         if self._health.view.find_absent([slot.target]):
             return None
-        self._progress.starting.add(slot.target)
+        target.ask_to_start()
         # An old win is not used: this process may have been stopped for longer than the keeper waits.
         if not self._keeper or now < slot.won_at + QUERY_TIME:
             return self._send_plain(slot, now)
@@ -53,8 +53,8 @@ class UntaggedTargets:
 
     def observe(self, slot: Slot, now: float, *, is_halted: bool) -> None:
         """Judge the timeout and the health gate of a target that this driver has started."""
-        status = self._progress.observed.get(slot.target)
-        if status is None:
+        target = self._progress.targets[slot.target]
+        if (status := target.observed) is None:
             # With a keeper, the slot stays open until the keeper has taken the target back.
             if is_halted and not self._keeper:
                 slot.is_idle = True
@@ -65,7 +65,7 @@ class UntaggedTargets:
         elif status.state is RunState.CHECKING:
             self._judge_gate(slot, status, now)
         if not self._keeper:
-            self._progress.stored[slot.target] = self._progress.observed[slot.target]
+            target.stored = target.observed or status
 
     def _judge_gate(self, slot: Slot, status: NodeStatus, now: float) -> None:
         """Judge by the member's status and tags, because the target cannot be asked for its checks."""
@@ -100,13 +100,14 @@ class UntaggedTargets:
     def _send_plain(self, slot: Slot, now: float) -> RolloutQuery:
         slot.started_at = slot.since = now
         # With this status `next_query` never comes here again, also if the query is lost.
-        self._progress.observed[slot.target] = NodeStatus(RunState.RUNNING, started=self._host.wall_time())
+        self._progress.targets[slot.target].observed = NodeStatus(RunState.RUNNING, started=self._host.wall_time())
         on_answer = partial(self._on_plain_answer, slot)
         return RolloutQuery(self._task.name, self._task.payload, (slot.target,), self._task.timeout, on_answer)
 
     def _on_plain_answer(self, slot: Slot, node: str, payload: bytes, is_failure: bool) -> None:
         # Only the first answer before the timeout counts.
-        if node != slot.target or self._progress.observed[node].state is not RunState.RUNNING:
+        observed = self._progress.targets[slot.target].observed
+        if node != slot.target or observed is None or observed.state is not RunState.RUNNING:
             return
         if is_failure:
             reason, _, errors = payload.partition(b"\n")
@@ -115,7 +116,8 @@ class UntaggedTargets:
             self._set(slot, RunState.CHECKING, describe_end("", payload))
 
     def _set(self, slot: Slot, state: RunState, detail: str) -> None:
-        old = self._progress.observed[slot.target]
+        target = self._progress.targets[slot.target]
+        old = target.observed or target.stored
         seconds = max(0.0, self._host.wall_time() - old.started)  # the wall clock may have been set back
-        self._progress.observed[slot.target] = replace(old, state=state, seconds=seconds, detail=detail)
+        target.observed = replace(old, state=state, seconds=seconds, detail=detail)
         slot.asked_at = DUE  # other drivers wait for this mark

@@ -37,6 +37,7 @@ from serfmp.rollout.driver.slot import (
     advise_skip,
     describe_slot,
 )
+from serfmp.rollout.driver.target import Phase
 from serfmp.rollout.driver.target_health import SETTLE, TargetHealth
 from serfmp.rollout.driver.tracker import DriverHost, RolloutProgress
 from serfmp.rollout.driver.untagged import UntaggedTargets
@@ -62,6 +63,7 @@ class RolloutWindow:
 
     def __init__(self, progress: RolloutProgress, host: DriverHost) -> None:
         self._progress = progress
+        self._targets = progress.targets
         self._host = host
         self._plan = plan = progress.plan
         self._task = plan.task
@@ -119,9 +121,9 @@ class RolloutWindow:
         if self._slots:
             self._blocked_at.clear()  # a target that finishes may remove an obstacle
             return False
-        if not (self._queue or self.is_halted) and self._progress.deferred:
+        if not (self._queue or self.is_halted) and self._deferred:
             self._wait_for_deferred(now)
-        is_pending = self._queue or self._progress.deferred or self._health.unsure
+        is_pending = self._queue or self._deferred or self._health.unsure
         # If all targets are canaries, no later start has waited for the soak.
         return self.is_halted or not (is_pending or self._is_soaking(now))
 
@@ -146,17 +148,22 @@ class RolloutWindow:
         """Return the canaries that have failed after their gate, before any later target, and can be drained."""
         if self._is_past or not self._task.drain:
             return []
-        fallen = [name for name in self._canaries if self._progress.stored[name].verified]
+        fallen = [name for name in self._canaries if self._targets[name].stored.verified]
         fallen = [name for name in fallen if self._progress.status(name).state is RunState.UNHEALTHY]
         return [name for name in fallen if self._health.has_substitute(name, self._canaries)]
 
     # --- slots --------------------------------------------------------------------------------------------------------
 
     def _stored(self, target: str) -> RunState:
-        return self._progress.stored[target].state
+        return self._targets[target].stored.state
 
-    def _find_startable(self, targets: Sequence[str]) -> list[str]:
-        return [name for name in targets if not (self._progress.is_started(name) or name in self._progress.deferred)]
+    @property
+    def _deferred(self) -> dict[str, str]:
+        return self._progress.find(Phase.DEFERRED)
+
+    def _find_startable(self, names: Sequence[str]) -> list[str]:
+        targets = self._targets
+        return [name for name in names if not targets[name].is_started and targets[name].phase is not Phase.DEFERRED]
 
     def _number_targets(self) -> None:
         self._positions = {name: position for position, name in enumerate(self._progress.in_order(self._plan.targets))}
@@ -167,14 +174,16 @@ class RolloutWindow:
         while True:
             self._number_targets()
             self._canaries = progress.find_canaries()
-            waiting = [name for name in self._canaries if not (progress.is_started(name) or name in progress.moved)]
+            waiting = [
+                name for name in self._canaries if not (self._targets[name].is_started or name in progress.moved)
+            ]
             if not (waiting and self._has_started_beyond_canaries()):
                 return
             progress.move_last(waiting[0])
 
     def _has_started_beyond_canaries(self) -> bool:
         end = self._canaries_end
-        return any(self._progress.is_started(name) for name, position in self._positions.items() if position >= end)
+        return any(self._targets[name].is_started for name, position in self._positions.items() if position >= end)
 
     @property
     def _canaries_end(self) -> int:
@@ -194,7 +203,7 @@ class RolloutWindow:
                 self._untagged.observe(slot, now, is_halted=self.is_halted)
             if self._is_closed(slot, now):
                 del self._slots[slot.target]
-                self._progress.starting.discard(slot.target)
+                self._targets[slot.target].return_from(Phase.STARTING)
             elif wait := describe_slot(self._progress, slot, now, is_absent=bool(self._find_absence(slot.target))):
                 self._progress.waits.append(wait)
 
@@ -208,30 +217,31 @@ class RolloutWindow:
             return False
         # A target that has never responded was not asked to start, so the release cannot be what silenced it.
         is_silent = not slot.is_reached and now >= slot.since + GATHER_TIME and not self._health.view.doubt
-        if target not in progress.occupied and not (is_silent and self._plan.rollback):
+        conflict = self._targets[target].conflict
+        if not conflict and not (is_silent and self._plan.rollback):
             return False
         if is_silent:
             progress.silent.add(target)
-        progress.defer(target, progress.occupied.get(target, SILENT))
+        progress.defer(target, conflict or SILENT)
         self._health.forget_start(target)
         self._number_targets()
         return True
 
     def _end_deferrals(self, now: float) -> None:
         for target in self._deferrals.release(self._health.view, now):
-            if self._progress.is_started(target):
+            if self._targets[target].is_started:
                 self._open(target, now)
             elif self._plan.rollback or (self._health.is_down(target) and not self._plan.canary):
                 self._queue.appendleft(target)  # it has the bad release, or the last instance may be waiting for it
             else:
                 self._queue.append(target)
-                for name in (target, *self._progress.deferred):  # those that are still busy go after it
+                for name in (target, *self._deferred):  # those that are still busy go after it
                     self._progress.move_last(name)
                 self._number_targets()
 
     def _wait_for_deferred(self, now: float) -> None:
         """Wait for the deferred targets, which are all that is left."""
-        progress, deferred = self._progress, self._progress.deferred
+        progress, deferred = self._progress, self._deferred
         if self._deferrals.has_free:
             return
         reasons = "; ".join(grouped(deferred))
@@ -245,8 +255,8 @@ class RolloutWindow:
             limit = time_span(rollback.PATIENCE)
             progress.waits.append(f"Waiting up to {limit} before passing over the remaining nodes: {reasons}")
         else:
-            for target, reason in list(deferred.items()):
-                progress.pass_over(target, reason)
+            for target, reason in deferred.items():
+                self._targets[target].pass_over(reason)
 
     def _open_slots(self, now: float) -> None:
         if self._plan.rollback and self._queue and self._health.has_lost_peer(self._queue[0]):
@@ -291,10 +301,10 @@ class RolloutWindow:
         if self._slots:
             return False
         if self._has_waited(kind, seconds, now):
-            self.is_blocked = not self._progress.deferred
+            self.is_blocked = not self._deferred
             self._halt(obstacle)
         elif self._has_waited(kind, SETTLE, now):
-            reasons = "; ".join([*grouped(self._progress.occupied | self._progress.deferred), obstacle])
+            reasons = "; ".join([*grouped(self._progress.conflicts | self._deferred), obstacle])
             self._progress.waits.append(f"Waiting up to {time_span(seconds)}, because {reasons}")
         return False
 
@@ -348,7 +358,7 @@ class RolloutWindow:
             slot.state, slot.since = state, now
         if self._has_ended(slot, is_absent=bool(absence)):
             return True
-        if slot.target in self._progress.passed_over or self._defer(slot, now):
+        if self._targets[slot.target].phase is Phase.PASSED_OVER or self._defer(slot, now):
             return True
         if absence and self._is_gone(slot, absence, now):
             return True
@@ -362,14 +372,14 @@ class RolloutWindow:
         who = slot.target if recorder == slot.target else f"{recorder}, which tracks {slot.target},"
         problem = f"timed out after {task.timeout:g}s: {who} has not reported a result"
         if self._plan.rollback:
-            self._progress.judge(slot.target, RunState.UNKNOWN, problem)
+            self._targets[slot.target].judge(RunState.UNKNOWN, problem)
         else:  # the target may still be busy, so no other target may take its place
             self._halt(problem)
         return True
 
     def _has_ended(self, slot: Slot, *, is_absent: bool) -> bool:
         """Return whether the target has finished its run, or can no longer begin it."""
-        if observed := self._progress.observed.get(slot.target):
+        if observed := self._targets[slot.target].observed:
             # This driver has started an untagged target. Other drivers learn of its end only from the keeper, so the
             # slot stays open until the keeper has stored it.
             return observed.state is slot.state and slot.state in FINISHED
@@ -408,13 +418,13 @@ class RolloutWindow:
             may_return = self._task.reboot or not (has_left or now >= slot.responded_at + DOUBT_TIME)
             if may_return:
                 return False
-            self._progress.judge(slot.target, RunState.UNKNOWN, f"it disappeared during its run (status: {status})")
+            self._targets[slot.target].judge(RunState.UNKNOWN, f"it disappeared during its run (status: {status})")
         elif self._plan.is_named(slot.target):  # skipping a host that the user asked for would be a false "ok"
-            self._progress.judge(
-                slot.target, RunState.UNKNOWN, f"it was requested with -node, but its status is {status}"
+            self._targets[slot.target].judge(
+                RunState.UNKNOWN, f"it was requested with -node, but its status is {status}"
             )
         else:
-            self._progress.absent[slot.target] = status
+            self._targets[slot.target].lose(status)
         return True
 
     def _judge_failures(self) -> None:
@@ -454,14 +464,13 @@ class RolloutWindow:
             slot.responded_at = self._now
             if not slot.is_reached:
                 slot.is_reached, slot.asked_at = True, DUE
-        progress = self._progress
-        progress.absorb(node, reply)
+        self._progress.absorb(node, reply)
         self._health.on_reply(node, reply)
         self._deferrals.on_reply(node, reply, self._now)
-        is_stuck = self._plan.rollback and node != self._plan.keeper and not progress.is_started(node)
+        is_stuck = self._plan.rollback and node != self._plan.keeper and not self._targets[node].is_started
         if reply.error and is_stuck:
             if slot:  # it has refused to start, as with a full disk
-                progress.pass_over(node, reply.error)
+                self._targets[node].pass_over(reply.error)
         elif reply.error:
             self._halt(f"{node} {reply.error}")
         elif reply.is_ended:
@@ -500,7 +509,7 @@ class RolloutWindow:
                     is_drained = not was_busy and self._health.view.find_drained([slot.target])
                     slot.drained_until = math.inf if is_drained else now + self._task.drain
                 slot.started_at = now
-                self._progress.starting.add(slot.target)
+                self._targets[slot.target].ask_to_start()
 
         def on_reply(node: str, reply: Reply) -> None:
             self._on_reply(node, reply)

@@ -74,7 +74,7 @@ def test_a_rollout_that_was_aborted_after_its_last_run_takes_in_no_host():
     operator = Operator("a")
     progress, _ = begin_and_add(operator, "b", **KEEP)
     driver = operator.command
-    operator.wait(lambda: progress.stored["a"].state == "ok")
+    operator.wait(lambda: progress.targets["a"].stored.state == "ok")
     operator.launch(progress.plan, lambda other, _host: procedures.abort(other))
     operator.wait(lambda: not driver.is_up)
     assert (operator.started(), operator.kept()) == ("a", None)

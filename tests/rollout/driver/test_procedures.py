@@ -155,7 +155,7 @@ def test_an_abort_after_the_end_leaves_a_success():
 def test_an_outage_of_all_hosts_drains_only_a_canary_in_its_soak(options, after, drained):
     operator = Operator("abc")
     progress = operator.begin(**options)
-    operator.wait(lambda: all(progress.stored[node].state == "ok" for node in after))
+    operator.wait(lambda: all(progress.targets[node].stored.state == "ok" for node in after))
     for node in operator.nodes.values():
         break_for_good(node)
     report = operator.finish(progress)

@@ -41,7 +41,7 @@ def test_flapping_newcomers_are_waited_for_only_once():
     progress = operator.begin(payload=b"v2", **KEEP)
     operator.wait(operator.started)
     add_firewalled(operator)
-    operator.wait(lambda: progress.stored["b"].state == "ok")
+    operator.wait(lambda: progress.targets["b"].stored.state == "ok")
     finished_at = operator.world.scheduler.now
     report = operator.finish(progress)
     assert (report.outcome, states(report), report.problems) == ("ok", "a:ok b:ok x:skipped y:skipped", ())
@@ -83,9 +83,9 @@ def test_a_newcomer_that_was_down_at_its_claim_runs_if_it_returns_during_the_run
     progress = operator.begin(payload=b"v2", **{**KEEP, "drain": 20})
     operator.wait(operator.started)
     _, late = operator.add("c"), operator.add("d")
-    operator.wait(lambda: progress.stored["b"].state == "ok")
+    operator.wait(lambda: progress.targets["b"].stored.state == "ok")
     late.crash()
-    operator.wait(lambda: "d" in progress.absent)
+    operator.wait(lambda: "d" in progress.report().absent)
     late.restart()
     assert (states(operator.finish(progress)), operator.listed()) == ("a:ok b:ok c:ok d:ok", "ok")
 

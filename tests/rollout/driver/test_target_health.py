@@ -45,7 +45,7 @@ def test_a_window_for_all_nodes_leaves_one_of_several_instances_in_service(nodes
 def test_a_release_that_crashes_after_its_gate_stops_the_rollout(options, started):
     operator = Operator("abc")
     progress = operator.begin(force=True, **options)
-    operator.wait(lambda: progress.stored["a"].state == "ok")
+    operator.wait(lambda: progress.targets["a"].stored.state == "ok")
     operator.world.truth(progress.plan.task.id, "a").falls_at = operator.world.scheduler.now + 10
     report = operator.finish(progress)
     assert (report.nodes["a"].detail, operator.started()) == (

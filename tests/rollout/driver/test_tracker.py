@@ -20,7 +20,7 @@ def test_a_rollout_is_running_during_its_soak_then_paused_and_ok_after_a_resume(
 def test_canaries_that_are_all_targets_are_not_ok_before_their_soak():
     operator = Operator("a")
     progress = operator.begin(canary=1, soak=60)
-    operator.wait(lambda: progress.stored["a"].state == "ok")
+    operator.wait(lambda: progress.targets["a"].stored.state == "ok")
     operator.command.is_interrupted = True
     report = operator.finish(progress)
     assert (report.outcome, operator.listed()) == ("interrupted", "stopped")

@@ -48,7 +48,7 @@ def test_a_host_that_vanishes_is_judged_only_if_the_release_may_be_the_cause(dur
     if during == "running":
         operator.nodes["a"].run = lambda _task, _on_end: None
     progress = operator.begin(drain=30)
-    operator.wait(lambda: progress.stored["a"].state == during)
+    operator.wait(lambda: progress.targets["a"].stored.state == during)
     end(operator.nodes["a"], has_left=has_left)
     ended_at = operator.world.scheduler.now
     report = operator.finish(progress)
@@ -73,7 +73,7 @@ def test_a_host_that_gets_no_requests_is_no_canary(event, soak):
     first.is_drained = event == "drained before"
     first.drain = lambda _task, _is_drained, done: first.call_later(0.01, lambda: done(""))
     progress = operator.begin(canary=1, soak=soak, pause=True)
-    operator.wait(lambda: progress.stored["a"].state == "ok")
+    operator.wait(lambda: progress.targets["a"].stored.state == "ok")
     first.is_drained |= event == "drained"
     if event == "leaves":
         end(first, has_left=True)
@@ -117,7 +117,7 @@ def test_a_host_that_stays_sick_is_within_the_budget_and_no_failed_canary():
 def test_an_interrupt_withdraws_a_drain_that_still_waits():
     operator = Operator("ab")
     progress = operator.begin(drain=60)
-    operator.wait(lambda: progress.stored["a"].state == "draining")
+    operator.wait(lambda: progress.targets["a"].stored.state == "draining")
     operator.command.is_interrupted = True
     assert (states(operator.finish(progress)), operator.nodes["a"].is_drained) == ("a:waiting b:waiting", False)
 
@@ -159,7 +159,7 @@ def test_the_next_node_takes_the_place_of_a_skipped_canary_with_soak_and_pause()
 def test_a_soak_that_is_cut_short_is_stopped_and_is_repeated_before_the_pause():
     operator = Operator("ab")
     progress = operator.begin(canary=1, soak=600, pause=True)
-    operator.wait(lambda: progress.stored["a"].state == "ok")
+    operator.wait(lambda: progress.targets["a"].stored.state == "ok")
     pass_time(operator, 5)
     operator.command.is_interrupted = True
     report = operator.finish(progress)
@@ -173,7 +173,7 @@ def test_a_soak_that_is_cut_short_is_stopped_and_is_repeated_before_the_pause():
 def test_a_soak_does_not_end_while_a_canary_is_dead_but_not_yet_a_failed_member():
     operator = Operator("ab")
     progress = operator.begin(canary=1, soak=3)
-    operator.wait(lambda: progress.stored["a"].state == "ok")
+    operator.wait(lambda: progress.targets["a"].stored.state == "ok")
     pass_time(operator, 1)
     operator.nodes["a"].crash()
     assert (operator.finish(progress).problems, operator.started()) == (("canary a failed",), "a")

@@ -53,7 +53,7 @@ def add_clones(operator, names):
 def test_clones_leave_service_immediately_even_during_a_soak_and_beside_a_silent_host():
     operator = deployed("abc")
     progress = operator.begin(payload=b"v3", canary=1, soak=300, **KEEP)
-    operator.wait(lambda: progress.stored["a"].state == "ok")
+    operator.wait(lambda: progress.targets["a"].stored.state == "ok")
     operator.nodes["c"].crash()
     clones = add_clones(operator, "def")
     pass_time(operator, 1)

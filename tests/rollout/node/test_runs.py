@@ -34,7 +34,7 @@ def test_a_service_that_failed_before_is_named_but_not_one_that_the_last_release
 def test_a_failure_or_the_loss_of_the_last_peer_withdraws_a_drain_and_a_resume_drains_in_full(options):
     operator = Operator("ab")
     progress = operator.begin(drain=60, **options)
-    operator.wait(lambda: progress.stored["b"].state == "draining")
+    operator.wait(lambda: progress.targets["b"].stored.state == "draining")
     break_for_good(operator.nodes["a"])
     report = operator.finish(progress)
     run = operator.world.truth(report.plan.task.id, "b")
@@ -112,7 +112,7 @@ def test_without_canaries_each_node_stays_drained_until_its_checks_have_passed_f
     operator = Operator("a")
     node, scheduler = operator.nodes["a"], operator.world.scheduler
     progress = operator.begin(soak=20, drain=1)
-    operator.wait(lambda: progress.stored["a"].state == "checking")
+    operator.wait(lambda: progress.targets["a"].stored.state == "checking")
     pass_time(operator, 10)
     node.healthy_at = restarted_at = scheduler.now + 6  # the restart takes effect only now
     operator.wait(lambda: not node.is_drained)
