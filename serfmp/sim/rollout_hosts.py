@@ -20,13 +20,25 @@ from serfmp.rollout.cluster import ClusterView, KnownMember
 from serfmp.rollout.driver.keep import make_release
 from serfmp.rollout.driver.tracker import RolloutProgress
 from serfmp.rollout.kept import KeptRelease
-from serfmp.rollout.messages import QUERY, EndRun, NodeStatus, Reply, RolloutTask, decode, decode_request, encode
+from serfmp.rollout.messages import (
+    QUERY,
+    EndRun,
+    NodeStatus,
+    Reply,
+    RolloutTask,
+    RunState,
+    decode,
+    decode_request,
+    encode,
+)
 from serfmp.rollout.node.catch_up import CatchUp
 from serfmp.rollout.node.registered import InstanceHealth
 from serfmp.rollout.node.requests import RolloutNode
 from serfmp.rollout.node.run_host import RunEnd
 from serfmp.rollout.node.run_store import StoredRun
+from serfmp.rollout.node.runs import NEXT_STATES
 from serfmp.rollout.steps import Procedure, RolloutDriver, RolloutQuery
+from serfmp.sim.invariants import BrokenError
 from serfmp.sim.network import Network, Scheduler
 
 SERF_RUN: Final = 8.0
@@ -327,6 +339,9 @@ class SimulatedTagged(SimulatedTarget):
 
         def write() -> None:
             if not error:
+                old = decode(self.files[entry.id], StoredRun).state if entry.id in self.files else RunState.WAITING
+                if entry.state is not old and entry.state not in NEXT_STATES.get(old, ()):
+                    raise BrokenError(f"states: {self.name} goes from {old} to {entry.state} in {entry.id}")
                 self.files[entry.id] = content
             self.call_later(self.world.rng.expovariate(30), lambda: done(error))
 

@@ -17,6 +17,7 @@ the faults end, and one operator cleans up. Throughout, these must hold, judged 
     left      no driver waits for a target that has left
     live      a good release ends as `ok` on all living nodes, although some are terminated early, or leave when done
     stop      after a node has confirmed the end, no handler begins, and only a handler that is not killed keeps it busy
+    states    a node changes its state only as `NEXT_STATES` allows
     word      the list and the report of a rollout have the same status
 """
 

@@ -1,10 +1,8 @@
 """A node's own run in a rollout: drain, handler, health gate, undrain.
 
-    waiting -> [draining] -> running -> [checking] -> ok, failed, unhealthy or interrupted
-
-Each state is on the disk before its work begins. So a successor of a killed worker knows that a run may have begun, and
-never repeats it. It only continues a health gate, which does no harm twice. If the disk refuses a later state, the
-write is repeated, and drivers see the earlier state until it succeeds.
+Each state (`NEXT_STATES`) is on the disk before its work begins. So a successor of a killed worker knows that a run may
+have begun, and never repeats it. It only continues a health gate, which does no harm twice. If the disk refuses a later
+state, the write is repeated, and drivers see the earlier state until it succeeds.
 
 Runs with different names *conflict* if they act on the same service, or if one of them stops the agent. The second run
 stays `waiting`. It holds nothing meanwhile, and an active run never waits for another, so runs cannot deadlock.
@@ -17,8 +15,6 @@ agent: the successor follows it to its end, and judges it only by its own result
 A node that has failed stays drained until a later rollout of the same name succeeds, or the operator undrains it. The
 end of a rollout takes a node that is `draining` back to `waiting` and into service, and interrupts its gate. A driver
 that halts withdraws a drain too, and so does a restart of the agent; such a node can start again.
-
-A healthy node that a rollback finds on its release goes from `waiting` through `checking` to `ok`.
 
 Until the rollout ends, a node that is `ok` becomes `unhealthy` if a service of its gate fails: a *relapse*. The node
 stays in service then, because the cause may be a database that all nodes share. A driver drains a canary again.
@@ -47,6 +43,17 @@ from serfmp.rollout.node.expected import ExpectedServices
 from serfmp.rollout.node.registered import count_healthy, find_obstacles, find_shortages
 from serfmp.rollout.node.run_host import RunEnd, RunHost
 from serfmp.rollout.node.run_store import RunStore, StoredRun
+
+NEXT_STATES: Final[Mapping[RunState, Collection[RunState]]] = {
+    # Straight to `checking`: a rollback finds its release installed.
+    RunState.WAITING: {RunState.DRAINING, RunState.RUNNING, RunState.CHECKING},
+    # Back to `waiting`: the run is withdrawn before its handler.
+    RunState.DRAINING: {RunState.RUNNING, RunState.WAITING, RunState.FAILED},
+    RunState.RUNNING: {RunState.CHECKING, RunState.OK, RunState.FAILED, RunState.INTERRUPTED, RunState.WAITING},
+    RunState.CHECKING: {RunState.OK, RunState.UNHEALTHY, RunState.INTERRUPTED},
+    RunState.OK: {RunState.UNHEALTHY},
+}
+"""The legal changes of a run's state. The other states are final. The simulator checks every write against it."""
 
 GATE_POLL: Final = 0.05
 """Seconds between two looks at the health checks during a gate."""

@@ -4,9 +4,10 @@ import math
 
 import pytest
 
-from serfmp.rollout.messages import EndRun, NodeStatus, ShowRun, StartRun
+from serfmp.rollout.messages import EndRun, NodeStatus, RunState, ShowRun, StartRun
 from serfmp.rollout.node.run_host import RunEnd
-from serfmp.rollout.node.runs import SHUTDOWN_NOTICE
+from serfmp.rollout.node.runs import NEXT_STATES, SHUTDOWN_NOTICE
+from serfmp.sim.invariants import BrokenError
 from tests.rollout.world import (
     Operator,
     break_for_good,
@@ -146,3 +147,9 @@ def test_the_next_agent_waits_for_a_task_and_judges_it_by_its_own_result(options
     waiting[1](end)
     send(world, ShowRun(plan.task.id))
     assert send(world, ShowRun(plan.task.id)).status.state == state
+
+
+def test_the_simulator_notices_a_change_of_state_that_is_not_in_the_table(monkeypatch):
+    monkeypatch.setitem(NEXT_STATES, RunState.DRAINING, {RunState.WAITING})
+    with pytest.raises(BrokenError, match=r"^states: a goes from draining to running"):
+        Operator("a").roll(drain=1)
