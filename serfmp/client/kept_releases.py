@@ -14,6 +14,7 @@ from serfmp.rollout.driver.keep import make_release
 from serfmp.rollout.driver.tracker import RolloutProgress
 from serfmp.rollout.kept import KeptRelease, encode_release, key_of, read_releases
 from serfmp.rollout.messages import RolloutPlan, RunState
+from serfmp.rollout.progress import ProblemKind
 from serfmp.rollout.texts import filter_flags, names
 from serfmp.text.quoting import shell_line
 
@@ -48,24 +49,27 @@ def find(client: Client, name: str) -> KeptRelease | None:
     return read_known(client).get(name)
 
 
-def store(client: Client, progress: RolloutProgress, now: float, on_wait: Callable[[str], None]) -> str:
-    """Store the release of a rollout. Return why that is not verified; empty if it is."""
+def store(
+    client: Client, progress: RolloutProgress, now: float, on_wait: Callable[[str], None]
+) -> tuple[ProblemKind, str]:
+    """See `DriverHost.keep`."""
     name = progress.plan.task.name
     try:
         release = make_release(progress, read(client)[0].get(name), now)
         succeeded = {node for node in progress.counted if progress.status(node).state is RunState.OK}
         status = _write(client, name, encode_release(release), on_wait, succeeded)
     except ClientError as error:  # it would end the procedure, which a new connection could not continue
-        return f"{error}; if the problem persists, use another agent with -rpc-addr"
+        return ProblemKind.NONE, f"{error}; if the problem persists, use another agent with -rpc-addr"
     if status is None:
-        return _REPLACED
+        return ProblemKind.NONE, _REPLACED
     lacking = [one.node for one in status.members if not one.is_stored and one.state is not ValueState.DOWN]
     # A host with a full disk must not keep a rollout open, unless it is a target of a deploy.
     if lacking and _has_majority(status, succeeded) and (progress.plan.rollback or succeeded.isdisjoint(lacking)):
         risk = "and may give the old one to new hosts if no other member is up"
         progress.warn(f"{names(lacking)} did not confirm the desired release, {risk}; run serfmp doctor there")
-        return _describe_replacement(status)
-    return describe_write(status, status.missing)
+        return ProblemKind.NONE, _describe_replacement(status)
+    cure = ProblemKind.NEEDS_FORCE_LEAVE if _has_failed(status, status.missing) else ProblemKind.NONE
+    return cure, describe_write(status, status.missing)
 
 
 def delete(client: Client, name: str, on_wait: Callable[[str], None]) -> str:
@@ -89,13 +93,17 @@ def _write(
         done = client.set_value(key, value, wait_s=QUIET_WAIT)
     status = ValueStatus(done.version, done.members)
     # Failed members are missing only if the agent may be partitioned.
-    may_be_cut_off = any(one.node in done.missing and one.state is ValueState.DOWN for one in done.members)
+    may_be_cut_off = _has_failed(status, done.missing)
     needs_all = awaited is None or may_be_cut_off or not _has_majority(status, awaited)
     slow = [node for node in done.missing if needs_all or node in (awaited or ())]
     if slow and done.members:
         on_wait(f"waiting up to {WRITE_WAIT:g}s for {names(slow)} to confirm the change to the desired release")
         status = client.value_status(key, wait_s=WRITE_WAIT - QUIET_WAIT, until="stored")
     return status if status.version == done.version else None
+
+
+def _has_failed(status: ValueStatus, nodes: Collection[str]) -> bool:
+    return any(one.state is ValueState.DOWN and one.node in nodes for one in status.members)
 
 
 def _has_majority(status: ValueStatus, targets: Collection[str]) -> bool:
@@ -108,7 +116,7 @@ def _has_majority(status: ValueStatus, targets: Collection[str]) -> bool:
 def describe_write(status: ValueStatus, missing: Sequence[str]) -> str:
     """Return why a write is not verified, with the cure if failed members are the cause; empty if it is verified."""
     if missing:
-        has_failed = any(one.state is ValueState.DOWN and one.node in missing for one in status.members)
+        has_failed = _has_failed(status, missing)
         cure = f"; if members are permanently gone, remove them with {REMOVE_FAILED}" if has_failed else ""
         return f"{names(missing)} did not confirm the write{cure}"
     if status.members and not status.has_majority:

@@ -26,7 +26,7 @@ from serfmp.client.blocking_client import Client
 from serfmp.client.blocking_records import Query
 from serfmp.client.errors import ArgumentError, ClientError, ErrorKind, RolloutError
 from serfmp.errors import UserError, suggestion
-from serfmp.model.doubt import WITH_FORCE, describe_refusal
+from serfmp.model.doubt import WITH_FORCE, Doubt, describe_refusal, read_doubt
 from serfmp.model.owned_tags import ORCHESTRATION_FILTER, has_orchestration
 from serfmp.model.services.instances import ServiceState as ServiceState  # noqa: PLC0414  programs import it from here
 from serfmp.model.services.instances import lacks_record
@@ -54,7 +54,7 @@ from serfmp.rollout.messages import (
     unpack_plan,
 )
 from serfmp.rollout.planning import RolloutOptions
-from serfmp.rollout.progress import RolloutOutcome, RolloutReport, RolloutStatus, RolloutSummary
+from serfmp.rollout.progress import ProblemKind, RolloutOutcome, RolloutReport, RolloutStatus, RolloutSummary
 from serfmp.rollout.releases import find_last_runs
 from serfmp.rollout.steps import TICK, Procedure, RolloutDriver, RolloutQuery, Survey
 from serfmp.rollout.texts import grouped, names
@@ -74,6 +74,9 @@ that runs apt may or may not restart the agent."""
 SLOW_RESTART: Final = 10.0
 """Seconds without a connection after which the operator is warned. A usual restart takes less."""
 
+_CURES: Final = {Doubt.JOINING: ProblemKind.NEEDS_FORCE, Doubt.FETCHING: ProblemKind.NONE}
+"""What `describe_refusal` advises, unless that is to remove the failed members."""
+
 
 class _ClientHost:
     """The `DriverHost` of one `run` or `resume`."""
@@ -83,6 +86,7 @@ class _ClientHost:
         self._on_warning = on_warning
         self.token = secrets.randbits(63)
         self.is_interrupted = False
+        self.doubt_kind = ProblemKind.STALE_VIEW
         self.node = ""
         """The name of the agent; empty until the view has been read."""
         self._view = ClusterView((), "the member list has not been loaded")
@@ -104,7 +108,7 @@ class _ClientHost:
                 return release.serial
         return 0
 
-    def keep(self, progress: RolloutProgress) -> str:
+    def keep(self, progress: RolloutProgress) -> tuple[ProblemKind, str]:
         return kept_releases.store(self.client, progress, self.wall_time(), self._on_warning)
 
     def read_view(self, client: Client, plan: RolloutPlan, *, needs_records: bool, force: bool) -> None:
@@ -115,15 +119,18 @@ class _ClientHost:
         members, sections = as_seen_by(plan, read_members(client)), client.stats()
         self.node, stats = sections["agent"]["name"], sections["serf"]
         doubt, recent = "" if force else describe_refusal(stats), stats.get("recently_absent")
+        cure = _CURES.get(read_doubt(stats), ProblemKind.NEEDS_FORCE_LEAVE) if doubt else ProblemKind.NONE
         if self._connections not in {0, client.connections}:  # the client has connected again by itself
             self.on_reconnect()
         self._connections = client.connections
         if needs_records and not doubt:
             outdated = [one.name for one in members if one.status == "alive" and lacks_record(one.tags, one.record)]
-            doubt = _refuse_outdated(outdated) if outdated else ""
+            if outdated:
+                doubt, cure = _refuse_outdated(outdated), ProblemKind.NEEDS_FORCE
         self._expected.difference_update(member.name for member in members)
         if self._expected and began < self._expected_until:
             doubt = doubt or "the agent has not rejoined its cluster since it restarted"
+        self.doubt_kind = ProblemKind.STALE_VIEW | cure
         self._view = ClusterView(members, doubt, None if recent is None else set(shlex.split(recent)))
         self._next_read = began + min(max(TICK, (time.monotonic() - began) / VIEW_SHARE), VIEW_AGE)
 
@@ -222,7 +229,15 @@ class Rollouts:
         kept = kept_releases.find(self.client, name)
         follows = kept.serial if kept else 0
         plan = planning.make_plan(
-            *(rollout, name, payload, options, members, origin, time.time(), (user, host), follows),
+            rollout=rollout,
+            name=name,
+            payload=payload,
+            options=options,
+            members=members,
+            origin=origin,
+            created=time.time(),
+            author=(user, host),
+            follows=follows,
             parent=_find_parent(),
             ancestors=list_ancestors(),
         )
@@ -480,7 +495,9 @@ class Rollouts:
         if kept is None or not kept.precedes(task):
             return report
         problems = (*report.problems, f"new hosts will still install {kept.title}; run the rollout again")
-        return dataclasses.replace(report, outcome=RolloutOutcome.UNFINISHED, problems=problems)
+        return dataclasses.replace(
+            report, outcome=RolloutOutcome.UNFINISHED, problems=problems, kinds=report.kinds | ProblemKind.ENDED_BEFORE
+        )
 
     def _follow(self, progress: RolloutProgress, procedure: Procedure[None]) -> RolloutReport:
         task, warned = progress.plan.task, set[str]()
@@ -518,8 +535,9 @@ class Rollouts:
             raise
         except ClientError as error:
             progress.outcome, progress.is_driving = RolloutOutcome.INTERRUPTED, False
-            progress.problems.append(
-                f"cannot continue through this agent: {error}; nodes that have already started will continue"
+            progress.add_problems(
+                ProblemKind.NODE,
+                f"cannot continue through this agent: {error}; nodes that have already started will continue",
             )
             return progress.report()
         finally:

@@ -132,9 +132,17 @@ def make_plan(
         )
     keepers = sorted(set(tagged).difference(skip), key=lambda node: (node not in targets, node))
     stopped = _find_missing(options.service, match_members(members, nodes, options.tags))
-    times = float(options.timeout), float(options.drain), float(options.gate)
     task = RolloutTask(
-        *(rollout, name, payload, *times, ends_agent, created, origin, size),
+        id=rollout,
+        name=name,
+        payload=payload,
+        timeout=float(options.timeout),
+        drain=float(options.drain),
+        gate=float(options.gate),
+        reboot=ends_agent,
+        created=created,
+        origin=origin,
+        size=size,
         service=options.service,
         restart=options.restart,
         soak=float(options.soak),
@@ -149,20 +157,20 @@ def make_plan(
         ancestors=tuple(ancestors[:ANCESTORS_LIMIT]),
     )
     plan = RolloutPlan(
-        task,
-        targets,
-        untagged,
-        keepers[0] if untagged and keepers else "",
-        _read_count("parallel", options.parallel, size, least=1),
-        canary,
-        _read_count("max-failures", options.max_failures, size, rounds_to_zero=True),
-        tuple(nodes),
-        dict(options.tags),
-        tuple(sorted(set(skip))),
-        dict(absent[:ABSENT_LIMIT]),
-        options.force,
-        tuple(sorted(services)),
-        first_canary,
+        task=task,
+        targets=targets,
+        untagged=untagged,
+        keeper=keepers[0] if untagged and keepers else "",
+        parallel=_read_count("parallel", options.parallel, size, least=1),
+        canary=canary,
+        max_failures=_read_count("max-failures", options.max_failures, size, rounds_to_zero=True),
+        nodes=tuple(nodes),
+        tags=dict(options.tags),
+        left_out=tuple(sorted(set(skip))),
+        absent=dict(absent[:ABSENT_LIMIT]),
+        force=options.force,
+        services=tuple(sorted(services)),
+        first_canary=first_canary,
         left_alone=tuple(sorted(stopped.difference(targets, skip))[:ABSENT_LIMIT]),
     )
     if named := [node for node, _ in absent if plan.is_named(node) and node not in skip]:

@@ -5,18 +5,10 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from enum import StrEnum
+from enum import Flag, StrEnum, auto
 
 from serfmp.model.pickles import loads_older_pickles
-from serfmp.rollout.messages import (
-    ACTIVE,
-    FAILURES,
-    NodeStatus,
-    Pause,
-    RolloutPlan,
-    RolloutTask,
-    RunState,
-)
+from serfmp.rollout.messages import ACTIVE, FAILURES, NodeStatus, Pause, RolloutPlan, RolloutTask, RunState
 
 
 class RolloutStatus(StrEnum):
@@ -69,6 +61,23 @@ class RolloutOutcome(StrEnum):
     """The operator has stopped this driver, or it has lost its agent."""
 
 
+class ProblemKind(Flag):
+    """What a problem is about. The last two kinds say what helps, and come with another."""
+
+    NONE = 0
+    NODE = auto()
+    """A node has refused, failed or not responded, or the command has lost its agent."""
+    NAME_HELD = auto()
+    STALE_VIEW = auto()
+    LAST_INSTANCE = auto()
+    UNVERIFIED_RELEASE = auto()
+    """The write of the desired release may or may not have worked."""
+    ENDED_BEFORE = auto()
+    ENDED_ELSEWHERE = auto()
+    NEEDS_FORCE = auto()
+    NEEDS_FORCE_LEAVE = auto()
+
+
 @loads_older_pickles
 @dataclass(frozen=True, slots=True)
 class RolloutReport:
@@ -97,6 +106,8 @@ class RolloutReport:
     """Whether this command has stored the desired release."""
     uncovered: tuple[str, ...] = ()
     """The nodes that ran the replaced rollout, but that the filters of this rollback miss."""
+    kinds: ProblemKind = ProblemKind.NONE
+    """The kinds of the `problems`."""
 
     @property
     def counts(self) -> dict[RunState, int]:

@@ -18,11 +18,6 @@ NAMES_SHOWN: Final = 8
 LABEL_LENGTH: Final = 64
 """Maximum characters of a payload that is shown whole. A SHA-256 digest has this many."""
 
-UNVERIFIED_RELEASE: Final = "new hosts may not install the release"
-"""Part of the problem after a write of the desired release that may or may not have worked."""
-
-ENDED_ELSEWHERE: Final = "the rollout was ended by another command"
-
 _PLURALS: Final = {
     "has": "have",
     "is": "are",

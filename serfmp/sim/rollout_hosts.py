@@ -37,6 +37,7 @@ from serfmp.rollout.node.requests import RolloutNode
 from serfmp.rollout.node.run_host import RunEnd
 from serfmp.rollout.node.run_store import StoredRun
 from serfmp.rollout.node.runs import NEXT_STATES
+from serfmp.rollout.progress import ProblemKind
 from serfmp.rollout.steps import Procedure, RolloutDriver, RolloutQuery
 from serfmp.sim.invariants import BrokenError
 from serfmp.sim.network import Network, Scheduler
@@ -485,6 +486,7 @@ class SimulatedCommand(SimulatedClocks):
         super().__init__(world, name)
         self.token = world.rng.getrandbits(63)
         self.is_interrupted = False
+        self.doubt_kind = ProblemKind.STALE_VIEW
         self.on_query: Callable[[RolloutQuery], None] = lambda _query: None
 
     def known_serial(self, name: str) -> int:
@@ -492,15 +494,15 @@ class SimulatedCommand(SimulatedClocks):
         own = self.world.nodes[self.name]
         return own.catch_up.known_serial(name) if isinstance(own, SimulatedTagged) else 0
 
-    def keep(self, progress: RolloutProgress) -> str:
+    def keep(self, progress: RolloutProgress) -> tuple[ProblemKind, str]:
         """Write the release on the command's host. It is verified if most living hosts can be reached."""
         world, own = self.world, self.world.nodes[self.name]
         if not isinstance(own, SimulatedTagged) or not own.is_up:
-            return "the agent is down"
+            return ProblemKind.NONE, "the agent is down"
         release = make_release(progress, own.releases.get(progress.plan.task.name), self.wall_time())
         world.on_keep(progress, release)
         own.receive_release(release)
-        return world.find_doubt(self.name)
+        return ProblemKind.NONE, world.find_doubt(self.name)
 
     def drive(self, procedure: Procedure[None], on_done: Callable[[], None]) -> None:
         """Run a procedure. It also ends with the refusal of an unknown ID."""

@@ -11,6 +11,7 @@ from serfmp.rollout.cluster import KnownMember
 from serfmp.rollout.driver import procedures
 from serfmp.rollout.kept import KeptRelease, KeptReport, encode_release, key_of, read_releases, report_on
 from serfmp.rollout.messages import LEVEL, HostState, LastRun, Reply, RunEntry, RunState, Standing
+from serfmp.rollout.progress import ProblemKind
 from serfmp.values.limits import validate_key
 from tests.rollout.world import KEEP, Operator, fail_handlers, plan_for
 
@@ -79,7 +80,7 @@ def test_a_rollout_that_fails_or_is_aborted_in_its_last_run_stores_nothing():
 def test_a_write_that_is_not_verified_leaves_the_rollout_open_for_a_resume():
     operator = Operator("ab")
     progress = operator.begin(**KEEP)
-    operator.command.keep = lambda _progress: "b did not confirm the write"
+    operator.command.keep = lambda _progress: (ProblemKind.NONE, "b did not confirm the write")
     report = operator.finish(progress)
     assert (report.outcome, report.status, operator.listed()) == ("unfinished", "stopped", "stopped")
     assert (operator.resume(report).outcome, operator.kept().id, operator.started()) == ("ok", "00000001", "ab")

@@ -4,6 +4,7 @@ from collections import Counter
 
 import pytest
 
+from serfmp.rollout.capacity import find_outage
 from serfmp.rollout.driver import procedures
 from serfmp.rollout.node.catch_up import CatchUp
 from serfmp.sim.fleets import FleetHistory
@@ -13,12 +14,9 @@ from tests.sim.test_rollout_histories import compile_without_rule, remove_rule
 
 # The function, its text, the replacement, and the invariants that must notice it.
 RULES = {
-    "a later run stays": (CatchUp._is_later, "return is_after_claim or", "return False and", "later|view"),
     "a skipped host stays": (CatchUp._judge, "self._host.name in release.skipped", "False", "later"),
-    "hosts take turns": (CatchUp._pursue, "if not served:", "if True:", "turn"),
     "a clone needs no turn": (CatchUp._arrives, "< ARRIVAL_TIME", "< 0", "clone"),
-    "only a clone needs no turn": (CatchUp._arrives, "< ARRIVAL_TIME", ">= 0", "turn"),
-    "the last instance waits": (CatchUp._find_last_instance, "if others and", "if False and", "turn"),
+    "the last instance waits": (find_outage, "if others and", "if False and", "turn"),
     "a failure is repeated": (CatchUp._pursue, "now + effort.pause", "math.inf", "converge|view"),
     "only a success is kept": (procedures._conclude, "is_good and _keep", "_keep", "kept"),
 }

@@ -250,12 +250,15 @@ def test_kill_also_terminates_a_hung_attempt_to_catch_up(kill, outcome):
 
 # The function, its text, the replacement, and the invariants that must notice it.
 RULES = {
-    "a refusal stops nobody": (procedures._claim, "is_cleared and can_go_on", "False and can_go_on", "progress"),
     "the window is 1 at first": (rollback.has_room, "if is_proven else 1", "", "typo|serving"),
     "a stuck run leaves the window": (rollback.has_room, "if plan.usual_time else", "if False else", "progress"),
-    "hosts that hang count as failed": (rollback._find_harmed, "progress.suspects &", "set() &", "typo"),
-    "a stuck host prevents a success": (procedures._find_verdict, "if progress.passed_over or", "if", "honest"),
-    "a stuck host does not keep the bad release desired": (rollback.may_keep, "return ", "return 0 and ", "progress"),
+    "hosts that hang count as failed": (rollback._find_harmed, "one.is_suspect and", "False and", "typo"),
+    "a stuck host prevents a success": (
+        procedures._find_verdict,
+        "if left_behind :=",
+        "if left_behind := 0 and",
+        "honest",
+    ),
 }
 
 

@@ -5,7 +5,6 @@ from collections import Counter
 
 import pytest
 
-from serfmp.rollout import planning
 from serfmp.rollout.driver import procedures, refusals, status_queries
 from serfmp.rollout.driver.target_health import TargetHealth
 from serfmp.rollout.driver.untagged import UntaggedTargets
@@ -18,13 +17,12 @@ from serfmp.sim.rollouts import RolloutHistory, main
 
 SEEDS = 1000
 
+# Only rules whose removal changes none of the stories of test_stories.py.
 # The function, its text, the replacement, and the invariants that must notice it.
 RULES = {
-    "a node starts once": (OwnRuns._may_start, "run.state is RunState.WAITING and ", "", "once"),
     "an ended ID does not start": (OwnRuns._may_start, " and not run.is_ended", "", "report|alone|stop"),
     "a run waits for the disk": (OwnRuns.start, "if is_new and not error:", "if is_new:", "once|report|window|alone"),
     "a restart does not run again": (OwnRuns.recover, "self._begin_gate(task, None)", "self._run(task)", "once"),
-    "the gate waits for the checks": (OwnRuns._gated, "if task.gate else", "if False else", "report|window|budget"),
     "the gate waits for the restart": (
         OwnRuns._find_obstacle,
         "if run.agent ==",
@@ -37,13 +35,6 @@ RULES = {
         "elif False and",
         "report|window|budget",
     ),
-    "only ok undrains": (
-        OwnRuns._finish,
-        "self._enter(",
-        "self._host.drain(task, False, bool); self._enter(",
-        "report",
-    ),
-    "a claim holds the name": (RolloutNode._claim, "self._require_free(plan.task.name)", "pass", "alone"),
     "an unknown ID that has ended is remembered": (
         RolloutNode._end,
         "or verdict)",
@@ -58,44 +49,18 @@ RULES = {
     ),
     "only the winner sends the query": (UntaggedTargets._has_won, "mark.token == self._host.token and ", "", "once"),
     "the keeper waits for the timeout": (RolloutNode._watch, "self._host.now() + seconds", "0", "window|alone"),
-    "the order is fixed": (
-        RolloutWindow.__init__,
-        "        self._slots:",
-        "        self._queue.rotate(host.token % 5)\n        self._slots:",
-        "window|budget",
-    ),
-    "the window is limited": (
-        RolloutWindow._has_room,
-        "< self._plan.parallel",
-        "<= self._plan.parallel",
-        "window|budget",
-    ),
-    "a resumed run keeps its slot": (RolloutWindow.advance, "self._stored(target) in ACTIVE", "False", "window|budget"),
     "others wait for the canaries": (RolloutWindow._has_room, " and not waits_for_canary", "", "window"),
     "a failed canary stops": (RolloutWindow._judge_failures, "if canaries:", "if False:", "window|soak"),
-    "the budget stops": (RolloutWindow._judge_failures, "> self._plan.max_failures:", "> 99:", "budget"),
     "a silent node stops": (RolloutWindow._is_closed, "self._halt(problem)", "pass", "window|budget|soak"),
-    "polls after a halt start nothing": (RolloutWindow._query_tagged, "not self.is_halted and", "", "budget"),
     "all claims come first": (procedures._claim, "return not refused", "return True", "alone|budget"),
     "a clone ignores the records": (run_store.adopt, "if run.node == node", "if True", "report|window|budget|once"),
     "an end elsewhere frees the name": (procedures._has_ended, "other.ended or ", "", "free"),
-    "nodes out of service go first": (planning.make_plan, "return is_serving,", "return True,", "serving"),
-    "the last instance does not start": (TargetHealth.find_outage, "if others and", "if False and", "serving"),
     "a broken neighbor is excused": (OwnRuns._gated, " and name not in excused", "", "report"),
     "finished nodes are looked at": (TargetHealth.look, "elif self._task.gate:", "elif False:", "healthy"),
     "canaries soak": (RolloutWindow._is_soaking, "now + self._task.soak", "now", "soak"),
     "without canaries each node soaks": (OwnRuns._judge, " + task.gate_soak", "", "soak"),
-    "a dead host is not started": (RolloutWindow._query_tagged, " if slot.is_reached]", "]", "left|live"),
-    "a silent host may be absent": (refusals.excuse_absent, "progress.absent |=", "_ =", "live"),
+    "a silent host may be absent": (refusals.excuse_absent, "progress.lose(", "bool(", "live"),
     "a leave after a run is no failure": (TargetHealth._look_at, "self.view.has_left(target) or ", "", "live"),
-    "the pause stops": (RolloutWindow._may_open, "if self._is_before_pause:", "if False:", "soak"),
-    "no driver waits for a node that has left": (
-        RolloutWindow._is_closed,
-        "if absence and",
-        "if False and",
-        "left|live",
-    ),
-    "an abort cancels the drain": (OwnRuns.cancel, "if rollout in self._draining:", "if False:", "stop"),
     "an abort cancels the gate": (OwnRuns._judge, "and now >= kept_until", "and False", "stop"),
     "a kill ends the handler": (OwnRuns.cancel, "elif kill and", "elif False and", "stop"),
     "the list has the report's word": (status_queries._summarize, "is_ended=is_ended or", "is_ended=False and", "word"),
@@ -103,14 +68,12 @@ RULES = {
 
 # For rules that few histories depend on. If the histories change, the search only takes longer.
 FIRST_SEEDS = {
-    "an abort cancels the drain": 437,
     "a run waits for the disk": 407,
     "a kill ends the handler": 202,
     "the gate waits for the restart": 185,
     "a silent node stops": 113,
     "the gate waits for the reboot": 89,
     "an abort cancels the gate": 86,
-    "the pause stops": 73,
     "finished nodes are looked at": 64,
     "an unknown ID that has ended is remembered": 62,
 }

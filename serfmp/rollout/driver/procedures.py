@@ -7,6 +7,7 @@ that. So a missing stored run never lets such a node start.
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
+from typing import Final
 
 from serfmp.errors import RemoteError, UserError
 from serfmp.rollout.cluster import VIEW_AGE
@@ -15,7 +16,7 @@ from serfmp.rollout.driver.keep import find_admitted, find_late, find_unaided
 from serfmp.rollout.driver.refusals import (
     CLAIMED,
     ask_excluded,
-    blame_doubt,
+    blame,
     can_go_on,
     describe_refusal,
     excuse_absent,
@@ -24,7 +25,7 @@ from serfmp.rollout.driver.refusals import (
 from serfmp.rollout.driver.slot import POLL
 from serfmp.rollout.driver.status_queries import OLD_AGENT, absorb, find, find_forgetful, refresh
 from serfmp.rollout.driver.target import Phase
-from serfmp.rollout.driver.target_health import SETTLE, TargetHealth
+from serfmp.rollout.driver.target_health import OUTAGE, SETTLE, TargetHealth
 from serfmp.rollout.driver.tracker import DriverHost, RolloutProgress
 from serfmp.rollout.driver.window import RolloutWindow
 from serfmp.rollout.messages import (
@@ -43,9 +44,11 @@ from serfmp.rollout.messages import (
     unpack_plan,
 )
 from serfmp.rollout.planning import find_newcomers, tagged_members
-from serfmp.rollout.progress import RolloutOutcome, RolloutStatus
+from serfmp.rollout.progress import ProblemKind, RolloutOutcome, RolloutStatus
 from serfmp.rollout.steps import SILENT, Gather, Procedure, Wait
-from serfmp.rollout.texts import ENDED_ELSEWHERE, UNVERIFIED_RELEASE, grouped, names, time_span
+from serfmp.rollout.texts import grouped, names, time_span
+
+_ENDED_ELSEWHERE: Final = ProblemKind.ENDED_ELSEWHERE, "the rollout was ended by another command"
 
 
 def begin(progress: RolloutProgress, host: DriverHost, *, replace: bool = False, kill: bool = False) -> Procedure[None]:
@@ -91,10 +94,15 @@ def rehearse(progress: RolloutProgress, host: DriverHost, *, replace: bool = Fal
     health = TargetHealth(progress)
     health.look(host.view(), 0.0)
     if not progress.counted:
-        progress.problems.append(f"all targets are down: {names(plan.targets)}; try again when one is back")
+        progress.add_problems(
+            ProblemKind.NODE, f"all targets are down: {names(plan.targets)}; try again when one is back"
+        )
     # What `replace` takes back into service is not known before.
     elif not (replace and claims) and (outage := health.find_outage(progress.counted[0], ())):
-        (progress.warnings if progress.force else progress.problems).append(outage)
+        if progress.force:
+            progress.warn(outage)
+        else:
+            progress.add_problems(OUTAGE, outage)
     unknown = {node: OLD_AGENT for node, reply in gather.replies.items() if not reply.level}
     unknown |= dict.fromkeys(plan.untagged, "does not have orchestration enabled")
     for text in grouped(unknown):
@@ -107,7 +115,7 @@ def resume(progress: RolloutProgress, host: DriverHost) -> Procedure[None]:
     plan = progress.plan
     replies = yield from refresh(progress, plan.participants, _absent(progress, host))
     if progress.ended or (yield from find_forgetful(replies)):
-        progress.problems.append("the rollout has ended and cannot be resumed; start a new one")
+        progress.add_problems(ProblemKind.ENDED_BEFORE, "the rollout has ended and cannot be resumed; start a new one")
         yield from end(progress, _absent(progress, host))
         return
     needed = set(map(progress.recorder, progress.counted)) - {""}
@@ -121,7 +129,7 @@ def resume(progress: RolloutProgress, host: DriverHost) -> Procedure[None]:
         for node, reason in refused.items():
             progress.targets[node].pass_over(reason)
     elif refused:
-        progress.problems += blame_doubt(host, refused) or grouped(refused)
+        blame(progress, host, refused)
         progress.silent.update(refused)
         progress.outcome = RolloutOutcome.REFUSED
         return
@@ -140,8 +148,9 @@ def end(
     absorb(progress, gather)
     remaining = {node: reason for node, reason in gather.refusals.items() if node not in progress.ended}
     for text in grouped({node: reason for node, reason in remaining.items() if node not in absent}):
-        progress.problems.append(
-            f"could not confirm that the rollout ended: {text}; run serfmp rollout -abort {plan.task.id} to retry"
+        progress.add_problems(
+            ProblemKind.NODE,
+            f"could not confirm that the rollout ended: {text}; run serfmp rollout -abort {plan.task.id} to retry",
         )
     return not remaining
 
@@ -162,7 +171,7 @@ def abort(progress: RolloutProgress, absent: Collection[str] = (), *, kill: bool
             unstopped[target] = f"{OLD_AGENT}, which cannot cancel a run: it {effect}"
         elif is_running:
             progress.warn(f"sent SIGTERM to the handler on {target}; SIGKILL follows after the grace period")
-    progress.problems += grouped(unstopped)
+    progress.add_problems(ProblemKind.NODE, *grouped(unstopped))
     return is_confirmed
 
 
@@ -290,7 +299,7 @@ def _run(progress: RolloutProgress, host: DriverHost) -> Procedure[RolloutWindow
     has_all = yield from _take_in(progress, host, window)
     progress.waits = []
     if left_behind := _describe_left_behind(progress):
-        progress.problems.append(left_behind)
+        progress.add_problems(ProblemKind.NODE, left_behind)
     if not progress.ended:
         yield from _drain_canaries(progress, host, window.find_fallen_canaries())
         # Before the release is stored, all nodes are asked, because any of them may know of an abort.
@@ -302,7 +311,7 @@ def _run(progress: RolloutProgress, host: DriverHost) -> Procedure[RolloutWindow
         is_cut_short = any(progress.status(target).state is RunState.WAITING for target in progress.counted)
         # If a second driver has merely finished first, all is well, and this command must not report a problem.
         if is_cut_short or (progress.is_aborted and not progress.verdict):
-            progress.problems.append(ENDED_ELSEWHERE)
+            progress.add_problems(*_ENDED_ELSEWHERE)
     elif has_all and _is_over(progress, window):
         yield from _conclude(progress, host)
     yield from name_drains(progress, host, [one for one in drained if progress.status(one).state is RunState.OK])
@@ -325,7 +334,7 @@ def _take_in(progress: RolloutProgress, host: DriverHost, window: RolloutWindow)
         claim = RolloutProgress(progress.plan.following(host.known_serial(progress.plan.task.name)))
         claim.admit(late)
         is_claimed = yield from _claim(claim, host, late)
-        progress.problems += claim.problems
+        progress.add_problems(claim.kinds, *claim.problems)
         if not is_claimed:
             return False
         ready = [node for node in late if claim.targets[node].phase is not Phase.ABSENT]
@@ -340,9 +349,11 @@ def _take_in(progress: RolloutProgress, host: DriverHost, window: RolloutWindow)
 
 def _keep(progress: RolloutProgress, host: DriverHost) -> bool:
     """Store the desired release. Return whether that is verified."""
-    if error := host.keep(progress):
+    cure, error = host.keep(progress)
+    if error:
         success = "" if progress.plan.rollback else "all nodes succeeded, but "
-        progress.problems.append(f"{success}{UNVERIFIED_RELEASE}: {error}")
+        text = f"{success}new hosts may not install the release: {error}"
+        progress.add_problems(ProblemKind.UNVERIFIED_RELEASE | cure, text)
         return False
     progress.is_kept = True
     untagged = set(find_newcomers(progress.plan, host.view().members)).difference(tagged_members(host.view().members))
@@ -364,7 +375,7 @@ def _conclude(progress: RolloutProgress, host: DriverHost) -> Procedure[None]:
     if not progress.is_aborted:
         progress.verdict = progress.verdict or verdict  # nodes of level 0 do not repeat it
     elif not progress.verdict:
-        progress.problems.append(ENDED_ELSEWHERE)
+        progress.add_problems(*_ENDED_ELSEWHERE)
 
 
 def _drain_canaries(progress: RolloutProgress, host: DriverHost, canaries: list[str]) -> Procedure[None]:

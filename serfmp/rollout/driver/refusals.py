@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from functools import partial
 from typing import Final
 
 from serfmp.model.services.instances import ServiceState
@@ -11,6 +12,7 @@ from serfmp.rollout.driver.target import Phase
 from serfmp.rollout.driver.tracker import DriverHost, RolloutProgress
 from serfmp.rollout.messages import NO_HANDLER, ShowRun
 from serfmp.rollout.planning import tagged_members
+from serfmp.rollout.progress import ProblemKind
 from serfmp.rollout.steps import SILENT, Gather, Procedure, Wait
 from serfmp.rollout.texts import grouped, names, skip_flags, time_span
 
@@ -19,8 +21,6 @@ DETECTION: Final = 20.0
 
 CLAIMED: Final = re.compile(r"(?s)(holds|still runs) '.*' for rollout ([0-9a-f]{8}); ")
 """The refusal of a node whose name is claimed. It is read from the text, because nodes of level 0 send nothing else."""
-
-NAME_IS_HELD: Final = "to abort the other rollout and run this one, add -replace"
 
 
 def describe_refusal(refusal: str) -> str:
@@ -67,41 +67,48 @@ def ask_excluded(progress: RolloutProgress, host: DriverHost) -> Procedure[None]
         progress.silent.update(gather.silent)
 
 
-def blame_doubt(host: DriverHost, refused: dict[str, str]) -> list[str]:
-    """Return the agent's doubt as the only problem if nodes are silent. To skip them would not end the doubt."""
-    doubt = host.view().doubt
-    return [doubt] if doubt and SILENT in refused.values() else []
+def blame(progress: RolloutProgress, host: DriverHost, refused: dict[str, str]) -> None:
+    """Add the problems of the nodes that refuse."""
+    if _is_agent_to_blame(host, refused):
+        progress.add_problems(host.doubt_kind, host.view().doubt)
+    else:
+        progress.add_problems(ProblemKind.NODE, *grouped(refused))
+
+
+def _is_agent_to_blame(host: DriverHost, refused: dict[str, str]) -> bool:
+    """Return whether nodes are silent while the agent's view may be stale. To skip them would not help."""
+    return bool(host.view().doubt) and SILENT in refused.values()
 
 
 def can_go_on(progress: RolloutProgress, host: DriverHost, refused: dict[str, str]) -> bool:
     """Return whether this is a rollback that has a target left without the nodes that refuse."""
     has_target = any(target not in refused for target in progress.counted)
     has_keeper = progress.plan.keeper not in refused
-    return progress.plan.rollback and has_target and has_keeper and not blame_doubt(host, refused)
+    return progress.plan.rollback and has_target and has_keeper and not _is_agent_to_blame(host, refused)
 
 
 def explain(progress: RolloutProgress, host: DriverHost, refused: dict[str, str], *, replace: bool) -> None:
     """Add the problems of the nodes that refuse a new rollout, and how to get past them."""
-    if doubts := blame_doubt(host, refused):
-        progress.problems += doubts
+    blame(progress, host, refused)
+    if _is_agent_to_blame(host, refused):
         return
-    progress.problems += grouped(refused)
     others = {node for node, text in refused.items() if replace or not CLAIMED.match(text)}
     if len(others) < len(refused):
-        progress.problems.append(NAME_IS_HELD)
+        progress.add_problems(ProblemKind.NAME_HELD, "to abort the other rollout and run this one, add -replace")
     if not others or others.issuperset(progress.counted):
         return
+    advise = partial(progress.add_problems, ProblemKind.NODE)
     if not progress.plan.task.keep:
-        progress.problems.append(f"to continue without the nodes that are not ready, add {skip_flags(others)}")
+        advise(f"to continue without the nodes that are not ready, add {skip_flags(others)}")
         return
     # With -keep, a skipped host never catches up. For a host that is still being set up, that means no release at all.
     if new := {node for node in others if refused[node].startswith(NO_HANDLER)}:
-        progress.problems.append(
+        advise(
             f"finish setting up {names(new)}, or stop the agent there, and try again: a host that is down "
             "catches up when it returns, but one that you exclude with -skip does not get this release"
         )
     if stuck := others - new:
-        progress.problems.append(
+        advise(
             f"repair {names(stuck)} and try again, or add {skip_flags(stuck)} to leave the current release there. "
             "To roll back, use -rollback, which passes over stuck hosts and lets them catch up later"
         )

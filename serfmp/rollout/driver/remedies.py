@@ -11,22 +11,14 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from serfmp.model.doubt import WITH_FORCE
 from serfmp.rollout.driver.rollback import default_max_failures
 from serfmp.rollout.kept import KeptRelease
 from serfmp.rollout.messages import FAILURES, History, LastRun, ListRuns, RolloutPlan, RunState
 from serfmp.rollout.planning import RolloutOptions
-from serfmp.rollout.progress import RolloutOutcome, RolloutReport, RolloutStatus
+from serfmp.rollout.progress import ProblemKind, RolloutOutcome, RolloutReport, RolloutStatus
 from serfmp.rollout.releases import find_last_runs
 from serfmp.rollout.steps import Procedure, Survey
-from serfmp.rollout.texts import (
-    ENDED_ELSEWHERE,
-    UNVERIFIED_RELEASE,
-    filter_flags,
-    release_label,
-    suggest_rollout,
-    time_span,
-)
+from serfmp.rollout.texts import filter_flags, release_label, suggest_rollout, time_span
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,7 +77,7 @@ def needs_remedy(report: RolloutReport, kept: KeptRelease | None) -> bool:
     """Return whether a rollout may have left the fleet between two releases."""
     task = report.plan.task
     # A pipeline that was superseded must not undo the deploy that replaced it.
-    if report.outcome is RolloutOutcome.OK or ENDED_ELSEWHERE in report.problems:
+    if report.outcome is RolloutOutcome.OK or ProblemKind.ENDED_ELSEWHERE in report.kinds:
         return False
     if report.status is RolloutStatus.RUNNING and report.outcome is RolloutOutcome.UNFINISHED and not report.is_ended:
         return False  # it is going well
@@ -95,7 +87,7 @@ def needs_remedy(report: RolloutReport, kept: KeptRelease | None) -> bool:
     is_deploy = bool(task.payload) and not task.reboot
     has_reached_host = any(status.started or status.state in FAILURES for status in report.nodes.values())
     is_desired = kept is not None and (kept.payload == task.payload or not kept.precedes(task))
-    is_desired |= any(UNVERIFIED_RELEASE in problem for problem in report.problems)
+    is_desired |= ProblemKind.UNVERIFIED_RELEASE in report.kinds
     return is_deploy and has_reached_host and not is_desired
 
 
@@ -135,16 +127,16 @@ def repeat_rollback(report: RolloutReport, kept: KeptRelease | None) -> list[Rem
     purpose, options = "Try again (add -kill if a handler hangs)", _find_options(plan, kept, is_repeat=True)
     if failed > plan.max_failures:
         purpose = "If the version is correct, allow more failures"
-    elif needs_force(report):
+    elif ProblemKind.NEEDS_FORCE in report.kinds:
         purpose = "Continue, even if that causes an outage"
     if (budget := max(failed, plan.max_failures)) != default_max_failures(plan):
         options["max_failures"] = budget
-    if plan.force or needs_force(report):
+    if plan.force or ProblemKind.NEEDS_FORCE in report.kinds:
         options["force"] = True
     if task.keep != bool(kept):
         options["keep"] = task.keep
     is_installed = report.counts.keys() == {RunState.OK}
-    if not (is_installed and (report.uncovered or any(UNVERIFIED_RELEASE in text for text in report.problems))):
+    if not (is_installed and (report.uncovered or ProblemKind.UNVERIFIED_RELEASE in report.kinds)):
         remedies.append(Remedy(purpose, task.name, task.payload, options))
     if plan.max_failures < failed == report.counts.get(RunState.UNHEALTHY) and failed < len(report.nodes):
         # The bad release may have exhausted a shared database. Then each try would gain only one host.
@@ -155,11 +147,6 @@ def repeat_rollback(report: RolloutReport, kept: KeptRelease | None) -> list[Rem
         purpose = "Roll back the hosts that the filters missed"
         remedies.append(Remedy(purpose, task.name, task.payload, options, is_rollback=False))
     return remedies
-
-
-def needs_force(report: RolloutReport) -> bool:
-    """Return whether a rollout has stopped at something that -force overrides."""
-    return any(problem.endswith(WITH_FORCE) for problem in report.problems)
 
 
 def _find_options(plan: RolloutPlan, kept: KeptRelease | None, *, is_repeat: bool) -> dict[str, Any]:

@@ -17,6 +17,7 @@ from serfmp.rollout import capacity
 from serfmp.rollout.cluster import ClusterView
 from serfmp.rollout.driver.tracker import RolloutProgress
 from serfmp.rollout.messages import FAILURES, RELAPSE, Reply, RunState
+from serfmp.rollout.progress import ProblemKind
 from serfmp.rollout.texts import names
 
 SETTLE: Final = 6.0
@@ -24,6 +25,8 @@ SETTLE: Final = 6.0
 
 TRUST: Final = 2.0
 """Seconds for which a node's word that it is healthy outweighs its tags."""
+
+OUTAGE: Final = ProblemKind.LAST_INSTANCE | ProblemKind.NEEDS_FORCE
 
 
 class TargetHealth:

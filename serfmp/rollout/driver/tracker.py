@@ -22,7 +22,7 @@ from serfmp.rollout.messages import (
     RunState,
     describe_end,
 )
-from serfmp.rollout.progress import RolloutOutcome, RolloutReport, find_status
+from serfmp.rollout.progress import ProblemKind, RolloutOutcome, RolloutReport, find_status
 from serfmp.rollout.texts import grouped
 
 
@@ -60,6 +60,8 @@ class RolloutProgress:
         self.waits: list[str] = []
         self.warnings: list[str] = []
         self.problems: list[str] = []
+        self.kinds = ProblemKind.NONE
+        """The kinds of the `problems`. Only `add_problems` changes the two."""
         self.outcome: RolloutOutcome | None = None
         """The outcome, if the states of the targets do not show it."""
 
@@ -152,6 +154,13 @@ class RolloutProgress:
             if mark.position < len(self.plan.targets) and self.plan.targets[mark.position] in self.untagged:
                 self.targets[self.plan.targets[mark.position]].update(mark.status)
 
+    def add_problems(self, kind: ProblemKind, *texts: str) -> None:
+        """Add problems of one kind, once each."""
+        for text in texts:
+            self.kinds |= kind
+            if text not in self.problems:
+                self.problems.append(text)
+
     def warn(self, text: str) -> None:
         """Add a warning, once."""
         if text not in self.warnings:
@@ -213,6 +222,7 @@ class RolloutProgress:
             waits=tuple(self.waits),
             is_kept=self.is_kept,
             uncovered=tuple(sorted(self.uncovered)),
+            kinds=self.kinds | (ProblemKind.NODE if failure else ProblemKind.NONE),
         )
 
     def _shown(self, name: str) -> NodeStatus:
@@ -246,6 +256,8 @@ class DriverHost(Protocol):
     """A random number that no other driver has."""
     is_interrupted: bool
     """Whether the operator wants the rollout to stop."""
+    doubt_kind: ProblemKind
+    """The kind of the problem that the view's doubt is."""
 
     def wall_time(self) -> float:
         """Return the seconds since the epoch."""
@@ -256,5 +268,5 @@ class DriverHost(Protocol):
     def known_serial(self, name: str) -> int:
         """Return the serial of the desired release of a name; 0 if the agent knows none."""
 
-    def keep(self, progress: RolloutProgress) -> str:
-        """Store the desired release of a rollout on the members. Return why that is not verified; empty if it is."""
+    def keep(self, progress: RolloutProgress) -> tuple[ProblemKind, str]:
+        """Store the desired release on the members. Return what helps and why it is not verified; no text if it is."""

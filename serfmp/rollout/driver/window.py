@@ -38,7 +38,7 @@ from serfmp.rollout.driver.slot import (
     describe_slot,
 )
 from serfmp.rollout.driver.target import Phase
-from serfmp.rollout.driver.target_health import SETTLE, TargetHealth
+from serfmp.rollout.driver.target_health import OUTAGE, SETTLE, TargetHealth
 from serfmp.rollout.driver.tracker import DriverHost, RolloutProgress
 from serfmp.rollout.driver.untagged import UntaggedTargets
 from serfmp.rollout.messages import (
@@ -52,7 +52,7 @@ from serfmp.rollout.messages import (
     ShowRun,
     StartRun,
 )
-from serfmp.rollout.progress import RolloutOutcome
+from serfmp.rollout.progress import ProblemKind, RolloutOutcome
 from serfmp.rollout.steps import GATHER_TIME, SILENT, RolloutQuery, ask, in_batches
 from serfmp.rollout.texts import grouped, names, time_span
 from serfmp.text.plurals import counted
@@ -78,7 +78,7 @@ class RolloutWindow:
         self._untagged = UntaggedTargets(progress, host, self._health, self._on_reply)
         self._looked_at = -math.inf
         self._deferrals = Deferrals(progress, self._on_reply)
-        self._blocked_at: dict[str, float] = {}
+        self._blocked_at: dict[ProblemKind, float] = {}
         """Since when nothing runs, and the next target cannot start, for each kind of obstacle."""
         self._soak_ends: float | None = None
         """When the soak ends. None before the soak, and infinite once the canaries are asked at its end."""
@@ -94,6 +94,8 @@ class RolloutWindow:
         # A driver that finds the canaries finished and soaked is the resume after the pause, and must pass it.
         self._is_before_pause = self._task.pause and (has_open_canaries or is_pause_ahead)
         self.is_halted = False
+        self._is_explained = False
+        """Whether it has halted because of a problem, and not only on request."""
         self.is_blocked = False
         """Whether it has halted because a start would take a service down, or the agent does not know the cluster."""
 
@@ -113,10 +115,10 @@ class RolloutWindow:
         self._judge_failures()
         self._judge_drains()
         if self._progress.ended:
-            self._halt("")
+            self._halt()
         elif self._host.is_interrupted and not self.is_halted:
             self._progress.outcome = RolloutOutcome.INTERRUPTED
-            self._halt("")
+            self._halt()
         self._open_slots(now)
         if self._slots:
             self._blocked_at.clear()  # a target that finishes may remove an obstacle
@@ -249,7 +251,7 @@ class RolloutWindow:
             limit = time_span(self._task.timeout)
             way = f"To finish without waiting, press Ctrl-C and {advise_skip(progress, deferred)}"
             progress.waits.append(f"Waiting up to {limit}, because {reasons}. {way}")
-            if self._has_waited("deferred", self._task.timeout, now):
+            if self._has_waited(ProblemKind.NONE, self._task.timeout, now):
                 self._halt(f"timed out after {limit} waiting for another rollout to finish on {names(deferred)}")
         elif now < max(self._deferrals.deferred_at[target] for target in deferred) + rollback.PATIENCE:
             limit = time_span(rollback.PATIENCE)
@@ -275,40 +277,42 @@ class RolloutWindow:
         if not self._has_room(target, now):
             # Without an open slot, only the `suspects` of a rollback can fill the window.
             obstacle = "this version may be causing the handlers to hang; check it, and add -kill to try again"
-            return self._wait_for("room", obstacle, self._task.timeout, now)
+            return self._wait_for(ProblemKind.NODE, obstacle, self._task.timeout, now)
         if self._positions[target] >= self._canaries_end:
             if self._is_soaking(now):
                 return False
             if self._is_before_pause:
                 self._progress.mark_pause(self._canaries_end)
-                self._halt("")
+                self._halt()
                 return False
         # With a stale view, the target may have the last passing instance without the driver seeing that.
         if health.view.doubt:
-            return self._wait_for("doubt", f"no nodes can start while {health.view.doubt}", DOUBT_TIME, now)
-        self._blocked_at.pop("doubt", None)
+            return self._wait_for(
+                ProblemKind.STALE_VIEW, f"no nodes can start while {health.view.doubt}", DOUBT_TIME, now
+            )
+        self._blocked_at.pop(ProblemKind.STALE_VIEW, None)
         outage = health.find_outage(target, self._slots)
         if outage and not self._progress.force:
             # The tags may not show yet that the last target is back in service. Another rollout's target takes longer.
             seconds = self._task.timeout if now < self._deferrals.settled_at else SETTLE
-            return self._wait_for("outage", outage, seconds, now)
+            return self._wait_for(OUTAGE, outage, seconds, now)
         if outage:
             self._progress.warn(outage)
         return True
 
-    def _wait_for(self, kind: str, obstacle: str, seconds: float, now: float) -> bool:
+    def _wait_for(self, kind: ProblemKind, obstacle: str, seconds: float, now: float) -> bool:
         """Halt if an obstacle outlasts all open slots by this time. Return False."""
         if self._slots:
             return False
         if self._has_waited(kind, seconds, now):
             self.is_blocked = not self._deferred
-            self._halt(obstacle)
+            self._halt(obstacle, self._host.doubt_kind if kind is ProblemKind.STALE_VIEW else kind)
         elif self._has_waited(kind, SETTLE, now):
             reasons = "; ".join([*grouped(self._progress.conflicts | self._deferred), obstacle])
             self._progress.waits.append(f"Waiting up to {time_span(seconds)}, because {reasons}")
         return False
 
-    def _has_waited(self, kind: str, seconds: float, now: float) -> bool:
+    def _has_waited(self, kind: ProblemKind, seconds: float, now: float) -> bool:
         return now >= self._blocked_at.setdefault(kind, now) + seconds
 
     def _is_soaking(self, now: float) -> bool:
@@ -364,7 +368,7 @@ class RolloutWindow:
             return True
         # The driver itself may be the one that is partitioned. It stops, instead of blaming one target after another.
         if (doubt := self._health.view.doubt) and not task.reboot and now >= slot.responded_at + DOUBT_TIME:
-            self._halt(f"{slot.target} is not responding, and {doubt}")
+            self._halt(f"{slot.target} is not responding, and {doubt}", self._host.doubt_kind)
             return True
         if now < slot.since + self._find_patience(slot):
             return False
@@ -429,7 +433,7 @@ class RolloutWindow:
 
     def _judge_failures(self) -> None:
         # Not `is_halted`: a failure after an interrupt is still reported.
-        if self._progress.problems:
+        if self._is_explained:
             return
         failed = self._progress.failed
         canaries = [name for name in failed if name in self._canaries]
@@ -451,13 +455,14 @@ class RolloutWindow:
             outage = health.find_outage(target, busy)
             # If the release that a rollback undoes is crashing, this target has it too, and only its handler helps.
             if outage and not (self._plan.rollback and health.has_lost_peer(target)):
-                self._halt(outage)
+                self._halt(outage, OUTAGE)
 
-    def _halt(self, problem: str) -> None:
+    def _halt(self, problem: str = "", kind: ProblemKind = ProblemKind.NODE) -> None:
         """Open no further slot. `problem` is empty if nothing went wrong."""
         self.is_halted = True
-        if problem and problem not in self._progress.problems:
-            self._progress.problems.append(problem)
+        if problem:
+            self._is_explained = True
+            self._progress.add_problems(kind, problem)
 
     def _on_reply(self, node: str, reply: Reply) -> None:
         if slot := self._slots.get(node):
@@ -474,7 +479,7 @@ class RolloutWindow:
         elif reply.error:
             self._halt(f"{node} {reply.error}")
         elif reply.is_ended:
-            self._halt("")
+            self._halt()
 
     # --- tagged targets -----------------------------------------------------------------------------------------------
 

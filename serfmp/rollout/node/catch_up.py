@@ -415,9 +415,16 @@ class CatchUp:
     def _make_task(self, release: KeptRelease) -> RolloutTask:
         seed = f"{release.id} {self._host.name} {self._store.next_serial} {self._host.wall_time()}"
         return RolloutTask(
-            f"{zlib.crc32(seed.encode(errors='surrogateescape')):08x}",
-            *(release.name, release.payload, RUN_TIMEOUT, release.drain, release.gate),
-            *(False, self._host.wall_time(), release.origin, 1),
+            id=f"{zlib.crc32(seed.encode(errors='surrogateescape')):08x}",
+            name=release.name,
+            payload=release.payload,
+            timeout=RUN_TIMEOUT,
+            drain=release.drain,
+            gate=release.gate,
+            reboot=False,
+            created=self._host.wall_time(),
+            origin=release.origin,
+            size=1,
             service=release.service,
             soak=release.soak,
             catches_up=release.id,
@@ -433,7 +440,7 @@ class CatchUp:
             task = replace(task, drain=0.0)  # otherwise each retry of the only instance would be an outage
         effort.obstacle, effort.is_arriving, effort.has_undrained = "", False, False
         # With a plan, commands can show and abort the attempt by its ID.
-        plan = pack_plan(RolloutPlan(task, (name,), (), "", 1, 0, 0))
+        plan = pack_plan(RolloutPlan(task, (name,), untagged=(), keeper="", parallel=1, canary=0, max_failures=0))
 
         def on_started(error: str) -> None:
             effort.is_starting, effort.place, effort.round = False, Place.NONE, None

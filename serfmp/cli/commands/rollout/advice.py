@@ -10,12 +10,10 @@ from click.core import ParameterSource
 from serfmp.client import ClientError
 from serfmp.client.rollouts import Rollouts
 from serfmp.model.doubt import REMOVE_FAILED
-from serfmp.rollout.driver.refusals import NAME_IS_HELD
-from serfmp.rollout.driver.remedies import Remedy, needs_force, needs_remedy, repeat_rollback, undo
+from serfmp.rollout.driver.remedies import Remedy, needs_remedy, repeat_rollback, undo
 from serfmp.rollout.kept import KeptRelease, KeptReport
 from serfmp.rollout.messages import FAILURES, HostState, RunState
-from serfmp.rollout.progress import RolloutOutcome, RolloutReport, RolloutStatus
-from serfmp.rollout.texts import UNVERIFIED_RELEASE
+from serfmp.rollout.progress import ProblemKind, RolloutOutcome, RolloutReport, RolloutStatus
 from serfmp.text.quoting import shell_line
 
 Advice = list[tuple[str, str]]
@@ -32,7 +30,7 @@ def advise(report: RolloutReport, *, is_resume: bool, skip: Sequence[str], force
     advice = []
     if with_output:
         advice.append(("See the output", f"{command_for(report, 'show')} -output {shell_line(with_output[0])}"))
-    is_unverified = any(UNVERIFIED_RELEASE in problem for problem in report.problems)
+    is_unverified = ProblemKind.UNVERIFIED_RELEASE in report.kinds
     if plan.rollback and is_unverified and report.counts.keys() == {RunState.OK} and not report.uncovered:
         # It runs no handler.
         advice.append(("Once that is fixed, confirm the desired release", command_for(report, "resume")))
@@ -42,8 +40,8 @@ def advise(report: RolloutReport, *, is_resume: bool, skip: Sequence[str], force
     blocking = [name for name in failed if name not in skip]
     is_canary = any(name in report.canaries for name in blocking)
     abort = f"Abort, so that another '{plan.task.name}' rollout can start", command_for(report, "abort")
-    is_blocked = needs_force(report)
-    if any(problem.endswith(REMOVE_FAILED) for problem in report.problems):
+    is_blocked = ProblemKind.NEEDS_FORCE in report.kinds
+    if ProblemKind.NEEDS_FORCE_LEAVE in report.kinds:
         advice.append(("If the failed members are permanently gone, remove them first", f"{REMOVE_FAILED}{_address()}"))
     flag = " -force" if is_blocked or (force and is_resume) else ""
     tolerated = 0 if plan.task.keep else plan.max_failures  # no release is kept beside a failed node
@@ -60,7 +58,7 @@ def advise_rollback(rollouts: Rollouts, report: RolloutReport, kept: KeptRelease
     """
     try:
         found = rollouts.remedies(report)
-        if NAME_IS_HELD in report.problems:
+        if ProblemKind.NAME_HELD in report.kinds:
             unfinished = rollouts.list(report.plan.task.name, unfinished=True)
             stopped = [one.task.id for one in unfinished if one.status is not RolloutStatus.RUNNING]
             found = rollouts.remedies(rollouts.show(stopped[-1])) if stopped else found

@@ -22,9 +22,9 @@ from serfmp.cli.formats import format_rows
 from serfmp.cli.output import OutputError, complain, flush, iso_time, say, show, write
 from serfmp.rollout.kept import KeptReport
 from serfmp.rollout.messages import ACTIVE, FAILURES, FINISHED, LastRun, NodeStatus, RolloutPlan, RolloutTask, RunState
-from serfmp.rollout.progress import RolloutOutcome, RolloutReport, RolloutStatus, RolloutSummary
+from serfmp.rollout.progress import ProblemKind, RolloutOutcome, RolloutReport, RolloutStatus, RolloutSummary
 from serfmp.rollout.releases import describe_run, group_by_release
-from serfmp.rollout.texts import UNVERIFIED_RELEASE, names, release_label
+from serfmp.rollout.texts import names, release_label
 from serfmp.system.terminal import enable_escapes
 from serfmp.text.escaping import visible, visible_lines
 from serfmp.text.plurals import counted
@@ -362,11 +362,11 @@ def _print_summary(report: RolloutReport, advice: Sequence[tuple[str, str]], whe
     else:
         say(f"{state}{when}: {_counts(report.counts)}.")
     if when and report.plan.task.keep:
-        if report.outcome is RolloutOutcome.OK and not report.problems:  # a resume after the end stores nothing
+        if report.outcome is RolloutOutcome.OK and not report.kinds:  # a resume after the end stores nothing
             say("This is now the desired release. New hosts install it automatically.")
         elif report.is_kept and report.plan.rollback:
             say("This is now the desired release. Matching hosts that lack it will install it as soon as they can.")
-        elif any(UNVERIFIED_RELEASE in problem for problem in report.problems):
+        elif ProblemKind.UNVERIFIED_RELEASE in report.kinds:
             say("This may have become the desired release, but that is not confirmed.")
         elif report.plan.rollback and report.outcome is not RolloutOutcome.OK:
             say("This rollback did not change the desired release, which new hosts install.")
