@@ -21,6 +21,8 @@ CACHE = ROOT / "build/test-packages"
 DOWNLOADS = ROOT / "build/host-packages"
 """Packages of Debian that only the hosts get. `.ci/run` downloads them."""
 
+RELEASED = ROOT / "build/released-packages"
+
 BUILD_TOOLS = ("dpkg-deb", "objdump", "/usr/bin/pip3")
 
 SOURCES = ("serfmp", "packaging", "scripts", "docs", "examples", "requirements.lock", "*.md")
@@ -44,6 +46,24 @@ def debian_package(version: str = "") -> Path:
         if not other.exists():
             _change_version(package, version, other)
         return other
+
+
+def released_package(commit: str) -> Path:
+    """Return the path of the package of an earlier release, built from its commit."""
+    require(*BUILD_TOOLS, "git")
+    RELEASED.mkdir(parents=True, exist_ok=True)
+    package = RELEASED / f"{commit}.deb"
+    with (RELEASED / "lock").open("w") as lock, tempfile.TemporaryDirectory() as sources:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not package.exists():
+            archive = subprocess.run(["git", "archive", commit], cwd=ROOT, capture_output=True, check=False)
+            if archive.returncode:
+                pytest.skip(f"this clone lacks the commit {commit}")
+            subprocess.run(["tar", "-x"], cwd=sources, input=archive.stdout, check=True)
+            subprocess.run([Path(sources, "scripts/build-deb")], stdout=subprocess.DEVNULL, check=True)
+            (built,) = Path(sources).glob("dist/serfmp_*.deb")
+            shutil.move(built, package)
+    return package
 
 
 @functools.cache
@@ -85,7 +105,12 @@ def _change_version(package: Path, version: str, other: Path) -> None:
 
 def install(host: Host, version: str = "") -> str:
     """Install or upgrade the package on a host, and return what dpkg and the package have printed."""
-    host.copy(debian_package(version), "/root/serfmp.deb")
+    return install_package(host, debian_package(version))
+
+
+def install_package(host: Host, package: Path) -> str:
+    """Like `install`, for the package at this path."""
+    host.copy(package, "/root/serfmp.deb")
     # Without this file, man-db does not spend seconds on its index.
     return host.run("rm -f /var/lib/man-db/auto-update; dpkg --install serfmp.deb 2>&1")
 
