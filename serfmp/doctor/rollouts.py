@@ -13,6 +13,7 @@ from serfmp.client.rollouts import Rollouts, read_members
 from serfmp.doctor.finding import Finding, Status, list_some
 from serfmp.errors import UserError
 from serfmp.model.owned_tags import Disappearance, MissingService
+from serfmp.model.services.instances import ServiceState
 from serfmp.model.services.missing import read_missing
 from serfmp.rollout.cluster import ClusterView, KnownMember
 from serfmp.rollout.driver import remedies
@@ -129,8 +130,12 @@ def diagnose_releases(client: Client) -> Iterator[Finding]:
     if "values_doubt" in client.stats()["serf"]:  # `diagnose_values` reports that
         return
     problems: list[str] = []
-    for report in Rollouts(client, on_warning=problems.append).kept().values():
+    reports = Rollouts(client, on_warning=problems.append).kept().values()
+    view = ClusterView(read_members(client) if reports else ())
+    for report in reports:
         yield found(*judge_release(report))
+        for seen, advice in describe_failing(report, view):
+            yield found(Status.WARNING, seen, advice)
     for problem in problems:
         yield found(Status.WARNING, problem)
 
@@ -154,6 +159,22 @@ def judge_release(report: KeptReport) -> tuple[Status, str, str]:
         )
         return Status.WARNING, seen, "deploy to it without -skip, or run serfmp drain on that host"
     return Status.OK, seen, ""
+
+
+def describe_failing(report: KeptReport, view: ClusterView) -> Iterator[tuple[str, str]]:
+    """Yield the hosts whose checks fail with a desired release, if there is an earlier one to go back to.
+
+    In a crash loop, each start of the application registers it again, so it is rarely missing.
+    """
+    release = report.release
+    current = [node for node, standing in report.hosts.items() if standing.state is HostState.CURRENT]
+    failing = [node for node in current if set(view.services(node, release.service).values()) == {ServiceState.FAILING}]
+    if failing and release.previous and not release.undoes_previous:
+        rollback = suggest_rollout(release.name, release.previous, ["-rollback"])
+        yield (
+            f"{release.title} is failing on {names(failing)}",
+            f"if the release is the cause, roll back with {rollback}",
+        )
 
 
 def _serves_other_release(report: KeptReport, node: str) -> bool:

@@ -70,11 +70,12 @@ MARK_GRACE: Final = 10.0
 DRIVER_TIMEOUT: Final = 4.0
 """Seconds after a driver's request for which a node reports that the rollout is driven."""
 
-LEVEL: Final = 3
+LEVEL: Final = 4
 """`Reply.level`. Level 0 ignores `service`, `kill`, `probe`, `driver_timeout` and `verdict`."""
 
 GATE_SOAK_LEVEL: Final = 2
 CATCH_UP_LEVEL: Final = 3
+MISSING_LEVEL: Final = 4
 
 USER_LIMIT: Final[Annotated[int, Bound("the rest is left out")]] = 32
 """Maximum characters of the user that a rollout stores."""

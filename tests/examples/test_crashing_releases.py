@@ -140,8 +140,6 @@ def set_up_python_shop(host: Host) -> None:
         host.copy(EXAMPLE / "gunicorn.conf.py", f"/srv/shop/{release}/gunicorn.conf.py")
     (unit,) = re.findall(r"(?s)```ini\n(.*?)```", WEB_SERVICE.text)
     host.write("/etc/systemd/system/shop.service", unit)
-    # On a busy machine, the starts of a crash loop are too slow to reach the default limit, and the loop never ends.
-    host.write("/etc/systemd/system/shop.service.d/limit.conf", "[Unit]\nStartLimitIntervalSec=1h\nStartLimitBurst=2\n")
     host.run("useradd --system --create-home shop; mkdir /srv/crash; systemctl enable shop")
     host.run(WEB_SERVICE.setup)
 

@@ -4,10 +4,10 @@ import pytest
 from msgspec.structs import replace
 
 from serfmp.doctor.finding import Status
-from serfmp.doctor.rollouts import judge_release
+from serfmp.doctor.rollouts import describe_failing, judge_release
 from serfmp.errors import UserError
 from serfmp.model.values import ValueEntry
-from serfmp.rollout.cluster import KnownMember
+from serfmp.rollout.cluster import ClusterView, KnownMember
 from serfmp.rollout.driver import procedures
 from serfmp.rollout.kept import KeptRelease, KeptReport, encode_release, key_of, read_releases, report_on
 from serfmp.rollout.messages import LEVEL, HostState, LastRun, Reply, RunEntry, RunState, Standing
@@ -121,3 +121,16 @@ def test_the_doctor_warns_of_a_skipped_host_only_while_it_serves_another_release
     runs = {"b": LastRun("deploy", "00000001", payload, RunState.OK)}
     found, seen, _ = judge_release(KeptReport(RELEASE, hosts, "", runs, frozenset(idle)))
     assert (found.value, f"is running {payload.decode()}" in seen) == (status, True)
+
+
+@pytest.mark.parametrize(
+    ("tag", "changes", "is_suggested"),
+    [("80:down", {}, True), ("80", {}, False), ("80:out", {}, False), ("80:down", {"undoes_previous": True}, False)],
+)
+def test_doctor_suggests_the_previous_release_for_a_host_that_fails_with_the_desired_one(tag, changes, is_suggested):
+    release = replace(RELEASE, previous=b"v1", **changes)
+    report = KeptReport(release, {"a": Standing("deploy", release.id, HostState.CURRENT)})
+    found = describe_failing(report, ClusterView([KnownMember("a", "alive", {"svc.web": tag})]))
+    assert [advice.partition("roll back with ")[2] for _, advice in found] == [
+        "serfmp rollout deploy v1 -rollback"
+    ] * is_suggested

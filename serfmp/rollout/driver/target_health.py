@@ -16,7 +16,7 @@ from serfmp.model.services.instances import ServiceState
 from serfmp.rollout import capacity
 from serfmp.rollout.cluster import ClusterView
 from serfmp.rollout.driver.tracker import RolloutProgress
-from serfmp.rollout.messages import FAILURES, RELAPSE, Reply, RunState
+from serfmp.rollout.messages import FAILURES, MISSING_LEVEL, RELAPSE, Reply, RunState
 from serfmp.rollout.progress import ProblemKind
 from serfmp.rollout.texts import names
 
@@ -150,6 +150,16 @@ class TargetHealth:
         waiting = [node for node in self._counted if node != target and not self._progress.targets[node].is_started]
         instances = [self.view.instances[name] for name in self._endangered(target)]
         return any(states.get(node) is ServiceState.FAILING for states in instances for node in waiting)
+
+    def find_unreported(self, target: str) -> list[str]:
+        """If a target seems to be the only host of a service, return the targets on which that may have crashed.
+
+        They have no service, and their agents are too old to report a missing one.
+        """
+        if all(len(self.view.instances[name]) > 1 for name in self._endangered(target)):
+            return []
+        old = [node for node in self._progress.counted if 0 < self._progress.levels.get(node, 0) < MISSING_LEVEL]
+        return [node for node in old if not self.view.services(node)]
 
     def has_substitute(self, target: str, canaries: Collection[str]) -> bool:
         """Return whether each gated service of a target is also on a living node that is no canary, and not drained."""

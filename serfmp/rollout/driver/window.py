@@ -261,9 +261,12 @@ class RolloutWindow:
                 self._targets[target].pass_over(reason)
 
     def _open_slots(self, now: float) -> None:
-        if self._plan.rollback and self._queue and self._health.has_lost_peer(self._queue[0]):
-            # The bad release has crashed since the plan was made. Those hosts have nothing to lose.
-            self._queue = deque(sorted(self._queue, key=self._health.is_down, reverse=True))
+        if self._plan.rollback and self._queue and not self.is_halted:
+            # Hosts on which the bad release has crashed since the plan, or without a report, have nothing to lose.
+            first = set(self._health.find_unreported(self._queue[0]))
+            if self._health.has_lost_peer(self._queue[0]):
+                first.update(filter(self._health.is_down, self._queue))
+            self._queue = deque(sorted(self._queue, key=first.__contains__, reverse=True)) if first else self._queue
         # Otherwise only the first of the queue is considered, because other drivers rely on the order.
         while self._queue and not self.is_halted and self._may_open(self._queue[0], now):
             self._health.on_start(self._queue[0])
@@ -291,6 +294,10 @@ class RolloutWindow:
                 ProblemKind.STALE_VIEW, f"no nodes can start while {health.view.doubt}", DOUBT_TIME, now
             )
         self._blocked_at.pop(ProblemKind.STALE_VIEW, None)
+        # The gate of such a host does not wait for its application.
+        is_early = self._plan.rollback and health.find_unreported(target)
+        if is_early and (self._slots or not self._has_waited(ProblemKind.LAST_INSTANCE, rollback.PATIENCE, now)):
+            return False
         outage = health.find_outage(target, self._slots)
         if outage and not self._progress.force:
             # The tags may not show yet that the last target is back in service. Another rollout's target takes longer.

@@ -439,7 +439,8 @@ def _unique_texts(checks: tuple[CheckSpec, ...]) -> list[str]:
 
 
 def _describe_unverified(check: _Check) -> str:
-    return check.status.error or f"the check has not yet passed {check.spec.timing.rise} times in a row"
+    rise = check.spec.timing.rise
+    return check.status.error or "the check has not yet passed" + (f" {rise} times in a row" if rise > 1 else "")
 
 
 def _describe_timeout(check: _Check) -> str:
