@@ -86,7 +86,7 @@ class _ClientHost:
         self._on_warning = on_warning
         self.token = secrets.randbits(63)
         self.is_interrupted = False
-        self.doubt_kind = ProblemKind.STALE_VIEW
+        self.doubt_kind = ProblemKind.NONE
         self.node = ""
         """The name of the agent; empty until the view has been read."""
         self._view = ClusterView((), "the member list has not been loaded")
@@ -130,7 +130,7 @@ class _ClientHost:
         self._expected.difference_update(member.name for member in members)
         if self._expected and began < self._expected_until:
             doubt = doubt or "the agent has not rejoined its cluster since it restarted"
-        self.doubt_kind = ProblemKind.STALE_VIEW | cure
+        self.doubt_kind = cure
         self._view = ClusterView(members, doubt, None if recent is None else set(shlex.split(recent)))
         self._next_read = began + min(max(TICK, (time.monotonic() - began) / VIEW_SHARE), VIEW_AGE)
 
@@ -495,9 +495,7 @@ class Rollouts:
         if kept is None or not kept.precedes(task):
             return report
         problems = (*report.problems, f"new hosts will still install {kept.title}; run the rollout again")
-        return dataclasses.replace(
-            report, outcome=RolloutOutcome.UNFINISHED, problems=problems, kinds=report.kinds | ProblemKind.ENDED_BEFORE
-        )
+        return dataclasses.replace(report, outcome=RolloutOutcome.UNFINISHED, problems=problems)
 
     def _follow(self, progress: RolloutProgress, procedure: Procedure[None]) -> RolloutReport:
         task, warned = progress.plan.task, set[str]()
@@ -536,7 +534,6 @@ class Rollouts:
         except ClientError as error:
             progress.outcome, progress.is_driving = RolloutOutcome.INTERRUPTED, False
             progress.add_problems(
-                ProblemKind.NODE,
                 f"cannot continue through this agent: {error}; nodes that have already started will continue",
             )
             return progress.report()

@@ -5,16 +5,15 @@ The nodes remember, and the command, the *driver*, keeps nothing (docs/internals
 `worker` the node. Both read the `cluster`, and use `texts`. Programs get the types of `planning`, `progress`, `kept`
 (the desired release) and `releases`. `serfmp.sim.explorer` and `serfmp.sim.rollouts` run both sides under faults.
 
-A host is chosen in two steps:
+A host is chosen by make_plan in `planning`, which selects and orders the targets; `driver.keep` adds those that join
+later. RolloutWindow._open_slots in `driver.window` then starts the next one. Without a command, a host chooses itself
+in `node.catch_up`. A host is refused:
 
-1. `planning` selects and orders the targets, in make_plan.
-2. `driver.window` starts the next one, in RolloutWindow._may_open. `driver.target` has each target's phase.
-
-Without a command, a host chooses itself in `node.catch_up`. A host is refused in three places:
-
-1. By its node, at the claim: RolloutNode._claim in `node.requests`. `driver.refusals` explains it or goes on.
-2. By its node, at the start, while another run conflicts: OwnRuns.start in `node.runs`. `driver.deferrals` then waits.
-3. If it has the last passing instance: find_outage in `capacity`, for deploys, rollbacks and catching up.
+- By its node, at the claim or the start (`node.requests`). `driver.refusals` explains that or goes on.
+- By its node, while another run conflicts (OwnRuns.start in `node.runs`). `driver.deferrals` then waits.
+- By RolloutWindow._may_open, while the window is full or the view may be stale.
+- If it has the last passing instance: find_last_instance in `capacity` decides that for deploys, rollbacks and
+  catching up, at the start and throughout the drain.
 
 A node's run goes from waiting through draining, running and checking to ok. Only running, waiting (withdrawn) and
 failed can follow draining. NEXT_STATES in `node.runs` lists all changes.

@@ -2,19 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
-from typing import NamedTuple
+from collections.abc import Callable, Iterable
 
 from serfmp.model.services.instances import ServiceState
 from serfmp.rollout.cluster import ClusterView
-
-
-class Outage(NamedTuple):
-    """A service that would go down, and the `others` that have an instance of it."""
-
-    service: str
-    others: list[str]
-    is_certain: bool
 
 
 def find_serving(view: ClusterView, service: str) -> set[str]:
@@ -22,23 +13,18 @@ def find_serving(view: ClusterView, service: str) -> set[str]:
     return {node for node, state in view.instances[service].items() if state is ServiceState.PASSING}
 
 
-def find_outage(
-    view: ClusterView,
-    host: str,
-    services: Iterable[str],
-    *,
-    unavailable: Collection[str] = (),
-    doubtful: Collection[str] = (),
-    returning: Collection[str] = (),
-) -> Outage | None:
-    """Return the outage that taking these services away from a host would cause; None if it may be done.
+def find_last_instance(
+    view: ClusterView, host: str, services: Iterable[str], serves: Callable[[str, bool], bool] | None = None
+) -> str:
+    """Return a service that would go down if a host were taken out of these; empty if that may be done.
 
-    A driver knows more than the view: `unavailable` hosts do not serve, `doubtful` ones may not, and `returning` ones
-    do. A service with a single instance has no outage, because it could never be deployed otherwise.
+    A driver knows more than the view. So `serves(node, is_passing)` has the last word on the other hosts.
+    A service with a single instance does not count, because it could never be deployed otherwise.
     """
     for service in services:
-        others = [node for node in view.instances[service] if node != host]
-        serving = find_serving(view, service).difference(unavailable).union(returning).intersection(others)
-        if others and serving.issubset(doubtful):
-            return Outage(service, others, is_certain=not serving)
-    return None
+        instances = view.instances[service]
+        others = ((node, state is ServiceState.PASSING) for node, state in instances.items() if node != host)
+        has_others = len(instances) > (host in instances)
+        if has_others and not any(serves(node, passes) if serves else passes for node, passes in others):
+            return service
+    return ""

@@ -62,17 +62,12 @@ class RolloutOutcome(StrEnum):
 
 
 class ProblemKind(Flag):
-    """What a problem is about. The last two kinds say what helps, and come with another."""
+    """The problems on which the advice depends. Reports are pickled, so new kinds come last."""
 
     NONE = 0
-    NODE = auto()
-    """A node has refused, failed or not responded, or the command has lost its agent."""
     NAME_HELD = auto()
-    STALE_VIEW = auto()
-    LAST_INSTANCE = auto()
     UNVERIFIED_RELEASE = auto()
     """The write of the desired release may or may not have worked."""
-    ENDED_BEFORE = auto()
     ENDED_ELSEWHERE = auto()
     NEEDS_FORCE = auto()
     NEEDS_FORCE_LEAVE = auto()

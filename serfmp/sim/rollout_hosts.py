@@ -486,7 +486,7 @@ class SimulatedCommand(SimulatedClocks):
         super().__init__(world, name)
         self.token = world.rng.getrandbits(63)
         self.is_interrupted = False
-        self.doubt_kind = ProblemKind.STALE_VIEW
+        self.doubt_kind = ProblemKind.NONE
         self.on_query: Callable[[RolloutQuery], None] = lambda _query: None
 
     def known_serial(self, name: str) -> int:

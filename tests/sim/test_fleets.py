@@ -4,7 +4,7 @@ from collections import Counter
 
 import pytest
 
-from serfmp.rollout.capacity import find_outage
+from serfmp.rollout.capacity import find_last_instance
 from serfmp.rollout.driver import procedures
 from serfmp.rollout.node.catch_up import CatchUp
 from serfmp.sim.fleets import FleetHistory
@@ -16,7 +16,7 @@ from tests.sim.test_rollout_histories import compile_without_rule, remove_rule
 RULES = {
     "a skipped host stays": (CatchUp._judge, "self._host.name in release.skipped", "False", "later"),
     "a clone needs no turn": (CatchUp._arrives, "< ARRIVAL_TIME", "< 0", "clone"),
-    "the last instance waits": (find_outage, "if others and", "if False and", "turn"),
+    "the last instance waits": (find_last_instance, "if has_others and", "if False and", "turn"),
     "a failure is repeated": (CatchUp._pursue, "now + effort.pause", "math.inf", "converge|view"),
     "only a success is kept": (procedures._conclude, "is_good and _keep", "_keep", "kept"),
 }

@@ -25,7 +25,7 @@ from serfmp.rollout.driver.refusals import (
 from serfmp.rollout.driver.slot import POLL
 from serfmp.rollout.driver.status_queries import OLD_AGENT, absorb, find, find_forgetful, refresh
 from serfmp.rollout.driver.target import Phase
-from serfmp.rollout.driver.target_health import OUTAGE, SETTLE, TargetHealth
+from serfmp.rollout.driver.target_health import SETTLE, TargetHealth
 from serfmp.rollout.driver.tracker import DriverHost, RolloutProgress
 from serfmp.rollout.driver.window import RolloutWindow
 from serfmp.rollout.messages import (
@@ -48,7 +48,7 @@ from serfmp.rollout.progress import ProblemKind, RolloutOutcome, RolloutStatus
 from serfmp.rollout.steps import SILENT, Gather, Procedure, Wait
 from serfmp.rollout.texts import grouped, names, time_span
 
-_ENDED_ELSEWHERE: Final = ProblemKind.ENDED_ELSEWHERE, "the rollout was ended by another command"
+ENDED_ELSEWHERE: Final = "the rollout was ended by another command"
 
 
 def begin(progress: RolloutProgress, host: DriverHost, *, replace: bool = False, kill: bool = False) -> Procedure[None]:
@@ -94,15 +94,13 @@ def rehearse(progress: RolloutProgress, host: DriverHost, *, replace: bool = Fal
     health = TargetHealth(progress)
     health.look(host.view(), 0.0)
     if not progress.counted:
-        progress.add_problems(
-            ProblemKind.NODE, f"all targets are down: {names(plan.targets)}; try again when one is back"
-        )
+        progress.add_problems(f"all targets are down: {names(plan.targets)}; try again when one is back")
     # What `replace` takes back into service is not known before.
     elif not (replace and claims) and (outage := health.find_outage(progress.counted[0], ())):
         if progress.force:
             progress.warn(outage)
         else:
-            progress.add_problems(OUTAGE, outage)
+            progress.add_problems(outage)
     unknown = {node: OLD_AGENT for node, reply in gather.replies.items() if not reply.level}
     unknown |= dict.fromkeys(plan.untagged, "does not have orchestration enabled")
     for text in grouped(unknown):
@@ -115,7 +113,7 @@ def resume(progress: RolloutProgress, host: DriverHost) -> Procedure[None]:
     plan = progress.plan
     replies = yield from refresh(progress, plan.participants, _absent(progress, host))
     if progress.ended or (yield from find_forgetful(replies)):
-        progress.add_problems(ProblemKind.ENDED_BEFORE, "the rollout has ended and cannot be resumed; start a new one")
+        progress.add_problems("the rollout has ended and cannot be resumed; start a new one")
         yield from end(progress, _absent(progress, host))
         return
     needed = set(map(progress.recorder, progress.counted)) - {""}
@@ -149,7 +147,6 @@ def end(
     remaining = {node: reason for node, reason in gather.refusals.items() if node not in progress.ended}
     for text in grouped({node: reason for node, reason in remaining.items() if node not in absent}):
         progress.add_problems(
-            ProblemKind.NODE,
             f"could not confirm that the rollout ended: {text}; run serfmp rollout -abort {plan.task.id} to retry",
         )
     return not remaining
@@ -171,7 +168,7 @@ def abort(progress: RolloutProgress, absent: Collection[str] = (), *, kill: bool
             unstopped[target] = f"{OLD_AGENT}, which cannot cancel a run: it {effect}"
         elif is_running:
             progress.warn(f"sent SIGTERM to the handler on {target}; SIGKILL follows after the grace period")
-    progress.add_problems(ProblemKind.NODE, *grouped(unstopped))
+    progress.add_problems(*grouped(unstopped))
     return is_confirmed
 
 
@@ -250,8 +247,7 @@ def _clear(
         yield from abort(other, absent, kill=kill)
         started = {node for node, target in other.targets.items() if target.is_started}
         if other.plan.task.payload == progress.plan.task.payload:
-            for node in started.intersection(progress.targets):
-                progress.targets[node].is_suspect |= other.targets[node].stored.state in ACTIVE
+            progress.suspects |= {node for node in started if other.targets[node].stored.state in ACTIVE}
         if progress.plan.rollback and (outside := started.difference(progress.plan.targets, absent)):
             other.warn(f"it also ran on {names(outside)}, which this rollback does not cover")
             if not progress.plan.nodes:  # with -node, the operator has chosen the hosts
@@ -299,7 +295,7 @@ def _run(progress: RolloutProgress, host: DriverHost) -> Procedure[RolloutWindow
     has_all = yield from _take_in(progress, host, window)
     progress.waits = []
     if left_behind := _describe_left_behind(progress):
-        progress.add_problems(ProblemKind.NODE, left_behind)
+        progress.add_problems(left_behind)
     if not progress.ended:
         yield from _drain_canaries(progress, host, window.find_fallen_canaries())
         # Before the release is stored, all nodes are asked, because any of them may know of an abort.
@@ -311,7 +307,7 @@ def _run(progress: RolloutProgress, host: DriverHost) -> Procedure[RolloutWindow
         is_cut_short = any(progress.status(target).state is RunState.WAITING for target in progress.counted)
         # If a second driver has merely finished first, all is well, and this command must not report a problem.
         if is_cut_short or (progress.is_aborted and not progress.verdict):
-            progress.add_problems(*_ENDED_ELSEWHERE)
+            progress.add_problems(ENDED_ELSEWHERE, kind=ProblemKind.ENDED_ELSEWHERE)
     elif has_all and _is_over(progress, window):
         yield from _conclude(progress, host)
     yield from name_drains(progress, host, [one for one in drained if progress.status(one).state is RunState.OK])
@@ -334,7 +330,7 @@ def _take_in(progress: RolloutProgress, host: DriverHost, window: RolloutWindow)
         claim = RolloutProgress(progress.plan.following(host.known_serial(progress.plan.task.name)))
         claim.admit(late)
         is_claimed = yield from _claim(claim, host, late)
-        progress.add_problems(claim.kinds, *claim.problems)
+        progress.add_problems(*claim.problems, kind=claim.kinds)
         if not is_claimed:
             return False
         ready = [node for node in late if claim.targets[node].phase is not Phase.ABSENT]
@@ -353,7 +349,7 @@ def _keep(progress: RolloutProgress, host: DriverHost) -> bool:
     if error:
         success = "" if progress.plan.rollback else "all nodes succeeded, but "
         text = f"{success}new hosts may not install the release: {error}"
-        progress.add_problems(ProblemKind.UNVERIFIED_RELEASE | cure, text)
+        progress.add_problems(text, kind=ProblemKind.UNVERIFIED_RELEASE | cure)
         return False
     progress.is_kept = True
     untagged = set(find_newcomers(progress.plan, host.view().members)).difference(tagged_members(host.view().members))
@@ -375,7 +371,7 @@ def _conclude(progress: RolloutProgress, host: DriverHost) -> Procedure[None]:
     if not progress.is_aborted:
         progress.verdict = progress.verdict or verdict  # nodes of level 0 do not repeat it
     elif not progress.verdict:
-        progress.add_problems(*_ENDED_ELSEWHERE)
+        progress.add_problems(ENDED_ELSEWHERE, kind=ProblemKind.ENDED_ELSEWHERE)
 
 
 def _drain_canaries(progress: RolloutProgress, host: DriverHost, canaries: list[str]) -> Procedure[None]:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-from functools import partial
 from typing import Final
 
 from serfmp.model.services.instances import ServiceState
@@ -70,9 +69,9 @@ def ask_excluded(progress: RolloutProgress, host: DriverHost) -> Procedure[None]
 def blame(progress: RolloutProgress, host: DriverHost, refused: dict[str, str]) -> None:
     """Add the problems of the nodes that refuse."""
     if _is_agent_to_blame(host, refused):
-        progress.add_problems(host.doubt_kind, host.view().doubt)
+        progress.add_problems(host.view().doubt, kind=host.doubt_kind)
     else:
-        progress.add_problems(ProblemKind.NODE, *grouped(refused))
+        progress.add_problems(*grouped(refused))
 
 
 def _is_agent_to_blame(host: DriverHost, refused: dict[str, str]) -> bool:
@@ -94,21 +93,20 @@ def explain(progress: RolloutProgress, host: DriverHost, refused: dict[str, str]
         return
     others = {node for node, text in refused.items() if replace or not CLAIMED.match(text)}
     if len(others) < len(refused):
-        progress.add_problems(ProblemKind.NAME_HELD, "to abort the other rollout and run this one, add -replace")
+        progress.add_problems("to abort the other rollout and run this one, add -replace", kind=ProblemKind.NAME_HELD)
     if not others or others.issuperset(progress.counted):
         return
-    advise = partial(progress.add_problems, ProblemKind.NODE)
     if not progress.plan.task.keep:
-        advise(f"to continue without the nodes that are not ready, add {skip_flags(others)}")
+        progress.add_problems(f"to continue without the nodes that are not ready, add {skip_flags(others)}")
         return
     # With -keep, a skipped host never catches up. For a host that is still being set up, that means no release at all.
     if new := {node for node in others if refused[node].startswith(NO_HANDLER)}:
-        advise(
+        progress.add_problems(
             f"finish setting up {names(new)}, or stop the agent there, and try again: a host that is down "
             "catches up when it returns, but one that you exclude with -skip does not get this release"
         )
     if stuck := others - new:
-        advise(
+        progress.add_problems(
             f"repair {names(stuck)} and try again, or add {skip_flags(stuck)} to leave the current release there. "
             "To roll back, use -rollback, which passes over stuck hosts and lets them catch up later"
         )

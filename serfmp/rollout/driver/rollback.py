@@ -134,7 +134,5 @@ def _is_proven(progress: RolloutProgress) -> bool:
 
 def _find_harmed(progress: RolloutProgress) -> set[str]:
     """Return the targets that have failed, or that still run this payload for a replaced rollout."""
-    return {
-        *progress.failed,
-        *(name for name, one in progress.targets.items() if one.is_suspect and not one.is_claimed),
-    }
+    unclaimed = {name for name, target in progress.targets.items() if not target.is_claimed}
+    return {*progress.failed, *(progress.suspects & unclaimed)}

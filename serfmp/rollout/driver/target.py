@@ -44,8 +44,6 @@ class Target:
     """Its phrase, if it last said that another rollout is running on it."""
     is_claimed: bool = True
     """False while it has not accepted the claim of a rollback."""
-    is_suspect: bool = False
-    """Whether it ran the same payload for a replaced rollout. That may be what makes it hang."""
     is_unused: bool = False
     """Whether it is `ok`, but gets no requests. Then it is no canary."""
 

@@ -17,7 +17,6 @@ from serfmp.rollout import capacity
 from serfmp.rollout.cluster import ClusterView
 from serfmp.rollout.driver.tracker import RolloutProgress
 from serfmp.rollout.messages import FAILURES, MISSING_LEVEL, RELAPSE, Reply, RunState
-from serfmp.rollout.progress import ProblemKind
 from serfmp.rollout.texts import names
 
 SETTLE: Final = 6.0
@@ -25,8 +24,6 @@ SETTLE: Final = 6.0
 
 TRUST: Final = 2.0
 """Seconds for which a node's word that it is healthy outweighs its tags."""
-
-OUTAGE: Final = ProblemKind.LAST_INSTANCE | ProblemKind.NEEDS_FORCE
 
 
 class TargetHealth:
@@ -123,26 +120,27 @@ class TargetHealth:
 
     def find_outage(self, target: str, busy: Collection[str]) -> str:
         """Return why the start of a target would take a service down, and the ways on; empty if it would not."""
-        if not self._progress.plan.spares_last_instance:
-            return ""
         progress = self._progress
-        outage = capacity.find_outage(
-            self.view,
-            target,
-            self._endangered(target),
-            unavailable=progress.unavailable.union(busy),
+
+        def seems_to_serve(node: str, is_passing: bool) -> bool:
+            return is_passing and node not in busy and progress.may_serve(node)
+
+        def serves(node: str, is_passing: bool) -> bool:
             # The checks and tags of a target that has failed under this driver may not show the harm yet.
-            doubtful=[node for node in self._unfailed if progress.status(node).state in FAILURES],
+            has_just_failed = node in self._unfailed and progress.status(node).state in FAILURES
             # -force does not wait for the tags of the targets that have just finished.
-            returning=list(filter(self._is_returning, self._started)) if progress.force else (),
-        )
-        if outage is None:
+            is_returning = progress.force and self._is_returning(node)
+            return (seems_to_serve(node, is_passing) and not has_just_failed) or is_returning
+
+        endangered = self._endangered(target) if progress.plan.spares_last_instance else ()
+        if not (service := capacity.find_last_instance(self.view, target, endangered, serves)):
             return ""
-        down = "is down" if outage.is_certain else "may be down"
-        fact = f"{target} has the last passing instance of {outage.service}, which {down} on {names(outage.others)}"
+        others = [node for node in self.view.instances[service] if node != target]
+        down = "is down" if capacity.find_last_instance(self.view, target, [service], seems_to_serve) else "may be down"
+        fact = f"{target} has the last passing instance of {service}, which {down} on {names(others)}"
         if progress.force:
             return f"{fact}; continuing because of -force, so expect an outage"
-        cure = "repair" if len(self.view.find_absent(outage.others)) < len(outage.others) else "start"
+        cure = "repair" if len(self.view.find_absent(others)) < len(others) else "start"
         return f"{fact}; {cure} another instance, or accept an outage {WITH_FORCE}"
 
     def has_lost_peer(self, target: str) -> bool:
@@ -171,7 +169,7 @@ class TargetHealth:
 
     def _is_returning(self, node: str) -> bool:
         """Return whether a target has passed its gate under this driver, and may only seem to be drained."""
-        is_ok = self._progress.status(node).state is RunState.OK
+        is_ok = node in self._started and self._progress.status(node).state is RunState.OK
         return (
             is_ok and not self._progress.targets[node].is_unused and not self.find_trouble(node, ServiceState.DRAINING)
         )

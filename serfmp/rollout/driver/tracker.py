@@ -38,6 +38,8 @@ class RolloutProgress:
         self.targets = {name: self._make_target(name) for name in plan.targets}
         self.moved: dict[str, None] = {}
         """The targets that have lost their place in the order of the plan, and come after all others."""
+        self.suspects: set[str] = set()
+        """The nodes that ran the same payload for a replaced rollout. It may be what makes them hang."""
         self.uncovered: set[str] = set()
         """The nodes that ran the replaced rollout, but that a rollback's filters miss. They prevent a success."""
         self.kills = False
@@ -61,7 +63,6 @@ class RolloutProgress:
         self.warnings: list[str] = []
         self.problems: list[str] = []
         self.kinds = ProblemKind.NONE
-        """The kinds of the `problems`. Only `add_problems` changes the two."""
         self.outcome: RolloutOutcome | None = None
         """The outcome, if the states of the targets do not show it."""
 
@@ -85,10 +86,9 @@ class RolloutProgress:
         """The targets on which another rollout is running, each with that phrase."""
         return {name: target.conflict for name, target in self.targets.items() if target.conflict}
 
-    @property
-    def unavailable(self) -> set[str]:
-        """The hosts that the driver cannot rely on to serve, whatever their tags say."""
-        return self.silent.union(name for name, target in self.targets.items() if not target.may_serve)
+    def may_serve(self, node: str) -> bool:
+        """Return whether the driver can rely on a host to serve if its tags say so."""
+        return node not in self.silent and (node not in self.targets or self.targets[node].may_serve)
 
     def find(self, phase: Phase) -> dict[str, str]:
         """Return the targets in a phase in their order, each with the reason."""
@@ -154,7 +154,7 @@ class RolloutProgress:
             if mark.position < len(self.plan.targets) and self.plan.targets[mark.position] in self.untagged:
                 self.targets[self.plan.targets[mark.position]].update(mark.status)
 
-    def add_problems(self, kind: ProblemKind, *texts: str) -> None:
+    def add_problems(self, *texts: str, kind: ProblemKind = ProblemKind.NONE) -> None:
         """Add problems of one kind, once each."""
         for text in texts:
             self.kinds |= kind
@@ -222,7 +222,7 @@ class RolloutProgress:
             waits=tuple(self.waits),
             is_kept=self.is_kept,
             uncovered=tuple(sorted(self.uncovered)),
-            kinds=self.kinds | (ProblemKind.NODE if failure else ProblemKind.NONE),
+            kinds=self.kinds,
         )
 
     def _shown(self, name: str) -> NodeStatus:
@@ -257,7 +257,7 @@ class DriverHost(Protocol):
     is_interrupted: bool
     """Whether the operator wants the rollout to stop."""
     doubt_kind: ProblemKind
-    """The kind of the problem that the view's doubt is."""
+    """What helps against the doubt of the view."""
 
     def wall_time(self) -> float:
         """Return the seconds since the epoch."""

@@ -38,7 +38,7 @@ from serfmp.rollout.driver.slot import (
     describe_slot,
 )
 from serfmp.rollout.driver.target import Phase
-from serfmp.rollout.driver.target_health import OUTAGE, SETTLE, TargetHealth
+from serfmp.rollout.driver.target_health import SETTLE, TargetHealth
 from serfmp.rollout.driver.tracker import DriverHost, RolloutProgress
 from serfmp.rollout.driver.untagged import UntaggedTargets
 from serfmp.rollout.messages import (
@@ -78,7 +78,7 @@ class RolloutWindow:
         self._untagged = UntaggedTargets(progress, host, self._health, self._on_reply)
         self._looked_at = -math.inf
         self._deferrals = Deferrals(progress, self._on_reply)
-        self._blocked_at: dict[ProblemKind, float] = {}
+        self._blocked_at: dict[str, float] = {}
         """Since when nothing runs, and the next target cannot start, for each kind of obstacle."""
         self._soak_ends: float | None = None
         """When the soak ends. None before the soak, and infinite once the canaries are asked at its end."""
@@ -251,7 +251,7 @@ class RolloutWindow:
             limit = time_span(self._task.timeout)
             way = f"To finish without waiting, press Ctrl-C and {advise_skip(progress, deferred)}"
             progress.waits.append(f"Waiting up to {limit}, because {reasons}. {way}")
-            if self._has_waited(ProblemKind.NONE, self._task.timeout, now):
+            if self._has_waited("deferred", self._task.timeout, now):
                 self._halt(f"timed out after {limit} waiting for another rollout to finish on {names(deferred)}")
         elif now < max(self._deferrals.deferred_at[target] for target in deferred) + rollback.PATIENCE:
             limit = time_span(rollback.PATIENCE)
@@ -280,7 +280,7 @@ class RolloutWindow:
         if not self._has_room(target, now):
             # Without an open slot, only the `suspects` of a rollback can fill the window.
             obstacle = "this version may be causing the handlers to hang; check it, and add -kill to try again"
-            return self._wait_for(ProblemKind.NODE, obstacle, self._task.timeout, now)
+            return self._wait_for("room", obstacle, self._task.timeout, now, ProblemKind.NONE)
         if self._positions[target] >= self._canaries_end:
             if self._is_soaking(now):
                 return False
@@ -290,37 +290,36 @@ class RolloutWindow:
                 return False
         # With a stale view, the target may have the last passing instance without the driver seeing that.
         if health.view.doubt:
-            return self._wait_for(
-                ProblemKind.STALE_VIEW, f"no nodes can start while {health.view.doubt}", DOUBT_TIME, now
-            )
-        self._blocked_at.pop(ProblemKind.STALE_VIEW, None)
+            obstacle = f"no nodes can start while {health.view.doubt}"
+            return self._wait_for("doubt", obstacle, DOUBT_TIME, now, self._host.doubt_kind)
+        self._blocked_at.pop("doubt", None)
         # The gate of such a host does not wait for its application.
         is_early = self._plan.rollback and health.find_unreported(target)
-        if is_early and (self._slots or not self._has_waited(ProblemKind.LAST_INSTANCE, rollback.PATIENCE, now)):
+        if is_early and (self._slots or not self._has_waited("unreported", rollback.PATIENCE, now)):
             return False
         outage = health.find_outage(target, self._slots)
         if outage and not self._progress.force:
             # The tags may not show yet that the last target is back in service. Another rollout's target takes longer.
             seconds = self._task.timeout if now < self._deferrals.settled_at else SETTLE
-            return self._wait_for(OUTAGE, outage, seconds, now)
+            return self._wait_for("outage", outage, seconds, now, ProblemKind.NEEDS_FORCE)
         if outage:
             self._progress.warn(outage)
         return True
 
-    def _wait_for(self, kind: ProblemKind, obstacle: str, seconds: float, now: float) -> bool:
+    def _wait_for(self, cause: str, obstacle: str, seconds: float, now: float, kind: ProblemKind) -> bool:
         """Halt if an obstacle outlasts all open slots by this time. Return False."""
         if self._slots:
             return False
-        if self._has_waited(kind, seconds, now):
+        if self._has_waited(cause, seconds, now):
             self.is_blocked = not self._deferred
-            self._halt(obstacle, self._host.doubt_kind if kind is ProblemKind.STALE_VIEW else kind)
-        elif self._has_waited(kind, SETTLE, now):
+            self._halt(obstacle, kind)
+        elif self._has_waited(cause, SETTLE, now):
             reasons = "; ".join([*grouped(self._progress.conflicts | self._deferred), obstacle])
             self._progress.waits.append(f"Waiting up to {time_span(seconds)}, because {reasons}")
         return False
 
-    def _has_waited(self, kind: ProblemKind, seconds: float, now: float) -> bool:
-        return now >= self._blocked_at.setdefault(kind, now) + seconds
+    def _has_waited(self, cause: str, seconds: float, now: float) -> bool:
+        return now >= self._blocked_at.setdefault(cause, now) + seconds
 
     def _is_soaking(self, now: float) -> bool:
         """Return whether the canaries, which have finished, must stay healthy for longer."""
@@ -456,20 +455,20 @@ class RolloutWindow:
             return
         # Also with a stale view: that is what one of two hosts has when the other dies. A driver that is partitioned
         # from its target cannot withdraw anything, and waits for the network instead.
-        health, busy = self._health, list(self._slots)
+        health, busy = self._health, self._slots
         reachable = [name for name in busy if health.view.statuses.get(name) == "alive"]
         for target in [name for name in reachable if self._stored(name) in {RunState.WAITING, RunState.DRAINING}]:
             outage = health.find_outage(target, busy)
             # If the release that a rollback undoes is crashing, this target has it too, and only its handler helps.
             if outage and not (self._plan.rollback and health.has_lost_peer(target)):
-                self._halt(outage, OUTAGE)
+                self._halt(outage, ProblemKind.NEEDS_FORCE)
 
-    def _halt(self, problem: str = "", kind: ProblemKind = ProblemKind.NODE) -> None:
+    def _halt(self, problem: str = "", kind: ProblemKind = ProblemKind.NONE) -> None:
         """Open no further slot. `problem` is empty if nothing went wrong."""
         self.is_halted = True
         if problem:
             self._is_explained = True
-            self._progress.add_problems(kind, problem)
+            self._progress.add_problems(problem, kind=kind)
 
     def _on_reply(self, node: str, reply: Reply) -> None:
         if slot := self._slots.get(node):

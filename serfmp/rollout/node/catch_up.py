@@ -29,7 +29,7 @@ from serfmp.backoff import doubled
 from serfmp.bound import Bound
 from serfmp.errors import UserError
 from serfmp.model.services.instances import ServiceState
-from serfmp.rollout.capacity import Outage, find_outage, find_serving
+from serfmp.rollout.capacity import find_last_instance, find_serving
 from serfmp.rollout.cluster import ClusterView, KnownMember, services_of
 from serfmp.rollout.kept import KeptRelease
 from serfmp.rollout.messages import (
@@ -335,19 +335,19 @@ class CatchUp:
             return describe_conflict(conflict)
         if doubt := self._cluster.values_doubt() or (served and self._cluster.view().doubt):
             return f"is waiting because {doubt}"
-        if outage := self._find_outage(release, served):
-            return f"has the last passing instance of {outage.service}, and is waiting for another to pass"
+        if service := self._find_last_instance(release, served):
+            return f"has the last passing instance of {service}, and is waiting for another to pass"
         return ""
 
-    def _find_outage(self, release: KeptRelease, served: Collection[str]) -> Outage | None:
+    def _find_last_instance(self, release: KeptRelease, served: Collection[str]) -> str:
         spares_last_instance = served and (release.drain or release.service)
-        return find_outage(self._cluster.view(), self._host.name, served) if spares_last_instance else None
+        return find_last_instance(self._cluster.view(), self._host.name, served) if spares_last_instance else ""
 
     def _does_harm(self, task: RolloutTask) -> bool:
         """Return whether an attempt is outdated, or has come to take the last instance."""
         if not self._is_for(task.name, task.catches_up):
             return True
-        return bool(self._find_outage(self._cluster.releases[task.name], self._efforts[task.name].served))
+        return bool(self._find_last_instance(self._cluster.releases[task.name], self._efforts[task.name].served))
 
     def _ask_peers(self, release: KeptRelease, effort: _Effort, now: float) -> Gather:
         """Begin or continue a round of questions, and return it. `effort.round` is None once the round is over."""

@@ -47,7 +47,7 @@ from serfmp.rollout.node.run_store import RunStore, StoredRun
 NEXT_STATES: Final[Mapping[RunState, Collection[RunState]]] = {
     # Straight to `checking`: a rollback finds its release installed.
     RunState.WAITING: {RunState.DRAINING, RunState.RUNNING, RunState.CHECKING},
-    # Back to `waiting`: the run is withdrawn before its handler.
+    # Back to `waiting`, here and from `running`: the run is withdrawn before its handler begins.
     RunState.DRAINING: {RunState.RUNNING, RunState.WAITING, RunState.FAILED},
     RunState.RUNNING: {RunState.CHECKING, RunState.OK, RunState.FAILED, RunState.INTERRUPTED, RunState.WAITING},
     RunState.CHECKING: {RunState.OK, RunState.UNHEALTHY, RunState.INTERRUPTED},

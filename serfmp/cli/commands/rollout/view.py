@@ -362,7 +362,7 @@ def _print_summary(report: RolloutReport, advice: Sequence[tuple[str, str]], whe
     else:
         say(f"{state}{when}: {_counts(report.counts)}.")
     if when and report.plan.task.keep:
-        if report.outcome is RolloutOutcome.OK and not report.kinds:  # a resume after the end stores nothing
+        if report.outcome is RolloutOutcome.OK and not report.problems:  # a resume after the end stores nothing
             say("This is now the desired release. New hosts install it automatically.")
         elif report.is_kept and report.plan.rollback:
             say("This is now the desired release. Matching hosts that lack it will install it as soon as they can.")
