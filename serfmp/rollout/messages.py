@@ -201,6 +201,11 @@ class RolloutTask(msgspec.Struct, frozen=True, array_like=True):
         return 0.0 if self.canary else self.soak
 
     @property
+    def installs_release(self) -> bool:
+        """Whether it may be a deploy. Patches and upgrades have no release to go back to."""
+        return bool(self.payload) and not self.reboot
+
+    @property
     def is_plain(self) -> bool:
         """Whether it only runs a command, and neither takes a service down nor judges one."""
         return not (self.service or self.drain or self.gate)

@@ -31,7 +31,7 @@ from serfmp.rollout.messages import (
     encode,
     pack_plan,
 )
-from serfmp.rollout.texts import names, skip_flags, suggest_rollout
+from serfmp.rollout.texts import names, skip_flags, suggest_rollout, time_span
 from serfmp.text.filters import Filter, FilterError
 from serfmp.wire.serf_messages import INTERNAL
 
@@ -193,7 +193,11 @@ def find_warnings(plan: RolloutPlan) -> list[str]:
     """Return what the operator must know about the untagged targets of a plan, and the hosts that it leaves alone."""
     task, warnings = plan.task, []
     if plan.left_alone:
-        command = suggest_rollout(task.name, task.payload, [f"-node={node}" for node in plan.left_alone])
+        flags, usual = [f"-node={node}" for node in plan.left_alone], RolloutOptions()
+        flags += ["-restart" if task.restart else "-reboot"] if task.reboot else []
+        times = {"gate": (task.gate, usual.gate), "timeout": (task.timeout, usual.timeout)}
+        flags += [f"-{flag}={time_span(given)}" for flag, (given, default) in times.items() if given != default]
+        command = suggest_rollout(task.name, task.payload, flags)
         warnings.append(
             f"leaving out {names(plan.left_alone)}, where {task.service} was deployed but is not running. "
             f"If it has crashed, run this afterward: {command}"

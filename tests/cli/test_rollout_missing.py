@@ -97,3 +97,17 @@ def test_a_drain_retires_a_host_and_a_deploy_takes_the_others_if_none_offers_the
     assert at(fleet, "web2", "drain", "-service=web").returncode == 0
     wait_for(fleet, web1="after-run")
     assert (fleet.run("web1", "deploy", "v2", *DEPLOY).returncode, fleet.begun("v2")) == (0, ["web1"])
+
+
+def test_a_rollout_name_expects_the_service_that_it_restarts_and_no_other(fleet):
+    by_name = ["-node=web.", "-gate=2s", "-keep"]
+    fleet.hook("v3", ". $HOOKS/broken; . $HOOKS/v1")
+    for name in ("exporter", "job"):
+        at(fleet, "web2", "services", "register", name, "-port=90")
+    assert fleet.run("web1", "deploy", "v3", *by_name).returncode == 0
+    for name in ("job", "web"):
+        at(fleet, "web2", "services", "deregister", name)
+    wait_for(fleet, web1="passing", web2="after-run")
+    failed = fleet.run("web1", "deploy", "typo", *by_name)
+    assert (failed.returncode, fleet.begun("typo")) == (1, ["web2"])
+    assert ("web: the node no longer offers it" in failed.stdout, "job" in failed.stdout) == (True, False)

@@ -83,12 +83,10 @@ def needs_remedy(report: RolloutReport, kept: KeptRelease | None) -> bool:
         return False  # it is going well
     if report.plan.rollback:
         return report.outcome is not RolloutOutcome.REFUSED and (not kept or kept.id == task.id or kept.precedes(task))
-    # Patches and upgrades have no release to go back to.
-    is_deploy = bool(task.payload) and not task.reboot
     has_reached_host = any(status.started or status.state in FAILURES for status in report.nodes.values())
     is_desired = kept is not None and (kept.payload == task.payload or not kept.precedes(task))
     is_desired |= ProblemKind.UNVERIFIED_RELEASE in report.kinds
-    return is_deploy and has_reached_host and not is_desired
+    return task.installs_release and has_reached_host and not is_desired
 
 
 def undo(plan: RolloutPlan, kept: KeptRelease | None, last_runs: Mapping[str, LastRun]) -> list[Remedy]:
@@ -105,8 +103,13 @@ def undo(plan: RolloutPlan, kept: KeptRelease | None, last_runs: Mapping[str, La
         else run.previous
         for run in last_runs.values()
     )
+    undone = kept.previous if kept and kept.undoes_previous else b""  # hosts that caught up do not know that
     # The two differ after a deploy without -keep.
-    ran = max(sorted(votes.keys() - {b"", task.payload}), key=lambda one: (votes[one], one == desired), default=desired)
+    ran = max(
+        sorted(votes.keys() - {b"", task.payload, undone}),
+        key=lambda one: (votes[one], one == desired),
+        default=desired,
+    )
     remedies = [Remedy(f"Roll back to {release_label(ran)}", task.name, ran, options)] if ran else []
     if desired not in {b"", ran}:
         purpose = f"Or to {release_label(desired)}, which was deployed with -keep"

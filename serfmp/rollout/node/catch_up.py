@@ -212,7 +212,7 @@ class CatchUp:
         # Not `select`: the node's record may not show yet what is missing.
         if not match_members([own], release.nodes, release.tags):
             self._runs.expected.weaken(release.name, last.expected, Expectation.LEFT_OUT)
-        elif not (release.rollback and last.expected.get(release.service) is Expectation.DEPLOYED):
+        elif not release.rollback:
             self._runs.expected.weaken(release.name, [release.service], Expectation.LEFT_OUT)
 
     def _predates(self, run: StoredRun, task: RolloutTask, release: KeptRelease) -> bool:

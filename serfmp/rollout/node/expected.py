@@ -4,6 +4,9 @@ A deploy *expects* the registered services that it gates. The last run of each n
 inherits them. While an expected service has no instance, the node announces it as missing
 (`serfmp.model.services.missing`), and health gates wait for it.
 
+Without -service, a node cannot know which of its services a deploy is about. It is certain of those that it has seen
+restart during a run. The others may be unrelated, or belong to another rollout name.
+
 A crash looks like a deliberate stop. So the expectation weakens with each sign that nobody wants the service here:
 see `Expectation`. It is restored when an instance appears.
 """
@@ -32,12 +35,15 @@ class ExpectedServices:
     def review(self) -> None:
         """Follow a change of the registrations, the drains, the handlers or a run."""
         self._announce()
-        for run, _task in self._find_last_runs():
+        for run, task in self._find_last_runs():
             present = self._host.services()
             changes = {name: Expectation.DEPLOYED for name in run.expected if name in present}
             absent = [name for name in run.expected if name not in present]
             changes |= {name: Expectation.RETIRED for name in absent if self._host.is_drained_by_operator(name)}
-            self._change(run, changes)
+            is_in_run = run.state in {RunState.RUNNING, RunState.CHECKING}
+            self._change(
+                run, changes, [name for name in absent if is_in_run and task.covers(name) and name not in run.failing]
+            )
 
     def weaken(self, rollout: str, services: Collection[str], expectation: Expectation) -> None:
         """Note that a rollout of this name has gone on without the node. Services with an instance are not affected."""
@@ -56,31 +62,55 @@ class ExpectedServices:
         expected = {
             name
             for run, other in self._find_last_runs()
-            for name, expectation in run.expected.items()
+            for name, expectation in self._find_own(run).items()
             if expectation is not Expectation.RETIRED
             and (name == task.service if task.service else other.name == task.name)
         }
         return sorted(expected.difference(self._host.services()))
 
-    def at_start(self, task: RolloutTask) -> dict[str, Expectation]:
-        """Return the expected services of a run that begins."""
-        last = self._store.find_last(task.name)
-        expected = last.expected if last else {}
-        return self._add_present(task, expected | dict.fromkeys(self.find_missing(task), Expectation.DEPLOYED))
+    def begin(self, run: StoredRun, task: RolloutTask) -> StoredRun:
+        """Return a run that begins, with the services that it inherits and those that are there."""
+        last = self._store.find_last(task.name) or run
+        expected = last.expected | {
+            name: Expectation.DEPLOYED for name in self.find_missing(task) if name in last.expected
+        }
+        return self._add_present(replace(run, expected=expected, restarted=last.restarted), task)
 
-    def at_success(self, task: RolloutTask) -> dict[str, Expectation]:
-        """Return the expected services of a run that has succeeded. It may have removed or renamed some."""
-        expected, present = self._store.get(task.id).expected, self._find_registered()
+    def succeed(self, run: StoredRun, task: RolloutTask, verified: Collection[str]) -> StoredRun:
+        """Return a run that has succeeded. It may have removed or renamed services."""
+        there = {*self._find_registered(), *verified}.intersection(run.expected)
         # In an emergency, -gate=0 only means that nobody waits for the application.
         if task.gate or not task.rollback:
-            expected = {name: one for name, one in expected.items() if name in present or not task.covers(name)}
-        return self._add_present(task, expected)
+            run = replace(
+                run,
+                expected={name: one for name, one in run.expected.items() if name in there or not task.covers(name)},
+            )
+        return self._add_present(run, task)
 
-    def _add_present(self, task: RolloutTask, expected: dict[str, Expectation]) -> dict[str, Expectation]:
-        is_deploy = task.gate and (task.keep or task.catches_up or task.service)
-        deployed = filter(task.covers, self._find_registered()) if is_deploy else ()
-        expected = expected | dict.fromkeys(deployed, Expectation.DEPLOYED)
-        return dict(list(expected.items())[-INSTANCES_LIMIT:])
+    def retire_removed(self, task: RolloutTask) -> None:
+        """Let no rollout name expect the services that a successful run has removed."""
+        run = self._store.get(task.id)
+        removed = set(filter(task.covers, run.offered)).difference(run.failing, run.expected)
+        if not task.gate and task.installs_release:
+            self.weaken(task.name, removed, Expectation.LEFT_OUT)
+
+    def _add_present(self, run: StoredRun, task: RolloutTask) -> StoredRun:
+        is_deploy = task.installs_release and task.gate and (task.keep or task.catches_up or task.service)
+        present = filter(task.covers, self._find_registered()) if is_deploy else ()
+        expected = dict(list((run.expected | dict.fromkeys(present, Expectation.DEPLOYED)).items())[-INSTANCES_LIMIT:])
+        return replace(run, expected=expected, restarted=tuple(name for name in run.restarted if name in expected))
+
+    def _find_own(self, run: StoredRun) -> dict[str, Expectation]:
+        """Return the expected services of a run, without those that are known to be none of its business."""
+        if run.task and run.task.service:
+            return run.expected
+        certain = {name for other, _task in self._find_last_runs() for name in other.restarted}
+        is_unsure = not run.restarted
+        return {
+            name: one
+            for name, one in run.expected.items()
+            if name in run.restarted or (is_unsure and name not in certain)
+        }
 
     def _find_registered(self) -> list[str]:
         return [one.service for one in self._host.registered()]
@@ -98,23 +128,28 @@ class ExpectedServices:
             return False
         return True
 
-    def _change(self, run: StoredRun, changes: dict[str, Expectation]) -> None:
+    def _change(self, run: StoredRun, changes: dict[str, Expectation], restarted: Collection[str] = ()) -> None:
         def change(stored: StoredRun) -> StoredRun:
-            return replace(stored, expected={name: changes.get(name, one) for name, one in stored.expected.items()})
+            expected = {name: changes.get(name, one) for name, one in stored.expected.items()}
+            return replace(stored, expected=expected, restarted=tuple(sorted({*stored.restarted, *restarted})))
 
         if change(run) != run:
             self._store.change(run.id, change, lambda _error: self._announce())
 
     def _announce(self) -> None:
         runs = list(self._find_last_runs())
-        newest = {name: run for run, _task in runs for name in run.expected}
+        newest = {name: run for run, _task in runs for name in self._find_own(run)}
         services = []
         for run, task in runs:
-            for name, expectation in run.expected.items():
+            for name, expectation in self._find_own(run).items():
                 if expectation is Expectation.LEFT_ALONE:
                     services.append(MissingService(name, task.name, Disappearance.BEFORE_DEPLOY))
                 elif expectation is Expectation.DEPLOYED:
-                    is_in_run = run is newest[name] and run.state is not RunState.OK
+                    # A handler that has never restarted the service did not take it down by failing.
+                    is_harmless = run.state is RunState.OK or (
+                        run.state is RunState.FAILED and name not in run.restarted
+                    )
+                    is_in_run = run is newest[name] and not is_harmless
                     since = Disappearance.IN_RUN if is_in_run else Disappearance.AFTER_RUN
                     services.append(MissingService(name, task.name, since))
         self._host.expect(tuple(services[-INSTANCES_LIMIT:]))

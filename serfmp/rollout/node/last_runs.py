@@ -27,8 +27,8 @@ def list_last_runs(store: RunStore, name: str) -> tuple[LastRun, ...]:
 
 def _is_rejected(run: StoredRun, task: RolloutTask) -> bool:
     # Patches and plain commands install no release, and a host that fails to catch up retries with the desired one.
-    is_deploy = task.payload and (task.keep or task.service or task.drain) and not (task.reboot or task.catches_up)
-    return bool(is_deploy) and (run.state in FAILURES or _was_aborted(run, task))
+    is_deploy = task.installs_release and (task.keep or task.service or task.drain or task.canary)
+    return bool(is_deploy) and not task.catches_up and (run.state in FAILURES or _was_aborted(run, task))
 
 
 def _was_aborted(run: StoredRun, task: RolloutTask) -> bool:

@@ -89,6 +89,8 @@ class StoredRun(msgspec.Struct, frozen=True, array_like=True):
     """Whether no drain of an earlier run was left at the start, so that a withdrawal ends the drain."""
     expected: dict[str, Expectation] = {}
     """The registered services that this run, or an earlier one of its name, has deployed."""
+    restarted: tuple[str, ...] = ()
+    """Those of them that have disappeared during such a run. They are certainly what its handler deploys."""
 
     @property
     def state(self) -> RunState:

@@ -135,7 +135,7 @@ class OwnRuns:
                 state = RunState.CHECKING
             status = NodeStatus(state, version, None, self._host.wall_time())
             run = replace(run, status=status, boot=self._host.boot, agent=self._host.agent)
-            run = replace(run, owns_drain=not self._host.has_drain(task), expected=self.expected.at_start(task))
+            run = replace(self.expected.begin(run, task), owns_drain=not self._host.has_drain(task))
             missing = self.expected.find_missing(task)
             run = replace(run, offered=(*self._host.services(), *missing), is_task=self._host.is_task(task.name))
             instances = self._host.registered()
@@ -306,11 +306,13 @@ class OwnRuns:
 
     def _find_excused(self, task: RolloutTask) -> tuple[str, ...]:
         """Return the failing services that are not what this rollout is about, as far as the node can know."""
-        excused, earlier = {*self._find_failing({}), *self.expected.find_missing(task)}, self._find_earlier(task)
+        earlier = self._find_earlier(task)
+        missing = set(self.expected.find_missing(task)).difference(earlier[0].restarted if earlier else ())
+        excused = missing.union(self._find_failing({}))
         for run in earlier:
             if run.task and run.state is not RunState.OK:  # this run is to repair what that run has broken
                 excused -= {run.task.service} if run.task.service else excused.difference(run.failing)
-        if excused.issuperset(self._host.services()):  # one of them must be meant
+        if excused.issuperset([*self._host.services(), *self.expected.find_missing(task)]):  # one of them must be meant
             excused.intersection_update(earlier[0].excused if earlier else ())
         return () if task.service else tuple(sorted(excused))
 
@@ -364,7 +366,7 @@ class OwnRuns:
             self._host.call_later(GATE_POLL, lambda: self._judge(task, since, kept_until, last))
 
     def _pass(self, task: RolloutTask, end: RunEnd | None) -> None:
-        ignored = [name for name in self._store.get(task.id).excused if name in self._find_failing({})]
+        ignored = [name for name in self._store.get(task.id).excused if name not in self.find_healthy()]
         note = f"not verified (already failing before the run): {', '.join(ignored)}" if task.gate and ignored else ""
         earlier = self._find_earlier(task)
         # Without a stored success, a drain may be left from a rollout that the node does not remember.
@@ -419,6 +421,8 @@ class OwnRuns:
             self._killed.discard(task.id)
             self._handed_over.discard(task.id)
             self._relapsed.discard(task.id)
+            if state is RunState.OK:
+                self.expected.retire_removed(task)
             self._on_finished(task.id)
             self._watch(task.id)
 
@@ -435,7 +439,7 @@ class OwnRuns:
             status = replace(old, state=state, version=old.version + 1, seconds=max(0.0, now - old.started))
             if state is RunState.OK:
                 status = replace(status, verified=tuple(self._gated(task)), excused=run.excused)
-                run = replace(run, expected=self.expected.at_success(task))
+                run = self.expected.succeed(run, task, status.verified)
             elif state is RunState.RUNNING:  # a reload during the drain may have replaced the handler
                 run = replace(run, is_task=self._host.is_task(task.name))
             elif state is RunState.WAITING:

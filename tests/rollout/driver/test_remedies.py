@@ -1,0 +1,32 @@
+"""Which release a suggested rollback goes to."""
+
+import pytest
+from msgspec.structs import replace
+
+from serfmp.rollout.driver.remedies import undo
+from serfmp.rollout.kept import KeptRelease
+from serfmp.rollout.messages import LastRun, RunState
+from tests.rollout.world import make_world, plan_for
+
+V1 = KeptRelease(name="deploy", payload=b"v1", id="0000000a", serial=7)
+
+
+def ran(payload, previous=b"", *, is_rejected=False):
+    return LastRun("deploy", "0000000b", payload, RunState.OK, is_rejected, previous)
+
+
+@pytest.mark.parametrize(
+    ("kept", "runs", "suggested"),
+    [
+        (None, [ran(b"bad")], []),
+        (V1, [], [b"v1"]),
+        (V1, [ran(b"bad", b"v2"), ran(b"v2"), ran(b"v1")], [b"v2", b"v1"]),
+        (V1, [ran(b"v2"), ran(b"v1")], [b"v1"]),
+        (None, [ran(b"aborted", b"v1", is_rejected=True)], [b"v1"]),
+        (replace(V1, payload=b"bad", previous=b"v1"), [ran(b"bad")], [b"v1"]),
+        (replace(V1, payload=b"bad", previous=b"worse", undoes_previous=True), [ran(b"bad", b"worse")], []),
+    ],
+)
+def test_a_rollback_goes_to_what_most_hosts_ran_and_never_to_a_rejected_release(kept, runs, suggested):
+    plan = plan_for(make_world("abc"), 1, payload=b"bad")
+    assert [one.payload for one in undo(plan, kept, dict(zip("abc", runs, strict=False)))] == suggested
