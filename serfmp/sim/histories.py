@@ -21,6 +21,7 @@ from serfmp.model.events import Event, QueryReceived
 from serfmp.model.requests import ForceLeaveRequest, JoinRequest, QueryRequest, RespondRequest, TagsRequest
 from serfmp.sim.agreement import Agreement, agreement_limit
 from serfmp.sim.cluster import Cluster
+from serfmp.sim.first_join import check_first_join
 from serfmp.sim.host import SimulatedHost
 from serfmp.sim.invariants import BrokenError, Invariants
 from serfmp.sim.network import Conditions
@@ -152,6 +153,7 @@ class History:
         self._audit()
         self._agreement.check_leftovers()
         self._query_all()
+        check_first_join(self.seed, self.profile, self._conditions)
         return Outcome(
             self.seed,
             self.nodes,

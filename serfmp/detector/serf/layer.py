@@ -10,7 +10,7 @@ intent about the local node, and clocks that are far ahead of those of other nod
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Generator, Iterable
+from collections.abc import Callable, Generator, Iterable, Iterator
 from contextlib import suppress
 from typing import Final
 
@@ -350,6 +350,18 @@ class Serf:
                 seeds=self._seeds,
             )
         )
+
+    def prepare_first_join(self, state: bytes | memoryview) -> Iterator[int]:
+        """See `Delegate`.
+
+        Without peers, user events stay in the gossip queue, however old they are. Gossip could overtake the answer to
+        the join, and a new host would then handle them without `-replay`. The answer has them, too.
+        """
+        with suppress(RemoteError):  # `merge_state` logs it
+            remote = yield from read_push_pull_state(state)
+            # A member that returns after a partition wants all events, and an answer has only the latest.
+            if self._context.config.node not in remote.status_ltimes:
+                self.events.end_gossip()
 
     def merge_state(
         self, state: bytes | memoryview, join: bool, source: Endpoint, started: bool, alone: bool

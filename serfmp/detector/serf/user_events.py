@@ -109,6 +109,10 @@ class UserEvents:
             if slot.ltime >= oldest
         )
 
+    def end_gossip(self) -> None:
+        """Empty the gossip queue. A push/pull still carries the events."""
+        self._queue.prune(0)
+
     def repeat_gossip(self) -> None:
         """Gossip the latest events again, because the messages of a process that ended may be lost."""
         now = self._context.now

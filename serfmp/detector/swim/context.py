@@ -8,7 +8,7 @@ batch out.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Generator, Iterator
 from random import Random
 from typing import Annotated, Final, Protocol
 
@@ -78,6 +78,9 @@ class Delegate(Protocol):
 
     def local_state(self) -> bytes:
         """Encode the state that a push/pull carries beside the list of nodes."""
+
+    def prepare_first_join(self, state: bytes | memoryview) -> Iterator[int]:
+        """Handle, in slices, the state of a lone peer that joins the lone local node. The peer is no member yet."""
 
     def merge_state(
         self, state: bytes | memoryview, join: bool, source: Endpoint, started: bool, alone: bool

@@ -365,6 +365,9 @@ class PushPull:
         if incompatible := find_incompatible(by_versions):
             return incompatible
         reader.restart()
+        # Before the entries, because gossip to the peer begins as soon as it is in the table.
+        if join and not started and alone and reader.count == 1:
+            yield from context.delegate.prepare_first_join(reader.user_state)
         while reader.remaining:
             skips = self._known and not self._membership.verifications
             entries = reader.take(SLICE, self._is_known if skips else None)

@@ -1,0 +1,64 @@
+"""The first join of a lone agent: the new host gets the agent's old user events only with `-replay`.
+
+A lone agent has no peer to gossip to, so its events are still queued when the host joins. In a history, all hosts join
+before the first event, so this rule needs a cluster of its own.
+"""
+
+from __future__ import annotations
+
+from random import Random
+from typing import Final
+
+from serfmp.model.core_config import Profile
+from serfmp.model.events import Event, QueryReceived
+from serfmp.model.requests import QueryRequest
+from serfmp.sim.cluster import Cluster
+from serfmp.sim.host import SimulatedHost
+from serfmp.sim.invariants import BrokenError
+from serfmp.sim.network import Conditions
+
+AGES: Final = (2.0, 8.0, 30.0)
+"""Seconds between the event and the join. A restarted process gossips events of the first two ages again."""
+QUERY_TIMEOUT: Final = 0.5
+WATCHED: Final = 3.0
+"""Seconds for which the new host is watched after its join. The queues are empty by then."""
+
+
+def check_first_join(seed: int, profile: Profile, conditions: Conditions) -> None:
+    """Let a new host join an agent that has sent an event and a query. Raise `BrokenError` if it gets wrong ones."""
+    rng = Random(f"first join {seed}")
+    cluster = Cluster(seed, profile)
+    lone = _start_lone_agent(cluster, is_survivor=rng.random() < 0.5)
+    cluster.send_event(lone, "old")
+    cluster.request(lone, QueryRequest("old", b"", (), {}, ack=False, relay_factor=0, timeout=QUERY_TIMEOUT))
+    cluster.run(rng.choice(AGES))
+    if rng.random() < 0.5:
+        rng.choice((cluster.kill, cluster.restart_gossip))(lone)
+        cluster.run(0.1)
+
+    def refuse_query(host: SimulatedHost, _consumer: str, event: Event) -> None:
+        if host is not lone and isinstance(event, QueryReceived):
+            raise BrokenError("First join: the new host got a query that had expired")
+
+    cluster.on_event = refuse_query
+    cluster.network.conditions = conditions
+    new, replay = cluster.add("new"), rng.random() < 0.3
+    number = cluster.join(new, lone, replay=replay)
+    cluster.run_until(lambda: number in new.answers, 2 * profile.stream_timeout)
+    if new.answers[number].error:  # the host may be a member all the same, and then gets events like any other
+        return
+    cluster.run(WATCHED)
+    if bool(new.user_events()) != replay:
+        text = "missed an old event despite -replay" if replay else "got an old event without -replay"
+        raise BrokenError(f"First join: the new host {text}")
+
+
+def _start_lone_agent(cluster: Cluster, *, is_survivor: bool) -> SimulatedHost:
+    """Return an agent without peers. A survivor had one, which has left."""
+    lone, *others = cluster.add_joined(1 + is_survivor)
+    for other in others:
+        cluster.run(1)
+        cluster.leave(other)
+        cluster.run(5)
+        cluster.crash(other)
+    return lone
