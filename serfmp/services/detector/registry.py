@@ -11,6 +11,7 @@ The file is MessagePack: the ID of the boot, and the list of registrations.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterator, Sequence
 from enum import StrEnum
 from typing import Annotated, Final
@@ -202,7 +203,7 @@ class Registry:
             )
 
     def _set_maintenance(self, id: str, reason: str | None) -> None:
-        row = replace(self._require(id), maintenance=reason and reason[:OUTPUT_LIMIT])
+        row = replace(self._require(id), maintenance=reason and _make_storable(reason))
         if row != self.rows[id]:
             self.validate_room(describe_registered(row))
             self._put(id, row)
@@ -217,7 +218,7 @@ class Registry:
         if check.probe:
             raise UserError(f"check {check.id!r} does not accept heartbeats, because the agent runs it")
         self._heartbeats[check.id] = self._context.now
-        self._set_result(check, request.verdict, request.output[:OUTPUT_LIMIT], check.ttl)
+        self._set_result(check, request.verdict, _make_storable(request.output), check.ttl)
 
     def _require(self, id: str) -> Registration:
         if id not in self.rows:
@@ -351,3 +352,11 @@ class Registry:
             self._put(id, row)
             self._start_deadlines(row.checks)
         self._file.mark_changed()
+
+
+def _make_storable(text: str) -> str:
+    """Return the beginning of a client's text, with U+FFFD for each byte that is not UTF-8.
+
+    `tail -c` cuts within a character, and a job may log in Latin-1. The file and the record can hold only UTF-8.
+    """
+    return re.sub(r"[\ud800-\udfff]", "\ufffd", text[:OUTPUT_LIMIT])
