@@ -1,14 +1,14 @@
 """Counters, gauges and samples of one process.
 
 Names are those of Serf and memberlist; our own begin with `serfmp.`. Some contain names of events or handlers, which
-peers may choose, so their number is limited.
+users and peers choose, so their number is limited. All other names are always accepted, because alerts depend on them.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_left
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from typing import Annotated, Final, NamedTuple
 
 from serfmp.bound import Bound
@@ -18,7 +18,10 @@ NAME_LIMIT: Final[
         int, Bound("values of further names are counted under one name", "serfmp.metrics.refused", "it * 3 * 2048")
     ]
 ] = 1024
-"""Maximum number of names of metrics of each kind."""
+"""Maximum number of metrics of each kind that are named after events, queries or handlers."""
+
+NAMED_BY_USERS: Final = ("serf.events.", "serf.queries.", "agent.invoke.")
+"""Prefixes of the metrics that have such a name. Any other name must come from a fixed set."""
 
 OVERFLOW: Final = "serfmp.metrics.refused"
 """Counter of values whose name was beyond the limit."""
@@ -113,6 +116,11 @@ class Sample:
         return Summary(self.count, self.total, self.squares, self.low, self.high, self.buckets, self.values)
 
 
+def has_room(names: Collection[str], name: str, limit: int = NAME_LIMIT) -> bool:
+    """Return whether a table of metrics with these `names` accepts a value for `name`."""
+    return name in names or len(names) < limit or not name.startswith(NAMED_BY_USERS)
+
+
 class Metrics:
     """The metrics of this process. Counters with constant names may be changed directly in `counters`."""
 
@@ -126,14 +134,14 @@ class Metrics:
 
     def count(self, name: str, amount: int = 1) -> None:
         """Add to a counter whose name is not a constant."""
-        if name in self.counters or len(self.counters) < NAME_LIMIT:
+        if has_room(self.counters, name):
             self.counters[name] += amount
         else:
             self.counters[OVERFLOW] += 1
 
     def gauge(self, name: str, value: float) -> None:
         """Set a gauge."""
-        if name in self._gauges or len(self._gauges) < NAME_LIMIT:
+        if has_room(self._gauges, name):
             self._gauges[name] = value
         else:
             self.counters[OVERFLOW] += 1
@@ -146,7 +154,7 @@ class Metrics:
         """Add several values to a sample."""
         found = self._samples.get(name)
         if found is None:
-            if len(self._samples) >= NAME_LIMIT:
+            if not has_room(self._samples, name):
                 self.counters[OVERFLOW] += 1
                 return
             found = self._samples[name] = Sample()

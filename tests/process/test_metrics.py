@@ -9,6 +9,8 @@ from pathlib import Path
 from hypothesis import given
 from hypothesis import strategies as st
 
+from serfmp.io.monitor.metrics_store import STORE_LIMIT, MetricsStore
+from serfmp.process.frames import Report
 from serfmp.process.metrics import BOUNDS, NAME_LIMIT, OVERFLOW, PENDING_VALUES, SAMPLE_VALUES, Metrics, Sample
 
 ROOT = Path(__file__).resolve().parent.parent.parent
@@ -80,12 +82,23 @@ def test_values_with_too_many_names_are_dropped_and_counted() -> None:
     metrics = Metrics()
     for number in range(NAME_LIMIT + 5):
         metrics.count(f"serf.events.{number}")
-        metrics.gauge(f"g.{number}", 1)
-        metrics.sample(f"s.{number}", 1)
-    counters, gauges, samples = metrics.changes()
+        metrics.sample(f"agent.invoke.{number}", 1)
+    counters, _, samples = metrics.changes()
     assert len(counters) == NAME_LIMIT + 1
-    assert len(gauges) == len(samples) == NAME_LIMIT
-    assert counters[OVERFLOW] == 5 * 3
+    assert len(samples) == NAME_LIMIT
+    assert counters[OVERFLOW] == 5 * 2
+
+
+def test_names_that_users_choose_do_not_displace_our_own() -> None:
+    store = MetricsStore()
+    for generation in range(STORE_LIMIT // NAME_LIMIT + 1):  # each new process may bring other names
+        metrics = Metrics()
+        for number in range(NAME_LIMIT):
+            metrics.count(f"serf.{('events', 'queries')[number % 2]}.{generation}-{number}")
+        metrics.count(f"serfmp.own{generation}")
+        store.add(Report("detector", *metrics.changes(), []))
+    assert [total for name, total in store.counters.items() if name.startswith("serfmp.own")] == [1] * 5
+    assert len(store.counters) < STORE_LIMIT + 10
 
 
 def test_the_documentation_names_every_counter() -> None:

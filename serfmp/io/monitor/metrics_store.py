@@ -16,7 +16,7 @@ import msgspec
 from serfmp.bound import Bound
 from serfmp.model.questions import Body
 from serfmp.process.frames import Report
-from serfmp.process.metrics import NAME_LIMIT, OVERFLOW, Sample
+from serfmp.process.metrics import NAME_LIMIT, OVERFLOW, Sample, has_room
 from serfmp.text.escaping import visible
 
 SERVICE: Final = "serf-agent"
@@ -33,7 +33,7 @@ STORE_LIMIT: Final[
         int, Bound("values of further names are counted under one name", "serfmp.metrics.refused", "it * 3 * 4096")
     ]
 ] = 4 * NAME_LIMIT
-"""Maximum number of names of metrics of each kind, of all processes."""
+"""Maximum number of metrics of each kind that are named after events, queries or handlers, of all processes."""
 
 
 class Interval(msgspec.Struct):
@@ -127,7 +127,7 @@ class MetricsStore:
         return self._intervals[-1]
 
     def _room(self, table: Counter[str] | dict[str, float] | dict[str, Sample], name: str) -> bool:
-        if name in table or len(table) < STORE_LIMIT:
+        if has_room(table, name, STORE_LIMIT):
             return True
         self.counters[OVERFLOW] += 1
         return False
