@@ -186,7 +186,7 @@ class AgentConfig(Struct, frozen=True):
     reconnect_timeout: Annotated[float, Setting("Time after which a failed member is removed.")] = 24 * 3600.0
     tombstone_timeout: Annotated[float, Setting("Time after which a member that left is removed.")] = 24 * 3600.0
     heal_interval: Annotated[float, Setting(
-        "Interval between attempts to heal a network partition, for up to 7 days.",
+        "Interval between attempts to heal a network partition. Lost members are tried for up to 7 days.",
         in_serf=False)] = 300.0
     snapshot_path: Annotated[str, Setting(
         "File that persists members and event times, so that a restarted agent rejoins its cluster without replaying "

@@ -10,6 +10,7 @@ from contextlib import ExitStack
 
 import pytest
 
+from serfmp.detector.snapshot import load
 from tests.cli.recorded import Stage
 from tests.harness import eventually
 from tests.harness.agents import ROOT
@@ -92,6 +93,10 @@ def test_a_rotation_names_a_member_that_is_still_down_after_all_agents_restarted
     done = run_command(one, "keys", "-rotate", "-format=json")
     assert (done.returncode, json.loads(done.stdout)["absent"]) == (0, ["late"])
     assert "will need a copy of the new keyring file to rejoin: late" in done.stderr
+
+    assert run_command(one, "force-leave", "-failed").stdout == "late\n"
+    assert json.loads(run_command(one, "keys", "-rotate", "-format=json").stdout)["absent"] == []
+    eventually(lambda: "late" not in load(f"{tmp_path}/snapshot", False)[0].alive, 60, "the snapshot forgets it")
 
 
 def test_a_person_is_asked_before_a_member_that_has_left_is_locked_out(launch, tmp_path):

@@ -55,7 +55,8 @@ def run(rpc: RpcOptions, failed: bool, prune: bool, words: tuple[str, ...]) -> N
     if len(words) != 1:
         raise UsageError("A node name must be specified to force leave.", words=None if words else ["NAME"])
     with connected(rpc) as client, explained("Error force leaving"):
-        if words[0] not in (known := {member.name for member in client.members()}):
+        known = {member.name for member in client.members()}
+        if words[0] not in known and words[0] not in find_failed(client, ()) + find_unlisted(client):
             # A warning only, because other agents may know the node. Serf reports no error either.
             advice = suggestion(words[0], known) or "; serfmp members lists the known nodes"
             complain(visible(f"Warning: unknown node '{words[0]}'{advice}"))
@@ -69,7 +70,7 @@ def _remove_failed(rpc: RpcOptions, *, prune: bool) -> None:
         return name
 
     with connected(rpc) as client, explained("Error force leaving"):
-        names = find_failed(client, client.members())
+        names = find_failed(client, client.members()) + find_unlisted(client)
     if not names:
         complain("There are no failed members.")
     with ThreadPoolExecutor(AT_ONCE) as threads:
@@ -81,3 +82,8 @@ def find_failed(client: Client, members: Iterable[Member]) -> list[str]:
     """Return the names of the failed members, and of those that the agent has not reached since its start."""
     names = [member.name for member in members if member.status == "failed"]
     return names + shlex.split(client.stats()["serf"].get("unreached", ""))
+
+
+def find_unlisted(client: Client) -> list[str]:
+    """Return the former members that an agent in a healthy cluster still looks for. They may be retired, or down."""
+    return shlex.split(client.stats()["serf"].get("unlisted", ""))

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Callable, Mapping
 from typing import Final
 
 import click
 
 from serfmp.cli.command import Command
-from serfmp.cli.commands.force_leave import find_failed
+from serfmp.cli.commands.force_leave import find_failed, find_unlisted
 from serfmp.cli.commands.keygen import make_key
 from serfmp.cli.connection import RpcOptions, connected, rpc_options
 from serfmp.cli.flags import UsageError, format_flag, switch
@@ -27,7 +26,7 @@ NAMES_SHOWN: Final = 8
 """Maximum number of members that one message names."""
 
 LOCKED_OUT: Final = {
-    "absent": "these members are down, and will need a copy of the new keyring file to rejoin",
+    "absent": "these members are down; unless retired, they will need a copy of the new keyring file to rejoin",
     "without_keyring_file": "these members have no keyring file, and will need the new key before their next start",
 }
 
@@ -195,7 +194,7 @@ def _rotate(client: Client, locked_out: dict[str, list[str]], *, force: bool) ->
         )
     _warn(sorted(earlier.messages.items()))
     # After a restart of all agents, no agent lists a host that is still down.
-    unlisted = shlex.split(client.stats()["serf"].get("unlisted", ""))
+    unlisted = find_unlisted(client)
     locked_out["absent"] = sorted(
         {*failed, *unlisted, *(member.name for member in members if member.status != "alive")}
     )

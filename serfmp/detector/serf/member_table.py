@@ -129,6 +129,8 @@ class Members:
         """Called with each member that has failed or left."""
         self.on_remove: list[Callable[[SerfMember], None]] = []
         """Called with each row that is removed."""
+        self.on_unlisted_leave: list[Callable[[str], None]] = []
+        """Called with the name of a node that is no member, when an intent says that it has left."""
         self.on_change: list[Callable[[str], None]] = []
         """Called with the name of a member after it has joined, changed, gone or was removed."""
         self.changed: dict[str, None] = {}
@@ -297,7 +299,10 @@ class Members:
         if row is None:
             if ltime <= self._pruned.get(node, 0):
                 return False
-            return self.intents.upsert(node, leaving=True, ltime=ltime)
+            is_new = self.intents.upsert(node, leaving=True, ltime=ltime)
+            if self.intents.is_leaving(node):
+                _notify(self.on_unlisted_leave, node)
+            return is_new
         if ltime <= row.status_ltime:
             if ltime == row.status_ltime and node == self._own:
                 # A node that got this leave before the join with the same time would show this one as leaving forever.

@@ -46,7 +46,7 @@ from serfmp.wire.serf_state import read_push_pull_state
 from serfmp.wire.snapshot import SnapshotState
 
 SEARCH_PERIOD: Final = 7 * 86400.0
-"""Seconds for which lost members and silent seeds are tried. To merge the parts of a cluster later, join them."""
+"""Seconds for which lost members are tried. Seeds are tried for as long as they are configured."""
 EAGER_PERIODS: Final = 300
 """Probe periods from the first round in which the pauses are at most `SHORT_PAUSE`."""
 FIRST_PAUSE: Final = 0.25
@@ -87,6 +87,7 @@ class Search:
         self._timer = NO_TIMER
         swim.joiner.on_end = self.seeds.note_join
         serf.members.on_remove.append(self._note_removal)
+        serf.members.on_unlisted_leave.append(self._forget)
         Ticker(context, config.reconnect_interval, self._try_failed)
         Ticker(context, config.heal_interval, self._try_unlisted)
         if config.departures.long_rejoin:
@@ -117,21 +118,30 @@ class Search:
         if place is not None:
             self._places[name] = place
 
+    def _forget(self, name: str) -> None:
+        """Remove a place. An unlisted member also leaves the snapshot, or every later agent would look for it."""
+        if name in self._places and self._serf.members.get(name) is None:
+            self._context.changes["member", name] = None
+        self._set_place(name, None)
+
     def _note_removal(self, row: SerfMember) -> None:
         """Go on looking for a failed member that is reaped. A member that never answered may be invented."""
         self._set_place(row.name, None)
         is_full = len(self._places) >= PLACES_LIMIT
         if row.status is MemberStatus.FAILED and (row.answered or not is_full):
             if is_full:
-                self._set_place(next(iter(self._places)), None)
+                self._forget(next(iter(self._places)))
                 self._context.count("serfmp.seeds.forgotten")
             self._set_place(row.name, _place(row))
 
     def _find_unlisted(self) -> list[Place]:
-        """Return the places, without those that are listed again, have left, or are too old."""
+        """Return the places, without those that are listed again or are too old."""
         members, oldest = self._serf.members, self._context.now - SEARCH_PERIOD
         for name, place in list(self._places.items()):
-            if members.get(name) is not None or members.intents.is_leaving(name) or place.seen_at < oldest:
+            is_old = place.seen_at < oldest
+            if is_old and members.others_alive():  # a lone agent may be cut off, and needs its snapshot to return
+                self._forget(name)
+            elif is_old or members.get(name) is not None:
                 self._set_place(name, None)
         return list(self._places.values())
 
@@ -195,7 +205,7 @@ class Search:
     def _round(self) -> None:
         context, members = self._context, self._serf.members
         lasted, is_alone = context.now - self._began, not members.others_alive()
-        if self._serf.lifecycle is not Lifecycle.ALIVE or lasted > SEARCH_PERIOD:
+        if self._serf.lifecycle is not Lifecycle.ALIVE:
             return
         present = self._find_present()
         seeds = [seed for seed, ends in self.seeds.endpoints.items() if is_alone or not ends or set(ends) - present]

@@ -175,7 +175,8 @@ class ServicesPart(DetectorPart):
 
     def _describe_unlisted(self) -> dict[str, str]:
         """Name some members of an earlier agent that this agent has not reached, and so does not list."""
-        names = sorted({*self.doubts.find_unlisted(), *self._find_lost()})[:UNREACHED_SHOWN]
+        lost = {*self.doubts.find_unlisted(), *self._find_lost()}
+        names = sorted(name for name in lost if not self._members.intents.is_leaving(name))[:UNREACHED_SHOWN]
         # In a healthy cluster they may have left while the agent was down, so commands must not count them as failed.
         is_healthy = self._members.others_alive() and not self.doubts.completeness.reason
         return {"unlisted" if is_healthy else "unreached": shlex.join(names)} if names else {}

@@ -10,12 +10,14 @@ from serfmp.detector.effects import Count, Log, MemberForgotten, OpenStream, Res
 from serfmp.detector.journal import Recovered
 from serfmp.detector.serf.reaping import REAP_PAUSE, REAPED_AT_ONCE
 from serfmp.detector.serf.search import LONG_PAUSE, SEARCH_PERIOD
+from serfmp.detector.snapshot import snapshot_lines
 from serfmp.model.core_config import Departures
 from serfmp.model.events import EventKind
 from serfmp.model.members import MemberStatus
 from serfmp.model.requests import ForceLeaveRequest, LeaveRequest
 from serfmp.sim.cluster import PORT, Cluster
 from serfmp.sim.host import SimulatedHost
+from serfmp.wire.serf_messages import LeaveIntent
 from serfmp.wire.snapshot import SnapshotState
 from tests.detector.rig import Rig
 
@@ -91,7 +93,7 @@ def test_few_failed_members_of_many_are_rarely_tried() -> None:
     assert texts.count("forgoing reconnect for random throttling") > 30
 
 
-def test_an_unanswered_seed_is_tried_for_a_week_and_its_host_name_resolved_each_time() -> None:
+def test_an_unanswered_seed_is_tried_indefinitely_and_its_host_name_resolved_each_time() -> None:
     rig = Rig(seeds=("seed.example:7000",))
 
     def answer_lookups(seconds: float) -> list[str]:
@@ -104,7 +106,7 @@ def test_an_unanswered_seed_is_tried_for_a_week_and_its_host_name_resolved_each_
     assert answer_lookups(400) == ["seed.example"], "the next one waits for the answer"
     assert answer_lookups(LONG_PAUSE + 1) == ["seed.example"]
     rig.now += SEARCH_PERIOD
-    assert answer_lookups(3 * LONG_PAUSE) == []
+    assert answer_lookups(3 * LONG_PAUSE) == ["seed.example"]
 
 
 def test_nothing_is_tried_while_the_node_leaves() -> None:
@@ -189,3 +191,26 @@ def test_a_node_at_the_address_of_a_former_member_is_not_joined(ending: str) -> 
     cluster.crash(stranger)
     back = cluster.add("former", address=former.config.address)
     assert cluster.run_until(lambda: agreed([host, back]), 400) == (ending not in {"leaves", "is pruned"})
+
+
+@pytest.mark.parametrize(
+    ("cause", "has_peer", "is_kept"),
+    [("command", False, False), ("gossip", True, False), ("age", True, False), ("age", False, True), ("", True, True)],
+)
+def test_a_member_that_was_retired_while_the_agent_was_down_leaves_the_snapshot(
+    cause: str, has_peer: bool, is_kept: bool
+) -> None:
+    snapshot = SnapshotState({"retired": "127.0.0.9:7946"})
+    rig = Rig(found=snapshot)
+    if has_peer:
+        rig.alive("peer")
+    if cause == "command":
+        rig.core.request(("rpc", 1, 1), ForceLeaveRequest("retired", prune=True), rig.now)
+    elif cause == "gossip":
+        rig.serf(LeaveIntent(5, "retired"))
+    else:
+        rig.core.work(rig.now + (SEARCH_PERIOD + 1 if cause == "age" else 1), 1)
+        rig.core.stats()
+    for line in snapshot_lines(rig.core.take_output()[0]):
+        snapshot.apply(line)
+    assert ("retired" in snapshot.alive) == is_kept
