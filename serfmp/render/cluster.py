@@ -20,7 +20,7 @@ from serfmp.model.services.texts import describe_outdated
 from serfmp.model.values import NEEDS_ORCHESTRATION
 from serfmp.render.filters import Node, ServiceMap, StatusText, TextMap, find_services
 from serfmp.render.plan import HeldError, View
-from serfmp.render.verdicts import Verdicts, guard_services, infer_verdicts, read_verdicts
+from serfmp.render.verdicts import Verdicts, find_usable, guard_services, infer_verdicts, read_verdicts
 from serfmp.text.plurals import first_few
 
 STALE_POLL: Final = 1.0
@@ -52,8 +52,8 @@ class FollowedCluster:
         """The section `serf`, as of the last `look`."""
         self._verdicts = Verdicts()
         """As of the last `look`."""
-        self._last_current: ServiceMap | None = None
-        """The instances when the agent's view was last current."""
+        self.usable: frozenset[str] | None = None
+        """The services with a usable instance; None unless the last `look` was current, and `services` was called."""
         self._has_changed = False
         self._logged_error = ""
         self._connected_at = (0, 0.0)
@@ -94,7 +94,7 @@ class FollowedCluster:
         before = self._read_stale()
         watch, stats = self._watch, self._watch.ask(lambda client: client.stats())
         serf, self._own = stats.get("serf", {}), stats.get("agent", {}).get("name", "")
-        self._stats = serf
+        self._stats, self.usable = serf, None
         is_ours = not is_serf(stats)
         if self._connected_at[0] != watch.connections:
             uptime = watch.ask(lambda client: client.uptime()) if is_ours else 0.0
@@ -126,10 +126,13 @@ class FollowedCluster:
         )
         return view, list(self._nodes.values())
 
-    def services(self, *, has_file: bool, trusts_new: bool, is_forced: bool) -> ServiceMap:
+    def services(
+        self, *, has_file: bool, trusts_new: bool, is_forced: bool, last_usable: frozenset[str] | None
+    ) -> ServiceMap:
         """Return the instances as of the last `look`. They raise `HeldError` where the agent's verdict is unknown.
 
         `trusts_new` overrides the verdicts of an agent that has just started without seeds, and `is_forced` any.
+        `last_usable` is an earlier value of `usable`.
         """
         is_current, unknown, reason = self._verdicts
         # Only during its doubt, which ends: otherwise one member whose record never arrives would freeze the file.
@@ -139,10 +142,10 @@ class FollowedCluster:
         rows = [(node, records.get(name, b"")) for name, node in self._nodes.items()] + self.stale
         if rows != self._service_rows:
             self._service_rows, self._services = rows, find_services(rows)
-        if is_current and not unknown:
-            self._last_current = self._services
+        if is_current and not unknown and self.usable is None:
+            self.usable = find_usable(self._services)
         held = () if is_forced or (is_current and trusts_new) else unknown
-        return guard_services(self._services, held, reason, has_file=has_file, last_current=self._last_current)
+        return guard_services(self._services, held, reason, has_file=has_file, last_usable=last_usable)
 
     def _find_unrecorded(self) -> list[str]:
         """Return the living members that have a record of which there is no copy at all."""

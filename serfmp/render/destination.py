@@ -97,8 +97,7 @@ class Destination:
     def remember(self, memory: Memory) -> None:
         """Store another memory."""
         if memory != self.memory:
-            members = None if memory.members is None else sorted(memory.members)
-            data = json.dumps({**msgspec.structs.asdict(memory), "members": members}).encode()
+            data = json.dumps(msgspec.structs.asdict(memory), default=sorted).encode()  # sets become lists
             with _explained("write", f"{self._stem}.lock"):
                 # It grows first, so that a full disk leaves the old memory. Blanks behind JSON are valid.
                 size = os.fstat(self._lock).st_size

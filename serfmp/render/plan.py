@@ -56,6 +56,8 @@ class View(NamedTuple):
     """Whether the agent has seeds, has not joined, and has stored neither services nor values."""
     must_join: bool = False
     """Whether the agent says that it does not know its cluster. `join_timeout` does not end that."""
+    usable: frozenset[str] | None = None
+    """The services with a usable instance; None if the view may be stale, or no template has read the services."""
 
     @property
     def has_joined(self) -> bool:
@@ -78,6 +80,8 @@ class Memory(msgspec.Struct, frozen=True):
     load_id: str = ""
     texts: dict[str, str] = {}
     """For a handler: the template and its includes by name, as of this start or reload of the agent."""
+    usable: frozenset[str] | None = None
+    """The last `View.usable` that was not None. Each run of a handler is a new process, and has seen no other view."""
 
 
 class ShellCommand(NamedTuple):
@@ -280,7 +284,8 @@ def change(drafts: Sequence[Draft], view: View) -> Generator[ShellCommand, str, 
     if must_reload and (failure := (yield reload)):
         yield from _undo(drafts, reload, failure)
     for item in drafts:
-        made = replace(item.file.memory, serial=item.serial, members=members, started=view.started)
+        usable = item.file.memory.usable if view.usable is None else view.usable
+        made = replace(item.file.memory, serial=item.serial, members=members, started=view.started, usable=usable)
         item.file.remember(replace(made, is_owed=False, held_since=None, joined_at=None))
     for item in drafts:
         if item.new == item.old and not item.file.has_rights(item.template):

@@ -140,9 +140,8 @@ class Renderer:
             group.parts = [(part[0], self._keep_source(*part), part[2]) for part in group.parts]
         with self._interruptible():
             view, nodes = self._cluster.look()
-            view = view._replace(
-                is_unattended=self._mode is not Mode.ONCE, must_join=view.must_join and not self._gives_up
-            )
+            gives_up = self._gives_up and view.must_join
+            view = view._replace(is_unattended=self._mode is not Mode.ONCE, must_join=view.must_join and not gives_up)
             values = cache(self._cluster.values)
             drafts = []
             for template, source, file in group.parts:
@@ -152,14 +151,15 @@ class Renderer:
                     self._cluster.services,
                     has_file=exists,
                     trusts_new=is_late or exists or not view.is_unattended,  # `require_evidence` protects a file
-                    is_forced=self._gives_up and is_late and view.must_join,
+                    is_forced=gives_up and is_late,
+                    last_usable=file.memory.usable,
                 )
                 render = partial(source.render, nodes, view.own, read_values=read_values, read_services=read_services)
                 try:
                     drafts.append(draft(template, file, render, view.now))
                 except HeldError as error:
                     raise HeldError(f"{file.path} was not updated: {error}") from None
-        return drafts, view
+        return drafts, view._replace(usable=self._cluster.usable)
 
     def _keep_source(self, template: Template, source: Source, file: Destination) -> Source:
         """Return the template of a handler as it was at the agent's start, or at its last reload without a mistake."""

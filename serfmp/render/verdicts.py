@@ -51,7 +51,7 @@ def guard_services(
     reason: str,
     *,
     has_file: bool,
-    last_current: ServiceMap | None = None,
+    last_usable: Collection[str] | None = None,
 ) -> ServiceMap:
     """Return a map and lists that a template can change. The instances are immutable, so they are shared.
 
@@ -59,7 +59,7 @@ def guard_services(
     that is down. So a first file waits only for a service that it names, and of which the agent knows nothing.
 
     Holding a file also keeps the dead hosts of its other services. So a service is not held if a partition cannot be
-    why it is down: it is drained, or had no usable instance in `last_current`, the last view that was current.
+    why it is down: it is drained, or is not in `last_usable`, the result of `find_usable` for the last current view.
     """
     hides_absent = Availability.ABSENT in unknown
     if hides_absent and not services:
@@ -68,7 +68,7 @@ def guard_services(
     hidden = {
         name
         for name, instances in (copies.items() if unknown and has_file else ())
-        if _find_availability(instances) in unknown and not _is_known_down(name, instances, last_current)
+        if _find_availability(instances) in unknown and not _is_known_down(name, instances, last_usable)
     }
     if not (hidden or hides_absent):
         return ServiceMap(copies)
@@ -76,11 +76,14 @@ def guard_services(
     return guarded(copies, hidden, reason, hides_absent=hides_absent)
 
 
-def _is_known_down(name: str, instances: Iterable[ServiceNode], last_current: ServiceMap | None) -> bool:
+def find_usable(services: ServiceMap) -> frozenset[str]:
+    """Return the names of the services that have a usable instance."""
+    return frozenset(name for name, found in services.items() if _find_availability(found) is Availability.USABLE)
+
+
+def _is_known_down(name: str, instances: Iterable[ServiceNode], last_usable: Collection[str] | None) -> bool:
     is_drained = all(str.__str__(one.state) == ServiceState.DRAINING for one in instances)
-    if is_drained or last_current is None:
-        return is_drained
-    return _find_availability(last_current.get(name, ())) is not Availability.USABLE
+    return is_drained or (last_usable is not None and name not in last_usable)
 
 
 def _find_availability(instances: Iterable[ServiceNode]) -> Availability:

@@ -144,3 +144,29 @@ def test_a_template_that_changes_its_services_does_not_affect_the_next_one(launc
     done = run_command(agent, "render", "-once", *(f"-template={source}:{tmp_path}/{name}" for name in "ab"))
     assert done.returncode == 0, done.stderr
     assert [(tmp_path / name).read_text() for name in "ab"] == ["80", "80"]
+
+
+def test_join_timeout_forces_a_file_with_services_on_an_agent_that_has_not_joined(launch, loopback, tmp_path):
+    source, out = tmp_path / "t.j2", tmp_path / "out"
+    source.write_text("{{ services.web | length }}")
+    agent = launch.serfmp("one", extra=[f"-retry-join={loopback.endpoint()}"])
+    for _ in "first file", "existing file":
+        done = run_command(agent, "render", "-once", "-join-timeout=1ms", f"-template={source}:{out}")
+        assert (done.returncode, out.read_text()) == (0, "0")
+        out.write_text("old")
+
+
+def test_a_service_that_was_already_failing_keeps_no_dead_host_in_the_file_of_the_next_run(launch, tmp_path):
+    source, out = tmp_path / "t.j2", tmp_path / "out"
+    source.write_text("{{ services.web | passing | length }} {{ services.sick | passing | length }}")
+    other = launch.serfmp("other", tags={"svc.web": "80"})
+    agent = launch.serfmp("one", tags={"svc.web": "80", "svc.sick": "81:down"}, join=[other])
+
+    def render_once():
+        return run_command(agent, "render", "-once", f"-template={source}:{out}").returncode, out.read_text()
+
+    agent.wait_statuses({"one": "alive", "other": "alive"}, DEADLINE_S)
+    assert render_once() == (0, "2 0")
+    other.kill()
+    agent.wait_statuses({"one": "alive", "other": "failed"}, DEADLINE_S)
+    assert [render_once(), render_once()] == [(0, "1 0")] * 2

@@ -8,7 +8,7 @@ from serfmp.client.record_calls import StaleServices
 from serfmp.model.doubt import NOT_JOINED, Availability, Doubt
 from serfmp.render.filters import find_services
 from serfmp.render.plan import HeldError
-from serfmp.render.verdicts import guard_services, infer_verdicts, read_verdicts
+from serfmp.render.verdicts import find_usable, guard_services, infer_verdicts, read_verdicts
 from tests.render.test_templates import compiled, node
 
 NODES = [node("a", **{"svc.web": "80", "svc.sick": "81:down"}), node("b", "failed", **{"svc.gone": "82"})]
@@ -72,6 +72,6 @@ def test_an_older_agent_that_has_not_joined_does_not_know_absent_services():
 )
 def test_a_service_that_no_partition_took_down_holds_no_file(now, before, holds):
     services, last_current = (find_services([(node("a", **tags), b"")]) for tags in (now, before))
-    guarded = guard_services(services, [DOWN], "", has_file=True, last_current=last_current)
+    guarded = guard_services(services, [DOWN], "", has_file=True, last_usable=find_usable(last_current))
     with pytest.raises(HeldError) if holds else nullcontext():
         assert len(guarded["sick"]) == 1
