@@ -173,7 +173,8 @@ class ConfigSource:
     ) -> None:
         """`errors` are the mistakes in flags that are not in `flags`. `variables` is the environment of the agent.
 
-        `dev_defaults` are the values of `-dev`. They take the place of the service manager's directories.
+        `dev_defaults` are the values of `-dev`. They take the place of the service manager's directories, except for
+        the runtime directory.
         """
         self._dev_defaults = dev_defaults
         self._paths = paths
@@ -194,7 +195,8 @@ class ConfigSource:
         service = {
             name: value.partition(os.pathsep)[0]
             for name, value in self._environment.items()
-            if name.endswith("_DIRECTORY") and self._dev_defaults is None
+            # Each agent has its own part of the runtime directory, and the image's health check looks there.
+            if name.endswith("_DIRECTORY") and (self._dev_defaults is None or name == "RUNTIME_DIRECTORY")
         }
         configuration = service.get("CONFIGURATION_DIRECTORY")
         paths = self._paths or ([configuration] if configuration else [])

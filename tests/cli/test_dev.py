@@ -26,3 +26,10 @@ def test_flags_variables_and_files_override_the_defaults(tmp_path, flag, variabl
     rows = json.loads(subprocess.check_output(command, cwd=tmp_path, env=os.environ | variables))
     defaults = {"bind", "standalone", "registration", "orchestration", "dns_addr", "http_addr", "state_dir"}
     assert {key for key, row in rows.items() if row["origin"] == "-dev"} == defaults - overridden
+
+
+def test_of_the_directories_of_a_container_only_the_runtime_directory_is_used(tmp_path):
+    variables = {f"{kind}_DIRECTORY": str(tmp_path) for kind in ("RUNTIME", "STATE", "LOGS")}
+    command = [*SERFMP, "agent", "-dev", "-check", "-format=json"]
+    rows = json.loads(subprocess.check_output(command, env=os.environ | variables))
+    assert [key for key, row in rows.items() if row["origin"] in variables] == ["runtime_dir"]
