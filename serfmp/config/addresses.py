@@ -8,10 +8,11 @@ import importlib.util
 import ipaddress
 import re
 import socket
+from collections.abc import Callable
 from typing import Final
 
 from serfmp.config.declarations import SettingError, setting_errors
-from serfmp.config.interfaces import ANY_HOSTS
+from serfmp.config.interfaces import ANY_HOSTS, has_address
 from serfmp.config.settings import DEFAULT_PORT
 from serfmp.errors import CausedError, RootCause, UserError, missing_package
 from serfmp.text.addresses import MissingPortError, for_lookup, port_number, split_host_port
@@ -19,6 +20,9 @@ from serfmp.wire.address import from_text, join_host_port, to_text
 
 _HOST: Final = re.compile(r"([\w-]{1,63}\.)*[\w-]{0,63}|[0-9A-Fa-f:.]*:[0-9A-Fa-f:.]*(%\S+)?")
 """Text that can be a host name or an IP address, or is empty."""
+
+_FIRST_USER_PORT: Final = 1024
+"""A lower number at the end of an IPv6 address is more likely a part of that address than a gossip port."""
 
 
 def require_dns() -> None:
@@ -63,8 +67,26 @@ def reject_ambiguous(key: str, text: str, usual_port: int) -> None:
     """Raise `SettingError` for `$IP:7946` with an IPv6 address, which would be valid, but another address."""
     host, _, last = text.rpartition(":")
     if usual_port and last == str(usual_port) and is_bare_ipv6(text) and is_bare_ipv6(host):
-        remedy = f"use [{host}]:{last} if {last} is the port, or else [{text}]"
-        raise SettingError(key, f"Invalid {key.removesuffix('_addr')} address: {text} is ambiguous; {remedy}")
+        raise SettingError(key, f"Invalid {key.removesuffix('_addr')} address: {_describe_ambiguous(text)}")
+
+
+def check_advertised_ipv6(text: str, warn: Callable[[str], None]) -> None:
+    """Raise `SettingError` or warn if the address to advertise may be `$IP:$PORT`, with any port.
+
+    Unlike an address to bind, it need not be one of this host, so nothing else would reveal the mistake.
+    """
+    host, _, last = text.rpartition(":")
+    if not (last.isdecimal() and is_bare_ipv6(text) and is_bare_ipv6(host)) or has_address(from_text(text)):
+        return
+    if int(last) >= _FIRST_USER_PORT and has_address(from_text(host)):
+        raise SettingError("advertise", f"Invalid advertise address: {_describe_ambiguous(text)}")
+    # Behind NAT, the host has neither address, and both readings are possible.
+    warn(f"==> Warning: advertise is read as an address without a port, but {_describe_ambiguous(text)}")
+
+
+def _describe_ambiguous(text: str) -> str:
+    host, _, last = text.rpartition(":")
+    return f"{text} is ambiguous; use [{host}]:{last} if {last} is the port, or else [{text}]"
 
 
 def parse_address(key: str, text: str, default_port: int) -> tuple[str, int]:

@@ -275,6 +275,7 @@ def _gossip_addresses(config: AgentConfig, warn: Warn) -> dict[str, Body]:
     elif host not in ANY_HOSTS:
         addresses.require_host_address("bind", host)
     return {"bind_host": host, "bind_port": port, "advertise_host": advertise_host, "advertise_port": advertise_port}
+        addresses.check_advertised_ipv6(config.advertise_host, warn)
 
 
 def read_secondary_files(config: AgentConfig, warn: Warn = lambda _text: None) -> AgentConfig:

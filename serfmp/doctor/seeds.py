@@ -149,9 +149,10 @@ def diagnose_configured_seeds(config: AgentConfig, user: str = "") -> Iterator[F
         yield found(Status.OK, "all answered" if len(answers) > 1 else "it answered")
 
 
-def preview_join(config: AgentConfig, user: str = "") -> list[_Endpoint]:
-    """Return the endpoints of the seeds, those that answer first. Raise `UserError` if a join could never succeed.
+def preview_join(config: AgentConfig, user: str = "") -> tuple[list[_Endpoint], set[str]]:
+    """Return the endpoints of the other seeds, those that answer first, and the addresses of seeds that are this host.
 
+    Raise `UserError` if a join could never succeed.
     A seed that is silent or has no address is no error: its host may still be booting. `user` runs the commands.
     """
     node = _configured_node(config)
@@ -166,7 +167,8 @@ def preview_join(config: AgentConfig, user: str = "") -> list[_Endpoint]:
     member_lists = [reply for reply in replies.values() if not isinstance(reply, Failure)]
     if member_lists:
         _refuse_namesake(node, member_lists[0])
-    return sorted(others, key=lambda endpoint: join_host_port(*endpoint) in faults)
+    own = {endpoint[0] for endpoints in lists for endpoint in endpoints if node.is_at(endpoint)}
+    return sorted(others, key=lambda endpoint: join_host_port(*endpoint) in faults), own
 
 
 def _refuse_namesake(node: _Node, members: gossip.MemberList) -> None:

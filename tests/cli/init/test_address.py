@@ -60,6 +60,8 @@ def run_on_host(directory: Path, script: str) -> subprocess.CompletedProcess[str
     ("addresses", "flags", "pinned"),
     [
         (["11.0.0.2/24"], "", {"interface": "eth1"}),
+        (["10.0.0.5/24"], "-join=10.0.0.5", {"interface": "eth1"}),
+        (["10.0.0.5/24"], "-join=127.0.1.1", {"advertise": "10.0.0.5"}),  # Debian's address for the host's own name
         (["10.0.0.5/24"], "-bind=0.0.0.0", {"advertise": "10.0.0.5"}),
         (["10.0.0.5/24"], "-bind=[::]", {"advertise": "10.0.0.5"}),
         (["10.0.0.5/24", "fd00::5/64"], "", {"advertise": "10.0.0.5"}),  # at boot, IPv6 may come before the lease
@@ -69,7 +71,7 @@ def test_an_interface_is_pinned_only_if_it_identifies_the_address(
     tmp_path: Path, addresses: list[str], flags: str, pinned: dict[str, str]
 ) -> None:
     script = "".join(f"ip address add {address} dev eth1\n" for address in addresses)
-    done = run_on_host(tmp_path, f'{script}set -f; "$@" init -dir="$SITE" {flags}')
+    done = run_on_host(tmp_path, f'{script}set -f; "$@" keygen | "$@" init -dir="$SITE" -key-file=- {flags}')
     written = tomllib.loads((tmp_path / "cluster.toml").read_text())
     assert {key: written[key] for key in written.keys() & {"interface", "advertise"}} == pinned
     assert "Using interface" not in done.stdout  # Serf's notice is no reason for a warning
@@ -89,3 +91,21 @@ def test_a_host_whose_interface_comes_up_late_advertises_its_new_address(tmp_pat
     lines = run_on_host(tmp_path, script).stdout.splitlines()
     assert lines[:2] == ["exit 1", "exit 1"]  # the unit retries after this code, but not after 78
     assert "10.0.0.6:7946" in lines[-1]
+
+
+def test_an_advertised_ipv6_address_that_may_end_with_a_port_is_rejected_or_gets_a_warning(tmp_path: Path) -> None:
+    expected = {
+        "fd00::5:7947": "==> Invalid",
+        "fd00::6:7947": "==> Warning:",  # behind NAT
+        "fd00::5:2": "==> Warning:",
+        "fd00::5:8000": "",
+        "[fd00::5:7947]": "",
+    }
+    script = f"""
+        for address in fd00::5 fd00::5:8000; do ip address add $address/64 dev eth1 nodad; done
+        set -f
+        for address in {" ".join(expected)}; do
+            echo $("$@" agent -check -bind=[::] -advertise=$address | grep ambiguous | cut -d" " -f1,2)
+        done
+    """
+    assert run_on_host(tmp_path, script).stdout.splitlines() == list(expected.values())

@@ -141,11 +141,13 @@ def _set_up_anew(request: Request, undo: ExitStack, note: Callable[[str], None])
 
     config = read_configuration(site, {**values, "encrypt_key": format_key(keys[0])}).changed({"keys": keys})
     _check_start(site, config)
-    seeds = preview_join(config, unit.find_lesser_user() if site.is_unit else "")
+    seeds, own_seeds = preview_join(config, unit.find_lesser_user() if site.is_unit else "")
     if config.bind_host in ANY_HOSTS and not config.advertise_host:
         address = choose_advertised(seeds, note)
         if address:
-            values |= pin_address(address, note, may_narrow=config.bind_host == ANY_HOSTS[0] and "bind" not in values)
+            # Debian resolves a host's own name to 127.0.1.1. A seed must be able to reach itself there.
+            may_narrow = config.bind_host == ANY_HOSTS[0] and "bind" not in values and own_seeds <= {address}
+            values |= pin_address(address, note, may_narrow=may_narrow)
 
     values["keyring_file"] = str(site.keyring)
     if not kept:
