@@ -38,12 +38,15 @@ def configure(
     *,
     starts: bool,
     imports: Callable[[AgentConfig, list[str]], AgentConfig] = import_handlers,
+    accepts_expired: bool = False,
 ) -> AgentConfig:
     """Return the configuration that an agent starts with. Raise `UserError` with all mistakes if it is invalid.
 
     If an agent `starts`, `source` has been read, this creates the log file, and the first error has the words of Serf's
     start. Warnings about files and handlers are left to its log. Otherwise this changes nothing.
     `imports` is called if there are Python handlers.
+
+    Gossip and DNS do not need the RPC certificate, so a start only warns if it has expired. So does `accepts_expired`.
     """
 
     def check(config: AgentConfig, is_valid: bool) -> AgentConfig:
@@ -69,7 +72,7 @@ def configure(
     if not starts:
         source.read()
     try:
-        config = source.build(warn, check)
+        config = source.build(warn, check, accepts_expired=starts or accepts_expired)
         if config.python_handlers or python_calls(config):
             config = imports(config, source.latest.warnings)
     except UserError:

@@ -64,8 +64,11 @@ PACKET_OVERHEAD: Final = 39
 """Bytes that a packet needs beside its label and one message: 29 for encryption, 10 for checksum, types and length."""
 
 
-def build_config(given: Mapping[str, Body], warn: Warn) -> AgentConfig:
-    """Return the configuration that these values of settings define, by key. Raise `UserError`."""
+def build_config(given: Mapping[str, Body], warn: Warn, *, accepts_expired: bool = False) -> AgentConfig:
+    """Return the configuration that these values of settings define, by key. Raise `UserError`.
+
+    `accepts_expired`: see `read_certificates`.
+    """
     validate_system(given)
     values = {SETTINGS[key].field: value for key, value in given.items()}
     config = AgentConfig("").changed(values)
@@ -98,7 +101,7 @@ def build_config(given: Mapping[str, Body], warn: Warn) -> AgentConfig:
     _validate_mdns(config)
     if config.rejoin_after_leave and not config.snapshot_path:
         warn("==> Warning: 'RejoinAfterLeave' enabled without snapshot file")
-    changes["rpc_tls_identity"], authorities = _read_certificates(config, warn)
+    changes["rpc_tls_identity"], authorities = _read_certificates(config, warn, accepts_expired=accepts_expired)
     changes["rpc_tls_authorities"] = authorities
     # TLS hides what is sent, but lets every client in unless there are authorities.
     if not (own_token(config) or authorities):
@@ -221,7 +224,7 @@ def _validate_mdns(config: AgentConfig) -> None:
         raise SettingError("mdns.disable_ipv4", "Invalid mDNS configuration: both IPv4 and IPv6 are disabled")
 
 
-def _read_certificates(config: AgentConfig, warn: Warn) -> tuple[bytes, bytes]:
+def _read_certificates(config: AgentConfig, warn: Warn, *, accepts_expired: bool) -> tuple[bytes, bytes]:
     """Return the RPC server's certificate with its key, and the authorities of clients; empty without TLS."""
     cert, key, ca = config.rpc_tls_cert, config.rpc_tls_key, config.rpc_tls_ca
     if config.rpc_addr.startswith(TLS_SCHEME):
@@ -241,7 +244,7 @@ def _read_certificates(config: AgentConfig, warn: Warn) -> tuple[bytes, bytes]:
     from serfmp.config.certificates import read_certificates  # imports cryptography
 
     with setting_errors("rpc_tls_cert"):
-        found = read_certificates(cert, key, ca, warn)
+        found = read_certificates(cert, key, ca, warn, accepts_expired=accepts_expired)
     return found.identity, found.authorities
 
 
@@ -272,10 +275,10 @@ def _gossip_addresses(config: AgentConfig, warn: Warn) -> dict[str, Body]:
         advertise_host, advertise_port = addresses.parse_address("advertise", config.advertise_host, 0)
         addresses.require_host_address("advertise", advertise_host)
         addresses.reject_ambiguous("advertise", config.advertise_host, port)
+        addresses.check_advertised_ipv6(config.advertise_host, warn)
     elif host not in ANY_HOSTS:
         addresses.require_host_address("bind", host)
     return {"bind_host": host, "bind_port": port, "advertise_host": advertise_host, "advertise_port": advertise_port}
-        addresses.check_advertised_ipv6(config.advertise_host, warn)
 
 
 def read_secondary_files(config: AgentConfig, warn: Warn = lambda _text: None) -> AgentConfig:

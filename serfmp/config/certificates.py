@@ -60,10 +60,20 @@ class Certificates(NamedTuple):
     """The authorities of clients; empty if clients need no certificates."""
 
 
-def read_certificates(cert: str, key: str, ca: str, warn: Callable[[str], None]) -> Certificates:
-    """Return the content of these files. Raise `SettingError`. `warn` is called with warnings."""
+def read_certificates(
+    cert: str, key: str, ca: str, warn: Callable[[str], None], *, accepts_expired: bool = False
+) -> Certificates:
+    """Return the content of these files. Raise `SettingError`. `warn` is called with warnings.
+
+    With `accepts_expired`, a certificate that has expired, or is not valid yet, is only a warning.
+    """
     chain = _certificates(CERT_KEY, cert)
-    _validate_dates(cert, chain[0], warn)
+    try:
+        _validate_dates(cert, chain[0], warn)
+    except SettingError as error:
+        if not accepts_expired:
+            raise
+        warn(f"==> Warning: {error}. Until then, TLS clients cannot connect")
     key_file = _read(KEY_KEY, key)
     private = _private_key(key, key_file)
     if _public_bytes(private) != _public_bytes(chain[0]):
@@ -109,6 +119,11 @@ def describe(pem: bytes) -> str:
     first = x509.load_pem_x509_certificates(pem)[0]
     until = first.not_valid_after_utc.strftime("%Y-%m-%d")
     return f"{first.subject.rfc4514_string() or 'no name'!r} (serial {first.serial_number:x}, expires {until})"
+
+
+def read_expiry(pem: bytes) -> datetime:
+    """Return when the first certificate expires."""
+    return x509.load_pem_x509_certificates(pem)[0].not_valid_after_utc
 
 
 def days_left(path: str) -> int:

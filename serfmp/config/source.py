@@ -242,12 +242,17 @@ class ConfigSource:
                 settings.remove(SettingError(key, str(error)))
 
     def build(
-        self, warn: Warn, check: Callable[[AgentConfig, bool], AgentConfig] = lambda config, _is_valid: config
+        self,
+        warn: Warn,
+        check: Callable[[AgentConfig, bool], AgentConfig] = lambda config, _is_valid: config,
+        *,
+        accepts_expired: bool = False,
     ) -> AgentConfig:
         """Build the configuration from the settings of the last `read`, and return the result of `check`.
 
         Raise `UserError` with the mistakes in all settings: after each one, the settings are checked again without the
-        wrong one. `check` gets the configuration, and whether there was no mistake before.
+        wrong one. `check` gets the configuration, and whether there was no mistake before. `accepts_expired`: see
+        `read_certificates`.
         """
         from serfmp.config.build import (
             build_config,  # takes longer than reading the files, see `serfmp.cli.commands.agent`
@@ -258,7 +263,8 @@ class ConfigSource:
             is_valid = not given.errors
             try:
                 # Without the wrong settings, other warnings would appear.
-                config = check(build_config(given.values, warn if is_valid else lambda _text: None), is_valid)
+                warn_once = warn if is_valid else lambda _text: None
+                config = check(build_config(given.values, warn_once, accepts_expired=accepts_expired), is_valid)
             except UserError as error:
                 given.errors.append(error)
                 if given.remove(error):

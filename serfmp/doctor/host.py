@@ -53,13 +53,17 @@ def diagnose_certificates(settings: Mapping[str, Any]) -> list[Finding]:
         return [found(Status.SKIPPED, f"this user cannot read '{hidden[0]}'", advice)]
     warnings: list[str] = []
     try:
-        seen = f"valid for {counted(days_left(cert), 'more day')}"
+        if (days := days_left(cert)) < 0:
+            return [
+                found(Status.ERROR, "it has expired, so TLS clients cannot connect", "renew it, and reload the agent")
+            ]
+        seen = f"valid for {counted(days, 'more day')}"
         if hidden:
             seen += f"; '{hidden[0]}' was not checked, because this user cannot read it"
         else:
             read_certificates(cert, key, ca, warnings.append)
     except UserError as error:
-        return [found(Status.ERROR, str(error), "the agent cannot start or reload with this certificate")]
+        return [found(Status.ERROR, str(error), "the agent cannot serve TLS clients or reload with this certificate")]
     advice = "; ".join(text.removeprefix("==> Warning: ") for text in warnings)
     return [found(Status.WARNING if warnings else Status.OK, seen, advice)]
 

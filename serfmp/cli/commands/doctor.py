@@ -261,7 +261,8 @@ def _read_configuration(
     warnings: list[str] = []
     try:
         source = ConfigSource(paths, {}, variables=enter_unit(warnings.append) if is_unit else os.environ)
-        config = configure(source, warnings.append, starts=False, imports=imports)
+        # The check `rpc-tls` reports an expired certificate as an error.
+        config = configure(source, warnings.append, starts=False, imports=imports, accepts_expired=True)
     except UserError as error:
         if is_unit and own_user() != 0 and RootCause.DENIED in find_root_cause(error):
             return [found(Status.SKIPPED, str(error), "run serfmp doctor as root")], None, None

@@ -95,7 +95,7 @@ class MetricsOutlets:
         self._state.note_scrape()
         config = self._child.config
         always = [*list_counters(config), *(prometheus.WITH_STATE_DIR if config.state_dir else ())]
-        families = [*self._cluster(), *self._services(), *self._values(), *self._processes()]
+        families = [*self._cluster(), *self._services(), *self._values(), *self._certificate(), *self._processes()]
         text = prometheus.render(self._state.metrics, families, [*prometheus.ALWAYS, *always])
         return Page(200, text, prometheus.CONTENT_TYPE)
 
@@ -153,6 +153,17 @@ class MetricsOutlets:
                 "gauge",
                 "Whether writes to the key-value store's file are failing.",
                 [(is_unsaved, {})],
+            )
+
+    def _certificate(self) -> Iterator[Family]:
+        if identity := self._child.config.rpc_tls_identity:
+            from serfmp.config.certificates import read_expiry  # imports cryptography
+
+            yield Family(
+                "serfmp_rpc_certificate_expiry_timestamp_seconds",
+                "gauge",
+                "Unix time at which the RPC server's certificate expires.",
+                [(read_expiry(identity).timestamp(), {})],
             )
 
     def _processes(self) -> Iterator[Family]:

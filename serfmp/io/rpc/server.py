@@ -46,6 +46,7 @@ if TYPE_CHECKING:
     import ssl
 
     from serfmp.config.settings import AgentConfig
+    from serfmp.io.rpc.certificate_watch import CertificateWatch
     from serfmp.io.rpc.request_reader import ClientRequest
     from serfmp.io.rpc.tls_handshakes import Handshakes, TlsChannel
     from serfmp.model.events import Event
@@ -146,6 +147,8 @@ class Server:
         self._tls = _make_context(child.config)
         """The TLS context for new connections; None without TLS."""
         self._handshakes: Handshakes | None = None
+        self._certificate_watch: CertificateWatch | None = None
+        self._watch_certificate()
         self._loop.before_wait.append(self._flush)
         self._loop.call_every(STREAM_POLL_PERIOD, self._poll_streams)
         child.on(frames.Reconfigure, self._reconfigure)
@@ -342,6 +345,16 @@ class Server:
             self._tls = _make_context(self._child.config)
         except OSError as error:
             self._log("ERR", f"Failed to load the new certificates; keeping the previous ones: {error}")
+        else:
+            self._watch_certificate()
+
+    def _watch_certificate(self) -> None:
+        if self._certificate_watch is not None:
+            self._certificate_watch.stop()
+        if self._tls is not None:
+            from serfmp.io.rpc.certificate_watch import CertificateWatch  # imports cryptography
+
+            self._certificate_watch = CertificateWatch(self._child)
 
     # --- stopping -----------------------------------------------------------------------------------------------------
 
