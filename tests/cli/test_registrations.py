@@ -46,7 +46,9 @@ def test_a_script_registers_sends_a_heartbeat_and_deregisters(agent):
         "web is a service name; deregister takes instance IDs: web-1\n",
     )
     assert services(agent, "deregister web-1") == (0, "Deregistered web-1\n")
-    assert services(agent, "deregister web-1") == (0, "web-1 was not registered\n")
+    again = run_command(agent, "services", "deregister", "web-1")
+    assert (again.returncode, again.stdout) == (0, "web-1 was not registered\n")
+    assert "looked only at this agent" in again.stderr
 
 
 def test_a_file_registers_and_deregisters_all_its_services(agent, tmp_path):

@@ -89,3 +89,11 @@ def test_a_seed_without_a_port_is_joined_and_checked_at_the_bound_port(launch, l
     mapped = launch.serfmp("mapped", bind=bind, join=[seed.bind.host], extra=[advertise], profile="wan")
     eventually(lambda: "seed" in mapped.members(), 60, "the seed is joined")
     assert "refused" not in seeds_finding(mapped)[1]["seen"]
+
+
+def test_the_verdict_on_an_agent_that_cannot_join_starts_with_the_seeds(launch, loopback, tmp_path):
+    keyed = launch.serfmp("keyed", extra=[f"-encrypt={KEY}"])
+    settings = {"bind": str(loopback.endpoint()), "rpc_addr": str(loopback.endpoint()), "start_join": [str(keyed.bind)]}
+    (tmp_path / "a.json").write_text(json.dumps(settings))
+    done = run_command(keyed, "doctor", f"-rpc-addr={settings['rpc_addr']}", f"-config-file={tmp_path}/a.json")
+    assert done.stdout.endswith("Start with seeds: give both agents the same keyring file\n")

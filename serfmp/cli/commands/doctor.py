@@ -141,10 +141,15 @@ def examine(
         advice = "check that an agent is running at -rpc-addr, and whether it requires -rpc-auth or -rpc-tls"
         is_for_unit = rpc.addr in _UNIT_ADDRESSES and (not config_file or means_unit(config_file))
         failure = list(diagnose_failure()) if is_for_unit else []
-        if failure or (is_for_unit and _is_refused(error)):
+        if failure or (is_for_unit and _is_caused_by(error, ErrorKind.REFUSED)):
             advice = advise_start() or advice
         findings, settings = _check_files(config_file)
-        findings = [*failure, found(Status.ERROR, str(error), advice), *findings]
+        # The verdict names the first error, so put first what ends an agent with these files. A port in use is no such
+        # cause: the agent may be running at another -rpc-addr.
+        is_down = bool(config_file) and _is_caused_by(error, ErrorKind.REFUSED, ErrorKind.NO_SOCKET)
+        causes = [one for one in findings if is_down and one.check in {"configuration", "seeds"} and has_error([one])]
+        others = [one for one in findings if one not in causes]
+        findings = [*failure, *causes, found(Status.ERROR, str(error), advice), *others]
     else:
         if settings is None and config_file:
             given = read_files(config_file)
@@ -178,10 +183,10 @@ def _add_host(findings: list[Finding], settings: Mapping[str, Any] | None) -> li
     return [*findings, *access, *diagnose_renderer(), *diagnose_system(findings, settings), *diagnose_host(settings)]
 
 
-def _is_refused(error: BaseException | None) -> bool:
-    """Return whether a refused connection has caused an error."""
-    is_refused = isinstance(error, ClientError) and error.kind is ErrorKind.REFUSED
-    return is_refused or (error is not None and _is_refused(error.__cause__))
+def _is_caused_by(error: BaseException | None, *kinds: ErrorKind) -> bool:
+    """Return whether a client's error of one of these kinds has caused an error."""
+    is_cause = isinstance(error, ClientError) and error.kind in kinds
+    return is_cause or (error is not None and _is_caused_by(error.__cause__, *kinds))
 
 
 def _add_services(findings: Sequence[Finding], subject: Subject, client: Client) -> list[Finding]:

@@ -110,6 +110,8 @@ def _deregister(rpc: RpcOptions, file: str | None, words: tuple[str, ...]) -> No
             client.deregister_service(id)
             # No error, so that a script can stop a service twice.
             say(visible(f"Deregistered {id}" if id in known else f"{id} was not registered{suggestion(id, known)}"))
+        if not known.issuperset(ids):
+            complain("Hint: deregister looked only at this agent. For an instance on another node, run it there.")
         client.await_announcement()
 
 
