@@ -173,7 +173,8 @@ class ConfigSource:
     ) -> None:
         """`errors` are the mistakes in flags that are not in `flags`. `variables` is the environment of the agent.
 
-        `dev_defaults` are the values of `-dev`. They take the place of the service manager's directories.
+        `dev_defaults` are the values of `-dev`. They take the place of the service manager's directories, except for
+        the runtime directory.
         """
         self._dev_defaults = dev_defaults
         self._paths = paths
@@ -194,7 +195,8 @@ class ConfigSource:
         service = {
             name: value.partition(os.pathsep)[0]
             for name, value in self._environment.items()
-            if name.endswith("_DIRECTORY") and self._dev_defaults is None
+            # Each agent has its own part of the runtime directory, and the image's health check looks there.
+            if name.endswith("_DIRECTORY") and (self._dev_defaults is None or name == "RUNTIME_DIRECTORY")
         }
         configuration = service.get("CONFIGURATION_DIRECTORY")
         paths = self._paths or ([configuration] if configuration else [])
@@ -240,12 +242,17 @@ class ConfigSource:
                 settings.remove(SettingError(key, str(error)))
 
     def build(
-        self, warn: Warn, check: Callable[[AgentConfig, bool], AgentConfig] = lambda config, _is_valid: config
+        self,
+        warn: Warn,
+        check: Callable[[AgentConfig, bool], AgentConfig] = lambda config, _is_valid: config,
+        *,
+        accepts_expired: bool = False,
     ) -> AgentConfig:
         """Build the configuration from the settings of the last `read`, and return the result of `check`.
 
         Raise `UserError` with the mistakes in all settings: after each one, the settings are checked again without the
-        wrong one. `check` gets the configuration, and whether there was no mistake before.
+        wrong one. `check` gets the configuration, and whether there was no mistake before. `accepts_expired`: see
+        `read_certificates`.
         """
         from serfmp.config.build import (
             build_config,  # takes longer than reading the files, see `serfmp.cli.commands.agent`
@@ -256,7 +263,8 @@ class ConfigSource:
             is_valid = not given.errors
             try:
                 # Without the wrong settings, other warnings would appear.
-                config = check(build_config(given.values, warn if is_valid else lambda _text: None), is_valid)
+                warn_once = warn if is_valid else lambda _text: None
+                config = check(build_config(given.values, warn_once, accepts_expired=accepts_expired), is_valid)
             except UserError as error:
                 given.errors.append(error)
                 if given.remove(error):
