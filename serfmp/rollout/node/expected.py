@@ -104,7 +104,7 @@ class ExpectedServices:
         """Return the expected services of a run, without those that are known to be none of its business."""
         if run.task and run.task.service:
             return run.expected
-        certain = {name for other, _task in self._find_last_runs() for name in other.restarted}
+        certain = {name for other, task in self._find_last_runs() for name in (*other.restarted, task.service)}
         is_unsure = not run.restarted
         return {
             name: one
