@@ -41,7 +41,7 @@ from serfmp.handlers.loading import Code
 from serfmp.handlers.tracebacks import format_exception
 from serfmp.system.signal_mask import unblock_signal
 from serfmp.wire.address import to_text
-from serfmp.wire.host_protocol import HAS_TASKS, IS_LAST, VERSION, WAS_INTERRUPTED, Call, Setup
+from serfmp.wire.host_protocol import HAS_TASKS, HAS_THREADS, IS_LAST, VERSION, WAS_INTERRUPTED, Call, Setup
 
 if TYPE_CHECKING:
     from serfmp.handlers.host_loop import HostLoop
@@ -156,9 +156,17 @@ class _Host:
         if not self._clean_up():
             flags = IS_LAST
         if self._was_interrupted:
-            flags |= WAS_INTERRUPTED | (HAS_TASKS if self._loop and self._loop.has_tasks else 0)
+            flags |= WAS_INTERRUPTED
+        if self._loop and self._loop.has_tasks:
+            flags |= HAS_TASKS
+        if threading.active_count() > 1 and any(map(self._is_working, threading.enumerate())):
+            flags |= HAS_THREADS
         self._reply(code, flags, failure, output, call[3])
         return not flags & IS_LAST
+
+    def _is_working(self, thread: threading.Thread) -> bool:
+        is_own = thread is threading.main_thread() or (self._loop is not None and self._loop.owns(thread))
+        return not (is_own or thread.daemon)
 
     def end(self) -> None:
         """Run the `host_end` hooks, the last one first, and cancel the tasks that are left."""

@@ -64,8 +64,6 @@ if sys.platform == "win32":
             process.kill()
 
 else:
-    import signal
-
     from serfmp.system.commands import SHELL
     from serfmp.system.posix.scripts import Group, own_nice
 
@@ -81,5 +79,4 @@ else:
         return process
 
     def _kill(process: subprocess.Popen[bytes]) -> None:
-        with suppress(ProcessLookupError, PermissionError):
-            os.killpg(process.pid, signal.SIGKILL)
+        Group(process.pid).kill()

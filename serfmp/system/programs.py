@@ -1,6 +1,6 @@
 """Finds the programs that one call of a Python handler has started, among all that its host has.
 
-They all are in the host's process group, so only the time of their start separates them. A program counts with its
+Most are in the host's process group, so only the time of their start separates them. A program counts with its
 oldest ancestor: the children of a server that an earlier call has started belong to that call.
 
 Windows has no signal that asks a program to end. There `terminate_host` ends the whole job, and no program is listed.
@@ -36,6 +36,7 @@ class Program(NamedTuple):
     pid: int
     origin: Moment
     """The start of its oldest ancestor below the host."""
+    group: int
 
 
 class _Process(NamedTuple):
@@ -75,9 +76,17 @@ def to_moment(reading: Reading) -> Moment:
 
 if sys.platform == "win32":
 
-    def list_programs(_host: Group, /) -> list[Program]:
+    def list_programs(_host: Group, _known: Iterable[Program] = (), /) -> list[Program]:
         """Return an empty list."""
         return []
+
+    def is_running(_program: Program, /) -> bool:
+        """Return False."""
+        return False
+
+    def is_protected(_program: Program, /) -> bool:
+        """Return False."""
+        return False
 
     def terminate_host(host: Group, /) -> str:
         """Kill the host with its programs. Return a word for the log."""
@@ -87,15 +96,25 @@ if sys.platform == "win32":
         """Do nothing."""
 
 else:
+    from serfmp.system.posix.descendants import list_descendants, list_pids
 
-    def list_programs(host: Group, /) -> list[Program]:
-        """Return the processes in the group of a host and in those that its children lead, without the host."""
-        groups = {host.pid, *_list_children(host.pid)}
-        processes: dict[int, _Process] = {}
-        for pid in _list_pids():
+    def list_programs(host: Group, known: Iterable[Program] = (), /) -> list[Program]:
+        """Return the processes in the group of a host, in those that its children lead, and below them.
+
+        The groups of programs that were `known` earlier count, too: their parents may have exited since.
+        """
+        groups = {host.pid, *_list_children(host.pid), *(program.group for program in known)}
+        members = {}
+        for pid in list_pids():
             # The group is much cheaper to learn than the rest, and a host may have thousands of processes.
             with suppress(OSError):
-                if pid not in {0, host.pid} and os.getpgid(pid) in groups and (process := _describe(pid)):
+                if (group := os.getpgid(pid)) in groups:
+                    members[pid] = group
+        members |= list_descendants(groups, members)
+        processes: dict[int, _Process] = {}
+        for pid in members:
+            with suppress(OSError):
+                if pid != host.pid and (process := _describe(pid)):
                     processes[pid] = process
         programs = []
         for pid in processes:
@@ -104,13 +123,28 @@ else:
                 if processes[oldest].parent not in processes:
                     break
                 oldest = processes[oldest].parent
-            programs.append(Program(pid, (processes[oldest].start, oldest)))
+            programs.append(Program(pid, (processes[oldest].start, oldest), members[pid]))
         return programs
+
+    def is_running(program: Program, /) -> bool:
+        """Return whether a program that was listed a moment ago has not exited."""
+        with suppress(OSError):
+            return os.getpgid(program.pid) == program.group and _describe(program.pid) is not None
+        return False
+
+    def is_protected(program: Program, /) -> bool:
+        """Return whether this process may not signal a program."""
+        try:
+            os.kill(program.pid, 0)
+        except OSError as error:
+            return isinstance(error, PermissionError)
+        return False
 
     def terminate_host(host: Group, /) -> str:
         """Send SIGTERM to only the host, which must not have been collected. Return the name of the signal."""
         with suppress(OSError):
             os.kill(host.pid, signal.SIGTERM)
+            os.kill(host.pid, signal.SIGCONT)  # a suspended process could not clean up
         return "SIGTERM"
 
     def signal_programs(programs: Iterable[Program], /, *, kills: bool) -> None:
@@ -118,15 +152,10 @@ else:
         for program in programs:
             with suppress(OSError):
                 os.kill(program.pid, signal.SIGKILL if kills else signal.SIGTERM)
+                os.kill(program.pid, signal.SIGCONT)
 
 
 if sys.platform == "linux" and BACK_END == "linux":
-
-    def _list_pids() -> list[int]:
-        try:
-            return [int(entry) for entry in os.listdir("/proc") if entry.isdecimal()]  # noqa: PTH208  names, not paths
-        except OSError:
-            return []
 
     def _list_children(pid: int) -> list[int]:
         try:
@@ -140,8 +169,6 @@ if sys.platform == "linux" and BACK_END == "linux":
 
 else:
     import psutil
-
-    _list_pids = psutil.pids
 
     def _list_children(pid: int) -> list[int]:
         try:

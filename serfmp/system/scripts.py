@@ -1,7 +1,7 @@
 """Running users' commands. No call waits for a command.
 
-A command and all processes that it starts are a `Group`: a process group, or a job object on Windows. Exit codes are
-those of `subprocess`: the negative number of a signal means that it has killed the process.
+A command and all processes that it starts are a `Group`: a process group with the groups below it, or a job object on
+Windows. Exit codes are those of `subprocess`: the negative number of a signal means that it has killed the process.
 
     spawner = Spawner(watch_exits(loop, on_exits))
     group = spawner.spawn(command, environment, (stdin, stdout, stderr))
@@ -18,10 +18,28 @@ import sys
 
 if sys.platform == "win32":
     from serfmp.system.windows.pipes import Input, Output, open_channel
-    from serfmp.system.windows.scripts import LIMITS, Group, Spawner, own_nice, start_detached, take_exit, watch_exits
+    from serfmp.system.windows.scripts import (
+        LIMITS,
+        Group,
+        Spawner,
+        own_nice,
+        shares_terminal,
+        start_detached,
+        take_exit,
+        watch_exits,
+    )
 else:
     from serfmp.system.posix.pipes import Input, Output, open_channel
-    from serfmp.system.posix.scripts import LIMITS, Group, Spawner, own_nice, start_detached, take_exit, watch_exits
+    from serfmp.system.posix.scripts import (
+        LIMITS,
+        Group,
+        Spawner,
+        own_nice,
+        shares_terminal,
+        start_detached,
+        take_exit,
+        watch_exits,
+    )
 
 __all__ = [
     "LIMITS",
@@ -31,6 +49,7 @@ __all__ = [
     "Spawner",
     "open_channel",
     "own_nice",
+    "shares_terminal",
     "start_detached",
     "take_exit",
     "watch_exits",

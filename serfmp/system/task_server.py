@@ -50,6 +50,8 @@ from serfmp.system.task_records import (
     take_ticket,
 )
 
+assert sys.platform != "win32"
+
 CALL_LIMIT: Final[Annotated[int, Bound("the task is not started", process="worker")]] = 4 * 1024 * 1024
 """Maximum number of bytes of a call of a task, which has the handler's input in base64."""
 
@@ -101,6 +103,16 @@ def _describe(error: Exception) -> str:
     if isinstance(error, OSError):
         return f"cannot run {error.filename or 'the task'}: {system_error_text(error)}"
     return str(error)
+
+
+def _list_processes(group: int) -> list[psutil.Process]:
+    """Return the descendants of this process, and the orphans in the task's process group with theirs."""
+    processes = psutil.Process().children(recursive=True)
+    for process in psutil.process_iter():
+        with suppress(psutil.NoSuchProcess, ProcessLookupError):
+            if os.getpgid(process.pid) == group and process not in processes:
+                processes += [process, *process.children(recursive=True)]
+    return list(dict.fromkeys(processes))
 
 
 class _Server:
@@ -237,13 +249,17 @@ class _Server:
 
     def _terminate(self, task: subprocess.Popen[bytes], grace: float) -> None:
         """Send SIGTERM to the task and all its descendants, and give them `grace` seconds."""
-        kill_at, processes = time.monotonic() + grace, psutil.Process().children(recursive=True)
+        kill_at, processes = time.monotonic() + grace, _list_processes(task.pid)
         for process in processes:
             with suppress(psutil.NoSuchProcess):
                 process.terminate()
+                process.resume()  # a suspended process could not clean up
         while time.monotonic() < kill_at and (task.poll() is None or any(one.is_running() for one in processes)):
             self._relay(POLL)
-        task.kill()
+        # systemd would kill them only after the next run has got the lock.
+        for process in (*processes, *_list_processes(task.pid)):
+            with suppress(psutil.NoSuchProcess):
+                process.kill()
 
     def _relay(self, seconds: float) -> None:
         """Wait for output or for the caller, and handle what has arrived."""

@@ -41,7 +41,10 @@ IS_LAST: Final = 1
 WAS_INTERRUPTED: Final = 2
 """The call has received SIGTERM, so that signal cannot hit the next one."""
 HAS_TASKS: Final = 4
-"""After an interrupted call: tasks of asyncio that it has not started are still running."""
+"""Tasks of asyncio are still running. After an interrupted call, they are those of earlier calls."""
+
+HAS_THREADS: Final = 8
+"""Threads are still running for which the interpreter would wait at its exit."""
 
 Setup = tuple[str, bytes, str, str, int, int]
 """Module, its kept code, address and token of the RPC, `cpu_seconds` and `max_memory`."""

@@ -324,3 +324,25 @@ def test_a_connection_that_the_import_has_opened_on_its_event_loop_works_in_call
             return await reader.read(5)
     """)
     assert node.ask("ask") == b"hello"
+
+
+def test_spare_hosts_exit_when_idle_unless_a_call_has_left_work_in_them(start, gate):
+    node = start("""
+        @user_event("job", order="none", concurrency=5)
+        def job(event):
+            if event.payload == b"program":
+                subprocess.Popen(["sleep", "600"])
+            elif event.payload == b"thread":
+                threading.Thread(target=threading.Event().wait, args=(600,)).start()
+            note(os.getpid())
+            wait_for_gate()
+    """)
+    # The idle hosts come last, so that the others would have exited by the time that they do.
+    for count, payload in enumerate((b"", b"program", b"thread", b"", b""), 1):
+        node.client.event("job", payload, coalesce=False)
+        eventually(lambda: len(node.notes()) == count, 60, "the call has a host of its own")  # noqa: B023
+    gate.close()
+    eventually(lambda: not any(map(is_running, node.notes()[3:])), 90, "the spare hosts have exited", interval_s=0.5)
+    assert node.run("job").error == ""
+    assert node.notes()[5] == node.notes()[0]
+    assert all(map(is_running, node.notes()[:3]))

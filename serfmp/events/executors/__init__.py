@@ -44,6 +44,14 @@ class DetachableRun(Protocol):
         """End the run at once, and let its work go on."""
 
 
+@runtime_checkable
+class SuspendableRun(Protocol):
+    """A `Run` whose processes have the agent's terminal."""
+
+    def is_suspended(self) -> bool:
+        """Return whether a signal has suspended one of its processes."""
+
+
 class PreparedRun:
     """Base of a `Run` that may have to wait for its process. The wait does not count for its timeout."""
 

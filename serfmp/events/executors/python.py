@@ -85,12 +85,14 @@ class PythonExecutor:
         return run
 
     def retain(self, specs: Collection[HandlerSpec]) -> None:
-        """Retire the idle hosts of other handlers and earlier reloads. Start the hosts of checks and queries."""
+        """Retire the idle hosts that are outdated or spare. Start the hosts of checks and queries."""
         self._follow_reload()
         current = [self._handlers[spec.identity] for spec in specs if spec.identity in self._handlers]
         wanted = set(map(_pool_key, current))
+        checks = Counter(_pool_key(spec) for spec in current if not spec.patterns)
         for key, pool in list(self._pools.items()):
             pool.review(is_wanted=key in wanted)
+            pool.retire_spares(checks[key] or 1)
             if key not in wanted and pool.is_unused:
                 del self._pools[key]
         self._retire_surplus()

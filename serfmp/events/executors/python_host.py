@@ -27,6 +27,8 @@ from serfmp.system.programs import (
     Moment,
     Program,
     StartClock,
+    is_protected,
+    is_running,
     list_programs,
     signal_programs,
     terminate_host,
@@ -35,7 +37,7 @@ from serfmp.system.programs import (
 from serfmp.system.script_types import READ_SIZE
 from serfmp.system.scripts import Group, Output, open_channel
 from serfmp.wire import host_protocol as protocol
-from serfmp.wire.host_protocol import HAS_TASKS, HEADER, IS_LAST, WAS_INTERRUPTED
+from serfmp.wire.host_protocol import HAS_TASKS, HAS_THREADS, HEADER, IS_LAST, WAS_INTERRUPTED
 
 if TYPE_CHECKING:
     from serfmp.model.run_policy import RunPolicy
@@ -62,17 +64,35 @@ _LEVELS: Final = ((40, "ERR"), (30, "WARN"), (20, "INFO"), (0, "DEBUG"))
 _GARBAGE: Final = "it wrote to the file descriptor that its handler process uses to communicate with the agent"
 
 
-class _Interruption(msgspec.Struct):
+class Interruption(msgspec.Struct):
     """The interruption of one call. Its programs have their origins between `since` and `until`."""
 
+    host: Group
     since: Moment
     reason: str
     """Beginning of the lines in the log; empty for none."""
     spares_host: bool = False
     until: Moment | None = None
     """The end of the call's time; None until the next call begins."""
+    programs: list[Program] = []
+    """The programs of the call, as last seen."""
+
+    def find_programs(self) -> list[Program]:
+        """Update `programs`, and return them."""
+        self.programs = list(filter(self.includes, list_programs(self.host, self.programs)))
+        return self.programs
+
+    def exists(self) -> bool:
+        """Return whether a program of the call is left."""
+        # A search examines all processes of the machine, so it is repeated only when the known programs have exited.
+        return any(map(is_running, self.programs)) or bool(self.find_programs())
+
+    def is_protected(self) -> bool:
+        """Return whether a program is left that the agent may not signal."""
+        return any(map(is_protected, self.programs))
 
     def includes(self, program: Program) -> bool:
+        """Return whether the call has started a program."""
         return self.since < program.origin and (self.until is None or program.origin <= self.until)
 
     def is_survived(self, flags: int) -> bool:
@@ -103,6 +123,10 @@ class HostProcess:
         """Failed calls in a row, by the identity of the handler."""
         self.is_idle = False
         self.is_starting = True
+        self._is_working = False
+        """Whether tasks or threads were left after the last call."""
+        self._own_processes = 0
+        """Number of processes in its group after the import."""
         self._child = child
         self._loop = child.loop
         self._clock = clock
@@ -121,11 +145,11 @@ class HostProcess:
         self._returned = bytearray()
         self._import_timer: Timer | None = None
         self._import_fault = ""
-        self._interruption: _Interruption | None = None
+        self._interruption: Interruption | None = None
         """The interruption of the last call."""
         self._kills_at = 0.0
         """When the grace of interrupted programs ends."""
-        self._is_retired = False
+        self.is_retired = False
         self._has_exited = False
         self._open(spawn)
 
@@ -165,27 +189,32 @@ class HostProcess:
         output = self._output
         return Result(errors=output.tail, errors_size=output.size, seconds=self._loop.clock() - self._began_at)
 
-    def interrupt(self, grace: float, reason: str) -> None:
+    def interrupt(self, grace: float, reason: str) -> Interruption:
         """Send SIGTERM to the host and the programs of the call, and SIGKILL after `grace` seconds. Log `reason`."""
         if self._interruption is None:
-            interruption = self._interruption = _Interruption(to_moment(self._began), reason)
+            interruption = self._interruption = Interruption(self.group, to_moment(self._began), reason)
             programs = list_programs(self.group)
-            started = list(filter(interruption.includes, programs))
+            started = interruption.programs = list(filter(interruption.includes, programs))
             interruption.spares_host = self._policy.shares_host or len(started) < len(programs)
             # The host first: otherwise the function could see its program end, and go on to its next step.
             self._log_signal(interruption, terminate_host(self.group))
             signal_programs(started, kills=False)
             self._kills_at = self._loop.clock() + grace if started else self._kills_at
         self._loop.call_later(grace, partial(self._end_grace, self._interruption))
+        return self._interruption
+
+    def has_background_work(self) -> bool:
+        """Return whether earlier calls have left tasks, threads or programs, which would end with the host."""
+        return self._is_working or self.group.count_processes() > self._own_processes
 
     def retire(self) -> None:
         """Let the host exit. It must not be in a call."""
-        if self._is_retired or self._has_exited:
+        if self.is_retired or self._has_exited:
             return
         if self.is_starting:
             self._on_reply = None
             terminate_host(self.group)
-        self._is_retired = True
+        self.is_retired = True
         self.is_idle = self.is_starting = False
         # Only this direction, because `host_end` hooks may log.
         with suppress(OSError):
@@ -194,7 +223,7 @@ class HostProcess:
 
     def on_exit(self, code: int) -> None:
         """End the call that was running, and close everything. A negative exit code is a signal."""
-        if self._on_reply is None and not self._is_retired:
+        if self._on_reply is None and not self.is_retired:
             how = f"signal {-code}" if code < 0 else f"status {code}"
             self._child.log("WARN", "agent", f"Handler process for '{self.title}' exited while idle ({how})")
         self._has_exited = True
@@ -221,16 +250,16 @@ class HostProcess:
             self._import_fault = f"the import timed out after {seconds:g} s; raise import_timeout"
             self.interrupt(EXIT_TIME, "")
 
-    def _end_grace(self, interruption: _Interruption) -> None:
-        is_running = self._interruption is interruption and self._on_reply is not None
-        programs = list(filter(interruption.includes, list_programs(self.group))) if self.group.exists() else []
+    def _end_grace(self, interruption: Interruption) -> None:
+        is_in_call = self._interruption is interruption and self._on_reply is not None
+        programs = interruption.find_programs() if interruption.programs or self.group.exists() else []
         signal_programs(programs, kills=True)
-        if programs or is_running:
+        if programs or is_in_call:
             self._log_signal(interruption, "SIGKILL")
-        if is_running:
+        if is_in_call:
             self._loop.call_later(UNWIND_TIME if programs else 0.0, partial(self._kill_call, interruption))
 
-    def _kill_call(self, interruption: _Interruption) -> None:
+    def _kill_call(self, interruption: Interruption) -> None:
         if self._interruption is interruption and self._on_reply is not None:
             interruption.spares_host = False
             self.group.kill_first()
@@ -251,9 +280,9 @@ class HostProcess:
     def _report_gone(self) -> None:
         on_gone, self._on_gone = self._on_gone, None
         if on_gone is not None:
-            on_gone(self._is_retired)
+            on_gone(self.is_retired)
 
-    def _log_signal(self, interruption: _Interruption, name: str) -> None:
+    def _log_signal(self, interruption: Interruption, name: str) -> None:
         if interruption.reason and name:
             self._child.log("WARN", "agent", f"{interruption.reason}; sending {name}")
 
@@ -358,8 +387,9 @@ class HostProcess:
             failure = self._import_fault or failure
             if not self._has_exited:
                 self.group.add_nice(self._nice - self._child.added_nice)
+                self._own_processes = self.group.count_processes()
         self.is_starting, self.is_idle, self._handler = False, not self._has_exited, self.title
-        self.used_at = self._loop.clock()
+        self.used_at, self._is_working = self._loop.clock(), bool(flags & (HAS_TASKS | HAS_THREADS))
         if flags & IS_LAST or (self._interruption and not self._interruption.is_survived(flags)):
             self.retire()
         printed = self._output

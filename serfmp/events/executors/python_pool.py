@@ -7,7 +7,7 @@ A call is sent to one host only: if that dies, the run has failed, and only `ret
 the run that has waited longest.
 
 A host is retired after a reload, a change of its `env_file`, `max_runs`, `max_memory` and `max_failures`, and before a
-retry: a library may keep a connection that is dead.
+retry: a library may keep a connection that is dead. The spare hosts of a past burst are retired after `SPARE_TIME`.
 """
 
 from __future__ import annotations
@@ -18,11 +18,12 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from serfmp.events.executors import PreparedRun, ShortageError, StartError
+from serfmp.events.executors.stopping import await_end
 from serfmp.events.handlers.lanes import SLOTS
 from serfmp.events.handlers.results import Result, last_errors
 
 if TYPE_CHECKING:
-    from serfmp.events.executors.python_host import HostProcess, Variables
+    from serfmp.events.executors.python_host import HostProcess, Interruption, Variables
     from serfmp.events.handlers.invocation import Invocation
     from serfmp.model.handler_specs import HandlerSpec
     from serfmp.process.child import Child
@@ -33,6 +34,9 @@ IMPORT_PAUSE: Final = 1.0
 
 EARLY_PAUSE: Final = 30.0
 """Seconds for which no host starts ahead of its use, after a host has failed without a call."""
+
+SPARE_TIME: Final = 30.0
+"""Seconds after which an idle spare host exits. It would keep its memory, and count toward a limit of processes."""
 
 _EXPIRED: Final = "the query expired while waiting for a handler process"
 
@@ -58,11 +62,14 @@ class PythonRun(PreparedRun):
         self.pid = 0
         self.host: HostProcess | None = None
         self.is_withdrawn = False
-        self.has_ended = False
         self.not_before = pool.clock() if invocation.attempt else 0.0
         """Earliest start of a host that may take it."""
         self._pool = pool
         self._on_end = on_end
+        self._interruption: Interruption | None = None
+        self._kills_at = 0.0
+        self._result: Result | None = None
+        """The result of the call. The host may be in another call while the programs of this one clean up."""
 
     def begin(self, host: HostProcess) -> None:
         """Record that a host has got the call."""
@@ -72,29 +79,43 @@ class PythonRun(PreparedRun):
             callback()
 
     def end(self, result: Result) -> None:
-        """Report the result, unless the run has one."""
-        if not self.has_ended:
-            self.has_ended = True
+        """Report the result, unless the run has one. An interrupted run waits for its programs first."""
+        if self._result is not None:
+            return
+        self._result = result
+        if self._interruption is None:
             self._on_end(result)
+        else:
+            loop, on_gone = self._pool.child.loop, partial(self._on_end, result)
+            await_end(loop, self._interruption, max(0.0, self._kills_at - loop.clock()), self._warn, on_gone)
 
     def progress(self) -> Result:
         """Return what the call has printed, and its duration until now."""
-        return self.host.progress() if self.host else Result()
+        return self._result or (self.host.progress() if self.host else Result())
+
+    def is_suspended(self) -> bool:
+        """Return whether a signal has suspended its host or one of its programs."""
+        return self.host is not None and self.host.group.is_suspended()
 
     def stop(self, grace: float, reason: str, /) -> None:
         """Raise `Interrupted` in the function and end its programs, by force after `grace` seconds."""
         if self.host is None:
             self._pool.withdraw(self, "stopped while waiting for a handler process")
-        elif not self.has_ended:
+        elif self._result is None:
             # Checks log only changes of their state.
-            self.host.interrupt(grace, "" if self.invocation.cause.tick else f"Script '{self.spec.title}' {reason}")
+            text = "" if self.invocation.cause.tick else f"Script '{self.spec.title}' {reason}"
+            self._interruption, self._kills_at = self.host.interrupt(grace, text), self._pool.clock() + grace
+
+    def _warn(self, text: str) -> None:
+        if not self.invocation.cause.tick:
+            self._pool.child.log("WARN", "agent", f"Script '{self.spec.title}' {text}")
 
 
 class HostPool:
     """Gives calls to hosts. `start_host(spec, variables)` raises `ShortageError` or `StartError`."""
 
     def __init__(self, child: Child, start_host: Callable[[HandlerSpec, Variables], HostProcess]) -> None:
-        self._child = child
+        self.child = child
         self._loop = child.loop
         self.clock = child.loop.clock
         self._start_host = start_host
@@ -144,12 +165,22 @@ class HostPool:
         """Retire the hosts without a call that are outdated or needless, and try again what a shortage has delayed."""
         self._is_wanted = is_wanted
         for host in self.hosts:
-            is_needed = host.load_id == self._child.config.load_id and (is_wanted or self._waiting)
+            is_needed = host.load_id == self.child.config.load_id and (is_wanted or self._waiting)
             if not is_needed and (host.is_idle or host.is_starting):
                 host.retire()
         for run in [run for run in self._waiting if self._has_expired(run)]:
             self.withdraw(run, _EXPIRED)
         self._go_on()
+
+    def retire_spares(self, kept: int) -> None:
+        """Retire the hosts that have been idle for `SPARE_TIME`, except the first `kept`, which calls prefer."""
+        now = self.clock()
+        for host in [host for host in self.hosts if not host.is_retired][kept:]:
+            if host.is_idle and now - host.used_at >= SPARE_TIME:
+                if host.has_background_work():
+                    host.used_at = now
+                else:
+                    host.retire()
 
     def lacks_host(self, count: int) -> bool:
         """Return whether `start_early` should be called, so that there are this many hosts."""
@@ -204,7 +235,7 @@ class HostPool:
         return None
 
     def _fits(self, host: HostProcess, run: PythonRun) -> bool:
-        is_current = host.load_id == self._child.config.load_id and host.variables == run.variables
+        is_current = host.load_id == self.child.config.load_id and host.variables == run.variables
         return is_current and host.started_at >= run.not_before
 
     def _has_expired(self, run: PythonRun) -> bool:
@@ -239,7 +270,7 @@ class HostPool:
                 self._waiting.popleft().end(result)
             else:
                 output = last_errors(spec, result).decode(errors="replace")
-                self._child.log(
+                self.child.log(
                     "WARN",
                     "agent",
                     f"Handler process for '{host.title}' failed to start: {result.reason}\n{output}".strip(),

@@ -3,6 +3,8 @@
 A run ends when the script's own process has exited and its output is closed. If other processes keep the output open,
 the run ends `OUTPUT_WAIT` after the exit: a filter such as `tee` has written by then, and a daemon never closes it.
 What a daemon wrote after the exit is dropped, except behind a filter, where it looks like the script's last lines.
+
+A run that the agent has stopped ends with its last process (`serfmp.events.executors.stopping`).
 """
 
 from __future__ import annotations
@@ -23,6 +25,7 @@ from serfmp.events.executors.children import Children
 from serfmp.events.executors.environment import AgentEnvironment
 from serfmp.events.executors.peer_text import find_refusal
 from serfmp.events.executors.script_input import script_input
+from serfmp.events.executors.stopping import await_end
 from serfmp.events.executors.windows_scripts import explain_file, explain_output
 from serfmp.events.handlers.invocation import Invocation
 from serfmp.events.handlers.results import Result
@@ -44,6 +47,9 @@ OUTPUT_POLL: Final = 0.005
 
 CAUSE_WAIT: Final = 1.0
 """Maximum seconds for finding out why a script has not begun. Its files may lie on a mount that hangs."""
+
+RENDERER_GRACE: Final = 2.0
+"""Minimum grace of a renderer. It needs a second to kill its check or reload, which has a session of its own."""
 
 _SYNTAX_ERROR: Final = 2
 _START_FAILURES: Final = frozenset({_SYNTAX_ERROR, 126, 127})
@@ -187,7 +193,11 @@ class Script:
         self._cause = invocation.cause
         self._kill_timers: list[Timer] = []
         self.exited_at = 0.0
-        """When its own process has exited; 0 while that runs."""
+        """When its own process has exited, or the last process if it was stopped; 0 until then."""
+        self._is_cleaning_up = False
+        """Whether it was stopped, and has processes left."""
+        self._held_exit: tuple[int, Callable[[Result], None]] | None = None
+        """The arguments of `on_exit`, if that was called during the cleanup."""
         policy = spec.run
         self._input: Input | None = None
         self._outputs: list[Output] = []
@@ -225,6 +235,9 @@ class Script:
 
     def on_exit(self, code: int, on_end: Callable[[Result], None]) -> None:
         """Call `on_end` when the rest of the output has been read. A negative exit code is a signal."""
+        if self._is_cleaning_up:
+            self._held_exit = code, on_end
+            return
         self.exited_at = now = time.monotonic()
         if self.is_stopped or not self._is_output_open():
             on_end(self._end(code))
@@ -253,9 +266,8 @@ class Script:
     def _end(self, code: int, kept: dict[Output, tuple[bytes, int]] | None = None) -> Result:
         """Close the pipes, and return the result. The outputs in `kept` are reset to that tail and size."""
         self._progress_timer.cancel()
-        if self._kill_timers and not self.group.exists():
-            for timer in self._kill_timers:
-                timer.cancel()
+        for timer in self._kill_timers:
+            timer.cancel()
         for output in self._outputs:
             try:
                 output.finish()
@@ -274,11 +286,20 @@ class Script:
         return result
 
     def stop(self, grace: float, reason: str) -> None:
-        """Send SIGTERM to the process group, and SIGKILL if it has processes after `grace` seconds."""
+        """Send SIGTERM to all processes of the script, and SIGKILL to those that are left after `grace` seconds."""
         if self.exited_at:  # the run is about to end, and the ID of the group may be another's
             return
-        self._log_signal(self.group.terminate(), reason)
+        if self._spec.template:
+            grace = max(grace, RENDERER_GRACE)
+        if not self.is_stopped:  # a second SIGTERM would end the programs that clean up after the first
+            self._log_signal(self.group.terminate(), reason)
+            self._is_cleaning_up = True
+            await_end(self._loop, self.group, grace, self._warn, self._on_cleaned_up)
         self._kill_timers.append(self._loop.call_later(grace, lambda: self._log_signal(self.group.kill(), reason)))
+
+    def is_suspended(self) -> bool:
+        """Return whether a signal has suspended one of its processes."""
+        return not self.exited_at and self.group.is_suspended()
 
     def progress(self) -> Result:
         """Return the output and the duration until now."""
@@ -308,6 +329,14 @@ class Script:
         for output in self._outputs:
             output.watch()
 
+    def _on_cleaned_up(self) -> None:
+        self._is_cleaning_up = False
+        if self._held_exit is not None:
+            self.on_exit(*self._held_exit)
+
     def _log_signal(self, name: str, reason: str) -> None:
         if name:
-            self._log(f"Script '{self._spec.title}' {reason}; sending {name}")
+            self._warn(f"{reason}; sending {name}")
+
+    def _warn(self, text: str) -> None:
+        self._log(f"Script '{self._spec.title}' {text}")

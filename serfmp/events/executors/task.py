@@ -105,7 +105,7 @@ class TaskRun:
         """Ask the task's server to end it."""
         self._child.log("WARN", "agent", f"Script '{self._title}' {reason}; sending SIGTERM")
         self._unsent += b"\n"
-        self._child.loop.change(self._socket, READ | WRITE)
+        self._send()  # the task must end even if this worker is killed in the next moment
 
     def detach(self) -> None:
         """End the run, but not the task, because the agent stops."""
@@ -115,15 +115,18 @@ class TaskRun:
             self._result = replace(self._result, error=end.error, fate=end.fate)
         self._end()
 
+    def _send(self) -> None:
+        try:
+            self._unsent = self._unsent[self._socket.send(self._unsent) :]
+        except BlockingIOError:
+            pass
+        except OSError:  # the server has ended; its reports can still be read
+            self._unsent = b""
+        self._child.loop.change(self._socket, READ | WRITE if self._unsent else READ)
+
     def _on_ready(self, _events: int) -> None:
         if self._unsent:
-            try:
-                self._unsent = self._unsent[self._socket.send(self._unsent) :]
-            except BlockingIOError:
-                pass
-            except OSError:  # the server has ended; its reports can still be read
-                self._unsent = b""
-            self._child.loop.change(self._socket, READ | WRITE if self._unsent else READ)
+            self._send()
         try:
             data = self._socket.recv(READ_SIZE)
         except BlockingIOError:

@@ -13,7 +13,7 @@ from typing import Final, assert_never
 import msgspec
 from msgspec.structs import replace
 
-from serfmp.events.executors import DetachableRun, Executor, LoadingExecutor, Run, after_begin
+from serfmp.events.executors import DetachableRun, Executor, LoadingExecutor, Run, SuspendableRun, after_begin
 from serfmp.events.executors.children import Children
 from serfmp.events.executors.script import Script, ScriptExecutor, has_exited
 from serfmp.events.handlers.invocation import Invocation
@@ -25,7 +25,7 @@ from serfmp.model.handler_specs import Action, Command, HandlerSpec, PythonCall,
 from serfmp.process.child import Child
 from serfmp.process.loop import Timer
 from serfmp.system.orphans import claim_scripts
-from serfmp.system.scripts import Group
+from serfmp.system.scripts import Group, shares_terminal
 from serfmp.text.plurals import counted
 
 POLL_PERIOD: Final = 1.0
@@ -64,6 +64,7 @@ class WatchedRun(msgspec.Struct):
     started_at: float
     timers: list[Timer] = []
     timed_out: bool = False
+    was_suspended: bool = False
 
 
 class Runner:
@@ -80,6 +81,7 @@ class Runner:
         """The runs by the number of their invocation, oldest first."""
         self._retained: Collection[HandlerSpec] = ()
         self.is_stopping = False
+        self._shares_terminal = shares_terminal()
         self._watch = RunWatch(SLOTS - RESERVED_SLOTS, self._log)
         self._loop.call_every(POLL_PERIOD, self._poll)
 
@@ -198,6 +200,20 @@ class Runner:
         self.children.count_groups()
         self.retain(self._retained)
         self._watch.check(self._handler_runs(), self._loop.clock())
+        if self._shares_terminal:
+            self._report_suspended()
+
+    def _report_suspended(self) -> None:
+        """Log the runs that wait for the terminal. They are background jobs, so typing does not help."""
+        for watched in self._handler_runs():
+            run = watched.run
+            if not watched.was_suspended and isinstance(run, SuspendableRun) and run.is_suspended():
+                watched.was_suspended = True
+                self._log(
+                    f"Script '{watched.invocation.spec.title}' is suspended (pid {run.pid}), probably because it "
+                    "prompts on the terminal, which handlers cannot read. Stop it with 'serfmp handlers cancel', and "
+                    "make it non-interactive"
+                )
 
     def _stop_runs(self) -> None:
         self.children.stop_background(Group.terminate)

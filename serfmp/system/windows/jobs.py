@@ -56,11 +56,11 @@ class Job:
         finally:
             api.close_handle(process)
 
-    def has_processes(self) -> bool:
-        """Return whether any process is left."""
+    def count_processes(self) -> int:
+        """Return the number of processes that have not exited."""
         counts = ctypes.create_string_buffer(_ACCOUNTING.size)
         _query(self._handle, _BASIC_ACCOUNTING_INFORMATION, counts, len(counts), None)
-        return bool(_ACCOUNTING.unpack(counts.raw)[-2])
+        return int(_ACCOUNTING.unpack(counts.raw)[-2])
 
     def kill(self, code: int) -> None:
         """Kill all processes with this exit code."""

@@ -89,7 +89,19 @@ class Group:
 
     def exists(self) -> bool:
         """Return whether any process is left."""
-        return self._job.has_processes()
+        return bool(self.count_processes())
+
+    def count_processes(self) -> int:
+        """Return the number of processes."""
+        return self._job.count_processes()
+
+    def is_protected(self) -> bool:
+        """Return False: a job can kill all its processes."""
+        return False
+
+    def is_suspended(self) -> bool:
+        """Return False: a console suspends no process."""
+        return False
 
     def is_blocked(self) -> bool:
         """Return False: Windows does not show what a process waits for."""
@@ -132,6 +144,11 @@ def _create_suspended(
     finally:
         for handle in handles:
             os.set_handle_inheritable(handle, False)
+
+
+def shares_terminal() -> bool:
+    """Return False: scripts do not get the agent's console."""
+    return False
 
 
 def own_nice() -> int:

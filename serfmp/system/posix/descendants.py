@@ -1,0 +1,96 @@
+"""Finds the processes of a command that have left its process group, as a step under `timeout` or `set -m` does.
+
+A process belongs to a command if it descends from a member of the command's groups, and stays in their session. A
+daemon has a session of its own. A process that has left the group and has also lost its parent cannot be traced.
+
+On Linux the search starts at the children of this process, so the other processes of the host cost nothing. A worker is
+a subreaper, which makes orphans its children. Without procfs, all processes of the host are examined.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterable
+from contextlib import suppress
+
+from serfmp.system import BACK_END
+
+assert sys.platform != "win32"
+
+
+def list_descendants(groups: Collection[int], members: Collection[int] = ()) -> dict[int, int]:
+    """Return the group of each process in these groups or below them, by pid.
+
+    `members` are the processes of the groups, if the caller knows them.
+    """
+    if BACK_END == "linux" and os.path.exists("/proc/thread-self/children"):  # noqa: PTH110  not every kernel has it
+        return _walk(groups, members or _read_children(os.getpid()), _read_children)
+    children = _map_children(groups)
+    return _walk(groups, [pid for pids in children.values() for pid in pids], lambda pid: children.get(pid, ()))
+
+
+def list_session(session: int) -> dict[int, int]:
+    """Return the group of each process in a session, by pid."""
+    found = {}
+    for pid in list_pids():
+        with suppress(OSError):
+            if os.getsid(pid) == session:
+                found[pid] = os.getpgid(pid)
+    return found
+
+
+def list_pids() -> list[int]:
+    """Return the pids of all processes; none if they cannot be listed."""
+    with suppress(OSError):
+        if BACK_END == "linux":
+            return [int(entry) for entry in os.listdir("/proc") if entry.isdecimal()]  # noqa: PTH208  names, not paths
+        import psutil
+
+        return [pid for pid in psutil.pids() if pid]  # to system calls, 0 means this process
+    return []
+
+
+def _walk(
+    groups: Collection[int], candidates: Iterable[int], list_children: Callable[[int], Iterable[int]]
+) -> dict[int, int]:
+    """Return the candidates that are in `groups`, and their descendants in the same session."""
+    pending: list[tuple[int, int]] = []
+    for pid in candidates:
+        with suppress(OSError):
+            if os.getpgid(pid) in groups:
+                pending.append((pid, os.getsid(pid)))
+    found: dict[int, int] = {}
+    for pid, session in pending:  # it grows meanwhile
+        with suppress(OSError):
+            if pid not in found and os.getsid(pid) == session:
+                found[pid] = os.getpgid(pid)
+                pending += [(child, session) for child in list_children(pid)]
+    return found
+
+
+def _read_children(pid: int) -> list[int]:
+    children: list[int] = []
+    with suppress(OSError):
+        for thread in os.listdir(f"/proc/{pid}/task"):  # noqa: PTH208  each thread lists only its own children
+            with suppress(OSError), open(f"/proc/{pid}/task/{thread}/children", "rb", buffering=0) as file:  # noqa: PTH123  faster
+                children += map(int, file.read().split())
+    return children
+
+
+def _map_children(groups: Collection[int]) -> dict[int, list[int]]:
+    """Return the processes in the sessions of these groups, by their parent."""
+    import psutil
+
+    places = {}
+    for pid in list_pids():
+        with suppress(OSError):
+            places[pid] = os.getpgid(pid), os.getsid(pid)
+    sessions = {session for group, session in places.values() if group in groups}
+    children = defaultdict(list)
+    for pid, (_, session) in places.items():
+        if session in sessions:
+            with suppress(psutil.Error, OSError):
+                children[psutil.Process(pid).ppid()].append(pid)
+    return children
