@@ -19,9 +19,9 @@ def stage_with(*handlers: dict[str, Any] | str, **changes: Any) -> Stage:
     return Stage(stage_config(*handlers, **changes))  # type: ignore[arg-type]
 
 
-def joined(sequence: int, name: str) -> MembersChanged:
-    row = Member(name, bytes((127, 0, 0, 1)), 7946, {}, MemberStatus.ALIVE, (1, 5, 2, 2, 5, 5))
-    return MembersChanged(sequence, EventKind.MEMBER_JOIN, (row,))
+def joined(sequence: int, *names: str, kind: EventKind = EventKind.MEMBER_JOIN) -> MembersChanged:
+    rows = (Member(name, bytes((127, 0, 0, 1)), 7946, {}, MemberStatus.ALIVE, (1, 5, 2, 2, 5, 5)) for name in names)
+    return MembersChanged(sequence, kind, tuple(rows))
 
 
 def nodes_in(file: Path) -> list[str]:
@@ -125,6 +125,26 @@ def test_events_of_one_node_run_in_order_and_others_at_the_same_time(tmp_path: P
         stage.until(lambda: sorted(lines(seen)) == ["a", "b"], "others go on")
         gate.touch()
         stage.until(lambda: len(lines(seen)) == 4, "the slow one, too")
+    finally:
+        stage.close()
+
+
+def test_an_event_with_several_members_is_one_run_in_the_order_of_each_also_after_a_crash(tmp_path: Path) -> None:
+    seen = tmp_path / "seen"
+    script = f"line=$(echo $SERF_EVENT $(cut -f1)); echo $line >> {seen}; [ \"$line\" != 'member-join b' ] || sleep 600"
+    stage = stage_with(
+        {"on": ["member-join", "member-leave"], "run": script, "order": "node", "queue": {"policy": "coalesce"}}
+    )
+    try:
+        stage.publish(joined(1, "b"))
+        stage.until(lambda: lines(seen), "b hangs")
+        leave = joined(3, "b", "a", kind=EventKind.MEMBER_LEAVE)
+        stage.publish(joined(2, "a", "b"), leave, joined(4, "a"), joined(5, "c", "d"))
+        stage.until(lambda: "member-join c d" in lines(seen) and stage.acknowledged == 5, "other members go on")
+        assert len(lines(seen)) == 2
+        stage.restart("worker-0")
+        stage.until(lambda: len(lines(seen)) == 5, "the rest has run")
+        assert lines(seen)[2:] == ["member-join a b", "member-leave b a", "member-join a"]
     finally:
         stage.close()
 

@@ -14,6 +14,9 @@ from serfmp.process.packing import pack, unpack
 _OVERHEAD: Final = 160
 """Approximate size in bytes of an invocation without its event."""
 
+_MEMBER_OVERHEAD: Final = 160
+"""Approximate size in bytes of one of `member_lanes`, with its entry in `MemberOrder`."""
+
 
 class Job(msgspec.Struct, frozen=True):
     """A run that a part of the worker asks for. That part gets the result, and no query does.
@@ -94,6 +97,8 @@ class Invocation(msgspec.Struct):
     """Time of the monotonic clock before which it must not run again."""
     variables: dict[bytes, bytes] | None = None
     """Variables of the handler's `env_file` for the next run; None until they have been read."""
+    member_lanes: tuple[str, ...] = ()
+    """With order `node`: the lanes of all members of its event. See `serfmp.events.handlers.member_order`."""
 
     @property
     def cause(self) -> Cause:
@@ -142,6 +147,7 @@ def create_invocation(number: int, spec: HandlerSpec, event: HandlerEvent, cause
     """Return the invocation of a handler for an event. Queries have lanes and groups of their own."""
     is_query = isinstance(event, QueryReceived)
     group = f"{'query' if is_query else 'event'} {spec.identity}"
+    members = list_member_lanes(spec, group, event)
     match spec.queue.order:
         case Order.HANDLER:
             lane = group
@@ -150,9 +156,17 @@ def create_invocation(number: int, spec: HandlerSpec, event: HandlerEvent, cause
         case Order.EVENT:
             lane = f"{group} {cause.label}"
         case Order.NODE:
-            event = spec.narrow(event)
-            name = event.members[0].name if isinstance(event, MembersChanged) and len(event.members) == 1 else ""
-            lane = f"{group} {name}"
+            lane = members[0] if members else f"{group} "
         case _:
             lane = f"{group} {number}"
-    return Invocation(number, spec, lane, group, [cause], _OVERHEAD + len(lane) + len(cause.packed))
+    size = _OVERHEAD + len(lane) + len(cause.packed) + _MEMBER_OVERHEAD * len(members[1:])
+    return Invocation(number, spec, lane, group, [cause], size, member_lanes=members)
+
+
+def list_member_lanes(spec: HandlerSpec, group: str, event: HandlerEvent | Tick) -> tuple[str, ...]:
+    """Return the `member_lanes` of an invocation."""
+    if spec.queue.order is not Order.NODE or not isinstance(event, MembersChanged):
+        return ()
+    selected = spec.narrow(event)
+    members = selected.members if isinstance(selected, MembersChanged) else ()
+    return tuple(dict.fromkeys(f"{group} {member.name}" for member in members))

@@ -3,7 +3,8 @@
 Terms:
 
 * A *lane* is the queue of all invocations with the same order key. They start in order, and run one at a time. Only a
-  handler with order `handler` can run more of its lane at once: as many as its `concurrency`.
+  handler with order `handler` can run more of its lane at once: as many as its `concurrency`. With order `node`, an
+  event with several members also waits for their other lanes (`serfmp.events.handlers.member_order`).
 * A *group* is all invocations of one handler for events, or all for queries. Its concurrency and queue limits apply
   across lanes. Queries have lanes of their own, so they never wait behind events.
 * Each running script uses one *slot* of the worker. Some slots are reserved for groups of which nothing runs, so that
@@ -20,6 +21,7 @@ import msgspec
 
 from serfmp.bound import Bound
 from serfmp.events.handlers.invocation import Invocation
+from serfmp.events.handlers.member_order import MemberOrder
 from serfmp.model.run_policy import Order, Overflow, QueuePolicy
 
 SLOTS: Final[Annotated[int, Bound("the others stay queued", memory="it * events.handlers.dispatcher:INPUT_LIMIT")]] = (
@@ -68,6 +70,7 @@ class Lanes:
         self._lanes: dict[str, _Lane] = {}
         self._startable: OrderedDict[_Group, None] = OrderedDict()
         """Groups that have a ready lane and are below their concurrency, in the order of their turns."""
+        self._members = MemberOrder()
         self._used_slots = 0
         self._awaiting_retry: set[int] = set()
         """Numbers of the invocations in flight that use no slot."""
@@ -98,6 +101,7 @@ class Lanes:
         if len(group.queued) >= policy.limit and policy.overflow is Overflow.DROP_NEWEST:
             self._update(lane, group)
             return [invocation]
+        self._members.add(invocation)
         lane.queued.append(invocation)
         group.queued[invocation.number] = lane
         self._add_bytes(group, invocation.size)
@@ -128,10 +132,19 @@ class Lanes:
         self._largest.extend(group for group in groups if group.queued_bytes > self._floor)
         return dropped
 
+    def drop(self, invocation: Invocation) -> bool:
+        """Drop an invocation if it is queued. Return False if it is in flight."""
+        group = self._groups[invocation.group]
+        if invocation.number not in group.queued:
+            return False
+        self._drop(group, invocation.number)
+        return True
+
     def last_queued(self, invocation: Invocation) -> Invocation | None:
-        """Return the last queued invocation in the lane of this invocation."""
+        """Return the last queued invocation in the lane of this invocation, if it is also the last of its members."""
         lane = self._lanes.get(invocation.lane)
-        return lane.queued[-1] if lane is not None and lane.queued else None
+        last = lane.queued[-1] if lane is not None and lane.queued else None
+        return last if last is not None and self._members.is_newest(last, invocation.member_lanes) else None
 
     def grow(self, invocation: Invocation, size: int) -> None:
         """Record that a queued invocation has become larger."""
@@ -154,14 +167,8 @@ class Lanes:
 
     def finish(self, invocation: Invocation) -> None:
         """Remove an invocation that has ended or must not run, so that its lane continues."""
-        lane, group = self._lanes[invocation.lane], self._groups[invocation.group]
-        lane.in_flight -= 1
-        group.in_flight -= 1
-        if invocation.number in self._awaiting_retry:
-            self._awaiting_retry.remove(invocation.number)
-        else:
-            self._used_slots -= 1
-        self._update(lane, group)
+        self._end_flight(invocation)
+        self._release_members(invocation)
 
     def set_paused(self, invocation: Invocation, is_paused: bool) -> None:
         """Stop or continue to return the group of an invocation in flight from `next`, so that none overtakes it."""
@@ -177,6 +184,7 @@ class Lanes:
     def adopt(self, invocation: Invocation) -> None:
         """Keep a place until `requeue` for an invocation that failed before the worker was restarted."""
         lane, group = self._lane_and_group(invocation)
+        self._members.add(invocation)
         lane.in_flight += 1
         group.in_flight += 1
         self._awaiting_retry.add(invocation.number)
@@ -189,7 +197,7 @@ class Lanes:
         group.queued[invocation.number] = lane
         group.queued.move_to_end(invocation.number, last=False)
         self._add_bytes(group, invocation.size)
-        self.finish(invocation)
+        self._end_flight(invocation)
 
     # --- internals ----------------------------------------------------------------------------------------------------
 
@@ -213,11 +221,30 @@ class Lanes:
         lane.concurrency = policy.concurrency if policy.order is Order.HANDLER else 1
         return lane, group
 
+    def _end_flight(self, invocation: Invocation) -> None:
+        lane, group = self._lanes[invocation.lane], self._groups[invocation.group]
+        lane.in_flight -= 1
+        group.in_flight -= 1
+        if invocation.number in self._awaiting_retry:
+            self._awaiting_retry.remove(invocation.number)
+        else:
+            self._used_slots -= 1
+        self._update(lane, group)
+
+    def _release_members(self, invocation: Invocation) -> None:
+        if invocation.member_lanes:
+            for released in self._members.remove(invocation):
+                self._update(self._lanes[released.lane], self._groups[released.group])
+
     def _drop_oldest(self, group: _Group) -> Invocation:
-        number, lane = next(iter(group.queued.items()))
-        # It is the first of its lane, unless several handlers share the lane.
+        return self._drop(group, next(iter(group.queued)))
+
+    def _drop(self, group: _Group, number: int) -> Invocation:
+        lane = group.queued[number]
+        # The oldest is the first of its lane, unless several handlers share the lane.
         invocation = self._remove(lane, next(i for i, one in enumerate(lane.queued) if one.number == number))
         self._update(lane, group)
+        self._release_members(invocation)
         return invocation
 
     def _remove(self, lane: _Lane, index: int) -> Invocation:
@@ -230,7 +257,7 @@ class Lanes:
 
     def _update(self, lane: _Lane, group: _Group) -> None:
         """Let `next` find a lane and a group, or not, after one of them has changed."""
-        can_start = lane.queued and lane.in_flight < lane.concurrency
+        can_start = lane.queued and lane.in_flight < lane.concurrency and not self._members.is_waiting(lane.queued[0])
         ready_in = self._groups[lane.queued[0].group] if can_start else None
         previous = lane.ready_in
         if previous is not ready_in:

@@ -18,9 +18,10 @@ from typing import Final
 
 import msgspec
 
-from serfmp.events.handlers.invocation import Cause, Invocation, create_invocation
+from serfmp.events.handlers.invocation import Cause, Invocation, create_invocation, list_member_lanes
 from serfmp.model.handler_specs import HandlerEvent, HandlerSpec
 from serfmp.model.questions import Body
+from serfmp.model.run_policy import Order
 from serfmp.process.packing import pack, unpack
 from serfmp.process.table import Table
 
@@ -84,6 +85,13 @@ class Ledger:
     def is_full(self) -> bool:
         """Whether invocations must be dropped before more is added."""
         return self._size > self.size_limit
+
+    def list_handlers(self) -> list[HandlerSpec]:
+        """Return `handlers`, and after them the removed handlers that have invocations."""
+        removed = {spec.identity: spec for spec in self._stored}
+        for spec in self.handlers:
+            removed.pop(spec.identity, None)
+        return [*self.handlers, *removed.values()]
 
     def add(self, event: HandlerEvent, cause: Cause, specs: Sequence[HandlerSpec], sequence: int) -> list[Invocation]:
         """Add an invocation of each of these handlers, and note that all events up to `sequence` are in the ledger."""
@@ -185,6 +193,8 @@ class Ledger:
         for number, value in sorted((key, value) for key, value in content.items() if isinstance(key, int)):
             handler, lane, group, numbers, *rest = value
             invocation = Invocation(number, specs[handler], lane, group, [causes[one] for one in numbers], *rest)
+            if invocation.spec.queue.order is Order.NODE and invocation.cause.kind.startswith("member-"):
+                invocation.member_lanes = list_member_lanes(invocation.spec, group, invocation.event)
             for cause in invocation.causes:
                 cause.users += 1
             self._register(invocation, [])

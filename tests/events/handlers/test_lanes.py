@@ -180,6 +180,8 @@ class Run:
         lanes = {Order.HANDLER: group, Order.AGENT: "agent", Order.NONE: f"{group} {number}"}
         lane = lanes.get(self.queue.order, f"{group} {choice % 5}")
         self.queued[number] = create(number, group, lane, self.queue)
+        if self.queue.order is Order.NODE:
+            self.queued[number].member_lanes = tuple(dict.fromkeys([lane, f"{group} {choice % 4}"]))
         for dropped in self.lanes.push(self.queued[number]):
             del self.queued[dropped.number]
 
@@ -189,6 +191,9 @@ class Run:
             return False
         earlier = [one for one in self.queued.values() if one.lane == found.lane and one.number < found.number]
         assert not earlier or found.attempt, "invocations of a lane start in order"
+        unfinished = [*self.queued.values(), *self.running, *self.waiting]
+        sharing = [one.number for one in unfinished if set(one.member_lanes) & set(found.member_lanes)]
+        assert min(sharing, default=found.number) == found.number, "no older invocation has one of its members"
         del self.queued[found.number]
         self.running.append(found)
         return True
@@ -196,6 +201,11 @@ class Run:
     def finish(self, choice: int) -> None:
         if self.running:
             self.lanes.finish(self.running.pop(choice % len(self.running)))
+
+    def drop(self, choice: int) -> None:
+        if self.queued:
+            assert self.lanes.drop(self.queued.pop(list(self.queued)[choice % len(self.queued)]))
+        assert not any(map(self.lanes.drop, self.running))
 
     def hold_for_retry(self, choice: int) -> None:
         if self.running:
@@ -221,7 +231,7 @@ class Run:
 
 STEPS = st.lists(
     st.tuples(
-        st.sampled_from(["push", "push", "push", "next", "next", "finish", "hold_for_retry", "requeue"]),
+        st.sampled_from(["push", "push", "push", "next", "next", "finish", "hold_for_retry", "requeue", "drop"]),
         st.integers(0, 30),
     ),
     max_size=150,
@@ -254,5 +264,6 @@ def run_steps(run: Run, steps: list[tuple[str, int]]) -> None:
     assert not run.queued
     assert not run.lanes._lanes
     assert not run.lanes._groups
+    assert not any(vars(run.lanes._members).values())
     assert not run.lanes._startable
     assert run.lanes._queued_bytes == 0

@@ -1,0 +1,55 @@
+"""Keeps the order of each member's events for handlers with order `node`. No I/O.
+
+A lane orders the events of one member. An event with several members is queued in the lane of the first, but must also
+wait for the earlier invocations of the others, and delay their later ones. So an invocation may start only when it is
+the oldest unfinished one of all its members. It waits only for older invocations, which rules out a deadlock.
+"""
+
+from serfmp.events.handlers.invocation import Invocation
+
+
+class MemberOrder:
+    """The unfinished invocations that have `member_lanes`. They must be added oldest first."""
+
+    def __init__(self) -> None:
+        self._unfinished: dict[str, list[int]] = {}
+        """The numbers of the invocations of each member, oldest first."""
+        self._waiting: dict[int, Invocation] = {}
+        self._waits: dict[int, int] = {}
+        """For each waiting invocation, the number of its members that have an older one."""
+
+    def add(self, invocation: Invocation) -> None:
+        """Add the newest invocation."""
+        waits = 0
+        for member in invocation.member_lanes:
+            numbers = self._unfinished.setdefault(member, [])
+            waits += bool(numbers)
+            numbers.append(invocation.number)
+        if waits:
+            self._waiting[invocation.number], self._waits[invocation.number] = invocation, waits
+
+    def remove(self, invocation: Invocation) -> list[Invocation]:
+        """Remove an invocation that has ended or was dropped. Return those that had to wait only for it."""
+        self._waiting.pop(invocation.number, None)
+        self._waits.pop(invocation.number, None)
+        released = []
+        for member in invocation.member_lanes:
+            numbers = self._unfinished[member]
+            was_oldest = numbers[0] == invocation.number
+            numbers.remove(invocation.number)
+            if not numbers:
+                del self._unfinished[member]
+            elif was_oldest:
+                self._waits[numbers[0]] -= 1
+                if not self._waits[numbers[0]]:
+                    del self._waits[numbers[0]]
+                    released.append(self._waiting.pop(numbers[0]))
+        return released
+
+    def is_waiting(self, invocation: Invocation) -> bool:
+        """Return whether one of its members has an older invocation."""
+        return invocation.number in self._waiting
+
+    def is_newest(self, invocation: Invocation, members: tuple[str, ...]) -> bool:
+        """Return whether an invocation is the newest of each of these members."""
+        return all(self._unfinished.get(member, [])[-1:] == [invocation.number] for member in members)
