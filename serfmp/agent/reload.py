@@ -25,6 +25,7 @@ from serfmp.config.features import local_services, python_calls, validate_tag_ch
 from serfmp.config.settings import SETTINGS
 from serfmp.config.tokens import find_kept_tokens
 from serfmp.errors import UserError
+from serfmp.model.events import EventKind
 from serfmp.model.questions import Body, Reloaded
 from serfmp.model.requests import TagsRequest
 from serfmp.wire.tags import encode_tags
@@ -227,8 +228,9 @@ class Reload:
         self._given_tags = given
         self._source.apply_reload()
         fields = {name: getattr(read, name) for name in _RELOADED} | {"load_id": os.urandom(8).hex()}
-        # Workers render all files again when they get their handlers.
-        has_handlers = read.handlers != running.handlers or any(spec.template for spec in read.handlers)
+        # When workers get their handlers, they render all files again, and repeat failed and cancelled runs for values.
+        has_values = any(pattern.kind is EventKind.VALUE for spec in read.handlers for pattern in spec.patterns)
+        has_handlers = read.handlers != running.handlers or has_values or any(spec.template for spec in read.handlers)
         has_tags = request != TagsRequest({}, ())
         has_first_service = bool(read.services and not running.services)
         return Change(fields, request if has_tags else None, has_handlers or has_first_service), changes

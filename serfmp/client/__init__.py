@@ -40,6 +40,7 @@ from serfmp.client.errors import (
 
 if TYPE_CHECKING:
     from serfmp.client.agent_results import (
+        CancelledRuns,
         Handler,
         HandlerResult,
         HandlerRun,
@@ -81,6 +82,7 @@ __all__ = [
     "AsyncValueMirror",
     "BusMessage",
     "BusMonitor",
+    "CancelledRuns",
     "CheckStatus",
     "Client",
     "ClientError",

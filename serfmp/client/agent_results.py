@@ -98,11 +98,27 @@ class Handler:
     runs: tuple[HandlerRun, ...] = ()
     error: str = ""
     """Why the agent could not ask the handler's worker. Then the numbers are 0, and no runs are listed."""
+    retrying: int = 0
+    """Number of failed runs that wait for a retry. `running` includes them, except for the keys of a value handler."""
+    worker: str = ""
+    """The process that runs it, such as `worker-0`."""
+    is_removed: bool = False
+    """Whether a reload has removed it. It is listed until its last run has ended."""
 
     @property
     def text(self) -> str:
         """The handler in the form of `-event-handler`. Use it to distinguish handlers with the same command."""
         return f"{','.join(self.on)}={self.command}"
+
+
+@dataclass(frozen=True, slots=True)
+class CancelledRuns:
+    """The result of `cancel_handler`. Each run counts once."""
+
+    running: int
+    """Number of runs that were asked to stop. They may still be cleaning up."""
+    queued: int
+    retrying: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -166,6 +182,10 @@ def _make_handlers(answer: rpc.Handlers) -> tuple[Handler, ...]:
     return convert(answer["Handlers"], tuple[Handler, ...])
 
 
+def _make_cancelled_runs(answer: rpc.CancelledRuns) -> CancelledRuns:
+    return CancelledRuns(answer["Running"], answer["Queued"], answer["Retrying"])
+
+
 def _make_history(answer: rpc.History) -> History:
     entries = [
         Evidence(row["At"], row["Finding"], row["By"], row["Source"], row["Score"], row["Late"], row["Facts"])
@@ -205,6 +225,7 @@ READERS: Final[dict[str, Callable[[Any], object]]] = {
     "config": _make_settings,
     "reload": _make_reload_result,
     "handlers": _make_handlers,
+    "cancel-handler": _make_cancelled_runs,
     "why": _make_history,
     "registrations": _make_registrations,
 }

@@ -144,6 +144,7 @@ class BaseClient:
     stats = Method(calls.stats)
     handlers = Method(calls.handlers)
     run_handler = Method(calls.run_handler)
+    cancel_handler = Method(calls.cancel_handler)
     bus = Method(calls.bus)
     local_bus = Method(calls.local_bus)
     uptime = Method(calls.uptime)

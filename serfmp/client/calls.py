@@ -253,6 +253,14 @@ def run_handler(name: str, event: str = "", payload: bytes = b"") -> Call[tuple[
     return CommandCall("run-handler", body, make=_take_run)
 
 
+def cancel_handler(name: str) -> Call[serfmp.client.CancelledRuns]:
+    """Stop the runs of a handler on this node, and drop its queued runs and retries. Only for serfmp agents.
+
+    Return how many there were. Stopped runs have their `grace` to clean up: `handlers()` lists them until they end.
+    """
+    return _agent_call("cancel-handler", rpc.CancelHandler(Name=name, By=user_at_host()))
+
+
 def _take_run(answer: rpc.StartedRun) -> tuple[int, bool]:
     return answer["Invocation"], answer["LastEvent"]
 

@@ -11,7 +11,7 @@ if TYPE_CHECKING:
     from serfmp.events.handlers.ledger import Ledger
     from serfmp.events.handlers.runner import Runner
     from serfmp.model.events import QueryReceived
-    from serfmp.model.handler_runs import RunHandler
+    from serfmp.model.handler_runs import RunCounts, RunHandler
     from serfmp.model.handler_specs import HandlerEvent, HandlerSpec
     from serfmp.process import frames
     from serfmp.process.child import Child
@@ -59,6 +59,13 @@ class WorkerPart:
     def complete_event(self, event: HandlerEvent, /) -> HandlerEvent:
         """Return the event that `serfmp handlers run` has named, with what only the part knows. Raise `UserError`."""
         return event
+
+    def count_backlog(self, _identity: str, /) -> RunCounts | None:
+        """Return the runs of a handler that the part has yet to submit, if it keeps any."""
+        return None
+
+    def cancel_backlog(self, _identity: str, /) -> None:
+        """Drop the runs of `count_backlog`. The dispatcher cancels the submitted runs next."""
 
     def stop(self) -> None:
         """Begin no further work, because the agent stops."""

@@ -36,7 +36,16 @@ from serfmp.model.events import (
     MembersChanged,
     QueryReceived,
 )
-from serfmp.model.handler_runs import HandlerStatus, RunHandler, ShowHandlers, StartedRun
+from serfmp.model.handler_runs import (
+    CancelHandler,
+    HandlerStatus,
+    QueueDepth,
+    RunCounts,
+    RunHandler,
+    ShowHandlers,
+    StartedRun,
+    to_gauges,
+)
 from serfmp.model.handler_specs import MEMBER_KINDS, STATE_KINDS, HandlerEvent, HandlerSpec
 from serfmp.process import frames
 from serfmp.process.child import Child
@@ -107,6 +116,7 @@ class Worker:
         child.on(frames.Stop, self._on_stop)
         child.respond_to(ShowHandlers, self._show_handlers)
         child.respond_to(RunHandler, self._run_again)
+        child.respond_to(CancelHandler, self._cancel)
         child.reporter.before_metrics.append(self._before_report)
 
     def _reconfigure(self, _change: frames.Reconfigure) -> None:
@@ -199,9 +209,29 @@ class Worker:
     # --- commands and monitoring --------------------------------------------------------------------------------------
 
     def _show_handlers(self, _question: ShowHandlers) -> list[HandlerStatus]:
-        runs, loading = self._runner.rows(), self._runner.find_loading()
-        rows = self._dispatcher.histories.rows(self._ledger.handlers, self._dispatcher.lanes)
-        return fit_rows([structs.replace(row, runs=runs.get(row.id, []), is_loading=row.id in loading) for row in rows])
+        runs, loading, retries = self._runner.rows(), self._runner.find_loading(), self._dispatcher.count_retries()
+        rows = self._dispatcher.histories.rows(self._ledger.list_handlers(), self._dispatcher.lanes)
+        for index, row in enumerate(rows):
+            backlog = self._count_backlog(row.id)
+            row.queued, row.retrying = row.queued + backlog.queued, retries[row.id] + backlog.retrying
+            row.runs, row.is_loading = runs.get(row.id, []), row.id in loading
+            row.worker, row.is_removed = self._child.name, index >= len(self._ledger.handlers)
+        return fit_rows(rows)
+
+    def _count_backlog(self, identity: str) -> RunCounts:
+        counts = RunCounts()
+        for part in self._parts.values():
+            counts.add(part.count_backlog(identity) or RunCounts())
+        return counts
+
+    def _cancel(self, question: CancelHandler) -> RunCounts:
+        self._take_events(math.inf)
+        counts = self._count_backlog(question.identity)
+        for part in self._parts.values():
+            part.cancel_backlog(question.identity)
+        counts.add(self._dispatcher.cancel_handler(question.identity, question.author))
+        self._child.metrics.counters["serfmp.events.cancelled"] += counts.running + counts.queued + counts.retrying
+        return counts
 
     def _run_again(self, question: RunHandler) -> StartedRun | None:
         spec = next((spec for spec in self._ledger.handlers if spec.identity == question.identity), None)
@@ -230,13 +260,18 @@ class Worker:
         gauge("serfmp.queue.invocations", lanes.queued)
         gauge("serfmp.queue_limit.invocations", sum(spec.queue.limit for spec in self._ledger.handlers))
         gauge("serfmp.handlers.running", lanes.in_flight)
+        self._child.reporter.current_gauges = to_gauges(
+            QueueDepth(spec.public_title, lanes.counts(f"{kind} {spec.identity}")[0], spec.queue.limit)
+            for spec in self._ledger.list_handlers()[:TABLE_ROWS]
+            for kind in ("event", "query")
+        )
         rows = self._dispatcher.histories.rows(self._ledger.handlers[:TABLE_ROWS], lanes)
         now = self._loop.clock()
         if rows != self._rows or now >= self._rows_due_at:
             self._rows, self._rows_due_at = rows, now + TABLE_PERIOD
             table = [structs.asdict(row) | {"last": structs.asdict(row.last[-1]) if row.last else None} for row in rows]
             for row in table:
-                del row["runs"], row["error"], row["is_loading"]
+                del row["runs"], row["error"], row["is_loading"], row["retrying"], row["worker"], row["is_removed"]
             self._child.reporter.publish("handler.table", {"handlers": table})
 
     # --- stopping -----------------------------------------------------------------------------------------------------

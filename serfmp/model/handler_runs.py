@@ -1,7 +1,7 @@
-"""The rows of `serfmp handlers`, and the handler and the event for `serfmp handlers run`."""
+"""The rows and gauges that describe handlers, and the requests of `serfmp handlers run` and `cancel`."""
 
 from collections.abc import Callable, Iterable, Sequence
-from typing import Self
+from typing import Final, NamedTuple, Self
 
 import msgspec
 
@@ -18,6 +18,10 @@ from serfmp.model.handler_specs import HandlerEvent, HandlerSpec, parse_pattern
 from serfmp.model.members import Member
 from serfmp.model.questions import Question
 from serfmp.model.values import ValueEntry
+
+QUEUE_SIZE_GAUGE: Final = "serfmp.handler.queue."
+QUEUE_LIMIT_GAUGE: Final = "serfmp.handler.queue_limit."
+"""Prefixes of the gauges of each handler."""
 
 
 class EndedRun(msgspec.Struct, frozen=True):
@@ -63,11 +67,35 @@ class HandlerStatus(msgspec.Struct):
     error: str = ""
     is_loading: bool = False
     """Whether a call would have to wait for an import that begins in advance. Only `serfmp.testing` reads it."""
+    retrying: int = 0
+    worker: str = ""
+    is_removed: bool = False
+
+    @property
+    def text(self) -> str:
+        """The handler in the form of `-event-handler`."""
+        return f"{','.join(self.on)}={self.command}"
 
     @classmethod
     def of(cls, spec: HandlerSpec) -> Self:
         """Return the status of a handler that has not run."""
         return cls(spec.identity, spec.title, [str(pattern) for pattern in spec.patterns], spec.action.text)
+
+
+class QueueDepth(NamedTuple):
+    """The number of queued runs of a handler, and its limit."""
+
+    label: str
+    size: float
+    limit: float
+
+
+def to_gauges(depths: Iterable[QueueDepth]) -> dict[str, float]:
+    """Return the gauges of these queues. Of several with one label, the fullest counts."""
+    gauges = {}
+    for depth in sorted(depths, key=lambda depth: depth.size / depth.limit):
+        gauges[QUEUE_SIZE_GAUGE + depth.label], gauges[QUEUE_LIMIT_GAUGE + depth.label] = depth.size, depth.limit
+    return gauges
 
 
 class ShowHandlers(Question[list[HandlerStatus]], frozen=True):
@@ -90,14 +118,41 @@ class RunHandler(Question[StartedRun], frozen=True):
     """Whether `event` is only for the case that the handler's last event is not known."""
 
 
+class RunCounts(msgspec.Struct):
+    """Numbers of runs by their state. Each run counts once."""
+
+    running: int = 0
+    queued: int = 0
+    retrying: int = 0
+
+    def add(self, other: "RunCounts") -> None:
+        """Add other runs."""
+        self.running += other.running
+        self.queued += other.queued
+        self.retrying += other.retrying
+
+
+class CancelHandler(Question[RunCounts], frozen=True):
+    """Ask a worker to cancel all unfinished runs of a handler. `author` is for the log."""
+
+    identity: str
+    author: str
+
+
 def find_handler(specs: Sequence[HandlerSpec], name: str) -> HandlerSpec:
     """Return the handler with this name, command, or text `FILTERS=COMMAND`. Raise `UserError`."""
-    found = {_text(spec): spec for spec in specs if name in {spec.title, _text(spec)}}
+    identity = find_rows([HandlerStatus.of(spec) for spec in specs], name)[-1].id
+    return next(spec for spec in specs if spec.identity == identity)
+
+
+def find_rows(rows: Sequence[HandlerStatus], name: str) -> list[HandlerStatus]:
+    """Return the rows of a handler as for `find_handler`. There are several if only their options differ."""
+    found = [row for row in rows if name in {row.name, row.text}]
     if not found:
-        raise UserError(unknown_handler(name, [spec.title for spec in specs]))
-    if len(found) > 1:
-        raise UserError(f"{len(found)} handlers have the command '{name}'; choose one of: {'; '.join(found)}")
-    return next(iter(found.values()))
+        raise UserError(unknown_handler(name, [row.name for row in rows]))
+    if len(texts := dict.fromkeys(row.text for row in found)) > 1:
+        raise UserError(f"{len(texts)} handlers have the command '{name}'; choose one of: {'; '.join(texts)}")
+    return found
 
 
 def unknown_handler(name: str, known: Iterable[str]) -> str:
@@ -141,7 +196,3 @@ def build_event(
             f"Handler '{spec.title}' does not run for '{text}', only for {', '.join(map(str, spec.patterns))}"
         )
     return event
-
-
-def _text(spec: HandlerSpec) -> str:
-    return f"{','.join(map(str, spec.patterns))}={spec.action.text}"

@@ -348,6 +348,21 @@ class StartedRun(TypedDict):
     LastEvent: bool
 
 
+class CancelHandler(TypedDict):
+    """The handler whose runs to cancel. `By` is `USER@HOST` of the command, as the client claims."""
+
+    Name: str
+    By: str
+
+
+class CancelledRuns(TypedDict):
+    """The numbers of runs that were stopped, and of queued runs and pending retries that were dropped."""
+
+    Running: int
+    Queued: int
+    Retrying: int
+
+
 class Uptime(TypedDict):
     """The time since the start of the agent."""
 
@@ -698,6 +713,7 @@ COMMANDS: Final = {
     "handlers": RpcCommand(answer=Handlers, is_extension=True),
     "reload": RpcCommand(answer=Reloaded, is_extension=True),
     "run-handler": RpcCommand(RunHandler, StartedRun, is_extension=True),
+    "cancel-handler": RpcCommand(CancelHandler, CancelledRuns, needs="since version 0.8.0"),
     "uptime": RpcCommand(answer=Uptime, is_extension=True, also_for=Purpose.READ),
     "why": RpcCommand(Node, History, is_extension=True, also_for=Purpose.READ),
     "services": RpcCommand(ServiceQuestion, Services, needs=_SECOND_RELEASE, also_for=Purpose.READ),

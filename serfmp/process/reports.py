@@ -56,6 +56,8 @@ class Reporter:
         self.metrics = Metrics()
         self.before_metrics: list[Callable[[], None]] = []
         """Called before each report of metrics, to set gauges."""
+        self.current_gauges: dict[str, float] = {}
+        """Further gauges, whose names come and go. Their owner replaces the dict, and limits its size."""
         self._messages: list[frames.Message] = []
         self._has_timer = False
         """Whether a report of messages is scheduled."""
@@ -98,7 +100,7 @@ class Reporter:
         for prepare in self.before_metrics:
             prepare()
         counters, gauges, samples = self.metrics.changes()
-        if self._send(frames.Report(self._name, counters, gauges, samples, self._messages)):
+        if self._send(frames.Report(self._name, counters, gauges | self.current_gauges, samples, self._messages)):
             self.metrics.mark_reported(counters)
 
     def _send(self, report: frames.Report) -> bool:

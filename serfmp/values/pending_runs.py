@@ -6,6 +6,8 @@ Values are state, not history. A run is *pending* for each matching key whose pr
 A key whose run fails waits for a growing pause, and does not delay other keys. An *old delete* is the delete of a key
 which the handler has never handled. There may be thousands, and they arrive first, so they wait until the agent is sure
 of its map and the handler has nothing else to do.
+
+A write whose run the operator has cancelled is not handled, but has no pending run either.
 """
 
 from __future__ import annotations
@@ -47,6 +49,8 @@ class PendingRuns:
         self._due: dict[str, None] = {}
         self._old_deletes: dict[str, None] = {}
         self._failures: dict[str, _Failure] = {}
+        self.cancelled: set[bytes] = set()
+        """The hashes of the writes whose runs were cancelled."""
 
     def queue_all(self, ordered: Iterable[ValueEntry]) -> None:
         """Replace the queue by the result of `in_handling_order`. Keys that have failed keep their pause."""
@@ -73,6 +77,15 @@ class PendingRuns:
                 return entry
         return None
 
+    def list_queued(self) -> list[str]:
+        """Return the keys whose run is due."""
+        return [key for key in self._due | self._old_deletes if self._is_pending(self._entries.get(key))]
+
+    def cancel(self) -> None:
+        """Cancel the runs for all present entries."""
+        unhandled = [entry for entry in self._entries.values() if not self._is_handled(entry)]
+        self.cancelled = {entry.digest for entry in unhandled if self.spec.runs(ValueChanged(entry))}
+
     def note_failure(self, key: str, report: str) -> float:
         """Record that the run for the present entry has failed. Return the seconds after which to `queue` the key."""
         last = self._failures.get(key)
@@ -89,6 +102,8 @@ class PendingRuns:
         if self._is_handled(entry):
             return ValueState.APPLIED, ""
         name = public_name(self.spec)
+        if entry.digest in self.cancelled:
+            return ValueState.FAILED, f"{name} was cancelled"
         if entry.key in self._failures:
             return ValueState.FAILED, f"{name} failed: {self._failures[entry.key].report}"
         return ValueState.PENDING, f"{name} {'runs' if is_running else 'is queued'}"
@@ -98,9 +113,12 @@ class PendingRuns:
         key = next(iter(keys))
         del keys[key]
         entry = self._entries.get(key)
-        if entry is None or self._is_handled(entry) or not self.spec.runs(ValueChanged(entry)):
-            return None
-        return entry
+        return entry if self._is_pending(entry) else None
+
+    def _is_pending(self, entry: ValueEntry | None) -> bool:
+        if entry is None or entry.digest in self.cancelled or self._is_handled(entry):
+            return False
+        return bool(self.spec.runs(ValueChanged(entry)))
 
     def _is_handled(self, entry: ValueEntry) -> bool:
         # By the hash, because two writes can have one version.

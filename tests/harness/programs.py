@@ -42,6 +42,7 @@ OPTIONAL = {
     "git": ("git", "tests of the distribution"),
     "zsh": ("zsh", "completion in zsh"),
     "fish": ("fish", "completion in fish"),
+    "sudo": ("sudo", "the test of stopping a run"),
     "busybox": ("busybox-static", "tests with containers"),
     "micromamba": ("", "tests with Consul, Traefik, CoreDNS and Podman (see https://mamba.readthedocs.io)"),
 }

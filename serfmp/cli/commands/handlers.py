@@ -1,4 +1,4 @@
-"""`serfmp handlers`: lists the agent's handlers with their last results, or runs one again.
+"""`serfmp handlers`: lists the agent's handlers with their last results, runs one again, or cancels its runs.
 
 The table has a line per handler. With a name or `-verbose`, the current and the last runs follow, the latest first,
 with the end of their output. JSON always has all of this.
@@ -24,8 +24,13 @@ from serfmp.client import Client, Handler, HandlerResult, HandlerRun
 from serfmp.errors import UserError
 from serfmp.model.handler_runs import unknown_handler
 from serfmp.text.escaping import visible
+from serfmp.text.plurals import counted
 
-COLUMNS: Final = ("handler", "on", "queued", "running", "ended", "failed", "dropped", "last")
+COLUMNS: Final = ("handler", "on", "queued", "running", "ended", "failed", "dropped", "last", "retrying", "worker")
+"""The columns for programs, to which new ones are appended."""
+
+TEXT_COLUMNS: Final = (*(column for column in COLUMNS if column != "last"), "last")
+"""The columns for people. The last result can be long."""
 
 SHOWN: Final = 60
 """Maximum length of a name in the table."""
@@ -46,8 +51,12 @@ _verbose_flag = switch("-verbose", help="Also show every handler's current and r
 @click.group(
     "handlers",
     cls=Group,
-    usage="[options] [name | run name [event [payload]]]",
-    examples=["serfmp handlers deploy", "serfmp handlers run deploy user:deploy v1.2.3"],
+    usage="[options] [name | run name [event [payload]] | cancel name]",
+    examples=[
+        "serfmp handlers deploy",
+        "serfmp handlers run deploy user:deploy v1.2.3",
+        "serfmp handlers cancel deploy",
+    ],
 )
 def run() -> None:
     """Show the agent's event handlers: queued, running and failed counts, and the last result. With a name, show only
@@ -80,6 +89,35 @@ def _run(rpc: RpcOptions, form: str, verbose: bool, name: str | None, event: str
     return _run_again(rpc, form, name, event, payload)
 
 
+@run.command("cancel", acts=True)
+@format_flag()
+@_verbose_flag
+@rpc_options
+@click.argument("name", required=False)
+def _cancel(rpc: RpcOptions, form: str, verbose: bool, name: str | None) -> int:
+    """Stop a handler's runs on this node, drop its queued runs and retries, and print how many there were. Later
+    events run the handler as usual.
+    """
+    if name is None:  # a handler may be called "cancel"
+        return _show_handlers(rpc, form, verbose, ("cancel",))
+    _require_plain_format(form)
+    with connected(rpc) as client, explained("Error cancelling the handler"):
+        counts = client.cancel_handler(name)
+    if form == "json":
+        say(go_json(asdict(counts)))
+    elif counts.running or counts.queued or counts.retrying:
+        dropped = f"{counted(counts.queued, 'queued run')} and {counted(counts.retrying, 'retry', 'retries')}"
+        say(f"Cancelled '{visible(name)}': stopping {counted(counts.running, 'run')}, dropped {dropped}")
+    else:
+        say(f"Handler '{visible(name)}' has no runs to cancel")
+    return 0
+
+
+def _require_plain_format(form: str) -> None:
+    if form not in {"text", "json"}:
+        raise invalid_format(f"Invalid format: {form}", ("text", "json"))
+
+
 def _show_handlers(rpc: RpcOptions, form: str, verbose: bool, words: tuple[str, ...]) -> int:
     if len(words) > 1:
         raise UsageError("Specify at most one handler.")
@@ -88,8 +126,8 @@ def _show_handlers(rpc: RpcOptions, form: str, verbose: bool, words: tuple[str, 
     if words:
         names = [handler.name for handler in handlers]
         handlers = tuple(handler for handler in handlers if words[0] in {handler.name, handler.text})
-        if not handlers and words == ("run",):
-            raise UsageError("Specify the handler to run.")
+        if not handlers and words[0] in {"run", "cancel"}:
+            raise UsageError(f"Specify the handler to {words[0]}.")
         if not handlers:
             raise UsageError(visible(unknown_handler(words[0], names)), words=())
     for error in sorted({handler.error for handler in handlers if handler.error}):
@@ -101,7 +139,7 @@ def _show_handlers(rpc: RpcOptions, form: str, verbose: bool, words: tuple[str, 
     if not handlers:
         say("The agent has no handlers.")
         return 0
-    say(table([COLUMNS, *(_row(handler) for handler in handlers)]))
+    say(table([TEXT_COLUMNS, *(_row(handler) for handler in handlers)]))
     for handler in handlers if words or verbose else ():
         say(f"\n{visible(handler.name)}")
         for current in reversed(handler.runs):
@@ -117,8 +155,7 @@ def _show_handlers(rpc: RpcOptions, form: str, verbose: bool, words: tuple[str, 
 
 def _run_again(rpc: RpcOptions, form: str, name: str, event: str, payload: str) -> int:
     """Run a handler and print its result. Return the exit code."""
-    if form not in {"text", "json"}:
-        raise invalid_format(f"Invalid format: {form}", ("text", "json"))
+    _require_plain_format(form)
     with connected(rpc) as client, explained("Error running the handler"):
         asked_at = time.monotonic()
         number, is_last = client.run_handler(name, event, os.fsencode(payload))
@@ -153,9 +190,9 @@ def _wait_for_result(client: Client, name: str, number: int, asked_at: float) ->
             time.sleep(POLL_S)
             continue
         known_at = time.monotonic()
-        # It was dropped, or the process that has the results was restarted.
+        # It was dropped or cancelled, or the process that has the results was restarted.
         if not any(handler.queued or handler.running for handler in handlers):
-            raise UserError("The run finished, but its result was lost; see the agent's log")
+            raise UserError("The run was cancelled or dropped, or its result was lost; see the agent's log")
         waited_s = time.monotonic() - asked_at
         if waited_s >= BUSY_S and not is_reported:
             is_reported = True
@@ -173,13 +210,17 @@ def _wait_for_result(client: Client, name: str, number: int, asked_at: float) ->
 def _cells(handler: Handler) -> list[Plain]:
     last = (handler.last[-1].error or "ok") if handler.last else None
     numbers = [handler.queued, handler.running, handler.ended, handler.failed, handler.dropped]
-    return [handler.name, handler.on, *numbers, last]
+    return [handler.name, handler.on, *numbers, last, handler.retrying, handler.worker]
 
 
 def _row(handler: Handler) -> list[str]:
-    name, *others = [cell_text(cell) or "-" for cell in _cells(handler)]
+    cells = dict(zip(COLUMNS, _cells(handler), strict=True))
+    # `running` includes the retries that keep a place in the queue. Those of a value handler keep none.
+    cells["running"] = max(handler.running - handler.retrying, len(handler.runs))
+    name, *others = [cell_text(cells[column]) or "-" for column in TEXT_COLUMNS]
     name = name.replace("|", "¦")
-    return [name if len(name) <= SHOWN else name[: SHOWN - 1] + "…", *others]
+    name = name if len(name) <= SHOWN else name[: SHOWN - 1] + "…"
+    return [f"{name} (removed)" if handler.is_removed else name, *others]
 
 
 def _print_result(result: HandlerResult) -> None:

@@ -6,7 +6,7 @@ result: the asker of a query, the part that has submitted a job, or only the log
 If the host is short of descriptors, processes or memory, all invocations wait until a run can be started again.
 """
 
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Iterable, Sequence
 from functools import cached_property, partial
 from typing import Annotated, Final
@@ -17,6 +17,7 @@ from serfmp.backoff import doubled
 from serfmp.bound import Bound
 from serfmp.events.executors import PreparedRun, ShortageError, StartError
 from serfmp.events.executors.environment_file import read_variables
+from serfmp.events.executors.script import has_exited
 from serfmp.events.handlers import rendered_files
 from serfmp.events.handlers.history import DropLog, Histories
 from serfmp.events.handlers.invocation import Invocation, Job, create_cause
@@ -28,6 +29,7 @@ from serfmp.events.handlers.results import CANCELLED, Fate, Result, log_lines
 from serfmp.events.handlers.retries import Retries
 from serfmp.events.handlers.runner import Runner
 from serfmp.model.events import Event, MembersChanged
+from serfmp.model.handler_runs import RunCounts
 from serfmp.model.handler_specs import HandlerEvent, HandlerSpec
 from serfmp.model.run_policy import UNTIL_DONE, Overflow
 from serfmp.process.background import BackgroundThread
@@ -46,6 +48,9 @@ RETRY_MAX: Final = 1.0
 """Seconds until the next attempt after a start has failed because of a shortage. They double with each attempt."""
 
 _DROPPED: Final = Result(error="dropped, because the handler's queue is full", fate=Fate.DROPPED)
+
+_BY_OPERATOR: Final = Result(failure="cancelled")
+"""The result of what `cancel_handler` has ended. A job's owner treats it as a failed run."""
 
 
 class Dispatcher:
@@ -69,6 +74,8 @@ class Dispatcher:
         self._prepared: deque[Invocation] = deque()
         """Invocations in flight whose `env_file` has been read. The rest of their groups waits until they start."""
         self._cancelled: set[int] = set()
+        self._stopped: set[int] = set()
+        """Runs that `cancel_handler` has stopped. They fail, even if their cleanup exits with 0."""
         self._shortage_delay = 0.0
         """Seconds between attempts to start a run during a shortage; 0 without a shortage."""
         self._next_attempt = 0.0
@@ -113,6 +120,40 @@ class Dispatcher:
         self.withhold(number)
         if (invocation := self._ledger.invocations.get(number)) and (run := self._runner.find(number)):
             run.stop(invocation.spec.run.grace, reason)
+
+    def cancel_handler(self, identity: str, author: str) -> RunCounts:
+        """Stop the runs of a handler, and drop its queued runs and retries. No successor starts any of them."""
+        counts, dropped = RunCounts(), []
+        for invocation in [one for one in self._ledger.invocations.values() if one.spec.identity == identity]:
+            number = invocation.number
+            if run := self._runner.find(number):
+                self.withhold(number)
+                if not has_exited(run):
+                    counts.running += 1
+                    self._stopped.add(number)
+                    run.stop(invocation.spec.run.grace, f"was cancelled by {author}")
+                continue
+            if number in self._retries.waiting:
+                counts.retrying += 1
+                self._retries.hasten(invocation)
+            else:
+                counts.queued += 1
+            if self.lanes.drop(invocation):
+                dropped.append(invocation)
+            else:  # its `env_file` is being read
+                self.withhold(number)
+                self._ledger.begin(invocation)
+        self._ledger.finish(dropped)
+        for invocation in dropped:
+            if invocation.cause.job:
+                invocation.cause.job.on_end(_BY_OPERATOR)
+            elif invocation.cause.deadline > self._loop.clock():
+                self._answers.on_failure(invocation, _BY_OPERATOR.reason.encode())
+        return counts
+
+    def count_retries(self) -> Counter[str]:
+        """Return the number of invocations that wait for a retry, by the identity of their handler."""
+        return Counter(self._ledger.invocations[number].spec.identity for number in self._retries.waiting)
 
     def withhold(self, number: int) -> None:
         """Begin no further attempt of an invocation. Unless it is running, it ends with the result `CANCELLED`."""
@@ -293,6 +334,10 @@ class Dispatcher:
 
     def _on_result(self, invocation: Invocation, result: Result) -> None:
         spec, cause = invocation.spec, invocation.cause
+        if invocation.number in self._stopped:
+            self._stopped.remove(invocation.number)
+            # Without the signal, which a rollout with -reboot would take for the shutdown.
+            result = structs.replace(result, failure=_BY_OPERATOR.failure, code=None, signal=0)
         run = self.histories.add(invocation, result)
         self._child.metrics.sample(f"agent.invoke.{spec.public_title}", result.seconds * 1000)
         if self._child.is_monitored:

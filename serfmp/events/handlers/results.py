@@ -62,7 +62,7 @@ class Result(msgspec.Struct, frozen=True):
     explanation: str = ""
     """The likely cause of the exit code."""
     failure: str = ""
-    """How a Python function has failed, such as `raised KeyError`. It has none of the function's texts."""
+    """A reason that replaces the exit status, such as `raised KeyError`. It has none of a Python function's texts."""
     was_refused: bool = False
     """Whether a TCP or HTTP check has found that nothing listens."""
     fate: Fate = Fate.ENDED

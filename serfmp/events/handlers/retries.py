@@ -13,6 +13,8 @@ from serfmp.config.template import RETRY_LIMIT
 from serfmp.model.run_policy import BACKOFF_LIMIT
 
 if TYPE_CHECKING:
+    from collections.abc import Collection
+
     from serfmp.events.handlers.invocation import Invocation
     from serfmp.events.handlers.lanes import Lanes
     from serfmp.events.handlers.ledger import Ledger
@@ -48,6 +50,11 @@ class Retries:
         """Continue to wait for a retry that an earlier worker has planned."""
         self._lanes.adopt(invocation)
         self._requeue_at(invocation.retry_at, invocation)
+
+    @property
+    def waiting(self) -> Collection[int]:
+        """The numbers of the invocations that wait."""
+        return self._timers.keys()
 
     def hasten(self, invocation: Invocation) -> None:
         """End the wait of an invocation for its next attempt, if it waits."""

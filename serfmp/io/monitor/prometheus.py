@@ -28,6 +28,8 @@ _LABELLED: Final = (
     ("serfmp.queue.oversize.", "serfmp_queue_oversize", "queue"),
     ("serfmp.queue.", "serfmp_queue_size", "queue"),
     ("serfmp.queue_limit.", "serfmp_queue_limit", "queue"),
+    ("serfmp.handler.queue.", "serfmp_handler_queue_size", "handler"),
+    ("serfmp.handler.queue_limit.", "serfmp_handler_queue_limit", "handler"),
     ("serfmp.loop.late_ms.", "serfmp_loop_late_ms", "process"),
     ("serfmp.process.ended.", "serfmp_process_ended", "process"),
 )
@@ -36,7 +38,7 @@ _LABELLED: Final = (
 ALWAYS: Final = (
     *(f"serf.member.{what}" for what in ("join", "left", "failed", "flap", "update")),
     *(f"memberlist.msg.{what}" for what in ("alive", "suspect", "dead")),
-    *(f"serfmp.events.{what}" for what in ("finished", "failed", "dropped", "cut_short", "retried")),
+    *(f"serfmp.events.{what}" for what in ("finished", "failed", "dropped", "cut_short", "retried", "cancelled")),
     "serf.events",
     "serf.queries",
     "agent.ipc.accept",

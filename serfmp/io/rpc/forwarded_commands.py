@@ -10,12 +10,25 @@ from msgspec.structs import replace
 from serfmp.errors import UserError
 from serfmp.io.rpc.command_group import CommandGroup
 from serfmp.model import rpc_commands as rpc
-from serfmp.model.handler_runs import HandlerStatus, RunHandler, ShowHandlers, StartedRun, build_event, find_handler
+from serfmp.model.handler_runs import (
+    CancelHandler,
+    HandlerStatus,
+    RunCounts,
+    RunHandler,
+    ShowHandlers,
+    StartedRun,
+    build_event,
+    find_handler,
+    find_rows,
+)
 from serfmp.model.questions import ReloadConfig, Reloaded, SettingRow, ShowConfig
 
 if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
     from serfmp.io.rpc.client_connection import Connection
     from serfmp.io.rpc.request_reader import ClientRequest
+    from serfmp.model.questions import AnswerT, Question
 
 TIMEOUT: Final = 5.0
 """Seconds for the response of another process."""
@@ -26,6 +39,9 @@ WORKERS_TIMEOUT: Final = 1.0
 RELOAD_TIMEOUT: Final = 20.0
 """Seconds for a reload, which reads files and involves all processes."""
 
+AUTHOR_SHOWN: Final = 200
+"""Maximum characters of the author that a client claims."""
+
 RETRY_PAUSE: Final = 0.05
 """Seconds after which the workers are asked again for a handler that none of them has yet."""
 
@@ -34,30 +50,88 @@ class ForwardedCommands(CommandGroup):
     """The commands that the supervisor and the workers answer."""
 
     def _do_handlers(self, client: Connection, request: ClientRequest) -> None:
-        missing = set(self._workers())
+        def respond(rows: list[HandlerStatus], error: str) -> None:
+            client.answer_with(request, rpc.Handlers(Handlers=self._merge_rows(rows, error)))
+
+        self._collect_rows(client, request, WORKERS_TIMEOUT, respond)
+
+    def _do_cancel_handler(self, client: Connection, request: ClientRequest, body: rpc.CancelHandler) -> None:
+        """Cancel the runs of a handler in each worker that has it. A reload may have removed or moved it."""
+        author = f"{body['By'][:AUTHOR_SHOWN]} ({client.name})" if body["By"] else client.name
+
+        def cancel(rows: list[HandlerStatus], error: str) -> None:
+            name = body["Name"]
+            if error and not any(name in {row.name, row.text} for row in rows):
+                raise UserError(f"nothing was cancelled: {error}; try again")
+            found = find_rows(self._merge_rows(rows, error), name)
+            self._child.log("INFO", "agent.ipc", f"Cancellation of handler '{found[0].name}' requested by {author}")
+            identities = {row.id for row in found}
+            questions = [(row.worker, CancelHandler(row.id, author)) for row in rows if row.id in identities]
+            self._ask_workers(client, request, questions, TIMEOUT, partial(respond, found[0].name))
+
+        def respond(name: str, answers: list[RunCounts], error: str) -> None:
+            if error:
+                raise UserError(f"the result is unknown: {error}; try again")
+            total = RunCounts()
+            for counts in answers:
+                total.add(counts)
+            text = f"{total.running} running, {total.queued} queued, {total.retrying} awaiting a retry"
+            self._child.log("WARN", "agent", f"Handler '{name}' was cancelled by {author}: {text}")
+            answer = rpc.CancelledRuns(Running=total.running, Queued=total.queued, Retrying=total.retrying)
+            client.answer_with(request, answer)
+
+        self._collect_rows(client, request, TIMEOUT, cancel)
+
+    def _merge_rows(self, rows: list[HandlerStatus], error: str) -> list[HandlerStatus]:
+        """Return a row for each configured handler, and then for each removed handler that has runs."""
         known: dict[str, HandlerStatus] = {}
+        for row in sorted(rows, key=lambda row: row.is_removed):
+            if (first := known.get(row.id)) is None:
+                known[row.id] = replace(row)
+            else:  # a reload has moved it, and this worker has its earlier runs
+                first.queued, first.running = first.queued + row.queued, first.running + row.running
+                first.retrying, first.runs = first.retrying + row.retrying, row.runs + first.runs
+        # A worker that does not respond must not hide its handlers.
+        unknown = [replace(HandlerStatus.of(spec), error=error) for spec in self._child.config.handlers]
+        configured = [replace(known.pop(row.id, row), is_removed=False) for row in unknown]
+        return configured + [replace(row, is_removed=True) for row in known.values() if row.queued or row.running]
+
+    def _collect_rows(
+        self,
+        client: Connection,
+        request: ClientRequest,
+        timeout: float,
+        done: Callable[[list[HandlerStatus], str], None],
+    ) -> None:
+        def flatten(tables: list[list[HandlerStatus]], error: str) -> None:
+            done([row for table in tables for row in table], error)
+
+        self._ask_workers(client, request, [(worker, ShowHandlers()) for worker in self._workers()], timeout, flatten)
+
+    def _ask_workers(
+        self,
+        client: Connection,
+        request: ClientRequest,
+        questions: Sequence[tuple[str, Question[AnswerT]]],
+        timeout: float,
+        done: Callable[[list[AnswerT], str], None],
+    ) -> None:
+        """Send each question to its worker. Call `done` with all answers, and the errors of the other workers."""
+        answers: list[AnswerT] = []
         errors: list[str] = []
 
-        def receive(worker: str, rows: list[HandlerStatus] | None, error: str) -> None:
-            known.update({row.id: row for row in rows or ()})
-            if error:
+        def receive(answer: AnswerT | None, error: str) -> None:
+            if answer is None:
                 errors.append(error)
-            missing.remove(worker)
-            if not missing:
-                respond()
+            else:
+                answers.append(answer)
+            if len(answers) + len(errors) == len(questions):
+                done(answers, "; ".join(errors))
 
-        def respond() -> None:
-            # A worker that does not respond must not hide its handlers.
-            rows = [
-                known.get(spec.identity) or replace(HandlerStatus.of(spec), error="; ".join(errors))
-                for spec in self._child.config.handlers
-            ]
-            client.answer_with(request, rpc.Handlers(Handlers=rows))
-
-        if not missing:
-            respond()
-        for worker in self._workers():
-            self._ask_process(client, request, worker, ShowHandlers(), WORKERS_TIMEOUT, partial(receive, worker))
+        if not questions:
+            done([], "")
+        for worker, question in questions:
+            self._ask_process(client, request, worker, question, timeout, receive)
 
     def _do_run_handler(self, client: Connection, request: ClientRequest, body: rpc.RunHandler) -> None:
         """Run a handler for its last event, or for an event made from the request."""

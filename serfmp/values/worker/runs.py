@@ -15,18 +15,21 @@ from __future__ import annotations
 import math
 from functools import partial
 from itertools import islice
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Annotated, Final
 
 import msgspec
 
+from serfmp.bound import Bound
 from serfmp.events.handlers.invocation import Job
 from serfmp.events.handlers.query_answers import failure_report
 from serfmp.events.part import WorkerAccess, WorkerPart
 from serfmp.model.doubt import VALUES_DOUBT_TABLE, ValuesDoubt
 from serfmp.model.events import EventKind, MembersChanged, ValueChanged
+from serfmp.model.handler_runs import RunCounts
 from serfmp.model.requests import HandledValuesRequest
 from serfmp.model.value_status import ValueState
 from serfmp.model.values import VALUES_TABLE, ValueEntry
+from serfmp.process.packing import pack, unpack
 from serfmp.process.table_copy import TableCopy
 from serfmp.text.digests import short_digest
 from serfmp.values.handled import HandledWrites
@@ -49,11 +52,18 @@ RENDER_DELAY: Final = 0.1
 
 KEYS_PER_REPORT: Final = 256
 
+CANCELLED_SIZE: Final[Annotated[int, Bound("a restarted worker repeats the cancelled runs")]] = 1024 * 1024
+"""Maximum number of bytes with which a worker remembers the writes whose runs were cancelled. Each takes 10."""
+
+_CANCELLED_NOTE: Final = "cancelled values"
+
 
 class _ValueHandler(msgspec.Struct):
     pending: PendingRuns
     timers: dict[str, Timer] = {}
     """The end of the pause for each key whose run has failed."""
+    must_cancel: bool = False
+    """Whether it was cancelled before the worker knew its pending runs."""
 
     def end_pause(self, key: str) -> None:
         """Forget the failures of a key."""
@@ -69,6 +79,7 @@ class ValueRuns(WorkerPart):
         child = self._child = worker.child
         self._detector = worker.detector
         self._dispatcher = worker.dispatcher
+        self._ledger = worker.ledger
         self._table = TableCopy(VALUES_TABLE, ValueEntry, self._on_change, self._queue_all)
         self._doubt = TableCopy(VALUES_DOUBT_TABLE, ValuesDoubt, lambda _key, _row: self._on_doubt())
         self.synchronized_at = math.inf if worker.child.start.generation == 1 else -math.inf
@@ -89,7 +100,11 @@ class ValueRuns(WorkerPart):
         self._file: HandledFile | None = None
         if child.start.index == 0:
             self._file = HandledFile(child, self._handled, self._queue_all)
-        self.change_handlers()
+        self._create_handlers()
+        note = self._ledger.notes.get(_CANCELLED_NOTE)
+        for identity, digests in unpack(note).items() if note else ():
+            if identity in self._handlers:
+                self._handlers[identity].pending.cancelled = set(digests)
 
     @property
     def is_saving(self) -> bool:
@@ -107,7 +122,40 @@ class ValueRuns(WorkerPart):
         self._start_all()
 
     def change_handlers(self) -> None:
-        """Follow a change of the dispatcher's handlers. Runs that have failed are repeated at once."""
+        """Follow a change of the dispatcher's handlers. Failed and cancelled runs are repeated at once."""
+        self._create_handlers()
+        self._save_cancelled()
+        self._queue_all()
+
+    def count_backlog(self, identity: str, /) -> RunCounts | None:
+        """Return the number of keys that wait for their turn, and for a retry."""
+        handler = self._handlers.get(identity)
+        if handler is None:
+            return None
+        queued = handler.pending.list_queued()
+        paused = handler.timers.keys() - {*queued, self._running.get(identity)}
+        return RunCounts(queued=len(queued), retrying=len(paused))
+
+    def cancel_backlog(self, identity: str, /) -> None:
+        """Run a handler for no present entry, until the next reload or the next start of the agent."""
+        handler = self._handlers.get(identity)
+        if handler is None:
+            return
+        handler.must_cancel = not self._is_ready
+        if self._is_ready:
+            for key in list(handler.timers):
+                handler.end_pause(key)
+            handler.pending.cancel()
+            self._save_cancelled()
+            self._report(*self._table.rows)
+
+    def _save_cancelled(self) -> None:
+        cancelled = {name: list(one.pending.cancelled) for name, one in self._handlers.items() if one.pending.cancelled}
+        note = pack(cancelled) if cancelled else b""
+        fits = len(note) <= min(CANCELLED_SIZE, self._ledger.size_limit // 16)
+        self._ledger.set_note(_CANCELLED_NOTE, note if fits else b"")
+
+    def _create_handlers(self) -> None:
         for handler in self._handlers.values():
             for key in list(handler.timers):
                 handler.end_pause(key)
@@ -115,7 +163,6 @@ class ValueRuns(WorkerPart):
         for spec in self._dispatcher.handlers:
             if not spec.template and any(pattern.kind is EventKind.VALUE for pattern in spec.patterns):
                 self._handlers[spec.identity] = _ValueHandler(PendingRuns(spec, self._table.rows, self._handled))
-        self._queue_all()
 
     def find_last_event(self, spec: HandlerSpec, _question: RunHandler, /) -> ValueChanged | None:
         """Return the newest value that a handler runs for."""
@@ -128,8 +175,10 @@ class ValueRuns(WorkerPart):
             self._file.take_over()
             self._is_ready = True
             entries = in_handling_order(self._table.rows.values())
-            for handler in self._handlers.values():
+            for identity, handler in self._handlers.items():
                 handler.pending.queue_all(entries)
+                if handler.must_cancel:
+                    self.cancel_backlog(identity)
             self._start_all()
             self._report(*self._table.rows)
 
@@ -184,7 +233,7 @@ class ValueRuns(WorkerPart):
         if handler is None:  # a reload has removed it during the run
             return
         # The failure of a replaced entry is not repeated: the new entry is queued already.
-        if result.reason and self._table.rows.get(entry.key) == entry:
+        if result.reason and self._table.rows.get(entry.key) == entry and entry.digest not in handler.pending.cancelled:
             self._pause(handler, entry.key, result)
         else:
             handler.end_pause(entry.key)

@@ -10,6 +10,7 @@ from urllib.request import ProxyHandler, build_opener
 
 import yaml
 
+from serfmp.client import Client
 from tests.harness import eventually
 
 EXAMPLE = Path(__file__).resolve().parents[3] / "examples" / "monitoring"
@@ -42,3 +43,23 @@ def test_an_agent_exports_every_name_that_dashboard_and_rules_use(launch, loopba
     with suppress(AssertionError):
         eventually(has_all, 30, "all names are exported", interval_s=0.5)
     assert missing == set()
+
+
+def test_the_gauges_of_a_handler_disappear_with_its_last_run(launch, loopback, tmp_path):
+    address, file = loopback.endpoint(loopback.address()), tmp_path / "agent.json"
+    file.write_text(json.dumps({"event_handlers": [{"name": "old", "run": "sleep 600", "on": ["user"]}]}))
+    agent = launch.serfmp("a", extra=[f"-metrics-addr={address}", f"-config-file={file}"])
+
+    def read_sizes():
+        with build_opener(ProxyHandler({})).open(f"http://{address}/metrics", timeout=30) as page:
+            return dict(re.findall(r'serfmp_handler_queue_size\{handler="(.*)"\} (\d+)', page.read().decode()))
+
+    for _ in range(3):
+        agent.event("go")
+    eventually(lambda: read_sizes() == {"old": "2"}, 60, "two runs are queued")
+    file.write_text(json.dumps({"event_handlers": [{"name": "new", "run": "true"}]}))
+    with Client(str(agent.options.rpc)) as client:
+        client.reload()
+        eventually(lambda: read_sizes() == {"old": "2", "new": "0"}, 60, "both are shown")
+        client.cancel_handler("old")
+    eventually(lambda: read_sizes() == {"new": "0"}, 60, "the removed handler is gone")

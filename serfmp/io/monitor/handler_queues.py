@@ -1,0 +1,26 @@
+"""Combines the gauges that workers report for the queues of their handlers.
+
+Handlers with the same command share a label, even in different workers. A limit applies to each of them, so the label
+shows the fullest queue. Unlike other gauges, these disappear: a handler may be removed or renamed.
+"""
+
+from serfmp.model.handler_runs import QUEUE_LIMIT_GAUGE, QUEUE_SIZE_GAUGE, QueueDepth, to_gauges
+
+
+class HandlerQueues:
+    """The last report of each worker."""
+
+    def __init__(self) -> None:
+        self._depths: dict[str, list[QueueDepth]] = {}
+        self._names: set[str] = set()
+
+    def combine(self, worker: str, gauges: dict[str, float]) -> set[str]:
+        """Replace a worker's values in `gauges` by those of the agent. Return the names of gauges that are gone."""
+        labels = [name.removeprefix(QUEUE_SIZE_GAUGE) for name in gauges if name.startswith(QUEUE_SIZE_GAUGE)]
+        self._depths[worker] = [
+            QueueDepth(label, gauges[QUEUE_SIZE_GAUGE + label], gauges[QUEUE_LIMIT_GAUGE + label]) for label in labels
+        ]
+        combined = to_gauges(depth for depths in self._depths.values() for depth in depths)
+        gauges |= {name: value for name, value in combined.items() if name in gauges}
+        gone, self._names = self._names - combined.keys(), set(combined)
+        return gone
