@@ -53,12 +53,16 @@ groups:
         annotations:
           summary: The failure detector of {{ $labels.instance }} is often late by more than a quarter of a second.
       - alert: SerfmpQueueDeep
+        # A queue of one run, as for a render handler, is meant to be full: it keeps only the latest event.
         expr: serfmp_queue_size / serfmp_queue_limit > 0.5
+          or label_replace(serfmp_handler_queue_size / (serfmp_handler_queue_limit > 1) > 0.5,
+          "queue", "of handler $1", "handler", "(.*)")
         for: 1m
         labels:
           severity: warning
         annotations:
           summary: The queue {{ $labels.queue }} of {{ $labels.instance }} is more than half full.
+          description: "`serfmp handlers` shows each handler's backlog, and `serfmp handlers cancel NAME` drops it."
       - alert: SerfmpEventsLost
         expr: increase(serfmp_events_dropped_total[5m]) + increase(serfmp_events_cut_short_total[5m]) > 0
         labels:

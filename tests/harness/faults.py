@@ -10,6 +10,7 @@ import contextlib
 import os
 import signal
 import threading
+import time
 from collections.abc import Iterable, Mapping
 from enum import Enum
 from pathlib import Path
@@ -71,6 +72,15 @@ def inject(fault: Fault, pid: int, directory: Path) -> None:
         case _:
             (directory / "fault").write_text(fault.value, encoding="ascii")
             os.kill(pid, signal.SIGRTMIN)
+
+
+def freeze(pids: Iterable[int], seconds: float) -> None:
+    """Stop each of these processes for a time, and return when it continues."""
+    for pid in pids:
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(pid, signal.SIGSTOP)
+            time.sleep(seconds)
+            os.kill(pid, signal.SIGCONT)
 
 
 def _go_on(process: psutil.Process) -> None:

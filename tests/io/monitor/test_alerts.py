@@ -1,0 +1,212 @@
+"""Each alert of examples/monitoring fires after its condition has been caused on a real agent, and not before.
+
+`promtool` evaluates the shipped rules on a timeline of two real scrapes: the healthy agent, and then the broken one.
+"""
+
+import json
+import re
+import resource
+import shutil
+import subprocess
+from contextlib import suppress
+from itertools import islice
+from pathlib import Path
+from urllib.request import ProxyHandler, build_opener
+
+import pytest
+import yaml
+
+from serfmp.client import Client, ClientError
+from serfmp.values.messages import ValuesDigest, encode_values
+from serfmp.wire.messages import Alive, Dead, Suspect, User
+from tests.harness import eventually
+from tests.harness.commands import run_command
+from tests.harness.faults import freeze
+from tests.harness.invented_members import VERSIONS, send_gossip
+from tests.harness.programs import require
+from tests.harness.rollouts import kill_workers
+from tests.harness.scripted_member import ScriptedMember
+
+RULES = Path(__file__).resolve().parents[3] / "examples" / "monitoring" / "alerts.yml"
+(GROUP,) = yaml.safe_load(RULES.read_text())["groups"]
+ALERTS = {rule["alert"]: rule for rule in GROUP["rules"]}
+
+HEALTHY_MINUTES = 10
+
+CAUSES = {}
+"""The alerts that each function causes."""
+
+
+def causes(*alerts):
+    def register(function):
+        CAUSES[function] = [f"Serfmp{alert}" for alert in alerts]
+        return function
+
+    return register
+
+
+class Fleet:
+    """Agents, and the scrapes of them."""
+
+    def __init__(self, launch, loopback, directory):
+        self._launch, self.loopback, self.directory = launch, loopback, directory
+        self._addresses = {}
+        self._healthy = {}
+
+    def start(self, node, settings, *, join=()):
+        address = self._addresses[node] = self.loopback.endpoint(self.loopback.address())
+        file = self.directory / f"{node}.json"
+        file.write_text(json.dumps({"metrics_addr": str(address), **settings}))
+        return self._launch.serfmp(node, join=join, extra=[f"-config-file={file}"])
+
+    def with_values(self, node):
+        return {"orchestration": True, "standalone": True, "state_dir": str(self.directory / node)}
+
+    def scrape(self):
+        """Return the value of each series, with the labels that Prometheus adds."""
+        series = {}
+        for node, address in self._addresses.items():
+            target, page = f'instance="{node}",job="serfmp"', ""
+            with suppress(OSError), build_opener(ProxyHandler({})).open(f"http://{address}/metrics", timeout=30) as got:
+                page = got.read().decode()
+            series[f"up{{{target}}}"] = float(bool(page))
+            for name, labels, value in re.findall(r"^(\w+)(?:\{(.*)\})? (\S+)$", page, re.MULTILINE):
+                series[f"{name}{{{target},{labels}}}"] = float(value)
+        return series
+
+    def await_silence(self, alerts):
+        """Remember a scrape for which none of these alerts fires."""
+
+        def is_silent():
+            self._healthy = self.scrape()
+            return all(self._evaluate(alert, self._healthy, fires=False) for alert in alerts)
+
+        eventually(is_silent, 60, f"none of {alerts} fires", interval_s=0.5)
+
+    def await_alert(self, alert, step=lambda: None):
+        """Wait until an alert fires. `step` is repeated meanwhile."""
+
+        def fires():
+            step()
+            return self._evaluate(alert, self.scrape(), fires=True)
+
+        eventually(fires, 90, f"{alert} fires", interval_s=0.5)
+
+    def _evaluate(self, alert, broken, *, fires):
+        rule = ALERTS[alert]
+        wait = rule.get("for", "0m")
+        minutes = int(wait[:-1]) * {"m": 1, "h": 60}[wait[-1]] + 2
+        inputs = []
+        for name, value in broken.items() if fires else self._healthy.items():
+            if name.partition("{")[0] in re.findall(r"\w+", rule["expr"]):
+                before = self._healthy.get(name)
+                # A histogram goes on as it did between the scrapes. A counter must suffice as it is.
+                step = value - (before or 0) if "_bucket{" in name else 0
+                values = f"{'_' if before is None else before}x{HEALTHY_MINUTES} {value}+{step}x{minutes}"
+                inputs.append({"series": name, "values": values})
+        check = {
+            "expr": f'count(ALERTS{{alertname="{alert}",alertstate="firing"}}) > bool 0',
+            "eval_time": f"{HEALTHY_MINUTES + minutes}m",
+            "exp_samples": [{"labels": "{}", "value": 1}] * fires,
+        }
+        test = {"interval": "1m", "input_series": inputs, "promql_expr_test": [check]}
+        file = self.directory / "test.yml"
+        file.write_text(yaml.safe_dump({"rule_files": [str(RULES)], "evaluation_interval": "1m", "tests": [test]}))
+        done = subprocess.run(["promtool", "test", "rules", file], capture_output=True, timeout=60, check=False)
+        assert done.returncode == 0 or b"got:" in done.stdout + done.stderr, done
+        return done.returncode == 0
+
+
+@causes("QueueDeep", "EventsLost", "HandlersFail", "LoopLate", "ProcessRestarts", "AgentDown")
+def overload_handlers_and_processes(fleet):
+    stuck = {"on": ["user:stuck"], "run": "sleep 600", "queue": {"limit": 10}}
+    # The second handler has the same label, and is in the other worker.
+    agent = fleet.start("a", {"event_handlers": [stuck, {**stuck, "on": ["user:idle"]}, "user:fails=false"]})
+    yield
+    for alert, event, count in (("QueueDeep", "stuck", 7), ("EventsLost", "stuck", 5), ("HandlersFail", "fails", 6)):
+        for _ in range(count):
+            agent.event(event)
+        fleet.await_alert(f"Serfmp{alert}")
+    fleet.await_alert("SerfmpLoopLate", lambda: freeze(agent.pids_by_role().get("detector", ()), 1.0))
+
+    def kill():
+        with suppress(AssertionError):  # they are being restarted
+            kill_workers(agent)
+
+    fleet.await_alert("SerfmpProcessRestarts", kill)
+    agent.close()
+    fleet.await_alert("SerfmpAgentDown")
+
+
+@causes("MembersFailed", "Flapping", "ProbesSlow", "Unhealthy", "AnswersInDoubt")
+def lose_members(fleet):
+    agent = fleet.start("a", {})
+    with ScriptedMember("b", fleet.loopback.endpoint(fleet.loopback.address()), agent) as member:
+        yield
+        address, port = member.alive.address, member.alive.port
+        for incarnation in range(1, 5):
+            member.send(Dead(incarnation, "b", "a"), Alive(incarnation + 1, "b", address, port, b"", VERSIONS))
+            eventually(lambda: agent.statuses()["b"] == "alive", 60, "b is back")
+        fleet.await_alert("SerfmpFlapping")
+        member.is_silent = True
+        fleet.await_alert("SerfmpProbesSlow")
+        send_gossip(agent, [Alive(1, "c", address, port + 1, b"", VERSIONS)])
+        fleet.await_alert("SerfmpMembersFailed")
+        fleet.await_alert("SerfmpAnswersInDoubt")
+        suspicions = (Suspect(incarnation, "a", "b") for incarnation in range(10, 10000, 2))
+        fleet.await_alert("SerfmpUnhealthy", lambda: member.send(*islice(suspicions, 4)))
+
+
+@causes("ChecksStopped", "CheckFailing", "ServiceDown", "DrainForgotten")
+def break_a_service(fleet):
+    check = {"run": f"test ! -e '{fleet.directory}/broken'", "every": "500ms", "timeout": "1s", "fall": 1}
+    agent = fleet.start("a", {"services": [{"name": "web", "port": 80, "check": check}]})
+    yield
+    (fleet.directory / "broken").touch()
+    fleet.await_alert("SerfmpCheckFailing")
+    fleet.await_alert("SerfmpServiceDown")
+    (fleet.directory / "broken").unlink()
+    eventually(lambda: agent.members()["a"].tags.get("svc.web") == "80", 60, "the service passes")
+    # Without descriptors, the supervisor cannot start another worker.
+    limits = resource.prlimit(agent.pid, resource.RLIMIT_NOFILE)
+    resource.prlimit(agent.pid, resource.RLIMIT_NOFILE, (3, limits[1]))
+    kill_workers(agent)
+    fleet.await_alert("SerfmpChecksStopped")
+    resource.prlimit(agent.pid, resource.RLIMIT_NOFILE, limits)
+    with Client(str(agent.options.rpc)) as client:
+        client.drain()
+    fleet.await_alert("SerfmpDrainForgotten")
+
+
+@causes("ValuesDiffer", "ValuesRefused", "RolloutFailed", "RolloutUnfinished", "StateNotSaved")
+def break_values_and_rollouts(fleet):
+    agent = fleet.start("a", {**fleet.with_values("a"), "event_handlers": ["rollout:deploy=false"]})
+    other = fleet.start("b", {**fleet.with_values("b"), "event_handlers": ["rollout:deploy=false"]})
+    yield
+    with Client(str(agent.options.rpc)) as client:
+        client.set_value("key", b"value")
+        fleet.await_alert("SerfmpValuesDiffer")
+        agent.join(other)
+        invalid = User(encode_values(ValuesDigest("b", 0, (("k" * 200, 1, "b", b""),))))
+        fleet.await_alert("SerfmpValuesRefused", lambda: send_gossip(agent, [invalid]))
+        assert run_command(agent, "rollout", "deploy", "v2", "-force").returncode == 1
+        fleet.await_alert("SerfmpRolloutFailed")
+        fleet.await_alert("SerfmpRolloutUnfinished")
+        shutil.move(fleet.directory / "a", fleet.directory / "moved")
+        (fleet.directory / "a").touch()
+        with pytest.raises(ClientError):
+            client.set_value("key", b"another value")
+        fleet.await_alert("SerfmpStateNotSaved")
+
+
+def test_each_alert_has_a_cause():
+    assert sorted(alert for alerts in CAUSES.values() for alert in alerts) == sorted(ALERTS)
+
+
+@pytest.mark.parametrize("cause", CAUSES, ids=lambda cause: cause.__name__)
+def test_alerts_fire_only_after_their_conditions(launch, loopback, tmp_path, cause):
+    """A cause yields once its agents are healthy."""
+    require("promtool")
+    fleet = Fleet(launch, loopback, tmp_path)
+    for _ in cause(fleet):
+        fleet.await_silence(CAUSES[cause])
