@@ -46,6 +46,8 @@ IMPORTS_LIMIT: Final[Annotated[int, Bound("startup or reload fails", process="su
 START_TIME: Final = 5.0
 """Seconds beyond `import_timeout` after which a process is killed that has not ended by itself."""
 
+_SCRIPT_SUFFIXES: Final = (".sh", ".bash", ".pl", ".rb", ".js", ".bat", ".cmd", ".ps1", ".exe")
+
 
 class Inspection:
     """The imports for one configuration, in rounds. The first round is empty. The constructor raises `UserError`.
@@ -126,7 +128,8 @@ class Inspection:
                 LoadedModule(bytes.fromhex(report.code), module.interpreter, report.directory, tuple(own))
             )
         if faults:
-            raise UserError("\n".join(f"Invalid Python handler: {fault}" for fault in dict.fromkeys(faults)))
+            lines = [f"Invalid Python handler: {fault}" for fault in dict.fromkeys(faults)]
+            raise UserError("\n".join([*lines, *self._explain_scripts()]))
         services = []
         for service in config.services:
             checks = tuple(structs.replace(check, handler=self._complete(check.handler)) for check in service.checks)
@@ -177,6 +180,12 @@ class Inspection:
             with suppress(OSError):  # the working directory was removed
                 return os.path.realpath(os.path.join(self._base, module))
         return module
+
+    def _explain_scripts(self) -> Iterator[str]:
+        """Yield advice for each entry of `handlers` that has failed, and looks like a script or a command line."""
+        for name, module in self._modules.items():
+            if module.is_searched and module.search and module.search.errors and _looks_like_script(name):
+                yield f"-handlers takes Python modules. To run {name} as a script, use -event-handler (event_handlers)."
 
     def _complete(self, spec: HandlerSpec) -> HandlerSpec:
         return self._modules[spec.action.module].complete(spec) if isinstance(spec.action, PythonCall) else spec
@@ -298,6 +307,12 @@ def _find_conflicts(module: str, specs: Sequence[HandlerSpec]) -> Iterator[str]:
                 f"{module}: {names} share a handler process, but have different '{key}' values; "
                 "set it on the module only"
             )
+
+
+def _looks_like_script(entry: str) -> bool:
+    """Return whether a value of `handlers` has a filter, or is neither a Python file nor the name of a module."""
+    is_name = all(part.isidentifier() for part in entry.split(".")) and not entry.endswith(_SCRIPT_SUFFIXES)
+    return "=" in entry or not (is_name or entry.endswith(".py"))
 
 
 def _name_working_directory() -> str:

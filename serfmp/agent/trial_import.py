@@ -83,6 +83,7 @@ class TrialImport:
         self.surroundings = surroundings
         self.received = bytearray()
         self._interpreter = interpreter
+        self._has_exited = False
         command = interpreter_command("serfmp.handlers.inspector", VERSION, interpreter)
         command.append(json.dumps(msgspec.structs.asdict(request)))
         self.socket = self._spawn(command, dict(surroundings.variables))
@@ -92,8 +93,9 @@ class TrialImport:
         try:
             data = self.socket.recv(256 * 1024)
         except OSError:
-            return True
+            data = b""
         self.received += data
+        self._has_exited = not data
         return not data or bool(self._find_report())
 
     def close(self) -> None:
@@ -113,6 +115,8 @@ class TrialImport:
             reason = f"timed out after {seconds:g} s; move slow work into the handler, or raise import_timeout"
         elif crash := re.match(r"(?:Fatal Python error|Windows fatal exception): ([^\r\n]*)", text):
             reason = f"crashed: {crash[1].lower()}"
+        elif not self._has_exited:  # once it runs, the process reports a timeout itself
+            reason = f"timed out after {self.request.seconds:g} s, before Python had started; raise import_timeout"
         else:
             reason = "exited or was killed"
             if self._interpreter:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 from typing import Final
 
@@ -68,6 +69,15 @@ def test_an_unknown_name_gets_the_most_similar_one_as_a_suggestion(
 )
 def test_only_a_typo_gets_a_suggestion(typed, known, meant):
     assert closest(typed, known.split()) == meant
+
+
+def test_bus_warns_only_about_prefixes_that_no_documented_topic_has(capsys: pytest.CaptureFixture[str]) -> None:
+    page = (Path(__file__).parents[2] / "docs/reference/monitor-bus.md").read_text()
+    topics = re.findall(r"^\| `(\w+\.\w+)`", page.partition("## Topics")[2].partition("\n## ")[0], re.MULTILINE)
+    main(["bus", NO_AGENT, "-follow", *topics, "", "mem", "member.", "members", "events", "mem.join"])
+    errors = capsys.readouterr().err
+    assert re.findall(r"no topic starts with '(.*?)'", errors) == ["members", "events", "mem.join"]
+    assert "'members' (did you mean member?)" in errors
 
 
 def test_expressions_and_known_statuses_are_accepted(capsys: pytest.CaptureFixture[str]) -> None:

@@ -1,5 +1,6 @@
 """How modules with handlers are found, and how their mistakes are reported."""
 
+import re
 from pathlib import Path
 
 import pytest
@@ -77,6 +78,21 @@ def test_a_mistake_is_reported_with_its_place(inspect, text, error):
 def test_an_import_that_hangs_is_ended(inspect):
     with pytest.raises(UserError, match=r"ops.py:2: the import timed out after 2 s"):
         inspect({"ops.py": "import signal\nsignal.pause()"}, handlers=["ops.py"], import_timeout=2.0)
+
+
+def test_an_interpreter_that_does_not_start_in_time_is_reported_as_a_timeout(inspect, tmp_path, monkeypatch):
+    monkeypatch.setattr("serfmp.agent.python_modules.START_TIME", 0.0)
+    (tmp_path / "python").write_text("#!/bin/sh\nexec sleep 600\n")
+    (tmp_path / "python").chmod(0o755)
+    with pytest.raises(UserError, match=r"timed out after 1 s, before Python had started; raise import_timeout"):
+        inspect({"ops.py": ""}, handlers=[{"module": "ops.py", "interpreter": f"{tmp_path}/python"}], import_timeout=1)
+
+
+def test_only_what_looks_like_a_script_gets_the_advice_to_use_event_handler(inspect):
+    scripts, modules = ["deploy.sh", "./deploy", "user:deploy=./ops.py"], ["ops.py", "company.ops"]
+    with pytest.raises(UserError) as caught:
+        inspect(dict.fromkeys(("deploy.sh", "deploy", "ops.py"), "echo deploying now"), handlers=scripts + modules)
+    assert re.findall(r"To run (.*) as a script, use -event-handler", str(caught.value)) == scripts
 
 
 def test_the_mistakes_of_all_modules_are_reported_at_once(inspect):

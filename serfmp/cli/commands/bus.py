@@ -5,15 +5,25 @@ See docs/reference/monitor-bus.md.
 
 from __future__ import annotations
 
+from typing import Final
+
 import click
 
 from serfmp.cli.command import Command
 from serfmp.cli.connection import RpcOptions, connected, explained, rpc_options
 from serfmp.cli.flags import UsageError, switch
+from serfmp.cli.mistakes import warn
 from serfmp.cli.output import accept_interrupts, flush, say, table, with_text
 from serfmp.client import AgentError, Client, UnsupportedError
 from serfmp.client.bus_monitor import BusMonitor, Gap
+from serfmp.errors import suggestion
 from serfmp.text.escaping import json_text
+
+FAMILIES: Final = (
+    *("bus", "check", "drain", "handler", "log", "member", "metric", "probe"),
+    *("process", "query", "rollout", "service", "suspicion", "user", "value"),
+)
+"""The first parts of all topics. A newer agent may have more, so another prefix is only warned about."""
 
 
 def find_bus(client: Client) -> tuple[str, str]:
@@ -39,6 +49,10 @@ def run(rpc: RpcOptions, follow: bool, words: tuple[str, ...]) -> None:
     """
     if words and not follow:
         raise UsageError("Topics require -follow.", flags=["-follow=true"])
+    for word in words:
+        if not any(word.startswith(f"{family}.") or family.startswith(word) for family in FAMILIES):
+            advice = suggestion(word.partition(".")[0], FAMILIES) or f"; the families are {', '.join(FAMILIES)}"
+            warn(f"no topic starts with '{word}'{advice}")
     with connected(rpc) as client, explained("Error querying agent"):
         addresses = find_bus(client)
     if not follow:
