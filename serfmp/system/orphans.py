@@ -34,6 +34,7 @@ if sys.platform == "win32":
         """Do nothing."""
 
 else:
+    from serfmp.system.posix.descendants import list_descendants
 
     def claim_scripts() -> None:
         """Prepare this process, so that `end_orphans` finds the scripts that it starts."""
@@ -59,7 +60,9 @@ else:
                 if pid and pid not in known and os.getsid(pid) == session:
                     groups.add(os.getpgid(pid))
         groups.discard(os.getpgid(0))
-        for group in groups:
+        # A step under `timeout` has a group of its own, and is no child of this process while its script lives.
+        below = list_descendants(groups).values() if BACK_END == "linux" else ()
+        for group in [*groups, *{*below} - groups - {os.getpgid(0)}]:
             with suppress(ProcessLookupError, PermissionError):
                 os.killpg(group, signal.SIGKILL)
         return len(groups)

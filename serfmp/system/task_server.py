@@ -50,7 +50,7 @@ from serfmp.system.task_records import (
     take_ticket,
 )
 
-assert sys.platform != "win32"
+assert sys.platform != "win32"  # noqa: S101  lets mypy skip the module there
 
 CALL_LIMIT: Final[Annotated[int, Bound("the task is not started", process="worker")]] = 4 * 1024 * 1024
 """Maximum number of bytes of a call of a task, which has the handler's input in base64."""

@@ -12,9 +12,11 @@ from pathlib import Path
 import pytest
 
 from serfmp.client import Client
+from tests.events.stage import process_is_there
 from tests.harness import eventually
 from tests.harness.files import lines
 from tests.harness.programs import require
+from tests.harness.rollouts import kill_workers
 
 STEP = """#!/bin/sh
 # Holds a lock until it is killed, or the test has removed this file.
@@ -115,6 +117,16 @@ def test_no_process_of_a_stopped_run_overlaps_the_next_run_except_a_daemon(launc
 
     eventually(lambda: list_unfinished() <= list_overlapped(), 120, "each form has been stopped, and has run again")
     assert list_overlapped() == (set() if place == "task" else {"daemon"})
+
+
+@pytest.mark.linux
+def test_the_crash_of_a_worker_ends_the_steps_below_its_scripts(launch, tmp_path):
+    file = tmp_path / "pid"
+    agent = launch.serfmp("a", handlers=[f"""user=timeout 600 sh -c 'echo $$ >"{file}"; exec sleep 600'; true"""])
+    agent.event("go")
+    (pid,) = eventually(lambda: lines(file), 60, "the step has begun")
+    kill_workers(agent)
+    eventually(lambda: not process_is_there(int(pid)), 60, "the step has been killed")
 
 
 @pytest.mark.root
