@@ -62,10 +62,13 @@ def run(
     if started is not None:
         started.append(script)
     results: list[Result] = []
+    has_exited = False
 
     def ended() -> list[Result]:
-        pid, status = (0, 0) if script.exited_at else os.waitpid(script.pid, os.WNOHANG)
+        nonlocal has_exited
+        pid, status = (0, 0) if has_exited else os.waitpid(script.pid, os.WNOHANG)
         if pid:
+            has_exited = True
             script.on_exit(os.waitstatus_to_exitcode(status), results.append)
         return results
 

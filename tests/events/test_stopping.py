@@ -23,6 +23,7 @@ STEP = """#!/bin/sh
 exec 9>>"$1.lock"
 if flock -n 9; then echo began >>"$1"; else echo overlapped >>"$1"; exit; fi
 trap 'echo terminated >>"$1"' TERM
+touch "$1.ready"
 [ "$2" != suspends ] || kill -STOP $$
 for _ in $(seq 600); do [ -e "$0" ] || exit; sleep 0.5 9>&- & wait; done
 """
@@ -37,7 +38,7 @@ FORMS = {
     "flock": "flock {log}.outer {step}",
     "sudo": "sudo -n {step}",
     "runuser": "runuser -u nobody -- {step}",
-    "trap": "trap 'timeout 600 {step}' TERM; sleep 600 & wait",
+    "trap": "trap 'timeout 600 {step}' TERM; sleep 600 & touch {log}.ready; wait",
     "suspended": "{step} suspends",
     "daemon": "setsid {step} >/dev/null 2>&1 & sleep 600",
 }
@@ -51,7 +52,10 @@ exec "$@"
 """
 """Gives an agent a socket for tasks, and a host name that sudo need not look up."""
 
-REPEATED = {"on": ["user:go"], "timeout": "1s", "grace": "500ms", "retries": 100, "backoff": "1ms", "nice": 0}
+HANDLER = {"on": ["user:go"], "grace": "500ms"}
+
+CANCELLED = {"python", "task"}
+"""Places where the test stops each run. On a busy machine, a short timeout would expire while Python starts."""
 
 
 @pytest.fixture
@@ -67,16 +71,23 @@ def directory():
 
 
 def configure(place, script):
-    """Return the setting and its entry that run a script again and again, each time until it is stopped."""
+    """Return the setting and its entry that run a script in this place."""
     name, line = script.stem, f"cd . && {script}; true"
     match place:
         case "handler":
-            return "event_handlers", {**REPEATED, "run": line}
+            return "event_handlers", {
+                **HANDLER,
+                "run": line,
+                "timeout": "1s",
+                "retries": 100,
+                "backoff": "1ms",
+                "nice": 0,
+            }
         case "task":
-            return "event_handlers", {**REPEATED, "name": name, "nice": None, "task": script.name}
+            return "event_handlers", {**HANDLER, "name": name, "task": script.name}
         case "python":
             script.with_suffix(".py").write_text(f"import os\ndef run(event): os.system({line!r})\n")
-            return "event_handlers", {**REPEATED, "name": name, "python": f"{script.with_suffix('.py')}:run"}
+            return "event_handlers", {**HANDLER, "name": name, "python": f"{script.with_suffix('.py')}:run", "nice": 0}
         case "check":
             return "services", {"name": name, "port": 80, "check": {"run": line, "timeout": "1s", "every": "500ms"}}
         case _:
@@ -97,7 +108,7 @@ def test_no_process_of_a_stopped_run_overlaps_the_next_run_except_a_daemon(launc
         script.write_text("#!/bin/sh\n" + FORMS[name].format(step=f"{directory}/step {log}", log=log) + "\n")
         script.chmod(0o755)
         key, entry = configure(place, script)
-        settings.setdefault(key, []).append({key: value for key, value in entry.items() if value is not None})
+        settings.setdefault(key, []).append(entry)
     (directory / "agent.json").write_text(json.dumps({**settings, "import_timeout": "2m", "script_grace": "0s"}))
     prefix = ["env", f"PYTHON={sys.executable}", "unshare", "--mount", "--uts", "sh", "-c", HOST, str(directory)]
     agent = launch.serfmp("a", prefix=prefix, extra=[f"-config-file={directory}/agent.json"])
@@ -115,7 +126,17 @@ def test_no_process_of_a_stopped_run_overlaps_the_next_run_except_a_daemon(launc
             if not (wanted[name] <= set(lines(log)) and lines(log).count("began") > 1)
         }
 
-    eventually(lambda: list_unfinished() <= list_overlapped(), 120, "each form has been stopped, and has run again")
+    def is_done():
+        pending = list_unfinished() - list_overlapped()
+        for name in pending if place in CANCELLED else ():
+            if (ready := directory / f"{name}.ready").exists():
+                ready.unlink()
+                client.cancel_handler(name)
+                client.run_handler(name)
+        return not pending
+
+    with Client(str(agent.options.rpc)) as client:
+        eventually(is_done, 120, "each form has been stopped, and has run again")
     assert list_overlapped() == (set() if place == "task" else {"daemon"})
 
 
