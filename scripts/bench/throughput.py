@@ -7,6 +7,7 @@ import time
 import psutil
 
 from scripts.bench.bench import SERF, Bench
+from scripts.bench.table import Table
 from tests.harness import Agent, eventually
 from tests.harness.processes import tree
 from tests.harness.resources import cpu_time
@@ -14,18 +15,28 @@ from tests.harness.resources import cpu_time
 
 def measure(bench: Bench) -> None:
     """Send events to a new agent of each kind until its handlers have run a number of scripts."""
-    table, scripts = bench.table(), bench.choose(2000, short=80)
+    table = bench.table()
+    for kind in bench.turns(bench.choose(4, short=1)):
+        add_cost(bench, table, kind, "eight handlers")
+
+
+def write_handlers(bench: Bench) -> list[str]:
+    """Return eight handlers that run a trivial script for the event `run`."""
     file = bench.directory / "handler.sh"
     file.write_text("#!/bin/sh\ntrue\n", encoding="ascii")
     file.chmod(0o755)
-    handlers = [f"user:run={file} --pool web"] * 8
-    for kind in bench.turns(bench.choose(4, short=1)):
-        with bench.start(kind, "node", handlers=handlers, log_level="DEBUG") as agent:
-            before = _cpu_time_with_scripts(agent)
-            rate = scripts / _time_scripts(agent, scripts // len(handlers), scripts)
-            cost = (_cpu_time_with_scripts(agent) - before) / scripts
-        table.add("eight handlers: scripts a second", kind, rate)
-        table.add("eight handlers: CPU time of a run, ms", kind, 1000 * cost, at_most=0.85, times=SERF)
+    return [f"user:run={file} --pool web"] * 8
+
+
+def add_cost(bench: Bench, table: Table, kind: str, label: str) -> None:
+    """Add one round of a new agent to a table."""
+    handlers, scripts = write_handlers(bench), bench.choose(2000, short=80)
+    with bench.start(kind, "node", handlers=handlers, log_level="DEBUG") as agent:
+        before = _cpu_time_with_scripts(agent)
+        rate = scripts / time_scripts(agent, scripts // len(handlers), scripts)
+        cost = (_cpu_time_with_scripts(agent) - before) / scripts
+    table.add(f"{label}: scripts a second", kind, rate)
+    table.add(f"{label}: CPU time of a run, ms", kind, 1000 * cost, at_most=0.85, times=SERF)
 
 
 def _cpu_time_with_scripts(agent: Agent) -> float:
@@ -34,7 +45,7 @@ def _cpu_time_with_scripts(agent: Agent) -> float:
     return cpu_time(agent.pid) + sum(one.children_user + one.children_system for one in times)
 
 
-def _time_scripts(agent: Agent, events: int, scripts: int) -> float:
+def time_scripts(agent: Agent, events: int, scripts: int) -> float:
     """Return the seconds from the first event until the log shows the end of the last script."""
     began, position, ended = time.monotonic(), 0, 0
 
