@@ -51,7 +51,7 @@ _verbose_flag = switch("-verbose", help="Also show every handler's current and r
 @click.group(
     "handlers",
     cls=Group,
-    usage="[options] [name | run name [event [payload]] | cancel name]",
+    usage="[options] [[cancel] name | run name [event [payload]]]",
     examples=[
         "serfmp handlers deploy",
         "serfmp handlers run deploy user:deploy v1.2.3",
