@@ -135,6 +135,7 @@ def test_a_cancelled_value_stays_unapplied_until_it_is_written_again_or_the_agen
     node.await_log("bad", "good", "bad")
 
 
+@pytest.mark.linux
 def test_a_cancelled_rollout_fails_although_it_expects_a_reboot(node, tmp_path):
     handler = {"name": "job", "on": ["rollout:deploy"], "run": f"echo began >>'{tmp_path}/log'; exec sleep 600"}
     client = node.start(handler, orchestration=True, standalone=True, state_dir=f"{tmp_path}/state")
