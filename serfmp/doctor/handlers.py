@@ -138,7 +138,8 @@ def _diagnose_program(spec: HandlerSpec, directory: str) -> Finding:
         remedy = f"chmod +x '{program}'" if IS_SH else "prefix the command with its interpreter"
         return found(Status.ERROR, f"{program} is not executable", remedy)
     except OSError:
-        return found(Status.ERROR, f"{program} does not exist", "fix the path, or install it")
+        place_text, remedy = ("", "fix the path") if paths[0] else (" on the PATH", f"use a path such as ./{program}")
+        return found(Status.ERROR, f"{program} does not exist{place_text}", f"{remedy}, or install it")
     if script and not os.path.exists(Path(directory, script)):  # noqa: PTH110  as below
         return found(Status.ERROR, f"{script} does not exist", "fix the path, or install it")
     fault = _find_fault(program, read_start(place), "") if IS_SH else None

@@ -260,7 +260,7 @@ def test_the_check_of_unknown_handlers_is_skipped() -> None:
         ("sh none.sh", "error", "none.sh does not exist"),
         ("python3 {0}/none.py", "error", "{0}/none.py does not exist"),
         ("user:deploy=", "error", "it has no command"),
-        ("no-such-program", "error", "no-such-program does not exist"),
+        ("no-such-program", "error", "no-such-program does not exist on the PATH"),
         ("{0}/plain.sh", "error", "{0}/plain.sh is not executable"),
         ("{0}/dos.sh", "error", "{0}/dos.sh begins with #!/bin/sh\r, which does not exist"),
         ("cd {0} && ./none.sh", "skipped", "the program is determined by the shell at runtime"),
