@@ -154,3 +154,10 @@ groups:
         annotations:
           summary: The agent on {{ $labels.instance }} cannot use its state directory.
           description: Rollouts and writes of values fail there. The log contains the reason.
+      - alert: SerfmpCertificateExpiring  # lower the threshold if your certificates are short-lived
+        expr: serfmp_rpc_certificate_expiry_timestamp_seconds - time() < 14 * 86400
+        labels:
+          severity: warning
+        annotations:
+          summary: The RPC certificate of {{ $labels.instance }} expires within 14 days, or has expired.
+          description: "Renew it, and run `serfmp reload`. If it has expired, send SIGHUP to the agent instead."

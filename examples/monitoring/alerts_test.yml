@@ -74,3 +74,14 @@ tests:
           - {labels: '{alertname="SerfmpServiceDown",instance="a"}', value: 1}
           - {labels: '{alertname="SerfmpCheckFailing",instance="a"}', value: 1}
           - {labels: '{alertname="SerfmpDrainForgotten",instance="b"}', value: 1}
+  - interval: 1m
+    input_series:
+      - series: 'serfmp_rpc_certificate_expiry_timestamp_seconds{instance="a"}'
+        values: "1209900x10"
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 4m
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 6m
+        exp_samples:
+          - {labels: '{alertname="SerfmpCertificateExpiring"}', value: 1}

@@ -4,11 +4,15 @@
 """
 
 import json
+import os
 import re
 import resource
 import shutil
+import signal
 import subprocess
+import time
 from contextlib import suppress
+from datetime import timedelta
 from itertools import islice
 from pathlib import Path
 from urllib.request import ProxyHandler, build_opener
@@ -20,6 +24,7 @@ from serfmp.client import Client, ClientError
 from serfmp.values.messages import ValuesDigest, encode_values
 from serfmp.wire.messages import Alive, Dead, Suspect, User
 from tests.harness import eventually
+from tests.harness.certificates import Authority
 from tests.harness.commands import run_command
 from tests.harness.faults import freeze
 from tests.harness.invented_members import VERSIONS, send_gossip
@@ -53,11 +58,11 @@ class Fleet:
         self._addresses = {}
         self._healthy = {}
 
-    def start(self, node, settings, *, join=()):
+    def start(self, node, settings, **options):
         address = self._addresses[node] = self.loopback.endpoint(self.loopback.address())
         file = self.directory / f"{node}.json"
         file.write_text(json.dumps({"metrics_addr": str(address), **settings}))
-        return self._launch.serfmp(node, join=join, extra=[f"-config-file={file}"])
+        return self._launch.serfmp(node, extra=[f"-config-file={file}"], **options)
 
     def with_values(self, node):
         return {"orchestration": True, "standalone": True, "state_dir": str(self.directory / node)}
@@ -71,7 +76,8 @@ class Fleet:
                 page = got.read().decode()
             series[f"up{{{target}}}"] = float(bool(page))
             for name, labels, value in re.findall(r"^(\w+)(?:\{(.*)\})? (\S+)$", page, re.MULTILINE):
-                series[f"{name}{{{target},{labels}}}"] = float(value)
+                now = time.time() if name.endswith("_timestamp_seconds") else 0  # promtool's clock starts at 0
+                series[f"{name}{{{target},{labels}}}"] = float(value) - now
         return series
 
     def await_silence(self, alerts):
@@ -197,6 +203,18 @@ def break_values_and_rollouts(fleet):
         with pytest.raises(ClientError):
             client.set_value("key", b"another value")
         fleet.await_alert("SerfmpStateNotSaved")
+
+
+@causes("CertificateExpiring")
+def shorten_a_certificate(fleet):
+    authority = Authority(fleet.directory / "tls")
+    cert, key = authority.issue("a")
+    agent = fleet.start("a", {"rpc_tls_cert": cert, "rpc_tls_key": key}, wait=False)  # the harness does not speak TLS
+    eventually(lambda: any("certificate" in name for name in fleet.scrape()), 60, "the agent is up")
+    yield
+    authority.issue("a", ends=timedelta(days=13))
+    os.kill(agent.pid, signal.SIGHUP)
+    fleet.await_alert("SerfmpCertificateExpiring")
 
 
 def test_each_alert_has_a_cause():

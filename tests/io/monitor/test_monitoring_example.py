@@ -12,6 +12,7 @@ import yaml
 
 from serfmp.client import Client
 from tests.harness import eventually
+from tests.harness.certificates import Authority
 
 EXAMPLE = Path(__file__).resolve().parents[3] / "examples" / "monitoring"
 NAME = re.compile(r"\b(?:serf|serfmp|memberlist|agent)_\w+")
@@ -31,17 +32,21 @@ def test_an_agent_exports_every_name_that_dashboard_and_rules_use(launch, loopba
         f"-state-dir={tmp_path / 's'}",
     ]
     extra += [f"-{kind}-addr={loopback.endpoint(address.host)}" for kind in ("dns", "http")]
+    cert, key = Authority(tmp_path / "tls").issue("a")
+    secured = loopback.endpoint()  # the harness does not speak TLS, so this is another agent
+    launch.serfmp("tls", extra=[f"-rpc-tls-cert={cert}", f"-rpc-tls-key={key}", f"-metrics-addr={secured}"], wait=False)
     agent = launch.serfmp("a", handlers=["user=true"], extra=extra)
     launch.serfmp("b", join=[agent])
     agent.event("deploy")
 
     def has_all():
-        with build_opener(ProxyHandler({})).open(f"http://{address}/metrics", timeout=30) as page:
-            missing.difference_update(NAME.findall(page.read().decode()))
+        for source in address, secured:
+            with build_opener(ProxyHandler({})).open(f"http://{source}/metrics", timeout=30) as page:
+                missing.difference_update(NAME.findall(page.read().decode()))
         return not missing
 
     with suppress(AssertionError):
-        eventually(has_all, 30, "all names are exported", interval_s=0.5)
+        eventually(has_all, 30, "all names are exported", interval_s=0.5, ignoring=(OSError,))
     assert missing == set()
 
 
