@@ -94,7 +94,9 @@ def test_a_rotation_names_a_member_that_is_still_down_after_all_agents_restarted
     assert (done.returncode, json.loads(done.stdout)["absent"]) == (0, ["late"])
     assert "will need a copy of the new keyring file to rejoin: late" in done.stderr
 
-    assert run_command(one, "force-leave", "-failed").stdout == "late\n"
+    assert run_command(one, "force-leave", "-failed").stdout == ""  # as advised for any failed member
+    assert run_command(one, "force-leave", "-failed", "-prune").stdout == "late\n"
+    eventually(lambda: "unlisted" not in one.client().stats()["serf"], 60, "the statistics have caught up")
     assert json.loads(run_command(one, "keys", "-rotate", "-format=json").stdout)["absent"] == []
     eventually(lambda: "late" not in load(f"{tmp_path}/snapshot", False)[0].alive, 60, "the snapshot forgets it")
 

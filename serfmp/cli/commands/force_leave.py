@@ -34,7 +34,7 @@ AT_ONCE: Final = 16
 @switch(
     "-failed",
     help="Instead of a name: all failed members, and up to 64 that the agent has not reached since startup. Prints "
-    "their names.",
+    "their names. With -prune, also members from before its restart that it no longer lists.",
 )
 @switch(
     "-prune",
@@ -70,7 +70,9 @@ def _remove_failed(rpc: RpcOptions, *, prune: bool) -> None:
         return name
 
     with connected(rpc) as client, explained("Error force leaving"):
-        names = find_failed(client, client.members()) + find_unlisted(client)
+        names = find_failed(client, client.members())
+        if prune:  # a host that is only down would then return unexpectedly, with an old key
+            names += find_unlisted(client)
     if not names:
         complain("There are no failed members.")
     with ThreadPoolExecutor(AT_ONCE) as threads:
