@@ -56,7 +56,7 @@ LITERALS = {
     "client/protocol": ["client closed{}"],
     "errors": ["connection refused", "permission denied", "no route to host"],
     # `CLAIMED`, in the rollout command of every release.
-    "rollout/node": ["holds '{}' for rollout {}; ", "still runs '{}' for rollout {}; "],
+    "rollout/node/requests": ["holds '{}' for rollout {}; ", "still runs '{}' for rollout {}; "],
     # doctor strips it from the `exec_error` statistic.
     "detector/swim/join": ["Failed to resolve {}: "],
     # Agents of 0.5.0 and earlier, which may call a newer task server.

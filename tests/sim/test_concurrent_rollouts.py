@@ -183,7 +183,7 @@ def test_a_planned_restart_of_a_finished_host_does_not_fail_the_deploy(outage):
 def test_a_rollout_that_does_not_drain_the_canary_excuses_no_crash():
     operator = make_operator("abc")
     node, deploy = operator.nodes["a"], operator.begin(service="web", drain=1, canary=1, soak=30)
-    operator.wait(lambda: deploy.stored["a"].state == "ok")
+    operator.wait(lambda: deploy.targets["a"].stored.state == "ok")
     node.run = lambda _task, _on_end: break_for_good(node)
     operator.begin(name="patch", nodes=["a"], service="web")
     pass_time(operator, 100)

@@ -71,7 +71,7 @@ def test_a_rollback_replaces_a_rollout_that_waits_at_a_gate_and_ends_its_drain()
     bad = operator.begin(drain=1, gate=2000, timeout=3000)
     operator.wait(lambda: operator.world.truth(bad.plan.task.id, "a").is_in_handler)
     node.healthy_at = math.inf
-    operator.wait(lambda: bad.stored["a"].state == "checking")
+    operator.wait(lambda: bad.targets["a"].stored.state == "checking")
     assert operator.roll().outcome == "refused"
     assert (operator.roll(replace=True).outcome, node.is_drained) == ("ok", False)
     assert states(bad.report()) == "a:interrupted b:skipped"
@@ -127,7 +127,7 @@ def test_a_rollout_that_is_replaced_in_its_last_run_is_not_ok_in_any_command(opt
     operator.nodes["a"].run = lambda _task, on_end: operator.nodes["a"].call_later(5, lambda: on_end(RunEnd()))
     replaced = operator.begin(**options)
     driver = operator.command
-    operator.wait(lambda: replaced.stored["a"].state == "running")
+    operator.wait(lambda: replaced.targets["a"].stored.state == "running")
     assert operator.roll(replace=True).outcome == "ok"
     operator.wait(lambda: not driver.is_up)
     for report in (replaced.report(), operator.resume(replaced.report())):

@@ -6,7 +6,7 @@ from serfmp.model.definitions import ServiceDefinition, Verdict
 from serfmp.model.services.records import InstanceCheck, RecordedInstance, make_record
 from serfmp.rollout.cluster import ClusterView, KnownMember
 from serfmp.rollout.node.registered import InstanceHealth, count_healthy, find_obstacles, find_shortages
-from tests.rollout.test_target_health import look_at
+from tests.rollout.driver.test_target_health import look_at
 
 HEALTH = {"+": {}, "-": {"failure": "down"}, "?": {"unverified": "silent"}}
 VERDICTS = {"+": Verdict.PASSING, "-": Verdict.CRITICAL, "!": Verdict.WARNING}
