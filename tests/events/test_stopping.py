@@ -152,9 +152,9 @@ def test_the_crash_of_a_worker_ends_the_steps_below_its_scripts(launch, tmp_path
 
 @pytest.mark.root
 @pytest.mark.linux
-def test_a_run_waits_for_a_process_that_the_agent_may_not_kill(launch, directory):
+def test_a_process_that_the_agent_may_not_kill_is_logged_and_does_not_block_the_handler(launch, directory):
     log = directory / "log"
-    line = f"setpriv --reuid=65534 sh -c 'echo $$ >{log}.pid; exec {directory}/step {log}'; true"
+    line = f"setpriv --reuid=65534 sh -c 'echo $$ >>{log}.pid; exec {directory}/step {log}'; true"
     handler = {"name": "deploy", "on": ["user:go"], "run": line, "grace": "1ms"}
     (directory / "agent.json").write_text(json.dumps({"event_handlers": [handler]}))
     prefix = ["setpriv", "--bounding-set=-kill", "--inh-caps=-kill"]
@@ -165,10 +165,11 @@ def test_a_run_waits_for_a_process_that_the_agent_may_not_kill(launch, directory
         client.cancel_handler("deploy")
         agent.event("go")
         agent.wait_log("Script 'deploy' has processes that the agent may not kill", 60)
-        assert [(one.running, one.queued, one.ended) for one in client.handlers()] == [(1, 1, 0)]
-    os.kill(int(lines(directory / "log.pid")[0]), signal.SIGKILL)
-    eventually(lambda: len(lines(log)) == 2, 60, "the next run has begun")
-    assert lines(log) == ["began", "began"]
+    try:
+        eventually(lambda: len(lines(log)) == 2, 60, "the next run has begun")
+        assert lines(log) == ["began", "overlapped"]
+    finally:
+        os.kill(int(lines(directory / "log.pid")[0]), signal.SIGKILL)
 
 
 @pytest.mark.linux

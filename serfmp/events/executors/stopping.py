@@ -1,7 +1,7 @@
 """Waits for the last process of a stopped run, so that the next run does not overlap with its cleanup.
 
-A process that has received SIGKILL runs no further code, but may hang in the kernel or stay a zombie, so the wait for
-it has a limit. The wait for a process that the agent may not signal, as under `sudo`, has none: it is still at work.
+The wait has a limit. A killed process may hang in the kernel or stay a zombie. One that the agent may not signal may be
+a daemon started through `sudo`, and would block the handler, and so a rollback, for as long as it lives.
 """
 
 from collections.abc import Callable
@@ -34,20 +34,15 @@ def await_end(
     The text for `warn` follows the name of the run.
     """
     give_up_at = loop.clock() + grace + KILLED_WAIT
-    has_warned = False
 
     def poll() -> None:
-        nonlocal has_warned
         if not processes.exists():
             on_gone()
         elif loop.clock() < give_up_at:
             loop.call_later(END_POLL, poll)
-        elif processes.is_protected():
-            if not has_warned:
-                warn("has processes that the agent may not kill, as under sudo; the run ends when they exit")
-            has_warned = True
-            loop.call_later(KILLED_WAIT, poll)
         else:
+            if processes.is_protected():
+                warn("has processes that the agent may not kill, as under sudo; they keep running")
             on_gone()
 
     loop.call_later(END_POLL, poll)
