@@ -149,6 +149,26 @@ def test_an_event_with_several_members_is_one_run_in_the_order_of_each_also_afte
         stage.close()
 
 
+def test_order_node_merges_events_of_other_members_and_keeps_their_order(tmp_path: Path) -> None:
+    gate, seen = tmp_path / "gate", tmp_path / "seen"
+    script = f"echo $SERF_EVENT $(cut -f1) >> {seen}; while [ ! -e {gate} ]; do sleep 0.02; done"
+    queue = {"limit": 2, "policy": "coalesce"}
+    stage = stage_with(
+        {"on": ["member-join", "member-leave"], "run": script, "order": "node", "concurrency": 1, "queue": queue}
+    )
+    try:
+        stage.publish(joined(1, "z"))
+        stage.until(lambda: lines(seen), "z hangs")
+        stage.publish(joined(2, "a", "b"), joined(3, "c", "d"), joined(4, "e", "f"))
+        stage.publish(joined(5, "f", kind=EventKind.MEMBER_LEAVE))
+        stage.until(lambda: stage.acknowledged == 5, "all are queued")
+        gate.touch()
+        stage.until(lambda: len(lines(seen)) == 3, "the rest has run")
+        assert lines(seen)[1:] == ["member-join a b c d e f", "member-leave f"]
+    finally:
+        stage.close()
+
+
 def test_a_full_queue_drops_the_newest_or_merges_members(tmp_path: Path) -> None:
     gate, seen, begun = tmp_path / "gate", tmp_path / "seen", tmp_path / "begun"
     wait = f"echo x >> {begun}; while [ ! -e {gate} ]; do sleep 0.02; done; cat >> {seen}; echo end >> {seen}"

@@ -222,7 +222,7 @@ class Dispatcher:
                 and (last.spec, last.cause.label, last.cause.job) == (invocation.spec, invocation.cause.label, None)
                 and last.size + invocation.size <= self._input_limit
             ):
-                self.lanes.grow(last, invocation.size)
+                self.lanes.grow(last, invocation)
                 self._ledger.merge(last, invocation)
                 self._counters["serfmp.events.coalesced"] += 1
                 return

@@ -15,6 +15,7 @@ Terms:
 from __future__ import annotations
 
 from collections import OrderedDict, deque
+from itertools import islice
 from typing import Annotated, Final
 
 import msgspec
@@ -31,6 +32,9 @@ SLOTS: Final[Annotated[int, Bound("the others stay queued", memory="it * events.
 
 RESERVED_SLOTS: Final = 64
 """Slots for groups of which nothing runs."""
+
+MERGE_SEARCH: Final = 64
+"""Number of the newest queued invocations among which an event with several members looks for one to merge with."""
 
 QUEUED_BYTES_LIMIT: Final[
     Annotated[int, Bound("the oldest run in the longest queue is dropped; logged", "serfmp.events.dropped", "it * 2")]
@@ -141,14 +145,21 @@ class Lanes:
         return True
 
     def last_queued(self, invocation: Invocation) -> Invocation | None:
-        """Return the last queued invocation in the lane of this invocation, if it is also the last of its members."""
-        lane = self._lanes.get(invocation.lane)
-        last = lane.queued[-1] if lane is not None and lane.queued else None
-        return last if last is not None and self._members.is_newest(last, invocation.member_lanes) else None
+        """Return the last queued invocation in the lane of this one, if merging both keeps each member's order.
 
-    def grow(self, invocation: Invocation, size: int) -> None:
-        """Record that a queued invocation has become larger."""
-        self._add_bytes(self._groups[invocation.group], size)
+        For an event with several members, it is the last one of the handler that also has several.
+        """
+        lane = self._lanes.get(invocation.lane)
+        if len(invocation.member_lanes) > 1 and (group := self._groups.get(invocation.group)):
+            recent = islice(reversed(group.queued.values()), MERGE_SEARCH)
+            lane = next((one for one in recent if len(one.queued[-1].member_lanes) > 1), lane)
+        last = lane.queued[-1] if lane is not None and lane.queued else None
+        return last if last is not None and self._members.can_adopt(last, invocation.member_lanes) else None
+
+    def grow(self, invocation: Invocation, other: Invocation) -> None:
+        """Record that a new invocation is merged into its `last_queued`."""
+        self._members.adopt(invocation, other.member_lanes)
+        self._add_bytes(self._groups[invocation.group], other.size)
 
     def next(self) -> Invocation | None:
         """Return the next invocation to run, or None if none may start. Handlers take turns, and so do their lanes."""

@@ -50,6 +50,13 @@ class MemberOrder:
         """Return whether one of its members has an older invocation."""
         return invocation.number in self._waiting
 
-    def is_newest(self, invocation: Invocation, members: tuple[str, ...]) -> bool:
-        """Return whether an invocation is the newest of each of these members."""
-        return all(self._unfinished.get(member, [])[-1:] == [invocation.number] for member in members)
+    def can_adopt(self, invocation: Invocation, members: tuple[str, ...]) -> bool:
+        """Return whether each of these members has no invocation, or has this one as its newest."""
+        number = invocation.number
+        return all(self._unfinished.get(member, [number])[-1] == number for member in members)
+
+    def adopt(self, invocation: Invocation, members: tuple[str, ...]) -> None:
+        """Add members to an invocation for which `can_adopt` holds."""
+        new = tuple(member for member in members if member not in self._unfinished)
+        self._unfinished.update((member, [invocation.number]) for member in new)
+        invocation.member_lanes += new
