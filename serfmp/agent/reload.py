@@ -228,7 +228,7 @@ class Reload:
         self._given_tags = given
         self._source.apply_reload()
         fields = {name: getattr(read, name) for name in _RELOADED} | {"load_id": os.urandom(8).hex()}
-        # When workers get their handlers, they render all files again, and repeat failed and cancelled runs for values.
+        # When workers get their handlers, they render all files again, and repeat cancelled runs for values.
         has_values = any(pattern.kind is EventKind.VALUE for spec in read.handlers for pattern in spec.patterns)
         has_handlers = read.handlers != running.handlers or has_values or any(spec.template for spec in read.handlers)
         has_tags = request != TagsRequest({}, ())

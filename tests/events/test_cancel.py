@@ -135,6 +135,21 @@ def test_a_cancelled_value_stays_unapplied_until_it_is_written_again_or_the_agen
     node.await_log("bad", "good", "bad")
 
 
+def test_a_reload_that_changes_nothing_does_not_end_the_pause_of_a_failed_value(node, tmp_path):
+    """Otherwise a handler that reloads the agent and then fails would run in a tight loop."""
+    handler = {"name": "job", "on": ["value"], "run": f"date +%s >>'{tmp_path}/log'; exit 1"}
+    client = node.start(handler, orchestration=True, standalone=True, state_dir=f"{tmp_path}/state")
+    client.set_value("key", b"bad")
+
+    def has_run_thrice():
+        node.reload(handler)
+        return len(lines(tmp_path / "log")) >= 3
+
+    eventually(has_run_thrice, 60, "the handler is retried", interval_s=0.1)
+    first, _, third, *_ = map(int, lines(tmp_path / "log"))
+    assert third - first >= 2  # the pauses are 1 s and 2 s
+
+
 @pytest.mark.linux
 def test_a_cancelled_rollout_fails_although_it_expects_a_reboot(node, tmp_path):
     handler = {"name": "job", "on": ["rollout:deploy"], "run": f"echo began >>'{tmp_path}/log'; exec sleep 600"}

@@ -122,8 +122,14 @@ class ValueRuns(WorkerPart):
         self._start_all()
 
     def change_handlers(self) -> None:
-        """Follow a change of the dispatcher's handlers. Failed and cancelled runs are repeated at once."""
-        self._create_handlers()
+        """Follow a reload. Failed and cancelled runs are repeated at once, unless there is nothing new to try.
+
+        Otherwise a failing handler that reloads the agent would end its own pauses.
+        """
+        specs = self._dispatcher.handlers
+        has_cancelled = any(handler.pending.cancelled for handler in self._handlers.values())
+        if specs != self._specs or has_cancelled or any(spec.template for spec in specs):
+            self._create_handlers()
         self._save_cancelled()
         self._queue_all()
 
@@ -160,6 +166,7 @@ class ValueRuns(WorkerPart):
             for key in list(handler.timers):
                 handler.end_pause(key)
         self._handlers.clear()
+        self._specs = self._dispatcher.handlers
         for spec in self._dispatcher.handlers:
             if not spec.template and any(pattern.kind is EventKind.VALUE for pattern in spec.patterns):
                 self._handlers[spec.identity] = _ValueHandler(PendingRuns(spec, self._table.rows, self._handled))
