@@ -35,6 +35,11 @@ class Finding(Struct, frozen=True):
     seen: str
     advice: str = ""
 
+    @property
+    def title(self) -> str:
+        """The name of the check in the manual's terms. Programs rely on `check`."""
+        return "desired releases" if self.check == "kept releases" else self.check
+
 
 def list_some(texts: Mapping[str, object]) -> str:
     """Return the first names with their texts, and the number of the others."""
@@ -49,7 +54,7 @@ def verdict(findings: Sequence[Finding]) -> str:
         for status in (Status.ERROR, Status.WARNING, Status.SKIPPED)
     )
     parts = [
-        f"{counted(len(found), noun)} ({', '.join(dict.fromkeys(finding.check for finding in found))})"
+        f"{counted(len(found), noun)} ({', '.join(dict.fromkeys(finding.title for finding in found))})"
         for noun, found in (("error", errors), ("warning", warnings))
         if found
     ]
@@ -57,5 +62,5 @@ def verdict(findings: Sequence[Finding]) -> str:
     if skipped:
         text += f"; {counted(len(skipped), 'check was', 'checks were')} skipped"
     if errors:
-        return f"{text}. Start with {errors[0].check}{f': {errors[0].advice}' if errors[0].advice else ''}"
+        return f"{text}. Start with {errors[0].title}{f': {errors[0].advice}' if errors[0].advice else ''}"
     return f"no errors, {text}" if warnings else text

@@ -59,7 +59,7 @@ def _describe_claims(rollouts: Rollouts, summaries: Iterable[RolloutSummary]) ->
         task = summary.task
         if summary.status in {RolloutStatus.STOPPED, RolloutStatus.PAUSED}:
             nodes = counted(len(summary.held_by), "node")
-            seen = f"rollout {task.id} of {task.name} is {summary.status}, and is still open on {nodes}"
+            seen = f"rollout {task.id} of {task.name} is {summary.status}, and unfinished on {nodes}"
             advice = f"serfmp rollout -resume {task.id}, or serfmp rollout -abort {task.id}"
             if rollback := _find_rollback(rollouts, task.id):
                 advice = f"roll back with {rollback}; otherwise run {advice}"

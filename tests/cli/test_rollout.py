@@ -79,7 +79,7 @@ def test_a_failure_stops_the_rollout_which_holds_its_name_until_it_is_resumed(fl
 
     rival = fleet.run("c", "deploy", "rival")
     assert rival.returncode == 2
-    assert f"a, b, c hold 'deploy' for rollout {id_of(failed.stdout)}" in rival.stderr
+    assert f"a, b, c have not finished rollout {id_of(failed.stdout)} of deploy" in rival.stderr
     assert fleet.begun("rival") == []
 
     resumed = fleet.run("c", *advised(failed, "Continue"), "-format=json")

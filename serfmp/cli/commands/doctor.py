@@ -283,10 +283,10 @@ def _read_configuration(
 
 def print_findings(findings: Sequence[Finding]) -> None:
     """Print a table of the findings, with advice for those that are not ok."""
-    width = max(len(finding.check) for finding in findings)
+    width = max(len(finding.title) for finding in findings)
     indent = " " * (7 + 2 + width + 2)
     for finding in findings:
         seen = f"\n{indent}".join(visible(line) for line in finding.seen.split("\n") if line)
-        say(f"{finding.status.value:7}  {finding.check:{width}}  {visible(finding.tried)}: {seen}")
+        say(f"{finding.status.value:7}  {finding.title:{width}}  {visible(finding.tried)}: {seen}")
         if finding.advice and finding.status is not Status.OK:
             say(f"{indent}→ {visible(finding.advice)}")

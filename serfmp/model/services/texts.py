@@ -87,13 +87,17 @@ def describe_checks(checks: Sequence[CheckStatus]) -> str:
 def describe_drains(drains: Iterable[Drain], service: str = "") -> str:
     """Return who has drained the node, or one of its services, and why; an empty text without a drain."""
     return "; ".join(
-        "drained"
-        + (f" for {drain.service}" if drain.service and not service else "")
-        + (f" by a {drain.owner}" if drain.owner else "")
-        + (f": {drain.reason}" if drain.reason else "")
+        "drained" + (f" for {drain.service}" if drain.service and not service else "") + _describe_cause(drain)
         for drain in drains
         if not service or drain.service in {"", service}
     )
+
+
+def _describe_cause(drain: Drain) -> str:
+    # A rollout's drain has the owner `rollout NAME` and the reason `rollout ID`.
+    if drain.owner.startswith("rollout ") and drain.reason.startswith("rollout "):
+        return f" by {drain.reason} of {drain.owner.removeprefix('rollout ')}"
+    return (f" by a {drain.owner}" if drain.owner else "") + (f": {drain.reason}" if drain.reason else "")
 
 
 def describe_doubt(doubt: str, kept: Sequence[str]) -> str:

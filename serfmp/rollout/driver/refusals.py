@@ -21,6 +21,8 @@ DETECTION: Final = 20.0
 CLAIMED: Final = re.compile(r"(?s)(holds|still runs) '.*' for rollout ([0-9a-f]{8}); ")
 """The refusal of a node whose name is claimed. It is read from the text, because nodes of level 0 send nothing else."""
 
+_HOLDS: Final = re.compile(r"(?s)\Aholds '(.*)' for rollout ([0-9a-f]{8}); ")
+
 
 def describe_refusal(refusal: str) -> str:
     """Return a refusal for a command that has already aborted the other rollout, so that its advice does not apply."""
@@ -71,7 +73,8 @@ def blame(progress: RolloutProgress, host: DriverHost, refused: dict[str, str]) 
     if _is_agent_to_blame(host, refused):
         progress.add_problems(host.view().doubt, kind=host.doubt_kind)
     else:
-        progress.add_problems(*grouped(refused))
+        texts = {node: _HOLDS.sub(r"has not finished rollout \2 of \1; ", text) for node, text in refused.items()}
+        progress.add_problems(*grouped(texts))
 
 
 def _is_agent_to_blame(host: DriverHost, refused: dict[str, str]) -> bool:

@@ -38,6 +38,8 @@ def test_a_service_is_explained_by_its_own_drains_and_those_of_the_node():
     assert describe_drains(drains, "web") == "drained: disk"
     assert describe_drains(drains, "db") == "drained: disk; drained by a rollout"
     assert describe_drains(drains) == "drained: disk; drained for db by a rollout"
+    by_rollout = Drain(owner="rollout deploy", reason="rollout 443c17bb", since=0.0)
+    assert describe_drains([by_rollout]) == "drained by rollout 443c17bb of deploy"
 
 
 def test_failing_nodes_are_asked_before_drained_ones_and_each_once():
