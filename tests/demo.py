@@ -67,7 +67,9 @@ def follow_instructions(text, directory):
     assert [code for code in re.findall(r"(?m)^exit (\d+)", output) if code != "0"] == ["1"], output
     assert len(re.findall(r"web\d\.node\.serf", output)) == 5
     printed = mask_times(output.replace(str(FIRST_PORT + 10), "18510")).splitlines()
-    for line in re.search(r"(?s)```console\n(.*?)```", (ROOT / "README.md").read_text())[1].splitlines():
+    for line in re.search(r"(?s)```console\n(\$ serfmp rollout .*?)```", (ROOT / "README.md").read_text())[
+        1
+    ].splitlines():
         if line.startswith("$ "):
             assert f"  {line[2:]}\n" in text
         elif line != "…":

@@ -15,12 +15,14 @@ PAGES = sorted(
 WALKS = ("docs/getting-started/quick-start.md", "docs/reference/discovery.md")
 """Pages whose commands `tests/test_readme.py` runs from top to bottom."""
 HOST_GUIDES = (
-    *("services", "events", "python-handlers", "values", "registration"),
+    *("services", "events", "safe-scripts", "slow-handlers", "monitor", "python-handlers", "values", "registration"),
     *("web-ui", "nginx", "render", "backup", "autoscaling", "from-consul", "busy-hosts", "tokens"),
 )
 """Guides that `tests/test_guides.py` runs on a host with the package, in this order."""
 TUTORIAL = "docs/getting-started/tutorial.md"
 """The page whose commands `tests/test_tutorial.py` runs on hosts with systemd."""
+CI = "docs/guides/ci.md"
+"""The page whose commands `tests/test_ci_guide.py` runs on the tutorial's hosts."""
 WIREGUARD = "docs/guides/wireguard.md"
 """The page whose commands `tests/test_wireguard.py` runs on hosts behind NAT."""
 _FENCED = re.compile(r"^```.*?^```", re.MULTILINE | re.DOTALL)

@@ -50,9 +50,9 @@ class Terminal:
         except NeverHeld:
             pytest.fail(f"{commands}\nprints:\n{self.run(commands)[1]}\ninstead of:\n{expected}")
 
-    def walk(self, page, start="#"):
-        """Run the blocks `sh` and `console` of a page that follow the text `start`."""
-        text = (ROOT / page).read_text().partition(start)[2]
+    def walk(self, page, start="#", end="\0"):
+        """Run the blocks `sh` and `console` of a page that are between the texts `start` and `end`."""
+        text = (ROOT / page).read_text().partition(start)[2].partition(end)[0]
         blocks = re.findall(r"^```(sh|console)\n(.*?)^```", text, re.MULTILINE | re.DOTALL)
         assert blocks
         for kind, block in blocks:

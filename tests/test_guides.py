@@ -70,7 +70,18 @@ def check_autoscaling(terminal):
     terminal.expect("cat /var/lib/serfmp/deployed", "v2\n")
 
 
+def check_safe_scripts(terminal):
+    """Check that stopping the task stops its program, and that systemd has the memory limit."""
+    terminal.succeed("sed -i 's/ id -un$/ sleep 987/' /etc/serfmp/tasks/report; serfmp query -timeout=1s report")
+    terminal.expect("ps -C sleep -o user=,args= | grep 987 | xargs", "nobody sleep 987")
+    unit = "$(ps -C sleep -o unit=,args= | awk '/987/ {print $1}')"
+    terminal.expect(f"systemctl show --value --property=MemoryMax {unit}", str(256 << 20))
+    terminal.succeed("serfmp handlers cancel report")
+    terminal.expect("ps -e -o args= | grep -c '^[^ ]*sleep 987'", "0")
+
+
 AFTER = {
+    "safe-scripts": check_safe_scripts,
     "services": check_state_dir,
     "backup": check_restore,
     "nginx": check_nginx,

@@ -40,6 +40,11 @@ def test_a_walk_works_from_top_to_bottom(terminal, page):
     terminal.walk(page, start="\n## ")
 
 
+def test_the_readme_works_up_to_the_demo(terminal):
+    terminal.walk("README.md", start="\n## ", end="./scripts/demo")
+    assert terminal.run("wait $ONE")[0] == 0
+
+
 def test_the_first_command_runs_an_agent_until_it_is_interrupted(terminal):
     command = re.search(r"\| Run one agent.*`(.*)` \|", (ROOT / "README.md").read_text())[1]
     terminal.run(f"{command} > agent.log &")

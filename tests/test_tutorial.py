@@ -61,10 +61,10 @@ def translate(line: str) -> str:
     return ".*".join(re.escape(part) for part in line.split("…")) + " *\n"
 
 
-def read_sections() -> dict[str, list[Block]]:
+def read_sections(page: str = PAGE) -> dict[str, list[Block]]:
     """Return the blocks of each section that has some, by its title."""
     sections = {}
-    for text in PAGE.split("\n## "):
+    for text in page.split("\n## "):
         if found := BLOCK.findall(text):
             title = text.partition("\n")[0]
             sections[title] = [Block(re.split(", | and ", names), *rest) for names, *rest in found]

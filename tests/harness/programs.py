@@ -21,6 +21,7 @@ OPTIONAL = {
     "dig": ("bind9-dnsutils", "examples and clients of DNS"),
     "dnsmasq": ("dnsmasq-base", "clients of DNS"),
     "curl": ("curl", "examples of HTTP"),
+    "jq": ("jq", "the guide to deploying from CI"),
     "haproxy": ("haproxy", "tests with a load balancer"),
     "nginx": ("nginx-light", "tests with a web server or a proxy"),
     "uwsgi_python3": ("uwsgi-plugin-python3", "tests of the client under uWSGI"),
