@@ -31,6 +31,12 @@ HEADLINES: Final = (
         "handlers",
         "slow: events for which the quick handler ran, %",
     ),
+    Headline(
+        "runs of a 50 ms handler, with `concurrency = 8`",
+        "per second",
+        "pool",
+        "one handler that waits 50 ms: runs a second",
+    ),
     Headline("user events lost at 500 per second", "%", "events", "500 a second: lost, %"),
     Headline("latency of a single user event", "ms", "events", "a single event: median delay, ms"),
     Headline("time until ten agents detect a crashed agent", "s", "cluster", "`kill -9`: until the last does, s"),
