@@ -28,6 +28,7 @@ RELEASES: Final = {
     "0.4.0": "f4d73fd7",
     "0.5.0": "b129f65a",
     "0.6.0": "034330f9",
+    "0.7.0": "3f0a7dc6",
 }
 """The commit of each release, oldest first."""
 

@@ -19,7 +19,9 @@ def release(lb, version, *, file="index.html"):
     """Publish a release and run the job. Return its exit code and its notification."""
     archive = f"/srv/releases/{version}.tar.gz"
     lb.run(f"mkdir {version}; echo {version} > {version}/{file}; tar -czf {archive} -C {version} .")
-    done = lb.attempt(f"/usr/local/bin/release {version} $(sha256sum < {archive} | cut -d ' ' -f 1) 2>&1", timeout_s=DEADLINE_S)
+    done = lb.attempt(
+        f"/usr/local/bin/release {version} $(sha256sum < {archive} | cut -d ' ' -f 1) 2>&1", timeout_s=DEADLINE_S
+    )
     return done.returncode, done.stdout.partition("release: ")[2].strip() or done.stdout
 
 
