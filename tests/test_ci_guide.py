@@ -42,12 +42,14 @@ def test_a_job_rolls_back_its_own_failure_but_not_a_newer_deploy():
             await_pages(requests, "v4")
             assert lb.run("cut -d ' ' -f 1 /var/lib/serfmp/migrated") == "v4\n"
 
+            assert "another digest" in web1.attempt("echo v4 0123 | /etc/serfmp/tasks/deploy").stdout
+
             assert release(lb, "v5", file="other.html") == (1, "v5: failed, and was rolled back")
             assert web1.run("readlink /srv/web/current") == "v4\n"
 
             older = background.submit(release, lb, "v6", file="other.html")
             eventually(lambda: web1.run("readlink /srv/web/current") == "v6\n", 60, "v6 is at its gate", interval_s=0.2)
-            assert release(lb, "v7") == (0, "v7: ok")
-            assert older.result() == (1, "v6: superseded")
-            await_pages(requests, "v7")
+            lb.run("serfmp rollout deploy v1 -service=web -drain=5s -keep -replace")
+            assert older.result() == (1, "v6: replaced or aborted")
+            await_pages(requests, "v1 on web1", "v1 on web2")
         assert [request for request in requests if request.error] == []
