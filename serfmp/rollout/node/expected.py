@@ -152,4 +152,16 @@ class ExpectedServices:
                     is_in_run = run is newest[name] and not is_harmless
                     since = Disappearance.IN_RUN if is_in_run else Disappearance.AFTER_RUN
                     services.append(MissingService(name, task.name, since))
+        restarting = list(self._find_restarting(services))
+        names = {one.name for one in restarting}
+        services = [*(one for one in services if one.name not in names), *restarting]
         self._host.expect(tuple(services[-INSTANCES_LIMIT:]))
+
+    def _find_restarting(self, announced: Collection[MissingService]) -> Iterator[MissingService]:
+        """Yield the services that have vanished in a run in progress, even a patch. A deploy must not overlook them."""
+        known = {one.name for one in announced if one.since is Disappearance.IN_RUN}.union(self._host.services())
+        for run in self._store.stored.values():
+            if run.task and run.task.gate and run.state in {RunState.RUNNING, RunState.CHECKING}:
+                for name in filter(run.task.covers, run.offered):
+                    if name not in known and name not in run.failing:
+                        yield MissingService(name, run.task.name, Disappearance.IN_RUN)
