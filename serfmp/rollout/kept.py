@@ -85,7 +85,7 @@ class KeptRelease(msgspec.Struct, frozen=True, kw_only=True):
     """Whether a rollback replaced `previous`, which is therefore nothing to go back to."""
 
     def select(self, members: Iterable[KnownMember]) -> list[KnownMember]:
-        """Return the living members that match the filters."""
+        """Return the live members that match the filters."""
         living = (member for member in members if member.status == "alive")
         return match_members(
             assume_crashes(living, self.name) if self.rollback else living, self.nodes, self.tags, self.service
@@ -118,7 +118,7 @@ class KeptReport:
 
     release: KeptRelease
     hosts: Mapping[str, Standing]
-    """The living members that match, in the order of their names."""
+    """The live members that match, in the order of their names."""
     doubt: str = ""
     """Why there may be further hosts."""
     last_runs: Mapping[str, LastRun] = field(default_factory=dict)

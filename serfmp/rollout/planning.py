@@ -212,7 +212,7 @@ def find_warnings(plan: RolloutPlan) -> list[str]:
 
 
 def check_skip(skip: Iterable[str], members: Sequence[KnownMember]) -> list[str]:
-    """Return warnings for names that no member has. Raise `UserError` if such a name may stand for living members."""
+    """Return warnings for names that no member has. Raise `UserError` if such a name may stand for live members."""
     known, warnings = [member.name for member in members], []
     for name in sorted(set(skip).difference(known)):
         similar = _compile("skip", rf"(?i)(?:{name.replace(',', '|')})(\..*)?")
@@ -226,14 +226,14 @@ def check_skip(skip: Iterable[str], members: Sequence[KnownMember]) -> list[str]
 
 
 def find_newcomers(plan: RolloutPlan, members: Iterable[KnownMember]) -> tuple[str, ...]:
-    """Return the living members that match the filters of a plan, but are not in it."""
+    """Return the live members that match the filters of a plan, but are not in it."""
     matching = match_members(members, plan.nodes, plan.tags, plan.task.service)
     living = {member.name for member in matching if member.status == "alive"}
     return tuple(sorted(living.difference(plan.targets, plan.left_out)))
 
 
 def tagged_members(members: Iterable[KnownMember]) -> list[str]:
-    """Return the names of the living members with `orchestration`."""
+    """Return the names of the live members with `orchestration`."""
     return sorted(member.name for member in members if member.status == "alive" and has_orchestration(member.tags))
 
 

@@ -133,7 +133,7 @@ def test_a_host_that_is_no_target_and_cannot_store_the_release_does_not_keep_a_r
     with unwritable(fleet, "balancer"):
         for words in (["v1", "-rollback"], ["v3", "-service=web", "-keep"]):
             done = fleet.run("web1", "deploy", *words)
-            assert (done.returncode, "is now the desired release" in done.stdout) == (0, True), (
+            assert (done.returncode, "This is now the desired release" in done.stdout) == (0, True), (
                 done.stdout + done.stderr
             )
             assert "balancer did not confirm the desired release" in done.stderr

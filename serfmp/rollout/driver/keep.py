@@ -20,7 +20,7 @@ from serfmp.rollout.steps import Gather, Procedure
 
 
 def find_late(progress: RolloutProgress, view: ClusterView) -> list[str]:
-    """Return the living members that the rollout should take in. Beyond the limits of a plan, they catch up instead."""
+    """Return the live members that the rollout should take in. Beyond the limits of a plan, they catch up instead."""
     if view.doubt:
         return []
     returned = [name for name in progress.find(Phase.ABSENT) if view.statuses.get(name) == "alive"]

@@ -160,7 +160,7 @@ class TargetHealth:
         return [node for node in old if not self.view.services(node)]
 
     def has_substitute(self, target: str, canaries: Collection[str]) -> bool:
-        """Return whether each gated service of a target is also on a living node that is no canary, and not drained."""
+        """Return whether each gated service of a target is also on a live node that is no canary, and not drained."""
         in_service = {ServiceState.PASSING, ServiceState.FAILING}
         return all(
             any(state in in_service and node not in canaries for node, state in self.view.instances[name].items())
