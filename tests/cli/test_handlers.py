@@ -55,7 +55,7 @@ def test_queued_and_running_runs_and_last_results_are_shown(launch: Launcher) ->
     (last,) = read(agent)[0]["last"]
     assert (last["code"], last["signal"], last["error"], last["output"]) == (3, 0, "exit status 3", "oops\n")
     text = show(agent)
-    assert text.splitlines()[0].split() == "handler on queued running ended failed dropped retrying worker last".split()  # noqa: SIM905
+    assert text.splitlines()[0].split() == "handler on queued running ended failed dropped last retrying worker".split()  # noqa: SIM905
     assert "exit status 3" in text
     one = show(agent, "echo oops; exit 3")
     assert "    oops" in one

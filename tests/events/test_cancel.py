@@ -64,7 +64,7 @@ def test_runs_queue_and_retries_are_cancelled_for_good_and_other_handlers_go_on(
     node.await_backlog("job", queued=3, running=2, retrying=1, worker="worker-0")
     node.await_log("bad")
     row = run_command(node.agent, "handlers", "job").stdout.splitlines()[1]
-    assert row.split() == ["job", "user", "3", "1", "1", "1", "0", "1", "worker-0", "exit", "status", "1"]
+    assert row.split() == ["job", "user", "3", "1", "1", "1", "0", "exit", "status", "1", "1", "worker-0"]
 
     done = run_command(node.agent, "handlers", "cancel", "job")
     assert done.stdout == "Cancelled 'job': stopping 1 run, dropped 3 queued runs and 1 retry\n"

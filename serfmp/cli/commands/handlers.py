@@ -27,10 +27,7 @@ from serfmp.text.escaping import visible
 from serfmp.text.plurals import counted
 
 COLUMNS: Final = ("handler", "on", "queued", "running", "ended", "failed", "dropped", "last", "retrying", "worker")
-"""The columns for programs, to which new ones are appended."""
-
-TEXT_COLUMNS: Final = (*(column for column in COLUMNS if column != "last"), "last")
-"""The columns for people. The last result can be long."""
+"""New columns come last, because scripts count them."""
 
 SHOWN: Final = 60
 """Maximum length of a name in the table."""
@@ -139,7 +136,7 @@ def _show_handlers(rpc: RpcOptions, form: str, verbose: bool, words: tuple[str, 
     if not handlers:
         say("The agent has no handlers.")
         return 0
-    say(table([TEXT_COLUMNS, *(_row(handler) for handler in handlers)]))
+    say(table([COLUMNS, *(_row(handler) for handler in handlers)]))
     for handler in handlers if words or verbose else ():
         say(f"\n{visible(handler.name)}")
         for current in reversed(handler.runs):
@@ -217,7 +214,7 @@ def _row(handler: Handler) -> list[str]:
     cells = dict(zip(COLUMNS, _cells(handler), strict=True))
     # `running` includes the retries that keep a place in the queue. Those of a value handler keep none.
     cells["running"] = max(handler.running - handler.retrying, len(handler.runs))
-    name, *others = [cell_text(cells[column]) or "-" for column in TEXT_COLUMNS]
+    name, *others = [cell_text(cells[column]) or "-" for column in COLUMNS]
     name = name.replace("|", "¦")
     name = name if len(name) <= SHOWN else name[: SHOWN - 1] + "…"
     return [f"{name} (removed)" if handler.is_removed else name, *others]
