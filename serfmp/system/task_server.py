@@ -50,8 +50,6 @@ from serfmp.system.task_records import (
     take_ticket,
 )
 
-assert sys.platform != "win32"  # noqa: S101  lets mypy skip the module there
-
 CALL_LIMIT: Final[Annotated[int, Bound("the task is not started", process="worker")]] = 4 * 1024 * 1024
 """Maximum number of bytes of a call of a task, which has the handler's input in base64."""
 
@@ -110,7 +108,7 @@ def _list_processes(group: int) -> list[psutil.Process]:
     processes = psutil.Process().children(recursive=True)
     for process in psutil.process_iter():
         with suppress(psutil.NoSuchProcess, ProcessLookupError):
-            if os.getpgid(process.pid) == group and process not in processes:
+            if sys.platform != "win32" and os.getpgid(process.pid) == group and process not in processes:
                 processes += [process, *process.children(recursive=True)]
     return list(dict.fromkeys(processes))
 
