@@ -315,7 +315,7 @@ def test_only_the_system_package_uses_what_differs_between_systems() -> None:
     assert {name: used for name, used in uses.items() if used} == {}
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_no_file_needs_a_function_that_some_builds_of_python_lack() -> None:
     paths = [path for folder in ("serfmp", "scripts", "tests") for path in (PACKAGE.parent / folder).rglob("*.py")]
     lacking = {*MISSING_IN_SOME_BUILDS, "os.memfd_create"}

@@ -84,6 +84,7 @@ def test_random_kills_of_detectors_lose_and_repeat_no_event(seed: int) -> None:
         assert not any("Marking" in line for line in host.logs)
 
 
+@pytest.mark.long
 @settings(max_examples=examples(40))
 @given(st.integers(0, 2**16), st.integers(1, 20))
 def test_effects_of_a_batch_are_made_up_for_if_the_detector_is_killed_before_them(seed: int, batches: int) -> None:

@@ -128,3 +128,8 @@ class ProcessGuard:
 def examples(count: int) -> int:
     """Return `max_examples` for a property test that needs `count` in the full run. The profile `quick` has a tenth."""
     return max(1, count * settings().max_examples // 100)
+
+
+def long(*values: object, id: str | None = None) -> object:
+    """Return an expensive case of a parametrized test, which only the tier `long` runs."""
+    return pytest.param(*values, id=id, marks=pytest.mark.long)

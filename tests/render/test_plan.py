@@ -9,6 +9,7 @@ import pytest
 from serfmp.config.template import RETRY_LIMIT, Template
 from serfmp.errors import UserError
 from serfmp.render.plan import HeldError, Memory, Schedule, View, change, draft, require_evidence
+from tests.harness.tiers import long
 
 
 def schedule(**fields):
@@ -307,7 +308,7 @@ class History:
             self.schedule.note_change(self.now)
 
 
-@pytest.mark.parametrize("block", range(10))
+@pytest.mark.parametrize("block", [0, 1, *map(long, range(2, 10))])
 def test_random_histories_lose_no_running_member_and_converge(block):
     holds = 0
     for seed in range(100 * block, 100 * (block + 1)):

@@ -13,6 +13,7 @@ from serfmp.sim.cluster import PORT, Cluster
 from serfmp.sim.comparison import SERF_RULES
 from serfmp.sim.host import SimulatedHost
 from serfmp.wire.messages import Alive, Dead, Message, Suspect
+from tests.harness.tiers import long
 
 VERSIONS = bytes((1, 5, 2, 2, 5, 5))
 ELSEWHERE = bytes((127, 66, 0, 1))
@@ -52,7 +53,7 @@ ATTACKS: dict[str, Callable[[str], list[Message]]] = {
 }
 
 
-@pytest.mark.parametrize("everywhere", [False, True])
+@pytest.mark.parametrize("everywhere", [long(False), True])
 @pytest.mark.parametrize("attack", ATTACKS)
 def test_a_member_is_back_within_two_seconds_and_stays(attack: str, everywhere: bool) -> None:
     cluster, victim, others = joined(3)
@@ -91,7 +92,7 @@ def test_an_incarnation_that_rose_far_during_a_partition_heals() -> None:
 
 
 @pytest.mark.parametrize("absence", [0.1, 3, 15, 120])
-@pytest.mark.parametrize("nodes", [2, 3, NODES])
+@pytest.mark.parametrize("nodes", [2, 3, long(NODES)])
 @pytest.mark.parametrize("seed", [6, 7])
 def test_a_member_that_failed_is_accepted_at_another_address_within_seconds(
     absence: float, nodes: int, seed: int

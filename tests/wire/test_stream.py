@@ -178,7 +178,7 @@ def step_often(reader: StreamReader, times: int) -> None:
     ],
     ids=["type", "length", "members"],
 )
-@pytest.mark.slow
+@pytest.mark.long
 def test_decompression_stops_at_the_first_invalid_byte(content: bytes) -> None:
     reader = StreamReader(PLAIN, inbound=True)
     reader.add(compressed(content))

@@ -10,6 +10,7 @@ from serfmp.sim.operations import divide, filter_member, mute
 from serfmp.sim.trial import Trial
 from serfmp.wire.messages import Suspect
 from tests.detector.rig import OWN, Rig
+from tests.harness.tiers import long
 
 LIKE_A_CRASH = {"udp": Rule.REJECT, "tcp": Rule.RESET}
 FAULTS = {
@@ -23,7 +24,7 @@ FAULTS = {
 
 
 @pytest.mark.parametrize("fault", FAULTS)
-@pytest.mark.parametrize("periods", [3, 7, 20, *(pytest.param(n, marks=pytest.mark.long) for n in (70, 300))])
+@pytest.mark.parametrize("periods", [3, 7, 20, long(70), long(300)])
 @pytest.mark.parametrize(("seed", "size"), [(0, 4), (1, 5), (2, 10)])
 @pytest.mark.slow
 def test_all_views_are_right_two_seconds_after_a_fault(fault, periods, seed, size):

@@ -12,6 +12,7 @@ from serfmp.sim.host import SimulatedHost
 from serfmp.sim.network import Rule
 from serfmp.wire.address import to_text
 from serfmp.wire.snapshot import LEAVE, SnapshotState, replay
+from tests.harness.tiers import long
 
 
 def address(number: int) -> str:
@@ -111,7 +112,7 @@ def test_after_its_leave_an_agent_looks_for_former_members_only_if_it_still_has_
     assert (hosts[2].statuses().get("n1") is MemberStatus.ALIVE) == returns
 
 
-@pytest.mark.parametrize("seeds", [(), (address(1),), ("n1",)], ids=["no seed", "address", "name"])
+@pytest.mark.parametrize("seeds", [(), (address(1),), long(("n1",))], ids=["no seed", "address", "name"])
 @pytest.mark.parametrize("removal", ["leave", "force-leave", "prune"])
 @pytest.mark.parametrize("joins_others", [False, True])
 @pytest.mark.slow
@@ -130,7 +131,7 @@ def test_a_member_that_was_removed_on_purpose_stays_out_unless_it_is_a_seed(seed
     assert (host.name in removed.statuses()) == bool(seeds)
 
 
-@pytest.mark.parametrize("away", [1, 1000])
+@pytest.mark.parametrize("away", [1, long(1000)])
 @pytest.mark.parametrize("removal", ["leave", "crash", "prune", "prune and kill"])
 def test_a_rebuilt_first_host_is_found_while_it_is_new_and_handles_no_old_event(removal, away):
     cluster, (first, *others) = form((), (address(0),), (address(0),))

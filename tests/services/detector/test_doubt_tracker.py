@@ -11,6 +11,7 @@ from serfmp.model.services.instances import ServiceState, instances_of
 from serfmp.sim.cluster import Cluster
 from serfmp.sim.network import Rule
 from serfmp.wire.snapshot import SnapshotState
+from tests.harness.tiers import long
 
 WEB, DB = {"svc.web": "80"}, {"svc.db": "5432"}
 TIMEOUT = 120.0
@@ -56,7 +57,7 @@ class Site:
 
 @pytest.mark.parametrize("seed", range(5))
 @pytest.mark.parametrize("cut", CUTS)
-@pytest.mark.parametrize("tags", [(WEB | DB,), (WEB, DB), (WEB, WEB, WEB, DB, {})], ids=len)
+@pytest.mark.parametrize("tags", [(WEB | DB,), (WEB, DB), long((WEB, WEB, WEB, DB, {}))], ids=len)
 @pytest.mark.slow
 def test_no_service_is_empty_at_any_time_of_a_cut_and_of_its_end(tags, cut, seed):
     site = Site(seed, tags)
