@@ -46,8 +46,6 @@ MAIN_TESTS: Final = (
     "tests/rollout/test_page.py",
     "tests/examples/test_readmes.py",
     "tests/test_wireguard.py",
-    "tests/containers/test_image.py",
-    "tests/containers/test_podman.py",
     "tests/packaging/test_service.py::test_a_handler_deploys_and_reloads_nginx_without_root_as_documented",
     "tests/packaging/test_service.py::test_a_task_accepts_only_the_newest_signed_release_as_documented",
     "tests/discovery/consul/test_clients.py::test_nomad_works_as_the_guide_says",
@@ -71,6 +69,8 @@ EXIT_CODE_TESTS: Final = (
 """Tests of exit codes that the manual names and its commands do not reach. Each starts the program as a process."""
 
 FURTHER_TESTS: Final = (
+    "tests/containers/test_image.py",
+    "tests/containers/test_podman.py",
     "tests/examples/test_load_balancer.py",
     "tests/client/test_web_service.py",
     "tests/io/monitor/test_monitoring_example.py",
@@ -126,7 +126,7 @@ def main() -> int:
     """Return the exit code of pytest."""
     parser = argparse.ArgumentParser(prog="python -m scripts.release_check", description=__doc__)
     parser.add_argument("--release", choices=RELEASES, default=[*RELEASES][-1], help="default: the last one")
-    parser.add_argument("--all", action="store_true", help="also the tests of the units and examples")
+    parser.add_argument("--all", action="store_true", help="also the tests of the units, containers and examples")
     parser.add_argument("-k", default="", metavar="EXPRESSION", help="only these tests, as for pytest")
     given = parser.parse_args()
     commit = RELEASES[given.release]

@@ -52,8 +52,9 @@ def pytest_collection() -> Generator[None, object, object]:
 
 @pytest.hookimpl(tryfirst=True)  # before -m selects by marks
 def pytest_collection_modifyitems(items: list[pytest.Function]) -> None:
-    """Sort the tests into tiers."""
+    """Sort the tests into tiers. Those of the manual take minutes, so they start first and do not end last."""
     give_marks(items)
+    items.sort(key=lambda item: item.path.parent != Path(__file__).parent)
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:

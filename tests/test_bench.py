@@ -12,13 +12,9 @@ from tests.harness.agents import ROOT
 
 SOURCES = {path.stem: path.read_text() for path in sorted((ROOT / "scripts/bench").glob("*.py"))}
 SECTIONS = [name for name, source in SOURCES.items() if "\ndef measure(" in source]
-SLOW = {"busy_host", "cluster", "costs", "discovery", "events", "handlers", "hundred", "idle", "outages", "page"}
-SLOW |= {"python_handlers", "recovery", "rollout_requests", "services", "values"}
-"""Their short forms would take a minute of CI together."""
-SHORT_FORMS = [
-    pytest.param(name, marks=[pytest.mark.soak] * (name in SLOW or "\nON_REQUEST" in SOURCES[name]))
-    for name in SECTIONS
-]
+IN_CI = {"acks", "commands", "full_agent", "pool", "rollouts", "start", "throughput"}
+"""The short forms of the others would take two minutes together."""
+SHORT_FORMS = [pytest.param(name, marks=[pytest.mark.soak] * (name not in IN_CI)) for name in SECTIONS]
 
 
 def run_bench(*words):

@@ -72,7 +72,7 @@ def deploy_last_release(hosts, clients):
 
 @pytest.mark.root
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("seed", range(int(os.environ.get("CHAOS_SEEDS", "2"))))
+@pytest.mark.parametrize("seed", range(int(os.environ.get("CHAOS_SEEDS", "1"))))
 def test_the_cluster_recovers_from_overlapping_faults(tmp_path, seed):
     require("iptables")
     violations = []

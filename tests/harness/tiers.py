@@ -13,7 +13,7 @@ starts one that way. Such a test needs the mark `slow`.
 import inspect
 import sys
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from functools import cache
 from pathlib import Path
 from types import CodeType, FunctionType, ModuleType
@@ -133,3 +133,8 @@ def examples(count: int) -> int:
 def long(*values: object, id: str | None = None) -> object:
     """Return an expensive case of a parametrized test, which only the tier `long` runs."""
     return pytest.param(*values, id=id, marks=pytest.mark.long)
+
+
+def sampled(values: Iterable[object], step: int) -> list[object]:
+    """Return the cases of a long test of which CI runs one in `step`. `-m soak` runs the others."""
+    return [pytest.param(one, marks=[pytest.mark.soak] * bool(index % step)) for index, one in enumerate(values)]

@@ -75,8 +75,8 @@ def test_the_script_for_completion_is_where_the_shell_looks(files: Path, shell: 
     assert (files / "usr/share" / path).read_text() == run(ROOT / "scripts/serfmp", "completion", shell).stdout
 
 
-@pytest.mark.long
-@pytest.mark.timeout(600)  # over a minute of CPU time, beside seven other workers
+@pytest.mark.soak
+@pytest.mark.timeout(600)
 def test_lintian_has_no_error_or_warning_that_is_not_explained() -> None:
     require("lintian")
     done = run("lintian", "--allow-root", "--fail-on=error,warning", debian_package())

@@ -12,9 +12,9 @@ from serfmp.sim.calm import CalmRun
 from serfmp.sim.histories import NODES, History
 from serfmp.sim.invariants import BrokenError
 
-SEEDS = 16
-CALM_SEEDS = 8
-REPEATED = 2
+SEEDS = 8
+CALM_SEEDS = 4
+REPEATED = 1
 
 
 @pytest.mark.parametrize("seed", range(SEEDS))

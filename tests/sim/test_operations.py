@@ -11,12 +11,13 @@ from serfmp.model.core_config import LAN, WAN, Departures
 from serfmp.sim.comparison import HEADING, SERF_RULES, Case, Row, compare, measure
 from serfmp.sim.operations import OPERATIONS
 from serfmp.sim.trial import Figures
+from tests.harness.tiers import sampled
 
 SEEDS = range(3)
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("operation", OPERATIONS)
+@pytest.mark.parametrize("operation", sampled(OPERATIONS, 3))
 @pytest.mark.parametrize(
     ("profile", "size"), [(LAN, 8), pytest.param(WAN, 4, marks=pytest.mark.soak)], ids=["lan", "wan"]
 )
@@ -54,7 +55,7 @@ def test_the_comparison_notices_a_departure_that_is_missing(departure, operation
     assert figure in Row(row.case, shipped=row.without, without=row.shipped).worse, row.text()
 
 
-@pytest.mark.long
+@pytest.mark.soak
 @pytest.mark.parametrize(
     ("departure", "operation", "figure"),
     [

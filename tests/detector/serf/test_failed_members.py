@@ -24,7 +24,7 @@ FAULTS = {
 
 
 @pytest.mark.parametrize("fault", FAULTS)
-@pytest.mark.parametrize("periods", [3, 7, 20, long(70), long(300)])
+@pytest.mark.parametrize("periods", [3, 7, 20, long(70), pytest.param(300, marks=pytest.mark.soak)])
 @pytest.mark.parametrize(("seed", "size"), [(0, 4), (1, 5), (2, 10)])
 @pytest.mark.slow
 def test_all_views_are_right_two_seconds_after_a_fault(fault, periods, seed, size):
