@@ -33,7 +33,7 @@ def _is_unmarked_deploy(history: History) -> bool:
 
 def _is_crash_in_rollback(history: History) -> bool:
     has_rollback = not {Cure.ROLLBACK, Cure.ADVICE}.isdisjoint(history.setup.cures) or _has(history, Fault.ROLLBACK)
-    return has_rollback and _has(history, Fault.CRASH)
+    return has_rollback and _has(history, Fault.CRASH, Fault.FAILING_CHECK)
 
 
 LIMITS: Final = (

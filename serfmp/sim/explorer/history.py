@@ -200,6 +200,8 @@ class History:
             self._wait(NOTICE_TIME + 1)
             for cure in setup.cures:
                 self._cure(cure)
+        if any(command.is_up for command in self._commands):  # a late fault has started it
+            self._settle()
         if any(host.is_healthy and host.drains and not host.has_run_handler for host in self._find_fleet()):
             self._break("restore: a host stays drained")
 

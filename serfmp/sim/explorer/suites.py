@@ -106,15 +106,17 @@ def explore(setup: Setup, faults: Sequence[Fault], depth: int, before: Sequence[
     history = History(setup, before)
     yield history
     if len(before) < depth and not history.violations:
-        for incident in _list_incidents(setup, history.steps, faults):
+        for incident in _list_incidents(setup, history.steps, faults, is_first=not before):
             yield from explore(setup, faults, depth, (*before, incident))
 
 
-def _list_incidents(setup: Setup, steps: Sequence[int], faults: Sequence[Fault]) -> Iterator[Incident]:
+def _list_incidents(
+    setup: Setup, steps: Sequence[int], faults: Sequence[Fault], *, is_first: bool
+) -> Iterator[Incident]:
     hosts = setup.fleet.replace(BALANCER, "")
     for at, fault in product(steps, faults):
         if fault is Fault.RETIRE:
-            if at == steps[0]:  # only between commands
+            if is_first and at == steps[0]:  # only between commands
                 yield Incident(at, fault, hosts[-1])
         elif fault in {*_COMMAND_FAULTS, Fault.CRASH_EVERYWHERE}:
             yield Incident(at, fault)
