@@ -19,7 +19,8 @@ DEPLOY = ["-service=web", "-drain=10ms", "-gate=3s", "-keep"]
 
 @pytest.fixture
 def fleet(launch, tmp_path):
-    fleet = Fleet(launch, tmp_path / "fleet", extra=["-registration"])
+    handlers = [f"query:deploy,query:patch=sh {tmp_path}/fleet/deploy"]
+    fleet = Fleet(launch, tmp_path / "fleet", extra=["-registration"], handlers=handlers)
     for node in ("web1", "web2"):
         fleet.add(node)
         at(fleet, node, "services", "register", "web", "-port=80")
@@ -88,6 +89,14 @@ def test_a_deploy_leaves_a_stopped_application_alone_and_prints_the_command_that
     assert fleet.run("web1", "-abort", "deploy").returncode == 0
     assert follow(fleet, done.stderr).returncode == 0
     wait_for(fleet, web1="passing", web2="passing")
+
+
+def test_a_deploy_begins_with_a_host_whose_application_a_failed_patch_has_left_down(fleet):
+    assert fleet.run("web1", "patch", "broken", "-node=web2", "-gate=1s").returncode == 1
+    wait_for(fleet, web1="passing", web2="in-run")
+    assert (fleet.run("web1", "deploy", "v2", *DEPLOY).returncode, fleet.begun("v2")) == (0, ["web2", "web1"])
+    at(fleet, "web2", "services", "deregister", "web")
+    wait_for(fleet, web1="passing", web2="after-run")
 
 
 def test_a_drain_retires_a_host_and_a_deploy_takes_the_others_if_none_offers_the_service(fleet):

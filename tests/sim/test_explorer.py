@@ -76,6 +76,12 @@ def test_the_rollback_of_a_deploy_that_left_a_stopped_application_alone_does_so_
     assert (history.violations, [line for line in history.story if " c is " in line]) == (set(), [])
 
 
+def test_a_deploy_repairs_a_host_whose_application_a_patch_has_left_down():
+    faults = [Incident(22, Fault.OTHER_ROLLOUT, "b"), Incident(45, Fault.AGENT_RESTART, "b")]
+    history = History(Setup("abl", True), faults)
+    assert (history.violations, any("b is interrupted: config" in line for line in history.story)) == (set(), True)
+
+
 @pytest.mark.slow
 def test_the_command_counts_the_histories_of_the_selected_setups(capsys):
     assert main(["catch-up", "-only=configured, -tag", "-json", "-jobs=1"]) == 0

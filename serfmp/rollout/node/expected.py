@@ -35,10 +35,13 @@ class ExpectedServices:
     def review(self) -> None:
         """Follow a change of the registrations, the drains, the handlers or a run."""
         self._announce()
+        restarting = self._find_restarting()
         for run, task in self._find_last_runs():
             present = self._host.services()
             changes = {name: Expectation.DEPLOYED for name in run.expected if name in present}
             absent = [name for name in run.expected if name not in present]
+            taken = [name for name in restarting if run.expected.get(name) is Expectation.DEPLOYED]
+            changes |= dict.fromkeys(taken, Expectation.TAKEN_DOWN)
             changes |= {name: Expectation.RETIRED for name in absent if self._host.is_drained_by_operator(name)}
             is_in_run = run.state in {RunState.RUNNING, RunState.CHECKING}
             self._change(
@@ -144,6 +147,8 @@ class ExpectedServices:
             for name, expectation in self._find_own(run).items():
                 if expectation is Expectation.LEFT_ALONE:
                     services.append(MissingService(name, task.name, Disappearance.BEFORE_DEPLOY))
+                elif expectation is Expectation.TAKEN_DOWN:
+                    services.append(MissingService(name, task.name, Disappearance.IN_RUN))
                 elif expectation is Expectation.DEPLOYED:
                     # A handler that has never restarted the service did not take it down by failing.
                     is_harmless = run.state is RunState.OK or (
@@ -152,16 +157,17 @@ class ExpectedServices:
                     is_in_run = run is newest[name] and not is_harmless
                     since = Disappearance.IN_RUN if is_in_run else Disappearance.AFTER_RUN
                     services.append(MissingService(name, task.name, since))
-        restarting = list(self._find_restarting(services))
-        names = {one.name for one in restarting}
-        services = [*(one for one in services if one.name not in names), *restarting]
+        restarting = self._find_restarting()
+        services = [one for one in services if one.name not in restarting]
+        services += [MissingService(name, rollout, Disappearance.IN_RUN) for name, rollout in restarting.items()]
         self._host.expect(tuple(services[-INSTANCES_LIMIT:]))
 
-    def _find_restarting(self, announced: Collection[MissingService]) -> Iterator[MissingService]:
-        """Yield the services that have vanished in a run in progress, even a patch. A deploy must not overlook them."""
-        known = {one.name for one in announced if one.since is Disappearance.IN_RUN}.union(self._host.services())
+    def _find_restarting(self) -> dict[str, str]:
+        """Return the services that have vanished in an active run that does not expect them, with that run's name."""
+        found: dict[str, str] = {}
+        present = self._host.services()
         for run in self._store.stored.values():
             if run.task and run.task.gate and run.state in {RunState.RUNNING, RunState.CHECKING}:
-                for name in filter(run.task.covers, run.offered):
-                    if name not in known and name not in run.failing:
-                        yield MissingService(name, run.task.name, Disappearance.IN_RUN)
+                vanished = set(filter(run.task.covers, run.offered)).difference(present, run.failing)
+                found |= dict.fromkeys(sorted(vanished.difference(self._find_own(run))), run.task.name)
+        return found

@@ -37,6 +37,8 @@ CHANGES_LIMIT: Final[Annotated[int, Bound("the request is refused")]] = 512
 class Expectation(IntEnum):
     """How much a node still belongs to a registered service (`expected`)."""
 
+    TAKEN_DOWN = -1
+    """It vanished in a run that does not expect it, such as a patch. So it was not stopped on purpose."""
     DEPLOYED = 0
     LEFT_ALONE = 1
     """A deploy began while the service was missing. The rollback of that deploy leaves the node alone too."""
