@@ -91,11 +91,26 @@ def test_a_deploy_leaves_a_stopped_application_alone_and_prints_the_command_that
     wait_for(fleet, web1="passing", web2="passing")
 
 
-def test_a_deploy_begins_with_a_host_whose_application_a_failed_patch_has_left_down(fleet):
+def break_by_a_patch(fleet):
     assert fleet.run("web1", "patch", "broken", "-node=web2", "-gate=1s").returncode == 1
     wait_for(fleet, web1="passing", web2="in-run")
+
+
+def test_a_host_whose_application_a_failed_patch_has_left_down_fails_the_next_patch_and_is_deployed_first(fleet):
+    break_by_a_patch(fleet)
+    at(fleet, "web2", "services", "register", "web", "-port=80", "-ttl=1h")  # a start that never passes its check
+    wait_for(fleet, web1="passing", web2="failing")
+    at(fleet, "web2", "services", "deregister", "web")
+    wait_for(fleet, web1="passing", web2="in-run")
+    assert fleet.run("web1", "patch", "again", "-node=web2", "-gate=1s", "-replace").returncode == 1
     assert (fleet.run("web1", "deploy", "v2", *DEPLOY).returncode, fleet.begun("v2")) == (0, ["web2", "web1"])
     at(fleet, "web2", "services", "deregister", "web")
+    wait_for(fleet, web1="passing", web2="after-run")
+
+
+def test_a_patch_that_is_repeated_without_a_gate_has_stopped_the_application_on_purpose(fleet):
+    break_by_a_patch(fleet)
+    assert fleet.run("web1", "patch", "broken", "-node=web2", "-gate=0", "-replace").returncode == 0
     wait_for(fleet, web1="passing", web2="after-run")
 
 

@@ -20,7 +20,8 @@ from msgspec.structs import replace
 from serfmp.errors import UserError
 from serfmp.model.owned_tags import Disappearance, MissingService
 from serfmp.model.services.records import INSTANCES_LIMIT
-from serfmp.rollout.messages import RolloutTask, RunState
+from serfmp.rollout.messages import FAILURES, RolloutTask, RunState
+from serfmp.rollout.node.registered import find_shortages
 from serfmp.rollout.node.run_host import RunHost
 from serfmp.rollout.node.run_store import Expectation, RunStore, StoredRun
 
@@ -35,13 +36,14 @@ class ExpectedServices:
     def review(self) -> None:
         """Follow a change of the registrations, the drains, the handlers or a run."""
         self._announce()
-        restarting = self._find_restarting()
         for run, task in self._find_last_runs():
-            present = self._host.services()
-            changes = {name: Expectation.DEPLOYED for name in run.expected if name in present}
+            present, failing = self._host.services(), find_shortages(self._host.registered(), {})
+            changes = {
+                name: Expectation.DEPLOYED
+                for name, one in run.expected.items()
+                if name in present and not (one is Expectation.TAKEN_DOWN and name in failing)  # as in a crash loop
+            }
             absent = [name for name in run.expected if name not in present]
-            taken = [name for name in restarting if run.expected.get(name) is Expectation.DEPLOYED]
-            changes |= dict.fromkeys(taken, Expectation.TAKEN_DOWN)
             changes |= {name: Expectation.RETIRED for name in absent if self._host.is_drained_by_operator(name)}
             is_in_run = run.state in {RunState.RUNNING, RunState.CHECKING}
             self._change(
@@ -67,7 +69,8 @@ class ExpectedServices:
             for run, other in self._find_last_runs()
             for name, expectation in self._find_own(run).items()
             if expectation is not Expectation.RETIRED
-            and (name == task.service if task.service else other.name == task.name)
+            and task.covers(name)
+            and (task.service or other.name == task.name or expectation is Expectation.TAKEN_DOWN)
         }
         return sorted(expected.difference(self._host.services()))
 
@@ -90,12 +93,27 @@ class ExpectedServices:
             )
         return self._add_present(run, task)
 
+    def fail(self, task: RolloutTask) -> None:
+        """Note the services of other rollout names that a failing run has taken down."""
+        healthy = set(self._host.services()).difference(find_shortages(self._host.registered(), {}))
+        down = self._find_unexpected(self._store.get(task.id)) - healthy
+        self._replace(down, Expectation.DEPLOYED, Expectation.TAKEN_DOWN)
+
     def retire_removed(self, task: RolloutTask) -> None:
         """Let no rollout name expect the services that a successful run has removed."""
         run = self._store.get(task.id)
         removed = set(filter(task.covers, run.offered)).difference(run.failing, run.expected)
         if not task.gate and task.installs_release:
             self.weaken(task.name, removed, Expectation.LEFT_OUT)
+        # A command that stops the application fails its gate, and is then repeated without one.
+        started = (one for one in self._store.find_named(task.name) if one.state is not RunState.WAITING)
+        previous = next((one for one in started if one.id != task.id), None)
+        if not task.gate and previous and previous.task and previous.task.gate and previous.state in FAILURES:
+            self._replace(list(filter(task.covers, run.offered)), Expectation.TAKEN_DOWN, Expectation.DEPLOYED)
+
+    def _replace(self, services: Collection[str], old: Expectation, new: Expectation) -> None:
+        for run, _task in self._find_last_runs():
+            self._change(run, {name: new for name in services if run.expected.get(name) is old})
 
     def _add_present(self, run: StoredRun, task: RolloutTask) -> StoredRun:
         is_deploy = task.installs_release and task.gate and (task.keep or task.catches_up or task.service)
@@ -164,10 +182,14 @@ class ExpectedServices:
 
     def _find_restarting(self) -> dict[str, str]:
         """Return the services that have vanished in an active run that does not expect them, with that run's name."""
-        found: dict[str, str] = {}
-        present = self._host.services()
-        for run in self._store.stored.values():
-            if run.task and run.task.gate and run.state in {RunState.RUNNING, RunState.CHECKING}:
-                vanished = set(filter(run.task.covers, run.offered)).difference(present, run.failing)
-                found |= dict.fromkeys(sorted(vanished.difference(self._find_own(run))), run.task.name)
-        return found
+        return {
+            name: run.task.name
+            for run in self._store.stored.values()
+            if run.task and run.state in {RunState.RUNNING, RunState.CHECKING}
+            for name in sorted(self._find_unexpected(run).difference(self._host.services()))
+        }
+
+    def _find_unexpected(self, run: StoredRun) -> set[str]:
+        """Return the services that were up before a run and must pass its gate, but that it does not deploy."""
+        gated = filter(run.task.covers, run.offered) if run.task and run.task.gate else ()
+        return set(gated).difference(run.failing, self._find_own(run))

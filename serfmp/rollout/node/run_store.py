@@ -38,7 +38,7 @@ class Expectation(IntEnum):
     """How much a node still belongs to a registered service (`expected`)."""
 
     TAKEN_DOWN = -1
-    """It vanished in a run that does not expect it, such as a patch. So it was not stopped on purpose."""
+    """A failed run that does not expect it, such as a patch, has left it down, and it has not been healthy since."""
     DEPLOYED = 0
     LEFT_ALONE = 1
     """A deploy began while the service was missing. The rollback of that deploy leaves the node alone too."""

@@ -31,6 +31,7 @@ from msgspec.structs import replace
 from serfmp.errors import UserError
 from serfmp.rollout.messages import (
     ACTIVE,
+    FAILURES,
     OUTPUT_LIMIT,
     RELAPSE,
     VERDICT_OK,
@@ -426,6 +427,8 @@ class OwnRuns:
             self._on_finished(task.id)
             self._watch(task.id)
 
+        if state in FAILURES:
+            self.expected.fail(task)
         self._enter(task, state, on_stored, reason, end)
 
     def _enter(
