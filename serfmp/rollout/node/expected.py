@@ -95,8 +95,9 @@ class ExpectedServices:
 
     def fail(self, task: RolloutTask) -> None:
         """Note the services of other rollout names that a failing run has taken down."""
+        run = self._store.get(task.id)
         healthy = set(self._host.services()).difference(find_shortages(self._host.registered(), {}))
-        down = self._find_unexpected(self._store.get(task.id)) - healthy
+        down = _find_at_stake(run).difference(healthy, self._find_own(run))
         self._replace(down, Expectation.DEPLOYED, Expectation.TAKEN_DOWN)
 
     def retire_removed(self, task: RolloutTask) -> None:
@@ -175,21 +176,20 @@ class ExpectedServices:
                     is_in_run = run is newest[name] and not is_harmless
                     since = Disappearance.IN_RUN if is_in_run else Disappearance.AFTER_RUN
                     services.append(MissingService(name, task.name, since))
-        restarting = self._find_restarting()
-        services = [one for one in services if one.name not in restarting]
-        services += [MissingService(name, rollout, Disappearance.IN_RUN) for name, rollout in restarting.items()]
+        restarting = list(self._find_restarting(services))
+        names = {one.name for one in restarting}
+        services = [*(one for one in services if one.name not in names), *restarting]
         self._host.expect(tuple(services[-INSTANCES_LIMIT:]))
 
-    def _find_restarting(self) -> dict[str, str]:
-        """Return the services that have vanished in an active run that does not expect them, with that run's name."""
-        return {
-            name: run.task.name
-            for run in self._store.stored.values()
-            if run.task and run.state in {RunState.RUNNING, RunState.CHECKING}
-            for name in sorted(self._find_unexpected(run).difference(self._host.services()))
-        }
+    def _find_restarting(self, announced: Collection[MissingService]) -> Iterator[MissingService]:
+        """Yield the services that have vanished in a run in progress, even a patch. A deploy must not overlook them."""
+        known = {one.name for one in announced if one.since is Disappearance.IN_RUN}.union(self._host.services())
+        for run in self._store.stored.values():
+            if run.task and run.state in {RunState.RUNNING, RunState.CHECKING}:
+                for name in sorted(_find_at_stake(run) - known):
+                    yield MissingService(name, run.task.name, Disappearance.IN_RUN)
 
-    def _find_unexpected(self, run: StoredRun) -> set[str]:
-        """Return the services that were up before a run and must pass its gate, but that it does not deploy."""
-        gated = filter(run.task.covers, run.offered) if run.task and run.task.gate else ()
-        return set(gated).difference(run.failing, self._find_own(run))
+
+def _find_at_stake(run: StoredRun) -> set[str]:
+    """Return the services that were up before a run, and must pass its gate."""
+    return set(filter(run.task.covers, run.offered)).difference(run.failing) if run.task and run.task.gate else set()
