@@ -36,10 +36,6 @@ PROGRAM: Final = ("serfmp", "packaging", "scripts", "pyproject.toml", "requireme
 """What comes from the checkout."""
 
 MAIN_TESTS: Final = (
-    "tests/packaging/test_patching.py",
-    "tests/packaging/test_ansible.py",
-    "tests/cli/init/test_hosts.py",
-    "tests/test_tutorial.py",
     "tests/test_guides.py",
     "tests/test_readme.py",
     "tests/test_documentation.py",
@@ -69,6 +65,10 @@ EXIT_CODE_TESTS: Final = (
 """Tests of exit codes that the manual names and its commands do not reach. Each starts the program as a process."""
 
 FURTHER_TESTS: Final = (
+    "tests/packaging/test_patching.py",
+    "tests/packaging/test_ansible.py",
+    "tests/cli/init/test_hosts.py",
+    "tests/test_tutorial.py",
     "tests/containers/test_image.py",
     "tests/containers/test_podman.py",
     "tests/examples/test_load_balancer.py",
@@ -77,6 +77,7 @@ FURTHER_TESTS: Final = (
     "tests/packaging/test_service.py",
     "tests/page/test_proxy.py",
 )
+"""The tests of `--all`, the slowest first."""
 
 PLUGIN: Final = """
 import pathlib, sys
@@ -126,7 +127,7 @@ def main() -> int:
     """Return the exit code of pytest."""
     parser = argparse.ArgumentParser(prog="python -m scripts.release_check", description=__doc__)
     parser.add_argument("--release", choices=RELEASES, default=[*RELEASES][-1], help="default: the last one")
-    parser.add_argument("--all", action="store_true", help="also the tests of the units, containers and examples")
+    parser.add_argument("--all", action="store_true", help="also the tests that take minutes, as before a release")
     parser.add_argument("-k", default="", metavar="EXPRESSION", help="only these tests, as for pytest")
     given = parser.parse_args()
     commit = RELEASES[given.release]
@@ -137,7 +138,7 @@ def main() -> int:
         directory.chmod(0o755)  # some tests run the program as another user
         assemble(given.release, directory)
         correct(given.release, directory)
-        tests = [test for test in MAIN_TESTS + EXIT_CODE_TESTS + FURTHER_TESTS * given.all if has_test(directory, test)]
+        tests = [test for test in FURTHER_TESTS * given.all + MAIN_TESTS + EXIT_CODE_TESTS if has_test(directory, test)]
         if given.release == [*RELEASES][-1] and (unknown := set(MAIN_TESTS + EXIT_CODE_TESTS) - set(tests)):
             sys.exit(f"{given.release} lacks these tests, so correct their names: {', '.join(sorted(unknown))}")
         command = [sys.executable, "-m", "pytest", "-q", "-n", "6", "-p", "release_imports"]

@@ -17,7 +17,7 @@ SEEDS = range(3)
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("operation", sampled(OPERATIONS, 3))
+@pytest.mark.parametrize("operation", sampled(OPERATIONS, 5))
 @pytest.mark.parametrize(
     ("profile", "size"), [(LAN, 8), pytest.param(WAN, 4, marks=pytest.mark.soak)], ids=["lan", "wan"]
 )
