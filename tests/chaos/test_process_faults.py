@@ -6,6 +6,7 @@ import time
 
 import pytest
 
+from serfmp.system import BACK_END
 from tests.harness import MemberRecord, NeverHeld, eventually, holds_throughout
 from tests.harness.cluster import find_failed, find_unhealthy, start_mixed
 from tests.harness.faults import Fault
@@ -126,7 +127,8 @@ def test_no_peer_notices_a_fault_of_a_process_and_no_event_is_lost(
         check_events(agent, victim, load, streams[0], client, margin)
     assert "without its saved state" not in agent.log()
     assert [result for result in results if result[-1] >= working_s] == []
-    excused = {"suspect"} if SILENT & set(faults) else set()
+    # Without a fork, the replacement is a new interpreter, whose start can take longer than a probe.
+    excused = {"suspect"} if SILENT & set(faults) or BACK_END != "linux" else set()
     assert [found for found in watch.accusations if found.kind not in excused or found.sender == agent.node] == []
     assert (find_failed(*agents), find_unhealthy(agents)) == ([], [])
     changes = {record.kind for stream in streams for record in stream.records if isinstance(record, MemberRecord)}
