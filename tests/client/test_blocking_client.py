@@ -54,6 +54,7 @@ def test_members_events_streams_and_stats(launch: Launcher, kind: str) -> None:
         assert client.stats()["tags"]["role"] == "web"
         stream = client.stream("user:deploy")
         other = client.stream("user")
+        client.stream("query").close()  # Serf subscribes after it has confirmed a stream, but before the next request
         client.event("deploy", b"\xff\x00", coalesce=False)
         client.event("later", coalesce=False)
         event = stream.next_event(60)

@@ -260,7 +260,11 @@ class Agent(AgentProcess):
 
     def stream(self, kinds: str = "*") -> Stream:
         """Record events on a new connection."""
-        return self.connect().stream(kinds)
+        connection = self.connect()
+        stream = connection.stream(kinds)
+        if self.kind == "serf":
+            connection.stats()  # Serf confirms a stream before it subscribes, but subscribes before the next request
+        return stream
 
     def close(self) -> None:
         """End all processes that the agent started, in any state. Can be called again."""
