@@ -27,7 +27,7 @@ def test_no_operation_is_clearly_worse_than_with_the_rules_of_serf(operation, pr
     assert row.shipped.seconds < math.inf
 
 
-@pytest.mark.long
+@pytest.mark.soak
 def test_a_lost_zone_is_found_sooner_than_with_the_rules_of_serf():
     """Small clusters do not show whether neighboring names are probed one after another."""
     row = compare(Case("a zone is lost", LAN, 48, range(1, 3)))
@@ -39,7 +39,7 @@ def test_a_healthy_cluster_sends_hardly_more_packets():
     assert row.shipped.packets < 1.1 * row.without.packets
 
 
-@pytest.mark.long
+@pytest.mark.soak
 @pytest.mark.parametrize(
     ("departure", "operation", "figure"),
     [
