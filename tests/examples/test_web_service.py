@@ -1,11 +1,13 @@
 """The example of two web services, and the files and units in docs/guides/web-service.md."""
 
+import ast
 import contextlib
 import os
 import re
 import shlex
 import shutil
 import signal
+import socket
 import subprocess
 import sys
 from urllib.request import urlopen
@@ -58,7 +60,7 @@ def serving(command, directory, node):
 def test_the_shop_stays_listed_and_answers_through_a_reload_with_a_slow_import(tmp_path, server):
     def request_until(is_done):
         while not is_done():
-            # A worker of uvicorn that stops closes connections whose request it has not read, as the guide says.
+            # A worker that stops closes connections whose request it has not read, as the guide says.
             with contextlib.suppress(ConnectionResetError):
                 assert get_page(port) == b"7 in gray\n"
 
@@ -85,7 +87,32 @@ def test_the_shop_stays_listed_and_answers_through_a_reload_with_a_slow_import(t
         request_until(lambda: not any(map(psutil.Process.is_running, workers)))
         assert get_page(port) == b"7 in gray\n"
         assert not watch.wait(0), states(watch)
-        assert [check.error for check in client.service_report("shop").checks if check.error] == []
+        eventually(
+            lambda: not any(check.error for check in client.service_report("shop").checks), DEADLINE_S, "no check fails"
+        )
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["gunicorn.conf.py", "serve.py"])
+def test_the_shop_stays_listed_when_a_stopping_worker_closes_the_connection_of_a_check(name):
+    def take_check(response):
+        with listener.accept()[0] as connection:
+            connection.recv(4096)
+            connection.sendall(response)
+
+    ok = b"HTTP/1.1 204 No Content\r\n\r\n"
+    check = ast.literal_eval(re.search(r'\{"http".*\}', FILES[name])[0])
+    with Cluster(1) as cluster, socket.create_server(("127.0.0.1", 0)) as listener:
+        listener.settimeout(DEADLINE_S)
+        client = cluster.client()
+        client.register("shop", port=listener.getsockname()[1], check=check)
+        watch = client.watch_service("shop")
+        take_check(ok)
+        eventually(lambda: states(watch), DEADLINE_S, "the shop passes")
+        take_check(b"")
+        with listener.accept()[0]:  # the next run has begun, so the agent has counted the failure
+            assert [check.failures for check in client.service_report("shop").checks] == [1]
+            assert list(states(watch).values()) == ["passing"]
 
 
 def get_page(port):
