@@ -76,6 +76,7 @@ def test_joining_others(launch: Launcher, loopback: LoopbackAllocator, kind: str
     unused = str(loopback.endpoint())
     with Client(str(agent.options.rpc)) as client:
         stream = client.stream("member-join")
+        client.stream("query").close()  # Serf subscribes after it has confirmed a stream, but before the next request
         assert client.join([]) == 0
         with pytest.raises(JoinError, match="1 error occurred") as failed:
             client.join([unused])
