@@ -67,7 +67,8 @@ def test_keys_are_read_without_waiting_and_the_terminal_is_restored(monkeypatch)
 @pytest.mark.skipif(not reload_signal.EXISTS, reason="needs SIGHUP")
 def test_the_signal_goes_only_to_a_process_of_the_user_and_waits_while_it_is_held():
     code = "from serfmp.system import reload_signal as r; r.hold(); print(flush=True); input(); print(1, flush=True)"
-    with python(f"{code}; r.release()", stdin=subprocess.PIPE, stdout=subprocess.PIPE) as program:
+    default = "import signal; signal.signal(signal.SIGHUP, signal.SIG_DFL)"  # nohup would have it ignored
+    with python(f"{default}; {code}; r.release()", stdin=subprocess.PIPE, stdout=subprocess.PIPE) as program:
         program.stdout.readline()
         assert not reload_signal.send(program.pid, os.geteuid() + 1)
         assert reload_signal.send(program.pid, os.geteuid())
