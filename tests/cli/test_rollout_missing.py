@@ -19,7 +19,7 @@ DEPLOY = ["-service=web", "-drain=10ms", "-gate=3s", "-keep"]
 
 @pytest.fixture
 def fleet(launch, tmp_path):
-    handlers = [f"query:deploy,query:patch=sh {tmp_path}/fleet/deploy"]
+    handlers = [f"query:deploy,query:patch,query:uptime=sh {tmp_path}/fleet/deploy"]
     fleet = Fleet(launch, tmp_path / "fleet", extra=["-registration"], handlers=handlers)
     for node in ("web1", "web2"):
         fleet.add(node)
@@ -108,8 +108,18 @@ def test_a_host_whose_application_a_failed_patch_has_left_down_fails_the_next_pa
     wait_for(fleet, web1="passing", web2="after-run")
 
 
-def test_a_patch_that_is_repeated_without_a_gate_has_stopped_the_application_on_purpose(fleet):
+def test_another_rollout_that_is_repeated_without_a_gate_does_not_excuse_what_a_patch_has_broken(fleet):
     break_by_a_patch(fleet)
+    assert fleet.run("web1", "uptime", "now", "-node=web2", "-gate=1s").returncode == 1
+    assert fleet.run("web1", "uptime", "now", "-node=web2", "-gate=0", "-replace").returncode == 0
+    assert fleet.run("web1", "patch", "again", "-node=web2", "-gate=1s", "-replace").returncode == 1
+
+
+@pytest.mark.parametrize("retries", [0, 1])
+def test_a_patch_that_is_repeated_without_a_gate_has_stopped_the_application_on_purpose(fleet, retries):
+    break_by_a_patch(fleet)
+    for _ in range(retries):
+        assert fleet.run("web1", "patch", "broken", "-node=web2", "-gate=1s", "-replace").returncode == 1
     assert fleet.run("web1", "patch", "broken", "-node=web2", "-gate=0", "-replace").returncode == 0
     wait_for(fleet, web1="passing", web2="after-run")
 

@@ -14,6 +14,7 @@ see `Expectation`. It is restored when an instance appears.
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator
+from itertools import takewhile
 
 from msgspec.structs import replace
 
@@ -107,10 +108,11 @@ class ExpectedServices:
         if not task.gate and task.installs_release:
             self.weaken(task.name, removed, Expectation.LEFT_OUT)
         # A command that stops the application fails its gate, and is then repeated without one.
-        started = (one for one in self._store.find_named(task.name) if one.state is not RunState.WAITING)
-        previous = next((one for one in started if one.id != task.id), None)
-        if not task.gate and previous and previous.task and previous.task.gate and previous.state in FAILURES:
-            self._replace(list(filter(task.covers, run.offered)), Expectation.TAKEN_DOWN, Expectation.DEPLOYED)
+        if not task.gate:
+            started = (one for one in self._store.find_named(task.name) if one.state is not RunState.WAITING)
+            failures = takewhile(lambda one: one.state in FAILURES, (one for one in started if one.id != task.id))
+            stopped = [name for one in failures for name in _find_at_stake(one) if task.covers(name)]
+            self._replace(stopped, Expectation.TAKEN_DOWN, Expectation.DEPLOYED)
 
     def _replace(self, services: Collection[str], old: Expectation, new: Expectation) -> None:
         for run, _task in self._find_last_runs():
