@@ -423,7 +423,7 @@ class OwnRuns:
             self._handed_over.discard(task.id)
             self._relapsed.discard(task.id)
             if state is RunState.OK:
-                self.expected.retire_removed(task)
+                self.expected.retire_removed(task, self._find_earlier(task))
             self._on_finished(task.id)
             self._watch(task.id)
 
