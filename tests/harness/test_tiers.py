@@ -1,12 +1,12 @@
-"""Which tests are in the quick tier, and what happens to one that starts a process."""
+"""Which tests are quick or simulations, and what happens to a quick one that starts a process."""
 
 import os
 import subprocess
 
 import pytest
 
-from tests.harness import Launcher, commands
-from tests.harness.tiers import names_a_starter
+from tests.harness import Launcher, commands, eventually
+from tests.harness.tiers import STARTERS, names_any
 
 
 def test_a_starter_is_found_through_helpers_classes_and_modules():
@@ -22,12 +22,23 @@ def test_a_starter_is_found_through_helpers_classes_and_modules():
     def harmless():
         return commands.ROOT
 
-    assert [names_a_starter(one) for one in (direct, through_a_class, through_a_module)] == [True] * 3
-    assert not names_a_starter(harmless)
+    assert [names_any(one, STARTERS) for one in (direct, through_a_class, through_a_module)] == [True] * 3
+    assert not names_any(harmless, STARTERS)
 
 
 def test_a_test_whose_fixture_starts_processes_is_left_out(request, launch):
     assert request.node.get_closest_marker("quick") is None
+
+
+@pytest.mark.long
+def test_a_long_test_that_only_computes_is_a_simulation(request):
+    assert request.node.get_closest_marker("simulation") is not None
+
+
+@pytest.mark.long
+def test_a_long_test_with_a_deadline_is_no_simulation(request):
+    assert eventually(lambda: request.node.get_closest_marker("pure"), 60, "the test is pure")
+    assert request.node.get_closest_marker("simulation") is None
 
 
 @pytest.mark.linux

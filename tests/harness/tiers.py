@@ -3,6 +3,7 @@
 - `pure`: the test names no way to start a process. For that, the names in its code are followed through its fixtures
   and the helpers in `tests`. So no list of tests needs upkeep.
 - `long`: its parameter `seed` has a value beyond the first `SEEDS`. Other tests of that tier carry the mark themselves.
+- `simulation`: it is pure and long, and names none of `WAITERS`. CI leaves these without a processor for minutes.
 - `default`: it is pure or listed in `tests/default_tier.txt`, and has no mark of `NOT_BY_DEFAULT`.
 - `quick`: it is pure, no simulation, and has no mark of `LEFT_OUT`.
 
@@ -32,18 +33,23 @@ LEFT_OUT = NOT_BY_DEFAULT | {"slow"}
 SEEDS = 2
 """Number of values of a parameter named `seed` that `scripts/test` runs."""
 
-STARTERS = {
-    *("subprocess", "multiprocessing", "fork", "posix_spawn", "create_subprocess_exec"),
-    *("Process", "Spawner", "SPAWNER", "Inspection", "spawn", "start_interpreter", "start_fork", "start_detached"),
-}
+STARTERS = frozenset(
+    {
+        *("subprocess", "multiprocessing", "fork", "posix_spawn", "create_subprocess_exec"),
+        *("Process", "Spawner", "SPAWNER", "Inspection", "spawn", "start_interpreter", "start_fork", "start_detached"),
+    }
+)
 """Names in the code of a test that start a process: those of Python, and those of `serfmp`."""
+
+WAITERS = frozenset({"monotonic", "perf_counter", "sleep", "socket", "socketpair", "zmq", "asyncio", "Thread"})
+"""Names in the code of a test that make it depend on real time, or on another thread."""
 
 START_EVENTS = frozenset({"subprocess.Popen", "os.fork", "os.forkpty", "os.posix_spawn", "os.spawn", "os.system"})
 """The audit events with which Python announces a new process."""
 
 
 def give_marks(items: list[pytest.Function]) -> None:
-    """Give the marks `pure`, `long`, `default` and `quick`."""
+    """Give the marks `pure`, `long`, `simulation`, `default` and `quick`."""
     listed = set(Path(TESTS, "default_tier.txt").read_text().splitlines())
     seeds: defaultdict[object, list[object]] = defaultdict(list)
     for item in items:
@@ -52,33 +58,35 @@ def give_marks(items: list[pytest.Function]) -> None:
             seeds[item.function].append(seed)
         if seeds[item.function].index(seed) >= SEEDS:
             item.add_marker(pytest.mark.long)
-        marks, is_pure = {mark.name for mark in item.iter_markers()}, _is_pure(item)
+        marks, is_pure = {mark.name for mark in item.iter_markers()}, not _test_names_any(item, STARTERS)
         is_listed = not listed.isdisjoint({item.nodeid.partition("::")[0], item.nodeid.partition("[")[0]})
         if (is_pure or is_listed) and NOT_BY_DEFAULT.isdisjoint(marks):
             item.add_marker(pytest.mark.default)
         if is_pure:
             item.add_marker(pytest.mark.pure)
+            if "long" in marks and not _test_names_any(item, WAITERS):
+                item.add_marker(pytest.mark.simulation)
             if not item.nodeid.startswith(SIMULATIONS) and LEFT_OUT.isdisjoint(marks):
                 item.add_marker(pytest.mark.quick)
 
 
-def _is_pure(item: pytest.Function) -> bool:
+def _test_names_any(item: pytest.Function, names: frozenset[str]) -> bool:
     is_property_test = hasattr(item.function, "hypothesis")
     body = item.function.hypothesis.inner_test if is_property_test else item.function
     fixtures = [found[-1].func for found in item._fixtureinfo.name2fixturedefs.values()]
-    return not any(names_a_starter(function) for function in (body, *fixtures))
+    return any(names_any(function, names) for function in (body, *fixtures))
 
 
 @cache
-def names_a_starter(function: FunctionType) -> bool:
-    """Return whether a function, or a helper that it can reach, uses one of `STARTERS`."""
+def names_any(function: FunctionType, names: frozenset[str]) -> bool:
+    """Return whether a function, or a helper that it can reach, uses one of `names`."""
     waiting, seen = list(_own_functions(function)), set()
     while waiting:
         current = waiting.pop()
         if current in seen:
             continue
         seen.add(current)
-        if _used_names(current.__code__) & STARTERS:
+        if _used_names(current.__code__) & names:
             return True
         waiting += _helpers(current)
     return False

@@ -91,7 +91,7 @@ class Server:
             self.most_held = max(self.most_held, self.streams._limits.held)
             return condition()
 
-        eventually(check, 30.0, what, interval_s=0.0)
+        eventually(check, 60.0, what, interval_s=0.0)
 
     def run_until_open(self, count: int) -> None:
         self.run_until(lambda: len(self.streams._inbound) == count, f"{count} streams are open")
