@@ -5,7 +5,7 @@
 - `long`: its parameter `seed` has a value beyond the first `SEEDS`. Other tests of that tier carry the mark themselves.
 - `simulation`: it is pure and long, and names none of `WAITERS`. CI leaves these without a processor for minutes.
 - `default`: it is pure or listed in `tests/default_tier.txt`, and has no mark of `NOT_BY_DEFAULT`.
-- `quick`: it is pure, no simulation, and has no mark of `LEFT_OUT`.
+- `quick`: it is pure, not in `SIMULATOR`, and has no mark of `LEFT_OUT`.
 
 Code of `serfmp` is not followed, because nearly all of it leads to some process. `ProcessGuard` fails a test that
 starts one that way. Such a test needs the mark `slow`.
@@ -24,7 +24,7 @@ from hypothesis import settings
 
 TESTS = str(Path(__file__).resolve().parents[1])
 
-SIMULATIONS = "tests/sim/"
+SIMULATOR = "tests/sim/"
 
 NOT_BY_DEFAULT = frozenset({"long", "soak", "quiet", "interop", "root"})
 
@@ -66,7 +66,7 @@ def give_marks(items: list[pytest.Function]) -> None:
             item.add_marker(pytest.mark.pure)
             if "long" in marks and not _test_names_any(item, WAITERS):
                 item.add_marker(pytest.mark.simulation)
-            if not item.nodeid.startswith(SIMULATIONS) and LEFT_OUT.isdisjoint(marks):
+            if not item.nodeid.startswith(SIMULATOR) and LEFT_OUT.isdisjoint(marks):
                 item.add_marker(pytest.mark.quick)
 
 
