@@ -115,12 +115,32 @@ def test_another_rollout_that_is_repeated_without_a_gate_does_not_excuse_what_a_
     assert fleet.run("web1", "patch", "again", "-node=web2", "-gate=1s", "-replace").returncode == 1
 
 
+def test_a_failure_that_was_repaired_for_one_service_does_not_excuse_what_a_patch_has_broken(fleet):
+    fleet.hook("typo", "exit 1")
+    uptime = ["-node=web2", "-service=web", "-drain=10ms", "-gate=1s", "-replace"]
+    assert [fleet.run("web1", "uptime", payload, *uptime).returncode for payload in ("typo", "now")] == [1, 0]
+    break_by_a_patch(fleet)
+    assert fleet.run("web1", "uptime", "now", "-node=web2", "-gate=0").returncode == 0
+    assert fleet.run("web1", "patch", "again", "-node=web2", "-gate=1s", "-replace").returncode == 1
+
+
 @pytest.mark.parametrize("retries", [0, 1])
 def test_a_patch_that_is_repeated_without_a_gate_has_stopped_the_application_on_purpose(fleet, retries):
     break_by_a_patch(fleet)
     for _ in range(retries):
         assert fleet.run("web1", "patch", "broken", "-node=web2", "-gate=1s", "-replace").returncode == 1
     assert fleet.run("web1", "patch", "broken", "-node=web2", "-gate=0", "-replace").returncode == 0
+    wait_for(fleet, web1="passing", web2="after-run")
+
+
+def test_a_success_for_another_service_does_not_hide_the_patch_that_has_stopped_the_application(fleet):
+    break_by_a_patch(fleet)
+    at(fleet, "web2", "services", "register", "job", "-port=90")
+    eventually(lambda: "web2" in at(fleet, "web1", "services", "job").stdout, LIMIT_S, "web1 lists the job")
+    again = ["-node=web2", "-drain=10ms", "-replace"]
+    assert fleet.run("web1", "patch", "now", "-service=job", "-gate=1s", *again).returncode == 0
+    wait_for(fleet, web1="passing", web2="in-run")
+    assert fleet.run("web1", "patch", "broken", "-service=web", "-gate=0", *again).returncode == 0
     wait_for(fleet, web1="passing", web2="after-run")
 
 

@@ -13,7 +13,8 @@ see `Expectation`. It is restored when an instance appears.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Sequence
+from itertools import takewhile
 
 from msgspec.structs import replace
 
@@ -100,15 +101,15 @@ class ExpectedServices:
         down = _find_at_stake(run).difference(healthy, self._find_own(run))
         self._replace(down, Expectation.DEPLOYED, Expectation.TAKEN_DOWN)
 
-    def retire_removed(self, task: RolloutTask, earlier: Collection[StoredRun]) -> None:
-        """Let no rollout name expect the services that a successful run or its `earlier` tries have removed."""
+    def retire_removed(self, task: RolloutTask, earlier: Sequence[StoredRun]) -> None:
+        """Let no rollout name expect the services that a successful run or its `earlier` tries, newest first, removed."""
         run = self._store.get(task.id)
         removed = set(filter(task.covers, run.offered)).difference(run.failing, run.expected)
         if not task.gate and task.installs_release:
             self.weaken(task.name, removed, Expectation.LEFT_OUT)
         # A command that stops the application fails its gate, and is then repeated without one.
         if not task.gate:
-            failures = (one for one in earlier if one.state in FAILURES)
+            failures = takewhile(lambda one: one.state in FAILURES, earlier)
             stopped = [name for one in failures for name in _find_at_stake(one) if task.covers(name)]
             self._replace(stopped, Expectation.TAKEN_DOWN, Expectation.DEPLOYED)
 
