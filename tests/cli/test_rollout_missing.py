@@ -133,14 +133,15 @@ def test_a_patch_that_is_repeated_without_a_gate_has_stopped_the_application_on_
     wait_for(fleet, web1="passing", web2="after-run")
 
 
-def test_a_success_for_another_service_does_not_hide_the_patch_that_has_stopped_the_application(fleet):
+@pytest.mark.parametrize("selection", [["-service=web"], []])
+def test_a_success_for_another_service_does_not_hide_the_patch_that_has_stopped_the_application(fleet, selection):
     break_by_a_patch(fleet)
     at(fleet, "web2", "services", "register", "job", "-port=90")
     eventually(lambda: "web2" in at(fleet, "web1", "services", "job").stdout, LIMIT_S, "web1 lists the job")
-    again = ["-node=web2", "-drain=10ms", "-replace"]
+    again = ["-node=web2", "-replace"]
     assert fleet.run("web1", "patch", "now", "-service=job", "-gate=1s", *again).returncode == 0
     wait_for(fleet, web1="passing", web2="in-run")
-    assert fleet.run("web1", "patch", "broken", "-service=web", "-gate=0", *again).returncode == 0
+    assert fleet.run("web1", "patch", "broken", *selection, "-gate=0", *again).returncode == 0
     wait_for(fleet, web1="passing", web2="after-run")
 
 

@@ -14,7 +14,6 @@ see `Expectation`. It is restored when an instance appears.
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Sequence
-from itertools import takewhile
 
 from msgspec.structs import replace
 
@@ -102,15 +101,14 @@ class ExpectedServices:
         self._replace(down, Expectation.DEPLOYED, Expectation.TAKEN_DOWN)
 
     def retire_removed(self, task: RolloutTask, earlier: Sequence[StoredRun]) -> None:
-        """Let no rollout name expect the services that a successful run or its `earlier` tries, newest first, removed."""
+        """Let no rollout name expect the services that a successful run or its `earlier` tries have removed."""
         run = self._store.get(task.id)
         removed = set(filter(task.covers, run.offered)).difference(run.failing, run.expected)
         if not task.gate and task.installs_release:
             self.weaken(task.name, removed, Expectation.LEFT_OUT)
         # A command that stops the application fails its gate, and is then repeated without one.
         if not task.gate:
-            failures = takewhile(lambda one: one.state in FAILURES, earlier)
-            stopped = [name for one in failures for name in _find_at_stake(one) if task.covers(name)]
+            stopped = list(filter(task.covers, _find_unrepaired(earlier)))
             self._replace(stopped, Expectation.TAKEN_DOWN, Expectation.DEPLOYED)
 
     def _replace(self, services: Collection[str], old: Expectation, new: Expectation) -> None:
@@ -194,3 +192,14 @@ class ExpectedServices:
 def _find_at_stake(run: StoredRun) -> set[str]:
     """Return the services that were up before a run, and must pass its gate."""
     return set(filter(run.task.covers, run.offered)).difference(run.failing) if run.task and run.task.gate else set()
+
+
+def _find_unrepaired(runs: Sequence[StoredRun]) -> set[str]:
+    """Return the services at stake in failed runs, unless a later run succeeded for them. `runs` are newest first."""
+    services: set[str] = set()
+    for run in reversed(runs):
+        if run.state in FAILURES:
+            services |= _find_at_stake(run)
+        elif run.task and run.state is RunState.OK:
+            services -= set(filter(run.task.covers, services))
+    return services
