@@ -201,5 +201,5 @@ def _find_unrepaired(runs: Sequence[StoredRun]) -> set[str]:
         if run.state in FAILURES:
             services |= _find_at_stake(run)
         elif run.task and run.state is RunState.OK:
-            services -= set(filter(run.task.covers, services))
+            services = {name for name in services if not run.task.covers(name)}
     return services
