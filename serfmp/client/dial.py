@@ -27,11 +27,6 @@ DIAL_TIMEOUT_S: Final = 10.0
 _OWN_HOST: Final = {"": "localhost", "0.0.0.0": "127.0.0.1", "::": "::1"}
 """Addresses on which a server listens everywhere. Windows does not connect to them."""
 
-_KINDS: Final[dict[type, ErrorKind]] = {
-    ConnectionRefusedError: ErrorKind.REFUSED,
-    FileNotFoundError: ErrorKind.NO_SOCKET,
-}
-
 
 def dial(address: str) -> _socket.socket:
     """Connect, trying all addresses of the host. Raise `ConnectError` with the first failure."""
@@ -42,13 +37,13 @@ def dial(address: str) -> _socket.socket:
         except OSError as error:
             raise_if_from_handler(error)
             reason = "i/o timeout" if isinstance(error, TimeoutError) else f"connect: {network_error_text(error)}"
-            failures.append(dial_error(f"{shown}: {reason}", _KINDS.get(type(error), ErrorKind.UNREACHABLE)))
+            failures.append(dial_error(f"{shown}: {reason}", _classify(error)))
     raise failures[0]
 
 
 def is_not_listening(error: ClientError) -> bool:
     """Return whether connecting fails in this way while an agent restarts. Waiting cures no other error."""
-    return isinstance(error, ConnectionLostError) or error.kind in _KINDS.values()
+    return isinstance(error, ConnectionLostError) or error.kind in {ErrorKind.REFUSED, ErrorKind.NO_SOCKET}
 
 
 def is_local(address: str) -> bool:
@@ -62,6 +57,13 @@ def is_local(address: str) -> bool:
     except UserError:
         return False
     return host in {*_OWN_HOST, "localhost"} or host.startswith("127.") or is_own_host(host)
+
+
+def _classify(error: OSError) -> ErrorKind:
+    # Not only "refused": a socket that stops listening resets the connections that it has not accepted yet.
+    if isinstance(error, ConnectionError):
+        return ErrorKind.REFUSED
+    return ErrorKind.NO_SOCKET if isinstance(error, FileNotFoundError) else ErrorKind.UNREACHABLE
 
 
 def _connect(family: int, target: str | tuple[object, ...]) -> _socket.socket:

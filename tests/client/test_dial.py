@@ -1,13 +1,19 @@
 """The sockets of all clients."""
 
+import select
 import socket
+import subprocess
+import sys
 from contextlib import closing
 
+import psutil
 import pytest
 
 from serfmp.client.dial import dial
 from serfmp.client.tls import dial_socket
 from serfmp.system.keepalive import detect_loss_quickly
+from tests.harness import eventually
+from tests.harness.registering import DEADLINE_S
 
 
 def read_keepalive(connection):
@@ -27,3 +33,38 @@ def test_an_idle_connection_sends_probes_and_survives_a_short_outage(connect):
             assert read_keepalive(connection) == (15, 150)
             detect_loss_quickly(connection.fileno())
             assert read_keepalive(connection) == (5, 15)
+
+
+@pytest.mark.linux
+@pytest.mark.parametrize("call", ["Client(**options)", "asyncio.run(AsyncClient(**options).__aenter__())"])
+def test_a_client_tries_again_if_the_agent_ends_before_connect_has_returned(call):
+    # The full backlog keeps the client in `connect`, until it is suspended there.
+    with socket.create_server(("127.0.0.77", 0), backlog=0) as old, socket.create_connection(old.getsockname()):
+        host, port = old.getsockname()
+        text = f"""if True:
+            import asyncio
+            from serfmp.client import AsyncClient, Client
+            options = dict(address="{host}:{port}", connect_wait_s={DEADLINE_S})
+            {call}
+        """
+        program = subprocess.Popen([sys.executable, "-c", text])
+        process = psutil.Process(program.pid)
+
+        def has_state(state):
+            return any(one.status == state for one in process.net_connections("tcp"))
+
+        try:
+            eventually(lambda: has_state(psutil.CONN_SYN_SENT), DEADLINE_S, "it is connecting")
+            process.suspend()
+            eventually(lambda: process.status() == psutil.STATUS_STOPPED, DEADLINE_S, "it is suspended")
+            old.accept()[0].close()
+            assert select.select([old], [], [], DEADLINE_S)[0]
+            old.close()
+            eventually(lambda: not has_state(psutil.CONN_ESTABLISHED), DEADLINE_S, "the connection is reset")
+            with socket.create_server((host, port)) as new:
+                process.resume()
+                eventually(lambda: select.select([new], [], [], 0)[0] or program.poll(), DEADLINE_S, "it goes on")
+                assert program.poll() is None
+        finally:
+            program.kill()
+            program.wait()
