@@ -108,6 +108,19 @@ def test_a_host_whose_application_a_failed_patch_has_left_down_fails_the_next_pa
     wait_for(fleet, web1="passing", web2="after-run")
 
 
+@pytest.mark.parametrize("is_registered", [False, True])
+def test_a_deploy_that_fails_to_repair_it_does_not_excuse_what_a_patch_has_broken(fleet, is_registered):
+    break_by_a_patch(fleet)
+    if is_registered:
+        at(fleet, "web2", "services", "register", "web", "-port=80", "-ttl=1h")  # a start that never passes its check
+        wait_for(fleet, web1="passing", web2="failing")
+    assert fleet.run("web1", "deploy", "broken", *DEPLOY).returncode == 1
+    assert fleet.run("web1", "patch", "again", "-node=web2", "-gate=1s", "-replace").returncode == 1
+    assert fleet.run("web1", "deploy", "v2", *DEPLOY, "-replace").returncode == 0
+    at(fleet, "web2", "services", "deregister", "web")
+    wait_for(fleet, web1="passing", web2="after-run")
+
+
 def test_another_rollout_that_is_repeated_without_a_gate_does_not_excuse_what_a_patch_has_broken(fleet):
     break_by_a_patch(fleet)
     assert fleet.run("web1", "uptime", "now", "-node=web2", "-gate=1s").returncode == 1

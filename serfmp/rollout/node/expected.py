@@ -13,7 +13,7 @@ see `Expectation`. It is restored when an instance appears.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 
 from msgspec.structs import replace
 
@@ -77,9 +77,7 @@ class ExpectedServices:
     def begin(self, run: StoredRun, task: RolloutTask) -> StoredRun:
         """Return a run that begins, with the services that it inherits and those that are there."""
         last = self._store.find_last(task.name) or run
-        expected = last.expected | {
-            name: Expectation.DEPLOYED for name in self.find_missing(task) if name in last.expected
-        }
+        expected = _renew(last.expected, [name for name in self.find_missing(task) if name in last.expected])
         return self._add_present(replace(run, expected=expected, restarted=last.restarted), task)
 
     def succeed(self, run: StoredRun, task: RolloutTask, verified: Collection[str]) -> StoredRun:
@@ -118,7 +116,7 @@ class ExpectedServices:
     def _add_present(self, run: StoredRun, task: RolloutTask) -> StoredRun:
         is_deploy = task.installs_release and task.gate and (task.keep or task.catches_up or task.service)
         present = filter(task.covers, self._find_registered()) if is_deploy else ()
-        expected = dict(list((run.expected | dict.fromkeys(present, Expectation.DEPLOYED)).items())[-INSTANCES_LIMIT:])
+        expected = dict(list(_renew(run.expected, present).items())[-INSTANCES_LIMIT:])
         return replace(run, expected=expected, restarted=tuple(name for name in run.restarted if name in expected))
 
     def _find_own(self, run: StoredRun) -> dict[str, Expectation]:
@@ -187,6 +185,11 @@ class ExpectedServices:
             if run.task and run.state in {RunState.RUNNING, RunState.CHECKING}:
                 for name in sorted(_find_at_stake(run) - known):
                     yield MissingService(name, run.task.name, Disappearance.IN_RUN)
+
+
+def _renew(expected: dict[str, Expectation], services: Iterable[str]) -> dict[str, Expectation]:
+    """Return `expected` with these services deployed. One that is taken down stays so, because the run may fail."""
+    return expected | {name: min(expected.get(name, Expectation.DEPLOYED), Expectation.DEPLOYED) for name in services}
 
 
 def _find_at_stake(run: StoredRun) -> set[str]:
