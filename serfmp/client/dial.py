@@ -27,6 +27,8 @@ DIAL_TIMEOUT_S: Final = 10.0
 _OWN_HOST: Final = {"": "localhost", "0.0.0.0": "127.0.0.1", "::": "::1"}
 """Addresses on which a server listens everywhere. Windows does not connect to them."""
 
+_WHILE_RESTARTING: Final = frozenset({ErrorKind.REFUSED, ErrorKind.NO_SOCKET, ErrorKind.CUT_OFF})
+
 
 def dial(address: str) -> _socket.socket:
     """Connect, trying all addresses of the host. Raise `ConnectError` with the first failure."""
@@ -43,7 +45,7 @@ def dial(address: str) -> _socket.socket:
 
 def is_not_listening(error: ClientError) -> bool:
     """Return whether connecting fails in this way while an agent restarts. Waiting cures no other error."""
-    return isinstance(error, ConnectionLostError) or error.kind in {ErrorKind.REFUSED, ErrorKind.NO_SOCKET}
+    return isinstance(error, ConnectionLostError) or error.kind in _WHILE_RESTARTING
 
 
 def is_local(address: str) -> bool:

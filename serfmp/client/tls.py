@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Final, TypeAlias
 
 from serfmp.client.dial import DIAL_TIMEOUT_S, dial
-from serfmp.client.errors import ClientError, ConnectError, ConnectionLostError, dial_error
+from serfmp.client.errors import ClientError, ConnectError, ConnectionLostError, ErrorKind, dial_error
 from serfmp.client.waiting import raise_if_from_handler
 from serfmp.errors import UserError, system_error_text
 from serfmp.text.addresses import TLS_SCHEME, split_host_port
@@ -43,7 +43,6 @@ _ALERTS: Final = (
         "the agent and this client have no TLS version in common (the client requires 1.2 or later)",
     ),
     ("WRONG_VERSION_NUMBER", _NO_TLS),
-    ("UNEXPECTED_EOF", _NO_TLS),
 )
 """Parts of OpenSSL's reasons, the more specific first, with their explanations."""
 
@@ -151,15 +150,18 @@ def explain_failure(error: OSError, address: str, name: str) -> ConnectError:
     """Return the error for a failed handshake. `name` is the name that the agent's certificate must have."""
     if isinstance(error, ssl.SSLCertVerificationError):
         text = _explain_certificate(error, name)
-    elif isinstance(error, ssl.SSLZeroReturnError):  # how Debian 12's Python reports an unexpected end
-        text = _NO_TLS
-    elif isinstance(error, ssl.SSLError):
+    elif isinstance(error, ssl.SSLError) and not _is_unexpected_end(error):
         text = _find_alert(error) or _describe(error)
     elif isinstance(error, TimeoutError) or "longer than" in str(error):  # asyncio's error
         text = f"the TLS handshake timed out after {DIAL_TIMEOUT_S:g} s"
     else:
-        text = _NO_TLS
+        return _connect_error(address, _NO_TLS, ErrorKind.CUT_OFF)
     return _connect_error(address, text)
+
+
+def _is_unexpected_end(error: ssl.SSLError) -> bool:
+    # Debian 12's Python raises `SSLZeroReturnError`. Others have the class or the reason, depending on their OpenSSL.
+    return isinstance(error, ssl.SSLZeroReturnError | ssl.SSLEOFError) or "UNEXPECTED_EOF" in (error.reason or "")
 
 
 def explain_end(error: Exception | None, address: str, *, has_received: bool) -> ClientError:
@@ -168,11 +170,12 @@ def explain_end(error: Exception | None, address: str, *, has_received: bool) ->
     text = _find_alert(error) if isinstance(error, ssl.SSLError) and "ALERT" in (error.reason or "") else ""
     if not text and not has_received:
         text = "the agent closed the connection after the handshake; see the agent's log"
+        return _connect_error(address, text, ErrorKind.CUT_OFF)
     return _connect_error(address, text) if text else ConnectionLostError("client closed")
 
 
-def _connect_error(address: str, text: str) -> ConnectError:
-    return dial_error(f"tls {address.removeprefix(TLS_SCHEME)}: {text}")
+def _connect_error(address: str, text: str, kind: ErrorKind = ErrorKind.UNREACHABLE) -> ConnectError:
+    return dial_error(f"tls {address.removeprefix(TLS_SCHEME)}: {text}", kind)
 
 
 def _find_alert(error: ssl.SSLError) -> str:

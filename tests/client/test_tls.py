@@ -107,11 +107,11 @@ def test_fifty_clients_at_once(agent: Agent, authority: Authority) -> None:
 def both_fail(address: str, tls: Tls | None, text: str) -> None:
     """Check that both clients raise an error with this text."""
     with pytest.raises(ClientError) as caught:
-        Client(address, tls=tls)
+        Client(address, tls=tls, connect_wait_s=0)
     assert text in str(caught.value)
 
     async def talk() -> None:
-        async with asyncio.timeout(60), AsyncClient(address, tls=tls):
+        async with asyncio.timeout(60), AsyncClient(address, tls=tls, connect_wait_s=0):
             pytest.fail("it should not connect")
 
     with pytest.raises(ClientError) as caught:
@@ -245,6 +245,33 @@ def test_errors_explain_unexpected_servers(authority: Authority) -> None:
         dated.load_cert_chain(*authority.issue("agent", "127.0.0.1", begins=begins, ends=ends))
         with server(partial(greet, dated)) as address:
             both_fail(address, tls, text)
+
+
+@pytest.mark.parametrize("kind", [Client, AsyncClient])
+def test_a_client_tries_again_if_the_connection_just_ends_and_not_if_it_is_told_why(authority, kind):
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(*authority.issue("agent", "127.0.0.1"))
+    stranger = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    stranger.load_cert_chain(*authority.issue("other", "127.0.0.2"))
+    ends = [
+        lambda sock: sock.recv(1),  # unread data makes the end a reset
+        lambda sock: sock.recv(65536),
+        partial(greet, context),
+        partial(greet, stranger),
+        partial(greet, context),
+    ]
+
+    def talk(sock):
+        ends.pop(0)(sock)
+
+    def connect(address):
+        client = kind(address, tls=Tls(ca=authority.ca), connect_wait_s=DEADLINE_S)
+        if kind is AsyncClient:
+            asyncio.run(client.__aenter__())
+
+    with server(talk) as address, pytest.raises(ConnectError, match="not valid for"):
+        connect(address)
+    assert len(ends) == 1
 
 
 def test_a_lost_connection_ends_a_stream(agent: Agent, authority: Authority) -> None:
