@@ -315,7 +315,7 @@ def test_a_finalizer_can_use_the_client_at_the_end_of_the_program(agent):
 def test_a_signal_handler_can_use_and_close_the_client_that_it_interrupts(agent):
     program = """
         import signal, sys
-        from serfmp.client import Client, ConnectionLostError
+        from serfmp.client import *  # or else the call would import modules, and an import can swallow the exception
 
         def time_out(*_):
             raise TimeoutError("mine")
