@@ -164,7 +164,7 @@ def explained(action: str) -> Iterator[None]:
         has_token = context and (context.params.get("rpc_auth") or context.params.get("rpc_auth_file"))
         if has_token and error.kind is ErrorKind.UNAUTHENTICATED:
             raise UserError(f"{action}: {error}; read access requires the read_token or rpc_auth token") from error
-        if error.kind in {ErrorKind.UNREACHABLE, ErrorKind.REFUSED, ErrorKind.NO_SOCKET, ErrorKind.CUT_OFF}:
+        if error.kind in {ErrorKind.UNREACHABLE, ErrorKind.REFUSED, ErrorKind.NO_SOCKET, ErrorKind.HUNG_UP}:
             if context and _is_malformed(context.params.get("rpc_addr") or DEFAULT_ADDRESS):
                 raise UsageError(f"{action}: {error}", advice=ADDRESS_FORMS, command="help", words=["rpc"]) from error
             raise UsageError(f"{action}: {error}", advice=NO_AGENT, command="doctor") from error

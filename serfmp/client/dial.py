@@ -27,7 +27,7 @@ DIAL_TIMEOUT_S: Final = 10.0
 _OWN_HOST: Final = {"": "localhost", "0.0.0.0": "127.0.0.1", "::": "::1"}
 """Addresses on which a server listens everywhere. Windows does not connect to them."""
 
-_WHILE_RESTARTING: Final = frozenset({ErrorKind.REFUSED, ErrorKind.NO_SOCKET, ErrorKind.CUT_OFF})
+_WHILE_RESTARTING: Final = frozenset({ErrorKind.REFUSED, ErrorKind.NO_SOCKET, ErrorKind.HUNG_UP})
 
 
 def dial(address: str) -> _socket.socket:

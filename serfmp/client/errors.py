@@ -20,7 +20,7 @@ class ErrorKind(Enum):
     DENIED = auto()
     """The token does not allow the request."""
     UNKNOWN_CHECK = auto()
-    CUT_OFF = auto()
+    HUNG_UP = auto()
     """A new TLS connection has ended without a reason: the agent is exiting, or it does not use TLS."""
 
 

@@ -155,7 +155,7 @@ def explain_failure(error: OSError, address: str, name: str) -> ConnectError:
     elif isinstance(error, TimeoutError) or "longer than" in str(error):  # asyncio's error
         text = f"the TLS handshake timed out after {DIAL_TIMEOUT_S:g} s"
     else:
-        return _connect_error(address, _NO_TLS, ErrorKind.CUT_OFF)
+        return _connect_error(address, _NO_TLS, ErrorKind.HUNG_UP)
     return _connect_error(address, text)
 
 
@@ -170,7 +170,7 @@ def explain_end(error: Exception | None, address: str, *, has_received: bool) ->
     text = _find_alert(error) if isinstance(error, ssl.SSLError) and "ALERT" in (error.reason or "") else ""
     if not text and not has_received:
         text = "the agent closed the connection after the handshake; see the agent's log"
-        return _connect_error(address, text, ErrorKind.CUT_OFF)
+        return _connect_error(address, text, ErrorKind.HUNG_UP)
     return _connect_error(address, text) if text else ConnectionLostError("client closed")
 
 
