@@ -132,6 +132,17 @@ def test_a_background_process_delays_nothing_and_ends_with_its_group(commands):
     commands.until(lambda: not is_running(int(text)))
 
 
+@pytest.mark.skipif(sys.platform == "win32", reason="needs process groups")
+def test_a_program_that_a_thread_started_in_another_group_ends_with_the_command(commands):
+    # The thread waits. Otherwise the main thread would adopt its child.
+    start = f"subprocess.run({[*PYTHON, SLEEPER]}, process_group=0)"
+    parent = f"import subprocess, threading; threading.Thread(target=lambda: {start}).start()"
+    group, output = commands.start([*PYTHON, parent])
+    commands.until(lambda: output.tail.endswith(b"\n"))
+    assert group.terminate()
+    commands.until(lambda: not is_running(int(output.tail)))
+
+
 def test_a_killed_command_has_the_code_of_sigkill(commands):
     group, output = commands.start([*PYTHON, SLEEPER])
     commands.until(lambda: output.tail.endswith(b"\n"))
