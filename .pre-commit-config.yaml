@@ -1,4 +1,4 @@
-# The quick checks of scripts/test, with the tools of .venv: `pre-commit install` runs them before each commit.
+# The static checks of scripts/test, with the tools of .venv: `pre-commit install` runs them before each commit.
 repos:
   - repo: local
     hooks:

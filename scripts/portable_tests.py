@@ -16,7 +16,15 @@ def main() -> int:
     options = ["-q", "--noconftest", "-p", "no:cacheprovider", "-o", f"testpaths={TESTS}"]
     if sys.platform == "win32":
         options += [f"--ignore=tests/system/test_{name}.py" for name in ("paths", "replace_file", "system_disk")]
-    command = [sys.executable, "-m", "pytest", *options, "-m", "not (linux or root or quiet or soak)", *sys.argv[1:]]
+    command = [
+        sys.executable,
+        "-m",
+        "pytest",
+        *options,
+        "-m",
+        "not (linux or root or quiet or release or soak)",
+        *sys.argv[1:],
+    ]
     return subprocess.call(command, cwd=Path(__file__).parents[1])
 
 

@@ -80,14 +80,23 @@ FURTHER_TESTS: Final = (
 """The tests of `--all`, the slowest first."""
 
 PLUGIN: Final = """
-import pathlib, sys
+import pathlib, sys, tomllib
 
-sys.path.insert(0, str(pathlib.Path(__file__).with_name("release")))
+release = pathlib.Path(__file__).with_name("release")
+sys.path.insert(0, str(release))
 import serfmp
 
 del sys.path[0]
+
+
+def pytest_configure(config):
+    for mark in tomllib.loads((release / "pyproject.toml").read_text())["tool"]["pytest"]["ini_options"]["markers"]:
+        config.addinivalue_line("markers", mark)
 """
-"""A plug-in of pytest. The modules of a package come from the directory from which the package was imported."""
+"""A plug-in of pytest, which imports the release's package and declares the marks of its tests.
+
+The modules of a package come from the directory from which the package was imported.
+"""
 
 
 def assemble(version: str, directory: Path) -> None:

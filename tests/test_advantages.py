@@ -19,6 +19,8 @@ from tests.harness.files import lines
 from tests.harness.invented_members import send_gossip
 from tests.harness.scripted_member import ScriptedMember
 
+pytestmark = [pytest.mark.integration, pytest.mark.smoke]
+
 FAST_PROBES = {"probe_interval": "200ms", "probe_timeout": "100ms"}
 NO_TICKS = {"probe_interval": "1h", "gossip_interval": "1h"}
 LONG_SUSPICION = {"suspicion_mult": 100, "suspicion_max_timeout_mult": 100}

@@ -7,14 +7,13 @@ import sys
 
 import pytest
 
-from tests.harness import needs_serf
 from tests.harness.agents import ROOT
 
 SOURCES = {path.stem: path.read_text() for path in sorted((ROOT / "scripts/bench").glob("*.py"))}
 SECTIONS = [name for name, source in SOURCES.items() if "\ndef measure(" in source]
 IN_CI = {"acks", "commands", "full_agent", "pool", "rollouts", "start", "throughput"}
 """The short forms of the others would take two minutes together."""
-SHORT_FORMS = [pytest.param(name, marks=[pytest.mark.soak] * (name not in IN_CI)) for name in SECTIONS]
+SHORT_FORMS = [pytest.param(name, marks=[pytest.mark.release] * (name not in IN_CI)) for name in SECTIONS]
 
 
 def run_bench(*words):
@@ -27,8 +26,8 @@ def run_bench(*words):
     return bench.returncode, output
 
 
+@pytest.mark.integration
 @pytest.mark.long
-@needs_serf
 @pytest.mark.interop
 @pytest.mark.parametrize("section", SHORT_FORMS)
 def test_the_short_form_of_a_section_has_figures(tmp_path, section):
@@ -42,6 +41,7 @@ def test_the_short_form_of_a_section_has_figures(tmp_path, section):
     assert [row["label"] for row in rows if row["label"] not in output] == []
 
 
+@pytest.mark.integration
 @pytest.mark.long
 def test_another_checkout_takes_the_place_of_serf(tmp_path):
     (tmp_path / "serfmp").mkdir()
@@ -53,12 +53,14 @@ def test_another_checkout_takes_the_place_of_serf(tmp_path):
     assert (code, "| other checkout | ratio" in output) == (0, True), output
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("words", [["acs"], ["--write", "--short"], ["--against", "docs"], ["--json", "none/file"]])
 def test_a_mistake_is_rejected_before_anything_is_measured(words):
     code, output = run_bench(*words)
     assert (code, f"error: {words[0]}" in output.replace("no section is named ", "")) == (2, True), output
 
 
+@pytest.mark.integration
 def test_a_section_with_peers_says_what_to_install(monkeypatch, tmp_path):
     monkeypatch.setenv("PATH", str(tmp_path))
     code, output = run_bench("peers")

@@ -3,7 +3,11 @@
 import subprocess
 import sys
 
+import pytest
+
 from tests.harness.agents import ROOT
+
+pytestmark = [pytest.mark.integration, pytest.mark.smoke]
 
 
 def test_every_limit_is_declared_with_a_documented_counter_and_the_page_is_up_to_date() -> None:

@@ -12,7 +12,7 @@ from tests.harness.waiting import eventually
 from tests.pages import CI, ROOT
 from tests.test_tutorial import DEADLINE_S, Reader, await_pages, printing_logs_of_a_failure, read_sections
 
-pytestmark = [pytest.mark.long, pytest.mark.root, pytest.mark.linux]
+pytestmark = [pytest.mark.integration, pytest.mark.long, pytest.mark.root, pytest.mark.linux]
 
 
 def release(lb, version, *, file="index.html"):

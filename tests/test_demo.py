@@ -15,6 +15,8 @@ from tests.harness import eventually, processes
 from tests.harness.agents import ROOT
 from tests.harness.discovery import DEADLINE_S
 
+pytestmark = pytest.mark.integration
+
 
 def wait_ended(started):
     assert len(started) > 10

@@ -12,7 +12,7 @@ from tests.harness.programs import require
 from tests.pages import HOST_GUIDES, ROOT
 from tests.terminal import Terminal
 
-pytestmark = [pytest.mark.root, pytest.mark.linux]
+pytestmark = [pytest.mark.integration, pytest.mark.root, pytest.mark.linux]
 
 BEFORE = {
     "backup": """

@@ -12,6 +12,8 @@ import pytest
 from tests.harness import Launcher, LoopbackAllocator, eventually
 from tests.harness.commands import run_command
 
+pytestmark = pytest.mark.integration
+
 PROGRAM = """
 import os, sys
 

@@ -26,12 +26,14 @@ def plant(*words):
     return done.returncode, done.stdout + done.stderr
 
 
+@pytest.mark.integration
 @pytest.mark.long
 def test_the_simulator_notices_a_planted_fault():
     code, output = plant("-reach=simulator", "failed probes cause no suspicion")
     assert (code, output.splitlines()[-1]) == (0, "0 of 1 faults survive")
 
 
+@pytest.mark.integration
 @pytest.mark.long
 def test_the_test_that_notices_a_fault_is_named():
     code, output = plant("-reach=near", "a check falls one failure late")

@@ -15,6 +15,8 @@ from tests.harness.programs import require
 from tests.pages import ROOT, WALKS
 from tests.terminal import Terminal
 
+pytestmark = pytest.mark.integration
+
 NETWORK = "ip link add lan up type veth peer name far && ip addr add 10.0.0.1/24 dev lan && ip link set far up"
 
 

@@ -81,6 +81,7 @@ def run(*command: str, **variables: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(command, cwd=ROOT, env=os.environ | variables, capture_output=True, text=True, check=False)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("command", "row", "code"),
     [
@@ -99,6 +100,7 @@ def test_a_step_fails_by_its_exit_code_or_an_unexpected_skip_and_the_next_one_ru
     assert done.returncode == code
 
 
+@pytest.mark.integration
 def test_the_simulator_runs_a_seed() -> None:
     done = run("scripts/simulate", "-seed", "1", "-nodes", "3")
     assert (done.returncode, done.stderr, bool(done.stdout)) == (0, "", True)

@@ -7,6 +7,8 @@ import pytest
 
 from tests.harness.agents import ROOT
 
+pytestmark = pytest.mark.integration
+
 WITH_EXAMPLES = [path for path in sorted((ROOT / "scripts").rglob("*.py")) if ">>> " in path.read_text()]
 
 # As a module of its package: `python -m doctest FILE` would take `bench/__main__.py` for its own `__main__`.

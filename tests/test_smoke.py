@@ -1,12 +1,13 @@
-"""The one agent of the quick tier. It shows that the processes start, reach each other and end."""
+"""The shortest test of a whole agent: its processes start, reach each other and end."""
 
 import pytest
 
 from tests.harness import eventually
 from tests.harness.commands import run_command
 
+pytestmark = [pytest.mark.integration, pytest.mark.smoke]
 
-@pytest.mark.smoke
+
 def test_an_agent_runs_a_handler_stores_a_value_and_leaves(launch, tmp_path):
     handled = tmp_path / "handled"
     agent = launch.serfmp(

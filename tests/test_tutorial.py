@@ -161,6 +161,7 @@ def test_a_host_needs_at_most_three_commands_for_an_encrypted_cluster(host: str)
     assert 0 < len(re.findall(r"\n|;|&&|\|", commands)) <= 3
 
 
+@pytest.mark.integration
 @pytest.mark.long
 @pytest.mark.root
 @pytest.mark.linux

@@ -17,7 +17,7 @@ from tests.harness.routed_hosts import RoutedHost, router
 from tests.pages import ROOT, WIREGUARD
 from tests.terminal import Terminal
 
-pytestmark = [pytest.mark.root, pytest.mark.linux]
+pytestmark = [pytest.mark.integration, pytest.mark.root, pytest.mark.linux]
 
 MAKE_KEY, CONFIGURE_HUB, CONFIGURE_HOST, START_TUNNEL, START_CLUSTER, JOIN = re.findall(
     r"^```sh\n(.*?)^```", (ROOT / WIREGUARD).read_text(), re.MULTILINE | re.DOTALL

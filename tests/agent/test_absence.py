@@ -9,6 +9,8 @@ from tests.harness import eventually
 from tests.harness.commands import run_command
 from tests.harness.waiting import let_pass
 
+pytestmark = pytest.mark.integration
+
 DEADLINE_S = 60.0
 KEY = "HvY8ubRZMgafUOWvrOadwOckVa1wN3QWAo46FVKbVN8="
 

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from serfmp.agent.address_watch import POLL_INTERVAL
-from tests.harness import Endpoint, needs_serf
+from tests.harness import Endpoint
 from tests.harness.network import NetworkNamespace
 from tests.harness.waiting import let_pass
 
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
     from tests.harness import Agent, Launcher
 
-pytestmark = pytest.mark.root
+pytestmark = [pytest.mark.integration, pytest.mark.root]
 
 DEADLINE_S = 60.0
 PEER, OTHER_PEER = Endpoint("10.8.0.1", 7946), Endpoint("10.8.0.2", 7946)
@@ -45,7 +45,7 @@ def start(launch: Launcher, network: NetworkNamespace, name: str, bind: Endpoint
     return agent
 
 
-@pytest.mark.parametrize("kind", ["serfmp", pytest.param("serf", marks=[needs_serf, pytest.mark.interop])])
+@pytest.mark.parametrize("kind", ["serfmp", pytest.param("serf", marks=pytest.mark.interop)])
 def test_members_learn_the_new_address(launch: Launcher, network: NetworkNamespace, kind: str) -> None:
     peers = [start(launch, network, f"peer{peer.host[-1]}", peer, kind) for peer in (PEER, OTHER_PEER)]
     agent = start(launch, network, "agent", Endpoint("0.0.0.0", 8946))

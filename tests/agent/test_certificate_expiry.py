@@ -5,9 +5,13 @@ import signal
 import time
 from datetime import timedelta
 
+import pytest
+
 from serfmp.cli.main import main
 from tests.harness.certificates import Authority
 from tests.harness.discovery import http_get
+
+pytestmark = pytest.mark.integration
 
 DEADLINE_S = 60
 

@@ -56,6 +56,7 @@ def test_a_possible_time_of_arrival_is_used() -> None:
         assert arrival_time(stamp, earliest=100.0, now=105.0) == (stamp, True)
 
 
+@pytest.mark.integration
 def test_an_agent_keeps_probing_after_steps_of_the_wall_clock(launch: Launcher, tmp_path: Path) -> None:
     seen = tmp_path / "seen"
     one = launch.serfmp(

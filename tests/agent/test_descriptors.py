@@ -16,6 +16,8 @@ import pytest
 from serfmp.agent.supervisor import EXIT_RESTART_BUDGET
 from tests.harness import Agent, Launcher, eventually
 
+pytestmark = pytest.mark.integration
+
 DEADLINE_S = 60.0
 BOTH = {"one": "alive", "two": "alive"}
 

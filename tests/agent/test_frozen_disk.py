@@ -11,6 +11,8 @@ import pytest
 from tests.harness import Endpoint, Launcher, eventually
 from tests.harness.disks import FreezableDisk, MountError, freezable_disk
 
+pytestmark = pytest.mark.integration
+
 DEADLINE_S = 60.0
 
 

@@ -17,6 +17,8 @@ from tests.harness.commands import run_command
 from tests.harness.disks import BLOCK, MountError, SmallDisk, small_disk
 from tests.harness.files import lines
 
+pytestmark = pytest.mark.integration
+
 DEADLINE_S = 60.0
 KEYS = [base64.b64encode(bytes([number]) * 16).decode() for number in range(2)]
 

@@ -42,6 +42,7 @@ def receives_metrics(server: socket.socket) -> bool:
     return False
 
 
+@pytest.mark.integration
 @pytest.mark.root
 def test_metrics_follow_a_name_that_appears_late_and_moves(
     launch: Launcher, loopback: LoopbackAllocator, tmp_path: Path
@@ -90,6 +91,7 @@ def run_isolated(prefix: list[str], code: str) -> list[str]:
     return subprocess.check_output([*command, "-c", code], text=True, timeout=DEADLINE_S).split()
 
 
+@pytest.mark.integration
 @pytest.mark.root
 def test_all_listeners_prefer_the_ipv4_address_of_a_name(tmp_path: Path) -> None:
     code = """
@@ -103,6 +105,7 @@ print(metrics_address("both:1"))
     assert run_isolated(prefix, code) == ["127.0.0.7", "127.0.0.7", "::1", "::1", "127.0.0.7:1"]
 
 
+@pytest.mark.integration
 @pytest.mark.root
 def test_no_search_domain_is_appended_to_the_target_of_a_service_record(tmp_path: Path) -> None:
     code = """

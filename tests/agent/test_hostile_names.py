@@ -25,6 +25,8 @@ from tests.harness import Launcher, LoopbackAllocator, eventually
 from tests.harness.addresses import Endpoint
 from tests.harness.commands import complete_in_bash
 
+pytestmark = pytest.mark.integration
+
 DEADLINE_S: Final = 60.0
 
 FORGED: Final = "2001/01/01 00:00:00 [INFO] serf: EventMemberJoin: forged 10.6.6.6"

@@ -10,6 +10,8 @@ from serfmp.client import Client
 from tests.harness import eventually
 from tests.harness.commands import run_command
 
+pytestmark = pytest.mark.integration
+
 DEADLINE_S = 60.0
 BASIC = {"supervisor", "gossip", "detector", "rpc"}
 

@@ -16,6 +16,8 @@ import serfmp
 from serfmp.client import AgentError, Client
 from tests.harness import Agent, Launcher, eventually
 
+pytestmark = pytest.mark.integration
+
 DEADLINE_S = 60.0
 
 

@@ -6,9 +6,13 @@ import json
 import os
 from pathlib import Path
 
+import pytest
+
 from serfmp.agent.roles import DEFAULT_NICE, ROLES
 from tests.harness import Launcher, eventually
 from tests.harness.files import lines
+
+pytestmark = pytest.mark.integration
 
 DEADLINE_S = 60.0
 

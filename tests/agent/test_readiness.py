@@ -8,7 +8,7 @@ from tests.harness import eventually
 from tests.harness.discovery import DEADLINE_S, http_get
 from tests.harness.scripted_member import ScriptedMember
 
-pytestmark = pytest.mark.linux
+pytestmark = [pytest.mark.integration, pytest.mark.linux]
 
 
 class Replica:

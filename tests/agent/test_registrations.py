@@ -16,9 +16,10 @@ from serfmp.services.detector.registry import RESTORED_TIME
 from serfmp.services.rpc.sessions import LEASE
 from tests.harness import eventually
 from tests.harness.commands import ROOT, run_command
-from tests.harness.launcher import needs_serf
 from tests.harness.registering import DEADLINE_S, connect, restart, start_registry, states, wait_states
 from tests.harness.waiting import holds_throughout
+
+pytestmark = pytest.mark.integration
 
 BODY = "for-this-host-only"
 
@@ -134,7 +135,7 @@ def test_refusals_say_why_and_leave_the_connection_usable(launch):
 
 
 @pytest.mark.linux
-@pytest.mark.parametrize("hold_s", [2.0, pytest.param(max(LEASE, RESTORED_TIME) + 3, marks=pytest.mark.soak)])
+@pytest.mark.parametrize("hold_s", [2.0, pytest.param(max(LEASE, RESTORED_TIME) + 3, marks=pytest.mark.release)])
 def test_another_agent_sees_no_gap_while_the_agent_or_a_process_restarts(launch, hold_s):
     # With the timing of a LAN, a restart on a busy machine is over before the node counts as failed.
     reader = launch.serfmp("b", profile="lan")
@@ -194,7 +195,6 @@ def test_the_file_of_0_3_0_opens_as_after_a_reboot(launch, tmp_path):
 
 
 @pytest.mark.interop
-@needs_serf
 def test_serf_passes_registrations_on_and_logs_no_warning(launch):
     serf = launch.serf("serf", profile="lan")
     owner = start_registry(launch, "a", join=[serf], profile="lan")

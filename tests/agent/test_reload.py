@@ -16,10 +16,12 @@ import pytest
 
 from serfmp.client import Client
 from tests.agent.test_supervisor import crash_until_state_is_lost
-from tests.harness import Agent, Launcher, eventually, needs_serf
+from tests.harness import Agent, Launcher, eventually
 from tests.harness.disks import MountError, hung_mount
 from tests.harness.files import lines
 from tests.harness.processes import stopped
+
+pytestmark = pytest.mark.integration
 
 DEADLINE_S = 60.0
 
@@ -35,6 +37,7 @@ def reload(agent: Agent, *texts: str) -> None:
     eventually(lambda: all(text in agent.log()[before:] for text in texts), DEADLINE_S, f"{texts} after the reload")
 
 
+@pytest.mark.smoke
 def test_queued_events_are_handled_by_the_handlers_of_their_time(launch: Launcher, tmp_path: Path) -> None:
     file, seen, gate = tmp_path / "c.json", tmp_path / "seen", tmp_path / "gate"
     wait = f"while [ ! -e {gate} ]; do sleep 0.02; done; echo old-$SERF_USER_EVENT >> {seen}"
@@ -64,6 +67,7 @@ def test_a_hangup_during_the_start_reloads_after_it(launch: Launcher) -> None:
     assert agent.statuses() == {"one": "alive"}
 
 
+@pytest.mark.smoke
 def test_a_wrong_file_changes_nothing(launch: Launcher, tmp_path: Path) -> None:
     file, seen = tmp_path / "c.json", tmp_path / "seen"
     write(file, event_handlers=[f"user=echo $SERF_USER_EVENT >> {seen}"], tags={"a": "1"})
@@ -150,6 +154,7 @@ def test_a_detector_that_has_lost_its_state_makes_the_workers_use_the_new_handle
     eventually(uses_new_handler, DEADLINE_S, "the new handler runs")
 
 
+@pytest.mark.smoke
 def test_tags_set_at_run_time_survive_a_reload_and_a_killed_detector(launch: Launcher, tmp_path: Path) -> None:
     file, seen = tmp_path / "c.json", tmp_path / "seen"
     write(file, tags={"a": "1", "b": "1"}, event_handlers=[f"user=echo $SERF_TAG_A-$SERF_TAG_RUN >> {seen}"])
@@ -168,7 +173,6 @@ def test_tags_set_at_run_time_survive_a_reload_and_a_killed_detector(launch: Lau
 
 
 @pytest.mark.interop
-@needs_serf
 def test_a_real_agent_sees_the_change_of_tags(launch: Launcher) -> None:
     one = launch.serfmp("one", tags={"role": "web"})
     two = launch.serf("two", join=[one])

@@ -13,6 +13,8 @@ import pytest
 from tests.harness import Agent, Launcher, eventually
 from tests.harness.commands import SERFMP, run_command
 
+pytestmark = pytest.mark.integration
+
 DEADLINE_S = 60.0
 BOTH = {"one": "alive", "two": "alive"}
 NOTICE = "its sockets were removed from the runtime directory"

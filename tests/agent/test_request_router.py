@@ -8,6 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
 import psutil
+import pytest
 
 from serfmp.agent.child_process import Process, ProcessState
 from serfmp.agent.request_router import WAITING_LIMIT, RequestRouter
@@ -32,6 +33,7 @@ def wait_for_runs(client, number):
     eventually(lambda: sum(handler.ended for handler in client.handlers()) == number, DEADLINE_S, "the runs have ended")
 
 
+@pytest.mark.integration
 def test_requests_wait_for_a_worker_that_is_restarted(launch, tmp_path, loopback):
     service = f"-service=web:{loopback.endpoint().port}"
     agent = launch.serfmp("one", extra=[write_handlers(tmp_path, "deploy"), service, EXEC])
@@ -45,6 +47,7 @@ def test_requests_wait_for_a_worker_that_is_restarted(launch, tmp_path, loopback
     assert (tmp_path / "deploy").read_text() == "\n"
 
 
+@pytest.mark.integration
 def test_a_request_that_a_worker_has_not_begun_goes_to_its_successor(launch, tmp_path):
     agent = launch.serfmp("one", extra=[write_handlers(tmp_path, "deploy")])
     worker = psutil.Process(agent.pids_by_role()["worker"][0])
@@ -59,6 +62,7 @@ def test_a_request_that_a_worker_has_not_begun_goes_to_its_successor(launch, tmp
     assert (tmp_path / "deploy").read_text() == "\n"
 
 
+@pytest.mark.integration
 def test_a_handler_can_be_run_as_soon_as_the_agent_lists_it(launch, tmp_path):
     """The first two handlers get new workers, the others go to running ones."""
     agent = launch.serfmp("one", extra=[write_handlers(tmp_path), EXEC])
@@ -72,6 +76,7 @@ def test_a_handler_can_be_run_as_soon_as_the_agent_lists_it(launch, tmp_path):
         wait_for_runs(client, len(names))
 
 
+@pytest.mark.integration
 def test_a_reload_waits_for_the_end_of_the_start(launch, tmp_path, loopback):
     other, silent = launch.serfmp("other"), loopback.endpoint()
     # The join ends only when the silent seed has had its time.

@@ -7,7 +7,9 @@ import pytest
 
 from serfmp.client import Client
 from tests.agent.test_reload import reload, write
-from tests.harness import eventually, needs_serf
+from tests.harness import eventually
+
+pytestmark = pytest.mark.integration
 
 DEADLINE_S = 30.0
 SLOW_CHECK = {"run": "sleep 0.3"}
@@ -54,7 +56,7 @@ def test_a_restart_that_outlasts_the_signs_of_a_crash_is_not_seen(launch, tmp_pa
     eventually(lambda: changes(new) == ["Join", *updates], DEADLINE_S, f"the agent logs {updates}")
 
 
-@needs_serf
+@pytest.mark.interop
 def test_serf_ignores_the_notice_without_a_word(launch):
     serf = launch.serf("serf", profile="lan")
     web = launch.serfmp("web", profile="lan", join=[serf])

@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tests.harness import Launcher, eventually
+
+pytestmark = pytest.mark.integration
 
 DEADLINE_S = 60.0
 

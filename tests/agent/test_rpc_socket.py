@@ -48,6 +48,7 @@ def on_unix(launch: Launcher, path: Path) -> Agent:
     return launch.serfmp("a", extra=[f"-rpc-addr=unix://{path}"])
 
 
+@pytest.mark.integration
 def test_an_agent_is_commanded_through_a_socket_of_its_user_and_group(launch: Launcher, short: Path) -> None:
     path = short / "rpc.sock"
     address = f"unix://{path}"
@@ -73,6 +74,7 @@ def test_an_agent_is_commanded_through_a_socket_of_its_user_and_group(launch: La
     assert members(address).endswith(f"dial unix {path}: connect: no such file or directory\n")
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("source", ["flag", "file"])
 def test_the_socket_listens_before_the_agent_is_configured(launch: Launcher, short: Path, source: str) -> None:
     path, tags, file = short / "rpc.sock", short / "tags", short / "agent.json"
@@ -88,12 +90,14 @@ def test_the_socket_listens_before_the_agent_is_configured(launch: Launcher, sho
         assert msgpack.unpackb(early.recv(100)) == {"Seq": 0, "Error": ""}
 
 
+@pytest.mark.integration
 def test_a_start_that_fails_leaves_no_socket(launch: Launcher, short: Path) -> None:
     agent = launch.serfmp("a", wait=False, extra=[f"-rpc-addr=unix://{short}/rpc.sock", "-protocol=9"])
     assert agent.wait_exit(60) == 1
     assert not list(short.iterdir())
 
 
+@pytest.mark.integration
 def test_a_killed_rpc_process_loses_no_client_of_the_socket(launch: Launcher, short: Path) -> None:
     path = short / "rpc.sock"
     agent = on_unix(launch, path)
@@ -159,6 +163,7 @@ def test_a_socket_with_a_full_queue_is_not_replaced(short: Path) -> None:
             client.close()
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("address", "auth", "warned"),
     [("0.0.0.0:0", "", True), ("0.0.0.0:0", "x", False), ("127.0.0.1:0", "", False), ("localhost:0", "", False)],

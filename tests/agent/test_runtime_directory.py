@@ -62,6 +62,7 @@ def _hold(base: Path, node: str) -> subprocess.Popen[str]:
     return holder
 
 
+@pytest.mark.integration
 def test_a_second_agent_of_the_same_name_and_address_is_refused_with_the_pid_of_the_first(short: Path) -> None:
     with _hold(short, "n1") as holder:
         with pytest.raises(UserError, match=f"pid {holder.pid}"):
@@ -73,6 +74,7 @@ def test_a_second_agent_of_the_same_name_and_address_is_refused_with_the_pid_of_
         RuntimeDirectory(config(short)).release()
 
 
+@pytest.mark.integration
 def test_a_start_removes_the_directories_of_killed_agents_only(short: Path) -> None:
     unrelated = short / f"data-{short_digest(b'data')}"
     with _hold(short, "killed") as holder, _hold(short, "running"):
@@ -88,6 +90,7 @@ def test_a_start_removes_the_directories_of_killed_agents_only(short: Path) -> N
         runtime.release()
 
 
+@pytest.mark.integration
 def test_an_agent_gets_its_directory_while_others_remove_abandoned_ones(short: Path) -> None:
     program = (
         "import sys; from serfmp.config.settings import AgentConfig\n"
@@ -140,6 +143,7 @@ def test_digests_are_unique_and_constant() -> None:
     assert short_digest(b"alpha") != short_digest(b"ahpla")
 
 
+@pytest.mark.integration
 def test_an_agent_without_keys_and_token_does_not_load_openssl() -> None:
     program = (
         "import importlib, sys, serfmp.cli.commands.agent, serfmp.agent.supervisor\n"

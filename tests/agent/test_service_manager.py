@@ -63,6 +63,7 @@ def manager(short: Path) -> Iterator[Manager]:
     made.socket.close()
 
 
+@pytest.mark.integration
 def test_the_service_manager_is_notified_of_start_reload_and_stop(launch: Launcher, manager: Manager) -> None:
     env = {"NOTIFY_SOCKET": manager.address, "WATCHDOG_USEC": "1000000"}
     agent = launch.serfmp("one", env=env, handlers=["user=env > env"], wait=False)
@@ -83,6 +84,7 @@ def test_the_service_manager_is_notified_of_start_reload_and_stop(launch: Launch
     assert order == ["READY", "RELOADING", "READY", "STOPPING", "STOPPING"]
 
 
+@pytest.mark.integration
 def test_the_service_manager_is_notified_of_the_end_of_a_failed_reload(
     launch: Launcher, manager: Manager, tmp_path: Path
 ) -> None:
@@ -163,6 +165,7 @@ def can_unshare() -> bool:
     return program is not None and subprocess.run([program, "--pid", "--fork", "true"], check=False).returncode == 0
 
 
+@pytest.mark.integration
 @pytest.mark.root
 @pytest.mark.skipif(os.geteuid() != 0 or not can_unshare(), reason="needs root and process namespaces")
 def test_the_first_process_of_a_container_collects_orphans_and_stops_on_sigterm(

@@ -15,6 +15,8 @@ import pytest
 from tests.harness import Launcher, LoopbackAllocator, eventually
 from tests.harness.agents import ROOT
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.mark.parametrize(
     ("method", "number"),

@@ -10,6 +10,8 @@ import pytest
 
 from tests.harness import Launcher, holds_throughout
 
+pytestmark = pytest.mark.integration
+
 DEADLINE_S = 60.0
 
 STARVED_S = 5.0

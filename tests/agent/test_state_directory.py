@@ -11,6 +11,8 @@ from tests.harness import eventually
 from tests.harness.commands import run_command
 from tests.harness.disks import MountError, freezable_disk, small_disk
 
+pytestmark = pytest.mark.integration
+
 DEADLINE_S = 60.0
 
 

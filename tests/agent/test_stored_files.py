@@ -3,8 +3,12 @@
 import json
 import shutil
 
+import pytest
+
 from serfmp.client import Client
 from tests.pages import ROOT
+
+pytestmark = [pytest.mark.integration, pytest.mark.smoke]
 
 
 def test_an_agent_starts_on_the_files_of_0_1_0_and_knows_all_that_they_hold(launch, tmp_path):

@@ -16,6 +16,8 @@ from serfmp.process.resources import can_start_thread
 from tests.harness import Agent, Launcher, UserRecord, eventually
 from tests.harness.host_faults import control_group, has_controller
 
+pytestmark = pytest.mark.integration
+
 DEADLINE_S = 60.0
 
 
@@ -35,6 +37,7 @@ def wait_for_other(agent: Agent, role: str, old: int) -> int:
     return eventually(other, DEADLINE_S, f"a new {role}")
 
 
+@pytest.mark.smoke
 def test_killed_processes_are_restarted_and_handle_the_next_event(launch: Launcher, tmp_path: Path) -> None:
     seen = tmp_path / "seen"
     agent = launch.serfmp("one", handlers=[f"user=echo $SERF_USER_EVENT >> {seen}"])
@@ -57,6 +60,7 @@ def test_killed_processes_are_restarted_and_handle_the_next_event(launch: Launch
         )
 
 
+@pytest.mark.smoke
 def test_a_frozen_process_is_replaced(launch: Launcher) -> None:
     agent = launch.serfmp("one")
     # One that had never served would end the start.

@@ -13,6 +13,8 @@ from tests.events.stage import process_is_there
 from tests.harness import Agent, Launcher, eventually, processes
 from tests.harness.faults import Fault, environment, inject
 
+pytestmark = pytest.mark.integration
+
 DEADLINE_S = 60.0
 
 ROOT = Path(__file__).resolve().parent.parent.parent

@@ -22,6 +22,8 @@ from tests.harness.processes import is_running
 if TYPE_CHECKING:
     from tests.harness import Agent, Launcher
 
+pytestmark = pytest.mark.integration
+
 PACKAGE = Path(__file__).parents[2] / "serfmp"
 
 POOR_PYTHON = """

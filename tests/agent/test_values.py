@@ -12,9 +12,11 @@ import pytest
 from serfmp.client import Client, ClientError
 from serfmp.doctor.orchestration import diagnose_values
 from serfmp.values.limits import VALUE_LIMIT
-from tests.harness import eventually, needs_serf
+from tests.harness import eventually
 from tests.harness.cluster import wait_alive
 from tests.harness.commands import run_command
+
+pytestmark = pytest.mark.integration
 
 LARGE = bytes(range(256)) * (VALUE_LIMIT // 256)
 
@@ -36,6 +38,7 @@ def wait_values(agent, expected):
     eventually(has_them, 60, f"{agent.node} has {sorted(expected)}", ignoring=(ClientError,))
 
 
+@pytest.mark.smoke
 def test_values_survive_the_death_of_each_process_and_of_the_agent(launch, tmp_path):
     agent, expected = start(launch, tmp_path, "a"), {}
     write(agent, "gone", b"1")
@@ -71,7 +74,6 @@ def test_a_node_that_was_away_gets_changes_and_revives_no_key(launch, tmp_path):
         wait_values(agent, {"new": LARGE, "apart": b"2"})
 
 
-@needs_serf
 @pytest.mark.interop
 def test_agents_without_orchestration_log_nothing_about_values(launch, tmp_path):
     serf = launch.serf("serf", profile="lan")

@@ -1,17 +1,8 @@
-"""Every test here runs a mixed cluster: marked `interop`, skipped without the real serf or the right to capture."""
-
-from pathlib import Path
+"""Every test here runs a mixed cluster, and is skipped without the right to capture its packets."""
 
 import pytest
 
 from tests.harness import can_sniff
-from tests.harness.launcher import mark_interop
-
-
-@pytest.hookimpl(tryfirst=True)
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Mark the tests of this directory."""
-    mark_interop(items, Path(__file__).parent)
 
 
 @pytest.fixture(autouse=True)

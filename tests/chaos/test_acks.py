@@ -16,6 +16,8 @@ from serfmp.wire.packet import Opened, PacketFormat, open_packet, seal_packet
 from tests.events.stage import process_is_there
 from tests.harness import Agent, Launcher, eventually
 
+pytestmark = [pytest.mark.integration, pytest.mark.interop]
+
 DEADLINE_S = 60.0
 
 

@@ -19,6 +19,8 @@ from tests.harness.gossip_capture import time_ping
 from tests.harness.load import Repeater, time_request
 from tests.harness.resources import quantile
 
+pytestmark = [pytest.mark.integration, pytest.mark.interop]
+
 TOKEN = "the operator's token"
 KEY = "Xkzj4sRU9Sc6VlVZ5iUkJ9pgBxWKCqUKFI4dFfZdf4A="
 SHORT_S, LONG_S = 2.0, 12.0
@@ -60,7 +62,7 @@ def read_memory(agent, field):
     [
         *(pytest.param(attack, "plain", SHORT_S, marks=pytest.mark.quiet) for attack in QUICK),
         pytest.param("unfinished_streams", "encrypted", SHORT_S, marks=pytest.mark.quiet),
-        *(pytest.param(attack, "plain", LONG_S, marks=pytest.mark.soak) for attack in ATTACKS),
+        *(pytest.param(attack, "plain", LONG_S, marks=[pytest.mark.quiet, pytest.mark.release]) for attack in ATTACKS),
     ],
 )
 def test_honest_peers_are_served_during_an_attack(launch, tmp_path, attack, gossip, seconds):

@@ -7,10 +7,12 @@ from tests.harness.cluster import find_blame, find_unhealthy, start_mixed
 from tests.harness.files import lines
 from tests.harness.gossip_capture import LATE_S, Watch
 
+pytestmark = [pytest.mark.integration, pytest.mark.interop]
+
 
 @pytest.mark.quiet
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize(("burners", "seconds"), [(16, 8), pytest.param(50, 30, marks=pytest.mark.soak)])
+@pytest.mark.parametrize(("burners", "seconds"), [(16, 8), pytest.param(50, 30, marks=pytest.mark.release)])
 def test_busy_handlers_delay_no_ack_and_cause_no_suspicion(launch, tmp_path, burners, seconds):
     burner = f"user:burn=echo >> {tmp_path}/burning; exec timeout {seconds + 10} sh -c 'while :; do :; done'"
     agents = start_mixed(launch, handlers=[burner] * burners)

@@ -17,7 +17,10 @@ from tests.chaos.combined.hosts import DEADLINE_S, Host
 from tests.harness import eventually
 from tests.harness.programs import require
 from tests.harness.routed_hosts import router
+from tests.harness.tiers import release
 from tests.harness.waiting import let_pass
+
+pytestmark = [pytest.mark.integration, pytest.mark.interop]
 
 SIZE = 5
 
@@ -72,7 +75,7 @@ def deploy_last_release(hosts, clients):
 
 @pytest.mark.root
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("seed", range(int(os.environ.get("CHAOS_SEEDS", "1"))))
+@pytest.mark.parametrize("seed", range(int(os.environ.get("CHAOS_SEEDS", "0"))) or [0, release(1)])
 def test_the_cluster_recovers_from_overlapping_faults(tmp_path, seed):
     require("iptables")
     violations = []

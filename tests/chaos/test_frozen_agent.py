@@ -9,6 +9,8 @@ from tests.harness import holds_throughout
 from tests.harness.cluster import find_blame, find_unhealthy, start_mixed, wait_status
 from tests.harness.gossip_capture import LATE_S, Watch
 
+pytestmark = [pytest.mark.integration, pytest.mark.interop]
+
 AFTERMATH_S = 5.0
 """Seconds for a probe of each member, and for its consequences."""
 
@@ -22,7 +24,7 @@ def check_blames_no_member(victim, watch, seconds):
 
 @pytest.mark.quiet
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("pauses", [3, pytest.param(20, marks=pytest.mark.soak)])
+@pytest.mark.parametrize("pauses", [3, pytest.param(20, marks=pytest.mark.release)])
 def test_an_agent_that_was_frozen_for_longer_than_a_probe_accuses_no_member(launch, pauses):
     agents, chance = start_mixed(launch), random.Random(1)
     victim = agents[0]
@@ -37,7 +39,7 @@ def test_an_agent_that_was_frozen_for_longer_than_a_probe_accuses_no_member(laun
     assert (find_unhealthy(agents), watch.missed) == ([], 0)
 
 
-@pytest.mark.soak
+@pytest.mark.release
 def test_an_agent_that_was_frozen_until_it_failed_returns_at_once_and_accuses_no_member(launch):
     agents = start_mixed(launch)
     victim, *others = agents

@@ -53,6 +53,8 @@ if TYPE_CHECKING:
 
     from tests.harness import Launcher
 
+pytestmark = [pytest.mark.integration, pytest.mark.interop]
+
 KEY = bytes(range(32))
 NODE = "target"
 VERSIONS = bytes((1, 5, 2, 2, 5, 5))

@@ -15,6 +15,8 @@ from serfmp.system.descriptors import allow_descriptors
 from serfmp.text.request_limits import ENTRIES_LIMIT, FAULTS_SHOWN
 from tests.harness.discovery import Directory
 
+pytestmark = [pytest.mark.integration, pytest.mark.interop]
+
 DEADLINE_S = 60.0
 WEB = {"Name": "web", "Port": 80, "Check": {"TTL": "1h"}}
 

@@ -13,6 +13,8 @@ from tests.harness.gossip_capture import LATE_S, Watch
 from tests.harness.host_faults import has_controller, memory_pressure, no_descriptors, no_processes
 from tests.harness.load import EventLoad
 
+pytestmark = [pytest.mark.integration, pytest.mark.interop]
+
 SHORTAGES = {"memory": memory_pressure, "processes": no_processes, "descriptors": no_descriptors}
 DISKS = {"frozen disk": freezable_disk, "full disk": small_disk}
 FAULT_S = 4.0
@@ -38,7 +40,8 @@ def begin_fault(stack, fault, agent, disk, directory):
 
 
 @pytest.mark.root
-@pytest.mark.soak
+@pytest.mark.release
+@pytest.mark.quiet
 @pytest.mark.skipif(not (has_controller("memory") and has_controller("pids")), reason="needs control groups version 1")
 @pytest.mark.parametrize("fault", [*SHORTAGES, *DISKS, "clock", "stop"])
 def test_no_event_is_lost_while_the_host_has_a_fault(launch, tmp_path, fault):

@@ -11,6 +11,8 @@ from serfmp.wire.push_pull import encode_push_pull
 from serfmp.wire.stream import seal_stream
 from tests.harness import ConnectionLost, Launcher, RpcError, eventually
 
+pytestmark = [pytest.mark.integration, pytest.mark.interop]
+
 DEADLINE_S = 60.0
 INVENTED = 20_000
 

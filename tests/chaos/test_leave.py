@@ -16,6 +16,8 @@ import pytest
 from tests.events.stage import process_is_there
 from tests.harness import Agent, ConnectionLost, Launcher, LoopbackAllocator, MemberRecord, Stream, eventually
 
+pytestmark = [pytest.mark.integration, pytest.mark.interop]
+
 DEADLINE_S = 60.0
 
 LIMIT_S = (2 * 5.0 + 3.0) + (3.0 + 4.0) + 10.0

@@ -3,8 +3,12 @@
 import os
 import signal
 
+import pytest
+
 from tests.harness import Launcher, eventually, holds_throughout
 from tests.harness.load import EventLoad
+
+pytestmark = [pytest.mark.integration, pytest.mark.interop]
 
 DEADLINE_S = 60.0
 AWAY_S = 1.2

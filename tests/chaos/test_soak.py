@@ -16,7 +16,7 @@ from tests.harness.gossip_capture import LATE_S, Watch
 from tests.harness.load import HANDLED, EventLoad, Repeater, find_repeated
 from tests.harness.resources import pss_mb, quantile
 
-pytestmark = pytest.mark.soak
+pytestmark = [pytest.mark.integration, pytest.mark.interop, pytest.mark.release]
 DEADLINE_S = 60.0
 
 
@@ -42,7 +42,11 @@ def take_sample(agent):
 
 
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize(("seconds", "growth"), [(40, math.inf), (600, 0.05)], ids=["short", "ten-minutes"])
+@pytest.mark.quiet
+@pytest.mark.parametrize(
+    ("seconds", "growth"),
+    [pytest.param(40, math.inf, id="short"), pytest.param(600, 0.05, id="ten-minutes", marks=pytest.mark.soak)],
+)
 def test_under_steady_load_nothing_grows_and_nothing_is_lost(launch, tmp_path, seconds, growth):
     handled = tmp_path / "handled"
     handlers = [f"user:{HANDLED}=exec cat >> '{handled}'", "query:q=echo yes", "member-join,member-leave=cat"]

@@ -7,6 +7,8 @@ import pytest
 from tests.harness import Agent, Launcher, MemberRecord, eventually
 from tests.harness.files import lines
 
+pytestmark = [pytest.mark.integration, pytest.mark.interop]
+
 DEADLINE_S = 60.0
 NAMES = ("one", "real-1", "real-2")
 ALIVE = dict.fromkeys(NAMES, "alive")

@@ -15,6 +15,8 @@ import pytest
 from tests.harness import Agent, Launcher, LoopbackAllocator
 from tests.io.rpc.stage import RpcStage, member
 
+pytestmark = pytest.mark.integration
+
 ROOT: Final = Path(__file__).parent.parent.parent
 
 

@@ -18,6 +18,7 @@ from tests.harness.commands import complete_in_bash
 needs_bash: Final = pytest.mark.skipif(shutil.which("bash") is None, reason="bash is not installed")
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("shell", SHELLS)
 def test_the_script_is_valid_in_its_shell(shell: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["completion", shell]) == 0
@@ -65,6 +66,7 @@ def test_zsh_and_fish_get_paths_that_lead_into_directories(tmp_path: Path, monke
     assert suggested("missing/") == []
 
 
+@pytest.mark.integration
 @needs_bash
 def test_bash_completes_commands_flags_values_and_members(launch: Launcher) -> None:
     agent = launch.serfmp("alpha")

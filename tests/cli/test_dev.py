@@ -8,6 +8,8 @@ import pytest
 
 from tests.harness.commands import SERFMP
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.mark.parametrize(
     ("flag", "variables", "overridden"),

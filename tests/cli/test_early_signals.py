@@ -16,6 +16,8 @@ import pytest
 from tests.harness import LoopbackAllocator, eventually
 from tests.harness.images import write_launcher
 
+pytestmark = pytest.mark.integration
+
 DEADLINE_S = 60.0
 
 

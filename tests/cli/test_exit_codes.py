@@ -1,6 +1,10 @@
 """Exit codes that scripts rely on, read from a real process. The release check runs this file, too."""
 
+import pytest
+
 from tests.harness.commands import run_command
+
+pytestmark = [pytest.mark.integration, pytest.mark.smoke]
 
 
 def test_value_tells_a_missing_key_from_one_that_may_not_have_arrived(launch, loopback, tmp_path):

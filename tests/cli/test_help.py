@@ -60,6 +60,8 @@ def test_help_rpc_describes_each_flag_for_the_connection(capsys: pytest.CaptureF
     assert all(f"\n  -{flag}" in text for flag in flags)
 
 
+@pytest.mark.integration
+@pytest.mark.smoke
 def test_the_reference_is_current():
     subprocess.run([sys.executable, "-m", "scripts.command_reference", "--check"], cwd=ROOT, check=True, timeout=60)
 
@@ -71,6 +73,7 @@ def test_help_lists_the_commands_and_refuses_unknown_ones(capsys: pytest.Capture
     assert "Unknown command: nosuch" in shown.out + shown.err
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("words", "error", "lines"),
     [

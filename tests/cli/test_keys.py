@@ -17,6 +17,8 @@ from tests.harness.agents import ROOT
 from tests.harness.commands import SERFMP, run_command
 from tests.harness.processes import stopped
 
+pytestmark = pytest.mark.integration
+
 OLD_KEYS = [base64.b64encode(bytes([number]) * 32).decode() for number in range(2)]
 
 
@@ -43,6 +45,7 @@ def read_keys(tmp_path, name):
     return json.loads((tmp_path / f"{name}.json").read_text())
 
 
+@pytest.mark.smoke
 def test_a_rotation_leaves_one_new_key_everywhere_and_locks_out_a_failed_member_only_by_force(launch, tmp_path):
     one = start_with_keys(launch, tmp_path, "one")
     two = start_with_keys(launch, tmp_path, "two", join=[one])

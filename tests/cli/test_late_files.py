@@ -9,6 +9,8 @@ import pytest
 
 from tests.harness.agents import ROOT
 
+pytestmark = pytest.mark.integration
+
 TOKEN = {"rpc_auth_file": "FILE"}
 NEEDS_KEYS = {"bind": "0.0.0.0", "orchestration": True, "state_dir": "FILE.d", "event_handlers": ["rollout:a=true"]}
 CHECK = {"services": [{"name": "web", "port": 443, "check": {"http": "https://localhost/", "tls_ca": "FILE"}}]}

@@ -4,7 +4,11 @@ import os
 import shutil
 import subprocess
 
+import pytest
+
 from tests.harness.agents import ROOT
+
+pytestmark = pytest.mark.integration
 
 
 def test_a_changed_lock_file_is_noticed_whatever_its_time(tmp_path):

@@ -9,10 +9,11 @@ import sys
 import pytest
 
 from tests.harness import Agent, Launcher
-from tests.harness.launcher import needs_serf
+
+pytestmark = pytest.mark.integration
 
 
-@pytest.mark.parametrize("kind", ["serfmp", pytest.param("serf", marks=needs_serf)])
+@pytest.mark.parametrize("kind", ["serfmp", pytest.param("serf", marks=pytest.mark.interop)])
 def test_each_change_is_one_line_also_after_the_agent_was_restarted(launch: Launcher, kind: str) -> None:
     options = launch.options("alpha")
     alpha: Agent = getattr(launch, kind)("alpha", bind=options.bind, rpc=options.rpc)

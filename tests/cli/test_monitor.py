@@ -17,7 +17,7 @@ import pytest
 
 from serfmp.cli.commands.monitor import describe_event, in_go
 from serfmp.client import Client, Event, Member, MemberEvent, QueryEvent, UserEvent
-from tests.harness import Agent, Launcher, eventually, needs_serf
+from tests.harness import Agent, Launcher, eventually
 
 DATA: Final = Path(__file__).parent.parent / "data" / "transcripts" / "monitor.json"
 RECORDED: Final = {case["id"]: case for case in json.loads(DATA.read_text())["cases"]}
@@ -80,6 +80,7 @@ def test_text_is_quoted_as_in_go() -> None:
     assert in_go('a"\\\n\x01\x7f\udcffé\u2028😀') == '"a\\"\\\\\\n\\x01\\x7f\\xffé\\u2028😀"'
 
 
+@pytest.mark.integration
 def test_errors_equal_the_recorded_ones(launch: Launcher, tmp_path: Path) -> None:
     agent = launch.serfmp("alpha")
     with watching(SERFMP, agent, tmp_path / "bad", "-log-level=verbose") as bad:
@@ -92,6 +93,7 @@ def test_errors_equal_the_recorded_ones(launch: Launcher, tmp_path: Path) -> Non
         assert watched.output().endswith(RECORDED["agent-dies"]["stdout"])
 
 
+@pytest.mark.integration
 def test_a_monitor_in_the_background_of_a_shell_can_be_interrupted(launch: Launcher, tmp_path: Path) -> None:
     ignoring = ("/bin/sh", "-c", """trap '' INT; exec "$@" """, "sh", sys.executable, "-m", "serfmp")
     agent = launch.serfmp("alpha", log_level="INFO")
@@ -100,12 +102,13 @@ def test_a_monitor_in_the_background_of_a_shell_can_be_interrupted(launch: Launc
         assert watched.end(signal.SIGINT) == 0
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("program", "kind"),
     [
         (SERFMP, "serfmp"),
-        pytest.param(("serf",), "serfmp", marks=[needs_serf, pytest.mark.interop]),
-        pytest.param(SERFMP, "serf", marks=[needs_serf, pytest.mark.interop]),
+        pytest.param(("serf",), "serfmp", marks=pytest.mark.interop),
+        pytest.param(SERFMP, "serf", marks=pytest.mark.interop),
     ],
 )
 def test_log_and_events_are_shown_until_interrupted(

@@ -107,6 +107,7 @@ def end(process: subprocess.Popen[str]) -> tuple[int, str]:
     return process.returncode, errors
 
 
+@pytest.mark.integration
 @pytest.mark.long
 @pytest.mark.parametrize("words", [(name, *words) for name, runs in RUNS.items() for words in runs], ids=" ".join)
 def test_the_exit_code_is_that_of_the_action(one: Agent, words: tuple[str, ...]) -> None:
@@ -121,6 +122,7 @@ def test_every_command_is_tested() -> None:
     assert RUNS.keys() | {"demo", "leave", "monitor"} == COMMANDS.keys()
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("stdout", ["closed", "full", "gone"])
 def test_an_agent_leaves_though_the_command_cannot_print(launch: Launcher, stdout: str) -> None:
     agent = launch.serfmp("one")
@@ -129,6 +131,7 @@ def test_an_agent_leaves_though_the_command_cannot_print(launch: Launcher, stdou
     assert agent.wait_exit(DEADLINE_S) == 0
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("words", [("monitor", "-log-level=debug"), ("bus", "-follow")], ids=" ".join)
 def test_commands_that_print_until_interrupted_end_with_their_output(one: Agent, words: tuple[str, ...]) -> None:
     gone, full = start(one, words, "gone"), start(one, words, "full")
@@ -142,6 +145,7 @@ def test_commands_that_print_until_interrupted_end_with_their_output(one: Agent,
     assert end(full) == (1, "Error writing the output: No space left on device\n")
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("words", [("members", "-watch"), ("bus", "-follow")], ids=" ".join)
 def test_commands_that_print_until_interrupted_can_be_interrupted_in_the_background(
     one: Agent, words: tuple[str, ...]

@@ -33,6 +33,7 @@ def test_the_halves_are_joined(line):
     assert rejoin(line) == line.replace(" .", ".")
 
 
+@pytest.mark.integration
 @pytest.mark.linux
 @pytest.mark.parametrize(
     ("script", "path"), [("{}", "absent.toml"), ("timeout 60 {}", "absent.toml"), ('sh -c "{}; :"', "absent")]

@@ -10,7 +10,7 @@ import pytest
 from tests.harness.agents import ROOT
 from tests.harness.commands import SERFMP
 
-pytestmark = pytest.mark.linux
+pytestmark = [pytest.mark.integration, pytest.mark.linux]
 
 
 @pytest.mark.parametrize(

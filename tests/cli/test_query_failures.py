@@ -9,8 +9,10 @@ from typing import Final
 
 import pytest
 
-from tests.harness import Agent, Launcher, eventually, needs_serf
+from tests.harness import Agent, Launcher, eventually
 from tests.harness.commands import SERF, SERFMP, run_command
+
+pytestmark = pytest.mark.integration
 
 DEADLINE_S: Final = 60.0
 
@@ -87,7 +89,6 @@ def test_expect_all_fails_if_no_member_is_asked(agent: Agent) -> None:
 
 
 @pytest.mark.interop
-@needs_serf
 def test_agents_and_clients_of_the_original_serf_ignore_failures(launch: Launcher) -> None:
     ours = launch.serfmp("ours", handlers=["query:q=exit 3", "query:works=echo ours"])
     real = launch.serf("real", handlers=["query:q=exit 3", "query:works=echo real"], join=[ours])

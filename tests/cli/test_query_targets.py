@@ -62,6 +62,7 @@ def test_values_of_nodes_that_another_filter_excludes_cause_no_warning() -> None
     assert find_targets(MEMBERS, ["api1"], {"role": "api"}).warnings == []
 
 
+@pytest.mark.integration
 def test_expect_all_counts_named_nodes_and_accepts_anchors(launch) -> None:
     agent = launch.serfmp("one", handlers=["query:q=echo done"], tags={"role": "web"})
     done = run_command(agent, "query", "-expect=all", "-timeout=10m", "-node=one", "-node=typo", "q")
@@ -71,6 +72,7 @@ def test_expect_all_counts_named_nodes_and_accepts_anchors(launch) -> None:
     assert (done.returncode, done.stderr) == (0, "")
 
 
+@pytest.mark.integration
 def test_a_payload_file_is_sent_unchanged_or_refused_with_a_limit(launch, tmp_path) -> None:
     agent = launch.serfmp("one", handlers=["query:hex=od -An -tx1"])
     path = tmp_path / "payload"

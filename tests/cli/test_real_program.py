@@ -9,10 +9,10 @@ import pytest
 
 from serfmp.client import Client, UserEvent
 from tests.cli.recorded import AGENT_VERSION, HELP
-from tests.harness import Agent, Launcher, needs_serf
+from tests.harness import Agent, Launcher
 from tests.harness.commands import SERF, SERFMP, run_command
 
-pytestmark = [needs_serf, pytest.mark.interop]
+pytestmark = [pytest.mark.integration, pytest.mark.interop]
 
 
 def run(program: Sequence[str], agent: Agent, *words: str) -> tuple[int, str]:

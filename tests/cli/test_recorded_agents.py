@@ -25,7 +25,7 @@ from tests.harness import Agent, eventually
 EQUAL: Final = 320
 """Minimum number of recorded cases that serfmp repeats."""
 
-pytestmark = pytest.mark.timeout(400)
+pytestmark = [pytest.mark.integration, pytest.mark.timeout(400)]
 
 KEY: Final = "5K9OtfP7efFrNKe5WCQvXvnaXJ5cWP0SvXiwe0kkjM4="
 
@@ -102,7 +102,7 @@ def test_agents_that_do_not_start(stage: Stage) -> None:
     judge("agent-start", played, only=mine.__contains__)
 
 
-@pytest.mark.soak
+@pytest.mark.release
 @pytest.mark.parametrize("part", range(PARTS))
 def test_starts(stage: Stage, part: int) -> None:
     running = [case for case in STARTS.values() if not refuses(case) and f"agent-start/{case.id}" not in NOT_PLAYED]
@@ -200,7 +200,7 @@ def test_reloads(stage: Stage) -> None:
     judge("agent-signals", played, only={"hup", "hup-info", "hup-event"}.__contains__)
 
 
-@pytest.mark.soak
+@pytest.mark.release
 def test_snapshots_replays_and_joins_in_the_background(stage: Stage) -> None:
     beside = stage.start(SIGNALS["snap-peer"])
     snapshot = stage.directory / "snA"
@@ -296,7 +296,7 @@ def test_a_cluster_that_loses_members(stage: Stage) -> None:
     judge("leave", gone)
 
 
-@pytest.mark.soak
+@pytest.mark.release
 def test_leaving_with_the_wan_profile(stage: Stage) -> None:
     recorded = cases("leave-wan")
     peer(stage, "21145", "peer", "-profile=wan")
@@ -321,7 +321,7 @@ def test_names_that_conflict(stage: Stage) -> None:
     judge("name-conflict", played)
 
 
-@pytest.mark.soak
+@pytest.mark.release
 def test_lost_members_are_found_again_or_forgotten(stage: Stage) -> None:
     recorded = cases("reconnect-reap")
     keeper = stage.start(recorded["keeper"], FILES)

@@ -11,6 +11,8 @@ import pytest
 from tests.cli.recorded import Play, Stage, cases, judge
 from tests.harness import Agent, eventually
 
+pytestmark = pytest.mark.integration
+
 KEY = "HvY8ubRZMgafUOWvrOadwOckVa1wN3QWAo46FVKbVN8="
 FLAGS = ["-profile=local", "-log-level=warn"]
 

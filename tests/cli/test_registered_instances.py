@@ -11,8 +11,10 @@ from serfmp.client import BusMonitor, Client
 from serfmp.client.rollouts import RolloutOptions, Rollouts
 from tests.client.test_bus_monitor import until
 from tests.client.test_services import scrape
-from tests.harness import eventually, needs_serf
+from tests.harness import eventually
 from tests.harness.waiting import holds_throughout
+
+pytestmark = pytest.mark.integration
 
 DEADLINE_S = 60.0
 ALIVE = {"ttl": "1h", "initial": "passing"}
@@ -139,7 +141,6 @@ def test_a_rollout_keeps_the_last_instance_and_waits_for_the_heartbeat_of_a_repl
 
 
 @pytest.mark.interop
-@needs_serf
 def test_an_agent_that_lacks_a_record_does_not_say_that_there_is_no_instance(launch, ask):
     ours = launch.serfmp("a")
     serf = launch.serf("b", join=[ours])

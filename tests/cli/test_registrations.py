@@ -25,6 +25,8 @@ def services(agent, line):
     return done.returncode, done.stdout + done.stderr
 
 
+@pytest.mark.integration
+@pytest.mark.smoke
 def test_a_script_registers_sends_a_heartbeat_and_deregisters(agent):
     line = "register web -id=web-1 -port=80 -address=127.0.0.2 -tag=a -tag=b -meta url=/?a=b -ttl=1h -remove-after=1h"
     assert services(agent, line) == (
@@ -51,6 +53,7 @@ def test_a_script_registers_sends_a_heartbeat_and_deregisters(agent):
     assert "looked only at this agent" in again.stderr
 
 
+@pytest.mark.integration
 def test_a_file_registers_and_deregisters_all_its_services(agent, tmp_path):
     path = tmp_path / "services.toml"
     path.write_text('[[services]]\nname = "db"\n[[services]]\nname = "db"\nid = "db-2"\n')
@@ -60,6 +63,7 @@ def test_a_file_registers_and_deregisters_all_its_services(agent, tmp_path):
     assert services(agent, f"deregister -file={path}") == (0, "Deregistered db\nDeregistered db-2\n")
 
 
+@pytest.mark.integration
 def test_a_service_with_the_name_of_an_operation_is_listed(agent):
     code, text = services(agent, "register -passing -format=json")
     assert (code, [row["port"] for row in json.loads(text)["services"]]) == (0, [81])
@@ -92,6 +96,7 @@ def test_a_wrong_line_is_refused_before_connecting(line, error, tmp_path):
         command.invoke(context)
 
 
+@pytest.mark.integration
 def test_the_shell_completes_operations_and_services(agent):
     found = suggest(["services", f"-rpc-addr={agent.options.rpc}"], "", can_list_files=False)
     operations = ["owner", "register", "deregister", "heartbeat", "maintenance"]
@@ -124,6 +129,7 @@ def test_all_mistakes_of_a_file_are_found_before_the_first_change(text, error, t
         read_services(str(tmp_path / "web"), pytest.fail)
 
 
+@pytest.mark.integration
 def test_long_tags_are_cut_only_in_the_table(agent):
     tag = "e-" + "f" * 900
     assert services(agent, f"register micro -port=80 -tag={tag}")[0] == 0

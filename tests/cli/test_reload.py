@@ -15,7 +15,9 @@ from typing import Any
 import pytest
 
 from serfmp.client import AgentError, Client, ReloadResult
-from tests.harness import Agent, Launcher, eventually, needs_serf
+from tests.harness import Agent, Launcher, eventually
+
+pytestmark = pytest.mark.integration
 
 DEADLINE_S = 60.0
 
@@ -151,7 +153,6 @@ def test_a_pid_file_of_another_user_than_the_process_is_refused(tmp_path: Path) 
 
 
 @pytest.mark.interop
-@needs_serf
 def test_an_agent_of_the_original_serf_does_not_have_the_commands(launch: Launcher) -> None:
     agent = launch.serf("one")
     code, output = run("reload", f"-rpc-addr={agent.options.rpc}")

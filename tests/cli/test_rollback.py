@@ -14,7 +14,7 @@ from serfmp.values.detector.writes import VALUES_FILE
 from tests.harness.commands import run_command
 from tests.harness.rollouts import Fleet, finish
 
-pytestmark = pytest.mark.linux
+pytestmark = [pytest.mark.integration, pytest.mark.linux]
 
 
 @pytest.fixture

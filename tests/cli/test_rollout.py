@@ -18,6 +18,8 @@ from serfmp.client.rollouts import RolloutOptions, Rollouts
 from tests.harness import Launcher, LoopbackAllocator
 from tests.harness.rollouts import Fleet, finish, states
 
+pytestmark = pytest.mark.integration
+
 TAGGED = "-node=[abc]"
 
 
@@ -44,6 +46,7 @@ def advised(done, purpose):
     return shlex.split(re.search(f"^{purpose}.*?: serfmp rollout (.*)", done.stdout + done.stderr, re.MULTILINE)[1])
 
 
+@pytest.mark.smoke
 def test_a_rollout_keeps_order_and_window_and_any_host_shows_it(fleet):
     fleet.hook("v1", '[ $SERF_SELF_NAME = u ] || { seq 20000; echo "id $SERF_ROLLOUT_ID"; }')
     done = fleet.run("u", "deploy", "v1", "-parallel=50%", "-canary=1")
@@ -70,6 +73,7 @@ def test_exit_code_0_is_success_without_any_output(fleet):
     assert states(fleet.run("a", "deploy", "quiet", "-tag", "role=web", "-format=json")) == {"a": "ok", "b": "ok"}
 
 
+@pytest.mark.smoke
 def test_a_failure_stops_the_rollout_which_holds_its_name_until_it_is_resumed(fleet):
     fleet.hook("bad", "[ $SERF_SELF_NAME != b ] || { printf 'no \\033[2Jspace\\n'; exit 3; }")
     failed = fleet.run("a", "deploy", "bad")

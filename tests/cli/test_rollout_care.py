@@ -20,6 +20,8 @@ from tests.harness.processes import send
 from tests.harness.rollouts import Fleet, finish, states
 from tests.harness.waiting import eventually
 
+pytestmark = pytest.mark.integration
+
 NOISY = "echo early >&2; echo middle; echo late >&2; touch $TRACE.noisy; sleep 600"
 FLAKY = "echo attempt >> $TRACE.flaky; exit 1"
 
@@ -57,6 +59,7 @@ def wait_states(fleet, expected):
         eventually(lambda: " ".join(one.state for one in client.services()) == expected, LIMIT_S, expected)
 
 
+@pytest.mark.smoke
 def test_a_bad_release_keeps_the_last_instance_and_one_command_rolls_it_back(fleet):
     bad = fleet.run("c", "deploy", "bad", "-service=web", "-drain=10ms", "-gate=300ms", "-max-failures=1")
     assert (bad.returncode, fleet.begun("bad")) == (1, ["a"])

@@ -4,8 +4,10 @@ import json
 
 import pytest
 
-from tests.harness import eventually, needs_serf
+from tests.harness import eventually
 from tests.harness.commands import run_command
+
+pytestmark = pytest.mark.integration
 
 DEADLINE_S = 60.0
 KEY = "HvY8ubRZMgafUOWvrOadwOckVa1wN3QWAo46FVKbVN8="
@@ -46,7 +48,6 @@ def test_a_silent_node_is_not_known_and_nothing_is_asked_while_all_pass(launch):
     two.resume_tree()
 
 
-@needs_serf
 @pytest.mark.interop
 def test_the_question_runs_no_handler_and_causes_no_warning(launch, tmp_path):
     # Serf logs an error if a script ends before it has got its input.

@@ -7,7 +7,9 @@ import pytest
 
 from serfmp.cli.commands.completion import suggest
 from serfmp.cli.main import main
-from tests.harness import eventually, needs_serf
+from tests.harness import eventually
+
+pytestmark = pytest.mark.integration
 
 DEADLINE_S = 60.0
 
@@ -46,6 +48,7 @@ def one(launch, ask, tmp_path):
     return agent
 
 
+@pytest.mark.smoke
 def test_instances_are_listed_with_the_results_of_local_checks(launch, one, ask):
     other = launch.serfmp("a|b", tags={"svc.web": "81"}, join=[one])
     wait_for_states(ask, one, {"db one": "failing", "web a|b": "passing", "web one": "passing"})
@@ -78,6 +81,7 @@ def test_a_name_without_instances_is_an_error_on_stderr(one, ask):
         assert (code, out, error in errors) == (1, "", True), errors
 
 
+@pytest.mark.smoke
 def test_a_drain_shows_in_services_top_and_doctor_until_it_ends(one, ask):
     code, out, errors = ask(one, "drain", "-reason", "new disk")
     assert (code, out) == (0, "Drained one (services: db, web). To undo this, run serfmp undrain.\n")
@@ -103,7 +107,6 @@ def test_near_works_without_coordinates(launch, ask, tmp_path):
     assert [(row["node"], row["rtt"]) for row in listed(ask, agent, "-near")] == [("b", 0.0), ("a", None)]
 
 
-@needs_serf
 @pytest.mark.interop
 def test_an_agent_of_serf_lists_services_but_cannot_be_drained(launch, ask):
     agent = launch.serf("old", tags={"svc.web": "80", "svc.db": "5432:down"})

@@ -23,6 +23,7 @@ def test_the_values_of_secret_flags_are_hidden(typed: str, shown: str) -> None:
     assert hide_secrets(typed.split()) == shown.split()
 
 
+@pytest.mark.integration
 def test_a_command_hides_its_token_before_it_connects() -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
         server.settimeout(60)

@@ -4,9 +4,13 @@ from __future__ import annotations
 
 import time
 
+import pytest
+
 from serfmp.client import Client
 from tests.harness import Launcher
 from tests.harness.commands import run_command
+
+pytestmark = pytest.mark.integration
 
 
 def test_the_uptime_is_that_of_the_agent(launch: Launcher) -> None:

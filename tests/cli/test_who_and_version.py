@@ -12,7 +12,6 @@ from serfmp.wire.messages import META_MAX
 from serfmp.wire.tags import add_version, decode_tags, decode_version, encode_tags
 from tests.harness import eventually
 from tests.harness.commands import run_command
-from tests.harness.launcher import needs_serf
 
 DEADLINE_S = 60
 
@@ -28,7 +27,8 @@ def test_other_metadata_has_no_version(meta):
     assert decode_version(meta) == ""
 
 
-@needs_serf
+@pytest.mark.integration
+@pytest.mark.interop
 def test_versions_travel_through_serf_and_are_no_tags(launch):
     first = launch.serfmp("a", tags={"role": "web"})
     middle = launch.serf("b", join=[first])
@@ -47,6 +47,7 @@ def run_program(*words):
     return subprocess.run([sys.executable, "-m", "serfmp", *words], capture_output=True, check=True).stdout
 
 
+@pytest.mark.integration
 def test_senders_are_logged_and_only_a_rollout_runs_its_handler(launch, tmp_path):
     handlers = [f"rollout:deploy=cat >> {tmp_path}/deployed", "query:deploy2=echo ok"]
     flags = ["-orchestration", "-standalone", f"-state-dir={tmp_path}/state"]

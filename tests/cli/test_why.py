@@ -12,7 +12,7 @@ import pytest
 from serfmp.client import Client, Evidence, History
 from serfmp.detector.swim.evidence import Sign
 from serfmp.text.observations import cause, sentence
-from tests.harness import Agent, Launcher, eventually, needs_serf
+from tests.harness import Agent, Launcher, eventually
 from tests.harness.commands import SERFMP, run_command
 
 DEADLINE_S = 60.0
@@ -29,8 +29,8 @@ def findings(agent: Agent, node: str) -> list[str]:
         return [entry.finding for entry in client.why(node).entries]
 
 
+@pytest.mark.integration
 @pytest.mark.interop
-@needs_serf
 def test_a_killed_node_has_observations_of_its_failure_and_return(launch: Launcher) -> None:
     one = launch.serfmp("one")
     two = launch.serf("two", join=[one])
@@ -58,6 +58,7 @@ def test_a_killed_node_has_observations_of_its_failure_and_return(launch: Launch
     eventually(returned, DEADLINE_S, "its return is observed")
 
 
+@pytest.mark.integration
 def test_a_frozen_node_has_observations_of_its_accuser(launch: Launcher) -> None:
     one = launch.serfmp("one")
     two = launch.serfmp("two", join=[one])
@@ -79,6 +80,7 @@ def test_a_frozen_node_has_observations_of_its_accuser(launch: Launcher) -> None
     eventually(refuted, DEADLINE_S, "the accuser has received the refutation")
 
 
+@pytest.mark.integration
 def test_an_observation_has_the_same_time_in_all_formats(launch: Launcher) -> None:
     one = launch.serfmp("one")
     two = launch.serfmp("two", join=[one])
@@ -103,6 +105,7 @@ def test_an_observation_has_the_same_time_in_all_formats(launch: Launcher) -> No
         assert times(form)[: len(first)] == first
 
 
+@pytest.mark.integration
 def test_an_unknown_node_is_an_error(launch: Launcher) -> None:
     assert why(launch.serfmp("one"), "unknown", code=1).startswith("unknown is unknown to this agent.\n")
 

@@ -33,12 +33,12 @@ from serfmp.client import (
     UserEvent,
 )
 from tests.client.fake_agents import HANDSHAKE, end_query_without_node, start_server
-from tests.harness import Agent, Launcher, eventually, needs_serf
+from tests.harness import Agent, Launcher, eventually
 from tests.harness.certificates import Authority
 
 ROOT: Final = Path(__file__).parents[2]
 
-both_kinds = pytest.mark.parametrize("kind", ["serfmp", pytest.param("serf", marks=[needs_serf, pytest.mark.interop])])
+both_kinds = pytest.mark.parametrize("kind", ["serfmp", pytest.param("serf", marks=pytest.mark.interop)])
 
 
 def start(launch: Launcher, kind: str, **options: Any) -> Agent:
@@ -53,6 +53,7 @@ def run(address: str, talk: Callable[[AsyncClient], Awaitable[None]], **options:
     asyncio.run(main())
 
 
+@pytest.mark.integration
 @both_kinds
 def test_tasks_share_a_connection(launch: Launcher, kind: str) -> None:
     agent = start(launch, kind, tags={"role": "web"}, handlers=["query:load=cat"])
@@ -102,6 +103,7 @@ def test_tasks_share_a_connection(launch: Launcher, kind: str) -> None:
     assert agent.wait_exit(60) == 0
 
 
+@pytest.mark.integration
 @both_kinds
 def test_a_task_can_respond_to_the_query_of_another_one(launch: Launcher, kind: str) -> None:
     agent = start(launch, kind)
@@ -124,6 +126,7 @@ def test_a_task_can_respond_to_the_query_of_another_one(launch: Launcher, kind: 
     run(str(agent.options.rpc), talk)
 
 
+@pytest.mark.integration
 def test_a_lost_connection_ends_streams_and_calls(launch: Launcher) -> None:
     agent = launch.serfmp("a")
 
@@ -242,6 +245,7 @@ EXAMPLES: Final = dict(
 )
 
 
+@pytest.mark.integration
 def test_the_examples_of_the_documentation_run(launch: Launcher, tmp_path: Path) -> None:
     agent = launch.serfmp("a", handlers=["query:load=echo 1"])
     web = launch.serfmp(
@@ -277,7 +281,8 @@ def test_the_examples_of_the_documentation_run(launch: Launcher, tmp_path: Path)
     assert done["answering"][0] == "a b'3 days'\n"
 
 
-@pytest.mark.parametrize("kind", ["serfmp", pytest.param("serf", marks=[pytest.mark.interop, needs_serf])])
+@pytest.mark.integration
+@pytest.mark.parametrize("kind", ["serfmp", pytest.param("serf", marks=pytest.mark.interop)])
 def test_the_package_serfclient_works_with_both_agents(
     launch: Launcher, monkeypatch: pytest.MonkeyPatch, kind: str
 ) -> None:

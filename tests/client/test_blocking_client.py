@@ -30,17 +30,18 @@ from serfmp.client import (
     UserEvent,
 )
 from tests.client.fake_agents import HANDSHAKE, end_query_without_node, start_server
-from tests.harness import Agent, Launcher, LoopbackAllocator, needs_serf
+from tests.harness import Agent, Launcher, LoopbackAllocator
 
 DATA: Final = json.loads((Path(__file__).parent.parent / "data" / "rpc-vectors.json").read_text())
 
-both_kinds = pytest.mark.parametrize("kind", ["serfmp", pytest.param("serf", marks=[needs_serf, pytest.mark.interop])])
+both_kinds = pytest.mark.parametrize("kind", ["serfmp", pytest.param("serf", marks=pytest.mark.interop)])
 
 
 def start(launch: Launcher, kind: str, **options: Any) -> Agent:
     return launch.serf("a", **options) if kind == "serf" else launch.serfmp("a", **options)
 
 
+@pytest.mark.integration
 @both_kinds
 def test_members_events_streams_and_stats(launch: Launcher, kind: str) -> None:
     agent = start(launch, kind, tags={"role": "web", "dc": "é"})
@@ -69,6 +70,7 @@ def test_members_events_streams_and_stats(launch: Launcher, kind: str) -> None:
         assert stream.next_event(0) is None
 
 
+@pytest.mark.integration
 @both_kinds
 def test_joining_others(launch: Launcher, loopback: LoopbackAllocator, kind: str) -> None:
     agent = start(launch, kind)
@@ -90,6 +92,7 @@ def test_joining_others(launch: Launcher, loopback: LoopbackAllocator, kind: str
             names |= {row.name for row in event.members}
 
 
+@pytest.mark.integration
 @both_kinds
 def test_leaving_ends_the_connection(launch: Launcher, kind: str) -> None:
     agent = start(launch, kind)
@@ -100,6 +103,7 @@ def test_leaving_ends_the_connection(launch: Launcher, kind: str) -> None:
             client.members()
 
 
+@pytest.mark.integration
 @both_kinds
 def test_an_event_that_is_too_large_has_the_error_of_serf(launch: Launcher, kind: str) -> None:
     agent = start(launch, kind)
@@ -109,6 +113,7 @@ def test_an_event_that_is_too_large_has_the_error_of_serf(launch: Launcher, kind
         client.event("e", bytes(100))
 
 
+@pytest.mark.integration
 def test_a_lost_connection_ends_a_stream(launch: Launcher) -> None:
     agent = launch.serfmp("a")
     with Client(str(agent.options.rpc)) as client:
@@ -239,6 +244,7 @@ def test_a_client_with_one_connection_works_after_a_call_timed_out() -> None:
             client.leave(limit_s=60)
 
 
+@pytest.mark.integration
 def test_a_flood_of_records_does_not_prolong_a_call() -> None:
     def talk(sock: socket.socket) -> None:
         sock.recv(65536)
@@ -303,6 +309,7 @@ def test_answers_of_old_agents_are_read() -> None:
     assert (row.name, row.address, row.tags, row.port) == ("n", "127.0.0.1", {}, 0)
 
 
+@pytest.mark.integration
 def test_importing_the_client_loads_no_large_packages() -> None:
     program = "import sys, serfmp.client; print(*sorted(name.partition('.')[0] for name in sys.modules))"
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)

@@ -58,6 +58,7 @@ def topics(items: list[BusMessage | Gap]) -> list[str]:
     return [item.topic for item in items if isinstance(item, BusMessage)]
 
 
+@pytest.mark.integration
 def test_a_new_monitor_gets_metrics_of_all_processes_every_second(launch: Launcher) -> None:
     one = launch.serfmp("one")
     with BusMonitor(*addresses(one)) as monitor:
@@ -76,6 +77,8 @@ def test_a_new_monitor_gets_metrics_of_all_processes_every_second(launch: Launch
     assert [name for name in sorted(names) if sum(name in message for message in gauges) < 5] == []
 
 
+@pytest.mark.integration
+@pytest.mark.smoke
 def test_a_monitor_follows_members_events_probes_handlers_and_restarts(launch: Launcher) -> None:
     one = launch.serfmp("one", handlers=["user:deploy=exit 3"], extra=["-disable-coalescing"])
     with BusMonitor(*addresses(one)) as monitor:
@@ -132,6 +135,7 @@ def run(command: list[str], agent: Agent) -> subprocess.Popen[str]:
     )
 
 
+@pytest.mark.integration
 def test_the_clients_in_the_documentation_receive_an_event(launch: Launcher, tmp_path: Path) -> None:
     one = launch.serfmp("one")
     commands = {"bus": [sys.executable, "-m", "serfmp", "bus", "-follow", "user.", "metric."]}
@@ -170,6 +174,7 @@ def test_all_clients_in_the_documentation_are_tested() -> None:
     assert set(CLIENTS) == {"shell", "python", "node"}
 
 
+@pytest.mark.integration
 def test_an_agent_that_has_stopped_is_an_error(launch: Launcher) -> None:
     agent = launch.serfmp("one")
     command = [sys.executable, "-m", "serfmp", "bus", "-follow", f"-rpc-addr={agent.options.rpc}", "user"]
@@ -198,6 +203,7 @@ def test_a_missing_bus_is_an_error(tmp_path: Path) -> None:
         BusMonitor(f"ipc://{tmp_path}/e", f"ipc://{tmp_path}/s", limit_s=0.1)
 
 
+@pytest.mark.integration
 @pytest.mark.root
 def test_only_the_group_can_open_the_sockets(launch: Launcher, tmp_path: Path) -> None:
     config = tmp_path / "agent.json"
@@ -226,6 +232,7 @@ def test_only_the_group_can_open_the_sockets(launch: Launcher, tmp_path: Path) -
     assert connect(private, member)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("group", "text"), [("no-such-group", "there is no group 'no-such-group' on this host")])
 def test_an_unknown_group_is_refused(launch: Launcher, tmp_path: Path, group: str, text: str) -> None:
     config = tmp_path / "agent.json"

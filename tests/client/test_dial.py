@@ -35,6 +35,7 @@ def test_an_idle_connection_sends_probes_and_survives_a_short_outage(connect):
             assert read_keepalive(connection) == (5, 15)
 
 
+@pytest.mark.integration
 @pytest.mark.linux
 @pytest.mark.parametrize("call", ["Client(**options)", "asyncio.run(AsyncClient(**options).__aenter__())"])
 def test_a_client_tries_again_if_the_agent_ends_before_connect_has_returned(call):

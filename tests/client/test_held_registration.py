@@ -18,6 +18,8 @@ from tests.harness.commands import ROOT, run_command
 from tests.harness.registering import DEADLINE_S, connect, restart, start_registry
 from tests.harness.waiting import let_pass
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture(scope="module")
 def agent(tmp_path_factory):
@@ -134,6 +136,7 @@ def test_a_child_neither_ends_the_registration_nor_hides_the_death_of_its_parent
     assert "has not returned" not in agent.log()
 
 
+@pytest.mark.smoke
 def test_the_asyncio_client_registers_and_watches(agent):
     async def main():
         async with AsyncClient(str(agent.options.rpc)) as client:

@@ -18,7 +18,7 @@ from tests.harness.commands import ROOT
 from tests.harness.programs import require
 from tests.harness.registering import DEADLINE_S
 
-pytestmark = [pytest.mark.linux, pytest.mark.slow]
+pytestmark = [pytest.mark.integration, pytest.mark.linux]
 
 GUNICORN = sys.executable, "-m", "gunicorn", "--bind=fd://{fd}", "--timeout=0", "served_app:wsgi"
 UVICORN = sys.executable, "-m", "uvicorn", "--fd={fd}", "--lifespan=off", "served_app:asgi"

@@ -41,6 +41,7 @@ def test_the_owner_is_that_of_the_documented_hash():
         choose_owner(instances, 17)
 
 
+@pytest.mark.integration
 def test_an_unknown_list_is_never_empty_and_a_known_one_outlasts_the_agent(launch):
     reader = launch.serfmp("b")
     with connect(reader) as client:
@@ -74,6 +75,7 @@ def test_an_unknown_list_is_never_empty_and_a_known_one_outlasts_the_agent(launc
     assert (watch.wait(), watch.doubt) == (False, "the watch is closed")
 
 
+@pytest.mark.integration
 @pytest.mark.linux
 def test_the_first_list_of_a_large_cluster_is_whole(launch):
     agent = launch.serfmp("a", profile="wan")  # the invented members answer no ping
@@ -84,7 +86,8 @@ def test_the_first_list_of_a_large_cluster_is_whole(launch):
         assert len(client.watch_service("web")) == count
 
 
-@pytest.mark.soak
+@pytest.mark.integration
+@pytest.mark.release
 def test_a_watch_keeps_the_last_list_of_an_agent_that_is_cut_off(launch):
     reader = launch.serfmp("b")
     others = [launch.serfmp(node, join=[reader], tags={"svc.web": "80"}) for node in "ac"]

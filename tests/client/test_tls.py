@@ -25,8 +25,10 @@ from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from serfmp.cli.main import main
 from serfmp.client import AsyncClient, Client, ClientError, ConnectError, ConnectionLostError, Tls, UserEvent
-from tests.harness import Agent, Launcher, eventually, needs_serf
+from tests.harness import Agent, Launcher, eventually
 from tests.harness.certificates import Authority
+
+pytestmark = pytest.mark.integration
 
 DEADLINE_S = 60.0
 
@@ -72,6 +74,7 @@ def test_the_blocking_client_uses_tls(agent: Agent, authority: Authority) -> Non
     assert agent.wait_exit(60) == 0
 
 
+@pytest.mark.smoke
 def test_tasks_share_a_connection(agent: Agent, authority: Authority) -> None:
     async def talk() -> None:
         own = ssl.create_default_context(cafile=authority.ca)
@@ -167,7 +170,6 @@ def test_errors_explain_problems_with_the_clients_certificate(
 
 
 @pytest.mark.interop
-@needs_serf
 def test_the_original_command_line_gets_an_error_that_explains_tls(
     launch: Launcher, agent: Agent, authority: Authority
 ) -> None:
@@ -229,6 +231,7 @@ def greet(context: ssl.SSLContext, sock: socket.socket) -> None:
     context.wrap_socket(sock, server_side=True).close()
 
 
+@pytest.mark.smoke
 def test_errors_explain_unexpected_servers(authority: Authority) -> None:
     tls = Tls(ca=authority.ca)
     with server(lambda sock: sock.sendall(b"SSH-2.0-OpenSSH_9.6\r\n" * 10)) as address:
@@ -248,6 +251,7 @@ def test_errors_explain_unexpected_servers(authority: Authority) -> None:
 
 
 @pytest.mark.parametrize("kind", [Client, AsyncClient])
+@pytest.mark.smoke
 def test_a_client_tries_again_if_the_connection_just_ends_and_not_if_it_is_told_why(authority, kind):
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(*authority.issue("agent", "127.0.0.1"))
@@ -284,6 +288,7 @@ def test_a_lost_connection_ends_a_stream(agent: Agent, authority: Authority) -> 
             next(stream)
 
 
+@pytest.mark.smoke
 def test_all_commands_use_tls(
     agent: Agent, authority: Authority, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -48,6 +48,7 @@ def test_the_hints_of_all_public_objects_can_be_evaluated(module):
     assert failures == {}
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("name", ["Client.__init__", "Client.coordinate"])
 def test_hints_import_the_modules_that_they_name(name):
     program = f"import typing; from serfmp.client import Client; typing.get_type_hints({name})"
@@ -59,6 +60,7 @@ def test_the_hints_of_a_method_are_those_of_its_call():
     assert typing.get_type_hints(Client.members)["return"].__args__[0] == tuple[Member, ...]
 
 
+@pytest.mark.integration
 @pytest.mark.long
 def test_a_type_checker_accepts_what_is_documented_and_rejects_unknown_names():
     program = """if True:

@@ -17,6 +17,8 @@ from serfmp.client import (
 from tests.harness import eventually, holds_throughout
 from tests.harness.registering import DEADLINE_S, connect, restart, start_registry
 
+pytestmark = pytest.mark.integration
+
 FLAGS = "-orchestration", "-standalone"
 
 
@@ -25,6 +27,7 @@ def await_values(mirror, expected):
         assert mirror.wait(DEADLINE_S), mirror
 
 
+@pytest.mark.smoke
 def test_a_mirror_follows_changes_and_keeps_the_last_values_while_the_agent_is_away(launch):
     agent = start_registry(launch, "a", *FLAGS)
     with connect(agent) as client:

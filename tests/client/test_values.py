@@ -13,7 +13,8 @@ from serfmp.client import AgentError, AsyncClient, BusMonitor, Client
 from serfmp.client.watch import MemberWatch
 from tests.client.test_bus_monitor import until
 from tests.harness import eventually
-from tests.harness.launcher import needs_serf
+
+pytestmark = pytest.mark.integration
 
 DEADLINE_S = 60.0
 LARGEST = bytes(range(256)) * 256
@@ -115,7 +116,7 @@ def test_a_watch_of_the_cluster_follows_values_across_a_restart_of_rpc(start):
     watch.close()
 
 
-@pytest.mark.parametrize("kind", ["serfmp", pytest.param("serf", marks=[pytest.mark.interop, needs_serf])])
+@pytest.mark.parametrize("kind", ["serfmp", pytest.param("serf", marks=pytest.mark.interop)])
 def test_a_client_sends_a_long_response_only_if_it_asks_to(launch, kind):
     responder = launch.serfmp("a")
     asker = getattr(launch, kind)("b", join=[responder])

@@ -31,6 +31,7 @@ def test_metrics_can_listen_on_any_address(text, expected):
     assert metrics_address(text) == expected
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "last", ["-advertise=fd00::5", "-advertise=fd00::5:7946", "-bind=::1:7946", "-http-addr=::1:8500"]
 )

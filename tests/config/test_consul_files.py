@@ -119,6 +119,7 @@ def test_the_command_that_registers_a_file_reads_consuls_form_too(tmp_path):
         read_services(f"{tmp_path}/web.hcl", pytest.fail)
 
 
+@pytest.mark.integration
 def test_a_service_with_a_ttl_takes_heartbeats_and_only_its_file_changes_it(launch, loopback, tmp_path):
     file = tmp_path / "web.json"
     file.write_text(json.dumps({"service": WEB | {"check": {"id": "alive", "ttl": "10m"}}}))

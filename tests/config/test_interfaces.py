@@ -10,7 +10,7 @@ import pytest
 
 from serfmp.config.interfaces import interface_address, require_interface
 from serfmp.errors import UserError
-from tests.harness import Launcher, LoopbackAllocator, RpcError, needs_serf
+from tests.harness import Launcher, LoopbackAllocator, RpcError
 from tests.harness.network import NetworkNamespace
 
 LOOPBACK = next(
@@ -38,6 +38,7 @@ def test_what_the_interface_has_not_is_refused() -> None:
         interface_address("nope0", "0.0.0.0", print)
 
 
+@pytest.mark.integration
 @pytest.mark.root
 @pytest.mark.parametrize(
     ("commands", "expected"),
@@ -107,6 +108,7 @@ def test_the_address_of_the_default_route_is_advertised_unless_bind_names_one(
         assert network.run(sys.executable, "-c", code).strip() == expected
 
 
+@pytest.mark.integration
 @pytest.mark.root
 def test_an_interface_has_the_addresses_of_its_labels_and_a_label_only_its_own() -> None:
     code = (
@@ -122,6 +124,7 @@ def test_an_interface_has_the_addresses_of_its_labels_and_a_label_only_its_own()
         assert network.run(sys.executable, "-c", code).split() == ["10.1.0.1", "10.1.0.9", "10.1.0.9", "10.10.0.9"]
 
 
+@pytest.mark.integration
 def test_an_agent_speaks_the_configured_protocol(launch: Launcher) -> None:
     old, new = launch.serfmp("old", extra=["-protocol=4"]), launch.serfmp("new")
     new.join(old)
@@ -130,8 +133,8 @@ def test_an_agent_speaks_the_configured_protocol(launch: Launcher) -> None:
         assert {name: member.versions[5] for name, member in agent.members().items()} == {"old": 4, "new": 5}
 
 
+@pytest.mark.integration
 @pytest.mark.interop
-@needs_serf
 def test_agents_of_both_kinds_meet_over_ipv6(launch: Launcher, loopback: LoopbackAllocator) -> None:
     ours = launch.serfmp("ours", bind=loopback.endpoint("::1"), rpc=loopback.endpoint("::1"))
     real = launch.serf("real", bind=loopback.endpoint("::1"), rpc=loopback.endpoint("::1"))
@@ -141,6 +144,7 @@ def test_agents_of_both_kinds_meet_over_ipv6(launch: Launcher, loopback: Loopbac
         assert {member.address for member in agent.members().values()} == {"::1"}
 
 
+@pytest.mark.integration
 def test_an_agent_outside_its_allowed_networks_warns_and_joins_no_member(launch: Launcher) -> None:
     agent, other = launch.serfmp("agent", extra=["-allowed-network=10.0.0.0/8"]), launch.serfmp("other")
     agent.wait_log(f"The advertised address {agent.bind.host} is outside allowed_networks", 60)

@@ -14,6 +14,8 @@ from serfmp.config.source import GivenSettings
 from tests.harness.agents import ROOT
 
 
+@pytest.mark.integration
+@pytest.mark.smoke
 def test_the_table_in_the_documentation_is_up_to_date() -> None:
     command = [sys.executable, "-m", "scripts.settings_table", "--check"]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)

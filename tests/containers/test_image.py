@@ -22,7 +22,7 @@ from tests.harness.images import download_wheels, write_program_image, write_pyt
 from tests.harness.podman import install_podman, own_podman
 from tests.harness.programs import require
 
-pytestmark = pytest.mark.linux
+pytestmark = [pytest.mark.integration, pytest.mark.linux]
 
 DEADLINE_S = 60
 HOST = "10.255.0.1"

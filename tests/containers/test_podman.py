@@ -17,7 +17,7 @@ from tests.harness.consul import from_conda
 from tests.harness.discovery import http_get, running
 from tests.harness.podman import own_podman
 
-pytestmark = pytest.mark.linux
+pytestmark = [pytest.mark.integration, pytest.mark.linux]
 
 DEADLINE_S = 60
 NODE, SECOND = "192.0.2.1", "192.0.2.2"

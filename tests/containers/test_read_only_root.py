@@ -9,7 +9,7 @@ import pytest
 from tests.harness.commands import SERFMP
 from tests.harness.network import isolating_command
 
-pytestmark = [pytest.mark.linux, pytest.mark.root]
+pytestmark = [pytest.mark.integration, pytest.mark.linux, pytest.mark.root]
 
 PROGRAM = """
 import os, pathlib, subprocess, sys

@@ -13,7 +13,7 @@ import pytest
 from serfmp.client import Client
 from serfmp.containers.registrar import Registrar
 
-pytestmark = pytest.mark.linux
+pytestmark = [pytest.mark.integration, pytest.mark.linux]
 
 ONE, TWO = "1" * 64, "2" * 64
 LIST = "/v1.44/containers/json"
@@ -79,6 +79,7 @@ def test_only_a_clear_answer_removes_an_instance(launch, tmp_path, engine):
     assert run_once(listing()) == (True, {})
 
 
+@pytest.mark.smoke
 def test_a_maintenance_lasts_while_its_container_exists(launch, tmp_path, engine):
     path, routes = engine
     address = str(launch.serfmp("one", extra=["-registration", f"-state-dir={tmp_path}"]).options.rpc)

@@ -1,4 +1,4 @@
-"""A day in production holds: a short one always, and twenty long ones as `soak`."""
+"""A day in production holds: a short one always, and twenty long ones as soak tests."""
 
 import collections
 import re
@@ -23,12 +23,14 @@ def run_or_skip(seed, names):
         pytest.skip(str(error))
 
 
+@pytest.mark.integration
 @pytest.mark.quiet  # the balancers have only seconds to follow a drain
 @pytest.mark.linux
 def test_a_short_day_has_no_outage_and_no_false_verdict():
     run_or_skip(0, SHORT_DAY)
 
 
+@pytest.mark.integration
 @pytest.mark.linux
 @pytest.mark.soak
 @pytest.mark.timeout(900)
@@ -43,8 +45,10 @@ def interrupt_the_database(day):
     day.world.database.touch()
 
 
+@pytest.mark.integration
 @pytest.mark.linux
-@pytest.mark.soak
+@pytest.mark.release
+@pytest.mark.quiet
 @pytest.mark.parametrize(
     ("harm", "verdict"),
     [
@@ -67,6 +71,7 @@ def test_every_operation_is_in_several_long_days():
     assert [name for name in OPERATIONS if counts[name] < 3] == []
 
 
+@pytest.mark.integration
 def test_a_day_loads_nothing_of_serfmp_but_its_handling_of_processes():
     loaded = "{name.split('.')[1] for name in sys.modules if name.startswith('serfmp.')}"
     code = f"import sys, tests.day.run; sys.exit({loaded} - {{'testing', 'system'}} or 0)"

@@ -17,6 +17,8 @@ from tests.harness.role import Role
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
+pytestmark = pytest.mark.integration
+
 BATCHES, PACKETS = 3, 20
 NODE, OTHER = "n", "other"
 

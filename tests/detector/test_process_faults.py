@@ -6,12 +6,16 @@ import os
 import signal
 from typing import TYPE_CHECKING
 
+import pytest
+
 from serfmp.client import Client
 from tests.harness import eventually, holds_throughout
 from tests.harness.processes import stopped
 
 if TYPE_CHECKING:
     from tests.harness import Launcher
+
+pytestmark = pytest.mark.integration
 
 STOPPED_S = 1.5
 """Longer than the lateness from which the core is informed."""

@@ -14,6 +14,7 @@ from serfmp.model.services.answers import find_stale
 from serfmp.model.services.instances import instances_of
 from serfmp.model.services.records import InstanceCheck, RecordedInstance, make_record
 from tests.discovery import catalogs
+from tests.harness.tiers import long_after
 
 NAMES = ["a", "A", "b.example", "c"]
 
@@ -40,7 +41,7 @@ def make_member(rng, name, status):
     )
 
 
-@pytest.mark.parametrize("seed", range(30))
+@pytest.mark.parametrize("seed", long_after(2, range(30)))
 def test_listings_and_their_changes_equal_the_answer_from_all_rows(seed):
     rng, catalog = random.Random(seed), Catalog("local", lambda: 1.0)
     members, lost, followed = {}, {}, {}

@@ -17,7 +17,7 @@ from tests.harness import Endpoint, eventually
 from tests.harness.agents import ROOT
 from tests.harness.discovery import DEADLINE_S, conda_program, http_get, own_network, running
 
-pytestmark = pytest.mark.root
+pytestmark = [pytest.mark.integration, pytest.mark.root]
 
 PAGE = dict(
     re.findall(r"^```(\w+)\n(.*?)^```", (ROOT / "docs/reference/discovery.md").read_text(), re.MULTILINE | re.DOTALL)

@@ -3,12 +3,15 @@
 import json
 
 import dns.rcode
+import pytest
 
 from serfmp.client import Client
 from tests.harness import eventually
 from tests.harness.commands import run_command
 from tests.harness.discovery import DEADLINE_S, Directory, ask_dns, http_get
 from tests.render.test_render import renderer
+
+pytestmark = pytest.mark.integration
 
 TEMPLATE = "{% for one in services.web | passing %}{{ one.node }}:{{ one.port }} {{ one.tags.rack }}{% endfor %}."
 

@@ -26,6 +26,8 @@ from tests.harness.commands import run_command
 from tests.harness.discovery import DEADLINE_S, Directory, ask_dns, own_network
 from tests.harness.http_api import SPEC, follow, resolve
 
+pytestmark = pytest.mark.integration
+
 TAGS = {"svc.web": "8080", "svc.db": "5432:down", "role": "web", "rack-id": "\u2028é"}
 
 
@@ -88,6 +90,7 @@ def test_the_path_of_consuls_ui_points_to_the_web_ui(directory, path):
     assert (reply.status, b"The web UI is at /," in reply.body) == (404, True)
 
 
+@pytest.mark.smoke
 def test_each_route_is_in_the_openapi_file_or_the_page(directory):
     reply = directory.get("/unknown")
     routes = re.findall(r"/[\w/-]+", reply.body.decode())
@@ -247,6 +250,7 @@ def test_what_cannot_be_served_is_refused_with_the_reason(directory, method, pat
         assert (response.status, text in response.read().decode()) == (status, True)
 
 
+@pytest.mark.smoke
 def test_the_instances_in_the_record_of_another_agent_are_in_every_answer(launch, loopback, tmp_path):
     services = [
         {"name": "api", "id": "a", "port": 1, "tags": ["v2", "<b>"], "meta": {"git-sha": "1f"}},
@@ -280,6 +284,7 @@ def test_the_instances_in_the_record_of_another_agent_are_in_every_answer(launch
                 break
 
 
+@pytest.mark.smoke
 def test_a_blocking_query_waits_for_its_own_service(directory, peer):
     def wait(name, index, duration="5m"):
         reply = directory.get(f"/v1/health/service/{name}?index={index}&wait={duration}")

@@ -1,9 +1,12 @@
 """Which questions a real agent answers in each state of its view, and which get an error."""
 
 import dns.rcode
+import pytest
 
 from tests.harness import eventually
 from tests.harness.discovery import DEADLINE_S, Directory, ask_dns
+
+pytestmark = pytest.mark.integration
 
 OWN = {"svc.sick": "80:down", "svc.well": "81"}
 

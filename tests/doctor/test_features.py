@@ -59,6 +59,7 @@ def test_the_servers_of_an_agent_on_another_host_are_not_asked():
     assert [(finding.check, finding.status.value) for finding in findings] == [("dns", "skipped"), ("http", "skipped")]
 
 
+@pytest.mark.integration
 def test_addresses_in_use_are_warnings_of_check(launch, capsys):
     host = launch.options("unused").bind.host
     with socket.create_server((host, 0)) as used:
@@ -69,6 +70,7 @@ def test_addresses_in_use_are_warnings_of_check(launch, capsys):
         assert f"Warning: {name} port: cannot listen on {address}: address already in use" in out
 
 
+@pytest.mark.integration
 def test_a_stopped_rollout_is_reported_until_it_is_aborted(launch, tmp_path):
     def start(name, *join):
         flags = ["-orchestration", f"-state-dir={tmp_path}/state-{name}"]

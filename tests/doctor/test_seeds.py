@@ -3,12 +3,16 @@
 import json
 import socket
 
+import pytest
+
 from serfmp.doctor import gossip
 from serfmp.wire.crypto import Keyring
 from serfmp.wire.packet import PacketFormat
 from tests.harness import eventually
 from tests.harness.addresses import Endpoint
 from tests.harness.commands import run_command
+
+pytestmark = pytest.mark.integration
 
 KEY = "HvY8ubRZMgafUOWvrOadwOckVa1wN3QWAo46FVKbVN8="
 

@@ -10,7 +10,7 @@ import pytest
 from tests.harness.agents import ROOT
 from tests.harness.programs import require
 
-pytestmark = pytest.mark.root
+pytestmark = [pytest.mark.integration, pytest.mark.root]
 
 HOST = """
 ip link set lo up

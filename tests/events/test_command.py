@@ -57,6 +57,7 @@ def test_builtins_need_a_shell(word: str) -> None:
     assert plain_words(f"{word} x") is None
 
 
+@pytest.mark.integration
 @given(st.text("ab%@:=-+,./ \t_01 $'*~#!", min_size=1, max_size=20))
 @settings(max_examples=examples(200), deadline=None)
 def test_a_shell_splits_a_line_into_the_same_words(line: str) -> None:
@@ -69,6 +70,7 @@ def test_a_shell_splits_a_line_into_the_same_words(line: str) -> None:
         assert tuple(shown.splitlines()) == words
 
 
+@pytest.mark.integration
 def test_builtins_of_dash_are_not_searched() -> None:
     asked = subprocess.run(
         [

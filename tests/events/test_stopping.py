@@ -18,6 +18,8 @@ from tests.harness.files import lines
 from tests.harness.programs import require
 from tests.harness.rollouts import kill_workers
 
+pytestmark = pytest.mark.integration
+
 STEP = """#!/bin/sh
 # Holds a lock until it is killed, or the test has removed this file.
 exec 9>>"$1.lock"
@@ -140,6 +142,7 @@ def test_no_process_of_a_stopped_run_overlaps_the_next_run_except_a_daemon(launc
     assert list_overlapped() == (set() if place == "task" else {"daemon"})
 
 
+@pytest.mark.smoke
 @pytest.mark.linux
 def test_the_crash_of_a_worker_ends_the_steps_below_its_scripts(launch, tmp_path):
     file = tmp_path / "pid"
@@ -172,6 +175,7 @@ def test_a_process_that_the_agent_may_not_kill_is_logged_and_does_not_block_the_
         os.kill(int(lines(directory / "log.pid")[0]), signal.SIGKILL)
 
 
+@pytest.mark.smoke
 @pytest.mark.linux
 def test_a_script_that_prompts_is_logged_and_can_be_cancelled(launch, tmp_path):
     master, slave = os.openpty()

@@ -48,6 +48,7 @@ def test_wrong_tags_are_refused(entry, error):
         parse_handlers([{"run": "x", **entry}])
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("is_coalescing", [True, False])
 def test_a_handler_follows_a_member_into_and_out_of_its_tags(launch, tmp_path, is_coalescing):
     seen = tmp_path / "seen"

@@ -47,6 +47,7 @@ def check(program, *arguments):
     assert ran.returncode == 0, ran.stdout + ran.stderr
 
 
+@pytest.mark.integration
 def test_haproxy_has_a_server_for_each_member_with_a_port(tmp_path, monkeypatch):
     monkeypatch.setenv("DIR", "/run")
     path = render("load-balancer/haproxy.cfg.j2", "web", tmp_path)
@@ -54,6 +55,7 @@ def test_haproxy_has_a_server_for_each_member_with_a_port(tmp_path, monkeypatch)
     assert path.read_text().count("\n    server ") == len(NAMES)
 
 
+@pytest.mark.integration
 def test_each_name_of_the_zone_has_the_address_of_one_member(tmp_path):
     (tmp_path / "zone.j2").write_text(ZONE)
     path = render(tmp_path / "zone.j2", "web", tmp_path)
@@ -64,6 +66,7 @@ def test_each_name_of_the_zone_has_the_address_of_one_member(tmp_path):
     assert (addresses["ns"], addresses["web1"]) == ("127.0.0.1", f"127.0.1.{NAMES.index('web1') + 1}")
 
 
+@pytest.mark.integration
 def test_twemproxy_has_a_server_for_each_instance_though_the_other_pool_is_empty(tmp_path):
     path = render("redis-memcached/nutcracker.yml.j2", "redis", tmp_path)
     check("nutcracker", "-t", "-c", path)

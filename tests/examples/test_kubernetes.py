@@ -18,7 +18,7 @@ from tests.harness.podman import install_podman, own_podman
 from tests.harness.pods import CONTAINER, IMAGE, POD, SERVICE, STATEFUL_SET, Pods
 from tests.harness.programs import require
 
-pytestmark = [pytest.mark.linux, pytest.mark.root]
+pytestmark = [pytest.mark.integration, pytest.mark.linux, pytest.mark.root]
 
 DEADLINE_S = 60
 PAGE = (ROOT / "examples/kubernetes/README.md").read_text()
@@ -96,7 +96,7 @@ def test_the_pods_of_the_manifest_keep_a_value_and_reject_a_wrong_key(tmp_path):
         assert pods.running[NAMES[0]].log().count("Other users in this pod can write to /var/lib/serfmp") == 1
 
 
-@pytest.mark.soak
+@pytest.mark.release
 @pytest.mark.timeout(900)
 def test_pods_of_the_built_image_do_so_through_a_whole_key_rotation(tmp_path):
     require("dnsmasq")

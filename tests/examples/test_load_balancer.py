@@ -30,7 +30,10 @@ EXAMPLE = Path(__file__).resolve().parents[2] / "examples" / "load-balancer"
 DEADLINE_S = 60.0
 HAPROXY = shutil.which("haproxy")
 
-pytestmark = pytest.mark.skipif(HAPROXY is None, reason="haproxy is not installed (Debian: apt-get install haproxy)")
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.skipif(HAPROXY is None, reason="haproxy is not installed (Debian: apt-get install haproxy)"),
+]
 
 
 @contextlib.contextmanager
@@ -175,7 +178,7 @@ def test_a_host_name_that_cannot_be_resolved_leaves_a_valid_configuration(
 
 @pytest.mark.long
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("restarts", [6, pytest.param(30, marks=pytest.mark.soak)])
+@pytest.mark.parametrize("restarts", [6, pytest.param(30, marks=pytest.mark.release)])
 def test_no_request_fails_while_agent_renderer_and_seed_restart(launch, balancer, restarts) -> None:
     rng, done = random.Random(restarts), threading.Event()
 

@@ -31,7 +31,7 @@ from tests.harness.web_farm import (
     web_servers,
 )
 
-pytestmark = pytest.mark.root
+pytestmark = [pytest.mark.integration, pytest.mark.root]
 
 PAGE = dict(
     re.findall(r"^```(\w+)\n(.*?)^```", (ROOT / "docs/reference/discovery.md").read_text(), re.MULTILINE | re.DOTALL)
@@ -140,7 +140,7 @@ def test_haproxy_follows_all_instances_and_no_request_fails_when_one_dies(site, 
         until_used(ALL[1:])
 
 
-@pytest.mark.soak
+@pytest.mark.release
 @pytest.mark.timeout(400)
 @pytest.mark.parametrize("name", RECIPES)
 def test_haproxy_keeps_its_servers_while_the_agent_is_down_or_knows_no_instance(site, name):

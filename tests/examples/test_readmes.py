@@ -20,6 +20,8 @@ from tests.harness.network import isolating_command
 from tests.harness.programs import require
 from tests.harness.waiting import NeverHeld, eventually
 
+pytestmark = pytest.mark.integration
+
 ROOT = Path(__file__).parents[2]
 LIMIT_S = 60.0
 """Seconds for a block to print its output."""

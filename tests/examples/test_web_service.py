@@ -30,8 +30,9 @@ def test_the_guide_shows_the_files_of_the_example(name):
     assert FILES[name] == (EXAMPLE / name).read_text()
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
-    "outage_s", [pytest.param("2", marks=pytest.mark.long), pytest.param("40", marks=pytest.mark.soak)]
+    "outage_s", [pytest.param("2", marks=pytest.mark.long), pytest.param("40", marks=pytest.mark.release)]
 )
 def test_the_tests_of_the_example_pass(tmp_path, outage_s):
     environment = os.environ | {"OUTAGE_S": outage_s, "HOME": str(tmp_path), "PYTHONPATH": str(ROOT)}
@@ -52,6 +53,7 @@ def serving(command, directory, node):
             os.killpg(master.pid, signal.SIGKILL)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "server", ["gunicorn", *(pytest.param(line, marks=pytest.mark.long) for line in ("gunicorn --preload", "uvicorn"))]
 )
@@ -100,6 +102,7 @@ def get_page(port):
         return response.read()
 
 
+@pytest.mark.integration
 def test_the_commands_of_the_units_work():
     def run_line(key, page=GUIDE):
         line = re.search(rf"(?m)^{key}=-?(.*)", page)[1].replace("$$", "$").removeprefix("/usr/bin/")

@@ -19,6 +19,8 @@ import pytest
 from tests.harness import eventually
 from tests.pages import ROOT
 
+pytestmark = pytest.mark.integration
+
 SETTINGS = """
 import os
 SECRET_KEY = "test"

@@ -82,6 +82,7 @@ def wrong(event: Query) -> None: ...
 """
 
 
+@pytest.mark.integration
 def test_mypy_accepts_stacked_decorators_and_refuses_a_wrong_argument(tmp_path):
     pytest.importorskip("mypy")
     (tmp_path / "ops.py").write_text(TYPED)

@@ -18,7 +18,10 @@ from tests.harness.certificates import Authority
 from tests.harness.commands import run_command
 from tests.harness.files import lines
 
+pytestmark = pytest.mark.integration
 
+
+@pytest.mark.smoke
 def test_each_kind_of_event_reaches_its_function(start, tmp_path):
     text = """
         @member_join
@@ -147,6 +150,7 @@ FAULTS = {
 }
 
 
+@pytest.mark.smoke
 def test_a_fault_hurts_only_its_own_call(start):
     limits = {key: value for key, value in {"address_space": "512MiB", "cpu_seconds": 2}.items() if key in LIMITS}
     node = start(f"""
@@ -258,6 +262,7 @@ VERSIONED = """
 """
 
 
+@pytest.mark.smoke
 def test_a_reload_changes_the_code_only_if_it_succeeds_and_lets_calls_finish(start, gate, tmp_path):
     (tmp_path / "helper.py").write_text("WORD = 'a'")
     node = start(VERSIONED.format(1))
@@ -321,7 +326,7 @@ def test_hosts_end_with_the_agent(start):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("kills", [8, pytest.param(100, marks=pytest.mark.soak)])
+@pytest.mark.parametrize("kills", [8, pytest.param(100, marks=pytest.mark.release)])
 def test_no_call_runs_twice_and_each_that_is_cut_short_is_reported(start, kills):
     node = start("""
         @user_event("load")

@@ -9,6 +9,8 @@ from serfmp.agent.python_modules import Inspection
 from serfmp.config.build import build_config
 from serfmp.errors import UserError
 
+pytestmark = pytest.mark.integration
+
 HEAD = "from serfmp.handlers import *\n"
 HANDLER = HEAD + "@user_event\ndef {}(event): pass\n"
 HIDE = "def hide(f): return lambda e: f(e)\n"

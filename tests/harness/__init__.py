@@ -6,7 +6,7 @@ of their own, so that a fault in the product cannot hide itself.
 
 from tests.harness.addresses import Endpoint, LoopbackAllocator
 from tests.harness.agents import Agent, AgentOptions, start_serf, start_serfmp
-from tests.harness.launcher import Launcher, needs_serf
+from tests.harness.launcher import Launcher
 from tests.harness.records import AnswerRecord, LogRecord, Member, MemberRecord, QueryRecord, Record, UserRecord
 from tests.harness.rpc import ConnectionLost, RpcClient, RpcError, Stream
 from tests.harness.sniffer import Captured, Sniffer, can_sniff
@@ -36,7 +36,6 @@ __all__ = [
     "can_sniff",
     "eventually",
     "holds_throughout",
-    "needs_serf",
     "start_serf",
     "start_serfmp",
 ]

@@ -1,29 +1,13 @@
 """Starts agents with addresses and directories of their own, and ends them in reverse order."""
 
 import contextlib
-import shutil
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, Self
-
-import pytest
 
 from tests.harness.addresses import LoopbackAllocator
 from tests.harness.agents import Agent, AgentOptions, start_serf, start_serfmp
 from tests.harness.programs import require
-
-needs_serf = pytest.mark.skipif(
-    shutil.which("serf") is None, reason="the real serf is not installed (Debian: apt-get install serf)"
-)
-"""Marks a test that runs the real agent."""
-
-
-def mark_interop(items: Iterable[pytest.Item], directory: Path) -> None:
-    """Mark the tests of a directory as tests that run the real agent. `items` can contain other tests."""
-    for item in items:
-        if item.path.is_relative_to(directory):
-            item.add_marker(pytest.mark.interop)
-            item.add_marker(needs_serf)
 
 
 class Launcher:

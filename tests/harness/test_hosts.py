@@ -9,7 +9,7 @@ import pytest
 from tests.harness import processes
 from tests.harness.hosts import hosts
 
-pytestmark = [pytest.mark.root, pytest.mark.linux]
+pytestmark = [pytest.mark.integration, pytest.mark.root, pytest.mark.linux]
 
 
 def test_hosts_are_apart_keep_their_files_and_end_with_the_block() -> None:

@@ -7,6 +7,8 @@ import pytest
 from tests.harness import eventually
 from tests.harness.processes import is_running, kill_tree, role_of, tree
 
+pytestmark = pytest.mark.integration
+
 TITLED = "import setproctitle, sys; setproctitle.setproctitle(sys.argv[1]); sys.stdin.read()"
 
 

@@ -31,6 +31,6 @@ def test_holds_throughout_fails_at_the_first_false_value() -> None:
 
 def test_after_a_missed_deadline_later_waits_are_short_and_say_why(monkeypatch) -> None:
     monkeypatch.setattr(waiting, "SHORT_DEADLINE_S", 0.0)
-    monkeypatch.setattr(waiting.PATIENCE, "is_used_up", True)
+    monkeypatch.setattr(waiting.PATIENCE, "missed_deadlines", waiting.TOLERATED_MISSES + 1)
     with pytest.raises(NeverHeld, match=r"not within 0 s: spring \(not 5 s, because an earlier test"):
         eventually(lambda: 0, 5, "spring")

@@ -1,9 +1,10 @@
 """Waits for conditions. Tests use these functions instead of `sleep`.
 
 A wait ends as soon as its condition holds, so a long deadline costs time only if the test fails. One fault often fails
-many tests, so only the first of them gets its whole deadline (`PATIENCE`).
+many tests, so only the first of them get their whole deadlines (`PATIENCE`).
 """
 
+import os
 import time
 from collections.abc import Callable
 from typing import TypeVar
@@ -14,16 +15,19 @@ INTERVAL_S = 0.02
 """Seconds between two checks of a condition."""
 
 SHORT_DEADLINE_S = 15.0
-"""Maximum seconds of a wait once a test has failed by its deadline."""
+"""Maximum seconds of a wait once the run has failed anyway."""
+
+TOLERATED_MISSES = 5 if os.environ.get("CI") == "true" else 0
+"""Missed deadlines that need not fail the run, because CI repeats that many tests (`scripts/step_plugin.py`)."""
 
 
 class Patience:
-    """Whether a test of this process has failed by its deadline.
+    """How many tests of this process have failed by their deadline.
 
     Deadlines are long, so that a busy machine fails no test. Once the run has failed anyway, they need not be.
     """
 
-    is_used_up = False
+    missed_deadlines = 0
 
 
 PATIENCE = Patience()
@@ -52,7 +56,7 @@ def eventually(
     A wait that `is_patient` keeps its deadline after another test has failed. Otherwise, on a busy machine, one
     failure would fail every later test that starts an agent.
     """
-    if PATIENCE.is_used_up and deadline_s > SHORT_DEADLINE_S and not is_patient:
+    if PATIENCE.missed_deadlines > TOLERATED_MISSES and deadline_s > SHORT_DEADLINE_S and not is_patient:
         what += f" (not {deadline_s:g} s, because an earlier test has missed its deadline; repair that one first)"
         deadline_s = SHORT_DEADLINE_S
     deadline = time.monotonic() + deadline_s

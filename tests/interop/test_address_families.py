@@ -17,6 +17,8 @@ if TYPE_CHECKING:
 
     from tests.harness import Agent, Launcher, LoopbackAllocator
 
+pytestmark = [pytest.mark.integration, pytest.mark.interop]
+
 DEADLINE_S = 60.0
 V4, V6 = "127.0.0.1", "::1"
 

@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.harness import Agent, Launcher, eventually, needs_serf
+from tests.harness import Agent, Launcher, eventually
 from tests.harness.files import lines
 
-pytestmark = [needs_serf, pytest.mark.interop]
+pytestmark = [pytest.mark.integration, pytest.mark.interop]
 
 TOLD_S = 60.0
 """Seconds until coalesced events are published: 3 s, and more on a busy machine."""

@@ -20,6 +20,8 @@ from tests.cli.recorded import AGENT_VERSION, HELP, Stage
 from tests.harness import Agent, Launcher, eventually
 from tests.harness.commands import SERF, SERFMP, run_command
 
+pytestmark = [pytest.mark.integration, pytest.mark.interop]
+
 ROOT: Final = Path(__file__).parents[2]
 KEY: Final = "T9jncgl9mbLus+baTTa7q7nPSUrXwbDi2dhbtqir37s="
 

@@ -14,6 +14,8 @@ from serfmp.detector.serf.coordinates import RECORD_PERIOD
 from tests.harness import Agent, Launcher, eventually
 from tests.harness.commands import run_command
 
+pytestmark = [pytest.mark.integration, pytest.mark.interop]
+
 DEADLINE_S = 60.0
 
 

@@ -13,6 +13,8 @@ import pytest
 
 from tests.harness import Agent, Launcher, Record, RpcError, UserRecord, eventually
 
+pytestmark = [pytest.mark.integration, pytest.mark.interop]
+
 DEADLINE_S = 60.0
 KEYS = {length: base64.b64encode(bytes(range(length))).decode() for length in (16, 24, 32)}
 OTHER_KEY = base64.b64encode(bytes(range(100, 132))).decode()

@@ -8,6 +8,8 @@ import pytest
 from tests.harness import Launcher, eventually
 from tests.harness.files import lines
 
+pytestmark = [pytest.mark.integration, pytest.mark.interop]
+
 BURSTS, SIZE = 6, 4
 
 

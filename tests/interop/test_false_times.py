@@ -5,12 +5,16 @@ from __future__ import annotations
 import socket
 from pathlib import Path
 
+import pytest
+
 from serfmp.detector.serf.clock import HALF
 from serfmp.wire.messages import User, encode
 from serfmp.wire.msgpack_raw import LTIME_MAX
 from serfmp.wire.serf_messages import UserEvent, encode_serf
 from tests.harness import Agent, Launcher, eventually
 from tests.harness.files import lines
+
+pytestmark = [pytest.mark.integration, pytest.mark.interop]
 
 DEADLINE_S = 60.0
 

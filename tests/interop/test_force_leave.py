@@ -10,6 +10,8 @@ import pytest
 from tests.harness import Agent, Launcher, MemberRecord, NeverHeld, Record, eventually, holds_throughout
 from tests.harness.commands import run_command
 
+pytestmark = [pytest.mark.integration, pytest.mark.interop]
+
 DEADLINE_S = 60.0
 THREE = {"one": "alive", "two": "alive", "three": "alive"}
 

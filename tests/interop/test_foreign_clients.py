@@ -17,6 +17,8 @@ import pytest
 from tests.harness import Agent, Launcher
 from tests.harness.rpc import ConnectionLost, RpcClient, RpcError
 
+pytestmark = [pytest.mark.integration, pytest.mark.interop]
+
 SCRIPT: Final = Path(__file__).with_name("node_clients.js")
 PACKAGES: Final = ("node-serf@2.0.0", "serf-rpc@0.2.1")
 

@@ -22,7 +22,7 @@ KEYS = [base64.b64encode(bytes([number]) * 32).decode() for number in range(1, 5
 BOTH = {"one": "alive", "two": "alive"}
 DATA = Path(__file__).parents[1] / "data/transcripts"
 
-pytestmark = pytest.mark.timeout(180)
+pytestmark = [pytest.mark.integration, pytest.mark.interop, pytest.mark.timeout(180)]
 
 
 def pair(launch: Launcher, directory: Path, second: str = "serf") -> tuple[Agent, Agent, Path]:

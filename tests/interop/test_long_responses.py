@@ -8,6 +8,8 @@ import pytest
 
 from tests.harness import AnswerRecord
 
+pytestmark = [pytest.mark.integration, pytest.mark.interop]
+
 DEADLINE_S = 60.0
 LIMIT = 64 * 1024
 KEY = base64.b64encode(bytes(range(32))).decode()

@@ -7,9 +7,13 @@ import signal
 import time
 from typing import Any
 
+import pytest
+
 from serfmp.client import Client
 from tests.harness import Agent, Launcher, eventually
 from tests.harness.commands import run_command
+
+pytestmark = [pytest.mark.integration, pytest.mark.interop]
 
 DEADLINE_S = 60.0
 WHO = "query:who=echo -n $SERF_SELF_NAME"

@@ -8,7 +8,11 @@ machine does not decide.
 import json
 from pathlib import Path
 
+import pytest
+
 from tests.harness import AnswerRecord, Launcher, eventually
+
+pytestmark = [pytest.mark.integration, pytest.mark.interop]
 
 DEADLINE_S = 60.0
 QUERY_S = 8.0

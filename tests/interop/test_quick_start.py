@@ -10,8 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.harness import Agent, Launcher, MemberRecord, UserRecord, eventually, needs_serf
+from tests.harness import Agent, Launcher, MemberRecord, UserRecord, eventually
 from tests.harness.commands import SERF, SERFMP, run_command
+
+pytestmark = [pytest.mark.integration, pytest.mark.interop]
 
 DEADLINE_S = 60.0
 
@@ -19,8 +21,8 @@ Start = Callable[..., Agent]
 
 serfmp_alone = pytest.param("serfmp", "serfmp", id="serfmp-serfmp")
 mixed = [
-    pytest.param("serfmp", "serf", id="serf-joins-serfmp", marks=[pytest.mark.interop, needs_serf]),
-    pytest.param("serf", "serfmp", id="serfmp-joins-serf", marks=[pytest.mark.interop, needs_serf]),
+    pytest.param("serfmp", "serf", id="serf-joins-serfmp"),
+    pytest.param("serf", "serfmp", id="serfmp-joins-serf"),
 ]
 pairs = pytest.mark.parametrize(("first", "second"), [serfmp_alone, *mixed])
 

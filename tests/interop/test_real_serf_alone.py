@@ -18,6 +18,8 @@ from tests.harness import (
 )
 from tests.harness.processes import is_running
 
+pytestmark = [pytest.mark.integration, pytest.mark.interop]
+
 DEADLINE_S = 60.0
 
 

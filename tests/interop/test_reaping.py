@@ -9,6 +9,8 @@ import pytest
 
 from tests.harness import Launcher, MemberRecord
 
+pytestmark = [pytest.mark.integration, pytest.mark.interop]
+
 DEADLINE_S = 60.0
 SHORT = {"reconnect_interval": "200ms", "reconnect_timeout": "4s", "tombstone_timeout": "4s"}
 

@@ -9,6 +9,8 @@ import pytest
 
 from tests.harness.rollouts import Fleet, states, survive_kill
 
+pytestmark = [pytest.mark.integration, pytest.mark.interop]
+
 VICTIMS = ("command", "worker", "agent")
 
 
@@ -40,7 +42,7 @@ def test_a_serf_agent_drives_and_runs_an_encrypted_rollout_and_logs_nothing_abou
 @pytest.mark.long
 @pytest.mark.parametrize(
     ("tagged", "serf", "rollouts"),
-    [(3, 1, 3), pytest.param(9, 3, 20, marks=[pytest.mark.soak, pytest.mark.timeout(900)])],
+    [(3, 1, 3), pytest.param(9, 3, 20, marks=[pytest.mark.release, pytest.mark.timeout(900)])],
 )
 def test_no_node_is_deployed_twice_or_forgotten_after_a_kill(launch, tmp_path, tagged, serf, rollouts):
     rng = Random(33)

@@ -11,6 +11,8 @@ import pytest
 from tests.harness import Agent, Launcher, UserRecord, eventually
 from tests.harness.files import lines
 
+pytestmark = [pytest.mark.integration, pytest.mark.interop]
+
 DEADLINE_S = 60.0
 BOTH = {"one": "alive", "two": "alive"}
 

@@ -22,7 +22,7 @@ from serfmp.io.mdns_messages import Service
 from serfmp.process import frames
 from serfmp.system.children import CAN_FORK
 from serfmp.system.interfaces import join_group
-from tests.harness import Agent, Endpoint, Launcher, LoopbackAllocator, eventually, needs_serf
+from tests.harness import Agent, Endpoint, Launcher, LoopbackAllocator, eventually
 from tests.harness.mdns_neighbor import find_agents, loopback_name, new_cluster
 from tests.harness.network import NetworkNamespace
 from tests.harness.role import Role
@@ -36,6 +36,8 @@ def discovering(launch: Launcher, node: str, cluster: str) -> Agent:
     return launch.serfmp(node, extra=[f"-discover={cluster}", f"-mdns-iface={LOOPBACK}"])
 
 
+@pytest.mark.integration
+@pytest.mark.smoke
 def test_agents_of_one_cluster_find_each_other_and_others_stay_away(launch: Launcher) -> None:
     cluster = f"{new_cluster()}--a.b"
     other = discovering(launch, "other", cluster.upper())
@@ -50,8 +52,8 @@ def test_agents_of_one_cluster_find_each_other_and_others_stay_away(launch: Laun
     assert one.wait_exit(DEADLINE_S) == 0
 
 
+@pytest.mark.integration
 @pytest.mark.interop
-@needs_serf
 @pytest.mark.parametrize("first", ["serf", "serfmp"])
 def test_the_real_agent_is_found_and_finds(launch: Launcher, loopback: LoopbackAllocator, first: str) -> None:
     extra = [f"-discover={new_cluster()}.eu", f"-iface={LOOPBACK}"]
@@ -125,6 +127,7 @@ def finder(monkeypatch: pytest.MonkeyPatch):
     made.close()
 
 
+@pytest.mark.integration
 def test_only_addresses_that_could_not_be_joined_are_tried_again(finder: Finder) -> None:
     finder.wait_polls(3)
     finder.ports.append(1111)
@@ -137,6 +140,7 @@ def test_only_addresses_that_could_not_be_joined_are_tried_again(finder: Finder)
     assert finder.stop() == 0
 
 
+@pytest.mark.integration
 def test_agents_that_are_gone_make_room_for_new_ones(finder: Finder) -> None:
     finder.ports = [1, 2, 3]
     finder.finish_join(1)
@@ -148,6 +152,7 @@ def test_agents_that_are_gone_make_room_for_new_ones(finder: Finder) -> None:
     finder.until(lambda: finder.asked()[2:] == [ignored], "the third is joined")
 
 
+@pytest.mark.integration
 def test_no_answer_is_sent_by_multicast(finder: Finder) -> None:
     eventually(lambda: find_agents(finder.cluster) == ["127.0.0.1:7946"], DEADLINE_S, "it answers the asker")
     finder.wait_polls(5)
@@ -159,6 +164,7 @@ def start_in(launch: Launcher, network: NetworkNamespace, name: str, bind: Endpo
     return launch.serfmp(name, bind=bind, rpc=rpc, extra=["-discover=c", *flags], prefix=network.prefix, wait=False)
 
 
+@pytest.mark.integration
 @pytest.mark.root
 @pytest.mark.parametrize(
     ("address", "flags"),
@@ -181,6 +187,7 @@ def test_one_version_of_ip_without_a_gateway_is_enough(launch: Launcher, address
         one.wait_log("EventMemberJoin: two", DEADLINE_S)
 
 
+@pytest.mark.integration
 @pytest.mark.root
 def test_only_the_start_of_the_agent_needs_a_network(launch: Launcher) -> None:
     cause = "IPv4: interface 'lan' has no IPv4 address"
@@ -230,6 +237,7 @@ def test_errors_name_the_keys_of_the_section(tmp_path: Path, capsys: pytest.Capt
     ]
 
 
+@pytest.mark.integration
 def test_a_missing_library_is_reported_with_the_command_that_installs_it(
     loopback: LoopbackAllocator, tmp_path: Path
 ) -> None:

@@ -19,7 +19,7 @@ from tests.pages import ROOT
 
 PAGE = "guides/ansible.md"
 
-pytestmark = [pytest.mark.root, pytest.mark.linux, pytest.mark.soak, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.integration, pytest.mark.root, pytest.mark.linux, pytest.mark.timeout(900)]
 
 
 def test_the_play_makes_a_cluster_once_and_a_cleaned_image_inherits_no_drain(tmp_path: Path) -> None:

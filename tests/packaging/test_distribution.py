@@ -19,6 +19,8 @@ import pytest
 
 from tests.demo import get, run_demo, run_instructions
 
+pytestmark = pytest.mark.integration
+
 ROOT: Final = Path(__file__).parents[2]
 
 

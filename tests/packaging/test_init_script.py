@@ -14,6 +14,7 @@ DEADLINE_S = 60.0
 INIT = Path("/etc/init.d/serf")
 
 pytestmark = [
+    pytest.mark.integration,
     pytest.mark.root,
     pytest.mark.skipif(not INIT.exists(), reason="Serf is not installed (Debian: apt-get install serf)"),
     pytest.mark.skipif(shutil.which("start-stop-daemon") is None, reason="start-stop-daemon is not installed"),

@@ -32,11 +32,12 @@ def tools(tmp_path_factory):
     return directory
 
 
+@pytest.mark.integration
 @pytest.mark.long
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize(
     ("tool", "install", "program", "remove"),
-    [pytest.param(*way, id=way[0], marks=[pytest.mark.soak] * (way[0].split(",")[0] == "pip")) for way in WAYS],
+    [pytest.param(*way, id=way[0], marks=[pytest.mark.release] * (way[0].split(",")[0] == "pip")) for way in WAYS],
 )
 def test_a_way_installs_and_removes_the_command(tools, tmp_path, tool, install, program, remove):
     environment = {name: value for name, value in os.environ.items() if not name.startswith(("XDG_", "PIPX_"))}

@@ -12,6 +12,7 @@ from tests.pages import ROOT
 JOB = plistlib.loads((ROOT / "packaging/launchd/serfmp.plist").read_bytes())
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("number", "code"), [(signal.SIGTERM, 0), (signal.SIGINT, 1)])
 def test_the_job_leaves_when_launchd_stops_it_and_is_started_again_after_an_interrupt(launch, tmp_path, number, code):
     program, command, *flags = JOB["ProgramArguments"]

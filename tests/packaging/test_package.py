@@ -14,6 +14,8 @@ from tests.harness.agents import ROOT
 from tests.harness.debian import BUILD_TOOLS, debian_package
 from tests.harness.programs import require
 
+pytestmark = pytest.mark.integration
+
 
 def run(*command: str | Path, **variables: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(command, env=os.environ | variables, capture_output=True, text=True, check=False)
@@ -75,7 +77,7 @@ def test_the_script_for_completion_is_where_the_shell_looks(files: Path, shell: 
     assert (files / "usr/share" / path).read_text() == run(ROOT / "scripts/serfmp", "completion", shell).stdout
 
 
-@pytest.mark.soak
+@pytest.mark.release
 @pytest.mark.timeout(600)
 def test_lintian_has_no_error_or_warning_that_is_not_explained() -> None:
     require("lintian")
@@ -95,7 +97,7 @@ def test_wrong_input_ends_the_build_with_its_reason(tmp_path: Path, flags, varia
     assert "Traceback" not in done.stderr
 
 
-@pytest.mark.soak
+@pytest.mark.release
 def test_a_build_in_another_place_and_with_another_mask_has_the_same_bytes(tmp_path: Path) -> None:
     require("dpkg-deb")
     copy = tmp_path / "checkout"

@@ -4,8 +4,12 @@ import shlex
 import signal
 from xml.etree import ElementTree as ET
 
+import pytest
+
 from tests.harness.systems import LIMIT_S
 from tests.pages import ROOT
+
+pytestmark = pytest.mark.integration
 
 SERVICE = ET.parse(ROOT / "packaging/windows/serfmp-service.xml")
 

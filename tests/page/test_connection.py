@@ -11,6 +11,8 @@ from playwright.sync_api import expect
 from tests.harness.commands import run_command
 from tests.harness.invented_members import fill
 
+pytestmark = pytest.mark.integration
+
 
 def test_a_lost_agent_is_reported_and_regained(open_tab, launch, loopback):
     http = loopback.endpoint()

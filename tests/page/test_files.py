@@ -4,6 +4,8 @@ import subprocess
 import sys
 import zipfile
 
+import pytest
+
 from tests.harness.agents import ROOT
 
 FILES = {path.relative_to(ROOT).as_posix(): path for path in (ROOT / "serfmp/discovery/page/static").iterdir()}
@@ -13,6 +15,7 @@ def test_the_page_has_at_most_150_kb():
     assert 0 < sum(path.stat().st_size for path in FILES.values()) <= 150_000
 
 
+@pytest.mark.integration
 def test_the_wheel_has_all_files_of_the_page(tmp_path):
     build = [sys.executable, "-m", "hatchling", "build", "-t", "wheel", "-d", str(tmp_path)]
     subprocess.run(build, cwd=ROOT, check=True, capture_output=True)

@@ -16,7 +16,10 @@ from tests.harness.commands import ROOT, run_command
 NGINX = shutil.which("nginx")
 CREDENTIALS = {"username": "ann", "password": "secret"}
 
-pytestmark = pytest.mark.skipif(NGINX is None and os.environ.get("CI") != "true", reason="nginx is not installed")
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.skipif(NGINX is None and os.environ.get("CI") != "true", reason="nginx is not installed"),
+]
 
 
 @pytest.fixture

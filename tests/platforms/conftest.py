@@ -4,24 +4,13 @@ They use the stand-in of macOS, and Windows inside `scripts/with-wine`. `SERFMP_
 """
 
 import os
-from pathlib import Path
 
 import pytest
 
-from tests.harness.launcher import mark_interop
 from tests.harness.systems import HAS_WINE, LINUX, POSIX, WINDOWS
 from tests.platforms.sites import Site
 
 SYSTEM = LINUX if os.environ.get("SERFMP_SYSTEM") == "linux" else WINDOWS if HAS_WINE else POSIX
-
-
-@pytest.hookimpl(tryfirst=True)
-def pytest_collection_modifyitems(items):
-    mark_interop(items, Path(__file__).parent)
-    for item in items:
-        if item.path.is_relative_to(Path(__file__).parent):
-            item.add_marker(pytest.mark.timeout(900))
-            item.add_marker(pytest.mark.long)
 
 
 @pytest.fixture(scope="session", params=[SYSTEM], ids=lambda system: system.name)

@@ -14,6 +14,8 @@ from tests.harness.files import lines
 from tests.harness.systems import LIMIT_S, find_processes
 from tests.platforms.sites import ask, configure, script, until, wait_status
 
+pytestmark = [pytest.mark.integration, pytest.mark.interop, pytest.mark.long, pytest.mark.timeout(900)]
+
 TIMED_OUT = "'{}': time limit exceeded"
 
 HANGING = {"hang-2": 2, "hang-10": 10, "hang-60": 60}

@@ -13,6 +13,8 @@ from tests.harness.discovery import ask_dns
 from tests.harness.systems import LIMIT_S, find_processes, list_processes
 from tests.platforms.sites import ask, configure, script, until, wait_status
 
+pytestmark = [pytest.mark.integration, pytest.mark.interop, pytest.mark.long, pytest.mark.timeout(900)]
+
 ROLES = {"gossip", "detector", "rpc", "worker", "discovery", "logger"}
 
 CHILD = ("serfmp: ", "serfmp.process.child")

@@ -7,6 +7,8 @@ import pytest
 from tests.harness.systems import HAS_WINE, LINUX, POSIX, WINDOWS
 from tests.platforms.sites import script, until, wait_status
 
+pytestmark = [pytest.mark.integration, pytest.mark.interop, pytest.mark.long, pytest.mark.timeout(900)]
+
 
 @pytest.mark.skipif(not HAS_WINE, reason="needs Windows: scripts/test-other-systems")
 def test_a_rollout_and_a_value_reach_all_systems(site):

@@ -9,7 +9,13 @@ from tests.harness.files import lines
 from tests.harness.systems import HAS_WINE, LIMIT_S
 from tests.platforms.sites import script, until, wait_status
 
-pytestmark = pytest.mark.skipif(not HAS_WINE, reason="needs scripts/with-wine")
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.interop,
+    pytest.mark.long,
+    pytest.mark.timeout(900),
+    pytest.mark.skipif(not HAS_WINE, reason="needs scripts/with-wine"),
+]
 
 TEXT = 'a&echo x>injected&"&echo x>injected&"'
 

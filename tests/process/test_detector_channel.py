@@ -313,6 +313,8 @@ def test_responses_for_an_earlier_generation_of_the_consumer_are_dropped(pair: P
     assert not any(isinstance(frame, frames.AnswerFrame) for frame in pair.frames)
 
 
+@pytest.mark.integration
+@pytest.mark.smoke
 @pytest.mark.parametrize("seed", range(6))
 def test_each_event_is_delivered_once_and_in_order_despite_restarts_of_the_detector(pair: Pair, seed: int) -> None:
     rng = random.Random(seed)

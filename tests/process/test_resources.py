@@ -32,6 +32,7 @@ print(resident_memory() - start)
 """
 
 
+@pytest.mark.integration
 @pytest.mark.skipif(not hasattr(ctypes.CDLL(None), "malloc_trim"), reason="the C library is not glibc")
 def test_the_memory_of_a_burst_is_returned_also_after_a_trim_during_the_burst() -> None:
     done = subprocess.run(

@@ -102,6 +102,7 @@ def test_an_erased_table_is_empty(descriptor: int) -> None:
     assert not list(Table(descriptor).items())
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("round_number", range(5))
 def test_a_killed_writer_leaves_each_write_completely_or_not_at_all(descriptor: int, round_number: int) -> None:
     reader, writer = os.pipe()

@@ -105,6 +105,7 @@ def test_links_of_other_users_and_special_files_are_refused(tmp_path, name, kind
     assert precious.read_text() == "precious"
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("text", "words"),
     [

@@ -24,11 +24,12 @@ from serfmp.render.commands import RunningCommand
 from serfmp.render.plan import ShellCommand
 from tests.harness import Agent, Launcher, eventually
 from tests.harness.commands import run_command
-from tests.harness.launcher import needs_serf
 from tests.harness.processes import is_running
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
+
+pytestmark = pytest.mark.integration
 
 DEADLINE_S = 60.0
 TEMPLATE = """\
@@ -59,6 +60,7 @@ def source(tmp_path: Path) -> Path:
     return path
 
 
+@pytest.mark.smoke
 def test_a_file_follows_the_cluster_until_sigterm(launch: Launcher, source: Path, tmp_path: Path) -> None:
     out, reloads = tmp_path / "out", tmp_path / "reloads"
     alpha = launch.serfmp("alpha", tags={"role": "web"})
@@ -92,7 +94,7 @@ def test_a_renderer_waits_for_its_agent_and_survives_a_restart(launch: Launcher,
         eventually(lambda: out.read_text().startswith("gamma "), DEADLINE_S, "the file shows the new agent")
 
 
-@pytest.mark.parametrize("kind", ["serfmp", pytest.param("serf", marks=needs_serf)])
+@pytest.mark.parametrize("kind", ["serfmp", pytest.param("serf", marks=pytest.mark.interop)])
 def test_once_writes_the_file_and_a_dry_run_shows_what_would_change(
     launch: Launcher, source: Path, tmp_path: Path, kind: str
 ) -> None:
@@ -143,6 +145,7 @@ def test_once_without_an_agent_fails(source: Path, tmp_path: Path) -> None:
     assert (result.returncode, "Error connecting to Serf agent" in result.stdout) == (1, True)
 
 
+@pytest.mark.smoke
 def test_a_handler_renders_a_file_after_each_member_event(launch: Launcher, source: Path, tmp_path: Path) -> None:
     out, settings = tmp_path / "out", tmp_path / "agent.json"
     render = {"source": str(source), "destination": str(out)}
@@ -159,7 +162,7 @@ def wait_for_line(process: subprocess.Popen[str], text: str) -> None:
     assert any(text in line for line in process.stderr), f"the renderer ended without '{text}'"
 
 
-@pytest.mark.parametrize("kind", ["serfmp", pytest.param("serf", marks=needs_serf)])
+@pytest.mark.parametrize("kind", ["serfmp", pytest.param("serf", marks=pytest.mark.interop)])
 def test_a_file_keeps_its_members_until_a_restarted_agent_has_joined(launch, source, tmp_path, kind) -> None:
     out, start = tmp_path / "out", getattr(launch, kind)
     template = f"-template={source}:{out}"
@@ -381,7 +384,7 @@ def test_the_reload_of_a_handler_can_call_an_agent_with_a_token(launch, source, 
     wait_for_text(tmp_path / "seen", "alive")
 
 
-@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize(("withholds", "seen"), [(False, "token"), (True, "none")])
 def test_commands_inherit_the_token_unless_it_is_withheld(withholds, seen, monkeypatch) -> None:
     monkeypatch.setenv("SERF_RPC_AUTH", "token")

@@ -8,7 +8,7 @@ import pytest
 from serfmp.client import Client
 from serfmp.errors import UserError
 from serfmp.render.filters import TextMap
-from tests.harness import eventually, needs_serf
+from tests.harness import eventually
 from tests.harness.commands import run_command
 from tests.harness.waiting import let_pass
 from tests.render.test_render import DEADLINE_S, renderer
@@ -67,6 +67,7 @@ def test_a_mistake_names_its_line(tmp_path, template, error):
     assert str(raised.value).startswith(f"{tmp_path}/t.j2:2: {error}")
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("template", ["{{ values.a | default('b') }}", "{{ values | items | list }}"])
 def test_values_need_orchestration_but_a_variable_of_that_name_does_not(launch, tmp_path, template):
     agent = launch.serfmp("plain")
@@ -79,6 +80,7 @@ def test_values_need_orchestration_but_a_variable_of_that_name_does_not(launch, 
     assert ((tmp_path / "uses").exists(), (tmp_path / "sets").read_text()) == (False, "3")
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("is_handler", [False, True], ids=["command", "handler"])
 def test_a_change_of_a_service_or_a_value_renders_again(launch, tmp_path, is_handler):
     source, out = tmp_path / "t.j2", tmp_path / "out"
@@ -103,6 +105,7 @@ def test_a_change_of_a_service_or_a_value_renders_again(launch, tmp_path, is_han
         wait_for("0 none")
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("own", [{}, {"svc.lb": "80"}])
 def test_a_new_agent_without_seeds_writes_no_empty_file_until_it_is_found(launch, tmp_path, own):
     source, out = tmp_path / "t.j2", tmp_path / "out"
@@ -116,8 +119,8 @@ def test_a_new_agent_without_seeds_writes_no_empty_file_until_it_is_found(launch
     assert eventually((tmp_path / "loaded").read_text, DEADLINE_S, "a reload", ignoring=(OSError,)) == "1"
 
 
+@pytest.mark.integration
 @pytest.mark.interop
-@needs_serf
 def test_a_file_waits_for_a_record_only_while_the_agent_is_new(launch, tmp_path):
     source, out = tmp_path / "t.j2", tmp_path / "out"
     source.write_text("{{ services.web | map(attribute='port') | join }}")
@@ -137,6 +140,7 @@ def test_a_file_waits_for_a_record_only_while_the_agent_is_new(launch, tmp_path)
         eventually(lambda: out.read_text() == "81", DEADLINE_S, "the missing record does not hold the file")
 
 
+@pytest.mark.integration
 def test_a_template_that_changes_its_services_does_not_affect_the_next_one(launch, tmp_path):
     source = tmp_path / "t.j2"
     source.write_text("{{ services.web.pop().port }}{% do services.clear() %}")
@@ -146,6 +150,7 @@ def test_a_template_that_changes_its_services_does_not_affect_the_next_one(launc
     assert [(tmp_path / name).read_text() for name in "ab"] == ["80", "80"]
 
 
+@pytest.mark.integration
 def test_join_timeout_forces_a_file_with_services_on_an_agent_that_has_not_joined(launch, loopback, tmp_path):
     source, out = tmp_path / "t.j2", tmp_path / "out"
     source.write_text("{{ services.web | length }}")
@@ -156,6 +161,7 @@ def test_join_timeout_forces_a_file_with_services_on_an_agent_that_has_not_joine
         out.write_text("old")
 
 
+@pytest.mark.integration
 def test_a_service_that_was_already_failing_keeps_no_dead_host_in_the_file_of_the_next_run(launch, tmp_path):
     source, out = tmp_path / "t.j2", tmp_path / "out"
     source.write_text("{{ services.web | passing | length }} {{ services.sick | passing | length }}")

@@ -6,10 +6,14 @@ import shlex
 import subprocess
 import sys
 
+import pytest
+
 from tests.harness.agents import ROOT
 from tests.harness.cluster import wait_alive
 from tests.harness.commands import run_command
 from tests.harness.programs import require
+
+pytestmark = pytest.mark.integration
 
 
 def test_the_blocks_of_the_page_work(launch, tmp_path):

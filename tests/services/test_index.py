@@ -12,6 +12,7 @@ from serfmp.model.services.answers import find_stale
 from serfmp.model.services.instances import instances_of
 from serfmp.model.services.records import RecordedInstance, make_record
 from serfmp.services.index import ServiceIndex
+from tests.harness.tiers import long_after
 
 NO_DETAILS = '{"tags":[],"meta":{},"weights":{"passing":1,"warning":1}}'
 
@@ -20,7 +21,7 @@ def member(name, tags, status=MemberStatus.ALIVE):
     return Member(name, bytes([127, 0, 0, 1]), 7946, tags, status, (1, 5, 2, 2, 5, 5))
 
 
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", long_after(2, range(20)))
 def test_the_answer_is_that_of_rpc_and_each_change_is_reported(seed):
     rng, index, members, lost, answers = random.Random(seed), ServiceIndex(), {}, {}, {"a": (), "b": ()}
     for _ in range(200):

@@ -10,7 +10,6 @@ from msgspec.structs import replace
 from serfmp.errors import UserError
 from serfmp.model.services.configured import parse_services
 from tests.harness.commands import ROOT, run_command
-from tests.harness.launcher import needs_serf
 from tests.harness.waiting import eventually
 
 TEXT = (ROOT / "docs/reference/services.md").read_text(encoding="utf-8")
@@ -51,7 +50,8 @@ def test_the_defaults_are_the_documented_ones(action, which):
     assert replace(given, falls_quickly=True, rises_quickly=True) == default
 
 
-@needs_serf
+@pytest.mark.integration
+@pytest.mark.interop
 def test_serf_offers_and_finds_services(launch):
     offer, find = (shlex.split(command) for command in re.findall(r"`serf ((?:tags|members) .*)`", TEXT))
     serf = launch.serf("offering")

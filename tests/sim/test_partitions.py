@@ -66,10 +66,11 @@ def measure(seed, few, size, loss):
 SOAK = [(few, size, seed) for few, size in ((3, 30), (5, 100), (10, 300)) for seed in range(20)]
 
 
+@pytest.mark.long
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("loss", [0.0, 0.3])
 @pytest.mark.parametrize(
-    ("few", "size", "number"), [SOAK[0], *(pytest.param(*row, marks=pytest.mark.soak) for row in SOAK[1:])]
+    ("few", "size", "number"), [SOAK[0], *(pytest.param(*row, marks=pytest.mark.release) for row in SOAK[1:])]
 )
 def test_a_small_group_soon_serves_the_last_known_instances_and_the_majority_never_does(few, size, number, loss):
     empty_s, stale = measure(number, few, size, loss)

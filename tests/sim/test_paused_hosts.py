@@ -6,6 +6,7 @@ from serfmp.model.events import EventKind
 from serfmp.model.members import MemberStatus
 from serfmp.model.requests import ForceLeaveRequest
 from serfmp.sim.cluster import Cluster
+from tests.harness.tiers import long_after
 
 
 def pause_during_a_leave(seed):
@@ -25,7 +26,7 @@ def pause_during_a_leave(seed):
 
 
 @pytest.mark.parametrize("prunes", [False, True])
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", long_after(1, range(4)))
 def test_a_member_that_has_left_stays_gone(seed, prunes):
     cluster, stays, paused, gone = pause_during_a_leave(seed)
     if prunes:

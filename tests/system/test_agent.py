@@ -11,6 +11,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.integration
+
 LIMIT_S = 180
 SERFMP = [sys.executable, "-m", "serfmp"]
 ENVIRONMENT = {name: value for name, value in os.environ.items() if not name.startswith("SERF_")}

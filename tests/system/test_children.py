@@ -60,6 +60,7 @@ def started(tmp_path, monkeypatch):
             wait_for_exit(child)
 
 
+@pytest.mark.integration
 def test_a_child_gets_sockets_memory_and_the_environment_of_python_and_reports_its_exit_code(started):
     child, control, report, page = started
     assert report == f"{child.pid} False {sys.prefix}\n"
@@ -71,6 +72,7 @@ def test_a_child_gets_sockets_memory_and_the_environment_of_python_and_reports_i
     assert wait_for_exit(child) == 78
 
 
+@pytest.mark.integration
 def test_the_socket_of_a_killed_child_ends_and_its_exit_code_shows_the_kill(started):
     child, control, _report, _page = started
     child.signal(children.KILL)
@@ -79,6 +81,7 @@ def test_the_socket_of_a_killed_child_ends_and_its_exit_code_shows_the_kill(star
     assert wait_for_exit(child) in children.KILLED_CODES
 
 
+@pytest.mark.integration
 @pytest.mark.skipif(not children.CAN_FORK, reason="needs fork")
 def test_a_fork_exits_with_the_result_of_its_function():
     assert wait_for_exit(children.start_fork(lambda: 7)) == 7
@@ -120,6 +123,7 @@ def run(number):
 """
 
 
+@pytest.mark.integration
 @pytest.mark.skipif(sys.platform != "win32", reason="only Windows ends all processes of a console")
 def test_a_child_does_not_share_the_console_but_its_errors_appear_there(tmp_path, monkeypatch):
     (tmp_path / "probe.py").write_text(CHILD_WITHOUT_CONSOLE)

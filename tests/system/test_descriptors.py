@@ -4,6 +4,10 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
+pytestmark = pytest.mark.integration
+
 PROGRAM = """
 import importlib.util, socket
 from serfmp.system.descriptors import allow_descriptors

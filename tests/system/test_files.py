@@ -124,6 +124,7 @@ def test_own_links_are_followed_as_tmp_and_var_of_macos_need_and_the_mode_stays(
         pass
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("function", ["lock", "lock_for_process"])
 def test_a_lock_excludes_other_processes_leaves_the_file_readable_and_ends_with_its_process(
     tmp_path: Path, function: str

@@ -17,6 +17,8 @@ from serfmp.client import AgentError, BusMonitor, Client
 from serfmp.testing import Cluster, processes
 from serfmp.text.quoting import shell_line
 
+pytestmark = pytest.mark.integration
+
 SERFMP = [sys.executable, "-m", "serfmp"]
 LIMIT_S = 180
 

@@ -12,7 +12,10 @@ import pytest
 
 from serfmp.system import BACK_END
 
-pytestmark = pytest.mark.skipif(BACK_END == "linux", reason="the kernel does the work of the guard")
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.skipif(BACK_END == "linux", reason="the kernel does the work of the guard"),
+]
 
 DEADLINE_S = 60.0
 

@@ -40,6 +40,7 @@ def test_memory_grows_with_what_the_process_uses() -> None:
         assert host.resident_memory() > before[1] + len(block) / 2
 
 
+@pytest.mark.integration
 def test_a_running_process_has_a_state_and_is_older_than_its_child() -> None:
     assert host.read_state(os.getpid()) == "R"
     age = float(run("import os; from serfmp.system import host; print(host.read_age(os.getpid()))"))
@@ -52,12 +53,14 @@ def test_a_missing_process_is_no_error() -> None:
     assert [read(MISSING_PID) for read in (host.read_age, host.read_cpu_seconds, host.read_pss)] == [None] * 3
 
 
+@pytest.mark.integration
 def test_processes_of_one_host_agree_about_it() -> None:
     code = "from serfmp.system import host; print((host.boot_id(), host.network_identity()))"
     assert run(code) == str((host.boot_id(), host.network_identity()))
     assert host.suspended_seconds() == pytest.approx(host.suspended_seconds(), abs=0.2)
 
 
+@pytest.mark.integration
 def test_a_priority_or_a_hint_that_the_system_refuses_is_no_error() -> None:
     code = "from serfmp.system.host import *; trim_heap(); map_blocks_from(4096); print(add_nice(-1), add_nice(1))"
     raised, lowered = map(int, run(code).split())
@@ -65,6 +68,7 @@ def test_a_priority_or_a_hint_that_the_system_refuses_is_no_error() -> None:
     assert lowered in {0, 1}
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("chosen", "is_valid"), [("", True), (BACK_END, True), ("Posix", False), ("macos", False)])
 def test_a_mistyped_back_end_is_an_error(chosen: str, is_valid: bool) -> None:
     fault = run("import serfmp.system as s; print(s.find_choice_fault())", SERFMP_SYSTEM=chosen)

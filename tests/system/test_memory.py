@@ -43,6 +43,7 @@ def test_a_secret_can_be_read_twice_and_is_gone_afterwards() -> None:
     assert not Path(path).exists()
 
 
+@pytest.mark.integration
 @pytest.mark.linux
 @pytest.mark.parametrize(
     ("prelude", "is_memfd"),

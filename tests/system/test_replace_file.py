@@ -85,6 +85,7 @@ def set_attribute(path: Path, name: str, value: bytes) -> None:
         pytest.skip(f"the file system has no {name}: {error}")
 
 
+@pytest.mark.integration
 @pytest.mark.root
 @pytest.mark.parametrize("directory", ["rw", "ro"])
 def test_a_file_that_is_mounted_alone_is_written_in_place(place: Path, directory: str) -> None:
@@ -105,6 +106,7 @@ def test_a_file_that_is_mounted_alone_is_written_in_place(place: Path, directory
     in_child(check)
 
 
+@pytest.mark.integration
 @pytest.mark.root
 @pytest.mark.parametrize("name", ["etc/file", "disk/file"])
 def test_a_full_disk_leaves_content_and_mode_as_they_were(place: Path, name: str) -> None:
@@ -120,6 +122,7 @@ def test_a_full_disk_leaves_content_and_mode_as_they_were(place: Path, name: str
     in_child(check)
 
 
+@pytest.mark.integration
 @pytest.mark.root
 def test_the_error_of_a_file_that_is_mounted_read_only_says_so(place: Path) -> None:
     def check() -> None:
@@ -131,6 +134,7 @@ def test_the_error_of_a_file_that_is_mounted_read_only_says_so(place: Path) -> N
     in_child(check)
 
 
+@pytest.mark.integration
 @pytest.mark.root
 def test_a_mounted_keyring_is_written_after_the_host_has_removed_its_name(place: Path) -> None:
     def check() -> None:
@@ -142,6 +146,7 @@ def test_a_mounted_keyring_is_written_after_the_host_has_removed_its_name(place:
     in_child(check)
 
 
+@pytest.mark.integration
 @pytest.mark.root
 @pytest.mark.parametrize(
     ("directory_mode", "before", "after"),
@@ -167,6 +172,7 @@ def test_a_user_without_privileges_keeps_as_many_rights_as_possible(
     assert list(place.iterdir()) == [file]
 
 
+@pytest.mark.integration
 @pytest.mark.root
 def test_an_owner_that_cannot_be_set_is_an_error_and_nothing_changes(place: Path) -> None:
     def check() -> None:

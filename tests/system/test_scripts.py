@@ -86,10 +86,12 @@ def is_running(pid):
     return False
 
 
+@pytest.mark.integration
 def test_a_line_runs_in_the_shell(commands):
     assert commands.run("echo one&& echo two>&2&& exit 3") == (3, "one\ntwo\n")
 
 
+@pytest.mark.integration
 def test_words_variables_and_directory_arrive_unchanged(commands, tmp_path):
     words = ["a b", "", '"', "\\", 'x\\" y\\', "%PATH%", "!PATH!", "$HOME", "&exit 9", "é"]
     show = "import json, os, sys; print(json.dumps([sys.argv[1:], os.environ['V'], os.listdir()]))"
@@ -98,6 +100,7 @@ def test_words_variables_and_directory_arrive_unchanged(commands, tmp_path):
     assert (code, json.loads(text)) == (0, [words, "a&b é", ["here"]])
 
 
+@pytest.mark.integration
 def test_input_and_output_may_be_larger_than_a_pipe(commands):
     data = bytes(range(256)) * 4096 + b"end"
     group, output = commands.start([*PYTHON, "import sys; sys.stdout.buffer.write(sys.stdin.buffer.read())"], data)
@@ -107,11 +110,13 @@ def test_input_and_output_may_be_larger_than_a_pipe(commands):
     assert commands.run("exit 0", data) == (0, "")
 
 
+@pytest.mark.integration
 def test_no_output_is_lost_before_the_exit(commands):
     started = [commands.start(f"echo n{number}") for number in range(20)]
     assert [commands.finish(*one) for one in started] == [(0, f"n{number}\n") for number in range(20)]
 
 
+@pytest.mark.integration
 def test_a_missing_program_or_directory_is_an_error(commands, tmp_path):
     def start(command, directory=""):
         require_places(command, b"", directory)
@@ -123,6 +128,7 @@ def test_a_missing_program_or_directory_is_an_error(commands, tmp_path):
         start("exit 0", str(tmp_path / "missing"))
 
 
+@pytest.mark.integration
 def test_a_background_process_delays_nothing_and_ends_with_its_group(commands):
     parent = f"import subprocess; print(subprocess.Popen({[*PYTHON, 'import time; time.sleep(300)']}).pid)"
     group, output = commands.start([*PYTHON, parent])
@@ -132,6 +138,8 @@ def test_a_background_process_delays_nothing_and_ends_with_its_group(commands):
     commands.until(lambda: not is_running(int(text)))
 
 
+@pytest.mark.integration
+@pytest.mark.smoke
 @pytest.mark.skipif(sys.platform == "win32", reason="needs process groups")
 def test_a_program_that_a_thread_started_in_another_group_ends_with_the_command(commands):
     # The thread waits. Otherwise the main thread would adopt its child.
@@ -143,6 +151,7 @@ def test_a_program_that_a_thread_started_in_another_group_ends_with_the_command(
     commands.until(lambda: not is_running(int(output.tail)))
 
 
+@pytest.mark.integration
 def test_a_killed_command_has_the_code_of_sigkill(commands):
     group, output = commands.start([*PYTHON, SLEEPER])
     commands.until(lambda: output.tail.endswith(b"\n"))
@@ -151,6 +160,7 @@ def test_a_killed_command_has_the_code_of_sigkill(commands):
     commands.until(lambda: not group.exists())
 
 
+@pytest.mark.integration
 def test_a_channel_works_in_both_directions_until_it_is_closed(commands):
     echo = "import os\nwhile data := os.read(0, 100): os.write(0, data.upper())\nprint('closed')"
     ours, theirs = scripts.open_channel()
@@ -163,6 +173,7 @@ def test_a_channel_works_in_both_directions_until_it_is_closed(commands):
     assert commands.finish(*started) == (0, "closed\n")
 
 
+@pytest.mark.integration
 def test_a_detached_command_gets_its_argument_as_text(commands, tmp_path):
     (tmp_path / "show.py").write_text("import sys; print(sys.argv[1:])")
     with (tmp_path / "output").open("wb") as file:
@@ -192,6 +203,7 @@ orphans.end_orphans((), worker.pid)
 """
 
 
+@pytest.mark.integration
 def test_scripts_do_not_outlive_a_killed_worker(commands):
     pid = int(subprocess.run([sys.executable, "-c", SUPERVISOR], cwd=ROOT, stdout=subprocess.PIPE, check=True).stdout)
     commands.until(lambda: not is_running(pid))
@@ -212,12 +224,14 @@ def test_a_backslash_is_part_of_a_word():
     assert command_words(r'call C:\bin\x.cmd "C:\a b\" c>log') == [r"C:\bin\x.cmd", "C:\\a b\\", "c", ">", "log"]
 
 
+@pytest.mark.integration
 @with_cmd
 def test_only_a_line_with_a_delayed_variable_changes_exclamation_marks(commands):
     assert commands.run("echo !V!", variables={b"V": b"a&echo b"}) == (0, "a&echo b\n")
     assert commands.run("echo done!") == (0, "done!\n")
 
 
+@pytest.mark.integration
 @with_cmd
 def test_the_words_of_a_batch_file_stay_text(commands, tmp_path):
     (tmp_path / "show.py").write_text("import sys; print(sys.argv[1:])")

@@ -7,6 +7,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.integration
+
 REQUESTS = {
     "SIGINT": "LEAVE",
     "SIGBREAK": "LEAVE",

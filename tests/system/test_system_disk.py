@@ -54,6 +54,7 @@ for command in (["echo", "list"], "/bin/echo line", "echo $shell"):
 """
 
 
+@pytest.mark.integration
 @pytest.mark.root
 def test_a_program_on_a_new_mount_starts_on_a_host_without_a_shell() -> None:
     command = ["unshare", "--mount", sys.executable, "-c", WITHOUT_SHELL]

@@ -32,12 +32,14 @@ def test_a_closed_pipe_is_told_from_other_errors():
     assert (terminal.is_closed_pipe(closed.value), terminal.is_closed_pipe(other.value)) == (True, False)
 
 
+@pytest.mark.integration
 def test_a_command_writes_the_same_bytes_on_each_system():
     code = "from serfmp.cli import output as o; o.open_streams(); o.say('\\xe9\\u2192\\r\\n\\udcff'); o.flush()"
     with python(code, stdout=subprocess.PIPE, env={**os.environ, "PYTHONIOENCODING": "cp1252"}) as program:
         assert program.communicate(timeout=60)[0] == "é→\r\n".encode() + b"\xff\n"
 
 
+@pytest.mark.integration
 def test_a_reader_that_closes_the_pipe_is_no_error():
     code = "import sys; sys.argv[1:] = sys.stdin.read().split(); from serfmp.__main__ import program; program()"
     with python(code, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as program:
@@ -64,6 +66,7 @@ def test_keys_are_read_without_waiting_and_the_terminal_is_restored(monkeypatch)
         assert termios.tcgetattr(stream)[3] & termios.ECHO == before[3] & termios.ECHO == termios.ECHO
 
 
+@pytest.mark.integration
 @pytest.mark.skipif(not reload_signal.EXISTS, reason="needs SIGHUP")
 def test_the_signal_goes_only_to_a_process_of_the_user_and_waits_while_it_is_held():
     code = "from serfmp.system import reload_signal as r; r.hold(); print(flush=True); input(); print(1, flush=True)"

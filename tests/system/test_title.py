@@ -5,8 +5,11 @@ import sys
 from pathlib import Path
 
 import psutil
+import pytest
 
 from serfmp.system import BACK_END
+
+pytestmark = pytest.mark.integration
 
 PROGRAM = r"""
 from serfmp.system.title import set_title

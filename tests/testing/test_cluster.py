@@ -16,7 +16,7 @@ from serfmp.testing import Cluster
 from tests.harness import eventually, processes
 from tests.harness.commands import ROOT
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.integration
 
 DEADLINE_S = 60
 (PLUGIN,) = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["entry-points"]["pytest11"].values()
@@ -41,6 +41,7 @@ def test_a_lone_agent_is_sure_at_once_and_keeps_its_values_through_a_crash(monke
     assert set(psutil.Process().children()) <= before
 
 
+@pytest.mark.smoke
 def test_an_agent_that_cannot_start_raises_its_error_and_leaves_the_cluster_usable():
     with Cluster(1) as cluster:
         with pytest.raises(RuntimeError, match=r"(?s)agent web failed to start:.*no_such_key"):

@@ -8,7 +8,6 @@ import pytest
 
 from serfmp.client import Client
 from serfmp.text.filters import Filter, FilterError, find_bare_alternatives, whole_filter
-from tests.harness import needs_serf
 
 VALUES = {
     "latin": b"m\xfcnchen",
@@ -58,7 +57,8 @@ def test_a_quoted_backslash_may_precede_c(expression):
     assert Filter(expression).matches(r"a\C")
 
 
-@pytest.mark.parametrize("kind", ["serfmp", pytest.param("serf", marks=[pytest.mark.interop, needs_serf])])
+@pytest.mark.integration
+@pytest.mark.parametrize("kind", ["serfmp", pytest.param("serf", marks=pytest.mark.interop)])
 def test_agents_select_the_same_members_and_nodes(launch, kind):
     agent = getattr(launch, kind)("one")
     with Client(str(agent.options.rpc)) as client:

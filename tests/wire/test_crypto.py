@@ -69,6 +69,7 @@ def test_wrong_padding_is_rejected(padding: bytes) -> None:
         ring.open(b"\x00" + sealed[1:], b"")
 
 
+@pytest.mark.integration
 def test_the_library_is_imported_with_the_first_key() -> None:
     script = (
         "import sys, serfmp.wire.stream, serfmp.wire.crypto as c; c.Keyring(); print('cryptography' in sys.modules)"

@@ -111,7 +111,7 @@ def test_compression_inside_compression_is_rejected() -> None:
     assert str(refused(twice, PLAIN)) == "a stream contains an unexpected message of type 9"
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_feed_does_a_limited_amount_of_work() -> None:
     message = encode_push_pull(True, [], bytes(10_000_000))
     reader = StreamReader(PLAIN, inbound=True)

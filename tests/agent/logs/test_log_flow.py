@@ -5,8 +5,12 @@ from __future__ import annotations
 import os
 import signal
 
+import pytest
+
 from serfmp.client import Client, ClientError
 from tests.harness import Launcher, eventually
+
+pytestmark = pytest.mark.integration
 
 DEADLINE_S = 60.0
 EVENTS = 100

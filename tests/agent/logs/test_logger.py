@@ -56,6 +56,7 @@ def lines(path: Path) -> list[str]:
     return [line[20:] for line in path.read_text().splitlines()] if path.exists() else []
 
 
+@pytest.mark.integration
 def test_lines_are_written_in_order_and_to_a_new_file_after_log_rotation(tmp_path: Path) -> None:
     path, old = tmp_path / "serf.log", tmp_path / "serf.log.1"
     logger = LoggerProcess(path)
@@ -82,6 +83,7 @@ def test_lines_are_written_in_order_and_to_a_new_file_after_log_rotation(tmp_pat
         logger.close()
 
 
+@pytest.mark.integration
 def test_a_failure_is_logged_once_with_the_number_of_lost_lines(tmp_path: Path) -> None:
     path = tmp_path / "serf.log"
     logger = LoggerProcess(path)
@@ -113,6 +115,7 @@ def test_a_failure_is_logged_once_with_the_number_of_lost_lines(tmp_path: Path) 
         logger.close()
 
 
+@pytest.mark.integration
 def test_the_file_has_the_number_of_lines_lost_by_a_frozen_logger(tmp_path: Path) -> None:
     path = tmp_path / "serf.log"
     logger = LoggerProcess(path)
@@ -146,6 +149,7 @@ def test_json_lines_are_valid_for_any_text(tmp_path: Path) -> None:
     assert "\n" not in json_line(line, "n")
 
 
+@pytest.mark.integration
 def test_the_file_has_the_last_lines_of_an_agent(launch: Launcher, tmp_path: Path) -> None:
     path = tmp_path / "serf.log"
     agent = launch.serfmp("one", extra=[f"-log-file={path}", "-log-json"], log_level="INFO")
@@ -177,6 +181,7 @@ def test_check_finds_an_unusable_log_file_without_creating_it(
         assert capsys.readouterr().out == f"==> Failed to open the log file: {path}: {reason}\n"
 
 
+@pytest.mark.integration
 def test_a_log_file_that_cannot_be_written_is_refused(launch: Launcher, tmp_path: Path) -> None:
     agent = launch.serfmp("one", extra=[f"-log-file={tmp_path / 'gone' / 'serf.log'}"], wait=False)
     assert agent.wait_exit(DEADLINE_S) == 1

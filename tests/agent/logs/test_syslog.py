@@ -92,6 +92,7 @@ def test_lines_go_to_a_restarted_daemon(daemon: Daemon) -> None:
     connection.close()
 
 
+@pytest.mark.integration
 def test_an_agent_writes_to_syslog_and_counts_what_a_missing_daemon_loses(
     launch: Launcher, daemon: Daemon, tmp_path: Path
 ) -> None:

@@ -13,7 +13,7 @@ from tests.harness.agents import ROOT
 from tests.harness.commands import SERFMP
 from tests.harness.programs import require
 
-pytestmark = pytest.mark.root
+pytestmark = [pytest.mark.integration, pytest.mark.root]
 
 CHOOSE = """
 import sys

@@ -15,6 +15,8 @@ import pytest
 from tests.harness import Agent, Launcher, LoopbackAllocator
 from tests.harness.agents import ROOT
 
+pytestmark = pytest.mark.integration
+
 KEY = "HvY8ubRZMgafUOWvrOadwOckVa1wN3QWAo46FVKbVN8="
 OTHER_KEY = "T9jncgl9mbLus+baTTa7q7nPSUrXwbDi2dhbtqir37s="
 
@@ -120,6 +122,7 @@ def test_a_silent_seed_is_an_error_but_the_files_stay(init: Init, loopback: Loop
     assert all(Path(path).exists() for path in result["written"])
 
 
+@pytest.mark.smoke
 def test_an_agent_joins_with_the_written_files(init: Init, site: Path, seed: Agent, launch: Launcher) -> None:
     result_of(init(f"-join=exec:echo {seed.bind}", "-tag=role=web", key=json.dumps([KEY])))
     launch.serfmp("new", extra=[f"-config-dir={site}"])

@@ -14,7 +14,7 @@ from tests.harness.hosts import Host, hosts
 from tests.pages import ROOT
 from tests.test_documentation import list_blocks
 
-pytestmark = pytest.mark.soak
+pytestmark = pytest.mark.integration
 
 KEYRING = "/var/lib/serfmp/keyring.json"
 

@@ -208,6 +208,7 @@ def test_acks_carry_coordinates() -> None:
     assert positions.get("stranger") is None
 
 
+@pytest.mark.long
 def test_finished_probes_need_no_garbage_collection() -> None:
     rig = rig_with("x")
     rig.answer_pings("x")

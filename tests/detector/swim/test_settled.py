@@ -12,6 +12,7 @@ from serfmp.process.metrics import Metrics
 from serfmp.wire.address import to_text
 from serfmp.wire.messages import Alive, Dead, Suspect, encode
 from tests.detector.rig import OWN, OWN_ADDRESS, PORT, STRANGER, VERSIONS, Rig, address_of
+from tests.harness.tiers import long_after
 
 
 class FilteredRig:
@@ -68,7 +69,7 @@ def invent(rng, level):
     )
 
 
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", long_after(2, range(20)))
 def test_a_detector_behind_the_filter_does_the_same_as_one_that_gets_every_copy(seed):
     rng, history = Random(seed), []
     filtered, plain = both = FilteredRig(drops=True), FilteredRig(drops=False)

@@ -12,7 +12,7 @@ from tests.harness import Endpoint, eventually
 from tests.harness.consul import from_conda, send
 from tests.harness.discovery import DEADLINE_S, ask_dns, http_get, own_network, running
 
-pytestmark = pytest.mark.root
+pytestmark = [pytest.mark.integration, pytest.mark.root]
 
 HTTP, DNS = Endpoint("127.0.0.1", 8500), Endpoint("127.0.0.1", 8600)
 INSTANCES = [

@@ -22,7 +22,7 @@ from tests.harness.consul import from_conda, send
 from tests.harness.discovery import DEADLINE_S, http_get, own_network, running
 from tests.harness.programs import require
 
-pytestmark = pytest.mark.root
+pytestmark = [pytest.mark.integration, pytest.mark.root]
 
 WRITER, READER = Endpoint("127.0.0.1", 8500), Endpoint("127.0.0.12", 8500)
 FRONT, NOMAD = Endpoint("127.0.0.1", 9000), Endpoint("127.0.0.1", 4646)

@@ -1,9 +1,13 @@
 """Consul's node maintenance beside the other drains of a running agent."""
 
+import pytest
+
 from tests.harness import eventually
 from tests.harness.commands import run_command
 from tests.harness.consul import send
 from tests.harness.discovery import DEADLINE_S, Directory
+
+pytestmark = pytest.mark.integration
 
 
 def test_the_end_of_node_maintenance_keeps_the_drains_of_services_and_rollouts(launch, loopback, tmp_path):

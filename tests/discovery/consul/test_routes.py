@@ -11,6 +11,7 @@ from serfmp.io.http_messages import Wait
 from serfmp.model.doubt import Completeness, Doubt, LostMember
 from serfmp.model.members import MemberStatus
 from tests.discovery.catalogs import Reader, make_member, offer
+from tests.harness.tiers import long_after
 
 
 def list_states(checks):
@@ -212,7 +213,7 @@ TARGETS = [
 ]
 
 
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", long_after(2, range(6)))
 def test_answers_that_reuse_parts_equal_those_of_a_new_catalog(seed):
     rng, reader, members = random.Random(seed), Reader(), {}
     for _ in range(100):

@@ -21,6 +21,8 @@ from tests.harness.certificates import Authority
 from tests.harness.consul import send
 from tests.harness.discovery import DEADLINE_S, Directory, http_get, own_network
 
+pytestmark = pytest.mark.integration
+
 WEB = {"Name": "web", "Port": 80}
 
 
@@ -105,6 +107,7 @@ def test_a_check_may_name_this_host_and_have_a_password(directory):
             assert b"Basic " + base64.b64encode(b"ann:p@ss") in connection.recv(4096)
 
 
+@pytest.mark.smoke
 def test_heartbeats_decide_whether_an_instance_is_in_dns(directory):
     send(directory.http, "service/register", WEB | {"Check": {"TTL": "10m"}})
     own = [directory.agent.bind.host]

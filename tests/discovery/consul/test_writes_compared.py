@@ -8,7 +8,7 @@ from tests.harness import Endpoint, eventually
 from tests.harness.consul import from_conda, real_consul, send
 from tests.harness.discovery import DEADLINE_S, http_get, own_network
 
-pytestmark = pytest.mark.root
+pytestmark = [pytest.mark.integration, pytest.mark.root]
 
 TTL = {"TTL": "10m"}
 CLOSED_PORT = {"TCP": "127.0.0.1:1", "Interval": "10m"}

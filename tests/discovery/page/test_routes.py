@@ -20,6 +20,8 @@ from tests.harness.discovery import DEADLINE_S, Directory
 from tests.harness.http_api import SPEC, follow, resolve
 from tests.harness.rollouts import Fleet, finish
 
+pytestmark = pytest.mark.integration
+
 TYPES = {".html": "text/html", ".js": "text/javascript", ".css": "text/css", ".svg": "image/svg+xml"}
 
 
@@ -62,6 +64,7 @@ def read(directory, path, is_expected=lambda _answer: True):
     return eventually(attempt, DEADLINE_S, f"the answer of {path}", interval_s=0.2)
 
 
+@pytest.mark.smoke
 def test_the_files_need_no_token_and_the_data_do(launch, loopback, tmp_path):
     (tmp_path / "a.json").write_text('{"rpc_auth": "secret"}')
     directory = Directory(launch.serfmp, loopback, "a", extra=[f"-config-file={tmp_path}/a.json"])

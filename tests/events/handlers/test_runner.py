@@ -67,7 +67,7 @@ def test_used_slots_are_logged_once_until_half_of_them_are_free() -> None:
     assert "'hung' (4)" in log[0]
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_hung_scripts_that_use_all_slots_are_logged_once_and_delay_no_other_handler(stage: Any, tmp_path: Path) -> None:
     hung = [{"on": ["user"], "run": ["sleep", "600"], "order": "none", "concurrency": 64} for _ in range(5)]
     on = stage(stage_config(*cast("list[str]", hung), f"user=echo $SERF_USER_EVENT >> {tmp_path}/quick", workers=1))
@@ -78,6 +78,7 @@ def test_hung_scripts_that_use_all_slots_are_logged_once_and_delay_no_other_hand
     assert len(on.logged("script slots are in use")) == 1
 
 
+@pytest.mark.integration
 def test_the_exit_of_each_child_is_reported_once() -> None:
     loop = Loop()
     ended: Counter[tuple[int, int]] = Counter()

@@ -91,6 +91,7 @@ def stage() -> Iterator[Stage]:
     stage.close()
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("format_", [FORMAT, SECRET, PacketFormat(Keyring(KEYS), compress=False)])
 def test_acks_have_the_same_layers_as_those_of_the_detector(format_: PacketFormat) -> None:
     keyring = () if format_.keyring is None else KEYS
@@ -113,6 +114,7 @@ def test_acks_have_the_same_layers_as_those_of_the_detector(format_: PacketForma
         stage.close()
 
 
+@pytest.mark.integration
 def test_the_detector_answers_if_its_heartbeat_is_old(stage: Stage) -> None:
     stage.stamp(STALE_AFTER + 0.1)
     stage.ping(PING)
@@ -122,6 +124,7 @@ def test_the_detector_answers_if_its_heartbeat_is_old(stage: Stage) -> None:
     assert stage.peer.recv(2000) == ACK
 
 
+@pytest.mark.integration
 def test_pings_are_answered_during_a_restart_of_the_detector(stage: Stage) -> None:
     stage.ping(PING)
     assert stage.peer.recv(2000) == ACK
@@ -137,6 +140,7 @@ def test_pings_are_answered_during_a_restart_of_the_detector(stage: Stage) -> No
     stage.gossip.until(lambda: stage.gossip.parts() == [PING], "the ping")
 
 
+@pytest.mark.integration
 def test_a_ping_on_a_stream_is_answered_while_the_detector_runs(stage: Stage) -> None:
     for age, answer in ((0.0, ACK), (STALE_AFTER + 0.1, encode(Ack(7)))):
         stage.stamp(age)

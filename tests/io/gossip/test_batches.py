@@ -6,6 +6,7 @@ import pytest
 
 from serfmp.io.gossip.batches import ALIVE_BURST, STORM_INTERVAL, WAITING_BYTES, PacketBatches
 from serfmp.process.loop import Loop
+from tests.harness.tiers import long_after
 
 ACK = b"\x02ack"
 STEP = 0.01
@@ -80,7 +81,7 @@ def test_a_storm_has_one_batch_in_each_interval_after_a_burst():
     assert len(stage.sent) <= 2 * ALIVE_BURST + seconds / STORM_INTERVAL
 
 
-@pytest.mark.parametrize("seed", range(10))
+@pytest.mark.parametrize("seed", long_after(2, range(10)))
 def test_each_message_arrives_in_time_unless_it_was_settled(seed):
     rng, stage, owed = Random(seed), Stage(), []
     for _ in range(1000):

@@ -53,7 +53,8 @@ def test_messages_and_members_do_not_get_the_arguments() -> None:
     assert shared_form("exec:list web") != shared_form("exec:list db")
 
 
-@pytest.mark.slow
+@pytest.mark.integration
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     ("line", "reason"),
     [
@@ -69,7 +70,7 @@ def test_a_failure_has_its_reason(line: str, reason: str) -> None:
         run_seed_command(f"exec:{line}", 7946)
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_a_long_list_is_sampled() -> None:
     seeds = run_seed_command("exec:seq -f 127.0.0.%g 200", 7000).seeds
     assert len(set(seeds)) == ADDRESSES_LIMIT
@@ -90,13 +91,14 @@ def wait_until_gone(pid: int) -> None:
     eventually(is_gone, 30, "the command has ended")
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_a_command_that_hangs_is_killed_with_its_children(tmp_path: Path) -> None:
     with pytest.raises(UserError, match="timed out after 1 s"):
         run_seed_command(f"exec:sleep 300 & echo $! > {tmp_path}/pid; wait", 7946, seconds=1)
     wait_until_gone(read_pid(tmp_path / "pid"))
 
 
+@pytest.mark.integration
 def test_a_command_that_hangs_neither_delays_nor_outlives_the_agent(launch: Launcher, tmp_path: Path) -> None:
     agent = launch.serfmp("one", extra=[f"-retry-join=exec:echo $$ > {tmp_path}/pid; exec sleep 300"])
     pid = read_pid(tmp_path / "pid")
@@ -106,6 +108,7 @@ def test_a_command_that_hangs_neither_delays_nor_outlives_the_agent(launch: Laun
     wait_until_gone(pid)
 
 
+@pytest.mark.integration
 def test_the_command_runs_anew_and_only_in_the_agent(launch: Launcher, tmp_path: Path) -> None:
     listed = tmp_path / "seeds"
     seed = f"exec:cat {listed} && : hidden && test -z $IN_DOCTOR"

@@ -102,6 +102,7 @@ def test_the_port_of_a_name_server_is_optional(text: str, expected: tuple[str, i
     assert parse_server(text) == expected
 
 
+@pytest.mark.integration
 def test_an_agent_finds_its_cluster_by_service_records(launch: Launcher) -> None:
     first = launch.serfmp("first")
     with name_server([f"1 1 {first.bind.port} {first.bind.host}."]) as server:

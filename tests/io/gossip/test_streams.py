@@ -197,7 +197,7 @@ def test_other_streams_make_room_for_the_copy_that_the_detector_gets(
     assert server.counters["serfmp.tcp.memory_full"] >= 2
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 @pytest.mark.long
 def test_content_that_expands_leaves_memory_and_time_for_others(
     server: Server, monkeypatch: pytest.MonkeyPatch
@@ -213,7 +213,7 @@ def test_content_that_expands_leaves_memory_and_time_for_others(
     assert server.most_held <= 33 * MIB
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_streams_that_expand_take_little_memory_while_they_wait_for_decoding(server: Server) -> None:
     bomb = compressed_push_pull(8 * MIB)
     waiting = server.streams._limits._one_by_one
@@ -223,7 +223,7 @@ def test_streams_that_expand_take_little_memory_while_they_wait_for_decoding(ser
     assert waiting[-1].held < 100_000
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 @pytest.mark.long
 def test_streams_that_are_closed_while_they_wait_for_decoding_free_their_memory(server: Server) -> None:
     bomb = compressed_push_pull(8 * MIB)

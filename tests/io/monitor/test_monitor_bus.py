@@ -150,7 +150,7 @@ def test_a_snapshot_contains_the_number_of_the_last_message(stage: Stage) -> Non
     assert "ask for 'snapshot'" in stage.ask(b"everything")["error"]
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_monitors_that_do_not_read_lose_messages_and_delay_no_others(stage: Stage) -> None:
     stopped = [stage.subscriber("user.", hwm=1) for _ in range(3)]
     asker = stage.socket(zmq.DEALER)
@@ -194,6 +194,7 @@ def test_only_user_and_group_can_open_the_sockets(stage: Stage) -> None:
         assert stat.S_IMODE((stage.directory / name).stat().st_mode) == 0o660
 
 
+@pytest.mark.integration
 def test_a_slow_monitor_sees_a_gap_and_gets_a_new_snapshot(stage: Stage) -> None:
     with BusMonitor(*stage.addresses, topics=["user."], waiting=1) as monitor:
         for start in range(0, 4 * EVENTS_HWM, 512):
@@ -213,6 +214,7 @@ def test_a_slow_monitor_sees_a_gap_and_gets_a_new_snapshot(stage: Stage) -> None
         assert (last.topic, last.family_number) == ("user.last", 4 * EVENTS_HWM + 1)
 
 
+@pytest.mark.integration
 def test_too_many_subscriptions_close_all_connections(stage: Stage) -> None:
     flood = stage.socket(zmq.SUB)
     flood.setsockopt(zmq.SNDHWM, 0)
@@ -228,6 +230,7 @@ def test_too_many_subscriptions_close_all_connections(stage: Stage) -> None:
     assert receive(reader)[0] == "user.x"
 
 
+@pytest.mark.integration
 def test_too_many_connections_are_closed_and_monitors_reconnect(stage: Stage) -> None:
     watching = stage.subscriber("user.")
     crowd: list[zmq.Socket[bytes]] = []

@@ -8,11 +8,14 @@ from contextlib import suppress
 from pathlib import Path
 from urllib.request import ProxyHandler, build_opener
 
+import pytest
 import yaml
 
 from serfmp.client import Client
 from tests.harness import eventually
 from tests.harness.certificates import Authority
+
+pytestmark = pytest.mark.integration
 
 EXAMPLE = Path(__file__).resolve().parents[3] / "examples" / "monitoring"
 NAME = re.compile(r"\b(?:serf|serfmp|memberlist|agent)_\w+")

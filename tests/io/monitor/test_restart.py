@@ -4,11 +4,14 @@ import os
 import signal
 
 import msgpack
+import pytest
 import zmq
 
 from tests.harness import eventually
 from tests.harness.commands import run_command
 from tests.harness.processes import stopped
+
+pytestmark = pytest.mark.integration
 
 
 def test_a_snapshot_waits_for_the_member_table(launch):

@@ -9,6 +9,8 @@ import pytest
 from serfmp.io.rpc.subscriptions import MONITOR_LIMIT
 from tests.io.rpc.stage import RawClient, RpcStage, kernel_memory_is_small, member
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture
 def stage() -> Iterator[RpcStage]:

@@ -73,6 +73,7 @@ def test_any_bytes_are_requests_or_refused(data: bytes) -> None:
         return
 
 
+@pytest.mark.long
 @given(st.recursive(st.none() | st.booleans() | st.integers(0, 9) | st.text() | st.binary(), st.lists, max_leaves=20))
 def test_any_body_is_accepted_or_refused(body: Any) -> None:
     for command in ("handshake", "auth", "event", "join", "members-filtered", "stream", "stop", "query"):

@@ -16,6 +16,8 @@ from serfmp.process import frames
 from tests.harness.certificates import Authority
 from tests.io.rpc.stage import RpcStage, member
 
+pytestmark = pytest.mark.integration
+
 OK = ""
 
 

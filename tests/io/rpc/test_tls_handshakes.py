@@ -277,6 +277,7 @@ def test_a_client_that_disconnects_during_the_handshake_is_logged(gate: Gate) ->
     assert len(gate.handshakes.slots) == 0
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("data", [b"\x16", b"\x16\x03", bytes(300), b"\x16" + bytes(300), b"\x16\x03\x01\x00\x05hello"])
 def test_invalid_handshakes_are_refused_or_time_out(gate: Gate, data: bytes) -> None:
     gate.connect().sendall(data)

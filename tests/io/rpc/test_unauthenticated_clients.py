@@ -14,6 +14,8 @@ from serfmp.io.rpc.client_connection import PREAUTH_VALUE_LIMIT
 from serfmp.io.rpc.commands import LINES, STREAM_LIMIT
 from tests.io.rpc.stage import RawClient, RpcStage, member
 
+pytestmark = pytest.mark.integration
+
 Start = Callable[..., RpcStage]
 TOKEN = "sekrit"
 PLACES = 12

@@ -17,6 +17,8 @@ import pytest
 from tests.harness import Agent, Launcher, LoopbackAllocator, eventually
 from tests.io.rpc.stage import RpcStage, member
 
+pytestmark = pytest.mark.integration
+
 DATA: Final = json.loads((Path(__file__).parents[2] / "data" / "rpc-vectors.json").read_text())
 VECTORS: Final = {vector["name"]: vector for vector in DATA["vectors"]}
 

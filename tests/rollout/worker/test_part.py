@@ -14,6 +14,8 @@ from tests.harness.disks import small_disk
 from tests.harness.rollouts import Fleet, finish, kill_workers, states
 from tests.harness.waiting import eventually
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture
 def fleet(launch, tmp_path):

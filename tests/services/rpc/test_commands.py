@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import pytest
+
 from serfmp.services.rpc.commands import INSTANCES_PER_STEP
 from tests.io.rpc.stage import RpcStage, member
+
+pytestmark = pytest.mark.integration
 
 
 def test_all_instances_are_listed_by_service_and_node():

@@ -12,8 +12,9 @@ from serfmp.services.worker.checks import RESULT_TIME
 from tests.events.stage import process_is_there
 from tests.harness.commands import run_command
 from tests.harness.files import lines
-from tests.harness.launcher import needs_serf
 from tests.harness.waiting import eventually
+
+pytestmark = pytest.mark.integration
 
 QUICK = {"every": "100ms", "timeout": "30s", "hold": 0}
 
@@ -35,7 +36,7 @@ def wait_services(agent, node="a", **expected):
     eventually(are_shown, 60, f"{agent!r} shows the services {expected}", ignoring=(KeyError,))
 
 
-@needs_serf
+@pytest.mark.interop
 def test_serf_sees_a_service_fail_and_return(launch):
     serf = launch.serf("b")
     address = launch.options("unused").bind
@@ -49,6 +50,7 @@ def test_serf_sees_a_service_fail_and_return(launch):
         wait_services(serf, db=str(port))
 
 
+@pytest.mark.smoke
 def test_a_command_knows_its_service_and_only_changes_are_logged(launch, tmp_path):
     seen, healthy = tmp_path / "seen", tmp_path / "healthy"
     command = f"echo $SERF_EVENT $SERF_SERVICE_NAME $SERF_SERVICE_ADDRESS:$SERF_SERVICE_PORT [$A_TOKEN] >> {seen}"

@@ -69,6 +69,7 @@ class Watching:
         os.kill(pid, signal.SIGKILL)
 
 
+@pytest.mark.integration
 def test_no_change_is_lost_or_invented_when_processes_die(launch, tmp_path):
     node = Watching(launch, tmp_path, "service-change:web", tags={"svc.web": "1"})
     with node.client as client:
@@ -96,6 +97,8 @@ def test_no_change_is_lost_or_invented_when_processes_die(launch, tmp_path):
         node.expect("web 1: after 29 passing")
 
 
+@pytest.mark.integration
+@pytest.mark.smoke
 def test_a_change_during_a_long_run_causes_another_run(launch, tmp_path):
     # Without -standalone, the end of the wait for members would cause a comparison too.
     node = Watching(launch, tmp_path, "service-change:web", tags={"svc.web": "1"}, extra=["-standalone"])
@@ -110,6 +113,8 @@ def test_a_change_during_a_long_run_causes_another_run(launch, tmp_path):
         eventually(lambda: lines(node.seen)[-1] == "web : before 2 passing after 3 passing", 60, "another run")
 
 
+@pytest.mark.integration
+@pytest.mark.smoke
 def test_reloads_add_keep_and_remove_a_handler(launch, tmp_path):
     orchestration = ["-orchestration", f"-state-dir={tmp_path}/state"]
     node = Watching(launch, tmp_path, "service-change", is_configured=False, tags={"svc.web": "1"}, extra=orchestration)
@@ -128,6 +133,7 @@ def test_reloads_add_keep_and_remove_a_handler(launch, tmp_path):
                 node.expect(line)
 
 
+@pytest.mark.integration
 def test_an_agent_that_has_not_joined_does_not_report_an_empty_service(launch, tmp_path):
     unused = launch.options("absent").bind
     node = Watching(launch, tmp_path, "service-change:web", extra=[f"-retry-join={unused}"])
@@ -142,6 +148,7 @@ def test_an_agent_that_has_not_joined_does_not_report_an_empty_service(launch, t
         node.expect("web : before 1 passing")
 
 
+@pytest.mark.integration
 def test_python_handlers_from_a_loop_get_the_instances(launch, tmp_path):
     (tmp_path / "ops.py").write_text(
         "import json\n"
@@ -159,6 +166,7 @@ def test_python_handlers_from_a_loop_get_the_instances(launch, tmp_path):
     assert (change["is_first"], change["before"], change["after"]) == (True, [], [instance])
 
 
+@pytest.mark.integration
 def test_a_template_is_rendered_again_after_a_change_that_was_undone(launch, tmp_path):
     (tmp_path / "in.j2").write_text("{{ services.web | length }}")
     handler = {
@@ -179,6 +187,7 @@ def test_a_template_is_rendered_again_after_a_change_that_was_undone(launch, tmp
         eventually(lambda: count_runs() > before, 60, "another run")
 
 
+@pytest.mark.integration
 def test_a_template_without_filters_follows_services_without_a_member_event(launch, tmp_path):
     (tmp_path / "in.j2").write_text("{{ services.web | map(attribute='port') | join }}")
     out = tmp_path / "out"

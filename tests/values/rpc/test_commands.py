@@ -43,6 +43,7 @@ def test_a_slow_watcher_ends_with_the_values_of_its_prefix(seed):
     assert seen == {key: entry for key, entry in entries.items() if key != "b" and entry.value is not None}
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("count", "size"), [(600, 65536), (3000, 10_000)])
 def test_a_client_that_reads_late_loses_responses_but_gets_the_end(count, size):
     with RpcStage(member("rpc1")) as stage:

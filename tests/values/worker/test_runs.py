@@ -53,6 +53,7 @@ def test_a_script_gets_the_value_unchanged(value, stdin, deleted):
     assert variables.items() >= (expected | {"SERF_VALUE_DELETED": deleted}).items()
 
 
+@pytest.mark.integration
 def test_a_handler_of_values_can_be_run_for_a_given_or_the_newest_value(launch, tmp_path):
     handler = "value:app/=echo $SERF_VALUE_KEY is $(cat)"
     agent = launch.serfmp("a", handlers=[handler], extra=["-orchestration", f"-state-dir={tmp_path}/state"])
@@ -67,6 +68,7 @@ def test_a_handler_of_values_can_be_run_for_a_given_or_the_newest_value(launch, 
     assert "app/b is new" in run_command(agent, "handlers", "run", handler).stdout
 
 
+@pytest.mark.integration
 def test_a_response_is_sent_whole_up_to_its_limit_and_not_at_all_beyond(launch, tmp_path):
     handler = {"on": ["query"], "run": "printf '<%0*d>' $(($(cat) - 2)) 0", "response_limit": 20000}
     (tmp_path / "agent.json").write_text(json.dumps({"event_handlers": [handler]}))
@@ -108,6 +110,7 @@ class Recording:
             client.delete_value(key) if value is None else client.set_value(key, value)
 
 
+@pytest.mark.integration
 def test_no_order_removal_or_restart_of_handlers_repeats_a_run(launch, tmp_path):
     node, keys = Recording(launch, tmp_path / "a"), []
     node.start("web")
@@ -125,6 +128,8 @@ def test_no_order_removal_or_restart_of_handlers_repeats_a_run(launch, tmp_path)
         assert [node.runs(name, keys[-1]) for name in names] == [keys] * len(names)
 
 
+@pytest.mark.integration
+@pytest.mark.smoke
 def test_a_run_that_fails_is_repeated_until_it_succeeds(launch, tmp_path):
     node = Recording(launch, tmp_path / "a")
     node.start("value=if [ -e failed ]; then echo $SERF_VALUE_KEY >> web.runs; else touch failed; exit 1; fi")
@@ -132,6 +137,7 @@ def test_a_run_that_fails_is_repeated_until_it_succeeds(launch, tmp_path):
     assert node.runs("web", "app/a") == ["app/a"]
 
 
+@pytest.mark.integration
 def test_a_new_node_handles_present_values_before_old_deletes(launch, tmp_path):
     first = launch.serfmp("first", extra=["-orchestration", f"-state-dir={tmp_path}/first"])
     with Client(str(first.options.rpc)) as client:
@@ -143,6 +149,7 @@ def test_a_new_node_handles_present_values_before_old_deletes(launch, tmp_path):
     assert node.runs("web", "app/gone") == ["app/a", "app/b", "app/gone"]
 
 
+@pytest.mark.integration
 def test_the_values_and_records_of_0_2_0_open_whichever_worker_wrote_them(launch, tmp_path):
     node, state = Recording(launch, tmp_path / "a"), tmp_path / "a/state"
     for file in (ROOT / "tests/data/values-0.2.0").iterdir():
@@ -158,6 +165,7 @@ def test_the_values_and_records_of_0_2_0_open_whichever_worker_wrote_them(launch
     eventually(lambda: [path.name for path in state.glob("handled*")] == ["handled-values"], 60, "one record is left")
 
 
+@pytest.mark.integration
 def test_a_run_that_dies_with_its_worker_is_repeated_and_the_log_says_so(launch, tmp_path):
     runs = tmp_path / "runs"
     handler = f"value=echo run >> '{runs}'; sleep 60"
