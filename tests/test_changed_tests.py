@@ -86,8 +86,8 @@ def test_without_uncommitted_work_the_last_commit_counts_and_a_named_commit_reac
         commit(project)
     assert [select(project)[1], select(project, "HEAD~2")[1]] == ["high", "high sim"]
     with pytest.raises(subprocess.CalledProcessError) as error:
-        select(project, "mian")
-    assert "Cannot compare with mian" in error.value.stderr
+        select(project, "no-such-branch")
+    assert "Cannot compare with no-such-branch" in error.value.stderr
 
 
 def test_without_git_history_all_tests_are_affected(project):
