@@ -241,3 +241,20 @@ def test_an_unknown_group_is_refused(launch: Launcher, tmp_path: Path, group: st
     assert one.wait_exit(DEADLINE_S) == 1
     assert text in one.log()
     assert not psutil.pid_exists(one.pid)
+
+
+@pytest.mark.integration
+@pytest.mark.root
+@pytest.mark.parametrize("settings", ["{}", '{"monitor_group": "daemon"}'])
+def test_a_user_without_permission_is_told_so(launch: Launcher, tmp_path: Path, settings: str) -> None:
+    (tmp_path / "agent.json").write_text(settings)
+    bus = addresses(launch.serfmp("one", extra=[f"-config-file={tmp_path}/agent.json"]))
+    if "monitor_group" in settings:
+        Path(bus[0].removeprefix("ipc://")).parents[2].chmod(0o711)  # the test's own place, which only root may enter
+    BusMonitor(*bus).close()
+    os.seteuid(65534)
+    try:
+        with pytest.raises(ConnectError, match=r"permission denied: .* needs root \(sudo\)"):
+            BusMonitor(*bus)
+    finally:
+        os.seteuid(0)
