@@ -55,6 +55,10 @@ def run_instructions(text, directory, last=""):
     assert f"http://127.0.0.1:{FIRST_PORT}/ " in text
     lines = re.findall(r"^  (.*)", text.replace("serfmp top", "serfmp top -once"), re.MULTILINE)
     script = "".join(f'{line}\necho "exit $?"\n' for line in lines[: lines.index(last) + 1 if last else None])
+    # A person types more slowly than the handler runs.
+    script = re.sub(
+        r"(?m)^.* handlers --cluster$", r"for _ in $(seq 50); do \g<0> >/dev/null || break; done; \g<0>", script
+    )
     # An event for another host must not replace the one before it.
     script = re.sub(r"(.* (?:break|crash)) web\d", r"\g<0>\n\1 web9", script)
     return subprocess.check_output(["sh", "-c", script], cwd=directory, stderr=subprocess.STDOUT, text=True)
@@ -64,7 +68,8 @@ def follow_instructions(text, directory):
     """Run the printed commands, and check the effect of each."""
     assert list_states() == ["passing"] * 5
     output = run_instructions(text, directory)
-    assert [code for code in re.findall(r"(?m)^exit (\d+)", output) if code != "0"] == ["1"], output
+    assert [code for code in re.findall(r"(?m)^exit (\d+)", output) if code != "0"] == ["1", "1"], output
+    assert re.search(r"(?m)^web3 +demo +failing .* user:fail: exit status 1", output), output
     assert len(re.findall(r"web\d\.node\.serf", output)) == 5
     printed = mask_times(output.replace(str(FIRST_PORT + 10), "18510")).splitlines()
     for line in re.search(r"(?s)```console\n(\$ serfmp rollout .*?)```", (ROOT / "README.md").read_text())[

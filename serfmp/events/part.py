@@ -64,8 +64,12 @@ class WorkerPart:
         """Return the runs of a handler that the part has yet to submit, if it keeps any."""
         return None
 
-    def cancel_backlog(self, _identity: str, /) -> None:
-        """Drop the runs of `count_backlog`. The dispatcher cancels the submitted runs next."""
+    def cancel_backlog(self, _identity: str, /, *, keeps_queue: bool) -> None:
+        """Drop the runs of `count_backlog`, or only its retries. The dispatcher cancels the submitted runs next."""
+
+    def list_unapplied(self, _identity: str, /) -> list[str]:
+        """Return the events, such as `value:KEY`, whose state a handler lacks because its runs were cancelled."""
+        return []
 
     def stop(self) -> None:
         """Begin no further work, because the agent stops."""

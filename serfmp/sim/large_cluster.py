@@ -23,6 +23,7 @@ from msgspec import structs
 from serfmp.detector.effects import (
     Answer,
     AnswerStream,
+    AskProcess,
     CloseStream,
     Effect,
     Endpoint,
@@ -41,6 +42,7 @@ from serfmp.errors import InternalError
 from serfmp.model.core_config import CONSUMERS, CoreConfig
 from serfmp.model.definitions import RECORD_TAG, RecordVersion, Registration
 from serfmp.model.events import UserEventReceived
+from serfmp.model.handler_reports import ReportHandlers, encode_report
 from serfmp.model.members import MemberStatus
 from serfmp.model.owned_tags import LocalService
 from serfmp.model.services.announcing import derive_tags
@@ -65,6 +67,8 @@ HEADERS: Final = 28
 """Bytes of the headers of IPv4 and UDP."""
 LONGEST: Final = 400.0
 """Seconds after which a cluster counts as one that never agrees."""
+PROCESS_DELAY: Final = 0.005
+"""Seconds that the other processes of an agent need to report on its handlers, of which it has none."""
 ACKED: Final = "acked"
 """A fact that a member learns when its ack to a query has arrived."""
 
@@ -152,12 +156,20 @@ class LeanHost(SimulatedHost):
                     self._carry_out(effect)
                 elif isinstance(effect, (MemberChanged, Publish, RowChanged, QueryProgress)):
                     self.cluster.observe(self, effect)
+                elif isinstance(effect, AskProcess) and isinstance(effect.question, ReportHandlers):
+                    self._answer_later(effect, encode_report((), effect.question, self.now))
             if not core.has_output:
                 break
         if core.serf.outbox.size:
             for consumer in CONSUMERS:
                 core.acknowledge(consumer, core.serf.outbox.sequence)
         self._plan_wake(core)
+
+    def _answer_later(self, effect: AskProcess, answer: bytes) -> None:
+        def hand_in(core: ObservableCore) -> None:
+            core.process_answered(effect, answer, self.now)
+
+        self.cluster.scheduler.after(PROCESS_DELAY, lambda: self.handle_input(hand_in))
 
 
 class LargeCluster(Cluster):

@@ -12,7 +12,7 @@ A write whose run the operator has cancelled is not handled, but has no pending 
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Final
 
@@ -81,10 +81,15 @@ class PendingRuns:
         """Return the keys whose run is due."""
         return [key for key in self._due | self._old_deletes if self._is_pending(self._entries.get(key))]
 
-    def cancel(self) -> None:
-        """Cancel the runs for all present entries."""
-        unhandled = [entry for entry in self._entries.values() if not self._is_handled(entry)]
+    def cancel(self, kept: Collection[str] = ()) -> None:
+        """Cancel the runs for all present entries, except for those with the `kept` keys."""
+        unhandled = [entry for key, entry in self._entries.items() if key not in kept and not self._is_handled(entry)]
         self.cancelled = {entry.digest for entry in unhandled if self.spec.runs(ValueChanged(entry))}
+
+    def list_cancelled(self) -> list[str]:
+        """Return the keys whose present entry is not handled, because its run was cancelled."""
+        entries = self._entries.values() if self.cancelled else ()
+        return [entry.key for entry in entries if entry.digest in self.cancelled and not self._is_handled(entry)]
 
     def note_failure(self, key: str, report: str) -> float:
         """Record that the run for the present entry has failed. Return the seconds after which to `queue` the key."""

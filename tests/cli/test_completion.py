@@ -43,7 +43,7 @@ def test_zsh_and_fish_get_whole_words(tmp_path: Path, monkeypatch: pytest.Monkey
     assert suggested("value", "-format", "json", "s") == ["set", "status"]
     assert suggested("value", "-wait", "de") == ["delete"]
     assert suggested("value", "set", "key", "") == []
-    assert suggested("handlers", "") == ["run", "cancel"]
+    assert suggested("handlers", "") == ["run", "cancel", "clear"]
     assert suggested("config", "") == ["show"]
     assert suggested("members", "-nope", "-status", "f") == ["failed"]
     assert suggested("unknown", "") == []

@@ -92,6 +92,8 @@ def _instructions(host: WebHost, directory: Path) -> str:
         ),
         "Roll back": commands("rollout deploy v2 --rollback"),
         "Store a value on all nodes": commands("value set app/color green"),
+        "Let a handler fail on web3, and find it": commands("event --coalesce=false fail web3", "handlers --cluster"),
+        "Let it succeed again": commands("event --coalesce=false fail none"),
         "Break the service on web2, and crash the agent on web4": commands(
             "event --coalesce=false break web2", "event --coalesce=false crash web4"
         ),

@@ -7,13 +7,15 @@ from pathlib import Path
 
 
 def main() -> None:
-    """Deploy the release in the payload, or note an event that is meant for this host."""
+    """Deploy the release in the payload, or act on an event that is meant for this host."""
     payload = sys.stdin.buffer.read().strip()
     if os.environ["SERF_EVENT"] == "query":
         time.sleep(1)  # long enough to watch in the web UI
         Path("release").write_bytes(payload)
         sys.stdout.buffer.write(b"installed %s\n" % payload)
     elif payload == os.environ["SERF_SELF_NAME"].encode():
+        if os.environ["SERF_USER_EVENT"] == "fail":
+            sys.exit("This host was told to fail.")
         Path(os.environ["SERF_USER_EVENT"]).touch()
 
 

@@ -69,7 +69,9 @@ class WebHost:
             dns_addr=self.address("dns"),
             tags={"role": "web", "zone": ZONES[name]},
             services=[{"name": "web", "port": self.ports["web"], "check": check}],
-            event_handlers=[{"name": "demo", "on": ["query:deploy", "user:break", "user:crash"], **handler}],
+            event_handlers=[
+                {"name": "demo", "on": ["query:deploy", "user:break", "user:crash", "user:fail"], **handler}
+            ],
         )
 
     def address(self, kind: str) -> str:

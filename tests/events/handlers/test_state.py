@@ -1,0 +1,67 @@
+"""The verdict on a handler, from facts."""
+
+import pytest
+
+from serfmp.events.handlers.state import DROPPING_FOR, FAILING_FOR, Drops, Facts, Failure, OldestRun, judge
+
+NOW = 1_000_000.0
+
+
+def run(age, limit=0.0):
+    return OldestRun("user:sync", NOW - age, limit)
+
+
+def failure(event="user:backup", age=1.0, sequence=7):
+    return Failure(event, "exit status 3", NOW - age, NOW - age + FAILING_FOR, sequence)
+
+
+def drops(age):
+    return Drops(2, NOW - age, NOW - age + DROPPING_FOR)
+
+
+FAILED = [failure()]
+
+CASES = {
+    "idle": (Facts(), "ok", ""),
+    "a queue that has just moved": (Facts(run=run(59), still_since=NOW - 59), "ok", ""),
+    "a run within its timeout blocks others": (Facts(run=run(7000, 7200), still_since=NOW - 7000), "ok", ""),
+    "a run just after its timeout": (Facts(run=run(69, 10)), "ok", ""),
+    "a run long after its timeout": (Facts(run=run(70, 10)), "stuck", "inspect"),
+    "a slow run without a timeout": (Facts(run=run(359)), "ok", ""),
+    "an endless run": (Facts(run=run(360)), "stuck", "cancel"),
+    "a run without a timeout blocks others": (Facts(run=run(60), still_since=NOW - 60), "stuck", "cancel"),
+    "an event has just come behind it": (Facts(run=run(200), still_since=NOW - 1), "ok", ""),
+    "a run has just got its turn": (Facts(run=run(1), still_since=NOW - 200), "ok", ""),
+    "another handler blocks it": (Facts(still_since=NOW - 60), "stuck", "wait"),
+    "a retry blocks others": (Facts(still_since=NOW - 60, is_retrying=True, failures=FAILED), "stuck", "give-up"),
+    "a retry is pending": (Facts(is_retrying=True, would_wait=True, failures=FAILED), "failing", "give-up"),
+    "the last event failed": (Facts(failures=FAILED, last_event=7), "failing", "run"),
+    "another event came later": (Facts(failures=FAILED, last_event=8), "failing", "clear"),
+    "a manual run would wait": (Facts(failures=FAILED, last_event=7, would_wait=True), "failing", "clear"),
+    "a rollout failed": (Facts(failures=[failure("query:deploy", sequence=None)]), "failing", "clear"),
+    "a service change failed": (Facts(failures=[failure("service-change:web", 1, None)]), "failing", "run-event"),
+    "a template failed": (Facts(failures=FAILED, renders=True), "failing", "run"),
+    "a value is being tried again": (Facts(failures=[failure("value:a")], would_wait=True), "failing", "give-up"),
+    "a day has passed": (Facts(failures=[failure(age=FAILING_FOR)]), "ok", ""),
+    "a value is unapplied": (Facts(unapplied=["value:a"], failures=FAILED), "failing", "reload"),
+    "events were dropped": (Facts(drops=drops(599)), "dropping", "enlarge"),
+    "that was long ago": (Facts(drops=drops(600)), "ok", ""),
+    "failing is worse than dropping": (Facts(drops=drops(1), failures=FAILED), "failing", "clear"),
+}
+
+
+@pytest.mark.parametrize("case", CASES)
+def test_the_facts_decide_state_and_remedy(case):
+    facts, state, remedy = CASES[case]
+    verdict = judge(facts, NOW)
+    assert (verdict.state, verdict.remedy, bool(verdict.reason)) == (state, remedy, state != "ok")
+
+
+@pytest.mark.parametrize("case", [name for name, (_, state, _) in CASES.items() if state in {"stuck", "failing"}])
+def test_a_verdict_does_not_change_with_time_alone(case):
+    assert judge(CASES[case][0], NOW + 5) == judge(CASES[case][0], NOW)
+
+
+def test_the_reason_has_the_latest_failure_and_the_state_began_with_the_first():
+    verdict = judge(Facts(failures=[failure("user:a", 50), failure("user:b", 10)]), NOW)
+    assert (verdict.reason, verdict.since) == ("user:b: exit status 3, and 1 more", NOW - 50)
