@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from scripts.bench.bench import OURS, Bench
 from serfmp.model.handler_reports import create_survey, decode_reports
-from serfmp.sim.large_cluster import LargeCluster
+from serfmp.sim.large_cluster import LONGEST, LargeCluster
 from serfmp.sim.network import Conditions
 
 LIMITS = {0.0: 1.0, 0.01: 5.0}
@@ -21,7 +21,8 @@ def measure(bench: Bench) -> None:
         for host in cluster.running[: rounds * bench.repeat]:
             bench.log(f"{label}, from {host.name}")
             begun, number = cluster.now, cluster.request(host, create_survey(""))
-            cluster.run_until(lambda: number in host.answers, 60)  # noqa: B023  called within the iteration
+            while number not in host.answers and cluster.scheduler.step(begun + LONGEST):
+                pass
             reports = decode_reports(create_survey("").read_answer(host.answers[number].value) or {})
             table.add(f"{label}: time until the answer, s", OURS, cluster.now - begun, at_most=limit)
             table.add(f"{label}: unknown members", OURS, size - sum(not one["error"] for one in reports), at_most=0)
