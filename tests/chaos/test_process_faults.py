@@ -103,7 +103,7 @@ def check_events(agent, victim, load, peer_stream, client, margin):
         # On a busy machine, a process that spins looks as if it waited for a processor.
         pytest.param(ROLES, [Fault.SPIN], 0.5, DEADLINE_S, id="spin", marks=pytest.mark.quiet),
         pytest.param(["detector"], [Fault.KILL] * 6, 2.0, DEADLINE_S, id="detector-repeatedly", marks=pytest.mark.long),
-        pytest.param(ALL_ROLES, list(Fault), 2.0, 1.0, id="all", marks=[pytest.mark.quiet, pytest.mark.release]),
+        pytest.param(ALL_ROLES, list(Fault), 2.0, 1.0, id="all", marks=[pytest.mark.quiet, pytest.mark.soak]),
     ],
 )
 def test_no_peer_notices_a_fault_of_a_process_and_no_event_is_lost(

@@ -29,14 +29,15 @@ class Node:
         assert self.client.reload().ok
 
     def _write(self, handlers):
+        self.handlers = handlers
         (self.directory / "agent.json").write_text(json.dumps({"event_handlers": handlers, **self._settings}))
 
-    def await_backlog(self, name, **expected):
+    def await_backlog(self, name, deadline_s=60, **expected):
         def find():
             found = [one for one in self.client.handlers() if one.name == name and not one.error]
             return [one for one in found if all(getattr(one, key) == value for key, value in expected.items())]
 
-        return eventually(find, 60, f"{name} has {expected}")[0]
+        return eventually(find, deadline_s, f"{name} has {expected}")[0]
 
     def await_log(self, *words):
         eventually(lambda: len(lines(self.directory / "log")) >= len(words), 60, f"the runs for {words} have begun")

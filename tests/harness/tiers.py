@@ -21,6 +21,11 @@ def release(*values: object, id: str | None = None) -> object:
     return pytest.param(*values, id=id, marks=pytest.mark.release)
 
 
+def soak(*values: object, id: str | None = None) -> object:
+    """Return a case with the mark `soak`."""
+    return pytest.param(*values, id=id, marks=pytest.mark.soak)
+
+
 def long_after(count: int, values: Iterable[object]) -> list[object]:
     """Return cases, such as seeds, of which all but the first `count` have the mark `long`."""
     return [one if index < count else long(one) for index, one in enumerate(values)]

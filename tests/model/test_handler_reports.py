@@ -42,6 +42,7 @@ def test_all_handlers_are_counted_and_the_worst_are_listed():
         ("deploy", "deploy"),
         ("user:deploy", "all deploy users"),
         ("user:other", "all users"),
+        ("user", "all deploy users"),
         ("member-join", "all"),
         ("value:app/color", "apply"),
         ("value:db/size", ""),

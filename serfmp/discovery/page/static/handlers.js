@@ -21,7 +21,7 @@ export function handlerTable(rows, at, { withMember }) {
     { title: "Handler", cell: (row) => row.name },
     { title: "State", cell: (row) => ui.state(row.state) },
     { title: "Since", cell: (row) => row.seconds !== null && ui.time(at - row.seconds) },
-    { title: "Queued", class: "number", cell: (row) => ui.number(row.queued) },
+    { title: "Queue", cell: (row) => row.queued > 0 && `${ui.number(row.queued)} queued` },
     { title: "Reason", class: "wide", cell: (row) => row.reason },
   ];
   return table(columns, rows, (row) => `${row.node} ${row.name}`);
