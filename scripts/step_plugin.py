@@ -45,13 +45,18 @@ def pytest_sessionfinish(session: pytest.Session) -> Generator[None, None, None]
     assert isinstance(terminal, pytest.TerminalReporter)  # noqa: S101  for mypy
     reports = [*terminal.getreports("failed"), *terminal.getreports("error")]
     failed = sorted({report.nodeid for report in reports})
-    all_have_run = (
-        session.exitstatus == pytest.ExitCode.TESTS_FAILED
-        and not session.shouldfail
-        and not any(report.when == "collect" for report in reports)
-    )
-    if IS_CI and all_have_run and 0 < len(failed) <= MAX_REPEATED:
-        failed = [test for test in failed if not is_flaky(test, session.config, terminal)]
+    # Not after `-x`, a file that cannot be imported, or too many crashed workers.
+    ended = {one.nodeid for found in terminal.stats.values() for one in found if isinstance(one, pytest.TestReport)}
+    all_have_run = len(ended) == session.testscollected and ended.issuperset(failed) and not session.shouldfail
+    if (
+        IS_CI
+        and session.exitstatus == pytest.ExitCode.TESTS_FAILED
+        and all_have_run
+        and 0 < len(failed) <= MAX_REPEATED
+    ):
+        # pytest blames the last test of a file for the teardown of a fixture that others may have spoiled.
+        files = {one.nodeid: one.nodeid.partition("::")[0] for one in reports if one.when == "teardown"}
+        failed = [test for test in failed if not is_flaky(files.get(test, test), session.config, terminal)]
         if not failed:
             session.exitstatus = pytest.ExitCode.OK
     if FAILED_TESTS:
@@ -59,7 +64,7 @@ def pytest_sessionfinish(session: pytest.Session) -> Generator[None, None, None]
 
 
 def is_flaky(test: str, config: pytest.Config, terminal: pytest.TerminalReporter) -> bool:
-    """Repeat a test, and print the result. Return whether it passed every time."""
+    """Repeat a test or a file, and print the result. Return whether it passed every time."""
     options = [word for word in config.invocation_params.args if word not in config.option.file_or_dir]
     if config.pluginmanager.hasplugin("xdist"):
         options.append("-n0")
@@ -68,7 +73,7 @@ def is_flaky(test: str, config: pytest.Config, terminal: pytest.TerminalReporter
         done = subprocess.run(command, cwd=config.rootpath, capture_output=True, check=False)
         output = (done.stdout + done.stderr).decode(errors="replace")
         # A skipped test also exits with 0.
-        if done.returncode or not re.search(r"^1 passed\b", output, re.MULTILINE):
+        if done.returncode or not re.search(r"^\d+ passed\b", output, re.MULTILINE):
             terminal.write_line(f"\nThis test did not pass alone either: {test}")
             for line in output.splitlines():
                 terminal.write_line(f"    {line}")  # indented, so that steps.sh does not count it again

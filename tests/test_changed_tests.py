@@ -63,6 +63,7 @@ def select(project, *words):
         ("serfmp/high.py", "agent docs high", "high"),
         ("serfmp/values/detector/retained.py", "agent docs sim", ""),
         ("serfmp/page/static/main.js", "agent docs routes", ""),
+        ("scripts/sim.py", "agent docs", "sim"),
         ("README.md", "docs", ""),
         ("tests/test_new.py", "docs new", "new"),
         ("tests/page/conftest.py", "docs routes", ""),
@@ -77,7 +78,8 @@ def test_a_change_selects_the_tests_that_it_can_affect(project, path, affected, 
 def test_a_deleted_module_selects_its_importers_and_a_deleted_test_nothing(project):
     (project / "serfmp/low.py").unlink()
     (project / "tests/test_low.py").unlink()
-    assert select(project) == ("agent docs high", "")
+    (project / "serfmp/values/detector/retained.py").unlink()
+    assert select(project) == ("agent docs high sim", "")
 
 
 def test_without_uncommitted_work_the_last_commit_counts_and_a_named_commit_reaches_further(project):

@@ -80,3 +80,13 @@ def test_a_file_that_cannot_be_imported_fails_the_step(run_step, tmp_path):
     (tmp_path / "test_broken.py").write_text("import missing")
     code, lines = run_step("fails passes", options="-n 2")
     assert (code, (tmp_path / "fails passes").read_text(), lines[0]) == (1, ".", "one FAILED 0 2 0")
+
+
+def test_the_teardown_of_a_shared_fixture_is_repeated_with_all_its_tests(run_step, tmp_path):
+    fixture = "import pytest\n@pytest.fixture(scope='module')\ndef used(): yield (used := []); assert not used\n"
+    (tmp_path / "test_shared.py").write_text(f"{fixture}def test_a(used): used.append(1)\ndef test_b(used): pass\n")
+    assert run_step("passes")[0] == 1
+
+
+def test_a_run_that_has_lost_all_its_workers_fails_the_step(run_step):
+    assert run_step("crashes passes", "fails", options="-n 1 --max-worker-restart 0")[0] == 1
