@@ -10,6 +10,7 @@ from serfmp.model.doubt import COMPLETENESS_TABLE, Doubt
 from serfmp.model.members import MemberStatus
 from serfmp.sim.large_cluster import LargeCluster
 from serfmp.sim.network import Conditions
+from tests.harness.tiers import long, release, soak
 
 LIMIT_S = 300.0
 """Maximum seconds of a partition."""
@@ -63,15 +64,17 @@ def measure(seed, few, size, loss):
     return max(empty.values()), cluster.ever_stale & rest
 
 
-SOAK = [(few, size, seed) for few, size in ((3, 30), (5, 100), (10, 300)) for seed in range(20)]
+def list_cases():
+    """Yield twenty seeds for each size. Most seeds of the largest are only for the table in the manual."""
+    for few, size in ((3, 30), (5, 100), (10, 300)):
+        for number in range(20):
+            tier = long if (size, number) == (30, 0) else soak if size == 300 and number > 1 else release
+            yield tier(few, size, number)
 
 
-@pytest.mark.long
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("loss", [0.0, 0.3])
-@pytest.mark.parametrize(
-    ("few", "size", "number"), [SOAK[0], *(pytest.param(*row, marks=pytest.mark.release) for row in SOAK[1:])]
-)
+@pytest.mark.parametrize(("few", "size", "number"), list(list_cases()))
 def test_a_small_group_soon_serves_the_last_known_instances_and_the_majority_never_does(few, size, number, loss):
     empty_s, stale = measure(number, few, size, loss)
     print(f"{few} of {size}, loss {loss}, seed {number}: empty for {empty_s:.1f} s")  # noqa: T201  shown by -rP
