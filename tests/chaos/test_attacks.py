@@ -28,6 +28,9 @@ SHORT_S, LONG_S = 2.0, 12.0
 TIMES = {"ack": (0.99, 0.02), "join": (0.5, 0.2), "call": (0.5, 0.1)}
 """The quantile that may double under attack, and the seconds below which a difference is noise."""
 
+KNOWN_DELAYS = {("expanding_streams", "ack"): 0.1}
+"""The seconds that docs/internals/fault-tests.md admits."""
+
 QUICK = ("expanding_streams", "nested_states", "idle_streams", "idle_clients", "colliding_keys")
 
 
@@ -87,4 +90,5 @@ def test_honest_peers_are_served_during_an_attack(launch, tmp_path, attack, goss
         assert math.inf not in during[kind], kind
         # Among invented members, joins and calls take as long as in any cluster of that size.
         if seconds == LONG_S and attack != "invented_members":
-            assert quantile(during[kind], share) <= max(2 * quantile(before[kind], share), noise), kind
+            limit = max(2 * quantile(before[kind], share), noise, KNOWN_DELAYS.get((attack, kind), 0))
+            assert quantile(during[kind], share) <= limit, kind
