@@ -164,7 +164,8 @@ def test_monitors_that_do_not_read_lose_messages_and_delay_no_others(stage: Stag
         stage.publish(*(f"user.{number}" for number in range(start, start + 512)))
         for number in range(start, start + 512):
             assert receive(reader)[1]["family_number"] == number + 1
-    assert stage.ask()["number"] >= count
+    # The snapshot that was made for the other asker may still be fresh.
+    eventually(lambda: stage.ask()["number"] >= count, DEADLINE_S, "a snapshot has all messages")
     for socket in stopped:
         numbers = []
         while socket.poll(200):
