@@ -10,7 +10,8 @@ Where `linux` has no such module, as for `scripts`, Linux uses that of `posix`. 
 
 * The agent's processes: `children`, `guard`, `signals`, `signal_mask`, `reload_signal`, `title`, `memory`, `bus`,
   `polling` and `descriptors`.
-* Users' commands: `commands`, `scripts`, `script_types`, `capture`, `orphans`, `programs` and `host_socket`.
+* Users' commands: `commands`, `scripts`, `script_types`, `capture`, `orphans`, `programs`, `process_tree`,
+  `survivors` and `host_socket`.
 * Tasks as root, and systemd: `task_server`, `task_calls`, `task_records`, `ownership` and `unit`.
 * The network: `sockets`, `plain_sockets`, `connections`, `keepalive`, `reply_source`, `interfaces` and `own_host`.
 * Files: `files` and `paths`.

@@ -50,6 +50,7 @@ def capture(line: str, seconds: float, size_limit: int, directory: str = "") -> 
 
 
 if sys.platform == "win32":
+    from serfmp.system.process_tree import list_tree
 
     def _start(line: str, output: IO[bytes], errors: IO[bytes]) -> subprocess.Popen[bytes]:
         return subprocess.Popen(line, shell=True, stdin=subprocess.DEVNULL, stdout=output, stderr=errors)  # noqa: S602
@@ -58,9 +59,9 @@ if sys.platform == "win32":
         import psutil
 
         if process.poll() is None:
-            with suppress(psutil.Error):
-                for child in psutil.Process(process.pid).children(recursive=True):
-                    child.kill()
+            for pid in list_tree(process.pid)[1:]:
+                with suppress(psutil.Error):
+                    psutil.Process(pid).kill()
             process.kill()
 
 else:

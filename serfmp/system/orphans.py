@@ -14,12 +14,13 @@ from __future__ import annotations
 import os
 import signal
 import sys
-from collections.abc import Collection, Iterator
+from collections.abc import Collection
 from contextlib import suppress
 
 from serfmp.system import BACK_END
 from serfmp.system.children import become_subreaper
-from serfmp.system.host import read_stat
+from serfmp.system.host import read_state
+from serfmp.system.process_tree import list_children
 
 if sys.platform == "win32":
 
@@ -49,7 +50,7 @@ else:
         `known` are the other children of this process. Raise OSError if the processes cannot be listed.
         """
         if BACK_END == "linux":
-            session, candidates = os.getsid(0), list(_list_children())
+            session, candidates = os.getsid(0), [pid for pid in list_children(os.getpid()) if read_state(pid) != "Z"]
         else:
             import psutil
 
@@ -81,16 +82,3 @@ else:
             for pid in set(psutil.pids()).difference(known, {0}):
                 with suppress(ChildProcessError):
                     os.waitpid(pid, os.WNOHANG)
-
-    def _list_children() -> Iterator[int]:
-        """Yield the pid of each child that has not exited. Raise OSError if the processes cannot be listed."""
-        own = os.getpid()
-        for entry in os.listdir("/proc"):  # noqa: PTH208  names, not paths
-            if not entry.isdecimal():
-                continue
-            try:
-                fields = read_stat(int(entry))
-            except (FileNotFoundError, ProcessLookupError, PermissionError):  # it has ended, or is hidden
-                continue
-            if fields and int(fields[4]) == own and fields[3] != b"Z":
-                yield int(entry)

@@ -14,7 +14,6 @@ import sys
 import time
 from collections.abc import Iterable
 from contextlib import suppress
-from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
 from serfmp.system import BACK_END
@@ -97,13 +96,16 @@ if sys.platform == "win32":
 
 else:
     from serfmp.system.posix.descendants import list_descendants, list_pids
+    from serfmp.system.process_tree import list_children
 
     def list_programs(host: Group, known: Iterable[Program] = (), /) -> list[Program]:
         """Return the processes in the group of a host, in those that its children lead, and below them.
 
         The groups of programs that were `known` earlier count, too: their parents may have exited since.
         """
-        groups = {host.pid, *_list_children(host.pid), *(program.group for program in known)}
+        groups = {host.pid, *(program.group for program in known)}
+        with suppress(OSError):
+            groups.update(list_children(host.pid))
         members = {}
         for pid in list_pids():
             # The group is much cheaper to learn than the rest, and a host may have thousands of processes.
@@ -157,24 +159,12 @@ else:
 
 if sys.platform == "linux" and BACK_END == "linux":
 
-    def _list_children(pid: int) -> list[int]:
-        try:
-            return [int(word) for word in Path(f"/proc/{pid}/task/{pid}/children").read_bytes().split()]
-        except OSError:  # not every kernel has the file
-            return []
-
     def _describe(pid: int) -> _Process | None:
         fields = read_stat(pid)
         return _Process(int(fields[4]), int(fields[22])) if fields and fields[3] != b"Z" else None
 
 else:
     import psutil
-
-    def _list_children(pid: int) -> list[int]:
-        try:
-            return [child.pid for child in psutil.Process(pid).children()]
-        except psutil.Error:
-            return []
 
     def _describe(pid: int) -> _Process | None:
         try:

@@ -37,6 +37,7 @@ import psutil
 from serfmp.bound import Bound
 from serfmp.errors import UserError, system_error_text
 from serfmp.system import files
+from serfmp.system.process_tree import list_tree
 from serfmp.system.script_types import OUTPUT_WAIT, READ_SIZE
 from serfmp.system.task_calls import NAME_PATTERN, NO_RESULT, Call, Report, encode_line, find_task
 from serfmp.system.task_records import (
@@ -105,12 +106,15 @@ def _describe(error: Exception) -> str:
 
 def _list_processes(group: int) -> list[psutil.Process]:
     """Return the descendants of this process, and the orphans in the task's process group with theirs."""
-    processes = psutil.Process().children(recursive=True)
-    for process in psutil.process_iter():
-        with suppress(psutil.NoSuchProcess, ProcessLookupError):
-            if sys.platform != "win32" and os.getpgid(process.pid) == group and process not in processes:
-                processes += [process, *process.children(recursive=True)]
-    return list(dict.fromkeys(processes))
+    roots, processes = [os.getpid()], []
+    for pid in psutil.pids():
+        with suppress(ProcessLookupError):
+            if sys.platform != "win32" and os.getpgid(pid) == group:
+                roots.append(pid)
+    for pid in list_tree(*roots)[1:]:
+        with suppress(psutil.NoSuchProcess):
+            processes.append(psutil.Process(pid))
+    return processes
 
 
 class _Server:

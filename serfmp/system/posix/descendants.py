@@ -15,7 +15,7 @@ from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
 
-from serfmp.system import BACK_END
+from serfmp.system import BACK_END, process_tree
 
 assert sys.platform != "win32"
 
@@ -25,10 +25,12 @@ def list_descendants(groups: Collection[int], members: Collection[int] = ()) -> 
 
     `members` are the processes of the groups, if the caller knows them.
     """
-    if BACK_END == "linux" and os.path.exists("/proc/thread-self/children"):  # noqa: PTH110  not every kernel has it
-        return _walk(groups, members or _read_children(os.getpid()), _read_children)
-    children = _map_children(groups)
-    return _walk(groups, [pid for pids in children.values() for pid in pids], lambda pid: children.get(pid, ()))
+    if not process_tree.IS_CHEAP:
+        children = _map_children(groups)
+        return _walk(groups, [pid for pids in children.values() for pid in pids], lambda pid: children.get(pid, ()))
+    with suppress(OSError):
+        return _walk(groups, members or process_tree.list_children(os.getpid()), process_tree.list_children)
+    return {}
 
 
 def list_session(session: int) -> dict[int, int]:
@@ -70,17 +72,8 @@ def _walk(
     return found
 
 
-def _read_children(pid: int) -> list[int]:
-    children: list[int] = []
-    with suppress(OSError):
-        for thread in os.listdir(f"/proc/{pid}/task"):  # noqa: PTH208  each thread lists only its own children
-            with suppress(OSError), open(f"/proc/{pid}/task/{thread}/children", "rb", buffering=0) as file:  # noqa: PTH123  faster
-                children += map(int, file.read().split())
-    return children
-
-
 def _map_children(groups: Collection[int]) -> dict[int, list[int]]:
-    """Return the processes in the sessions of these groups, by their parent."""
+    """Return the processes in the sessions of these groups, by their parent, in one pass over all processes."""
     import psutil
 
     places = {}
