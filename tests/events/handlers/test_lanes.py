@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import itertools
+import sys
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -267,3 +270,34 @@ def run_steps(run: Run, steps: list[tuple[str, int]]) -> None:
     assert not any(vars(run.lanes._members).values())
     assert not run.lanes._startable
     assert run.lanes._queued_bytes == 0
+
+
+def count_calls(work) -> int:
+    """Return the number of calls that `work` makes, including each step of a generator."""
+    calls = itertools.count()
+    sys.setprofile(lambda *_: next(calls))
+    try:
+        work()
+    finally:
+        sys.setprofile(None)
+    return next(calls)
+
+
+@pytest.mark.parametrize("operation", ["cancel", "overflow", "make-room", "run"])
+def test_the_work_for_a_lane_that_handlers_share_grows_in_proportion_to_its_length(operation) -> None:
+    def measure(length):
+        lanes, policy = Lanes(), QueuePolicy(order=Order.AGENT, limit=length)
+        # The runs of `a` are in front, where a search for those of `b` has to pass them.
+        queued = [create(number, "ab"[number // length], "agent", policy, number) for number in range(2 * length)]
+        later = [create(2 * length + number, "b", "agent", policy) for number in range(length)]
+        for one in queued:
+            lanes.push(one)
+        step, items = {
+            "cancel": (lanes.drop, queued[length:]),
+            "overflow": (lanes.push, later),
+            "make-room": (lambda _: lanes.drop_from_largest(), later),
+            "run": (lambda _: lanes.finish(lanes.next()), later),
+        }[operation]
+        return count_calls(lambda: list(map(step, items)))
+
+    assert measure(400) < 2.2 * measure(200)
