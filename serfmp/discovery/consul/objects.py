@@ -95,8 +95,8 @@ def health_fields(listing: Listing, datacenter: str) -> Fields:
     """Return an instance with its node and all checks that decide whether it is used."""
     instance, host = listing.instance, listing.host
     checks = service_checks(instance, host)
-    if instance.is_recorded:
-        checks.insert(0, node_check(host))
+    # Consul has the check of the node first. But programs rely on `Checks[0]` of an instance that is only a tag.
+    checks.insert(0 if instance.is_recorded else len(checks), node_check(host))
     return {"Node": node_fields(host, datacenter), "Service": service_fields(instance, host), "Checks": checks}
 
 

@@ -106,7 +106,7 @@ class ConsulRoutes:
         return query.answer(_SERVICES, catalog.services_index, partial(self._respond, build))
 
     def states(self, request: HttpRequest, state: str) -> HttpResponse | Wait:
-        """Return the checks in a state: the checks of all instances, and of the nodes that have records."""
+        """Return the checks in a state: the checks of all instances, and of their nodes."""
         catalog = self._catalog
         query = ConsulQuery(request, catalog, "filter", "node-meta")
         selection = Selection(query.options, objects.CHECK_SHAPE)
@@ -116,10 +116,12 @@ class ConsulRoutes:
 
         def select() -> list[CatalogNode | Listing]:
             listings = catalog.select(None)
-            hosts = {one.node: one.host for one in listings if one.details}
+            hosts = {one.node: one.host for one in listings}
             # A lost member replaces the failed member, whose check would condemn the stale instances.
-            hosts |= {one.node: one.host for one in listings if one.details and one.lost}
-            return [*hosts.values(), *listings]
+            hosts |= {one.node: one.host for one in listings if one.lost}
+            # As in `objects.health_fields`, the check of a node that has only tags comes last.
+            first = [hosts.pop(node) for node in dict.fromkeys(one.node for one in listings if one.details)]
+            return [*first, *listings, *hosts.values()]
 
         def encode(part: CatalogNode | Listing) -> bytes:
             # Traefik asks for the instances only if this answer differs. With the number, it also differs for a new tag

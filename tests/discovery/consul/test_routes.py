@@ -70,7 +70,9 @@ def test_an_instance_that_is_only_a_tag_has_the_tags_and_the_address_of_its_node
     (entry,) = reader.get("health/service/web?tag=role=Web")
     fields = {"ID": "web", "Service": "web", "Tags": ["role=Web"], "Address": "127.0.0.1", "Port": 80, "Meta": {}}
     assert entry["Service"] == fields | {"Weights": {"Passing": 1, "Warning": 1}}
-    assert list_states(entry["Checks"]) == list_states(reader.get("health/state/any")) == [("service:web", "passing")]
+    for checks in (entry["Checks"], reader.get("health/state/any")):
+        assert [check["CheckID"] for check in checks] == ["service:web", "serfHealth"]
+        assert {check["Status"] for check in checks} == {"passing"}
     assert reader.get("health/service/web?tag=role=web") == reader.get("health/service/web?tag=role=Web&tag=a") == []
     assert reader.get("health/service/web?filter=" + quote('Service.Kind == ""')) == [entry]
 
@@ -85,6 +87,18 @@ def test_a_failed_node_and_a_drain_show_as_a_critical_check(verdict, status, is_
     assert list_states(critical) == list_states(reader.get("health/state/critical"))
     assert len(critical) == (1 if is_drained else len(entry["Checks"]))
     assert reader.get("health/service/web?passing") == []
+
+
+@pytest.mark.parametrize("is_remembered", [False, True])
+def test_a_failed_node_that_has_only_tags_has_the_same_checks_in_every_route(is_remembered):
+    reader, tags = Reader(), {"svc.web": "80"}
+    reader.add("N", tags=tags, status=MemberStatus.FAILED)
+    if is_remembered:
+        reader.catalog.set_lost("N", LostMember(make_member("N", tags=tags), 0.0))
+    (entry,) = reader.get("health/service/web")
+    status = "passing" if is_remembered else "critical"
+    for checks in (entry["Checks"], reader.get(f"health/state/{status}"), reader.get("health/node/n")):
+        assert sorted(list_states(checks)) == [("serfHealth", status), ("service:web", status)]
 
 
 def test_a_remembered_member_passes_in_every_route():
