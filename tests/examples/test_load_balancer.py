@@ -29,6 +29,7 @@ if TYPE_CHECKING:
 EXAMPLE = Path(__file__).resolve().parents[2] / "examples" / "load-balancer"
 DEADLINE_S = 60.0
 HAPROXY = shutil.which("haproxy")
+START, RELOAD = re.findall(r"haproxy -D [^'\n]*", (EXAMPLE / "README.md").read_text(encoding="utf-8"))
 
 pytestmark = [
     pytest.mark.integration,
@@ -68,6 +69,7 @@ class Balancer:
         # Short, for haproxy's unix socket.
         self.directory = directory
         self.front = launch.options("front").bind
+        self.environment = {**os.environ, "DIR": str(directory), "BIND": str(self.front)}
         self.agent = launch.serfmp("balancer")
         self.renderer: subprocess.Popen[bytes] | None = None
         self.statuses: Counter[int] = Counter()
@@ -76,12 +78,11 @@ class Balancer:
         """Start the renderer."""
         template = f"{EXAMPLE}/haproxy.cfg.j2:{self.directory}/haproxy.cfg:{reload}"
         program = [sys.executable, "-m", "serfmp", "render", f"-rpc-addr={self.agent.options.rpc}"]
-        environment = {**os.environ, "DIR": str(self.directory), "BIND": str(self.front)}
-        return subprocess.Popen([*program, f"-template={template}", *words], env=environment)
+        return subprocess.Popen([*program, f"-template={template}", *words], env=self.environment)
 
     def follow(self) -> None:
         """Start the renderer that reloads haproxy."""
-        self.renderer = self.render(reload=f"kill -USR2 $(cat {self.directory}/haproxy.pid)")
+        self.renderer = self.render(reload=RELOAD)
 
     @property
     def configuration(self) -> str:
@@ -111,22 +112,30 @@ class Balancer:
 def balancer(launch: Launcher, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Balancer]:
     found = Balancer(launch, tmp_path_factory.mktemp("b"))
     assert found.render("-once").wait(DEADLINE_S) == 0
-    pid_file = found.directory / "haproxy.pid"
-    haproxy = subprocess.Popen(
-        [str(HAPROXY), "-W", "-f", str(found.directory / "haproxy.cfg"), "-p", str(pid_file)],
-        stdout=subprocess.DEVNULL,
-        stderr=subprocess.DEVNULL,
-    )
+    subprocess.run(START, shell=True, check=True, env=found.environment)
     try:
-        eventually(lambda: pid_file.exists() and pid_file.read_text().strip(), DEADLINE_S, "haproxy runs")
         eventually(lambda: found.ask() is not None, DEADLINE_S, "haproxy answers", ignoring=(OSError,))
         found.follow()
         yield found
     finally:
-        for process in (found.renderer, haproxy):
-            if process is not None:
-                process.terminate()
-                process.wait(DEADLINE_S)
+        if found.renderer is not None:
+            found.renderer.terminate()
+            found.renderer.wait(DEADLINE_S)
+        os.kill(int((found.directory / "haproxy.pid").read_text()), signal.SIGTERM)
+
+
+def test_no_reload_is_lost_if_the_next_one_follows_at_once(launch: Launcher, tmp_path_factory) -> None:
+    found = Balancer(launch, tmp_path_factory.mktemp("b"))
+    assert found.render("-once").wait(DEADLINE_S) == 0
+    text, file = found.configuration, found.directory / "haproxy.cfg"
+    subprocess.run(START, shell=True, check=True, env=found.environment)
+    try:
+        for number in range(1, 21):
+            file.write_text(f"{text}    http-request return status 200 content-type text/plain string {number}\n")
+            subprocess.run(RELOAD, shell=True, check=True, env=found.environment)
+        eventually(lambda: found.ask() == "20", DEADLINE_S, "haproxy has the last file")
+    finally:
+        os.kill(int((found.directory / "haproxy.pid").read_text()), signal.SIGTERM)
 
 
 def web(launch: Launcher, name: str, balancer: Balancer, stack: contextlib.ExitStack) -> Agent:
