@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Final
 
 import msgspec
+from msgspec.structs import replace
 
 from serfmp.config.template import Template
 from serfmp.config.text_files import read_bytes
@@ -24,6 +25,7 @@ from serfmp.errors import UserError
 from serfmp.render.plan import Memory
 from serfmp.system.files import NONBLOCK, find_group, find_name_fault, find_user, lock, own_user, set_rights
 from serfmp.system.paths import containing_directory, open_file, replace_file, temporary_base, write_at
+from serfmp.system.survivors import Survivors
 from serfmp.text.digests import short_digest
 
 SIZE_LIMIT: Final = 256 * 1024 * 1024
@@ -86,7 +88,7 @@ class Destination:
             self.close()
             self._lock, self._stem = os.dup(descriptor), stem
         if locks and self.memory == Memory():
-            self.remember(known)  # the lock file was removed, or the path leads to a new directory
+            self._store(known)  # the lock file was removed, or the path leads to a new directory
 
     def close(self) -> None:
         """Release the lock."""
@@ -95,7 +97,14 @@ class Destination:
             self._lock = -1
 
     def remember(self, memory: Memory) -> None:
-        """Store another memory."""
+        """Store another memory. It may be an earlier one, from before a command that has left processes."""
+        self._store(replace(memory, survivors=self.memory.survivors))
+
+    def remember_survivors(self, survivors: Survivors) -> None:
+        """Store what is left of killed commands."""
+        self._store(replace(self.memory, survivors=tuple(survivors.runs)))
+
+    def _store(self, memory: Memory) -> None:
         if memory != self.memory:
             data = json.dumps(msgspec.structs.asdict(memory), default=sorted).encode()  # sets become lists
             with _explained("write", f"{self._stem}.lock"):

@@ -14,6 +14,8 @@ from contextlib import suppress
 from typing import IO, Final, NamedTuple
 
 from serfmp.system.paths import temporary_base
+from serfmp.system.process_tree import list_tree
+from serfmp.system.survivors import Survivors
 
 POLL_S: Final = 0.01
 """Seconds between two checks of the command."""
@@ -29,8 +31,13 @@ class Captured(NamedTuple):
     """The beginnings of standard output and standard error. One byte more than the limit shows that there was more."""
 
 
-def capture(line: str, seconds: float, size_limit: int, directory: str = "") -> Captured:
-    """Run a command, then end all processes that it has left. `directory` is for the files. Raise OSError."""
+def capture(
+    line: str, seconds: float, size_limit: int, directory: str = "", survivors: Survivors | None = None
+) -> Captured:
+    """Run a command, then end all processes that it has left. Raise OSError.
+
+    `directory` is for the files. If the command exceeds a limit, `survivors` gets its processes.
+    """
     deadline = time.monotonic() + seconds
     with (
         tempfile.TemporaryFile(dir=directory or temporary_base()) as output,
@@ -42,6 +49,8 @@ def capture(line: str, seconds: float, size_limit: int, directory: str = "") -> 
                 if any(os.fstat(file.fileno()).st_size > size_limit for file in (output, errors)):
                     break
                 time.sleep(POLL_S)
+            if code is None and survivors is not None:
+                survivors.add(list_tree(process.pid))
         finally:
             _kill(process)
         output.seek(0)
@@ -50,7 +59,6 @@ def capture(line: str, seconds: float, size_limit: int, directory: str = "") -> 
 
 
 if sys.platform == "win32":
-    from serfmp.system.process_tree import list_tree
 
     def _start(line: str, output: IO[bytes], errors: IO[bytes]) -> subprocess.Popen[bytes]:
         return subprocess.Popen(line, shell=True, stdin=subprocess.DEVNULL, stdout=output, stderr=errors)  # noqa: S602

@@ -135,6 +135,17 @@ def read_state(pid: int) -> str:
         return ""
 
 
+def read_start(pid: int) -> float | None:
+    """Return a number for the start of a process; None if it has exited, or the system does not show it."""
+    if not _HAS_PROCFS:
+        return None if read_state(pid) == "Z" else _ask_psutil(pid, lambda process: float(process.create_time()))
+    try:
+        fields = read_stat(pid)
+        return None if fields[3] == b"Z" else float(fields[22])
+    except (OSError, KeyError, ValueError):
+        return None
+
+
 def read_age(pid: int) -> float | None:
     """Return the seconds since the start of a process, or None if the system does not show them."""
     if not _HAS_PROCFS:

@@ -72,6 +72,7 @@ class PythonExecutor:
         spec = self._handlers.get(queued.identity, queued)
         call = _make_call(invocation, self._child.config)
         pool = self._find_pool(spec)
+        pool.gets_queries |= bool(invocation.cause.deadline)
         run = PythonRun(pool, spec, invocation, frame((_action(spec).function, call)), call[3], on_end)
         run.variables, invocation.variables = invocation.variables, None
         file = spec.run.environment_file

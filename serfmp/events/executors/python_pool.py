@@ -7,7 +7,8 @@ A call is sent to one host only: if that dies, the run has failed, and only `ret
 the run that has waited longest.
 
 A host is retired after a reload, a change of its `env_file`, `max_runs`, `max_memory` and `max_failures`, and before a
-retry: a library may keep a connection that is dead. The spare hosts of a past burst are retired after `SPARE_TIME`.
+retry: a library may keep a connection that is dead. The spare hosts of a past burst are retired after `SPARE_TIME`,
+unless the pool gets queries: those of the next burst would expire during the imports.
 """
 
 from __future__ import annotations
@@ -16,6 +17,8 @@ from collections import deque
 from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Final
+
+from msgspec.structs import replace
 
 from serfmp.events.executors import PreparedRun, ShortageError, StartError
 from serfmp.events.executors.stopping import await_end
@@ -83,11 +86,15 @@ class PythonRun(PreparedRun):
         if self._result is not None:
             return
         self._result = result
-        if self._interruption is None:
+        if (interruption := self._interruption) is None:
             self._on_end(result)
-        else:
-            loop, on_gone = self._pool.child.loop, partial(self._on_end, result)
-            await_end(loop, self._interruption, max(0.0, self._kills_at - loop.clock()), self._warn, on_gone)
+            return
+
+        def on_gone() -> None:
+            self._on_end(replace(result, survivors=tuple(program.pid for program in interruption.programs)))
+
+        loop = self._pool.child.loop
+        await_end(loop, interruption, max(0.0, self._kills_at - loop.clock()), self._warn, on_gone)
 
     def progress(self) -> Result:
         """Return what the call has printed, and its duration until now."""
@@ -130,6 +137,8 @@ class HostPool:
         self._early_after = 0.0
         self.had_turn = False
         """Whether the executor has tried to start a host ahead of its use."""
+        self.gets_queries = False
+        """Whether a call has had a deadline."""
 
     @property
     def is_unused(self) -> bool:
@@ -174,6 +183,8 @@ class HostPool:
 
     def retire_spares(self, kept: int) -> None:
         """Retire the hosts that have been idle for `SPARE_TIME`, except the first `kept`, which calls prefer."""
+        if self.gets_queries:
+            return
         now = self.clock()
         for host in [host for host in self.hosts if not host.is_retired][kept:]:
             if host.is_idle and now - host.used_at >= SPARE_TIME:

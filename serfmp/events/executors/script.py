@@ -281,7 +281,9 @@ class Script:
         for output, (tail, size) in (kept or {}).items():
             output.tail, output.size = tail, size
         result = replace(self.progress(), code=code if code >= 0 else None, signal=max(0, -code))
-        if IS_SH and result.code and not self.is_stopped:
+        if self.is_stopped:
+            return replace(result, survivors=tuple(self.group.list_pids())) if self.group.exists() else result
+        if IS_SH and result.code:
             return replace(result, explanation=explain_output(result))
         return result
 

@@ -1,7 +1,8 @@
 """Waits for the last process of a stopped run, so that the next run does not overlap with its cleanup.
 
 The wait has a limit. A killed process may hang in the kernel or stay a zombie. One that the agent may not signal may be
-a daemon started through `sudo`, and would block the handler, and so a rollback, for as long as it lives.
+a daemon started through `sudo`, and would block the handler, and so a rollback, for as long as it lives. Only runs that
+repeat by themselves are limited by what is left (`serfmp.system.survivors`).
 """
 
 from collections.abc import Callable

@@ -8,7 +8,7 @@ import msgspec
 from serfmp.events.handlers.results import Result
 from serfmp.model.events import MembersChanged, QueryReceived
 from serfmp.model.handler_specs import HandlerEvent, HandlerSpec
-from serfmp.model.run_policy import Order
+from serfmp.model.run_policy import UNTIL_DONE, Order
 from serfmp.process.packing import pack, unpack
 
 _OVERHEAD: Final = 160
@@ -37,6 +37,8 @@ class Job(msgspec.Struct, frozen=True):
     """If the handler is a task: the ID by which the successor of this worker can follow its run."""
     resumes: bool = False
     """Whether the successor submits the same job again, and that must take over a task with this `run_id`."""
+    repeats: bool = False
+    """Whether the part submits it again after each failure, without a limit."""
 
 
 class Tick(msgspec.Struct, frozen=True):
@@ -118,6 +120,12 @@ class Invocation(msgspec.Struct):
         events = [first, *map(self._decode, self.causes[1:])]
         members = [member for event in events if isinstance(event, MembersChanged) for member in event.members]
         return MembersChanged(first.sequence, first.kind, tuple(members))
+
+    @property
+    def repeats(self) -> bool:
+        """Whether failed runs are followed by further ones without a limit, although nobody asks for them."""
+        job = self.cause.job
+        return self.cause.tick is not None or bool(job and job.repeats) or self.spec.queue.retries == UNTIL_DONE
 
     @property
     def output_limit(self) -> int:

@@ -66,6 +66,8 @@ class Result(msgspec.Struct, frozen=True):
     was_refused: bool = False
     """Whether a TCP or HTTP check has found that nothing listens."""
     fate: Fate = Fate.ENDED
+    survivors: tuple[int, ...] = ()
+    """The processes of a stopped run that SIGKILL has not ended."""
 
     @property
     def tail(self) -> bytes:

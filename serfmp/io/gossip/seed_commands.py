@@ -20,6 +20,7 @@ from serfmp.errors import UserError, command_failure_text, system_error_text
 from serfmp.io.gossip.resolver import resolve
 from serfmp.process.background import BackgroundThread
 from serfmp.system.capture import capture
+from serfmp.system.survivors import Survivors
 from serfmp.text.plurals import and_more
 from serfmp.wire.address import join_host_port
 from serfmp.wire.join_address import EXEC_SCHEME, describe_seed, parse_join_address
@@ -76,6 +77,7 @@ class SeedCommand:
         """The callbacks for the next result. The detector asks once for its join, and once for its search."""
         self._next_run = loop.clock()
         self._warning = ""
+        self._survivors = Survivors()
 
     def ask(self, port: int, done: Done) -> None:
         """Call `done` with the result of the present run, or of a new one. `port` is for addresses without one."""
@@ -84,7 +86,8 @@ class SeedCommand:
             self._loop.call_later(max(0.0, self._next_run - self._loop.clock()), partial(self._start, port))
 
     def _start(self, port: int) -> None:
-        self._thread.submit(partial(run_seed_command, self._seed, port, directory=self._directory), self._end)
+        run = partial(run_seed_command, self._seed, port, directory=self._directory, survivors=self._survivors)
+        self._thread.submit(run, self._end)
 
     def _end(self, listing: Listing | None, error: str) -> None:
         self._next_run = self._loop.clock() + PAUSE_S
@@ -97,13 +100,15 @@ class SeedCommand:
             done(listing.seeds if listing else None, error)
 
 
-def run_seed_command(seed: str, port: int, *, directory: str = "", seconds: float = COMMAND_S) -> Listing:
+def run_seed_command(
+    seed: str, port: int, *, directory: str = "", seconds: float = COMMAND_S, survivors: Survivors | None = None
+) -> Listing:
     """Run the command of a seed, and return `address:port` for what it prints. Raise `UserError` if there is none.
 
     The caller must have the seed from the operator's own configuration. This blocks.
     """
     deadline = time.monotonic() + seconds
-    listing = parse_output(_read_output(seed.removeprefix(EXEC_SCHEME), seconds, directory))
+    listing = parse_output(_read_output(seed.removeprefix(EXEC_SCHEME), seconds, directory, survivors))
     chosen = listing.seeds
     if len(chosen) > ADDRESSES_LIMIT:
         chosen = random.sample(chosen, ADDRESSES_LIMIT)
@@ -121,9 +126,11 @@ def run_seed_command(seed: str, port: int, *, directory: str = "", seconds: floa
     return Listing(list(dict.fromkeys(found))[:ADDRESSES_LIMIT], faults)
 
 
-def _read_output(line: str, seconds: float, directory: str) -> bytes:
+def _read_output(line: str, seconds: float, directory: str, survivors: Survivors | None) -> bytes:
+    if survivors is not None and (refusal := survivors.find_refusal()):
+        raise UserError(f"the command cannot be started: {refusal}")
     try:
-        code, output, errors = capture(line, seconds, OUTPUT_LIMIT, directory)
+        code, output, errors = capture(line, seconds, OUTPUT_LIMIT, directory, survivors)
     except OSError as error:
         raise UserError(f"the command cannot be started: {system_error_text(error)}") from None
     if max(len(output), len(errors)) > OUTPUT_LIMIT:

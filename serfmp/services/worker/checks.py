@@ -3,9 +3,9 @@
 Checks go to the runner directly. They are in no lane and not in the ledger, so they never wait behind a handler, and
 the successor of a killed worker begins again. Checks with the same period run together, which saves wake-ups.
 
-A check has at most one run. At its timeout the run counts as a failure, even if its process cannot be killed; each
-period in which that process still exists is another failure. A result that points to a change of state is followed by
-the next run after `FOLLOW_UP`.
+A check has at most one run. At its timeout the run counts as a failure, even if its processes cannot be killed;
+each period in which one of them still exists is another failure. A result that points to a change of state is followed
+by the next run after `FOLLOW_UP`.
 
 The detector keeps a service passing only for `RESULT_TIME`. So the services of a worker that is stuck or cannot be
 restarted go down, and a quick restart of the worker changes no tag.
@@ -35,6 +35,8 @@ from serfmp.process.child import Child
 from serfmp.process.detector_channel import DetectorChannel
 from serfmp.process.loop import Timer
 from serfmp.services.health import CheckHealth, ServiceHealth
+from serfmp.system.process_tree import list_tree
+from serfmp.system.survivors import describe_survivors
 from serfmp.wire.address import to_text
 
 RESULT_TIME: Final = 10.0
@@ -246,7 +248,7 @@ class Checks:
         # The runner has sent SIGTERM at the timeout and SIGKILL one grace period later. The exit gets a second.
         is_unkillable = now > check.began + timing.timeout + 2 * CHECK_GRACE
         if check.deadline is None and is_unkillable:
-            self._record(check, f"the previous run cannot be killed (pid {check.run.pid})", check.run.progress())
+            self._record(check, describe_survivors(list_tree(check.run.pid)), check.run.progress())
 
     def _start(self, check: _Check, *, is_extra: bool = False) -> None:
         status, handler = check.status, check.spec.handler

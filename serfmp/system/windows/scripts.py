@@ -95,6 +95,10 @@ class Group:
         """Return the number of processes."""
         return self._job.count_processes()
 
+    def list_pids(self) -> list[int]:
+        """Return an empty list: callers ask only for what may survive `kill`, and a job can kill all its processes."""
+        return []
+
     def is_protected(self) -> bool:
         """Return False: a job can kill all its processes."""
         return False

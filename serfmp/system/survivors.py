@@ -1,0 +1,71 @@
+"""Limits the processes that a command leaves if it repeats by itself, and its runs cannot be killed.
+
+A process survives SIGKILL if it belongs to another user, as under `sudo`, or if it hangs in the kernel. Its run ends
+anyway. But a check or a retry would then add such a process each time, until the host has no memory left.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Iterable, Sequence
+from typing import Annotated, Final
+
+from serfmp.bound import Bound
+from serfmp.system.host import read_start, read_state
+
+SURVIVING_RUNS: Final[Annotated[int, Bound("further runs fail without starting", process="worker")]] = 4
+"""Maximum number of unkillable runs of a command that repeats by itself, other than a health check.
+
+It is above 1, so that one run that hangs does not keep a later value or file from being applied."""
+
+PIDS_SHOWN: Final = 12
+
+Processes = tuple[tuple[int, float], ...]
+"""The pid and the start of each process of a run. The start tells it from a later process with that pid."""
+
+
+class Survivors:
+    """The runs of one command that were killed, for as long as they have processes."""
+
+    def __init__(self, runs: Iterable[Processes] = ()) -> None:
+        self.runs = list(runs)
+
+    def add(self, pids: Iterable[int]) -> None:
+        """Record the processes of a run that has received SIGKILL. They may be about to exit."""
+        if processes := tuple((pid, start) for pid in pids if (start := _find_start(pid)) is not None):
+            self.runs.append(processes)
+
+    def forget_ended(self) -> None:
+        """Forget the processes that have exited."""
+        runs = (tuple((pid, start) for pid, start in run if _find_start(pid) == start) for run in self.runs)
+        self.runs = list(filter(None, runs))
+
+    def find_refusal(self, limit: int = SURVIVING_RUNS) -> str:
+        """Return why no further run may start; an empty text if one may."""
+        self.forget_ended()
+        pids = [pid for run in self.runs for pid, _ in run]
+        return describe_survivors(pids, len(self.runs)) if len(self.runs) >= limit else ""
+
+
+def describe_survivors(pids: Sequence[int], runs: int = 1) -> str:
+    """Return the reason for which a command fails while these processes exist, with a remedy if root has one."""
+    subject = "the previous run" if runs == 1 else f"{runs} earlier runs"
+    words = " ".join(map(str, pids[:PIDS_SHOWN]))
+    advice = f"; as root, run: kill -KILL {words}" if any(map(_is_protected, pids)) else ""
+    return f"{subject} cannot be killed (pid {words}){advice}"
+
+
+def _find_start(pid: int) -> float | None:
+    """Return the start of a process: None if it has exited, and 0 if procfs hides the processes of its user."""
+    start = read_start(pid)
+    return 0.0 if start is None and not read_state(pid) and _is_protected(pid) else start
+
+
+def _is_protected(pid: int) -> bool:
+    if sys.platform != "win32":  # there, `os.kill` would end the process
+        try:
+            os.kill(pid, 0)
+        except OSError as error:
+            return isinstance(error, PermissionError)
+    return False
