@@ -21,6 +21,8 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from functools import partial
 from typing import Any, Final, TypeVar
 
+import msgspec
+
 from serfmp.client import calls, kept_releases, record_calls
 from serfmp.client.blocking_client import Client
 from serfmp.client.blocking_records import Query
@@ -243,6 +245,7 @@ class Rollouts:
         )
         self._require_values(plan)
         self._warn([*planning.check_skip(plan.left_out, members), *planning.find_warnings(plan)])
+        self._warn(planning.find_guesses(msgspec.structs.replace(plan, rollback=is_rollback), members))
         self._warn(kept_releases.find_warnings(plan, kept) if kept else ())
         return plan
 

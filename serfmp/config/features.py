@@ -62,12 +62,29 @@ def build_features(config: AgentConfig) -> dict[str, Body]:
     return {
         "services": services,
         "heartbeat_services": heartbeat_services,
+        "expected_services": config.expected_services and _expected_services(config),
         "dns_addr": config.dns_addr and join_host_port(*_host_and_port("dns_addr", config.dns_addr, DNS_PORT)),
         "datacenter": _datacenter(config.datacenter),
         "dns_domain": _domain(config.dns_domain),
         "http_addr": config.http_addr and _http_address(config),
         "state_dir": _state_dir(config),
     }
+
+
+def _expected_services(config: AgentConfig) -> tuple[str, ...]:
+    from serfmp.model.services.definition_rules import NAME_RULE, is_offered_name
+    from serfmp.model.services.records import INSTANCES_LIMIT
+
+    if not (config.registration and config.orchestration):
+        raise SettingError("expected_services", "expected_services requires -registration and -orchestration")
+    if (count := len(set(config.expected_services))) > INSTANCES_LIMIT:
+        raise SettingError(
+            "expected_services", f"expected_services has {count} names; the maximum is {INSTANCES_LIMIT}"
+        )
+    for name in config.expected_services:
+        if not is_offered_name(name):
+            raise SettingError("expected_services", f"Invalid expected service {name!r}: a name must be {NAME_RULE}")
+    return tuple(sorted({name.lower() for name in config.expected_services}))
 
 
 def validate_value_handlers(config: AgentConfig) -> None:

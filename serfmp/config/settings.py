@@ -395,6 +395,10 @@ class AgentConfig(Struct, frozen=True):
         "Start as a single-node cluster, for example in tests. Otherwise an agent without seeds first waits 30s for "
         "members to find it.",
         flag="standalone", in_serf=False)] = False
+    expected_services: Annotated[Texts, Setting(
+        "Names of the services that applications on this host register. Rollouts treat one without an instance as "
+        "failing, unless you drain it.",
+        reload=True, in_serf=False)] = ()
     # fmt: on
 
     def __repr__(self) -> str:

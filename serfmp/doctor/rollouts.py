@@ -93,12 +93,18 @@ def _describe_missing(
         missing = read_missing(member.record) if member.status == "alive" else ()
         # Several rollout names may expect one service. The one with a desired release, or else the newest, installs it.
         for one in {one.name: one for one in sorted(missing, key=lambda one: one.rollout in releases)}.values():
-            if not (one.rollout in running and one.since is Disappearance.IN_RUN):
+            # Any rollout may be restarting a declared service.
+            if not (running and one.rollout in {"", *running} and one.since is Disappearance.IN_RUN):
                 nodes[one].append(member.name)
     for one, group in nodes.items():
         retire = f"if you stopped it on purpose, run {shell_line('serfmp', 'drain', f'-service={one.name}')} there"
-        seen = f"{one.name} was deployed to {names(group)}, but is not running there"
-        yield seen, f"if it has crashed, {_advise_repair(rollouts, one, group)}; {retire}"
+        if one.rollout:
+            seen = f"{one.name} was deployed to {names(group)}, but is not running there"
+            hint = "rollouts can tell a crash from a stop only if the service is in expected_services"
+            yield seen, f"if it has crashed, {_advise_repair(rollouts, one, group)}; {retire}; {hint}"
+        else:
+            seen = f"{one.name} is in the expected_services of {names(group)}, but is not running there"
+            yield seen, f"start it, or deploy a working release; {retire}"
 
 
 def _advise_repair(rollouts: Rollouts, missing: MissingService, nodes: list[str]) -> str:

@@ -79,11 +79,15 @@ class Disappearance(StrEnum):
     """The last run succeeded, and a later deploy has left the node alone."""
 
 
+MISSING_GAUGE: Final = "serfmp.service.missing."
+"""Prefix of a gauge for each service in `expected_services`. It disappears with the declaration."""
+
+
 class MissingService(msgspec.Struct, frozen=True, array_like=True):
     """A service that a rollout deployed to a node, for the time in which it has no instance there."""
 
     name: str
     rollout: str
-    """The name of the rollout that deployed it."""
+    """The name of the rollout that deployed it; empty if `expected_services` declares it."""
     since: Disappearance
     is_drained: bool = False

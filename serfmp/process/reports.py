@@ -57,7 +57,7 @@ class Reporter:
         self.before_metrics: list[Callable[[], None]] = []
         """Called before each report of metrics, to set gauges."""
         self.current_gauges: dict[str, float] = {}
-        """Further gauges, whose names come and go. Their owner replaces the dict, and limits its size."""
+        """Gauges whose names come and go. Their owners add them in `before_metrics`, and limit their number."""
         self._messages: list[frames.Message] = []
         self._has_timer = False
         """Whether a report of messages is scheduled."""
@@ -97,6 +97,7 @@ class Reporter:
     def _report_metrics(self) -> None:
         self.metrics.gauge(f"serfmp.loop.late_ms.{self._name}", round(self._lateness * 1000, 1))
         self._lateness = 0.0
+        self.current_gauges = {}
         for prepare in self.before_metrics:
             prepare()
         counters, gauges, samples = self.metrics.changes()

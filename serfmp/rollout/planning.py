@@ -13,7 +13,7 @@ from serfmp.model.owned_tags import ORCHESTRATION_QUERIES, has_orchestration
 from serfmp.model.pickles import loads_older_pickles
 from serfmp.model.services.instances import ServiceState, read_instances
 from serfmp.model.services.missing import read_missing
-from serfmp.rollout.cluster import KnownMember, assume_crashes, services_of
+from serfmp.rollout.cluster import KnownMember, as_seen_by, assume_crashes, services_of
 from serfmp.rollout.messages import (
     ANCESTORS_LIMIT,
     HOST_LIMIT,
@@ -37,6 +37,8 @@ from serfmp.wire.serf_messages import INTERNAL
 
 ABSENT_LIMIT: Final[Annotated[int, Bound("the others are not named")]] = 256
 """Maximum number of members that have left or failed which the plan of a rollout names."""
+
+GUESS: Final = "Only with expected_services can a rollout tell a crash from a deliberate stop"
 
 
 @loads_older_pickles
@@ -200,6 +202,7 @@ def find_warnings(plan: RolloutPlan) -> list[str]:
         command = suggest_rollout(task.name, task.payload, flags)
         warnings.append(
             f"leaving out {names(plan.left_alone)}, where {task.service} was deployed but is not running. "
+            f"{GUESS}. "
             f"If it has crashed, run this afterward: {command}"
         )
     if plan.untagged and not plan.keeper:
@@ -209,6 +212,21 @@ def find_warnings(plan: RolloutPlan) -> list[str]:
     if plan.untagged and plan.task.drain:
         warnings.append(f"nodes without orchestration will not be drained: {names(plan.untagged)}")
     return warnings
+
+
+def find_guesses(plan: RolloutPlan, members: Iterable[KnownMember]) -> list[str]:
+    """Return a warning if targets count as crashed only because of their history. `find_warnings` has the others."""
+    task, targets = plan.task, set(plan.targets)
+    guessed = {
+        (member.name, missing.name)
+        for member in as_seen_by(plan, members)
+        for missing in (read_missing(member.record) if member.name in targets else ())
+        if missing.rollout == task.name and task.covers(missing.name) and missing.name in services_of(member)
+    }
+    if not guessed or plan.left_alone:
+        return []
+    nodes, services = map(set, zip(*guessed, strict=True))
+    return [f"assuming that {names(services)} should be running on {names(nodes)}. {GUESS}"]
 
 
 def check_skip(skip: Iterable[str], members: Sequence[KnownMember]) -> list[str]:
@@ -275,7 +293,7 @@ def _choose(
             if stopped := _find_missing(options.service, members):
                 raise UserError(
                     f"{options.service} is not running on any host. To start it on {names(stopped)}, "
-                    "select them with -node instead of -service"
+                    "select them with -node instead of -service, or list it in their expected_services setting"
                 )
             known = f"available services: {names(offered)}" if offered else "no member has any services"
             raise UserError(f"Unknown service '{options.service}'{suggestion(options.service, offered)}; {known}")

@@ -435,6 +435,10 @@ class SimulatedTagged(SimulatedTarget):
         del service
         return False
 
+    def declared(self) -> tuple[str, ...]:
+        """Return no service."""
+        return ()
+
     def expect(self, services: tuple[MissingService, ...]) -> None:
         """Do nothing: its services are configured."""
 

@@ -9,6 +9,8 @@ restart during a run. The others may be unrelated, or belong to another rollout 
 
 A crash looks like a deliberate stop. So the expectation weakens with each sign that nobody wants the service here:
 see `Expectation`. It is restored when an instance appears.
+
+These guesses are frozen: add no rule. They never apply to a service that the configuration names (`declared`).
 """
 
 from __future__ import annotations
@@ -21,6 +23,7 @@ from serfmp.errors import UserError
 from serfmp.model.owned_tags import Disappearance, MissingService
 from serfmp.model.services.records import INSTANCES_LIMIT
 from serfmp.rollout.messages import FAILURES, RolloutTask, RunState
+from serfmp.rollout.node.declared import DeclaredServices
 from serfmp.rollout.node.registered import find_shortages
 from serfmp.rollout.node.run_host import RunHost
 from serfmp.rollout.node.run_store import Expectation, RunStore, StoredRun
@@ -29,9 +32,10 @@ from serfmp.rollout.node.run_store import Expectation, RunStore, StoredRun
 class ExpectedServices:
     """The expected services of one node."""
 
-    def __init__(self, host: RunHost, store: RunStore) -> None:
+    def __init__(self, host: RunHost, store: RunStore, declared: DeclaredServices) -> None:
         self._host = host
         self._store = store
+        self._declared = declared
 
     def review(self) -> None:
         """Follow a change of the registrations, the drains, the handlers or a run."""
@@ -45,6 +49,7 @@ class ExpectedServices:
             }
             absent = [name for name in run.expected if name not in present]
             changes |= {name: Expectation.RETIRED for name in absent if self._host.is_drained_by_operator(name)}
+            absent += self._declared.find_missing()  # its restart still shows that the other services are unrelated
             is_in_run = run.state in {RunState.RUNNING, RunState.CHECKING}
             self._change(
                 run, changes, [name for name in absent if is_in_run and task.covers(name) and name not in run.failing]
@@ -72,7 +77,7 @@ class ExpectedServices:
             and task.covers(name)
             and (task.service or other.name == task.name or expectation is Expectation.TAKEN_DOWN)
         }
-        return sorted(expected.difference(self._host.services()))
+        return sorted(expected.difference(self._host.services(), self._declared.find_exact()))
 
     def begin(self, run: StoredRun, task: RolloutTask) -> StoredRun:
         """Return a run that begins, with the services that it inherits and those that are there."""
@@ -117,7 +122,8 @@ class ExpectedServices:
         is_deploy = task.installs_release and task.gate and (task.keep or task.catches_up or task.service)
         present = filter(task.covers, self._find_registered()) if is_deploy else ()
         expected = dict(list(_renew(run.expected, present).items())[-INSTANCES_LIMIT:])
-        return replace(run, expected=expected, restarted=tuple(name for name in run.restarted if name in expected))
+        known = self._declared.find_exact().union(expected)
+        return replace(run, expected=expected, restarted=tuple(name for name in run.restarted if name in known))
 
     def _find_own(self, run: StoredRun) -> dict[str, Expectation]:
         """Return the expected services of a run, without those that are known to be none of its business."""
@@ -132,7 +138,8 @@ class ExpectedServices:
         }
 
     def _find_registered(self) -> list[str]:
-        return [one.service for one in self._host.registered()]
+        exact = self._declared.find_exact()
+        return [one.service for one in self._host.registered() if one.service not in exact]
 
     def _find_last_runs(self) -> Iterator[tuple[StoredRun, RolloutTask]]:
         """Yield the last run of each name that expects services and still has a handler, the oldest first."""
@@ -149,7 +156,8 @@ class ExpectedServices:
 
     def _change(self, run: StoredRun, changes: dict[str, Expectation], restarted: Collection[str] = ()) -> None:
         def change(stored: StoredRun) -> StoredRun:
-            expected = {name: changes.get(name, one) for name, one in stored.expected.items()}
+            exact = self._declared.find_exact()  # forgotten, so that removing it from the configuration retires it
+            expected = {name: changes.get(name, one) for name, one in stored.expected.items() if name not in exact}
             return replace(stored, expected=expected, restarted=tuple(sorted({*stored.restarted, *restarted})))
 
         if change(run) != run:
@@ -176,7 +184,7 @@ class ExpectedServices:
         restarting = list(self._find_restarting(services))
         names = {one.name for one in restarting}
         services = [*(one for one in services if one.name not in names), *restarting]
-        self._host.expect(tuple(services[-INSTANCES_LIMIT:]))
+        self._declared.announce(services)
 
     def _find_restarting(self, announced: Collection[MissingService]) -> Iterator[MissingService]:
         """Yield the services that have vanished in a run in progress, even a patch. A deploy must not overlook them."""

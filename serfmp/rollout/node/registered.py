@@ -26,6 +26,8 @@ class InstanceHealth(msgspec.Struct, frozen=True):
     """Why it is critical; empty if it is not."""
     unverified: str = ""
     """Which result of its checks is still missing since the handler; empty if none is."""
+    is_configured: bool = False
+    """Whether it is a configured service with a `ttl` check."""
 
 
 def count_healthy(instances: Iterable[InstanceHealth]) -> dict[str, int]:

@@ -78,6 +78,9 @@ class RunHost(Protocol):
     def is_drained_by_operator(self, service: str) -> bool:
         """Return whether `serfmp drain` has drained this service, or the node."""
 
+    def declared(self) -> Collection[str]:
+        """Return the setting `expected_services`."""
+
     def expect(self, services: tuple[MissingService, ...]) -> None:
         """Announce each of these services as missing while it has no instance."""
 

@@ -40,6 +40,7 @@ from serfmp.rollout.messages import (
     RunState,
     describe_end,
 )
+from serfmp.rollout.node.declared import DeclaredServices
 from serfmp.rollout.node.expected import ExpectedServices
 from serfmp.rollout.node.registered import count_healthy, find_obstacles, find_shortages
 from serfmp.rollout.node.run_host import RunEnd, RunHost
@@ -87,7 +88,8 @@ class OwnRuns:
         self._host = host
         self._store = store
         self._on_finished = on_finished
-        self.expected = ExpectedServices(host, store)
+        self.declared = DeclaredServices(host)
+        self.expected = ExpectedServices(host, store, self.declared)
         self._draining: dict[str, object] = {}
         """The rollouts whose runs wait for the end of `-drain`. The value identifies the timer of that wait."""
         self._killed: set[str] = set()
@@ -138,7 +140,7 @@ class OwnRuns:
             run = replace(run, status=status, boot=self._host.boot, agent=self._host.agent)
             run = replace(self.expected.begin(run, task), owns_drain=not self._host.has_drain(task))
             missing = self.expected.find_missing(task)
-            run = replace(run, offered=(*self._host.services(), *missing), is_task=self._host.is_task(task.name))
+            run = replace(run, offered=(*self._find_services(), *missing), is_task=self._host.is_task(task.name))
             instances = self._host.registered()
             run = replace(run, registered=tuple(one.id for one in instances), healthy=count_healthy(instances))
             return replace(run, failing=(*self._find_failing({}), *missing), excused=self._find_excused(task))
@@ -181,7 +183,7 @@ class OwnRuns:
             # A new host may need several releases before any gate can pass, so it installs them concurrently.
             if other.catches_up and task.catches_up:
                 continue
-            if _overlap(task, other, {*run.offered, *self._host.services()}):
+            if _overlap(task, other, {*run.offered, *self._find_services()}):
                 return other
         return None
 
@@ -301,9 +303,13 @@ class OwnRuns:
                     break
         return found
 
+    def _find_services(self) -> list[str]:
+        return [*self._host.services(), *self.declared.find_missing()]
+
     def _find_failing(self, healthy_before: Mapping[str, int]) -> dict[str, str]:
         """Return the services that are down or have lost registered instances, each with the reason."""
-        return {**find_shortages(self._host.registered(), healthy_before), **self._host.failing()}
+        shortages = find_shortages(self._host.registered(), healthy_before)
+        return {**shortages, **self._host.failing(), **self.declared.find_missing()}
 
     def _find_excused(self, task: RolloutTask) -> tuple[str, ...]:
         """Return the failing services that are not what this rollout is about, as far as the node can know."""
@@ -313,14 +319,14 @@ class OwnRuns:
         for run in earlier:
             if run.task and run.state is not RunState.OK:  # this run is to repair what that run has broken
                 excused -= {run.task.service} if run.task.service else excused.difference(run.failing)
-        if excused.issuperset([*self._host.services(), *self.expected.find_missing(task)]):  # one of them must be meant
+        if excused.issuperset([*self._find_services(), *self.expected.find_missing(task)]):  # one of them must be meant
             excused.intersection_update(earlier[0].excused if earlier else ())
         return () if task.service else tuple(sorted(excused))
 
     def _gated(self, task: RolloutTask) -> list[str]:
         run = self._store.get(task.id)
         excused = run.excused
-        services = dict.fromkeys([*run.offered, *self._host.services()]) if task.gate else {}
+        services = dict.fromkeys([*run.offered, *self._find_services()]) if task.gate else {}
         return [name for name in services if task.service in {"", name} and name not in excused]
 
     def _begin_gate(self, task: RolloutTask, end: RunEnd | None) -> None:
@@ -346,6 +352,7 @@ class OwnRuns:
     def _describe(self, reasons: Mapping[str, str], services: Collection[str]) -> str:
         """Return what is wrong with these services. A service that has vanished has no check that could fail."""
         reasons = {**reasons, **dict.fromkeys(set(services).difference(self._host.services()), VANISHED)}
+        reasons |= self.declared.find_missing()
         return "; ".join(f"{name}: {reasons[name]}" for name in services if name in reasons)
 
     def _judge(self, task: RolloutTask, since: float, kept_until: float, obstructed_at: float) -> None:

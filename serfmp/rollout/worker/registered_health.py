@@ -57,7 +57,7 @@ class RegisteredHealth:
             ]
             missing = [] if since is None else [self._find_missing(check, since) for check in row.checks]
             failure, unverified = next(iter(failures), ""), next(filter(None, missing), "")
-            found.append(InstanceHealth(row.definition.name.lower(), id, failure, unverified))
+            found.append(InstanceHealth(row.definition.name.lower(), id, failure, unverified, row.is_configured))
         return found
 
     def _explain(self, check: RegisteredCheck) -> str:

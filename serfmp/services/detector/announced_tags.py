@@ -340,7 +340,10 @@ class AnnouncedTags(Announcer):
     def _require_offered(self, service: str) -> None:
         offered = self._find_offered().union(one.name for one in self._expected)
         if service not in offered:
-            raise UserError(f"this node has no service {service!r}{suggestion(service, offered)}")
+            hint = suggestion(service, offered)
+            if not hint and any(not (drain.service or drain.owner) for drain in self.drains.values()):
+                hint = "; to retire a stopped one on a drained node, remove it from expected_services, and reload"
+            raise UserError(f"this node has no service {service!r}{hint}")
 
     def _find_offered(self) -> set[str]:
         offered = {one.name for one in self.services}

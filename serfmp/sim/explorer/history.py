@@ -126,6 +126,8 @@ class Setup:
     release: Release = Release.WORKS
     twist: Twist = Twist.NONE
     cures: tuple[Cure, ...] = ()
+    declares: bool = False
+    """Whether the hosts declare the application that `registers`."""
 
     @property
     def home(self) -> str:
@@ -134,8 +136,9 @@ class Setup:
 
     def __str__(self) -> str:
         """Return a description on one line."""
-        fleet, registers, *others, cures = astuple(self)
-        return ", ".join(filter(None, [fleet, "registered" if registers else "configured", *others, "+".join(cures)]))
+        fleet, registers, *others, cures, declares = astuple(self)
+        kind = "declared" if declares else "registered" if registers else "configured"
+        return ", ".join(filter(None, [fleet, kind, *others, "+".join(cures)]))
 
 
 class History:
@@ -156,6 +159,8 @@ class History:
         }
         world.nodes.update(self._nodes)
         self._hosts = [host for host in self._nodes.values() if host.is_web]
+        for host in self._hosts:
+            host.declares = setup.declares
         self._home = self._nodes[setup.home]
         self._ids = count(1)
         self._commands: list[AppCommand] = []

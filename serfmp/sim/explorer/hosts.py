@@ -72,6 +72,8 @@ class AppHost(SimulatedTagged):
         self._witness = witness
         self.is_web = is_web
         self.registers = registers
+        self.declares = False
+        """Whether its application is in `expected_services`."""
         self.is_running = is_web
         self.has_started = True
         """Whether the installed release came up, even if it has crashed since."""
@@ -163,6 +165,10 @@ class AppHost(SimulatedTagged):
             drained = {SERVICE} if self.drains else ()
             record = self._record.build((), (), {}, passing=(), awaited=(), drained=drained, missing=missing).record
         return KnownMember(self.name, self.status, self.tags, record)
+
+    def declared(self) -> tuple[str, ...]:
+        """See `RunHost`. An operator who stops the application either drains it, or removes the declaration."""
+        return (SERVICE,) if self.declares and (OPERATOR in self.drains or not self.is_stopped) else ()
 
     def expect(self, services: tuple[MissingService, ...]) -> None:
         """See `RunHost`."""

@@ -1,0 +1,40 @@
+"""The services that `expected_services` declares for this node.
+
+While one has no instance, every rollout treats it like a configured service whose check fails, unless the operator has
+drained it. Nothing is stored, so the history plays no part. Only undeclared services are left to `expected`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final
+
+from serfmp.model.owned_tags import Disappearance, MissingService
+from serfmp.model.services.records import INSTANCES_LIMIT
+from serfmp.rollout.node.run_host import RunHost
+
+NO_INSTANCE: Final = "it is in expected_services, but has no instance"
+
+
+class DeclaredServices:
+    """The declared services of one node."""
+
+    def __init__(self, host: RunHost) -> None:
+        self._host = host
+
+    def find_exact(self) -> set[str]:
+        """Return the services with registrations that the configuration names. They need no guess."""
+        return {*self._host.declared(), *(one.service for one in self._host.registered() if one.is_configured)}
+
+    def find_missing(self) -> dict[str, str]:
+        """Return the declared services that fail because they have no instance, each with the reason."""
+        return {name: NO_INSTANCE for name in self._find_wanted() if name not in self._host.services()}
+
+    def announce(self, guessed: Iterable[MissingService]) -> None:
+        """Announce the declared services, and the guesses about others. Any reader counts `IN_RUN` as failing."""
+        declared = [MissingService(name, "", Disappearance.IN_RUN) for name in self._find_wanted()]
+        exact = self.find_exact()
+        self._host.expect((*(one for one in guessed if one.name not in exact), *declared)[-INSTANCES_LIMIT:])
+
+    def _find_wanted(self) -> list[str]:
+        return [name for name in self._host.declared() if not self._host.is_drained_by_operator(name)]
