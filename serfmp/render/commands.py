@@ -33,6 +33,7 @@ class RunningCommand:
 
     def __init__(self, command: ShellCommand, wake: Callable[[], None] | None = None) -> None:
         self._command = command
+        self.text = command.text
         self.deadline = time.monotonic() + command.timeout
         self._output = tempfile.TemporaryFile(buffering=0, dir=temporary_base())  # noqa: SIM115  `end` closes it
         environment = {name: value for name, value in os.environ.items() if name not in _FOR_RENDERER}

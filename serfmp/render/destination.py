@@ -11,7 +11,7 @@ import errno
 import json
 import os
 import stat
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Final
@@ -100,9 +100,18 @@ class Destination:
         """Store another memory. It may be an earlier one, from before a command that has left processes."""
         self._store(replace(memory, survivors=self.memory.survivors))
 
-    def remember_survivors(self, survivors: Survivors) -> None:
-        """Store what is left of killed commands."""
-        self._store(replace(self.memory, survivors=tuple(survivors.runs)))
+    def find_refusal(self, command: str) -> str:
+        """Return why a command must not start beside its runs that could not be killed; an empty text if it may."""
+        return Survivors(self.memory.survivors.get(_digest(command), ())).find_refusal()
+
+    def note_killed(self, command: str, pids: Iterable[int]) -> None:
+        """Store the processes of a command that is being killed. The retry of a handler is another renderer."""
+        found = {key: Survivors(runs) for key, runs in self.memory.survivors.items()}
+        for survivors in found.values():
+            survivors.forget_ended()
+        found.setdefault(_digest(command), Survivors()).add(pids)
+        with suppress(UserError):  # the attempt must go on, to restore its files
+            self._store(replace(self.memory, survivors={key: one.runs for key, one in found.items() if one.runs}))
 
     def _store(self, memory: Memory) -> None:
         if memory != self.memory:
@@ -181,6 +190,10 @@ def find_owner(text: str) -> tuple[int, int]:
         return find_user(user) if user else -1, find_group(group) if group else -1
     except KeyError:
         raise UserError(f"owner '{text}': no such user or group") from None
+
+
+def _digest(command: str) -> str:
+    return short_digest(command.encode(errors="surrogateescape"))
 
 
 def _decode(stored: bytes) -> Memory:

@@ -82,8 +82,9 @@ class Memory(msgspec.Struct, frozen=True):
     """For a handler: the template and its includes by name, as of this start or reload of the agent."""
     usable: frozenset[str] | None = None
     """The last `View.usable` that was not None. Each run of a handler is a new process, and has seen no other view."""
-    survivors: tuple[tuple[tuple[int, float], ...], ...] = ()
-    """The processes of killed commands (`serfmp.system.survivors`). `File.remember` leaves them as they are."""
+    survivors: dict[str, list[tuple[tuple[int, float], ...]]] = {}
+    """The processes of killed runs (`serfmp.system.survivors`), by a digest of their command. `File.remember` leaves
+    them as they are."""
 
 
 class ShellCommand(NamedTuple):

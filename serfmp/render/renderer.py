@@ -32,7 +32,6 @@ from serfmp.render.templates import Source
 from serfmp.system import reload_signal
 from serfmp.system.files import find_rights_fault
 from serfmp.system.sockets import socket_pair
-from serfmp.system.survivors import Survivors
 from serfmp.text.plurals import counted
 
 LOCK_WAIT: Final = 60.0
@@ -78,18 +77,10 @@ class _Group:
         self.present: set[str] = set()
         """Paths of the files that existed after that attempt. A reload may have moved one away on purpose."""
 
-    def find_refusal(self) -> str:
-        """Return why no further command may start beside those that could not be killed; an empty text if one may."""
-        return Survivors(self.parts[0][2].memory.survivors).find_refusal()
-
-    def note_killed(self, pids: list[int]) -> None:
-        """Record the processes of a command that is being killed. The retry of a handler is another renderer."""
-        file = self.parts[0][2]
-        survivors = Survivors(file.memory.survivors)
-        survivors.forget_ended()
-        survivors.add(pids)
-        with suppress(UserError):  # the attempt must go on, to restore its files
-            file.remember_survivors(survivors)
+    @property
+    def first_file(self) -> Destination:
+        """The file that remembers what is left of the group's commands."""
+        return self.parts[0][2]
 
     def find_present(self) -> set[str]:
         """Return the paths of the files that exist."""
@@ -309,7 +300,7 @@ class Renderer:
             if command is not None and (command.pid in statuses or now >= min(command.deadline, self._stop_at)):
                 self._running.remove(group)
                 if command.pid not in statuses:
-                    group.note_killed(command.group.list_pids())
+                    group.first_file.note_killed(command.text, command.group.list_pids())
                 failure = command.end(statuses.get(command.pid))
                 if command.pid in statuses or now < self._stop_at:
                     self._advance(group, failure)
@@ -342,7 +333,7 @@ class Renderer:
         try:
             while group.steps is not None:
                 command = next(group.steps) if failure is None else group.steps.send(failure)
-                if refusal := group.find_refusal():
+                if refusal := group.first_file.find_refusal(command.text):
                     failure = f"could not be started: {refusal}"
                     continue
                 try:

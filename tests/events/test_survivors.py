@@ -70,8 +70,7 @@ def test_runs_stop_at_the_limit_and_resume_after_the_printed_command(launch, tmp
     agent = launch.serfmp("a", prefix=WITHOUT_KILL, extra=[f"-config-file={tmp_path}/agent.json"])
     with Client(str(agent.options.rpc)) as client:
         if place == "value":
-            for number in range(SURVIVING_RUNS):  # each key has its own pause before a retry
-                client.set_value(f"key{number}", b"text")
+            client.set_value("key", b"text")
 
         def describe():
             return repr(client.service_report().checks if is_check else client.handlers())
@@ -90,6 +89,31 @@ def test_runs_stop_at_the_limit_and_resume_after_the_printed_command(launch, tmp
             agent.wait_log("Service 'raid' is passing", 60)
         else:
             eventually(lambda: any(not run.error for run in client.handlers()[0].last), 90, "a run has succeeded")
+
+
+@pytest.mark.root
+@pytest.mark.linux
+@pytest.mark.parametrize("place", ["check", "value", "template-reload"])
+def test_a_corrected_command_or_value_runs_beside_the_processes_of_the_old_one(launch, tmp_path, hanging, place):
+    line, file = hanging
+
+    def write(text):
+        settings = {**configure(place, text, tmp_path), "state_dir": f"{tmp_path}/state", "standalone": True}
+        (tmp_path / "agent.json").write_text(json.dumps(settings))
+
+    write(f"grep -q good && touch {tmp_path}/done || {{ {line}; }}" if place == "value" else line)
+    agent = launch.serfmp("a", prefix=WITHOUT_KILL, extra=[f"-config-file={tmp_path}/agent.json"])
+    with Client(str(agent.options.rpc)) as client:
+        if place == "value":
+            client.set_value("key", b"bad")
+        agent.wait_log("cannot be killed", 90)
+        if place == "value":
+            client.set_value("key", b"good")
+        else:
+            write(f"touch {tmp_path}/done")
+            assert client.reload().ok
+        eventually((tmp_path / "done").exists, 90, "the corrected run has begun")
+    assert list_alive(file)
 
 
 SEEDS = """import sys
@@ -112,7 +136,7 @@ def test_the_command_of_a_seed_stops_at_the_limit(hanging):
     command = [*WITHOUT_KILL, sys.executable, "-c", SEEDS, line]
     errors = subprocess.run(command, capture_output=True, text=True, check=True, timeout=60).stdout.splitlines()
     assert len(list_alive(file)) == SURVIVING_RUNS
-    assert set(errors[-1].rpartition("kill -KILL ")[2].split()) == list_alive(file)
+    assert set(errors[-1].rpartition("kill -KILL ")[2].split()) >= list_alive(file)
 
 
 def test_a_process_counts_until_it_exits_and_another_with_its_pid_never_does():

@@ -37,8 +37,8 @@ class Job(msgspec.Struct, frozen=True):
     """If the handler is a task: the ID by which the successor of this worker can follow its run."""
     resumes: bool = False
     """Whether the successor submits the same job again, and that must take over a task with this `run_id`."""
-    repeats: bool = False
-    """Whether the part submits it again after each failure, without a limit."""
+    repeats: str = ""
+    """If the part submits it again after each failure, without a limit: what it applies, such as a value's version."""
 
 
 class Tick(msgspec.Struct, frozen=True):
@@ -122,10 +122,11 @@ class Invocation(msgspec.Struct):
         return MembersChanged(first.sequence, first.kind, tuple(members))
 
     @property
-    def repeats(self) -> bool:
-        """Whether failed runs are followed by further ones without a limit, although nobody asks for them."""
+    def repetition(self) -> tuple[HandlerSpec, Tick | str] | None:
+        """What all runs have in common that follow a failure of this one without a limit; None if none do."""
         job = self.cause.job
-        return self.cause.tick is not None or bool(job and job.repeats) or self.spec.queue.retries == UNTIL_DONE
+        subject = self.cause.tick or (job.repeats if job else "")
+        return (self.spec, subject) if subject or self.spec.queue.retries == UNTIL_DONE else None
 
     @property
     def output_limit(self) -> int:
