@@ -36,7 +36,7 @@ from serfmp.model.services.texts import describe_outdated
 from serfmp.rollout import planning
 from serfmp.rollout.cluster import VIEW_AGE, ClusterView, KnownMember, as_seen_by, assume_crashes
 from serfmp.rollout.driver import keep, procedures, remedies, rollback, status_queries
-from serfmp.rollout.driver.remedies import Remedy
+from serfmp.rollout.driver.remedies import Advice, Remedy
 from serfmp.rollout.driver.slot import DOUBT_TIME
 from serfmp.rollout.driver.target import Phase
 from serfmp.rollout.driver.tracker import RolloutProgress
@@ -358,18 +358,25 @@ class Rollouts:
         summaries, replies = self._survey(ListRuns(wants_last_runs=True, history=History.OPEN))
         return summaries, {node: [run for run in one.last_runs if run.is_rejected] for node, one in replies.items()}
 
-    @_client_errors()
     def remedies(self, report: RolloutReport) -> tuple[Remedy, ...]:
         """Return the rollbacks for a deploy that has not finished, or how to repeat a rollback. The best is first."""
+        return self.advice(report).remedies
+
+    @_client_errors()
+    def advice(self, report: RolloutReport) -> Advice:
+        """Return the `remedies`, and what a person must repair before they can help."""
         plan, kept = report.plan, kept_releases.find(self.client, report.plan.task.name)
-        found = self._drive(remedies.find_remedies(report, kept))
+        if not remedies.needs_remedy(report, kept):
+            return Advice()
+        found = self._drive(remedies.find_advice(report, kept, read_members(self.client)))
         # Older agents do not say what they ran. The very first deploy has nothing to go back to.
-        is_unknown = not (found or kept or plan.rollback) and plan.participants and remedies.needs_remedy(report, kept)
+        is_unknown = not (found.remedies or kept or plan.rollback) and plan.participants
         if is_unknown and any(one.task.payload != plan.task.payload for one in self._list_before(plan.task)):
-            found = [remedies.undo_to_unknown(plan)]
+            found = Advice((remedies.undo_to_unknown(plan),))
         if "values" not in self.client.stats()["serf"]:  # -rollback needs them
-            return tuple(dataclasses.replace(one, is_rollback=False) for one in found)
-        return tuple(found)
+            replacing = tuple(dataclasses.replace(one, is_rollback=False) for one in found.remedies)
+            return dataclasses.replace(found, remedies=replacing)
+        return found
 
     @_client_errors()
     def last_runs(self, name: str) -> dict[str, LastRun]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -17,10 +17,12 @@ from serfmp.model.services.instances import ServiceState
 from serfmp.model.services.missing import read_missing
 from serfmp.rollout.cluster import ClusterView, KnownMember
 from serfmp.rollout.driver import remedies
-from serfmp.rollout.messages import HostState, LastRun
+from serfmp.rollout.driver.remedies import Advice
+from serfmp.rollout.driver.trouble import Sign, Trouble, list_troubles
+from serfmp.rollout.messages import HostState
 from serfmp.rollout.progress import RolloutStatus
 from serfmp.rollout.releases import describe_run
-from serfmp.rollout.texts import names, release_label, suggest_rollout
+from serfmp.rollout.texts import names, suggest_rollout
 from serfmp.text.plurals import counted
 from serfmp.text.quoting import shell_line
 
@@ -40,13 +42,8 @@ def diagnose_rollouts(client: Client) -> Iterator[Finding]:
         yield found(Status.SKIPPED, str(error))
         return
     rollouts, members = Rollouts(client), read_members(client)
-    # The rollback of an unfinished rollout repairs the other two problems of its name.
-    unfinished = {summary.task.name for summary in summaries}
-    texts = [
-        *_describe_claims(rollouts, summaries),
-        *_describe_rejected(rollouts, rejected, ClusterView(members), unfinished),
-        *_describe_missing(rollouts, members, summaries),
-    ]
+    troubles = list_troubles(summaries, rejected, ClusterView(members), kept_releases.read_known(client))
+    texts = [*_describe_troubles(rollouts, troubles), *_describe_missing(rollouts, members, summaries)]
     if silent:
         advice = "rollouts cannot start until these nodes respond: run serfmp doctor on them, or use -skip"
         texts.append(("; ".join(silent), advice))
@@ -54,33 +51,31 @@ def diagnose_rollouts(client: Client) -> Iterator[Finding]:
     yield from findings or [found(Status.OK, "no stopped rollouts are blocking new ones")]
 
 
-def _describe_claims(rollouts: Rollouts, summaries: Iterable[RolloutSummary]) -> Iterator[tuple[str, str]]:
-    for summary in summaries:
-        task = summary.task
-        if summary.status in {RolloutStatus.STOPPED, RolloutStatus.PAUSED}:
-            nodes = counted(len(summary.held_by), "node")
-            seen = f"rollout {task.id} of {task.name} is {summary.status}, and unfinished on {nodes}"
-            advice = f"serfmp rollout -resume {task.id}, or serfmp rollout -abort {task.id}"
-            if rollback := _find_rollback(rollouts, task.id):
-                advice = f"roll back with {rollback}; otherwise run {advice}"
-            yield seen, f"it blocks other rollouts with this name: {advice}"
+def _describe_troubles(rollouts: Rollouts, troubles: Iterable[Trouble]) -> Iterator[tuple[str, str]]:
+    for rollout, sign, seen in troubles:
+        advice, is_hung = "", False
+        with contextlib.suppress(UserError):
+            report = rollouts.show(rollout)
+            is_hung = bool(remedies.find_hung(report))
+            advice = _describe_advice(rollouts.advice(report)) if is_hung or sign is not Sign.RUNNING else ""
+        if sign is Sign.HELD or is_hung:
+            abort = f"serfmp rollout -abort {rollout}"
+            others = f"{abort} -kill" if is_hung else f"serfmp rollout -resume {rollout}, or {abort}"
+            steps = f"{advice}; otherwise run {others}" if advice else others
+            yield seen, f"it blocks other rollouts with this name: {steps}"
+        elif sign is Sign.IN_SERVICE:
+            yield seen, f"{advice}, or deploy again" if advice else "deploy a working release"
+        elif advice:
+            yield seen, advice
 
 
-def _describe_rejected(
-    rollouts: Rollouts, rejected: Mapping[str, Sequence[LastRun]], view: ClusterView, unfinished: set[str]
-) -> Iterator[tuple[str, str]]:
-    releases = kept_releases.read_known(rollouts.client)
-    serving: defaultdict[tuple[str, str, bytes], list[str]] = defaultdict(list)
-    for node, runs in rejected.items():
-        for run in runs:
-            kept = releases.get(run.name)
-            is_desired = kept is not None and kept.payload == run.payload
-            if run.name not in unfinished and not is_desired and not view.is_down(node, kept.service if kept else ""):
-                serving[run.id, run.name, run.payload].append(node)
-    for (rollout, name, payload), nodes in serving.items():
-        seen = f"{name} {release_label(payload)} failed or was aborted, but is in service on {names(nodes)}"
-        rollback = _find_rollback(rollouts, rollout)
-        yield seen, f"roll back with {rollback}, or deploy again" if rollback else "deploy a working release"
+def _describe_advice(advice: Advice) -> str:
+    """Return what `serfmp rollout -show` advises first, with its conditions; empty if it advises nothing."""
+    steps = [advice.repair + (f" (see {advice.output})" if advice.output else "")] if advice.repair else []
+    if advice.remedies:
+        first = advice.remedies[0]
+        steps.append(", ".join(filter(None, [first.condition, f"roll back with {first.command}"])))
+    return "; then ".join(steps)
 
 
 def _describe_missing(
@@ -100,7 +95,7 @@ def _describe_missing(
         retire = f"if you stopped it on purpose, run {shell_line('serfmp', 'drain', f'-service={one.name}')} there"
         if one.rollout:
             seen = f"{one.name} was deployed to {names(group)}, but is not running there"
-            hint = "rollouts can tell a crash from a stop only if the service is in expected_services"
+            hint = "declare it in expected_services, so that rollouts need not guess"
             yield seen, f"if it has crashed, {_advise_repair(rollouts, one, group)}; {retire}; {hint}"
         else:
             seen = f"{one.name} is in the expected_services of {names(group)}, but is not running there"
@@ -117,17 +112,9 @@ def _advise_repair(rollouts: Rollouts, missing: MissingService, nodes: list[str]
             return f"run {suggest_rollout(name, kept.payload if kept else run.payload, flags)}"
         if run:
             report = rollouts.show(run.id)
-            if found := rollouts.remedies(report) or remedies.undo(report.plan, kept, last_runs):
-                return f"roll back with {found[0].command}"
+            if found := rollouts.advice(report) or Advice(tuple(remedies.undo(report.plan, kept, last_runs))):
+                return _describe_advice(found)
     return "deploy a working release with -rollback"
-
-
-def _find_rollback(rollouts: Rollouts, rollout: str) -> str:
-    """Return the command that `serfmp rollout -show` suggests first; empty if it suggests no rollback."""
-    with contextlib.suppress(UserError):
-        if found := rollouts.remedies(rollouts.show(rollout)):
-            return found[0].command
-    return ""
 
 
 def diagnose_releases(client: Client) -> Iterator[Finding]:
@@ -151,7 +138,8 @@ def judge_release(report: KeptReport) -> tuple[Status, str, str]:
     title, hosts, lacking = report.release.title, counted(len(report.hosts), "host"), report.lacking
     if behind := {node: one.detail for node, one in lacking.items() if one.is_behind}:
         show = shell_line("serfmp", "rollout", "-show", report.release.name)
-        advice = f"{show} lists them; a new rollout with -keep puts all hosts on the same release"
+        advice = _describe_advice(remedies.advise_catching_up(report))
+        advice = advice or f"{show} lists them; a new rollout with -keep puts all hosts on the same release"
         return Status.WARNING, f"{title} is missing on {len(behind)} of {hosts}: {list_some(behind)}", advice
     seen = f"{title} is installed on {len(report.hosts) - len(lacking)} of {hosts}"
     if lacking:
@@ -175,11 +163,10 @@ def describe_failing(report: KeptReport, view: ClusterView) -> Iterator[tuple[st
     release = report.release
     current = [node for node, standing in report.hosts.items() if standing.state is HostState.CURRENT]
     failing = [node for node in current if set(view.services(node, release.service).values()) == {ServiceState.FAILING}]
-    if failing and release.previous and not release.undoes_previous:
-        rollback = suggest_rollout(release.name, release.previous, ["-rollback"])
+    if failing and (advice := Advice(tuple(remedies.undo_desired(release)))):
         yield (
             f"{release.title} is failing on {names(failing)}",
-            f"if the release is the cause, roll back with {rollback}",
+            f"if the release is the cause, {_describe_advice(advice)}",
         )
 
 

@@ -105,6 +105,9 @@ NO_HANDLER: Final = "has no handler"
 RELAPSE: Final = "failed after passing its health gate"
 """The beginning of `NodeStatus.detail` for a node that was `ok`."""
 
+NOT_RUN: Final = "it already had this release"
+"""`NodeStatus.detail` of a node on which a rollback did not run the handler."""
+
 RolloutId = Annotated[str, Meta(pattern=ID_PATTERN)]
 Seconds = Annotated[float, Meta(ge=0, le=SECONDS_LIMIT)]
 Epoch = Annotated[float, Meta(ge=0, le=1e11)]
@@ -472,6 +475,9 @@ class LastRun(msgspec.Struct, frozen=True, array_like=True):
     previous: bytes = b""
     """The last other payload that the node ran successfully, in a rollout that was not aborted. It is empty if there is
     none, if a rollback has undone it, or if the request has no name."""
+    fallback: bytes = b""
+    """Unless the run is `ok`: the later one of the node's last two releases that has neither failed nor gone down there
+    since. It is empty under the same conditions as `previous`."""
 
 
 class Reply(msgspec.Struct, frozen=True, array_like=True):

@@ -71,6 +71,7 @@ class ProblemKind(Flag):
     ENDED_ELSEWHERE = auto()
     NEEDS_FORCE = auto()
     NEEDS_FORCE_LEAVE = auto()
+    PASSED_OVER = auto()
 
 
 @loads_older_pickles

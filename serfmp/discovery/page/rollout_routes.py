@@ -20,7 +20,7 @@ from serfmp.model.requests import QueryRequest
 from serfmp.rollout.cluster import KnownMember
 from serfmp.rollout.driver import status_queries
 from serfmp.rollout.driver.keep import find_admitted
-from serfmp.rollout.driver.remedies import find_remedies
+from serfmp.rollout.driver.remedies import find_advice
 from serfmp.rollout.driver.tracker import RolloutProgress
 from serfmp.rollout.kept import KeptReport, read_releases, report_on
 from serfmp.rollout.messages import ID_PATTERN, History, ListRuns, Reply, unpack_plan
@@ -176,9 +176,10 @@ class RolloutRoutes:
         ]
         notes = [*report.problems, *report.warnings]
         kept = read_releases(self._values.values())[0].get(report.plan.task.name)
-        advice = [one.advice for one in (yield from find_remedies(report, kept))]
+        advice = yield from find_advice(report, kept, self._members())
+        remedies = [{"purpose": text, "command": line} for text, line in (one.advice for one in advice.remedies)]
         fields = {"id": rollout, "error": "", "nodes": rows, "absent": report.plan.absent, "problems": notes}
-        return {**fields, "remedies": [{"purpose": text, "command": line} for text, line in advice]}, len(living)
+        return {**fields, "remedies": remedies, "repair": advice.repair}, len(living)
 
 
 def _pause(asked: int) -> float:

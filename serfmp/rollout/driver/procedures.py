@@ -295,7 +295,9 @@ def _run(progress: RolloutProgress, host: DriverHost) -> Procedure[RolloutWindow
     has_all = yield from _take_in(progress, host, window)
     progress.waits = []
     if left_behind := _describe_left_behind(progress):
-        progress.add_problems(left_behind)
+        progress.add_problems(
+            left_behind, kind=ProblemKind.PASSED_OVER if progress.find(Phase.PASSED_OVER) else ProblemKind.NONE
+        )
     if not progress.ended:
         yield from _drain_canaries(progress, host, window.find_fallen_canaries())
         # Before the release is stored, all nodes are asked, because any of them may know of an abort.
@@ -393,7 +395,8 @@ def name_drains(progress: RolloutProgress, host: DriverHost, succeeded: Collecti
     # Other successes look drained only because the end of their own drain is on its way.
     others = [target for target in progress.plan.targets if progress.status(target).state is not RunState.OK]
     # A target that never got its turn was drained by whatever keeps it busy, and must stay so.
-    others = [target for target in others if progress.targets[target].is_started or target not in progress.moved]
+    busy = {*progress.moved, *progress.conflicts}
+    others = [target for target in others if progress.targets[target].is_started or target not in busy]
     drained = host.view().find_drained([*succeeded, *others], with_maintenance=False)
     remedy = "to restore it, run 'serfmp undrain' there"
     for text in grouped({node: f"still has {', '.join(drained[node])} drained; {remedy}" for node in drained}):

@@ -1,26 +1,41 @@
-"""The rollbacks that the command, `doctor` and the web UI suggest, so that all of them give the same answer.
+"""What the command, `-show`, `doctor` and the web UI advise after a rollout, so that all of them give the same answer.
 
-A deploy that has not finished, for whatever reason, leaves its release on the hosts that it reached. The remedy is a
-rollback to the release that those hosts ran before. The remedy for an unfinished rollback is to repeat it.
+An operator must be able to type the first remedy without thinking. So it never has -force, and it never repeats a
+version that has failed and works nowhere:
+
+- A deploy that has not finished leaves its release on the hosts that it reached. The remedy is a rollback to the
+  release that those hosts ran before.
+- If a rollback fails, a mistyped version and a broken host look alike. The remedy is a release that still serves, or
+  else one that the failed hosts ran. If there is none left, a person must *repair* something first.
+- A rollback that has only been cut short is repeated.
+
+A remedy terminates the handlers that are past the timeout, because it could not start on their hosts otherwise.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping
-from dataclasses import dataclass
-from typing import Any
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Any, Final
 
+from serfmp.model.pickles import loads_older_pickles
+from serfmp.rollout.cluster import ClusterView, KnownMember, assume_crashes
 from serfmp.rollout.driver.rollback import default_max_failures
-from serfmp.rollout.kept import KeptRelease
-from serfmp.rollout.messages import FAILURES, History, LastRun, ListRuns, RolloutPlan, RunState
+from serfmp.rollout.kept import KeptRelease, KeptReport
+from serfmp.rollout.messages import FAILURES, History, HostState, LastRun, ListRuns, RolloutPlan, RunState
 from serfmp.rollout.planning import RolloutOptions
 from serfmp.rollout.progress import ProblemKind, RolloutOutcome, RolloutReport, RolloutStatus
 from serfmp.rollout.releases import find_last_runs
 from serfmp.rollout.steps import Procedure, Survey
-from serfmp.rollout.texts import filter_flags, release_label, suggest_rollout, time_span
+from serfmp.rollout.texts import filter_flags, names, release_label, suggest_rollout, time_span
+from serfmp.text.quoting import shell_line
+
+_REFUTING: Final = frozenset({RunState.FAILED, RunState.UNHEALTHY})
+"""The states that speak against a version. An interruption or a silent host says nothing about it."""
 
 
+@loads_older_pickles
 @dataclass(frozen=True, slots=True)
 class Remedy:
     """A new rollout that repairs the fleet."""
@@ -32,12 +47,16 @@ class Remedy:
     """The fields of `RolloutOptions` that the operator must give."""
     is_rollback: bool = True
     """Whether it needs -rollback. Otherwise it needs -replace."""
+    kill: bool = False
+    """Whether it needs -kill."""
+    condition: str = ""
+    """When it applies, such as `if v7 is mistyped`; empty if it always does. `purpose` includes it."""
 
     @property
     def command(self) -> str:
         """The command line."""
         given = dict(self.options)
-        flags = ["-rollback" if self.is_rollback else "-replace"]
+        flags = ["-rollback" if self.is_rollback else "-replace", *(["-kill"] if self.kill else [])]
         flags += filter_flags(given.pop("nodes", ()), given.pop("tags", {}), given.pop("service", ""))
         flags += [f"-skip={node}" for node in given.pop("skip", ())]
         for key, value in given.items():
@@ -54,39 +73,182 @@ class Remedy:
         return self.purpose if is_typed else f"{self.purpose} (put the payload in FILE)", self.command
 
 
-def find_remedies(report: RolloutReport, kept: KeptRelease | None) -> Procedure[list[Remedy]]:
-    """Return the remedies for a rollout, the best one first. `kept` is the desired release."""
+@dataclass(frozen=True, slots=True)
+class Advice:
+    """What to do after a rollout."""
+
+    remedies: tuple[Remedy, ...] = ()
+    """The best one comes first."""
+    repair: str = ""
+    """What a person must do before a remedy can help; empty if nothing."""
+    output: str = ""
+    """The command that shows the cause of that; empty if the problems of the rollout name it."""
+
+    def __bool__(self) -> bool:
+        """Return whether there is any advice."""
+        return bool(self.remedies or self.repair)
+
+
+def find_advice(report: RolloutReport, kept: KeptRelease | None, members: Iterable[KnownMember]) -> Procedure[Advice]:
+    """Return the advice for a rollout. `kept` is the desired release."""
     if not needs_remedy(report, kept):
-        return []
+        return Advice()
     plan = report.plan
-    responsive = [
-        node
-        for node, status in report.nodes.items()
-        if node not in plan.untagged and node not in report.absent and status.state is not RunState.UNKNOWN
-    ]
+    view = ClusterView(assume_crashes(members, plan.task.name))
+    unknown = {node for node, status in report.nodes.items() if status.state is RunState.UNKNOWN}
+    # In a rollback, such a node may respond: it has no record if the handler of the replaced rollout still runs there.
+    silent = view.find_absent(unknown) if plan.rollback else unknown
+    unasked = {*silent, *plan.untagged, *report.absent}
+    responsive = [node for node in report.nodes if node not in unasked]
     survey = Survey(ListRuns(plan.task.name, wants_last_runs=True, history=History.NONE), responsive)
     yield survey
     last_runs = find_last_runs(plan.task.name, survey.replies)
     reached = [last_runs.get(node) for node, status in report.nodes.items() if status.started]
     if report.is_ended and reached and all(run and run.id != plan.task.id for run in reached):
-        return []  # later rollouts have replaced its release everywhere
-    return repeat_rollback(report, kept) if plan.rollback else undo(plan, kept, last_runs)
+        return Advice()  # later rollouts have replaced its release everywhere
+    serving = {
+        node: run.payload
+        for node, run in last_runs.items()
+        if run.state is RunState.OK and not run.is_rejected and not view.is_down(node, plan.task.service)
+    }
+    return _advise(report, kept, last_runs, serving)
 
 
 def needs_remedy(report: RolloutReport, kept: KeptRelease | None) -> bool:
-    """Return whether a rollout may have left the fleet between two releases."""
+    """Return whether a rollout may have left the fleet between two releases, or a host without one."""
     task = report.plan.task
     # A pipeline that was superseded must not undo the deploy that replaced it.
     if report.outcome is RolloutOutcome.OK or ProblemKind.ENDED_ELSEWHERE in report.kinds:
         return False
+    if task.catches_up or not task.installs_release:
+        return False
+    if find_hung(report):  # even if later rollouts have gone on without that host
+        return True
     if report.status is RolloutStatus.RUNNING and report.outcome is RolloutOutcome.UNFINISHED and not report.is_ended:
         return False  # it is going well
     if report.plan.rollback:
-        return report.outcome is not RolloutOutcome.REFUSED and (not kept or kept.id == task.id or kept.precedes(task))
-    has_reached_host = any(status.started or status.state in FAILURES for status in report.nodes.values())
-    is_desired = kept is not None and (kept.payload == task.payload or not kept.precedes(task))
-    is_desired |= ProblemKind.UNVERIFIED_RELEASE in report.kinds
-    return task.installs_release and has_reached_host and not is_desired
+        return not kept or kept.id == task.id or kept.precedes(task)
+    if ProblemKind.UNVERIFIED_RELEASE in report.kinds or (kept is not None and not kept.precedes(task)):
+        return False
+    if kept is not None and kept.payload == task.payload:
+        return bool(_find_failed(report))
+    return any(status.started or status.state in FAILURES for status in report.nodes.values())
+
+
+def find_hung(report: RolloutReport) -> list[str]:
+    """Return the nodes whose handler is past the timeout. A rollback gives up on them, and calls them `unknown`."""
+    task, states = report.plan.task, {RunState.RUNNING, RunState.UNKNOWN}
+    tagged = (one for one in report.nodes.items() if one[0] not in report.plan.untagged)  # -kill cannot reach others
+    return [node for node, status in tagged if status.state in states and status.seconds >= task.drain + task.timeout]
+
+
+def _advise(
+    report: RolloutReport, kept: KeptRelease | None, last_runs: Mapping[str, LastRun], serving: Mapping[str, bytes]
+) -> Advice:
+    """Return the advice for a rollout that `needs_remedy`. `serving` has the release of each host that works."""
+    plan, task, stuck = report.plan, report.plan.task, find_hung(report)
+    if plan.rollback or (kept is not None and kept.payload == task.payload):
+        advice = _advise_again(report, kept, last_runs, serving)
+        stuck += [node for node, run in last_runs.items() if run.state is RunState.RUNNING and run.id != task.id]
+    elif (remedies := undo(plan, kept, last_runs)) or not (failed := _find_failed(report)):
+        advice = Advice(tuple(remedies))
+    else:
+        again = "run the rollout again with -replace" + (" -kill" if stuck else "")
+        repair = f"{_describe_failure(report, failed)}, and no earlier release is known. Fix the cause, and {again}"
+        advice = Advice((), repair, _show_output(task.id, failed))
+    if not stuck:
+        return advice
+    hint = f", terminating the handler on {names(stuck)}"
+    return replace(
+        advice, remedies=tuple(replace(one, purpose=one.purpose + hint, kill=True) for one in advice.remedies)
+    )
+
+
+def _advise_again(
+    report: RolloutReport, kept: KeptRelease | None, last_runs: Mapping[str, LastRun], serving: Mapping[str, bytes]
+) -> Advice:
+    """Return the advice for a version that was meant to be the good one: that of a rollback, or the desired release."""
+    plan, task = report.plan, report.plan.task
+    again, riskier = _repeat(report, kept)
+    missed = _reach_uncovered(report)
+    refuted = [*(node for node, status in report.nodes.items() if status.state in _REFUTING), *find_hung(report)]
+    if not refuted:
+        is_installed = report.counts.keys() == {RunState.OK}
+        if is_installed and (missed or ProblemKind.UNVERIFIED_RELEASE in report.kinds):
+            return Advice(missed)
+        is_kept_waiting = any(run.state is RunState.RUNNING for run in last_runs.values())
+        if report.outcome is RolloutOutcome.REFUSED and not is_kept_waiting:
+            return Advice()  # nothing has changed, and its problems say what to do
+        repair = "" if is_kept_waiting else _describe_obstacle(report)
+        return Advice((replace(again, purpose="Then try again") if repair else again, *riskier, *missed), repair)
+
+    label, failure = release_label(task.payload), _describe_failure(report, refuted)
+    is_proven = RunState.OK in report.counts
+    waiting = [node for node, status in report.nodes.items() if status.state is RunState.WAITING]
+    # A few broken hosts must not keep the bad release on all others.
+    if plan.rollback and is_proven and _count_failed(report) > plan.max_failures and waiting:
+        condition = f"to go on although it failed on {names(refuted)}"
+        first = replace(
+            riskier[0], purpose=f"{label} works on other hosts, so allow more failures", condition=condition
+        )
+        return Advice((first, *riskier[1:], *missed))
+
+    others = [] if is_proven or task.payload in serving.values() else _rank_others(refuted, last_runs, serving)
+    if not others:
+        repair = f"{failure}, and no other release is known to work there. Fix the cause"
+        return Advice(
+            (replace(again, purpose="Then try again"), *riskier, *missed), repair, _show_output(task.id, refuted)
+        )
+    condition = f"if {label} is mistyped or no longer works"
+    purpose, options = (
+        f"If {label} is mistyped or no longer works, return to",
+        _find_options(plan, kept, is_repeat=False),
+    )
+    back = Remedy(f"{purpose} {release_label(others[0])}", task.name, others[0], options, condition=condition)
+    return Advice((back, replace(again, purpose="Otherwise fix the cause, and try again"), *riskier, *missed))
+
+
+def _rank_others(failed: Sequence[str], last_runs: Mapping[str, LastRun], serving: Mapping[str, bytes]) -> list[bytes]:
+    """Return the releases that may repair these hosts, the most common one first.
+
+    Following this ends: a release that serves and then fails on them too counts as working, and each host has at most
+    two fallbacks.
+    """
+    votes = Counter(serving.values() or (last_runs[node].fallback for node in failed if node in last_runs))
+    return sorted(votes.keys() - {b""}, key=lambda payload: (-votes[payload], payload))
+
+
+def _find_failed(report: RolloutReport) -> list[str]:
+    """Return the nodes that are known not to have finished their run. A silent one may have."""
+    failed = (node for node, status in report.nodes.items() if status.state in FAILURES - {RunState.UNKNOWN})
+    return [*failed, *find_hung(report)]
+
+
+def _count_failed(report: RolloutReport) -> int:
+    """Return the number of nodes that use up the failure budget."""
+    return len({*(node for node, status in report.nodes.items() if status.state in FAILURES), *find_hung(report)})
+
+
+def _describe_failure(report: RolloutReport, nodes: Sequence[str]) -> str:
+    verb = "hangs" if set(nodes).issubset(find_hung(report)) else "failed"
+    return f"{release_label(report.plan.task.payload)} {verb} on {names(nodes)}"
+
+
+def _describe_obstacle(report: RolloutReport) -> str:
+    """Return what keeps a rollback from starting on its remaining hosts; empty if nothing is known to."""
+    if _find_failed(report):  # they were interrupted, and may be the hosts that the others wait for
+        return ""
+    if ProblemKind.NEEDS_FORCE in report.kinds:
+        return "The rollback cannot go on without risking an outage. Solve the problem that stopped it"
+    skipped = [node for node, status in report.nodes.items() if status.state is RunState.SKIPPED]
+    if ProblemKind.PASSED_OVER in report.kinds:
+        nodes = names(set(skipped).difference(report.absent))
+        return f"The rollback could not start on {nodes}. Fix the cause, or wait for the rollout that is running there"
+    return ""
+
+
+def _show_output(rollout: str, nodes: Sequence[str]) -> str:
+    return f"serfmp rollout {shell_line('-show', rollout, '-output', nodes[0])}"
 
 
 def undo(plan: RolloutPlan, kept: KeptRelease | None, last_runs: Mapping[str, LastRun]) -> list[Remedy]:
@@ -123,33 +285,57 @@ def undo_to_unknown(plan: RolloutPlan) -> Remedy:
     return Remedy(purpose, plan.task.name, b"VERSION", _find_options(plan, None, is_repeat=False))
 
 
-def repeat_rollback(report: RolloutReport, kept: KeptRelease | None) -> list[Remedy]:
-    """Return how to finish a rollback."""
-    plan, task, remedies = report.plan, report.plan.task, []
-    failed = sum(status.state in FAILURES for status in report.nodes.values())
-    purpose, options = "Try again (add -kill if a handler hangs)", _find_options(plan, kept, is_repeat=True)
-    if failed > plan.max_failures:
-        purpose = "If the version is correct, allow more failures"
-    elif ProblemKind.NEEDS_FORCE in report.kinds:
-        purpose = "Continue, even if that causes an outage"
-    if (budget := max(failed, plan.max_failures)) != default_max_failures(plan):
-        options["max_failures"] = budget
-    if plan.force or ProblemKind.NEEDS_FORCE in report.kinds:
-        options["force"] = True
+def advise_catching_up(kept: KeptReport) -> Advice:
+    """Return what to do about the hosts that fail to catch up. A command would only repeat what they keep trying."""
+    release = kept.release
+    failed = [node for node, standing in kept.hosts.items() if standing.state is HostState.FAILED]
+    if not failed:
+        return Advice()
+    repair = (
+        f"{release_label(release.payload)} failed on {names(failed)}. Fix the cause, and the next retry installs it"
+    )
+    return Advice((), repair, _show_output(release.name, failed))
+
+
+def undo_desired(kept: KeptRelease) -> list[Remedy]:
+    """Return the rollback from a desired release to the one before; none unless that is known and was not undone."""
+    if not kept.previous or kept.undoes_previous:
+        return []
+    filters = {"nodes": kept.nodes} if kept.is_hotfix else {}  # a rollback does not inherit these
+    return [Remedy(f"Roll back to {release_label(kept.previous)}", kept.name, kept.previous, filters)]
+
+
+def _repeat(report: RolloutReport, kept: KeptRelease | None) -> tuple[Remedy, list[Remedy]]:
+    """Return the rollback to the version of a rollout, and the variants that accept more harm, the mildest first."""
+    plan, task = report.plan, report.plan.task
+    options = _find_options(plan, kept, is_repeat=plan.rollback)
+    if not plan.rollback:
+        return Remedy("Try again", task.name, task.payload, options), []
+    if plan.max_failures != default_max_failures(plan):
+        options["max_failures"] = plan.max_failures
     if task.keep != bool(kept):
         options["keep"] = task.keep
-    is_installed = report.counts.keys() == {RunState.OK}
-    if not (is_installed and (report.uncovered or ProblemKind.UNVERIFIED_RELEASE in report.kinds)):
-        remedies.append(Remedy(purpose, task.name, task.payload, options))
+    again, riskier, failed = Remedy("Try again", task.name, task.payload, options), [], _count_failed(report)
+    if plan.max_failures < failed and (failed < len(report.nodes) or task.keep):
+        options = {**options, "max_failures": failed}
+        riskier.append(Remedy("If the version is correct, allow more failures", task.name, task.payload, options))
     if plan.max_failures < failed == report.counts.get(RunState.UNHEALTHY) and failed < len(report.nodes):
         # The bad release may have exhausted a shared database. Then each try would gain only one host.
         purpose = "If no check can pass until most hosts are rolled back"
-        remedies.append(Remedy(purpose, task.name, task.payload, {**options, "max_failures": "100%"}))
-    if report.uncovered:  # without -rollback, which would inherit the filters that missed them
-        options = {"nodes": report.uncovered, **({"drain": task.drain} if task.drain else {})}
-        purpose = "Roll back the hosts that the filters missed"
-        remedies.append(Remedy(purpose, task.name, task.payload, options, is_rollback=False))
-    return remedies
+        riskier.append(Remedy(purpose, task.name, task.payload, {**options, "max_failures": "100%"}))
+    if plan.force or ProblemKind.NEEDS_FORCE in report.kinds:
+        purpose = "Continue, even if that causes an outage"
+        purpose = f"If the version is correct, {purpose.lower()}" if failed else purpose
+        riskier.append(Remedy(purpose, task.name, task.payload, {**options, "force": True}))
+    return again, riskier
+
+
+def _reach_uncovered(report: RolloutReport) -> tuple[Remedy, ...]:
+    """Return the remedy for the hosts that a rollback has missed. With -rollback, it would inherit the same filters."""
+    task = report.plan.task
+    options = {"nodes": report.uncovered, **({"drain": task.drain} if task.drain else {})}
+    remedy = Remedy("Roll back the hosts that the filters missed", task.name, task.payload, options, is_rollback=False)
+    return (remedy,) if report.uncovered else ()
 
 
 def _find_options(plan: RolloutPlan, kept: KeptRelease | None, *, is_repeat: bool) -> dict[str, Any]:

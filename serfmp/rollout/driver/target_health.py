@@ -17,7 +17,8 @@ from serfmp.rollout import capacity
 from serfmp.rollout.cluster import ClusterView
 from serfmp.rollout.driver.tracker import RolloutProgress
 from serfmp.rollout.messages import FAILURES, MISSING_LEVEL, RELAPSE, Reply, RunState
-from serfmp.rollout.texts import names
+from serfmp.rollout.steps import SILENT
+from serfmp.rollout.texts import grouped, names
 
 SETTLE: Final = 6.0
 """Seconds within which a change of tags has reached the driver."""
@@ -136,12 +137,32 @@ class TargetHealth:
         if not (service := capacity.find_last_instance(self.view, target, endangered, serves)):
             return ""
         others = [node for node in self.view.instances[service] if node != target]
-        down = "is down" if capacity.find_last_instance(self.view, target, [service], seems_to_serve) else "may be down"
-        fact = f"{target} has the last passing instance of {service}, which {down} on {names(others)}"
+        # A host that is busy or silent may pass its checks, and may need no repair.
+        unsure = {node: reason for node in others if (reason := self._explain_unsure(node))}
+        down = set(others).difference(unsure)
+        if unsure:
+            reasons = [*grouped(unsure), *([f"it is down on {names(down)}"] if down else [])]
+            fact = f"{target} may have the last passing instance of {service}, because {', and '.join(reasons)}"
+        else:
+            is_sure = capacity.find_last_instance(self.view, target, [service], seems_to_serve)
+            state = "is down" if is_sure else "may be down"
+            fact = f"{target} has the last passing instance of {service}, which {state} on {names(down)}"
         if progress.force:
             return f"{fact}; continuing because of -force, so expect an outage"
-        cure = "repair" if len(self.view.find_absent(others)) < len(others) else "start"
-        return f"{fact}; {cure} another instance, or accept an outage {WITH_FORCE}"
+        if not progress.conflicts.keys().isdisjoint(unsure):
+            cure = "wait for the other rollout"
+        else:
+            cure = f"{'repair' if len(self.view.find_absent(others)) < len(others) else 'start'} another instance"
+        return f"{fact}; {cure}, or accept an outage {WITH_FORCE}"
+
+    def _explain_unsure(self, node: str) -> str:
+        """Return why a live host cannot be relied on, whatever its tags say, as a phrase; empty if it can."""
+        progress, target = self._progress, self._progress.targets.get(node)
+        if self.view.find_absent([node]):
+            return ""
+        if target is not None and target.conflict:
+            return "is busy with another rollout"
+        return SILENT if node in progress.silent or not progress.may_serve(node) else ""
 
     def has_lost_peer(self, target: str) -> bool:
         """Return whether a service of a target is failing on another one that has not started."""

@@ -12,17 +12,26 @@ from serfmp.rollout.node.run_store import RunStore, StoredRun
 LAST_RUNS_LIMIT: Final[Annotated[int, Bound("the names that ran longest ago are left out")]] = 16
 """Maximum number of rollout names for which the web UI shows the release of one host."""
 
+FALLBACKS: Final = 2
+"""Number of a node's latest releases that a remedy may return to after a failed rollback."""
+
 
 def list_last_runs(store: RunStore, name: str) -> tuple[LastRun, ...]:
     """Return a node's last run of this name, or of each name if it is empty."""
     found: dict[str, LastRun] = {}
     for run in reversed(store.stored.values()):
         task = run.task
-        has_begun = run.state not in {RunState.WAITING, RunState.DRAINING}
-        if task and has_begun and name in {"", task.name} and task.name not in found:
+        if task and _has_begun(run) and name in {"", task.name} and task.name not in found:
             previous = _find_previous(store.find_named(name), task.payload) if name else b""
-            found[task.name] = LastRun(task.name, run.id, task.payload, run.state, _is_rejected(run, task), previous)
+            needs_fallback = name and run.state is not RunState.OK
+            fallback = _find_fallback(store.find_named(name)) if needs_fallback else b""
+            is_rejected = _is_rejected(run, task)
+            found[task.name] = LastRun(task.name, run.id, task.payload, run.state, is_rejected, previous, fallback)
     return tuple(found.values())[:LAST_RUNS_LIMIT]
+
+
+def _has_begun(run: StoredRun) -> bool:
+    return run.state not in {RunState.WAITING, RunState.DRAINING}
 
 
 def _is_rejected(run: StoredRun, task: RolloutTask) -> bool:
@@ -42,4 +51,23 @@ def _find_previous(newest_first: Iterable[StoredRun], payload: bytes) -> bytes:
                 return run.task.payload
             if run.task.rollback:
                 break
+    return b""
+
+
+def _find_fallback(newest_first: Iterable[StoredRun]) -> bytes:
+    failed: set[bytes] = set()
+    releases: set[bytes] = set()
+    was_down = False  # when the next run began
+    for run in filter(_has_begun, newest_first):
+        if (task := run.task) is None:
+            continue
+        if run.state is RunState.OK and not _was_aborted(run, task):
+            if task.payload not in failed and not was_down:
+                return task.payload
+            releases.add(task.payload)
+            # Going further back would reach a release that was undone, or one that is too old for the data.
+            if task.rollback or len(releases) == FALLBACKS:
+                break
+        failed.add(task.payload)
+        was_down = any(map(task.covers, set(run.failing).difference(run.excused)))
     return b""

@@ -32,6 +32,7 @@ from serfmp.errors import UserError
 from serfmp.rollout.messages import (
     ACTIVE,
     FAILURES,
+    NOT_RUN,
     OUTPUT_LIMIT,
     RELAPSE,
     VERDICT_OK,
@@ -149,7 +150,7 @@ class OwnRuns:
             if is_new and not error:
                 self._publish(task)
                 if self._store.get(task.id).state is RunState.CHECKING:
-                    self._finish(task, RunState.OK, "it already had this release")
+                    self._finish(task, RunState.OK, NOT_RUN)
                 elif task.drain:
                     self._host.drain(task, True, lambda error: self._on_drained(task, error))
                 else:

@@ -21,6 +21,7 @@ from serfmp.cli.commands.rollout.advice import (
     advise_rollback,
     advise_without_agent,
     command_for,
+    describe_lines,
 )
 from serfmp.cli.commands.rollout.view import (
     ProgressView,
@@ -428,8 +429,8 @@ def _print_last_words(report: RolloutReport, kept: KeptRelease | None, wishes: _
     advice = advise_without_agent(report, kept)
     if not advice and needs_remedy(report, kept):
         advice = [("To see how to roll back", command_for(report, "show"))]
-    for purpose, command in [*advice, ("Continue with", command_for(report, "resume", wishes.skip))]:
-        complain(visible(f"{purpose}: {command}"))
+    for line in describe_lines([*advice, ("Continue with", command_for(report, "resume", wishes.skip))]):
+        complain(visible(line))
 
 
 def _warn_about_new_hosts(view: ProgressView, report: RolloutReport, previous: KeptRelease) -> None:

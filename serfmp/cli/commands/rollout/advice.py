@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from typing import Final
 
 import click
 from click.core import ParameterSource
@@ -10,14 +11,17 @@ from click.core import ParameterSource
 from serfmp.client import ClientError
 from serfmp.client.rollouts import Rollouts
 from serfmp.model.doubt import REMOVE_FAILED
-from serfmp.rollout.driver.remedies import Remedy, needs_remedy, repeat_rollback, undo
+from serfmp.rollout.driver import remedies
+from serfmp.rollout.driver.remedies import Remedy, find_hung, needs_remedy
 from serfmp.rollout.kept import KeptRelease, KeptReport
 from serfmp.rollout.messages import FAILURES, HostState, RunState
 from serfmp.rollout.progress import ProblemKind, RolloutOutcome, RolloutReport, RolloutStatus
 from serfmp.text.quoting import shell_line
 
 Advice = list[tuple[str, str]]
-"""Purposes, each with its command."""
+"""Purposes, each with its command. A statement has none."""
+
+_SEE_OUTPUT: Final = "See the output"
 
 
 def advise(report: RolloutReport, *, is_resume: bool, skip: Sequence[str], force: bool) -> Advice:
@@ -26,10 +30,10 @@ def advise(report: RolloutReport, *, is_resume: bool, skip: Sequence[str], force
     if not plan.participants:
         return []
     failed = [name for name, status in report.nodes.items() if status.state in FAILURES]
-    with_output = [name for name in failed if report.nodes[name].code is not None]
+    with_output = [name for name in failed if report.nodes[name].code is not None] + find_hung(report)
     advice = []
     if with_output:
-        advice.append(("See the output", f"{command_for(report, 'show')} -output {shell_line(with_output[0])}"))
+        advice.append((_SEE_OUTPUT, f"{command_for(report, 'show')} -output {shell_line(with_output[0])}"))
     is_unverified = ProblemKind.UNVERIFIED_RELEASE in report.kinds
     if plan.rollback and is_unverified and report.counts.keys() == {RunState.OK} and not report.uncovered:
         # It runs no handler.
@@ -57,21 +61,23 @@ def advise_rollback(rollouts: Rollouts, report: RolloutReport, kept: KeptRelease
     `kept` is the desired release, in case the agent is gone.
     """
     try:
-        found = rollouts.remedies(report)
+        found = rollouts.advice(report)
         if ProblemKind.NAME_HELD in report.kinds:
             unfinished = rollouts.list(report.plan.task.name, unfinished=True)
             stopped = [one.task.id for one in unfinished if one.status is not RolloutStatus.RUNNING]
-            found = rollouts.remedies(rollouts.show(stopped[-1])) if stopped else found
+            found = rollouts.advice(rollouts.show(stopped[-1])) if stopped else found
     except ClientError:
         return advise_without_agent(report, kept)
-    return _as_advice(found)
+    return _describe(found)
 
 
 def advise_without_agent(report: RolloutReport, kept: KeptRelease | None) -> Advice:
     """Like `advise_rollback`, but ask no agent."""
-    if not needs_remedy(report, kept):
+    if not needs_remedy(report, kept) or report.outcome is RolloutOutcome.REFUSED:
         return []
-    return _as_advice(repeat_rollback(report, kept) if report.plan.rollback else undo(report.plan, kept, {}))
+    if report.plan.rollback:  # only the hosts know whether its version works
+        return [("To see how to go on", command_for(report, "show"))]
+    return _as_advice(remedies.undo(report.plan, kept, {}))
 
 
 def advise_catch_up(kept: KeptReport) -> Advice:
@@ -95,12 +101,22 @@ def with_address(text: str) -> str:
     return text.replace("serfmp rollout ", f"serfmp rollout{_address()} ")
 
 
-def _as_advice(remedies: Iterable[Remedy]) -> Advice:
+def describe_lines(advice: Iterable[tuple[str, str]]) -> list[str]:
+    """Return the lines for some advice, each of them once."""
+    return [f"{purpose}: {command}" if command else f"{purpose}." for purpose, command in dict.fromkeys(advice)]
+
+
+def _describe(advice: remedies.Advice) -> Advice:
+    repair = [(advice.repair, "")] if advice.repair else []
+    output = [(_SEE_OUTPUT, with_address(advice.output))] if advice.output else []
+    return [*repair, *output, *_as_advice(advice.remedies)]
+
+
+def _as_advice(found: Iterable[Remedy]) -> Advice:
     # Only the first words: a payload may contain the same text.
     address = f"serfmp rollout{_address()}"
     return [
-        (purpose, command.replace("serfmp rollout", address, 1))
-        for purpose, command in (one.advice for one in remedies)
+        (purpose, command.replace("serfmp rollout", address, 1)) for purpose, command in (one.advice for one in found)
     ]
 
 

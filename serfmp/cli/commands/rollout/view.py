@@ -17,11 +17,21 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
 from serfmp.cli import Plain
-from serfmp.cli.commands.rollout.advice import with_address
+from serfmp.cli.commands.rollout.advice import describe_lines, with_address
 from serfmp.cli.formats import format_rows
 from serfmp.cli.output import OutputError, complain, flush, iso_time, say, show, write
 from serfmp.rollout.kept import KeptReport
-from serfmp.rollout.messages import ACTIVE, FAILURES, FINISHED, LastRun, NodeStatus, RolloutPlan, RolloutTask, RunState
+from serfmp.rollout.messages import (
+    ACTIVE,
+    FAILURES,
+    FINISHED,
+    NOT_RUN,
+    LastRun,
+    NodeStatus,
+    RolloutPlan,
+    RolloutTask,
+    RunState,
+)
 from serfmp.rollout.progress import ProblemKind, RolloutOutcome, RolloutReport, RolloutStatus, RolloutSummary
 from serfmp.rollout.releases import describe_run, group_by_release
 from serfmp.rollout.texts import names, release_label
@@ -224,7 +234,7 @@ def print_report(
         **({"releases": _describe_releases(last_runs)} if last_runs else {}),
     }
     show(form, result, _COLUMNS, rows)
-    for line in [*report.problems, *(f"{purpose}: {command}" for purpose, command in advice)]:
+    for line in [*report.problems, *describe_lines(advice)]:
         complain(visible(line))
 
 
@@ -236,8 +246,8 @@ def print_kept(form: str, kept: KeptReport, advice: Sequence[tuple[str, str]]) -
     else:
         result: dict[str, Plain] = {"id": None, "nodes": [], "problems": [], "kept": _describe_kept(kept)}
         show(form, {**result, "releases": _describe_releases(kept.last_runs)}, _HOST_COLUMNS, _lacking_rows(kept))
-    for purpose, command in advice:
-        (say if form == "text" else complain)(visible(f"{purpose}: {command}"))
+    for line in describe_lines(advice):
+        (say if form == "text" else complain)(visible(line))
 
 
 def _lacking_rows(kept: KeptReport) -> list[list[Plain]]:
@@ -355,6 +365,10 @@ def _print_summary(report: RolloutReport, advice: Sequence[tuple[str, str]], whe
         )
     if report.newcomers and not report.plan.task.keep:
         say(visible(f"Not included (joined after the rollout started): {names(report.newcomers)}"))
+    if spared := [node for node, status in report.nodes.items() if status.detail == NOT_RUN]:
+        # A node knows only what rollouts have installed, not what was changed by hand.
+        anyway = " (a further rollback would run it anyway)" if report.outcome is RolloutOutcome.OK else ""
+        say(visible(f"Handler not run on {names(spared)}, which already had this release{anyway}"))
     verb = "has" if report.status is RolloutStatus.ENDED else "is"
     state = f"Rollout {report.plan.task.id} {verb} {report.status}"
     if report.outcome is RolloutOutcome.REFUSED:
@@ -372,8 +386,8 @@ def _print_summary(report: RolloutReport, advice: Sequence[tuple[str, str]], whe
             say("This rollback did not change the desired release, which new hosts install.")
         elif report.outcome is RolloutOutcome.FAILED:
             say("This did not become the desired release, so new hosts will not install it.")
-    for purpose, command in advice:
-        say(visible(f"{purpose}: {command}"))
+    for line in describe_lines(advice):
+        say(visible(line))
 
 
 def _has_separate_streams() -> bool:

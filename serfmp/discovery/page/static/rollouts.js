@@ -125,7 +125,7 @@ const NODE_COLUMNS = [
   { title: "Last output", class: "wide", cell: (row) => row.detail && html("pre", {}, row.detail) },
 ];
 
-function summary(rollout, { absent = {}, problems = [], remedies = [] }) {
+function summary(rollout, { absent = {}, problems = [], remedies = [], repair = "" }) {
   const isWaiting = ["stopped", "paused"].includes(rollout.status);
   const missing = Object.entries(absent).map(([node, status]) => `${node} (${status})`);
   const command = (flag) => ui.code(`serfmp rollout -${flag} ${rollout.id}`);
@@ -138,6 +138,7 @@ function summary(rollout, { absent = {}, problems = [], remedies = [] }) {
     ["Nodes", progress(rollout)],
     ["Not included", missing.join(", ")],
     ["Problems", problems.join("; ")],
+    ...(repair ? [["Needs repair", `${repair}.`]] : []),
     ...remedies.map((one) => [one.purpose, ui.code(one.command)]),
     ["To resume", isWaiting && command("resume")],
     ["To abort", isWaiting && command("abort")],

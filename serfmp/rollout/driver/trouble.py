@@ -1,0 +1,67 @@
+"""Finds the rollouts that may need a remedy, for an operator who knows no ID. `remedies` then has the advice."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from enum import Enum, auto
+from typing import NamedTuple
+
+from serfmp.rollout.cluster import ClusterView
+from serfmp.rollout.kept import KeptRelease
+from serfmp.rollout.messages import LastRun, RunState
+from serfmp.rollout.progress import RolloutStatus, RolloutSummary
+from serfmp.rollout.texts import names, release_label
+from serfmp.text.plurals import counted
+
+
+class Sign(Enum):
+    """Why a rollout is suspect."""
+
+    HELD = auto()
+    """It has stopped or paused, and blocks its name."""
+    RUNNING = auto()
+    """It has a handler that runs. Only its report shows whether that is past the timeout."""
+    IN_SERVICE = auto()
+    """It is over, and hosts serve its rejected release."""
+    OUT_OF_SERVICE = auto()
+    """It is over, and has left hosts down. Without a remedy, the operator has chosen to go on without them."""
+
+
+class Trouble(NamedTuple):
+    """A suspect rollout."""
+
+    rollout: str
+    sign: Sign
+    seen: str
+
+
+def list_troubles(
+    summaries: Sequence[RolloutSummary],
+    rejected: Mapping[str, Sequence[LastRun]],
+    view: ClusterView,
+    releases: Mapping[str, KeptRelease],
+) -> Iterator[Trouble]:
+    """Yield the unfinished rollouts among `summaries`, and then those of the `rejected` last runs of each node."""
+    for summary in summaries:
+        task = summary.task
+        subject = f"rollout {task.id} of {task.name}"
+        if summary.status in {RolloutStatus.STOPPED, RolloutStatus.PAUSED}:
+            nodes = counted(len(summary.held_by), "node")
+            yield Trouble(task.id, Sign.HELD, f"{subject} is {summary.status}, and unfinished on {nodes}")
+        elif RunState.RUNNING in summary.counts:
+            yield Trouble(task.id, Sign.RUNNING, f"{subject} has a handler that is still running after its -timeout")
+    # The remedy for an unfinished rollout also repairs what earlier ones of its name have left.
+    unfinished = {summary.task.name for summary in summaries}
+    groups: defaultdict[tuple[str, str, Sign], list[str]] = defaultdict(list)
+    for node, runs in rejected.items():
+        for run in runs:
+            kept = releases.get(run.name)
+            is_down = view.is_down(node, kept.service if kept else "")
+            serves_desired = not is_down and kept is not None and kept.payload == run.payload
+            if run.name not in unfinished and not serves_desired:
+                sign = Sign.OUT_OF_SERVICE if is_down else Sign.IN_SERVICE
+                groups[run.id, f"{run.name} {release_label(run.payload)}", sign].append(node)
+    for (rollout, release, sign), group in groups.items():
+        state = "but is in service" if sign is Sign.IN_SERVICE else "and is out of service"
+        yield Trouble(rollout, sign, f"{release} failed or was aborted, {state} on {names(group)}")

@@ -1,0 +1,86 @@
+"""The worked cases of the troubleshooting guide print what they show, and all three places give the same advice."""
+
+import re
+import shlex
+import subprocess
+
+import pytest
+
+from tests.harness import eventually
+from tests.harness.commands import LIMIT_S, run_command
+from tests.harness.rollouts import Fleet
+from tests.pages import ROOT
+
+pytestmark = [pytest.mark.integration, pytest.mark.linux]
+
+PAGE = (ROOT / "docs/guides/troubleshooting.md").read_text()
+DEPLOY = ["-service=web", "-drain=10ms", "-keep"]
+
+
+@pytest.fixture
+def fleet(launch, tmp_path):
+    fleet = Fleet(launch, tmp_path / "fleet", tags={"svc.web": "80"})
+    fleet.hook("v3", "echo 'app.conf: line 4: unknown key'; exit 1")
+    fleet.hook("v4", "echo 'waiting for the database lock'; exec sleep 600")
+    fleet.hook("v11", "echo 'no such release: v11'; exit 1")
+    for node in ("web1", "web2"):
+        fleet.add(node)
+    fleet.wait_alive()
+    for version in ("v1", "v2"):
+        assert fleet.run("web1", "deploy", version, *DEPLOY).returncode == 0
+    return fleet
+
+
+def type_command(fleet, *words):
+    """Return the exit code and what a terminal shows, without the address that the test gives to the command."""
+    with fleet.spawn("web1", *words, stderr=subprocess.STDOUT) as process:
+        output = process.communicate(timeout=LIMIT_S)[0]
+    return process.returncode, re.sub(r" -rpc-addr=\S+", "", output)
+
+
+def ask_doctor(fleet):
+    return " ".join(run_command(fleet.agents["web2"], "doctor").stdout.split())
+
+
+def hide_what_varies(text):
+    return re.sub(r"\b[0-9a-f]{8}\b|\d\d:\d\d:\d\d|\d+\.\ds", "#", text)
+
+
+@pytest.mark.parametrize("title", ["A deploy failed", "A deploy hangs", "A rollback failed"])
+def test_a_case_prints_what_the_page_shows(fleet, title):
+    block = re.search(rf"(?s)## {title}\n.*?```console\n(.*?)```", PAGE)[1]
+    steps = re.findall(r"(?m)^\$ serfmp rollout (.*)\n((?:(?!\$ ).*\n)*)", block)
+    remedy = f"serfmp rollout {steps[-1][0]}"
+    for command, shown in steps:
+        code, output = type_command(fleet, *shlex.split(command))
+        pattern = ".*".join(map(re.escape, hide_what_varies(shown).split("…\n")))
+        assert re.fullmatch(pattern, hide_what_varies(output), re.DOTALL), output
+        if code:
+            places = output, type_command(fleet, "-show", "deploy")[1], ask_doctor(fleet)
+            assert [re.search(r"serfmp rollout deploy [^;\n]*", text)[0] for text in places] == [remedy] * 3
+    assert (code, "Handler not run on web2" in output) == (0, True)
+
+
+def test_a_host_on_which_no_release_works_is_left_to_a_person(fleet):
+    statement = re.search(r"`(v2 failed on web1.*?)\.`", PAGE)[1]
+    fleet.hook("v2", "[ $SERF_SELF_NAME != web1 ] || exit 1")
+    output = type_command(fleet, "deploy", "v2", "-rollback")[1]
+    assert all(statement in text for text in (output, type_command(fleet, "-show", "deploy")[1], ask_doctor(fleet)))
+    fleet.hook("v2", "true")
+    remedy = re.search(r"Then try again: serfmp rollout (.*)", output)[1]
+    assert (type_command(fleet, *shlex.split(remedy))[0], "-force" in remedy) == (0, False)
+
+
+def test_a_host_that_is_busy_with_another_rollout_is_not_called_down(launch, tmp_path):
+    handlers = [f"query:deploy,query:backup=sh {tmp_path}/fleet/deploy"]
+    fleet = Fleet(launch, tmp_path / "fleet", tags={"svc.web": "80"}, handlers=handlers)
+    for node in ("web1", "web2"):
+        fleet.add(node)
+    fleet.wait_alive()
+    release = fleet.block("all")
+    with fleet.spawn("web2", "backup", "all", "-service=web", "-node=web1") as backup:
+        fleet.wait_begun("all", "web1")
+        output = type_command(fleet, "deploy", "v2", "-service=web", "-timeout=2s")[1]
+        release.touch()
+        eventually(lambda: backup.poll() is not None, LIMIT_S, "the backup has ended")
+    assert ("because web1 is busy with another rollout; wait" in output, "down on" in output) == (True, False), output
