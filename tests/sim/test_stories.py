@@ -7,7 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from serfmp.sim.explorer.history import Cure, Fault, History, Incident, Release, Setup, Twist
+from serfmp.sim.explorer.history import History
+from serfmp.sim.explorer.setups import Cure, Fault, Incident, Release, Setup, Twist
 
 DIRECTORY = Path(__file__).parents[1] / "data" / "stories"
 KEEP, TAG = "-service -drain -keep", "-tag -drain -keep"
@@ -39,6 +40,15 @@ STORIES = {
     "abort-during-the-drain": (Setup(), Incident(5, Fault.ABORT)),
     "command-is-killed-and-resumed": (Setup("abcl"), Incident(15, Fault.KILL_AND_RESUME)),
     "rollback-replaces-a-running-deploy": (Setup(), Incident(15, Fault.ROLLBACK)),
+    "mistyped-rollback": (Setup("abl", False, KEEP, cures=(Cure.TYPO, Cure.DOCTOR)),),
+    "mistyped-rollback-after-a-crash": (
+        Setup("abl", False, KEEP, Release.CRASHES_EVERYWHERE, cures=(Cure.TYPO_BREAKS, Cure.SHOW)),
+    ),
+    "handler-hangs": (Setup("abl", False, KEEP, Release.HANGS, cures=(Cure.COMMAND,)),),
+    "broken-host-needs-a-person": (
+        Setup("abl", False, KEEP, cures=(Cure.ROLLBACK, Cure.COMMAND)),
+        Incident(45, Fault.FAILING_HANDLER, "a"),
+    ),
 }
 
 

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from functools import partial
 
 from serfmp.sim.explorer.accepted import find_limit
-from serfmp.sim.explorer.history import Setup
+from serfmp.sim.explorer.setups import Setup
 from serfmp.sim.explorer.suites import SUITES, explore
 
 

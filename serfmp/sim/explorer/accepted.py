@@ -1,11 +1,12 @@
-"""The violations that we accept. Each has its sentence in docs/reference/rollouts.md, and a test looks for it there."""
+"""The violations that we accept. Each has its sentence in the manual, and a test looks for it there."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
-from serfmp.sim.explorer.history import Cure, Fault, History, Release
+from serfmp.sim.explorer.history import History
+from serfmp.sim.explorer.setups import Cure, Fault, Release
 
 
 class Limit(NamedTuple):
@@ -32,7 +33,7 @@ def _is_unmarked_deploy(history: History) -> bool:
 
 
 def _is_crash_in_rollback(history: History) -> bool:
-    has_rollback = not {Cure.ROLLBACK, Cure.ADVICE}.isdisjoint(history.setup.cures) or _has(history, Fault.ROLLBACK)
+    has_rollback = bool(set(history.setup.cures) - {Cure.FIX}) or _has(history, Fault.ROLLBACK)
     return has_rollback and _has(history, Fault.CRASH, Fault.FAILING_CHECK)
 
 
@@ -61,6 +62,11 @@ LIMITS: Final = (
         "A host that becomes unreachable but stays `alive` counts as serving until the command next asks it.",
         ("serving",),
         lambda history: _has(history, Fault.FIREWALL),
+    ),
+    Limit(
+        "While the host on which a rollback failed is down, only the command that saw the failure knows of it.",
+        ("safe: the version",),
+        lambda history: _has(history, Fault.POWER_LOSS) and Cure.COMMAND not in history.setup.cures,
     ),
 )
 

@@ -4,30 +4,30 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import astuple, dataclass
-from enum import StrEnum
 from functools import partial
 from itertools import count
 from random import Random
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 from serfmp.errors import UserError
 from serfmp.rollout.cluster import assume_crashes
 from serfmp.rollout.driver import procedures, rollback
-from serfmp.rollout.driver.remedies import Remedy, find_remedies
+from serfmp.rollout.driver.remedies import Advice, Remedy, find_advice
 from serfmp.rollout.driver.tracker import RolloutProgress
 from serfmp.rollout.messages import RolloutPlan, RolloutTask, RunState
 from serfmp.rollout.planning import RolloutOptions, make_plan
-from serfmp.rollout.progress import RolloutOutcome
+from serfmp.rollout.progress import RolloutOutcome, RolloutReport
 from serfmp.rollout.steps import Procedure
+from serfmp.sim.explorer import readers
 from serfmp.sim.explorer.hosts import HANDLER_TIME, NAME, OPERATOR, SERVICE, AppCommand, AppHost, AppWorld
+from serfmp.sim.explorer.setups import BALANCER, PLACES, Cure, Fault, Incident, Release, Setup, Twist
 from serfmp.sim.network import Conditions, Network, Scheduler
+from serfmp.sim.rollout_hosts import SimulatedCommand
 
 GOOD: Final = b"good"
 NEW: Final = b"new"
 FIX: Final = b"fix"
-
-BALANCER: Final = "l"
+TYPO: Final = b"typo"
 
 DRAIN: Final = 10.0
 GATE: Final = 2.0
@@ -43,102 +43,11 @@ COMMAND_TIME: Final = 400.0
 
 CATCH_UP_TIME: Final = 150.0
 
+REMEDIES_LIMIT: Final = 5
+"""Number of remedies after which an operator who follows the advice must be done."""
+
 QUICK_HANDLER: Final = 0.5
 """Seconds of a handler before and after the part of a history in which faults are tried."""
-
-
-class Release(StrEnum):
-    """What the new release does. It crashes only after its deploy has ended."""
-
-    WORKS = "works"
-    DOES_NOT_START = "does not start"
-    CRASHES_ON_A = "crashes on a"
-    CRASHES_EVERYWHERE = "crashes everywhere"
-    SERVER_DOWN = "server down"
-    """No handler works, not even that of a remedy."""
-
-
-class Twist(StrEnum):
-    """What else happens around the deploy."""
-
-    NONE = ""
-    PAUSE = "pause"
-    """It pauses after one canary."""
-    ABORT = "abort"
-    """It is aborted in that pause."""
-    LATE = "late"
-    """The last host is down meanwhile, and then catches up."""
-    UNDRAINED = "undrained"
-    """An earlier deploy failed on the first host, and the operator has undrained it."""
-    STOPPED = "stopped"
-    """The operator has stopped the application on the last host."""
-
-
-class Cure(StrEnum):
-    """A command that follows the deploy."""
-
-    ADVICE = "advice"
-    """The first one that the previous command has suggested, or else a rollback."""
-    ROLLBACK = "rollback"
-    FIX = "fix"
-    """A deploy of another release, with -replace."""
-
-
-class Fault(StrEnum):
-    """What goes wrong at a step."""
-
-    POWER_LOSS = "power loss"
-    LEAVE = "leave"
-    FIREWALL = "firewall"
-    AGENT_RESTART = "agent restart"
-    FAILING_CHECK = "failing check"
-    FAILING_HANDLER = "failing handler"
-    CRASH = "application crashes"
-    RETIRE = "retire"
-    """The operator drains the host, and stops its application."""
-    OTHER_ROLLOUT = "other rollout"
-    OTHER_DRAIN = "other rollout with -drain"
-    CRASH_EVERYWHERE = "release crashes"
-    CTRL_C = "Ctrl-C"
-    ABORT = "abort"
-    KILL_AND_RESUME = "kill and resume"
-    ROLLBACK = "rollback"
-
-
-class Incident(NamedTuple):
-    """A fault in a history."""
-
-    at: int
-    """Seconds since the good release was deployed."""
-    fault: Fault
-    host: str = ""
-
-
-@dataclass(frozen=True, slots=True)
-class Setup:
-    """A history without faults."""
-
-    fleet: str = "abl"
-    """One letter for each host. The commands run on the `BALANCER`, or else on the first host."""
-    registers: bool = False
-    flags: str = "-service -drain"
-    """Those of the deploys. There are also -tag, -keep and -parallel."""
-    release: Release = Release.WORKS
-    twist: Twist = Twist.NONE
-    cures: tuple[Cure, ...] = ()
-    declares: bool = False
-    """Whether the hosts declare the application that `registers`."""
-
-    @property
-    def home(self) -> str:
-        """The host on which the commands run."""
-        return BALANCER if BALANCER in self.fleet else self.fleet[0]
-
-    def __str__(self) -> str:
-        """Return a description on one line."""
-        fleet, registers, *others, cures, declares = astuple(self)
-        kind = "declared" if declares else "registered" if registers else "configured"
-        return ", ".join(filter(None, [fleet, kind, *others, "+".join(cures)]))
 
 
 class History:
@@ -166,14 +75,17 @@ class History:
         self._commands: list[AppCommand] = []
         self._main: AppCommand | None = None
         """The last command of the operator."""
-        self._advice: list[Remedy] = []
+        self._advice = Advice()
+        self._is_following = False
+        """Whether the present command is a remedy that was typed blindly."""
         self._struck: set[str] = set()
         """The hosts that have had a fault of their own."""
         self._began = self._clock.now
         self._spread_releases()
         self._play()
         steps = sorted({at for at in self.steps if not incidents or at > incidents[-1].at})
-        self._repair()
+        if set(PLACES).isdisjoint(setup.cures):  # otherwise the operator has gone on to the end
+            self._repair()
         self.steps = steps
 
     def _play(self) -> None:
@@ -187,9 +99,13 @@ class History:
         self._wait(3)
         if setup.release is Release.DOES_NOT_START:
             world.broken_releases.add(NEW)
+        elif setup.release is Release.MISTYPED:
+            world.unknown_releases.add(NEW)
+        elif setup.release is Release.HANGS:
+            world.hanging_releases.add(NEW)
         world.is_server_down = setup.release is Release.SERVER_DOWN
         pause: dict[str, Any] = {"canary": 1, "pause": True} if setup.twist in {Twist.PAUSE, Twist.ABORT} else {}
-        self._main = self._deploy(NEW, **pause)
+        self._main = self._deploy(GOOD if setup.twist is Twist.AGAIN else NEW, **pause)
         self._settle()
         if setup.twist is Twist.ABORT:
             self._inject(Fault.ABORT)
@@ -204,7 +120,10 @@ class History:
             self.steps = [self._find_next_step()]
             self._wait(NOTICE_TIME + 1)
             for cure in setup.cures:
-                self._cure(cure)
+                if cure in PLACES:
+                    self._follow(cure)
+                else:
+                    self._cure(cure)
         if any(command.is_up for command in self._commands):  # a late fault has started it
             self._settle()
         if any(host.is_healthy and host.drains and not host.has_run_handler for host in self._find_fleet()):
@@ -213,8 +132,9 @@ class History:
     def _prepare(self) -> None:
         """Deploy the good release. The story begins after that."""
         self._world.handler_time = QUICK_HANDLER
-        self._deploy(GOOD)
-        self._settle()
+        if self.setup.twist is not Twist.FIRST:
+            self._deploy(GOOD)
+            self._settle()
         if self.setup.twist is Twist.UNDRAINED:
             self._hosts[0].fails_handlers = True
             self._deploy(GOOD)
@@ -235,7 +155,7 @@ class History:
         self._say("the faults end")
         self._world.is_server_down, self._world.handler_time = False, QUICK_HANDLER
         for host in self._hosts:
-            host.is_sick = host.is_firewalled = host.fails_handlers = False
+            host.is_sick = host.is_firewalled = host.fails_handlers = host.hangs_handlers = False
             if not host.is_up:
                 host.restart(reboots=True)
                 if not host.is_stopped:
@@ -262,13 +182,22 @@ class History:
 
     def _cure(self, cure: Cure) -> bytes:
         """Run a command to its end. Return its release."""
+        world = self._world
+        typos = {
+            Cure.TYPO: world.unknown_releases,
+            Cure.TYPO_BREAKS: world.broken_releases,
+            Cure.TYPO_HANGS: world.hanging_releases,
+        }
+        if cure in typos:
+            typos[cure].add(TYPO)
+            self._main = self._roll_back(TYPO)
+            self._settle()
+            return TYPO
         payload, good = FIX if cure is Cure.FIX else GOOD, self._find_serving(GOOD)
         if cure is Cure.FIX:
             self._main = self._deploy(FIX)
-        # A careful operator does not accept an outage.
-        elif cure is Cure.ADVICE and self._advice and "force" not in self._advice[0].options:
-            remedy = self._advice[0]
-            self._main = self._begin(NAME, remedy.payload, remedy.options, is_rollback=remedy.is_rollback)
+        elif cure is Cure.ADVICE and self._advice.remedies:
+            self._type(self._advice.remedies[0])
         else:
             self._main = self._roll_back()
         self._settle()
@@ -280,6 +209,79 @@ class History:
             self._break("outage: the remedy gives up")
         return payload
 
+    def _type(self, remedy: Remedy) -> None:
+        self._main = self._begin(NAME, remedy.payload, remedy.options, is_rollback=remedy.is_rollback, kill=remedy.kill)
+
+    def _follow(self, place: Cure) -> None:
+        """Type the first remedy of one place, until the fleet is healthy or a person must repair something."""
+        for _ in range(REMEDIES_LIMIT):
+            report = self._main.progress.report() if self._main else None
+            advice = self._read_advice()
+            is_done = self._is_healthy()
+            if report is None or (report.outcome is RolloutOutcome.REFUSED and not advice[Cure.COMMAND]):
+                break  # its error names the obstacle
+            if report.outcome is not RolloutOutcome.OK and not is_done:
+                for name in (name for name, found in advice.items() if not found):
+                    self._break(f"named: no remedy from {name.removeprefix('follow ')}")
+            if report.outcome is RolloutOutcome.OK or (is_done and not advice[place].remedies):
+                # What fails after a rollout that was `ok` is no matter for its advice.
+                if not (is_done or self._has_late_crash() or self._needs_person()):
+                    self._break("follow: the advice ends, but the fleet is not healthy")
+                return
+            if not advice[place]:
+                self._break("follow: the advice ends, but the fleet is not healthy")
+                return
+            if advice[place].repair or advice[Cure.COMMAND].repair:
+                break
+            self._type_blindly(advice[place].remedies[0], report)
+        else:
+            self._break("follow: the advice does not end")
+            return
+        if not (self._is_healthy() or self._needs_person()):
+            self._break("follow: a person is called, although a command would do")
+
+    def _type_blindly(self, remedy: Remedy, last: RolloutReport) -> None:
+        payload, states = last.plan.task.payload, {status.state for status in last.nodes.values()}
+        hangs = any(last.plan.task.id in host.handlers for host in self._hosts)
+        has_failed = hangs or bool(states & {RunState.FAILED, RunState.UNHEALTHY})
+        if remedy.payload == payload and has_failed and RunState.OK not in states:
+            self._break("safe: the version that has just failed is repeated")
+        self._is_following = True
+        self._type(remedy)
+        self._settle()
+        self._is_following = False
+
+    def _read_advice(self) -> dict[Cure, Advice]:
+        """Return what the last command has printed, and what `-show` and `doctor` print now."""
+        found = {Cure.COMMAND: self._advice}
+
+        def procedure() -> Procedure[None]:
+            found[Cure.SHOW] = yield from readers.read_show(NAME, self._world.members(), self._home.releases)
+            found[Cure.DOCTOR] = yield from readers.read_doctor(self._world.members(), self._home.releases)
+
+        SimulatedCommand(self._world, self._home.name).drive(procedure(), lambda: None)
+        self._wait(COMMAND_TIME, lambda: Cure.DOCTOR in found)
+        for place in PLACES:
+            advice = found.setdefault(place, Advice())
+            self._say(f"advice, to {place}: {advice.repair or ''.join(one.command for one in advice.remedies[:1])}")
+        return found
+
+    def _is_healthy(self) -> bool:
+        """Return whether the live hosts serve one release."""
+        return any(self._serves_everywhere(host.installed) for host in self._hosts)
+
+    def _has_late_crash(self) -> bool:
+        """Return whether the new release has crashed after it had started."""
+        return any(host.installed == NEW and host.has_started and not host.is_running for host in self._hosts)
+
+    def _needs_person(self) -> bool:
+        """Return whether no command can make the fleet healthy, or none is known that could."""
+        is_broken = any(
+            host.fails_handlers or host.hangs_handlers or host.is_sick or host.is_firewalled or not host.is_up
+            for host in self._hosts
+        )
+        return is_broken or self._world.is_server_down or self.setup.twist is Twist.FIRST
+
     def _find_options(self) -> dict[str, Any]:
         flags = self.setup.flags.split()
         given: dict[str, Any] = {"tags": {"role": SERVICE}} if "-tag" in flags else {"service": SERVICE}
@@ -289,10 +291,12 @@ class History:
     def _deploy(self, payload: bytes, name: str = NAME, **options: Any) -> AppCommand | None:
         return self._begin(name, payload, self._find_options() | options, is_rollback=False)
 
-    def _roll_back(self) -> AppCommand | None:
-        return self._begin(NAME, GOOD, {} if NAME in self._home.releases else self._find_options(), is_rollback=True)
+    def _roll_back(self, payload: bytes = GOOD) -> AppCommand | None:
+        return self._begin(NAME, payload, {} if NAME in self._home.releases else self._find_options(), is_rollback=True)
 
-    def _begin(self, name: str, payload: bytes, given: Mapping[str, Any], *, is_rollback: bool) -> AppCommand | None:
+    def _begin(
+        self, name: str, payload: bytes, given: Mapping[str, Any], *, is_rollback: bool, kill: bool = False
+    ) -> AppCommand | None:
         """Plan and start a rollout as `serfmp.client.rollouts` does. Return None if planning fails."""
         kept, members, home = self._home.releases.get(name), self._world.members(), self._home.name
         self._say(f"$ rollout {name} {payload.decode()}{' -rollback' if is_rollback else ''}")
@@ -311,7 +315,7 @@ class History:
             plan = rollback.convert(plan, given, kept)
         elif name == NAME:
             self.has_overlooked_crash |= any(host.name not in plan.targets for host in self._hosts if host.has_vanished)
-        return self._launch(plan, lambda command: procedures.begin(command.progress, command, replace=True))
+        return self._launch(plan, lambda command: procedures.begin(command.progress, command, replace=True, kill=kill))
 
     def _launch(self, plan: RolloutPlan, act: Callable[[AppCommand], Procedure[object]]) -> AppCommand:
         command = AppCommand(self._world, self._home.name, RolloutProgress(plan))
@@ -322,7 +326,7 @@ class History:
             self._say(f"{plan.task.name} ends as {report.outcome}" + "".join(f"; {text}" for text in report.problems))
             if plan.task.name == NAME:
                 self._check_verdict(command)
-                self._advice = yield from find_remedies(report, self._home.releases.get(NAME))
+                self._advice = yield from find_advice(report, self._home.releases.get(NAME), self._world.members())
                 self._check_advice(command)
 
         self._commands.append(command)
@@ -366,6 +370,8 @@ class History:
                 host.is_firewalled = True
             case Fault.FAILING_HANDLER:
                 host.fails_handlers = True
+            case Fault.HANGING_HANDLER:
+                host.hangs_handlers = True
             case Fault.CRASH if host.installed == NEW:
                 host.set_running(is_running=False)
             case Fault.RETIRE:
@@ -393,6 +399,8 @@ class History:
         is_driven = any(command.is_up and command.progress.plan.task.id == task.id for command in self._commands)
         if others and is_known and (is_driven or task.catches_up):
             self._break(f"serving: the {cause} begins")
+            if self._is_following:
+                self._break("safe: the remedy causes an outage")
 
     def on_handler(self, host: AppHost, task: RolloutTask) -> None:
         """See `Witness`."""
@@ -409,7 +417,7 @@ class History:
                     self._break("verdict: ok, but a host does not serve the release")
 
     def _check_advice(self, command: AppCommand) -> None:
-        for remedy in self._advice:
+        for remedy in self._advice.remedies:
             self._say(f"advice: {remedy.command}")
         report, task = command.progress.report(), command.progress.plan.task
         is_last = not any(other.is_up for other in self._commands if other is not command)
@@ -418,7 +426,9 @@ class History:
         is_unfinished = report.outcome is not RolloutOutcome.OK and not (kept and kept.id == task.id)
         is_due = task.payload == NEW and is_last and has_changed_host and is_unfinished and not report.is_ended
         is_due |= task.payload == NEW and has_changed_host and command.progress.is_aborted and not report.problems
-        if is_due and is_unfinished and [one.payload for one in self._advice[:1]] != [GOOD]:
+        is_due &= not task.rollback
+        has_way_back = self.setup.twist is not Twist.FIRST
+        if is_due and is_unfinished and has_way_back and [one.payload for one in self._advice.remedies[:1]] != [GOOD]:
             self._break("advice: the rollback is not suggested")
 
     def _find_fleet(self) -> list[AppHost]:

@@ -47,6 +47,10 @@ class AppWorld(RolloutWorld):
 
     broken_releases: set[bytes] = field(default_factory=set)
     """The releases that do not start."""
+    unknown_releases: set[bytes] = field(default_factory=set)
+    """The releases whose handler fails, and leaves the application alone."""
+    hanging_releases: set[bytes] = field(default_factory=set)
+    """The releases whose handler stops the application, and then never ends."""
     is_server_down: bool = False
     """Whether every handler fails at its download, and leaves the application alone."""
     handler_time: float = HANDLER_TIME
@@ -84,6 +88,7 @@ class AppHost(SimulatedTagged):
         self.is_firewalled = False
         """Whether it only gossips, and neither commands nor clients reach it."""
         self.fails_handlers = False
+        self.hangs_handlers = False
         self.has_run_handler = False
         self.out_since = math.inf
         """When it stopped serving."""
@@ -210,11 +215,12 @@ class AppHost(SimulatedTagged):
             self._witness.on_outage(self, task, "handler")
         self._witness.on_handler(self, task)
         self.has_run_handler, self.handlers[task.id] = True, on_end
-        fails = self.fails_handlers or self.world.is_server_down
+        fails = self.fails_handlers or self.world.is_server_down or task.payload in self.world.unknown_releases
         if not fails:
             self.has_started = False
             self.set_running(is_running=False)
-        self.call_later(self.world.handler_time, lambda: self._end(task, fails=fails))
+        if fails or not (self.hangs_handlers or task.payload in self.world.hanging_releases):
+            self.call_later(self.world.handler_time, lambda: self._end(task, fails=fails))
 
     def kill(self, task: RolloutTask) -> None:
         """See `RunHost`."""

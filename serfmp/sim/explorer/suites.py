@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
 from itertools import product
 from typing import Final, NamedTuple
 
-from serfmp.sim.explorer.history import BALANCER, Cure, Fault, History, Incident, Release, Setup, Twist
+from serfmp.sim.explorer.history import History
+from serfmp.sim.explorer.setups import BALANCER, PLACES, Cure, Fault, Incident, Release, Setup, Twist
 
 
 class Suite(NamedTuple):
@@ -31,19 +33,31 @@ _HOST_FAULTS: Final = (
 )
 
 _KEEP: Final = "-service -drain -keep"
-_GUIDE: Final = "-tag -drain -keep"
-"""The flags with which the guides deploy an application that registers itself."""
+_BY_TAG: Final = "-tag -drain -keep"
+"""The flags that reach an undeclared application after it has crashed."""
 
 _BOTH: Final = (False, True)
 
 _ENDINGS: Final = (
-    *((release, Twist.NONE) for release in Release),
+    *((release, Twist.NONE) for release in Release if release not in {Release.MISTYPED, Release.HANGS}),
     (Release.WORKS, Twist.PAUSE),
     (Release.WORKS, Twist.ABORT),
     (Release.CRASHES_ON_A, Twist.PAUSE),
     (Release.WORKS, Twist.STOPPED),
     (Release.DOES_NOT_START, Twist.STOPPED),
 )
+
+_TYPOS: Final = ((Cure.TYPO,), (Cure.TYPO_BREAKS,), (Cure.TYPO_HANGS,))
+_FAILURES: Final = (Release.DOES_NOT_START, Release.MISTYPED, Release.HANGS, Release.SERVER_DOWN)
+
+_MISTAKES: Final = (
+    *product(_FAILURES, (Twist.NONE, Twist.FIRST), [()]),
+    *product(_FAILURES, [Twist.NONE], _TYPOS),
+    *product((Release.WORKS, Release.CRASHES_ON_A, Release.CRASHES_EVERYWHERE), [Twist.NONE], _TYPOS),
+    (Release.WORKS, Twist.PAUSE, (Cure.TYPO,)),
+    (Release.SERVER_DOWN, Twist.AGAIN, ()),
+)
+"""How a deploy goes wrong, and what the operator does before following the advice."""
 
 SUITES: Final[Mapping[str, Suite]] = {
     # Each bad release with each remedy, and no other fault.
@@ -53,7 +67,7 @@ SUITES: Final[Mapping[str, Suite]] = {
             for fleet, registers, flags, (release, twist), cures in product(
                 ("abl", "abcl"),
                 _BOTH,
-                (_KEEP, "-service -drain", "-service -keep", _GUIDE, "-tag -drain"),
+                (_KEEP, "-service -drain", "-service -keep", _BY_TAG, "-tag -drain"),
                 _ENDINGS,
                 ((Cure.ROLLBACK,), (Cure.ADVICE, Cure.ADVICE), (Cure.FIX,)),
             )
@@ -66,7 +80,7 @@ SUITES: Final[Mapping[str, Suite]] = {
             Setup("abcl", registers, flags, release, Twist.LATE, (cure,))
             for registers, flags, release, cure in product(
                 _BOTH,
-                (_KEEP, _GUIDE),
+                (_KEEP, _BY_TAG),
                 (Release.WORKS, Release.CRASHES_ON_A, Release.CRASHES_EVERYWHERE),
                 (Cure.ROLLBACK, Cure.FIX),
             )
@@ -79,12 +93,36 @@ SUITES: Final[Mapping[str, Suite]] = {
             Setup("abl", False, _KEEP, cures=(Cure.FIX,)),
             Setup("abl", True, _KEEP, cures=(Cure.ROLLBACK,)),
             Setup("abl", True, _KEEP, Release.DOES_NOT_START, cures=(Cure.ADVICE,)),
-            Setup("abl", True, _GUIDE, twist=Twist.ABORT, cures=(Cure.ADVICE,)),
+            Setup("abl", True, _BY_TAG, twist=Twist.ABORT, cures=(Cure.ADVICE,)),
             Setup("abcl", True, _KEEP, Release.CRASHES_EVERYWHERE, cures=(Cure.ROLLBACK,)),
             Setup("abcl", True, _KEEP, Release.CRASHES_ON_A, cures=(Cure.ROLLBACK,)),
-            Setup("abl", True, _GUIDE, Release.CRASHES_ON_A, cures=(Cure.FIX,)),
+            Setup("abl", True, _BY_TAG, Release.CRASHES_ON_A, cures=(Cure.FIX,)),
         ],
         (Fault.POWER_LOSS, Fault.AGENT_RESTART, Fault.CRASH, Fault.CRASH_EVERYWHERE, Fault.CTRL_C, Fault.RETIRE),
+    ),
+    # The operator mistypes a version or a handler hangs, and then the advice is followed blindly.
+    "mistakes": Suite(
+        [
+            Setup(fleet, False, flags, release, twist, (*before, place))
+            for fleet, flags, (release, twist, before), place in product(
+                ("al", "abl", "abcl"), (_KEEP, "-service -drain"), _MISTAKES, PLACES
+            )
+        ]
+    ),
+    # A host breaks at each step of that.
+    "obstacles": Suite(
+        [
+            Setup(fleet, flags=flags, release=release, cures=(*before, place))
+            for (fleet, flags, release, before), place in product(
+                (
+                    ("abl", _KEEP, Release.DOES_NOT_START, ()),
+                    ("abl", _KEEP, Release.WORKS, (Cure.TYPO,)),
+                    ("abcl", "-service -drain", Release.WORKS, (Cure.ROLLBACK,)),
+                ),
+                PLACES,
+            )
+        ],
+        (Fault.FAILING_HANDLER, Fault.HANGING_HANDLER, Fault.FAILING_CHECK, Fault.AGENT_RESTART, Fault.POWER_LOSS),
     ),
     # A fault at each step of a deploy of a release that works.
     "deploys": Suite(
@@ -104,6 +142,10 @@ SUITES: Final[Mapping[str, Suite]] = {
 def explore(setup: Setup, faults: Sequence[Fault], depth: int, before: Sequence[Incident] = ()) -> Iterator[History]:
     """Yield the histories with up to `depth` faults. One that breaks a rule gets no more faults."""
     history = History(setup, before)
+    # To retire an application, the operator of a configured service edits the configuration instead of draining it.
+    is_comparable = not setup.registers and all(incident.fault is not Fault.RETIRE for incident in before)
+    if is_comparable and History(replace(setup, registers=True, declares=True), before).story != history.story:
+        history.violations.add("declared: the story differs from that of a configured service")
     yield history
     if len(before) < depth and not history.violations:
         for incident in _list_incidents(setup, history.steps, faults, is_first=not before):

@@ -1,0 +1,49 @@
+"""What `serfmp rollout -show NAME` and `serfmp doctor` advise first, from the same queries and the same decisions."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+
+from serfmp.rollout.cluster import ClusterView, KnownMember
+from serfmp.rollout.driver import keep, status_queries
+from serfmp.rollout.driver.remedies import Advice, advise_catching_up, find_advice
+from serfmp.rollout.driver.tracker import RolloutProgress
+from serfmp.rollout.driver.trouble import list_troubles
+from serfmp.rollout.kept import KeptRelease, report_on
+from serfmp.rollout.messages import History, ListRuns, unpack_plan
+from serfmp.rollout.planning import tagged_members
+from serfmp.rollout.progress import RolloutStatus
+from serfmp.rollout.steps import Procedure, Survey
+
+
+def read_show(name: str, members: Sequence[KnownMember], releases: Mapping[str, KeptRelease]) -> Procedure[Advice]:
+    """Return the advice for the unfinished rollout of a name, or else for its newest one."""
+    summaries, _ = yield from status_queries.list_all(tagged_members(members))
+    named = [one for one in summaries if one.task.name == name]
+    chosen = [one for one in named if one.status not in {RolloutStatus.OK, RolloutStatus.ENDED}] or named
+    return (yield from _advise(chosen[-1].task.id, members, releases)) if chosen else Advice()
+
+
+def read_doctor(members: Sequence[KnownMember], releases: Mapping[str, KeptRelease]) -> Procedure[Advice]:
+    """Return the advice for the first troubled rollout that has any, or else for hosts that fail to catch up."""
+    survey = Survey(ListRuns(wants_last_runs=True, history=History.OPEN), tagged_members(members))
+    summaries = yield from status_queries.summarize_all(survey, History.OPEN)
+    rejected = {node: reply.last_runs for node, reply in survey.replies.items()}
+    for trouble in list_troubles(summaries, rejected, ClusterView(members), releases):
+        if advice := (yield from _advise(trouble.rollout, members, releases)):
+            return advice
+    survey = Survey(ListRuns(wants_last_runs=True, history=History.NONE), tagged_members(members))
+    yield survey
+    found = (advise_catching_up(report_on(release, members, survey.replies)) for release in releases.values())
+    return next(filter(None, found), Advice())
+
+
+def _advise(rollout: str, members: Sequence[KnownMember], releases: Mapping[str, KeptRelease]) -> Procedure[Advice]:
+    progress = RolloutProgress(unpack_plan((yield from status_queries.find(rollout, tagged_members(members)))))
+    if progress.plan.task.keep:
+        yield from keep.find_admitted(progress, members)
+    absent = ClusterView(members).find_absent(progress.plan.participants)
+    yield from status_queries.refresh(progress, progress.plan.participants, absent)
+    report = replace(progress.report(), absent=absent)
+    return (yield from find_advice(report, releases.get(report.plan.task.name), members))

@@ -1,0 +1,124 @@
+"""What a history of the explorer consists of: a fleet, a deploy, the operator's next commands, and faults."""
+
+from __future__ import annotations
+
+from dataclasses import astuple, dataclass
+from enum import StrEnum
+from typing import Final, NamedTuple
+
+BALANCER: Final = "l"
+
+
+class Release(StrEnum):
+    """What the new release does. It crashes only after its deploy has ended."""
+
+    WORKS = "works"
+    DOES_NOT_START = "does not start"
+    CRASHES_ON_A = "crashes on a"
+    CRASHES_EVERYWHERE = "crashes everywhere"
+    SERVER_DOWN = "server down"
+    """No handler works, not even that of a remedy."""
+    MISTYPED = "mistyped"
+    """Its handler fails."""
+    HANGS = "hangs"
+    """Its handler runs past the timeout."""
+
+
+class Twist(StrEnum):
+    """What else happens around the deploy."""
+
+    NONE = ""
+    PAUSE = "pause"
+    """It pauses after one canary."""
+    ABORT = "abort"
+    """It is aborted in that pause."""
+    LATE = "late"
+    """The last host is down meanwhile, and then catches up."""
+    UNDRAINED = "undrained"
+    """An earlier deploy failed on the first host, and the operator has undrained it."""
+    STOPPED = "stopped"
+    """The operator has stopped the application on the last host."""
+    FIRST = "first deploy"
+    """There is no earlier one."""
+    AGAIN = "same release"
+    """It installs the good release again."""
+
+
+class Cure(StrEnum):
+    """A command that follows the deploy."""
+
+    ADVICE = "advice"
+    """The first one that the previous command has suggested, or else a rollback."""
+    ROLLBACK = "rollback"
+    FIX = "fix"
+    """A deploy of another release, with -replace."""
+    TYPO = "mistyped rollback"
+    """Its handler fails."""
+    TYPO_BREAKS = "mistyped rollback that does not start"
+    TYPO_HANGS = "mistyped rollback that hangs"
+    COMMAND = "follow the command"
+    """The operator types its first remedy, and goes on like that for as long as there is one."""
+    SHOW = "follow -show"
+    DOCTOR = "follow doctor"
+
+
+PLACES: Final = (Cure.COMMAND, Cure.SHOW, Cure.DOCTOR)
+"""The cures that follow the advice of one place to its end."""
+
+
+class Fault(StrEnum):
+    """What goes wrong at a step."""
+
+    POWER_LOSS = "power loss"
+    LEAVE = "leave"
+    FIREWALL = "firewall"
+    AGENT_RESTART = "agent restart"
+    FAILING_CHECK = "failing check"
+    FAILING_HANDLER = "failing handler"
+    HANGING_HANDLER = "hanging handler"
+    CRASH = "application crashes"
+    RETIRE = "retire"
+    """The operator drains the host, and stops its application."""
+    OTHER_ROLLOUT = "other rollout"
+    OTHER_DRAIN = "other rollout with -drain"
+    CRASH_EVERYWHERE = "release crashes"
+    CTRL_C = "Ctrl-C"
+    ABORT = "abort"
+    KILL_AND_RESUME = "kill and resume"
+    ROLLBACK = "rollback"
+
+
+class Incident(NamedTuple):
+    """A fault in a history."""
+
+    at: int
+    """Seconds since the good release was deployed."""
+    fault: Fault
+    host: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class Setup:
+    """A history without faults."""
+
+    fleet: str = "abl"
+    """One letter for each host. The commands run on the `BALANCER`, or else on the first host."""
+    registers: bool = False
+    flags: str = "-service -drain"
+    """Those of the deploys. There are also -tag, -keep and -parallel."""
+    release: Release = Release.WORKS
+    twist: Twist = Twist.NONE
+    cures: tuple[Cure, ...] = ()
+    declares: bool = False
+    """Whether the hosts declare the application that `registers`."""
+
+    @property
+    def home(self) -> str:
+        """The host on which the commands run."""
+        return BALANCER if BALANCER in self.fleet else self.fleet[0]
+
+    def __str__(self) -> str:
+        """Return a description on one line."""
+        fleet, registers, *others, cures, declares = astuple(self)
+        kind = "declared" if declares else "registered" if registers else "configured"
+        return ", ".join(filter(None, [fleet, kind, *others, "+".join(cures)]))
