@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -32,6 +32,8 @@ BLOCK = re.compile(r"^```sh\n# On (.*?)\n(.*?)^```\n(?:\n```text\n(.*?)^```)?", 
 
 READING = ("serfmp members", "serfmp services", "serfmp doctor", "serfmp rollout -show", "for n in", "curl")
 """How the blocks begin that change nothing. They are repeated until gossip has brought what they must print."""
+
+INVALID_VERSIONS = ("", "..", "../v1", "v1/../v2", "/etc", "-f", "--help", "v1\nv2", "junk\nv1", "v1;id", "v*")
 
 LATER_VERSION = "99.0"
 LATE_HOST = "web3"
@@ -149,6 +151,20 @@ def await_pages(requests: list[Request], *pages: str) -> None:
     eventually(lambda: list_pages(requests[first:][-10:]) == set(pages), 60, f"visitors get {pages}")
 
 
+def check_invalid_versions(host: Host, show_release: str, also: Sequence[str] = ()) -> None:
+    """Check that the deploy task rejects them with a reason, and that the output of `show_release` stays the same."""
+    before = host.run(show_release)
+    for version in (*INVALID_VERSIONS, *also):
+        done = host.attempt("/etc/serfmp/tasks/deploy", stdin=version)
+        assert (done.returncode, done.stdout.partition(":")[0]) == (1, "invalid version"), (version, done)
+    assert host.run(show_release) == before
+
+
+def test_the_third_server_gets_the_same_task_as_the_others() -> None:
+    first, second = re.findall(r"(?ms)^cat > /etc/serfmp/tasks/deploy .*?^END$", PAGE)
+    assert first == second
+
+
 def test_every_block_of_the_page_names_its_hosts() -> None:
     blocks = [block for section in read_sections().values() for block in section]
     assert 2 * sum(2 if block.expected else 1 for block in blocks) == PAGE.count("```")
@@ -185,6 +201,7 @@ def test_no_request_fails_while_a_reader_follows_the_tutorial() -> None:
             await_pages(requests, "v2 on web1", "v2 on web2")
             reader.follow("Roll back")
             await_pages(requests, "v2 on web1", "v2 on web2")
+            check_invalid_versions(web1, "readlink /srv/web/current", also=["current"])
             replace_a_slow_deploy(reader)
             reader.follow("Change a value")
 
@@ -202,6 +219,7 @@ def test_no_request_fails_while_a_reader_follows_the_tutorial() -> None:
 
             upgrade_to_an_agent_that_does_not_start(reader)
         assert [request for request in requests if request.error] == []
+        check_ordinary_versions(booted[-1])
 
 
 def check_other_users(host: Host) -> None:
@@ -228,6 +246,13 @@ def replace_a_slow_deploy(reader: Reader) -> None:
     assert "2 ok" in lb.run("serfmp rollout deploy v2 -service=web -drain=5s -replace -kill 2>&1")
     for host in servers:
         assert host.run("readlink /srv/web/current; systemctl list-units --quiet 'serfmp-tasks@*'") == "v2\n"
+
+
+def check_ordinary_versions(host: Host) -> None:
+    """Go beyond the page: the task accepts other names for `v2`. It restarts nginx without a drain."""
+    for version in ("v2.1-rc1", "2.1.0+build_7", "e3b0c44"):
+        host.run(f"ln -s v2 /srv/web/{version}; systemctl reset-failed; /etc/serfmp/tasks/deploy", stdin=version)
+        assert host.run("readlink /srv/web/current") == f"{version}\n"
 
 
 def roll_back_during_a_patch(reader: Reader, requests: list[Request]) -> None:
