@@ -53,6 +53,10 @@ class Podman:
         self.socket = directory / "engine.sock"
         self._environment = {"PATH": os.environ["PATH"], "CONTAINERS_CONF": str(directory / "containers.conf")}
         self._policy = Path(program).parents[1] / "etc/containers/policy.json"
+        # The API has no flag for the policy, without which it refuses to pull.
+        self._environment["HOME"] = str(directory)
+        (directory / ".config/containers").mkdir(parents=True)
+        shutil.copy(self._policy, directory / ".config/containers")
         self._enter = ["nsenter", f"--target={pid}", "--mount", "--pid"]
         # On the holder's tmpfs, because an overlay cannot be on every file system.
         storage = ["--storage-driver=overlay", "--root=/var/lib/containers", f"--runroot={directory}/run"]
