@@ -32,6 +32,8 @@ AS_NEW_HOST = """
     cd /var/lib/serfmp && test "$(cat deployed)" = v2 && rm deployed rollout-* && cd
     systemctl start serfmp"""
 
+IS_CURRENT = "serfmp rollout -show deploy | grep -q 'installed on 1 of 1 host' && echo yes"
+
 
 def check_state_dir(terminal):
     """Check that a drain is stored, although the agent has started without services."""
@@ -68,6 +70,15 @@ def check_autoscaling(terminal):
     """Check that the rollout has deployed once, and that a host with only the kept release deploys, too."""
     terminal.succeed(AS_NEW_HOST)
     terminal.expect("cat /var/lib/serfmp/deployed", "v2\n")
+    terminal.expect(IS_CURRENT, "yes")
+
+    # The same for an application that registers itself, and so has no instance on a new host.
+    (declaration,) = re.findall(r"`(expected_services = .*?)`", (ROOT / "docs/guides/autoscaling.md").read_text())
+    terminal.succeed(f"mv /etc/serfmp/web.toml .; echo '{declaration}' > /etc/serfmp/web.toml{AS_NEW_HOST}")
+    terminal.expect("cat /var/lib/serfmp/deployed", "v2\n")
+    terminal.succeed("serfmp services register web -port=8080")
+    terminal.expect(IS_CURRENT, "yes")
+    terminal.succeed("serfmp services deregister web; mv web.toml /etc/serfmp; systemctl reload serfmp")
 
 
 def check_safe_scripts(terminal):
