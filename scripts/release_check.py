@@ -29,6 +29,7 @@ RELEASES: Final = {
     "0.5.0": "b129f65a",
     "0.6.0": "034330f9",
     "0.7.0": "3f0a7dc6",
+    "0.8.0": "ed502049",
 }
 """The commit of each release, oldest first."""
 

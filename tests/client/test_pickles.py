@@ -5,12 +5,13 @@ from pathlib import Path
 
 import pytest
 
+from scripts.release_check import RELEASES
 from tests.client.pickled_results import field_names, make_samples
 
 PICKLES = Path(__file__).parents[1] / "data" / "pickles"
 
 
-@pytest.mark.parametrize("release", sorted(path.stem for path in PICKLES.glob("*.pickle")))
+@pytest.mark.parametrize("release", RELEASES)
 def test_the_results_that_a_release_pickled_load_with_defaults_for_newer_fields(release):
     """A class that moves needs an alias in its old module. A dataclass that grows needs `loads_older_pickles`."""
     classes = {type(result).__name__: type(result) for result, _ in make_samples()}
