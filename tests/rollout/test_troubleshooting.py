@@ -14,7 +14,7 @@ from tests.pages import ROOT
 pytestmark = [pytest.mark.integration, pytest.mark.linux]
 
 PAGE = (ROOT / "docs/guides/troubleshooting.md").read_text()
-DEPLOY = ["-service=web", "-drain=10ms", "-keep"]
+DEPLOY = ["-service=web", "-drain=1s", "-keep"]
 
 
 @pytest.fixture

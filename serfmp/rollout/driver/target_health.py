@@ -142,7 +142,8 @@ class TargetHealth:
         down = set(others).difference(unsure)
         if unsure:
             reasons = [*grouped(unsure), *([f"it is down on {names(down)}"] if down else [])]
-            fact = f"{target} may have the last passing instance of {service}, because {', and '.join(reasons)}"
+            cause = ", and ".join(reasons)
+            fact = f"{target} has the last passing instance of {service} that can be relied on, because {cause}"
         else:
             is_sure = capacity.find_last_instance(self.view, target, [service], seems_to_serve)
             state = "is down" if is_sure else "may be down"
