@@ -53,20 +53,26 @@ def diagnose_rollouts(client: Client) -> Iterator[Finding]:
 
 def _describe_troubles(rollouts: Rollouts, troubles: Iterable[Trouble]) -> Iterator[tuple[str, str]]:
     for rollout, sign, seen in troubles:
-        advice, is_hung = "", False
+        advice, is_hung, is_open = Advice(), False, True
         with contextlib.suppress(UserError):
             report = rollouts.show(rollout)
-            is_hung = bool(remedies.find_hung(report))
-            advice = _describe_advice(rollouts.advice(report)) if is_hung or sign is not Sign.RUNNING else ""
-        if sign is Sign.HELD or is_hung:
-            abort = f"serfmp rollout -abort {rollout}"
-            others = f"{abort} -kill" if is_hung else f"serfmp rollout -resume {rollout}, or {abort}"
-            steps = f"{advice}; otherwise run {others}" if advice else others
+            is_hung, is_open = bool(remedies.find_hung(report)), not report.is_ended
+            advice = rollouts.advice(report) if is_hung or sign is not Sign.RUNNING else advice
+        first = _describe_advice(advice)
+        resume, abort = f"serfmp rollout -resume {rollout}", f"serfmp rollout -abort {rollout}"
+        if is_hung:
+            wait = f"wait for it with {resume}" if is_open else "wait for it"
+            steps = f"if it hangs, {first}; otherwise {wait}" if advice else f"{wait}, or end it with {abort} -kill"
             yield seen, f"it blocks other rollouts with this name: {steps}"
+        elif sign is Sign.HELD:
+            steps = f"{first}; otherwise run {resume}, or {abort}" if advice else f"{resume}, or {abort}"
+            yield seen, f"it blocks other rollouts with this name: {steps}"
+        elif advice.repair:
+            yield seen, first
         elif sign is Sign.IN_SERVICE:
-            yield seen, f"{advice}, or deploy again" if advice else "deploy a working release"
+            yield seen, f"{first}, or deploy again" if advice else "deploy a working release"
         elif advice:
-            yield seen, advice
+            yield seen, f"if the release is the cause, {first}; otherwise repair that host, and deploy again"
 
 
 def _describe_advice(advice: Advice) -> str:
@@ -82,14 +88,13 @@ def _describe_missing(
     rollouts: Rollouts, members: Iterable[KnownMember], summaries: Iterable[RolloutSummary]
 ) -> Iterator[tuple[str, str]]:
     releases = kept_releases.read_known(rollouts.client)
-    running = {summary.task.name for summary in summaries if summary.status is RolloutStatus.RUNNING}
+    running = [summary for summary in summaries if summary.status is RolloutStatus.RUNNING]
     nodes: defaultdict[MissingService, list[str]] = defaultdict(list)
     for member in members:
         missing = read_missing(member.record) if member.status == "alive" else ()
         # Several rollout names may expect one service. The one with a desired release, or else the newest, installs it.
         for one in {one.name: one for one in sorted(missing, key=lambda one: one.rollout in releases)}.values():
-            # Any rollout may be restarting a declared service.
-            if not (running and one.rollout in {"", *running} and one.since is Disappearance.IN_RUN):
+            if not any(_may_be_restarting(summary, member.name, one) for summary in running):
                 nodes[one].append(member.name)
     for one, group in nodes.items():
         retire = f"if you stopped it on purpose, run {shell_line('serfmp', 'drain', f'-service={one.name}')} there"
@@ -100,6 +105,14 @@ def _describe_missing(
         else:
             seen = f"{one.name} is in the expected_services of {names(group)}, but is not running there"
             yield seen, f"start it, or deploy a working release; {retire}"
+
+
+def _may_be_restarting(running: RolloutSummary, node: str, missing: MissingService) -> bool:
+    """Return whether a running rollout can explain that a service has no instance."""
+    task = running.task
+    if missing.rollout:
+        return missing.rollout == task.name and missing.since is Disappearance.IN_RUN
+    return node in running.held_by and task.covers(missing.name) and not task.is_plain
 
 
 def _advise_repair(rollouts: Rollouts, missing: MissingService, nodes: list[str]) -> str:

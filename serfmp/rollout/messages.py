@@ -209,6 +209,11 @@ class RolloutTask(msgspec.Struct, frozen=True, array_like=True):
         return bool(self.payload) and not self.reboot
 
     @property
+    def is_deploy(self) -> bool:
+        """Whether its flags show that it is a deploy. A backup or a migration may have a payload too."""
+        return self.installs_release and bool(self.keep or self.service or self.drain or self.canary)
+
+    @property
     def is_plain(self) -> bool:
         """Whether it only runs a command, and neither takes a service down nor judges one."""
         return not (self.service or self.drain or self.gate)
@@ -478,6 +483,8 @@ class LastRun(msgspec.Struct, frozen=True, array_like=True):
     fallback: bytes = b""
     """Unless the run is `ok`: the later one of the node's last two releases that has neither failed nor gone down there
     since. It is empty under the same conditions as `previous`."""
+    has_worked: bool = False
+    """Whether this payload has ever succeeded on the node. Then it is not mistyped."""
 
 
 class Reply(msgspec.Struct, frozen=True, array_like=True):

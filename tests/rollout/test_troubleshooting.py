@@ -64,6 +64,8 @@ def test_a_case_prints_what_the_page_shows(fleet, title):
 def test_a_host_on_which_no_release_works_is_left_to_a_person(fleet):
     statement = re.search(r"`(v2 failed on web1.*?)\.`", PAGE)[1]
     fleet.hook("v2", "[ $SERF_SELF_NAME != web1 ] || exit 1")
+    again = fleet.run("web1", "deploy", "v2", *DEPLOY).stdout  # as with a moving name that now stands for a bad release
+    assert ("although it is the desired release" in again, "-rollback" in again) == (True, False), again
     output = type_command(fleet, "deploy", "v2", "-rollback")[1]
     assert all(statement in text for text in (output, type_command(fleet, "-show", "deploy")[1], ask_doctor(fleet)))
     fleet.hook("v2", "true")
@@ -84,3 +86,15 @@ def test_a_host_that_is_busy_with_another_rollout_is_not_called_down(launch, tmp
         release.touch()
         eventually(lambda: backup.poll() is not None, LIMIT_S, "the backup has ended")
     assert ("because web1 is busy with another rollout; wait" in output, "down on" in output) == (True, False), output
+
+
+def test_a_rollback_to_a_version_that_has_worked_is_not_reversed_by_its_advice(fleet):
+    fleet.hook("v1", "exit 1")
+    output = type_command(fleet, "deploy", "v1", "-rollback")[1]
+    assert re.findall(r"serfmp rollout deploy (\S+) -rollback$", output, re.MULTILINE) == ["v1", "v2"], output
+
+
+def test_nobody_is_advised_to_terminate_a_slow_job_or_to_run_its_previous_payload(fleet):
+    output = type_command(fleet, "deploy", "v4", "-gate=0", "-node=web1", "-timeout=1s")[1]
+    assert ("-rollback" in output, "-kill" in output, "-resume" in output) == (False, False, True), output
+    assert "wait for it with serfmp rollout -resume" in ask_doctor(fleet)

@@ -1,15 +1,15 @@
 """What the command, `-show`, `doctor` and the web UI advise after a rollout, so that all of them give the same answer.
 
-An operator must be able to type the first remedy without thinking. So it never has -force, and it never repeats a
-version that has failed and works nowhere:
+An operator must be able to follow the first advice without thinking. So its remedy never has -force, and a version that
+has just failed is repeated only after a person has made a *repair*.
 
 - A deploy that has not finished leaves its release on the hosts that it reached. The remedy is a rollback to the
-  release that those hosts ran before.
-- If a rollback fails, a mistyped version and a broken host look alike. The remedy is a release that still serves, or
-  else one that the failed hosts ran. If there is none left, a person must *repair* something first.
+  release that those hosts ran before. Without another release, only a repair helps.
+- If a rollback fails with a version that has never worked, that may be mistyped. The remedy is a release that still
+  serves, or else one that the failed hosts ran. If the version has worked before, the operator's choice stands.
 - A rollback that has only been cut short is repeated.
 
-A remedy terminates the handlers that are past the timeout, because it could not start on their hosts otherwise.
+A remedy terminates the handlers of a deploy that are past the timeout, because it could not start there otherwise.
 """
 
 from __future__ import annotations
@@ -122,7 +122,7 @@ def needs_remedy(report: RolloutReport, kept: KeptRelease | None) -> bool:
         return False
     if task.catches_up or not task.installs_release:
         return False
-    if find_hung(report):  # even if later rollouts have gone on without that host
+    if _find_hung_deploys(report):  # even if later rollouts have gone on without that host
         return True
     if report.status is RolloutStatus.RUNNING and report.outcome is RolloutOutcome.UNFINISHED and not report.is_ended:
         return False  # it is going well
@@ -142,32 +142,48 @@ def find_hung(report: RolloutReport) -> list[str]:
     return [node for node, status in tagged if status.state in states and status.seconds >= task.drain + task.timeout]
 
 
+def _find_hung_deploys(report: RolloutReport) -> list[str]:
+    """Like `find_hung`. But a slow backup or migration is no release to undo, and must not be terminated."""
+    return find_hung(report) if report.plan.rollback or report.plan.task.is_deploy else []
+
+
 def _advise(
     report: RolloutReport, kept: KeptRelease | None, last_runs: Mapping[str, LastRun], serving: Mapping[str, bytes]
 ) -> Advice:
     """Return the advice for a rollout that `needs_remedy`. `serving` has the release of each host that works."""
-    plan, task, stuck = report.plan, report.plan.task, find_hung(report)
-    if plan.rollback or (kept is not None and kept.payload == task.payload):
-        advice = _advise_again(report, kept, last_runs, serving)
-        stuck += [node for node, run in last_runs.items() if run.state is RunState.RUNNING and run.id != task.id]
-    elif (remedies := undo(plan, kept, last_runs)) or not (failed := _find_failed(report)):
+    plan, task, stuck = report.plan, report.plan.task, _find_hung_deploys(report)
+    # A desired release that fails again may be a moving name. Its rollback would spread whatever that now stands for.
+    is_desired = kept is not None and kept.payload == task.payload
+    if plan.rollback:
+        older = {node: run for node, run in last_runs.items() if run.state is RunState.RUNNING and run.id != task.id}
+        catching_up = task.payload if is_desired else None
+        stuck += [node for node, run in older.items() if run.payload != catching_up]
+        advice = _advise_again(report, kept, last_runs, serving, is_blocked=bool(stuck))
+    elif not is_desired and (remedies := undo(plan, kept, last_runs)):
         advice = Advice(tuple(remedies))
-    else:
+    elif failed := _find_failed(report):
         again = "run the rollout again with -replace" + (" -kill" if stuck else "")
-        repair = f"{_describe_failure(report, failed)}, and no earlier release is known. Fix the cause, and {again}"
+        lack = "although it is the desired release" if is_desired else "and no earlier release is known"
+        repair = f"{_describe_failure(report, failed)}, {lack}. Fix the cause, and {again}"
         advice = Advice((), repair, _show_output(task.id, failed))
+    else:
+        advice = Advice()
     if not stuck:
         return advice
     hint = f", terminating the handler on {names(stuck)}"
-    return replace(
-        advice, remedies=tuple(replace(one, purpose=one.purpose + hint, kill=True) for one in advice.remedies)
-    )
+    killing = (replace(one, purpose=one.purpose + hint, kill=True) for one in advice.remedies)
+    return replace(advice, remedies=tuple(killing))
 
 
 def _advise_again(
-    report: RolloutReport, kept: KeptRelease | None, last_runs: Mapping[str, LastRun], serving: Mapping[str, bytes]
+    report: RolloutReport,
+    kept: KeptRelease | None,
+    last_runs: Mapping[str, LastRun],
+    serving: Mapping[str, bytes],
+    *,
+    is_blocked: bool,
 ) -> Advice:
-    """Return the advice for a version that was meant to be the good one: that of a rollback, or the desired release."""
+    """Return the advice for a rollback. `is_blocked`: whether it has a handler to terminate."""
     plan, task = report.plan, report.plan.task
     again, riskier = _repeat(report, kept)
     missed = _reach_uncovered(report)
@@ -176,10 +192,9 @@ def _advise_again(
         is_installed = report.counts.keys() == {RunState.OK}
         if is_installed and (missed or ProblemKind.UNVERIFIED_RELEASE in report.kinds):
             return Advice(missed)
-        is_kept_waiting = any(run.state is RunState.RUNNING for run in last_runs.values())
-        if report.outcome is RolloutOutcome.REFUSED and not is_kept_waiting:
+        if report.outcome is RolloutOutcome.REFUSED and not is_blocked:
             return Advice()  # nothing has changed, and its problems say what to do
-        repair = "" if is_kept_waiting else _describe_obstacle(report)
+        repair = "" if is_blocked else _describe_obstacle(report)
         return Advice((replace(again, purpose="Then try again") if repair else again, *riskier, *missed), repair)
 
     label, failure = release_label(task.payload), _describe_failure(report, refuted)
@@ -193,27 +208,32 @@ def _advise_again(
         )
         return Advice((first, *riskier[1:], *missed))
 
-    others = [] if is_proven or task.payload in serving.values() else _rank_others(refuted, last_runs, serving)
-    if not others:
-        repair = f"{failure}, and no other release is known to work there. Fix the cause"
-        return Advice(
-            (replace(again, purpose="Then try again"), *riskier, *missed), repair, _show_output(task.id, refuted)
-        )
-    condition = f"if {label} is mistyped or no longer works"
-    purpose, options = (
-        f"If {label} is mistyped or no longer works, return to",
-        _find_options(plan, kept, is_repeat=False),
-    )
-    back = Remedy(f"{purpose} {release_label(others[0])}", task.name, others[0], options, condition=condition)
-    return Advice((back, replace(again, purpose="Otherwise fix the cause, and try again"), *riskier, *missed))
+    others = _rank_others(refuted, last_runs, {node: one for node, one in serving.items() if one != task.payload})
+    options = _find_options(plan, kept, is_repeat=False)
+
+    def return_if(condition: str) -> list[Remedy]:
+        purposes = {one: f"If {condition}, return to {release_label(one)}" for one in others[:1]}
+        return [Remedy(text, task.name, one, options, condition=f"if {condition}") for one, text in purposes.items()]
+
+    has_worked = is_proven or _has_worked(task.payload, kept, last_runs)
+    if others and not has_worked:
+        repeat = replace(again, purpose="Otherwise fix the cause, and try again")
+        return Advice((*return_if(f"{label} is mistyped"), repeat, *riskier, *missed))
+    lack = "although it has worked before" if has_worked else "and no other release is known"
+    remedies = replace(again, purpose="Then try again"), *return_if(f"{label} no longer works"), *riskier, *missed
+    return Advice(remedies, f"{failure}, {lack}. Fix the cause", _show_output(task.id, refuted))
+
+
+def _has_worked(payload: bytes, kept: KeptRelease | None, last_runs: Mapping[str, LastRun]) -> bool:
+    """Return whether a version has succeeded before. Agents up to version 0.8.0 say that only of their last two."""
+    known = {kept.payload, kept.previous} if kept else set()
+    for run in last_runs.values():
+        known |= {run.previous, run.payload} if run.has_worked or run.state is RunState.OK else {run.previous}
+    return payload in known
 
 
 def _rank_others(failed: Sequence[str], last_runs: Mapping[str, LastRun], serving: Mapping[str, bytes]) -> list[bytes]:
-    """Return the releases that may repair these hosts, the most common one first.
-
-    Following this ends: a release that serves and then fails on them too counts as working, and each host has at most
-    two fallbacks.
-    """
+    """Return the releases that may repair these hosts, the most common one first. All of them have worked before."""
     votes = Counter(serving.values() or (last_runs[node].fallback for node in failed if node in last_runs))
     return sorted(votes.keys() - {b""}, key=lambda payload: (-votes[payload], payload))
 
@@ -221,7 +241,7 @@ def _rank_others(failed: Sequence[str], last_runs: Mapping[str, LastRun], servin
 def _find_failed(report: RolloutReport) -> list[str]:
     """Return the nodes that are known not to have finished their run. A silent one may have."""
     failed = (node for node, status in report.nodes.items() if status.state in FAILURES - {RunState.UNKNOWN})
-    return [*failed, *find_hung(report)]
+    return [*failed, *_find_hung_deploys(report)]
 
 
 def _count_failed(report: RolloutReport) -> int:
@@ -306,11 +326,9 @@ def undo_desired(kept: KeptRelease) -> list[Remedy]:
 
 
 def _repeat(report: RolloutReport, kept: KeptRelease | None) -> tuple[Remedy, list[Remedy]]:
-    """Return the rollback to the version of a rollout, and the variants that accept more harm, the mildest first."""
+    """Return the repetition of a rollback, and the variants that accept more harm, the mildest first."""
     plan, task = report.plan, report.plan.task
-    options = _find_options(plan, kept, is_repeat=plan.rollback)
-    if not plan.rollback:
-        return Remedy("Try again", task.name, task.payload, options), []
+    options = _find_options(plan, kept, is_repeat=True)
     if plan.max_failures != default_max_failures(plan):
         options["max_failures"] = plan.max_failures
     if task.keep != bool(kept):

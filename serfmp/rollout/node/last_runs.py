@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Annotated, Final
+
+from msgspec.structs import replace
 
 from serfmp.bound import Bound
 from serfmp.rollout.messages import FAILURES, VERDICT_ABORTED, LastRun, RolloutTask, RunState
@@ -22,12 +24,20 @@ def list_last_runs(store: RunStore, name: str) -> tuple[LastRun, ...]:
     for run in reversed(store.stored.values()):
         task = run.task
         if task and _has_begun(run) and name in {"", task.name} and task.name not in found:
-            previous = _find_previous(store.find_named(name), task.payload) if name else b""
-            needs_fallback = name and run.state is not RunState.OK
-            fallback = _find_fallback(store.find_named(name)) if needs_fallback else b""
-            is_rejected = _is_rejected(run, task)
-            found[task.name] = LastRun(task.name, run.id, task.payload, run.state, is_rejected, previous, fallback)
+            last = LastRun(task.name, run.id, task.payload, run.state, _is_rejected(run, task))
+            found[task.name] = _add_history(last, list(store.find_named(name))) if name else last
     return tuple(found.values())[:LAST_RUNS_LIMIT]
+
+
+def _add_history(last: LastRun, newest_first: Sequence[StoredRun]) -> LastRun:
+    return replace(
+        last,
+        previous=_find_previous(newest_first, last.payload),
+        fallback=b"" if last.state is RunState.OK else _find_fallback(newest_first),
+        has_worked=any(
+            run.task and run.task.payload == last.payload and run.state is RunState.OK for run in newest_first
+        ),
+    )
 
 
 def _has_begun(run: StoredRun) -> bool:
@@ -36,8 +46,7 @@ def _has_begun(run: StoredRun) -> bool:
 
 def _is_rejected(run: StoredRun, task: RolloutTask) -> bool:
     # Patches and plain commands install no release, and a host that fails to catch up retries with the desired one.
-    is_deploy = task.installs_release and (task.keep or task.service or task.drain or task.canary)
-    return bool(is_deploy) and not task.catches_up and (run.state in FAILURES or _was_aborted(run, task))
+    return task.is_deploy and not task.catches_up and (run.state in FAILURES or _was_aborted(run, task))
 
 
 def _was_aborted(run: StoredRun, task: RolloutTask) -> bool:
