@@ -201,7 +201,7 @@ def _advise_again(
     is_proven = RunState.OK in report.counts
     waiting = [node for node, status in report.nodes.items() if status.state is RunState.WAITING]
     # A few broken hosts must not keep the bad release on all others.
-    if plan.rollback and is_proven and _count_failed(report) > plan.max_failures and waiting:
+    if is_proven and _count_failed(report) > plan.max_failures and waiting:
         condition = f"to go on although it failed on {names(refuted)}"
         first = replace(
             riskier[0], purpose=f"{label} works on other hosts, so allow more failures", condition=condition
