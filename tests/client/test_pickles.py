@@ -1,17 +1,19 @@
 """Applications cache results with pickle, as Django does, and read the cache after an upgrade."""
 
 import pickle
+import re
 from pathlib import Path
 
 import pytest
 
-from scripts.release_check import RELEASES
+from serfmp import __version__
 from tests.client.pickled_results import field_names, make_samples
 
 PICKLES = Path(__file__).parents[1] / "data" / "pickles"
+VERSIONS = re.findall(r"(?m)^## (\d+\.\d+\.\d+)$", (Path(__file__).parents[2] / "CHANGELOG.md").read_text())
 
 
-@pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.parametrize("release", [version for version in VERSIONS if version != __version__])
 def test_the_results_that_a_release_pickled_load_with_defaults_for_newer_fields(release):
     """A class that moves needs an alias in its old module. A dataclass that grows needs `loads_older_pickles`."""
     classes = {type(result).__name__: type(result) for result, _ in make_samples()}
