@@ -215,7 +215,7 @@ def test_py_consul_reads_catalog_and_health(api, peer):
     assert (entry["Node"]["Meta"]["role"], entry["Service"]["Address"]) == ("web", peer.bind.host)
     assert [one["ServicePort"] for one in api.catalog.service("web", near="_agent")[1]] == [80, 8080]
     assert [(check["ServiceName"], check["Output"]) for check in api.health.state("critical")[1]] == [("db", "failing")]
-    assert len(api.health.state("any")[1]) == 3
+    assert [check["CheckID"] == "serfHealth" for check in api.health.state("any")[1]] == [False] * 3 + [True] * 2
 
 
 def test_py_consul_reads_about_the_agent_and_one_node(api, directory):

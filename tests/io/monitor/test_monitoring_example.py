@@ -38,7 +38,8 @@ def test_an_agent_exports_every_name_that_dashboard_and_rules_use(launch, loopba
     cert, key = Authority(tmp_path / "tls").issue("a")
     secured = loopback.endpoint()  # the harness does not speak TLS, so this is another agent
     launch.serfmp("tls", extra=[f"-rpc-tls-cert={cert}", f"-rpc-tls-key={key}", f"-metrics-addr={secured}"], wait=False)
-    agent = launch.serfmp("a", handlers=["user=true"], extra=extra)
+    extra.append("-registration")
+    agent = launch.serfmp("a", handlers=["user=true"], extra=extra, env={"SERFMP_EXPECTED_SERVICES": "shop"})
     launch.serfmp("b", join=[agent])
     agent.event("deploy")
 
