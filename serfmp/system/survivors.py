@@ -1,4 +1,4 @@
-"""Limits the processes that a command leaves if it repeats by itself, and its runs cannot be killed.
+"""Limits the processes that a command leaves if it repeats automatically, and its runs cannot be killed.
 
 A process survives SIGKILL if it belongs to another user, as under `sudo`, or if it hangs in the kernel. Its run ends
 anyway. But a check or a retry would then add such a process each time, until the host has no memory left.
@@ -15,7 +15,7 @@ from serfmp.bound import Bound
 from serfmp.system.host import read_start, read_state
 
 SURVIVING_RUNS: Final[Annotated[int, Bound("further runs fail without starting", process="worker")]] = 4
-"""Maximum number of unkillable runs of a command that repeats by itself, other than a health check.
+"""Maximum number of unkillable runs of a command that repeats automatically, other than a health check.
 
 It is above 1, so that one run that hangs does not keep a later value or file from being applied."""
 

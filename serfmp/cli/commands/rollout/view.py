@@ -367,7 +367,7 @@ def _print_summary(report: RolloutReport, advice: Sequence[tuple[str, str]], whe
         say(visible(f"Not included (joined after the rollout started): {names(report.newcomers)}"))
     if spared := [node for node, status in report.nodes.items() if status.detail == NOT_RUN]:
         # A node knows only what rollouts have installed, not what was changed by hand.
-        anyway = " (a further rollback would run it anyway)" if report.outcome is RolloutOutcome.OK else ""
+        anyway = " (another rollback would run it anyway)" if report.outcome is RolloutOutcome.OK else ""
         say(visible(f"Handler not run on {names(spared)}, which already had this release{anyway}"))
     verb = "has" if report.status is RolloutStatus.ENDED else "is"
     state = f"Rollout {report.plan.task.id} {verb} {report.status}"
