@@ -83,10 +83,6 @@ if sys.platform == "win32":
         """Return False."""
         return False
 
-    def is_protected(_program: Program, /) -> bool:
-        """Return False."""
-        return False
-
     def terminate_host(host: Group, /) -> str:
         """Kill the host with its programs. Return a word for the log."""
         return host.terminate()
@@ -132,14 +128,6 @@ else:
         """Return whether a program that was listed a moment ago has not exited."""
         with suppress(OSError):
             return os.getpgid(program.pid) == program.group and _describe(program.pid) is not None
-        return False
-
-    def is_protected(program: Program, /) -> bool:
-        """Return whether this process may not signal a program."""
-        try:
-            os.kill(program.pid, 0)
-        except OSError as error:
-            return isinstance(error, PermissionError)
         return False
 
     def terminate_host(host: Group, /) -> str:

@@ -52,17 +52,18 @@ def describe_survivors(pids: Sequence[int], runs: int = 1) -> str:
     """Return the reason for which a command fails while these processes exist, with a remedy if root has one."""
     subject = "the previous run" if runs == 1 else f"{runs} earlier runs"
     words = " ".join(map(str, pids[:PIDS_SHOWN]))
-    advice = f"; as root, run: kill -KILL {words}" if any(map(_is_protected, pids)) else ""
+    advice = f"; as root, run: kill -KILL {words}" if any(map(is_protected, pids)) else ""
     return f"{subject} cannot be killed (pid {words}){advice}"
 
 
 def _find_start(pid: int) -> float | None:
     """Return the start of a process: None if it has exited, and 0 if procfs hides the processes of its user."""
     start = read_start(pid)
-    return 0.0 if start is None and not read_state(pid) and _is_protected(pid) else start
+    return 0.0 if start is None and not read_state(pid) and is_protected(pid) else start
 
 
-def _is_protected(pid: int) -> bool:
+def is_protected(pid: int) -> bool:
+    """Return whether this process may not signal another."""
     if sys.platform != "win32":  # there, `os.kill` would end the process
         try:
             os.kill(pid, 0)

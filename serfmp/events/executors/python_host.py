@@ -27,7 +27,6 @@ from serfmp.system.programs import (
     Moment,
     Program,
     StartClock,
-    is_protected,
     is_running,
     list_programs,
     signal_programs,
@@ -36,6 +35,7 @@ from serfmp.system.programs import (
 )
 from serfmp.system.script_types import READ_SIZE
 from serfmp.system.scripts import Group, Output, open_channel
+from serfmp.system.survivors import is_protected
 from serfmp.wire import host_protocol as protocol
 from serfmp.wire.host_protocol import HAS_TASKS, HAS_THREADS, HEADER, IS_LAST, WAS_INTERRUPTED
 
@@ -89,7 +89,7 @@ class Interruption(msgspec.Struct):
 
     def is_protected(self) -> bool:
         """Return whether a program is left that the agent may not signal."""
-        return any(map(is_protected, self.programs))
+        return any(is_protected(program.pid) for program in self.programs)
 
     def includes(self, program: Program) -> bool:
         """Return whether the call has started a program."""
