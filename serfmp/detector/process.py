@@ -35,7 +35,7 @@ from serfmp.detector.journal import Recovered
 from serfmp.errors import UserError
 from serfmp.features import detector_parts
 from serfmp.model.core_config import CoreConfig
-from serfmp.model.events import MembersChanged, QueryReceived, UserEventReceived
+from serfmp.model.events import HandlersChanged, MembersChanged, QueryReceived, UserEventReceived
 from serfmp.model.owned_tags import ORCHESTRATION_QUERIES
 from serfmp.process import frames
 from serfmp.process.background import BackgroundThread
@@ -239,7 +239,8 @@ class Detector:
             case MembersChanged():
                 self._child.log("INFO", "agent", f"Received event: {event.kind.label}")
                 self._hub.release_updates()  # a handler of the event may ask for the members
-        self._hub.publish_events()
+        # A reload reports its result now. Within the event interval, the client's next command could overtake it.
+        self._hub.publish_events(at_once=isinstance(event, HandlersChanged))
 
     def _answer(self, effect: fx.Answer) -> None:
         role, generation, number = effect.request

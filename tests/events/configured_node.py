@@ -41,4 +41,5 @@ class Node:
 
     def await_log(self, *words):
         eventually(lambda: len(lines(self.directory / "log")) >= len(words), 60, f"the runs for {words} have begun")
-        assert lines(self.directory / "log") == list(words)
+        found = lines(self.directory / "log")
+        assert found == list(words), found
