@@ -1,4 +1,4 @@
-"""Under steady load, memory, descriptors, threads, queues and the delay of acks do not grow, and no event is lost."""
+"""Under steady load, memory, descriptors, threads, queues and ack delays do not grow, and the agent drops no event."""
 
 import math
 import statistics
@@ -18,6 +18,9 @@ from tests.harness.resources import pss_mb, quantile
 
 pytestmark = [pytest.mark.integration, pytest.mark.interop, pytest.mark.release]
 DEADLINE_S = 60.0
+
+GOSSIP_MISSES = 0.005
+"""Share of events that may miss a member. Gossip picks three peers at random, and with the guest there are four."""
 
 
 class Sample(NamedTuple):
@@ -71,13 +74,24 @@ def test_under_steady_load_nothing_grows_and_nothing_is_lost(launch, tmp_path, s
     ):
         holds_throughout(lambda: not find_failed(*agents), seconds, "no member fails", interval_s=5)
 
-    def list_arrivals():
-        """Return the payloads on both streams and at the handler, each with the name of its events."""
-        on_streams = [([payload for payload, _ in stream.user_events], "") for stream in streams]
-        return [*on_streams, ([line.encode() for line in lines(handled)], HANDLED)]
+    def list_payloads(stream):
+        return [payload for payload, _ in stream.user_events]
 
-    eventually(lambda: not any(load.find_lost(*found) for found in list_arrivals()), DEADLINE_S, "no event is lost")
-    assert [find_repeated(payloads) for payloads, _ in list_arrivals()] == [[], [], []]
+    def list_handled():
+        return [line.encode() for line in lines(handled)]
+
+    def is_complete():
+        """Return whether all events that the agent has sent or received are on its stream, and were handled."""
+        missed = load.find_lost(list_payloads(streams[0]))
+        has_own = not any(sent.payload.startswith(agent.node.encode()) for sent in missed)
+        has_received = len(streams[0].user_events) == agent.log().count("Received event: user-event")
+        return has_own and has_received and all(sent in missed for sent in load.find_lost(list_handled(), HANDLED))
+
+    def count_misses():
+        return max(len(load.find_lost(list_payloads(stream))) for stream in streams)
+
+    eventually(lambda: is_complete() and count_misses() <= GOSSIP_MISSES * len(load.sent), DEADLINE_S, "events arrive")
+    assert [find_repeated(payloads) for payloads in (*map(list_payloads, streams), list_handled())] == [[], [], []]
     assert [sent for sent in load.sent if sent.error] == []
     for query in queries:
         query.wait_for(lambda record: record == AnswerRecord("response", agent.node, b"yes\n"), DEADLINE_S, "yes")
