@@ -14,7 +14,7 @@ from typing import Annotated, Final
 from serfmp.bound import Bound
 from serfmp.system.host import read_start, read_state
 
-SURVIVING_RUNS: Final[Annotated[int, Bound("further runs fail without starting", process="worker")]] = 4
+SURVIVING_RUNS: Final[Annotated[int, Bound("later runs fail without starting", process="worker")]] = 4
 """Maximum number of unkillable runs of a command that repeats automatically, other than a health check.
 
 It is above 1, so that one run that hangs does not keep a later value or file from being applied."""
@@ -42,7 +42,7 @@ class Survivors:
         self.runs = list(filter(None, runs))
 
     def find_refusal(self, limit: int = SURVIVING_RUNS) -> str:
-        """Return why no further run may start; an empty text if one may."""
+        """Return why another run must not start; an empty text if it may."""
         self.forget_ended()
         pids = [pid for run in self.runs for pid, _ in run]
         return describe_survivors(pids, len(self.runs)) if len(self.runs) >= limit else ""

@@ -1,4 +1,4 @@
-"""What repeats by itself starts no further run beside processes that the agent may not kill."""
+"""What repeats automatically starts no more runs beside processes that the agent may not kill."""
 
 import json
 import os
@@ -80,7 +80,7 @@ def test_runs_stop_at_the_limit_and_resume_after_the_printed_command(launch, tmp
 
         advice = eventually(find_advice, 90, "the reason names the processes")[1]
         limit = 1 if is_check else SURVIVING_RUNS
-        holds_throughout(lambda: len(list_alive(file)) == limit, 3, "no further run starts")
+        holds_throughout(lambda: len(list_alive(file)) == limit, 3, "no other run starts")
         (tmp_path / "repaired").touch()
         subprocess.run(["sh", "-c", advice], check=False)  # it may also name a process that has just exited
         eventually(lambda: not list_alive(file), 60, "the command has ended the processes")

@@ -2,7 +2,7 @@
 
 The wait has a limit. A killed process may hang in the kernel or stay a zombie. One that the agent may not signal may be
 a daemon started through `sudo`, and would block the handler, and so a rollback, for as long as it lives. Only runs that
-repeat by themselves are limited by what is left (`serfmp.system.survivors`).
+repeat automatically are limited by what is left (`serfmp.system.survivors`).
 """
 
 from collections.abc import Callable
