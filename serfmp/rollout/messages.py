@@ -484,7 +484,7 @@ class LastRun(msgspec.Struct, frozen=True, array_like=True):
     """Unless the run is `ok`: the later one of the node's last two releases that has neither failed nor gone down there
     since. It is empty under the same conditions as `previous`."""
     has_worked: bool = False
-    """Whether this payload has ever succeeded on the node. Then it is not mistyped."""
+    """Whether this payload has ever succeeded on the node, alone or with more words. Then it is not mistyped."""
 
 
 class Reply(msgspec.Struct, frozen=True, array_like=True):

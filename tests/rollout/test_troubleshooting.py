@@ -94,6 +94,16 @@ def test_a_rollback_to_a_version_that_has_worked_is_not_reversed_by_its_advice(f
     assert re.findall(r"serfmp rollout deploy (\S+) -rollback$", output, re.MULTILINE) == ["v1", "v2"], output
 
 
+@pytest.mark.parametrize("later", [["v6"], ["v6", "v7"]], ids=["previous", "older"])
+def test_a_version_that_has_worked_with_a_digest_is_not_taken_for_a_typo(fleet, later):
+    for version in ("v5", *later):
+        assert fleet.run("web1", "deploy", f"{version} 0a1b", *DEPLOY).returncode == 0
+    fleet.hook("v5", "exit 1")
+    output = type_command(fleet, "deploy", "v5", "-rollback")[1]
+    for text in (output, type_command(fleet, "-show", "deploy")[1], ask_doctor(fleet)):
+        assert re.search(r"serfmp rollout deploy (.+?) -rollback", text)[1] == "v5", text
+
+
 def test_nobody_is_advised_to_terminate_a_slow_job_or_to_run_its_previous_payload(fleet):
     output = type_command(fleet, "deploy", "v4", "-gate=0", "-node=web1", "-timeout=1s")[1]
     assert ("-rollback" in output, "-kill" in output, "-resume" in output) == (False, False, True), output

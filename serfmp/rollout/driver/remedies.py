@@ -26,7 +26,7 @@ from serfmp.rollout.kept import KeptRelease, KeptReport
 from serfmp.rollout.messages import FAILURES, History, HostState, LastRun, ListRuns, RolloutPlan, RunState
 from serfmp.rollout.planning import RolloutOptions
 from serfmp.rollout.progress import ProblemKind, RolloutOutcome, RolloutReport, RolloutStatus
-from serfmp.rollout.releases import find_last_runs
+from serfmp.rollout.releases import find_last_runs, has_version
 from serfmp.rollout.steps import Procedure, Survey
 from serfmp.rollout.texts import filter_flags, names, release_label, suggest_rollout, time_span
 from serfmp.text.quoting import shell_line
@@ -229,7 +229,7 @@ def _has_worked(payload: bytes, kept: KeptRelease | None, last_runs: Mapping[str
     known = {kept.payload, kept.previous} if kept else set()
     for run in last_runs.values():
         known |= {run.previous, run.payload} if run.has_worked or run.state is RunState.OK else {run.previous}
-    return payload in known
+    return any(has_version(one, payload) for one in known)
 
 
 def _rank_others(failed: Sequence[str], last_runs: Mapping[str, LastRun], serving: Mapping[str, bytes]) -> list[bytes]:

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from serfmp.bound import Bound
 from serfmp.rollout.messages import FAILURES, VERDICT_ABORTED, LastRun, RolloutTask, RunState
 from serfmp.rollout.node.run_store import RunStore, StoredRun
+from serfmp.rollout.releases import has_version
 
 LAST_RUNS_LIMIT: Final[Annotated[int, Bound("the names that ran longest ago are left out")]] = 16
 """Maximum number of rollout names for which the web UI shows the release of one host."""
@@ -35,7 +36,8 @@ def _add_history(last: LastRun, newest_first: Sequence[StoredRun]) -> LastRun:
         previous=_find_previous(newest_first, last.payload),
         fallback=b"" if last.state is RunState.OK else _find_fallback(newest_first),
         has_worked=any(
-            run.task and run.task.payload == last.payload and run.state is RunState.OK for run in newest_first
+            run.task and has_version(run.task.payload, last.payload) and run.state is RunState.OK
+            for run in newest_first
         ),
     )
 
