@@ -52,7 +52,8 @@ def describe_survivors(pids: Sequence[int], runs: int = 1) -> str:
     """Return the reason for which a command fails while these processes exist, with a remedy if root has one."""
     subject = "the previous run" if runs == 1 else f"{runs} earlier runs"
     words = " ".join(map(str, pids[:PIDS_SHOWN]))
-    advice = f"; as root, run: kill -KILL {words}" if any(map(is_protected, pids)) else ""
+    # In a table, the number in the next column would pass for one more pid without the quotes.
+    advice = f"; as root, run 'kill -KILL {words}'" if any(map(is_protected, pids)) else ""
     return f"{subject} cannot be killed (pid {words}){advice}"
 
 

@@ -76,7 +76,7 @@ def test_runs_stop_at_the_limit_and_resume_after_the_printed_command(launch, tmp
             return repr(client.service_report().checks if is_check else client.handlers())
 
         def find_advice():
-            return re.search(r"cannot be killed \(pid [\d ]+\); as root, run: (kill -KILL [\d ]+)", describe())
+            return re.search(r"cannot be killed \(pid [\d ]+\); as root, run '(kill -KILL [\d ]+)'", describe())
 
         advice = eventually(find_advice, 90, "the reason names the processes")[1]
         limit = 1 if is_check else SURVIVING_RUNS
@@ -136,7 +136,7 @@ def test_the_command_of_a_seed_stops_at_the_limit(hanging):
     command = [*WITHOUT_KILL, sys.executable, "-c", SEEDS, line]
     errors = subprocess.run(command, capture_output=True, text=True, check=True, timeout=60).stdout.splitlines()
     assert len(list_alive(file)) == SURVIVING_RUNS
-    assert set(errors[-1].rpartition("kill -KILL ")[2].split()) >= list_alive(file)
+    assert set(errors[-1].rpartition("kill -KILL ")[2].rstrip("'").split()) >= list_alive(file)
 
 
 def test_a_process_counts_until_it_exits_and_another_with_its_pid_never_does():
