@@ -47,7 +47,8 @@ FILES = {
     "etc/hosts": f"127.0.0.1 localhost\n127.0.1.1 {NAME}\n",
     "etc/resolv.conf": "",
     "etc/apt/sources.list": "",
-    "etc/fstab": "/dev/vda / ext4 errors=remount-ro 0 1\n",
+    # By default, ext4 saves a file that is renamed over another. That would hide a missing fsync.
+    "etc/fstab": "/dev/vda / ext4 errors=remount-ro,noauto_da_alloc 0 1\n",
     "etc/network/interfaces": f"auto lo eth0\niface lo inet loopback\niface eth0 inet static\naddress {ADDRESS}/24\n",
     # Cheaper than SSH. It gets a script as one line of base64, and sends the exit code as its last line.
     "usr/local/lib/test-shell": 'read -r line\nbash -ec "$(echo "$line" | base64 -d)" 2>&1\nprintf "\\n%d" $?\n',

@@ -1,7 +1,7 @@
 """A program for the machine, which writes or reads a number in some kinds of state that an agent stores.
 
 `write FIRST KIND...` counts upward in a thread for each kind, and prints `KIND NUMBER` whenever the agent has
-acknowledged a change. `read KIND...` prints the numbers that the agent has, as JSON.
+acknowledged a change. `set NUMBER KIND...` writes once. `read KIND...` prints the numbers that the agent has, as JSON.
 """
 
 import base64
@@ -66,6 +66,10 @@ def main(client, action, *arguments):
         json.dump({kind: read(client, kind) for kind in arguments}, sys.stdout)
         return
     first, *kinds = arguments
+    if action == "set":
+        for kind in kinds:
+            write(client, kind, int(first))
+        return
     threads = [Thread(target=keep_writing, args=(client, kind, int(first))) for kind in kinds]
     for thread in threads:
         thread.start()

@@ -38,6 +38,10 @@ PYTHON = "/usr/lib/serfmp/bin/python"
 BOOT_ID = "cat /proc/sys/kernel/random/boot_id"
 AGENT_PIDS = "pgrep --uid serfmp --full '^serfmp: |serfmp agent'"
 
+STORED_STATE = f"{PYTHON} stored_state.py"
+OLD_NUMBER, OLD_KINDS = 500, "value tag registration"
+"""What the previous release stores. Only the value could come back from `lb`."""
+
 SETTINGS_OF_LB = """event_handlers = ["member-leave,member-failed=echo $SERF_EVENT >>/var/lib/serfmp/departures"]"""
 SETTINGS_OF_WEB1 = 'tags_file = "/var/lib/serfmp/tags.json"'
 
@@ -97,6 +101,8 @@ def old_cluster(tmp_path_factory):
             web1.run(f"{init} -registration -join={lb.address} -key-file=-", stdin=key)
             follow("Run a service", web1)
             wait_until(lambda: is_serving(lb), "web1 serves")
+            web1.write("stored_state.py", Path(__file__).with_name("stored_state.py").read_text())
+            web1.run(f"{STORED_STATE} set {OLD_NUMBER} {OLD_KINDS}")
         yield lb, web1
 
 
@@ -131,6 +137,7 @@ def test_a_rollout_upgrades_the_previous_release_to_this_checkout(cluster):
     assert [line for line in mapped if line.endswith("(deleted)")] == []
     assert f"version = {__version__}\n" in web1.run("serfmp info")
     assert "member-leave" not in take_departures(lb)
+    assert json.loads(web1.run(f"{STORED_STATE} read {OLD_KINDS}")) == dict.fromkeys(OLD_KINDS.split(), OLD_NUMBER)
 
 
 def list_oom_kills(web1):
@@ -188,9 +195,13 @@ def test_a_rollout_reboots_the_kernel_and_the_host_leaves_before_its_network_sto
     lb, web1 = cluster
     before = web1.run(BOOT_ID)
     take_departures(lb)
+    print(web1.read_console())
     follow("Reboot the servers", lb)
     assert web1.run(BOOT_ID) != before
     assert "member-leave" in take_departures(lb)
+    # Without this order, only the first packet of the leave may get out.
+    print(console := web1.read_console())
+    assert "Stopped serfmp.service" in console[: console.index("Stopping networking.service")]
     wait_until(lambda: is_serving(lb), "web1 serves again")
 
 
@@ -205,9 +216,8 @@ def test_a_power_cut_during_writes_loses_nothing_that_was_acknowledged(cluster, 
     The cut follows an acknowledgment. With several writers, it finds the others in the middle of a change.
     """
     lb, web1 = cluster
-    web1.write("stored_state.py", Path(__file__).with_name("stored_state.py").read_text())
     acknowledged = dict.fromkeys(kinds, 0)
-    with web1.running(f"{PYTHON} stored_state.py write {first} {' '.join(kinds)}") as output:
+    with web1.running(f"{STORED_STATE} write {first} {' '.join(kinds)}") as output:
         while min(acknowledged.values()) < first + 2:
             line = output.readline().decode()
             assert re.fullmatch(r"\w+ \d+\n", line), line + output.read().decode()
@@ -219,7 +229,7 @@ def test_a_power_cut_during_writes_loses_nothing_that_was_acknowledged(cluster, 
     try:
         web1.power_on()
         assert web1.attempt(f"test -s unsaved-{kind}-{number}").returncode, "the cut must lose a file without fsync"
-        stored = json.loads(web1.run(f"{PYTHON} stored_state.py read {' '.join(kinds)}"))
+        stored = json.loads(web1.run(f"{STORED_STATE} read {' '.join(kinds)}"))
         print(f"acknowledged: {acknowledged}\nstored: {stored}")
         assert [kind for kind in kinds if stored[kind] < acknowledged[kind]] == []
         assert web1.run("find /var/lib/serfmp/ -name '*.damaged'") == ""
