@@ -50,7 +50,7 @@ def take_sample(agent):
     ("seconds", "growth"),
     [pytest.param(40, math.inf, id="short"), pytest.param(600, 0.05, id="ten-minutes", marks=pytest.mark.soak)],
 )
-def test_under_steady_load_nothing_grows_and_nothing_is_lost(launch, tmp_path, seconds, growth):
+def test_under_steady_load_nothing_grows_and_the_agent_drops_no_event(launch, tmp_path, seconds, growth):
     handled = tmp_path / "handled"
     handlers = [f"user:{HANDLED}=exec cat >> '{handled}'", "query:q=echo yes", "member-join,member-leave=cat"]
     agents = start_mixed(launch, handlers=handlers, extra=[f"-snapshot={tmp_path}/snapshot"])
