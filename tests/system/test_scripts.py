@@ -2,10 +2,12 @@
 
 import json
 import os
+import shutil
 import signal
 import subprocess
 import sys
 import time
+import venv
 from contextlib import suppress
 from pathlib import Path
 
@@ -149,6 +151,38 @@ def test_a_program_that_a_thread_started_in_another_group_ends_with_the_command(
     commands.until(lambda: output.tail.endswith(b"\n"))
     assert group.terminate()
     commands.until(lambda: not is_running(int(output.tail)))
+
+
+def skip_under_wine():
+    import ctypes
+
+    if hasattr(ctypes.windll.ntdll, "wine_get_version"):
+        pytest.skip("only Windows itself, not Wine, lets a process leave nested jobs")
+
+
+@pytest.mark.integration
+@pytest.mark.skipif(sys.platform != "win32", reason="only Windows has Python launchers")
+@pytest.mark.parametrize("launcher", [None, "py", "venv"])
+def test_a_kill_reaches_the_subprocesses_of_python_unless_a_launcher_started_it(commands, tmp_path, launcher):
+    """A launcher's own job has `SILENT_BREAKAWAY_OK`. docs/reference/handlers.md states the resulting limit."""
+    python = interpreter = sys._base_executable
+    if launcher:
+        skip_under_wine()
+        venv.create(tmp_path)
+        python = shutil.which("py") if launcher == "py" else str(tmp_path / "Scripts/python.exe")
+        if python is None:
+            pytest.skip("needs the py launcher")
+    start = f"subprocess.Popen({[interpreter, '-c', 'import time; time.sleep(300)']})"
+    script = f"import os, subprocess, time; print(os.getpid(), {start}.pid, flush=True); time.sleep(300)"
+    group, output = commands.start([python, "-c", script])
+    commands.until(lambda: output.tail.endswith(b"\n"))
+    parent, child = map(int, output.tail.split())
+    assert group.kill()
+    commands.until(lambda: not group.exists() and not is_running(parent))
+    if launcher:
+        assert is_running(child)
+        os.kill(child, signal.SIGTERM)
+    commands.until(lambda: not is_running(child))
 
 
 @pytest.mark.integration
