@@ -30,6 +30,7 @@ RELEASES: Final = {
     "0.6.0": "034330f9",
     "0.7.0": "3f0a7dc6",
     "0.8.0": "ed502049",
+    "0.9.0": "5e1f1620",
 }
 """The commit of each release, oldest first."""
 

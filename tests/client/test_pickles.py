@@ -10,7 +10,12 @@ from serfmp import __version__
 from tests.client.pickled_results import field_names, make_samples
 
 PICKLES = Path(__file__).parents[1] / "data" / "pickles"
-VERSIONS = re.findall(r"(?m)^## (\d+\.\d+\.\d+)$", (Path(__file__).parents[2] / "CHANGELOG.md").read_text())
+VERSIONS = re.findall(r"(?m)^## (\d+\.\d+\.\d+)", (Path(__file__).parents[2] / "CHANGELOG.md").read_text())
+
+
+def test_the_changelog_begins_with_this_version_and_has_each_pickled_release():
+    assert VERSIONS[0] == __version__
+    assert {path.stem for path in PICKLES.iterdir()} <= set(VERSIONS)
 
 
 @pytest.mark.parametrize("release", [version for version in VERSIONS if version != __version__])
