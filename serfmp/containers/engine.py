@@ -212,8 +212,8 @@ class Engine:
 def _make_container(id: str, found: _Inspected) -> Container:
     bindings = {
         port: tuple(map(_make_binding, published))
-        for port, listed in (found.network_settings.ports or {}).items()
-        if (published := [one for one in listed or () if one.host_port])  # otherwise the port is only exposed
+        for port, published in (found.network_settings.ports or {}).items()
+        if published  # otherwise the port is only exposed
     }
     health = "" if found.state.health is None else found.state.health.status
     trouble = health if health in {"starting", "unhealthy"} else ""
@@ -225,7 +225,7 @@ def _make_container(id: str, found: _Inspected) -> Container:
 
 def _make_binding(published: _PortBinding) -> Binding:
     host = str(ipaddress.ip_address(published.host_ip)) if published.host_ip else ""
-    return Binding(host, int(published.host_port))
+    return Binding(host, int(published.host_port or 0))
 
 
 def _filter(key: str, value: str) -> str:

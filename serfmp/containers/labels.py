@@ -40,6 +40,7 @@ class Binding(NamedTuple):
     host: str
     """An IP address. Empty, `0.0.0.0` or `::`: all addresses."""
     port: int
+    """0 if Docker routes this address family to the container instead of mapping a host port."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -121,18 +122,27 @@ def _find_binding(container: Container, own_port: str, node_address: str) -> Bin
     """Return where a port is published. `host` is empty if the port is reachable at the node's address."""
     if container.uses_host_network:
         return Binding("", int(own_port.partition("/")[0]))
-    bindings = container.bindings.get(own_port)
-    if not bindings:
+    listed = container.bindings.get(own_port)
+    if not listed:
         raise UserError(f"its port {own_port} is not published; start it with --publish {own_port}")
+    bindings = [binding for binding in listed if binding.port]
+    if not bindings:
+        raise UserError(f"its port {own_port} is routed and has no host port; use a network whose gateway mode is nat")
     # Docker can choose different ports for IPv4 and IPv6.
     all_addresses = "::" if ":" in node_address else "0.0.0.0"
     for binding in bindings:
         if binding.host in {"", all_addresses, node_address}:
             return Binding("", binding.port)
     single = [binding for binding in bindings if not ipaddress.ip_address(binding.host).is_unspecified]
-    if not single:  # it may accept both families; the check shows that
-        return Binding("", bindings[0].port)
-    return next((binding for binding in single if not _is_loopback(binding.host)), single[0])
+    if single:
+        return next((binding for binding in single if not _is_loopback(binding.host)), single[0])
+    if len(bindings) < len(listed) and not container.labels.get("serfmp.address"):
+        family = "IPv6" if ":" in bindings[0].host else "IPv4"
+        raise UserError(
+            f"its port {own_port} has a host port only for {family}, but the node's address is {node_address}; set "
+            f"the serfmp.address label to the host's {family} address"
+        )
+    return Binding("", bindings[0].port)  # it may accept both families; the check shows that
 
 
 def _make_traefik_tags(container: Container, host: str, node_address: str) -> list[str]:

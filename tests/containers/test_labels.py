@@ -9,6 +9,7 @@ from serfmp.model.services.registrations import parse_registration
 NODE = "192.0.2.1"
 TRAEFIK_PORT = "traefik.http.services.web.loadBalancer.server.port"
 EVERYWHERE = (Binding("::", 32001), Binding("0.0.0.0", 32000))
+ROUTED_IPV6 = (Binding("::", 0), Binding("0.0.0.0", 32000))
 
 
 def register(bindings, labels=(), node=NODE, **fields):
@@ -22,6 +23,8 @@ def register(bindings, labels=(), node=NODE, **fields):
         (EVERYWHERE, {}, NODE, ("", 32000)),
         (EVERYWHERE, {}, "2001:db8::1", ("", 32001)),
         (EVERYWHERE[:1], {}, NODE, ("", 32001)),
+        (ROUTED_IPV6, {}, NODE, ("", 32000)),
+        (ROUTED_IPV6, {"serfmp.address": NODE}, "2001:db8::1", (NODE, 32000)),
         ((Binding("", 81),), {}, NODE, ("", 81)),
         ((Binding(NODE, 81),), {}, NODE, ("", 81)),
         ((Binding("127.0.0.1", 81), Binding("192.0.2.2", 82)), {}, NODE, ("192.0.2.2", 82)),
@@ -32,6 +35,19 @@ def register(bindings, labels=(), node=NODE, **fields):
 def test_the_instance_is_where_its_port_is_published(published, labels, node, expected):
     definition = register({"80/tcp": published}, labels, node).definition
     assert (definition.address, definition.port) == expected
+
+
+@pytest.mark.parametrize(
+    ("published", "node", "reason"),
+    [
+        (ROUTED_IPV6, "2001:db8::1", "host's IPv4 address"),
+        ((Binding("0.0.0.0", 0), Binding("::", 81)), NODE, "host's IPv6 address"),
+        (ROUTED_IPV6[:1], "2001:db8::1", "routed and has no host port"),
+    ],
+)
+def test_a_routed_port_is_not_registered_at_the_address_of_the_node(published, node, reason):
+    with pytest.raises(UserError, match=reason):
+        register({"80/udp": published}, node=node)
 
 
 def test_a_container_in_the_network_of_the_host_has_the_port_of_its_label():
