@@ -25,14 +25,14 @@ _Queue: TypeAlias = "OrderedDict[T, None]"
 _Queues: TypeAlias = "tuple[_Queue[T], _Queue[T]]"
 
 BUSY_CHECKS: Final = 16
-"""Maximum number of busy clients rechecked for eviction when a new client arrives and no client is idle."""
+"""Maximum number of busy clients that a full server rechecks to find one that has become idle."""
 
 
 class ConnectionSlots(Generic[T]):
-    """The slots of a server, with their clients.
+    """Limits the number of a server's connections by evicting idle clients.
 
-    `evict(client)` returns False if the client is busy. Otherwise it closes the client, which must call `remove`, and
-    returns True.
+    The `evict(client)` callback must return False if the client is busy. Otherwise it must close the connection, ensure
+    that `remove` is called, and return True.
     """
 
     def __init__(self, limit: int, evict: Callable[[T], bool], *, levels: int, local_reserve: int = 0) -> None:
@@ -41,9 +41,9 @@ class ConnectionSlots(Generic[T]):
         self._remote_limit = limit - local_reserve
         self._remote = 0
         self._queues: list[_Queues[T]] = [(OrderedDict(), OrderedDict()) for _ in range(levels)]
-        """Remote and local clients of each level, the idlest first."""
+        """A (remote, local) pair of client queues per eviction priority, longest idle first."""
         self._busy: _Queues[T] = OrderedDict(), OrderedDict()
-        """Clients that were busy when their slot was needed, and have not been active since."""
+        """Clients that were too busy to evict. `touch` returns them to the normal eviction queues."""
         self._clients: dict[T, tuple[_Queue[T], bool]] = {}
         """For each client, the eviction queue that holds it, and whether the client is local."""
 

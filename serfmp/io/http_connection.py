@@ -4,8 +4,8 @@
                       -> STREAMING
 
 Each request gets a new h11 parser, which sees at most `HEAD_LIMIT` bytes; what follows the request stays in our buffer.
-Only the body of a PUT is read, and only by a server with a limit for it. A request with any other body closes its
-connection. A stream ends with its connection, too. Every state but STREAMING has a timer.
+Request bodies are read only for PUT, and only if the server's body limit is nonzero. The connection closes after any
+other body, and after a streaming response. Every state but STREAMING has a timer.
 
 Responses are written without h11, which would double the time to notify hundreds of waiting clients. Response headers
 contain no text from clients or members.
@@ -37,7 +37,7 @@ TIME_LIMIT: Final[Annotated[float, Bound("the connection is closed; an incomplet
 BEHIND_LIMIT: Final[Annotated[int, Bound("the connection is closed", "serfmp.api.refused", process="discovery")]] = (
     1024 * 1024
 )
-"""Maximum bytes of server-sent events that a client has not read. The first snapshot does not count."""
+"""Maximum bytes of server-sent events that a client has not read, excluding the initial state sent on connecting."""
 
 JOINED_SIZE: Final = 16 * 1024
 """Maximum size in bytes of a response body that is joined with the headers into a single write."""
@@ -54,7 +54,7 @@ class HttpLimits(Struct, frozen=True):
     takes_any_method: bool = False
     """Whether the handler also gets methods other than GET and HEAD."""
     body: int = 0
-    """Maximum bytes of the body of a PUT. 0: it is not read."""
+    """Maximum size of a PUT body in bytes. If 0, bodies are never read."""
     per_host: int = 0
     """Maximum connections from one address, unless it is loopback. 0: only `clients` applies."""
 
@@ -116,7 +116,7 @@ class HttpConnection:
         self.unsent = 0
         """Bytes of output that the kernel has not taken."""
         self._streamed = 0
-        """Total bytes queued for a streaming response, excluding its initial body."""
+        """Total bytes passed to `continue_stream`."""
         sock.setblocking(False)
         loop.add(sock, self._handle)
         self._timer = loop.call_later(limits.first_bytes, self.close)
@@ -156,7 +156,7 @@ class HttpConnection:
         self._enter(_Phase.WAITING, self._wait_until - self._loop.clock())
 
     def resume(self) -> None:
-        """Let the server handle the waiting request again."""
+        """Wake a waiting request, so that its handler runs again."""
         if self._phase is _Phase.WAITING:
             self._phase = _Phase.QUEUED
             self._owner.schedule(self)
@@ -348,7 +348,10 @@ class HttpConnection:
 
 
 def _without_headers(data: bytes) -> bytes:
-    """Strip a request's headers and make it HTTP/1.0 (no keep-alive). Health checks omit `Host` or send bad headers."""
+    """Rewrite a request as HTTP/1.0 without headers, which also disables keep-alive.
+
+    Some health checkers omit `Host` or send invalid headers, and would otherwise be rejected.
+    """
     request_line, _, rest = data.partition(b"\n")
     is_complete = b"\n\n" in b"\n" + rest.replace(b"\r\n", b"\n")
     return request_line.replace(b" HTTP/1.1", b" HTTP/1.0", 1) + b"\n\r\n" if is_complete else data

@@ -18,7 +18,10 @@ class HttpRequest(Struct):
     headers: dict[str, str]
     """The header values by lowercase name."""
     may_wait: bool = True
-    """Whether the handler may return a `Wait`. False once its first `Wait` has timed out."""
+    """Whether the handler may postpone its response by returning a `Wait`.
+
+    This becomes False when the first `Wait` for this request times out.
+    """
     is_http_1_0: bool = False
     method: str = "GET"
     body: bytes = b""
@@ -26,7 +29,7 @@ class HttpRequest(Struct):
     is_local: bool = False
     """Whether the client has connected from loopback or through a unix socket."""
     result: HttpResponse | None = None
-    """Where a handler that returns a `Wait` can leave the response for its next call."""
+    """A response prepared while the request waited, which the handler returns when called again."""
 
     @property
     def is_read(self) -> bool:
@@ -42,11 +45,14 @@ class HttpResponse(Struct, frozen=True):
     kind: str = PLAIN
     headers: tuple[tuple[str, str], ...] = ()
     is_public: bool = False
-    """Whether the response is served without a token, and so does not prove that the client is authenticated."""
+    """Whether unauthenticated clients can also get this response."""
 
 
 class Wait(Struct, frozen=True):
-    """A handler result that parks the request until `topic` is woken or `seconds` pass, then handles it again."""
+    """Returned by an HTTP handler to postpone its response.
+
+    The server calls the handler again after `HttpServer.wake(topic)`, or once `seconds` have passed.
+    """
 
     topic: str
     seconds: float
@@ -55,13 +61,13 @@ class Wait(Struct, frozen=True):
 
 
 class HttpStream(Struct, frozen=True):
-    """An open-ended streaming response. After the body of `first`, the client gets the data published to it."""
+    """An open-ended streaming response: `first`, followed by whatever the server publishes."""
 
     first: HttpResponse
     topic: str = ""
     """The topic that the client receives, in addition to the data published to all streams."""
     greeting: bytes = b""
-    """Bytes sent to this client before the body of `first`, which may be shared between clients."""
+    """Client-specific bytes sent before the response body, which all clients share."""
 
 
 def text_response(status: int, text: str, *headers: tuple[str, str]) -> HttpResponse:

@@ -87,7 +87,7 @@ class HttpServer:
         return bool(self._streams)
 
     def wake(self, topic: str) -> None:
-        """Pass the requests that wait for a topic to the handler again, after the input of this iteration."""
+        """Resume the requests waiting on `topic`, once the current input is handled."""
         for connection in self._waiting.pop(topic, ()):
             del self._topics[connection]
             connection.resume()
@@ -207,5 +207,5 @@ class HttpServer:
 
 
 def _is_local(address: object) -> bool:
-    """Return whether a client connected over loopback or a unix socket, whose address is not a tuple."""
+    """Return whether a client connected over loopback or a unix socket."""
     return not isinstance(address, tuple) or address[0] == "::1" or address[0].startswith(("127.", "::ffff:127."))

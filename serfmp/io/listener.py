@@ -15,7 +15,7 @@ SHORTAGE_PAUSE: Final = 0.1
 """Seconds to stop accepting connections after the process runs out of file descriptors or memory."""
 
 _RESET: Final = frozenset({errno.ECONNABORTED, errno.ECONNRESET, errno.ENOTCONN})
-"""Errors of macOS, Windows and Wine for a connection that its client has reset before it was accepted."""
+"""The errors from `accept()` on macOS, Windows and Wine that mean that the client already reset the connection."""
 
 
 class Listener:

@@ -1,8 +1,8 @@
 """The mdns process: finds the agents of the cluster on the local network and joins them, and lets them find this one.
 
 It speaks Serf's form of multicast DNS, not that of RFC 6762. In each *poll*, at the start and every `POLL_PERIOD`
-seconds, it multicasts one question. It sends answers only to the asker, and never announces itself: Serf joins the
-agent in any answer that it hears, even one from another cluster.
+seconds, it multicasts one question. It sends answers only to the asker, and never announces itself, because Serf agents
+join every address they overhear, even from another cluster.
 
 Each poll opens new sockets, so that discovery follows changes of interfaces and routes. If none can be opened at the
 start of the agent, the agent exits. Later failures are logged, because a host may be without a network for some time.
@@ -50,7 +50,7 @@ class Discovery:
         self._failed: set[str] = set()
 
     def start(self) -> None:
-        """Poll for the first time, and report the result to the supervisor."""
+        """Start periodic mDNS queries for other agents, and tell the supervisor whether startup succeeded."""
         errors = self._open_links()
         if not self._links and self._child.generation <= 1:
             text = f"Error starting mDNS listener: {_describe(errors)}; specify a network interface with -mdns-iface"

@@ -1,11 +1,11 @@
 """The sockets of multicast discovery for one version of IP, on one network interface.
 
 The *listener* receives questions on port 5353, which it shares with other programs, and sends the answers. The *asker*
-sends questions from a port of its own, where only their answers arrive.
+sends questions and receives the answers on a private port.
 
 The listener is bound to the multicast group where that is possible. So it steals no unicast packets from the host's own
-responder, and answers no host outside the local network. Elsewhere it answers only link-local IPv6 addresses, and
-IPv4 addresses that are not public. Both sockets are non-blocking.
+responder, and answers no host outside the local network. Where that binding is unsupported, it answers only link-local
+IPv6 addresses, and IPv4 addresses that are not public. Both sockets are non-blocking.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ PACKET_SIZE: Final = 9000
 
 
 class Link:
-    """Answers questions about `service`, and calls `on_found(address)` for each agent in an answer.
+    """Advertises `service` over mDNS, and calls `on_found(address)` for each agent that it discovers.
 
     With an empty `interface`, the routing table selects one. The constructor may raise OSError.
     """

@@ -1,7 +1,7 @@
 """The DNS messages of multicast discovery, as Serf's agent writes and reads them. No sockets, no clock.
 
-A question asks for the PTR records of the service `_serf_NAME._tcp.local.`. An answer has all four records of an
-agent, its *instance*: PTR, SRV, the address, and TXT. Serf needs all of them.
+A question asks for the PTR records of the service `_serf_NAME._tcp.local.`. An answer describes one agent (a service
+*instance*) with PTR, SRV, address and TXT records. Serf needs all four.
 
 The service name is case-sensitive, as in Serf. Nothing depends on the name of an instance, because
 members learn the names of nodes by gossip. Any bytes can be passed in: what cannot be read is ignored.
@@ -31,18 +31,18 @@ from serfmp.wire.address import join_host_port
 TTL: Final = 120
 """Seconds for which a record may be cached."""
 
-_LABEL: Final = 63
-_NAME: Final = 255
+_LABEL: Final = 63  # Maximum length in bytes of one label of a DNS name (RFC 1035, section 2.3.4).
+_NAME: Final = 255  # Maximum length in bytes of a DNS name, including the length byte of each label.
 _STRING: Final = 255
-"""Maximum bytes of a label, of a name with its length bytes, and of a TXT string (RFC 1035, 2.3.4 and 3.3)."""
+"""Maximum length in bytes of a string in a DNS TXT record (RFC 1035, section 3.3)."""
 
 _DIGEST: Final = 16
 """Length in hex digits of the hash that replaces a name that is not valid in DNS."""
 
 _HEADER: Final = 12
-_IS_ANSWER: Final = 0x80
+_IS_ANSWER: Final = 0x80  # The bit in the DNS header's third byte that marks a response.
 _KIND: Final = 0xF8
-"""Masks for the header's third byte: the QR bit, and QR plus the opcode, which is 0 for queries."""
+"""Mask for the query/response bit and the opcode in the DNS header's third byte. Both are 0 in a standard query."""
 
 _ALL_SERVICES: Final = Name((b"_services", b"_dns-sd", b"_udp", b"local", b""))
 """The name that DNS-SD browsers query to list all service types (RFC 6763, section 9)."""
@@ -93,7 +93,7 @@ class Service:
         return answer.to_wire() if answer.answer else b""
 
     def read_addresses(self, packet: bytes) -> list[str]:
-        """Return the `address:port` of each agent of the cluster that an answer contains."""
+        """Parse an mDNS answer, and return the `address:port` of each agent in this cluster."""
         if len(packet) < _HEADER or packet[2] & _KIND != _IS_ANSWER:
             return []
         # Responders add records that dnspython refuses, such as NSEC with a compressed name.

@@ -1,18 +1,17 @@
 """Answers pings directly in the gossip process, as long as the detector has run recently.
 
 A ping that goes through the detector needs six wake-ups in two processes. On a busy host each waits for the CPU, and
-peers suspect a live member. So the detector leaves the payload of its acks here, and an ack needs one wake-up.
+peers suspect a live member. With a cached copy of the detector's ack payload, this process answers in one wake-up.
 
-A ping is left to the detector
+A ping is still forwarded to the detector in these cases:
 
-* if its main loop has not run for `STALE_AFTER` seconds, so that an ack is evidence of a live detector;
-* if a suspect, alive or dead message of the packet names this node: the detector refutes first, and its ack carries the
-  refutation;
-* if the node is alone: it exchanges state with a member that pings it;
-* if the ping is for another node, cannot be decoded, is not the first message of its packet, or shares the packet with
+* The detector's main loop has not run for `STALE_AFTER` seconds. An ack must be evidence of a live detector.
+* The packet contains a suspect, alive or dead message about this node, so the ack may need to carry a refutation.
+* This node has no live peers, so the detector needs to exchange state with the ping's sender.
+* The ping is for another node, cannot be decoded, is not the first message of its packet, or shares the packet with
   another ping.
 
-These acks carry no gossip.
+Acks from this process carry no gossip.
 """
 
 from __future__ import annotations
@@ -31,7 +30,7 @@ _PING: Final = int(MessageType.PING)
 
 
 class AckResponder:
-    """Answers pings while the detector runs."""
+    """Answers pings on the detector's behalf, as long as the detector's event loop has run recently."""
 
     def __init__(self, node: str, page: HeartbeatPage, loop: Loop, counters: Counter[str]) -> None:
         self._node = node
@@ -41,10 +40,16 @@ class AckResponder:
         self.detector: AckPayload | None = None
         """The latest ack payload and status received from the detector; None before the first."""
         self._ran_at = 0.0
-        """Monotonic time at which a detector was last seen running. Kept here, as a restart resets its heartbeat."""
+        """Monotonic time at which the detector was last seen running.
+
+        This copy is needed because a detector restart resets the heartbeat in shared memory.
+        """
 
     def answer(self, parts: Sequence[bytes], host: str, port: int) -> tuple[str, int, bytes] | None:
-        """Return host, port and ack for the ping that `parts` begins with, or None if the detector must answer."""
+        """Build the reply to a packet whose messages (`parts`) start with a ping.
+
+        Return `(reply host, reply port, encoded ack)`, or None if the detector must handle the packet.
+        """
         if self.detector is None or parts[0][0] != _PING:  # most packets are not pings
             return None
         if self.detector.is_alone:

@@ -1,9 +1,10 @@
 """Collects received packets for the detector, so that it wakes up once per batch.
 
-Only alive messages are delayed, and any other message flushes them. They wait
+Only alive messages are delayed, and any other message flushes them. They are delayed in two cases:
 
-* during a flood of alive messages, until `STORM_INTERVAL` has passed since the last batch;
-* if they duplicate those in the last batch, which the detector is about to declare safe to drop.
+* During a flood of alive messages, batches are sent `STORM_INTERVAL` seconds apart.
+* Duplicates of messages in the last batch are held back. Once the detector has handled the originals, it usually tells
+  this process to drop the duplicates.
 """
 
 from __future__ import annotations
@@ -22,10 +23,10 @@ STORM_INTERVAL: Final = 0.1
 """Maximum seconds that an alive message is held back for batching."""
 
 RARE_INTERVAL: Final = 0.05
-"""Mean interval in seconds at or above which batches of alive messages count as rare and are not delayed."""
+"""Batches of alive messages are forwarded without delay if they are at least this many seconds apart on average."""
 
 ALIVE_BURST: Final = 16
-"""Number of alive message batches that may be sent without delay after a quiet period."""
+"""After a quiet period, this many batches of alive messages go to the detector without delay."""
 
 WAITING_BYTES: Final[Annotated[int, Bound("they are sent to the detector at once")]] = 32 * 1024
 """Maximum number of bytes of alive messages held back for batching."""
@@ -78,7 +79,7 @@ class PacketBatches:
             self._clear()
 
     def send_due(self) -> None:
-        """Send the packets now, or when they have waited long enough."""
+        """Send the batch if it is urgent or due. Otherwise, set a timer."""
         if not self._packets:
             return
         if self._is_urgent or self._due <= self._loop.clock():

@@ -1,7 +1,7 @@
 """Drops duplicate gossip messages that the detector would ignore, to avoid waking it.
 
-Most received messages are copies. A copy of a user event never has an effect. For alive messages the detector decides
-(`serfmp.detector.swim.settled`). All other messages reach it.
+Most received messages are duplicates. A duplicate user event is always safe to drop. An alive message is dropped only
+if the detector has marked it as redundant (see `serfmp.detector.swim.settled`). All other messages are forwarded.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from serfmp.wire.serf_messages import SerfType
 RECENT_BYTES: Final[Annotated[int, Bound("copies of older ones are sent to the detector", memory="it * 4")]] = (
     256 * 1024
 )
-"""Maximum number of bytes in each of the two sets of recent user events used to drop duplicates."""
+"""Maximum number of bytes in each of the two caches that detect duplicate user events."""
 
 _USER_EVENT: Final = bytes((MessageType.USER, SerfType.USER_EVENT))
 
@@ -52,7 +52,7 @@ class CopyFilter:
         """Alive messages that the detector would ignore."""
 
     def settle(self, added: Iterable[bytes], revoked: Iterable[bytes]) -> None:
-        """Update the set of alive messages that the detector has declared safe to drop."""
+        """Update which alive messages this filter drops as duplicates."""
         self.settled.difference_update(revoked)
         self.settled.update(added)
 

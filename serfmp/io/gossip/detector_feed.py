@@ -1,14 +1,15 @@
 """Sends received packets and streams to the detector, so that none is lost if the detector is killed.
 
-Each frame has a sequence number and is kept until the detector has handled it. A new detector gets all frames that are
-kept. It may handle a packet for the second time, which is harmless: the network can repeat packets, too. Frames and
-bytes are limited; above the limit, the gossip process stops reading packets, which then wait in the kernel's buffer.
+Each frame has a sequence number and is kept until the detector acknowledges it. A restarted detector gets the
+unacknowledged frames again. It may thus handle a packet twice, which is harmless: the network can repeat packets, too.
+When too many frames or bytes are pending, the gossip process stops reading packets, which then wait in the kernel's
+buffer.
 
 A frame is dropped if `DETECTOR_DEATHS` detectors died with it in flight. Otherwise, a message that triggers a bug
 would crash every detector, and finally the agent.
 
-A long message of a stream is sent as a second part after its frame, which saves copies. It does not count towards the
-limits here, so that streams cannot stop packets; `serfmp.io.gossip.gossip_stream` limits it.
+To avoid copying, a large TCP message travels in its own ZeroMQ message part, after its frame. Such messages are limited
+separately, in `serfmp.io.gossip.gossip_stream`, so that heavy TCP traffic cannot keep UDP packets from being read.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ WINDOW_BYTES: Final[
 """Maximum number of bytes of frames that the detector has not handled yet."""
 
 DETECTOR_DEATHS: Final = 2
-"""Number of detector crashes with the same frame in flight after which the frame is dropped."""
+"""A frame is dropped once the detector has crashed this many times while the frame was sent but unacknowledged."""
 
 SEPARATE_FROM: Final = 64 * 1024
 """Minimum size in bytes at which a stream's message is sent as a separate ZeroMQ message part."""
@@ -51,7 +52,10 @@ class _Entry(NamedTuple):
     sequence: int
     frame: bytes
     message: Buffer
-    """A large stream message sent after the frame, or empty. It is freed once sent, as `Streams` can resend it."""
+    """A large TCP payload, sent separately to avoid copying.
+
+    The field is cleared after sending, because `Streams` is responsible for any retry.
+    """
     message_size: int
     is_of_stream: bool
 
@@ -66,9 +70,9 @@ class DetectorFeed:
         self._sent: deque[_Entry] = deque()
         self._bytes = 0
         self.message_bytes = 0
-        """Total size of the separately sent stream messages that the detector has not handled yet."""
+        """Total bytes of large TCP messages that the detector has not handled yet."""
         self._last_sent: deque[int] = deque([0] * DETECTOR_DEATHS, maxlen=DETECTOR_DEATHS)
-        """For each recent detector, the sequence number of its last unacknowledged frame when it exited, or 0."""
+        """The highest frame sequence number in flight at each recent detector crash, or 0 if there was none."""
         self._generation = 0
         self._socket: ZmqSocket | None = None
 

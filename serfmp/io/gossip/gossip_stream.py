@@ -1,18 +1,18 @@
-"""The TCP connections for gossip, and how they share the memory and the time of the gossip process.
+"""Implements the TCP connections (*streams*) used for gossip, and limits their memory and CPU use.
 
-A connection carries one request and at most one response, each with a deadline. Any host can open one, so none may
-keep a resource that an honest peer needs:
+A connection carries one request and at most one response, each with a deadline. Any host can connect, so no connection
+may monopolize a resource that honest peers need:
 
 * Memory: streams, partly decompressed packets and large messages queued for the detector count against `HELD_LIMIT`.
-  Beyond it, the slowest stream is closed.
-* Time: streams are decoded in turns, a slice each, for `DECODE_TIME` per loop iteration: a ping waits no longer. New
-  data does not wait behind long messages. Streams that need a large decompression table, which only attackers send, are
-  decoded one at a time.
-* CPU: after `TIME_BURST`, streams get `TIME_SHARE` of a core. A busy host deprioritizes a process that never sleeps,
-  which would delay acks.
+  Above that limit, the slowest stream is closed.
+* Latency: streams take turns decoding small chunks, for at most `DECODE_TIME` per loop iteration, so neither pings nor
+  new data wait behind long messages. Only malicious data needs a large decompression table, so streams with such data
+  are decoded one at a time.
+* CPU: after a burst of `TIME_BURST` seconds, streams get `TIME_SHARE` of a core. A busy host deprioritizes a process
+  that never sleeps, which would delay acks.
 
 The slowest stream is the one with the fewest bytes moved per second since it began. An honest peer sends as fast as the
-network allows, and an attacker who does so has to pay for it.
+network allows, so an attacker needs real bandwidth to displace it.
 """
 
 from __future__ import annotations
@@ -41,12 +41,15 @@ HELD_LIMIT: Final[Annotated[int, Bound("the slowest stream is closed", "serfmp.t
 )
 """Maximum number of bytes held by streams, partly decompressed packets, and large messages queued for the detector.
 
-The largest message needs 30 MiB, and an encrypted one also its compressed form. While it is sent to the detector it
-exceeds the limit, because ZeroMQ copies it.
+The largest message needs 30 MiB, plus its compressed size if encrypted. Usage briefly exceeds the limit while ZeroMQ
+copies such a message to the detector.
 """
 
 SMALL: Final = 16 * 1024
-"""Streams smaller than this many bytes are never closed to free memory. Even 127 such streams hold only 2 MiB."""
+"""Streams holding fewer bytes than this are never closed to free memory.
+
+Even at the limit of 127 inbound connections, such streams hold only 2 MiB in total.
+"""
 
 DECODE_TIME: Final = 0.001
 """Time budget in seconds for decoding streams in one loop iteration."""
@@ -58,9 +61,9 @@ TIME_BURST: Final = 0.5
 """Seconds of CPU time that streams may use in a burst: enough for 5 MB of compressed content."""
 
 TIME_DEBT: Final = 0.01
-"""Maximum seconds by which streams may overdraw their CPU budget.
+"""Maximum seconds by which TCP connections can overdraw their CPU budget.
 
-This caps decoding delays at 40 ms, even if connection handling alone exceeds the budget.
+Decoding pauses until the budget recovers, which takes at most 40 ms.
 """
 
 DECODE_SLICE: Final = 4 * 1024
@@ -75,7 +78,7 @@ READ_SIZE_MANY: Final = 8 * 1024
 MANY: Final = 16
 
 HEAD_START: Final = 1024
-"""Bytes credited to each stream when throughput is compared, so that a new stream ranks above an idle one."""
+"""Bytes credited to each stream, so that a new stream is not immediately evicted as the slowest."""
 
 DETECTOR_TIME: Final = 30.0
 """Seconds that the detector has to answer a stream.
@@ -108,7 +111,7 @@ class GossipStream:
         self.moved = 0
         """Bytes received and sent since `began`."""
         self.request: StreamArrived | None = None
-        """The message for the detector, until it is answered."""
+        """The request received from the peer, kept until the detector answers it."""
         self.at_detector = False
         """Whether `request` has been passed to the detector."""
         self.detector_deaths = 0
@@ -313,7 +316,7 @@ def slowest(streams: Iterable[GossipStream], now: float) -> GossipStream | None:
 
 
 class StreamLimits:
-    """Shares memory and time between all streams."""
+    """Divides memory and CPU time among the TCP gossip connections."""
 
     def __init__(self, loop: Loop, counters: Counter[str], held_elsewhere: Callable[[], int]) -> None:
         self._loop = loop
@@ -329,7 +332,7 @@ class StreamLimits:
         self._long: deque[GossipStream] = deque()
         """Streams whose data takes more than one `DECODE_SLICE` to decode."""
         self._one_by_one: deque[GossipStream] = deque()
-        """Streams that need a large decompression table. Only the first of them is decoded."""
+        """Streams that need a large decompression table. They are decoded one at a time to save memory."""
         self._scheduled = False
         """Whether `_decode_some` is going to be called."""
         self._time_left = TIME_BURST

@@ -1,8 +1,8 @@
 """The gossip process: UDP and TCP on the gossip port, and name resolution.
 
-It removes and adds the outer layers of packets (label, encryption, checksum, compression, compound) and frames streams.
-The detector decodes and answers the messages inside, except for pings, which this process answers while the detector
-runs (`serfmp.io.gossip.ack_responder`).
+It removes and adds the outer layers of packets (label, encryption, checksum, compression, compound). It also extracts
+messages from TCP streams. The detector decodes and answers the messages inside. However, this process answers most
+pings itself, as long as the detector is running (`serfmp.io.gossip.ack_responder`).
 """
 
 from __future__ import annotations
@@ -59,10 +59,7 @@ FENCE_DRAINS: Final = 64
 """Maximum `_drain` calls when the detector asks for all pending packets. Enough to empty a typical socket buffer."""
 
 DECODE_SLICE: Final = 8 * 1024
-"""Bytes that a packet may decompress per step, more than real packets need.
-
-Longer ones continue in later iterations.
-"""
+"""Maximum bytes decompressed from one packet per step. Normal packets need only one step."""
 
 PENDING_LIMIT: Final[Annotated[int, Bound("the packet is dropped", "serfmp.udp.decompress_overflow")]] = 16
 """Maximum number of packets that are being decompressed in several steps."""
@@ -71,7 +68,7 @@ COMPRESSED_PER_FRAME: Final = 2
 """Maximum number of packets compressed in each batch that the detector sends. Each takes 0.1 ms in Python."""
 
 COMPRESSED_PER_SECOND: Final = 5
-"""Number of packets at the start of each second that may be compressed. A quiet agent sends no more than that."""
+"""Maximum number of outgoing packets compressed per second. This covers all traffic of a quiet agent."""
 
 NAMES_LIMIT: Final[Annotated[int, Bound("the join of this name fails with an error")]] = 256
 """Maximum number of names queued for the resolver."""
@@ -172,7 +169,7 @@ class GossipProcess:
         return more
 
     def _open(self, received: Received, pending: PendingPacket | None = None) -> None:
-        """Remove the outer layers of a packet, or continue with its decompression, which can take several steps."""
+        """Decrypt, verify and unpack a received packet. Pass `pending` to resume an unfinished decompression."""
         try:
             if pending is None:
                 opened = open_packet(received.data, self._format, DECODE_SLICE)
@@ -292,7 +289,7 @@ class GossipProcess:
             done(None, "the command is not in the agent's configuration")
 
     def _transmit(self, packets: list[frames.Transmission]) -> None:
-        """Add the outer layers to packets, and send them."""
+        """Send packets, compressing and encrypting them as configured."""
         now = self._loop.clock()
         if now >= self._second + 1:
             self._second, self._sent_in_second = now, 0
@@ -315,7 +312,10 @@ class GossipProcess:
             self._send(host, port, token, datagrams)
 
     def _is_worth_compressing(self, messages: Sequence[bytes]) -> bool:
-        """Return whether to compress a packet. Skip short ones, and alive messages, which are too frequent."""
+        """Return whether a packet is long enough to compress.
+
+        Packets with alive messages are never compressed, because they are too frequent.
+        """
         is_long = sum(map(len, messages)) > self._format.compress_over
         return is_long and all(message[0] != _ALIVE for message in messages)
 

@@ -1,4 +1,4 @@
-"""Refuses gossip with addresses outside `allowed_networks`, and logs packets and streams that were refused."""
+"""Enforces `allowed_networks` for gossip traffic, and logs rejected packets and connections."""
 
 from __future__ import annotations
 
@@ -18,12 +18,15 @@ SETTING_PERIOD: Final = 60.0
 """Minimum seconds between log lines about a peer whose key or label does not match."""
 
 PERIOD: Final = 1.0
-"""Minimum seconds between log lines about undecodable packets, except for key or label mismatches."""
+"""Minimum seconds between log lines about undecodable packets.
+
+Key and label mismatches are logged less often (see `SETTING_PERIOD`).
+"""
 
 CACHED_SOURCES: Final[Annotated[int, Bound("the least recently used is forgotten", memory="it * 256")]] = 4096
 """Maximum number of addresses whose result for `allowed_networks` is cached.
 
-Forged sources can replace all of them; a packet of an address that is not cached costs some microseconds more.
+Spoofed addresses can flush the cache, but a miss costs only a few microseconds.
 """
 
 

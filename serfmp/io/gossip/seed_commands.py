@@ -32,7 +32,7 @@ COMMAND_S: Final = 30.0
 """Seconds after which a command is killed. The names in its output must be resolved within this time, too."""
 
 PAUSE_S: Final = 2.0
-"""Minimum seconds between two runs of a command. A lone agent searches more often than cloud APIs should be polled."""
+"""Minimum seconds between runs of an `exec:` seed command, so that join retries do not flood cloud APIs."""
 
 OUTPUT_LIMIT: Final[Annotated[int, Bound("the command is killed, and the attempt fails")]] = 1024 * 1024
 """Maximum number of bytes that the command of an `exec:` seed may print, on each of its two outputs."""
@@ -103,7 +103,9 @@ class SeedCommand:
 def run_seed_command(
     seed: str, port: int, *, directory: str = "", seconds: float = COMMAND_S, survivors: Survivors | None = None
 ) -> Listing:
-    """Run the command of a seed, and return `address:port` for what it prints. Raise `UserError` if there is none.
+    """Run an `exec:` seed command, and resolve its output to `address:port` entries.
+
+    Raise `UserError` if no address is found.
 
     Pass only seeds from the operator's own configuration. This call blocks.
     """
@@ -176,7 +178,7 @@ def _flatten(value: object) -> Iterable[str]:
 
 
 def _is_seed(word: str) -> bool:
-    """Return whether a word is `host[:port]`. This keeps the output from specifying another command."""
+    """Return whether a word printed by a seed command is `host[:port]`, rather than, say, another `exec:` command."""
     try:
         host, _port, is_literal = parse_join_address(word, 0)
     except UserError:

@@ -1,11 +1,10 @@
 """Resolves DNS SRV records (`srv:NAME`) to the hosts and ports of a cluster. Calls may block for a long time.
 
-The resolver of the host does not know such records, so dnspython asks the name servers.
+The system resolver cannot look up SRV records, so dnspython asks the name servers.
 
-A server that the operator names (`srv:NAME@SERVER`) often has names that the host's resolver does not know. So the
-addresses of a target come from the additional section of its answer (RFC 2782), else from further queries to that
-server, and only then from the host. Without a named server the host comes first, so that its hosts file can override a
-target.
+With `srv:NAME@SERVER`, the targets may be known only to SERVER. Their addresses are looked up in the response's
+additional section (RFC 2782), then at SERVER, and finally with the system resolver. Without `@SERVER`, the system
+resolver is tried first, so that `/etc/hosts` can override a target.
 """
 
 from __future__ import annotations
@@ -29,7 +28,7 @@ from serfmp.system.sockets import HOSTS_FILE
 from serfmp.wire.address import SRV_SCHEME, join_host_port
 
 DNS_TIMEOUT: Final = 5.0
-"""Timeout in seconds for the SRV query. The address queries for all its targets share a second such timeout."""
+"""Timeout in seconds for each of two phases: the SRV query, and resolving all its targets."""
 
 DNS_PORT: Final = 53
 
@@ -96,8 +95,8 @@ def _ask_server(resolver: Resolver, target: Name, deadline: float) -> list[str]:
 def _ask_host(target: Name) -> list[str]:
     """Resolve an SRV target with the system resolver.
 
-    A target is absolute. Without its final dot, the resolver would append search domains, and could find another host.
-    With the dot, it would find neither IP addresses nor the entries of the hosts file.
+    The trailing dot is kept, so that search domains cannot lead to another host. It is stripped from IP addresses and
+    hosts file entries, which would not resolve otherwise.
     """
     is_local = _is_ip_address(target) or _is_in_hosts_file(target.to_text(omit_final_dot=True))
     try:

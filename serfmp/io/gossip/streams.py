@@ -1,7 +1,7 @@
 """All TCP connections of the gossip process: push/pulls, pings and user messages, inbound and outbound.
 
-Each connection has a deadline, and an inbound one another deadline for its first bytes. If there are too many inbound
-connections, the slowest one is closed. Received bytes are decoded in slices (`serfmp.io.gossip.gossip_stream`).
+Every connection has a deadline. Inbound connections must also send their first bytes promptly. If there are too many
+inbound connections, the slowest one is closed. Received bytes are decoded in slices (`serfmp.io.gossip.gossip_stream`).
 
 A complete message goes to the detector immediately, unless the detector has a backlog; then the shortest goes first.
 """
@@ -39,13 +39,16 @@ INBOUND_LIMIT: Final[
 """Maximum number of inbound TCP connections for gossip."""
 
 FIRST_BYTES: Final = 3.0
-"""Seconds within which an inbound connection must send something.
+"""Seconds that a peer has to send its first bytes after connecting.
 
-This is enough even for a CPU-starved peer; others send immediately.
+Healthy peers send immediately, and this is enough even for a CPU-starved peer.
 """
 
 FIRST_BYTES_SHARE: Final = 0.3
-"""Fraction of the stream timeout to allow for the first bytes, if that exceeds `FIRST_BYTES`. For slow networks."""
+"""Fraction of the stream timeout that a peer has to start sending.
+
+This extends `FIRST_BYTES` on slow networks, whose timeout is long.
+"""
 
 DETECTOR_LIMIT: Final[Annotated[int, Bound("further ones wait")]] = 32 * 1024 * 1024
 """Maximum number of bytes of TCP gossip requests that the detector has not answered.
@@ -54,9 +57,10 @@ A message that needs more than half of the remaining capacity waits, so that lon
 """
 
 MESSAGE_COST: Final = 64 * 1024
-"""Bytes charged against `DETECTOR_LIMIT` per message, besides its length and its answer's.
+"""Bytes added to each TCP request's size when enforcing `DETECTOR_LIMIT`.
 
-This caps the detector at 512 messages, so no answer is dropped (`WAITING_LIMIT` in `serfmp.detector.gossip_channel`).
+It limits pending requests to 512, so their responses always fit in the detector's send queue
+(`gossip_channel.WAITING_LIMIT`).
 """
 
 ACCEPTS_PER_ITERATION: Final = 4
@@ -67,9 +71,10 @@ LOGGED_LINES: Final = 5
 
 
 class Streams:
-    """The connections of the gossip process.
+    """Manages the TCP connections of the gossip process.
 
-    `held_by_packets()` returns the bytes of packets that count against the limit of `StreamLimits`.
+    `held_by_packets()` returns the memory, in bytes, used by UDP packets that are still being decompressed. That memory
+    counts toward the connections' limit.
     """
 
     def __init__(
@@ -97,9 +102,12 @@ class Streams:
         self._last_number = child.generation << 40
         self._inbound: dict[int, GossipStream] = {}
         self._at_detector: dict[int, int] = {}
-        """Bytes charged for each message that the detector is handling, by stream, even if the stream is closed."""
+        """The bytes that each unanswered request counts toward `DETECTOR_LIMIT`, by stream number.
+
+        An entry remains even if its stream is closed.
+        """
         self._longest_answer = 0
-        """Bytes of the longest reply so far. This much is reserved per request, as any request may get a long reply."""
+        """Size in bytes of the longest reply so far. Each pending request reserves this much of `DETECTOR_LIMIT`."""
         Listener(child.loop, listener, self._accept, self._on_shortage, per_iteration=ACCEPTS_PER_ITERATION).start()
 
     # --- outbound -----------------------------------------------------------------------------------------------------
@@ -164,9 +172,10 @@ class Streams:
         self._log.write("shortage", "ERR", text)
 
     def _close_slowest(self) -> bool:
-        """Close the slowest connection without a complete message. Return False if there is none.
+        """Close the slowest inbound connection whose request is incomplete. Return False if there is none.
 
-        A connection that waits for its bytes to be decoded is not slow, so it is closed only if there are no others.
+        Connections that are waiting for this process to decode their data are chosen last, because the delay is not the
+        peer's fault.
         """
         incomplete = [stream for stream in self._inbound.values() if stream.request is None]
         idle = [stream for stream in incomplete if not stream.decoding]

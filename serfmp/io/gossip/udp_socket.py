@@ -18,7 +18,7 @@ PACKET_SIZE: Final = 65536
 """Maximum size of a packet in bytes."""
 
 REPORT_INTERVAL: Final = 0.1
-"""Minimum seconds between reports of closed ports. Any host can forge them."""
+"""Minimum seconds between ICMP port unreachable errors passed to the detector. Any host can forge such errors."""
 
 ERRORS_PER_READ: Final = 64
 """Maximum number of errors read from the socket's error queue at once."""
@@ -53,7 +53,7 @@ class UdpSocket:
         self._on_closed_port = on_closed_port
         self._next_report = 0.0
         self._emptied_at = time.monotonic()
-        """When the socket was last found empty. Packets that are read later arrived later."""
+        """When the socket was last found empty: the earliest possible arrival time of any unread packet."""
 
     def fileno(self) -> int:
         """Return the descriptor."""

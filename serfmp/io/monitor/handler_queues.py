@@ -1,7 +1,7 @@
-"""Combines the gauges that workers report for the queues of their handlers.
+"""Combines the workers' metrics about handler queues into agent-wide gauges.
 
-Handlers with the same command share a label, even in different workers. Each has its own queue limit, so the gauge
-shows the fullest queue. Unlike other gauges, these disappear: a handler may be removed or renamed.
+Handlers with the same command share a metric label, even across workers. Every handler has its own queue limit, so the
+gauge shows the fullest queue rather than the sum. A gauge is deleted when its handler is removed or renamed.
 """
 
 from serfmp.model.handler_runs import (
@@ -15,14 +15,17 @@ from serfmp.model.handler_runs import (
 
 
 class HandlerQueues:
-    """Combines the workers' latest handler queue gauges into agent-wide values."""
+    """Tracks the state of the handler queues in each worker, and computes gauges for the whole agent."""
 
     def __init__(self) -> None:
         self._depths: dict[str, list[QueueDepth]] = {}
         self._names: set[str] = set()
 
     def combine(self, worker: str, gauges: dict[str, float]) -> set[str]:
-        """Replace a worker's values in `gauges` with the agent-wide values. Return the names of removed gauges."""
+        """Replace a worker's values in `gauges` with agent-wide values.
+
+        Return the names of gauges that no worker reports any more.
+        """
         labels = [name.removeprefix(QUEUE_SIZE_GAUGE) for name in gauges if name.startswith(QUEUE_SIZE_GAUGE)]
         prefixes = QUEUE_SIZE_GAUGE, QUEUE_LIMIT_GAUGE, STATE_GAUGE, FAILURES_GAUGE
         self._depths[worker] = [QueueDepth(label, *(gauges[one + label] for one in prefixes)) for label in labels]

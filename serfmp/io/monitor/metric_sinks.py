@@ -1,8 +1,8 @@
 """Sends metrics to statsd (UDP) and statsite (TCP), in the format of Serf's agent.
 
-A line is `NAME:VALUE|c` for a counter, `|g` for a gauge, and `|ms` for each value of a sample. Names begin with
-`serf-agent.`, and those of gauges continue with the name of the host. A report contains only some values of a long
-sample; statsd gets the sample rate (`|@0.25`).
+A line is `NAME:VALUE|c` for a counter, `|g` for a gauge, and `|ms` for each value of a sample. Names are prefixed with
+`serf-agent.`, or `serf-agent.HOSTNAME.` for gauges. Frequent measurements are downsampled, and statsd is told the rate
+(`|@0.25`).
 
 Nothing blocks the event loop. Packets that the UDP socket does not take are dropped. Lines for statsite wait while
 there is no connection, up to a limit; the pauses between connection attempts grow. A sink whose server has no address
@@ -45,7 +45,7 @@ _BREAKING: Final = re.compile(r"[\s:|@#\x00-\x1f\x7f]")
 
 
 def lines(report: Report, host: str, *, rates: bool) -> Iterator[bytes]:
-    """Yield a report's metrics as statsd lines. With `rates`, add the sample rate to incomplete samples."""
+    """Yield a report's metrics as statsd lines. With `rates`, downsampled metrics include their sample rate."""
     for name, amount in report.counters.items():
         yield _line(name, f"{amount:f}|c")
     for name, value in report.gauges.items():
@@ -116,7 +116,7 @@ class StatsiteSink:
         self._connection: socket.socket | None = None
         self._connected_to = address
         self._closing = threading.Lock()
-        """Keeps the thread from closing the connection while the event loop shuts it down."""
+        """A lock that keeps the sender thread from closing the socket while the event loop calls `shutdown()` on it."""
 
     def move_to(self, ip_address: str) -> None:
         """Send future lines to this IP address."""
@@ -143,7 +143,7 @@ class StatsiteSink:
             self._thread.submit(lambda: self._write(data), self._on_sent)
 
     def _write(self, data: bytes) -> int:
-        """Send lines, and return their size. Called on the thread."""
+        """Send lines to statsite, and return their size. This blocks, so it runs in a background thread."""
         if self._connected_to != self._address:
             self._disconnect()
         if self._connection is None:

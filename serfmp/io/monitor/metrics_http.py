@@ -19,11 +19,12 @@ CLIENT_LIMIT: Final[Annotated[int, Bound("the idlest connection is closed", "ser
 HOST_LIMIT: Final[Annotated[int, Bound("its oldest idle connection is closed", "serfmp.http.refused")]] = 8
 """Maximum number of connections to the metrics server per remote host.
 
-The server needs no token. A host that could take every slot would make liveness probes fail, and so restart the agent.
+Otherwise any unauthenticated host could occupy every connection, so that liveness probes fail and the agent gets
+restarted.
 """
 
 FIRST_BYTES_LIMIT: Final = 2.0
-"""Seconds within which a request must begin."""
+"""Seconds that a client has to start sending its request after connecting."""
 
 TEXT_AGE: Final = 0.5
 """Seconds for which an endpoint's response is cached."""

@@ -4,9 +4,9 @@ This is part of the rpc process, so that a slow receiver delays nothing else. `/
 stuck or the members are not known; `/ready` fails if the node is not in the cluster or a process is not running. Both
 say what is wrong.
 
-A rolling update waits for `/ready` before it replaces the next agent, so a new agent is ready only once it has the
-members and the key-value store. It then stays ready in a partition, which would otherwise take all agents out of
-service.
+A rolling update waits for `/ready` before it replaces the next agent, so a new agent is ready only once it has synced
+the member list and key-value store. It stays ready during partitions, so that a network failure cannot take every agent
+out of service.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ from serfmp.process.replica import Row
 from serfmp.text.addresses import split_host_port
 
 STALE: Final = 5.0
-"""Seconds without a heartbeat of the detector after which the agent is not healthy."""
+"""The agent is unhealthy once the detector's last heartbeat is this many seconds old."""
 
 SERVICE_LIMIT: Final[Annotated[int, Bound("the last ones in the alphabet are counted in serfmp_services_omitted")]] = (
     256
@@ -64,7 +64,7 @@ class MetricsOutlets:
         self._instances: Counter[tuple[str, ServiceState]] = Counter()
         """Number of instances by service and state. Recounting a large cluster per request is too slow."""
         self._counted: dict[str, tuple[Row, bytes]] = {}
-        """The row and service record of each member as counted in `_instances`, to subtract them when it changes."""
+        """The data from which each member's service instances were counted, kept for subtracting them later."""
         self._has_synchronized = False
         counters = child.metrics.counters
         if child.config.statsd_addr:

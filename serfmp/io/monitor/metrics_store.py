@@ -33,11 +33,17 @@ STORE_LIMIT: Final[
         int, Bound("values of further names are counted under one name", "serfmp.metrics.refused", "it * 3 * 4096")
     ]
 ] = 4 * NAME_LIMIT
-"""Maximum number of metrics of each kind, beyond which no new event, query or handler names are stored."""
+"""Number of stored metrics at which new event, query and handler names stop getting their own metrics.
+
+Counters, gauges and samples are limited separately.
+"""
 
 
 class Interval(msgspec.Struct):
-    """The metrics of ten seconds. `counts` says how often a counter was reported, `sums` by how much it grew."""
+    """The metrics collected during one ten-second interval.
+
+    For each counter, `counts` holds the number of reports and `sums` holds the total increase.
+    """
 
     start: float
     gauges: dict[str, float] = msgspec.field(default_factory=dict)
@@ -98,13 +104,13 @@ class MetricsStore:
                 interval.updated[name] = now
 
     def dump(self) -> str:
-        """Return the complete intervals of the last minute in the format of Serf, the oldest first."""
+        """Format the last minute's metrics as Serf prints them on SIGUSR1."""
         current = self._interval(time.time())
         complete = [interval for interval in self._intervals if interval is not current]
         return "".join(f"{line}\n" for interval in complete for line in interval.lines())
 
     def to_plain(self) -> dict[str, Body]:
-        """Return the totals as monitors see them."""
+        """Return all counters, gauges and sample statistics as plain dictionaries."""
         return {
             "counters": dict(self.counters),
             "gauges": dict(self.gauges),

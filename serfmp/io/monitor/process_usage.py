@@ -1,7 +1,7 @@
 """CPU time and memory of the agent's processes.
 
 Reading the CPU time of a process takes 30 µs. Reading its memory (PSS) takes about 1 ms, because the kernel walks its
-page tables, so each update reads that of one process only. Values that the kernel does not provide are None.
+page tables, so each update measures only one process's memory. Values that the kernel does not provide are None.
 """
 
 from __future__ import annotations
@@ -14,7 +14,10 @@ import msgspec
 from serfmp.system.host import read_cpu_seconds, read_pss
 
 MEMORY_TIMEOUT: Final = 10.0
-"""If updates pause for this many seconds, the next one reads the memory of all processes, not just one."""
+"""If updates are more than this many seconds apart, the memory use of every process is measured again.
+
+Normally each update measures only one process.
+"""
 
 
 class Usage(msgspec.Struct, frozen=True):
@@ -25,11 +28,11 @@ class Usage(msgspec.Struct, frozen=True):
     cpu_seconds: float | None = None
     """CPU time since the start of the process."""
     pss: int | None = None
-    """Memory in bytes; shared pages count in proportion."""
+    """Proportional set size in bytes: shared pages are divided among their processes."""
 
 
 class ProcessStatus(msgspec.Struct, frozen=True):
-    """A row of `process.table` on the monitor bus: a `frames.ProcessRow` with ages in seconds, and its `Usage`."""
+    """One agent process's state and resource usage, as published to monitors. Times are in seconds."""
 
     name: str
     pid: int
@@ -45,7 +48,10 @@ class ProcessStatus(msgspec.Struct, frozen=True):
 
 
 class ProcessUsage:
-    """The usage of all processes. Call `update` about once a second while there are monitors."""
+    """Tracks the CPU and memory use of the agent's processes.
+
+    Call `update` about once a second while the agent is being monitored.
+    """
 
     def __init__(self) -> None:
         self._usage: dict[int, Usage] = {}
@@ -53,7 +59,7 @@ class ProcessUsage:
         self._updates = 0
 
     def update(self, pids: Sequence[int], now: float) -> None:
-        """Read the usage of these processes. `now` is the monotonic time."""
+        """Measure each process's CPU and memory usage. `now` is monotonic time."""
         elapsed, self.updated_at = now - self.updated_at, now
         self._updates += 1
         next_pid = pids[self._updates % len(pids)] if pids else 0

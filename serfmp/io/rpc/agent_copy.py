@@ -1,4 +1,4 @@
-"""The rpc process's copy of the detector's state: members, staleness, drains and the key-value store."""
+"""The rpc process's copy of the detector's state, such as the member list and key-value store."""
 
 from __future__ import annotations
 
@@ -23,13 +23,14 @@ from serfmp.process.table_copy import TableCopy, TableReceiver
 
 
 class AgentCopy(Replica):
-    """A replica of the detector's tables that clients and monitors read. Pass `tables` to the `DetectorChannel`.
+    """A local copy of the detector's member list and other tables, read by RPC clients and monitors.
 
-    The tables arrive before the members, so `complete` also covers them.
+    To receive updates, pass the `tables` attribute to the `DetectorChannel`. `complete` becomes true once all initial
+    data has arrived. This relies on the detector sending the member list after all other tables.
     """
 
     def __init__(self, tables: Collection[str]) -> None:
-        """Copy the tables with these names. The others stay empty."""
+        """Set up replication of the detector tables named in `tables`. All other tables stay empty."""
         super().__init__()
         self.on_drain: list[Callable[[], None]] = []
         """Called when a drain has begun, changed or ended."""
@@ -80,7 +81,10 @@ class AgentCopy(Replica):
         return find_stale(self.members(), self._lost.rows.values())
 
     def serf_stats(self) -> dict[str, str]:
-        """Return the `serf` section of `stats`, adding staleness and drains. Detector values can be a second old."""
+        """Return the `serf` section of the `stats` response, whose values can be a second old.
+
+        The section also reports whether the agent's view may be stale, and any drain reasons.
+        """
         values = self.values_doubt
         doubts = {
             "doubt": self.doubt,

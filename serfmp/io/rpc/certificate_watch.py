@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 DAY: Final = 86400
 
 POLL: Final = 3600.0
-"""Maximum seconds between two checks. Timers do not account for host suspends or wall-clock changes."""
+"""Maximum seconds between certificate expiry checks. One long timer would miss suspends and clock changes."""
 
 
 class CertificateWatch:

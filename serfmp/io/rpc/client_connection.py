@@ -1,10 +1,10 @@
-"""The connection of an RPC client: its requests in order, its answers and items, and its limits.
+"""Reads one RPC client's requests, and writes its responses and streamed events.
 
 Requests are executed one after another. Reading pauses while a request is in flight, or while `OUT_LIMIT` bytes of
 answers are unsent, so a client can only block itself. Stream items, such as events, are written between answers, as
 long as the client reads them; otherwise they wait in their queues, which drop what does not fit.
 
-Until it is authenticated, a client must be quick, and its requests must be small.
+A client has `PREAUTH_TIMEOUT_S` seconds to authenticate, and may send only small requests until then.
 
 Invalid input ends the connection, after all requests before it have been answered. Nothing blocks: output is written at
 the end of each loop iteration.
@@ -55,7 +55,7 @@ PREAUTH_TIMEOUT_S: Final = 10.0
 PREAUTH_VALUE_LIMIT: Final[Annotated[int, Bound("the connection is closed")]] = 16 * 1024
 """Maximum number of bytes of an RPC request before authentication.
 
-The largest event fits, so that a client without a token gets an error for it.
+The limit fits the largest event, so a client that forgot its token gets an error instead of being disconnected.
 """
 
 STREAM_ROOM: Final[Annotated[int, Bound("events stay queued")]] = 64 * 1024
@@ -70,7 +70,10 @@ LAST_WRITE_TIMEOUT: Final = 5.0
 """Seconds for a client to read its last answers before the connection is closed."""
 
 PIPELINING_PERIOD: Final = 2.0
-"""Seconds for which a client counts as pipelining after it sent a request early. Longer than any backpressure delay."""
+"""Seconds for which a client counts as pipelining after sending a request before the previous response.
+
+This must exceed any backpressure delay.
+"""
 
 _BUFFERS: Final = 64
 """Maximum number of buffers (RPC headers and bodies) passed to a single socket write."""
@@ -148,7 +151,7 @@ class Connection:
         self._ending = False
         """Whether the connection will be closed once all output is written."""
         self._deadline: Timer = loop.call_later(PREAUTH_TIMEOUT_S, lambda: server.on_auth_timeout(self))
-        """The timer for authentication, and later for reading the last answers."""
+        """The authentication timeout. During a close, it instead limits the time to flush the remaining output."""
         self._delayed_answer: Timer | None = None
         self._out: deque[bytes | memoryview] = deque()
         self._out_size = 0
@@ -177,7 +180,7 @@ class Connection:
 
     @property
     def may_wait(self) -> bool:
-        """Whether the client may start a stream or watch: it already has a subscription, or the server has room."""
+        """Whether the server's limit on subscribed clients allows this client to start a stream or watch."""
         return self._has_subscription or self._server.has_room_to_wait()
 
     @property
@@ -395,7 +398,7 @@ class Connection:
         return bool(self._out) or (self._has_subscription and any(queue.has_items for queue in self._queues()))
 
     def _take_items(self) -> None:
-        """Move items to the output while it has room, one from each queue in turn."""
+        """Fill the output buffer from the client's subscriptions, round-robin."""
         waiting = [queue for queue in self._queues() if queue.has_items]
         while waiting and self._out_size < STREAM_ROOM:
             for queue in waiting:

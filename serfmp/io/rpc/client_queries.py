@@ -1,8 +1,8 @@
 """The queries that RPC clients have sent.
 
-The items of a query have the sequence number of its request: acks, responses, and at the end `done`. Each node's ack
-and response are delivered once, even if a restarted detector repeats them. If the detector never reports the end, this
-process sends `done`, `GRACE` after the query's timeout.
+A client receives acks, responses and finally `done`, all with its request's sequence number. Each node's ack and
+response are delivered once, even if a restarted detector repeats them. If the detector never reports the end, this
+process sends `done` itself once the query is `GRACE` seconds overdue.
 """
 
 from __future__ import annotations
@@ -56,14 +56,17 @@ class _SentQuery(ItemQueue):
 
 
 class ClientQueries:
-    """The running queries of all clients, by the number of the request to the detector that started them."""
+    """Tracks the running queries of all RPC clients, and forwards the detector's results to the right client."""
 
     def __init__(self, loop: Loop) -> None:
         self._loop = loop
         self._running: dict[int, _SentQuery] = {}
 
     def start(self, number: int, client: Connection, sequence: int, timeout: float, *, wants_failures: bool) -> None:
-        """Forward the query results of detector request `number` to `client`, under its RPC `sequence` number."""
+        """Start forwarding a query's results to `client`.
+
+        The detector identifies the query by `number`, and the client by `sequence`.
+        """
         timer = self._loop.call_later(timeout + GRACE, lambda: self._finish(number))
         query = _SentQuery(client, sequence, timer, wants_failures=wants_failures)
         client.queries[sequence] = self._running[number] = query

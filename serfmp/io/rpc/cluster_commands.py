@@ -1,4 +1,4 @@
-"""Answers the RPC commands that need the detector. If it restarts meanwhile, the next detector responds."""
+"""Handles the RPC commands that need the detector. Pending requests survive a detector restart."""
 
 from __future__ import annotations
 
@@ -158,7 +158,10 @@ class ClusterCommands(CommandGroup):
         self._ask(client, request, CoordinateRequest(body["Node"]), DETECTOR_TIMEOUT, respond)
 
     def _do_query_outcomes(self, client: Connection, request: ClientRequest, body: rpc.Query) -> None:
-        """Send a query that asks each node for a final result. An error guarantees that the query was not sent."""
+        """Send a query for which each node must return either a response or the reason why it has none.
+
+        An error guarantees that the query was not sent.
+        """
         view = self._replica.completeness
         if not body["FilterNodes"] and not view.allows(Claim.ALL_MEMBERS):
             raise UserError(f"the member list may be incomplete ({view.reason}); try again, or select nodes by name")

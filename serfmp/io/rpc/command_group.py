@@ -46,7 +46,7 @@ class CommandGroup:
         return getattr(self, f"_do_{command.replace('-', '_')}", None)
 
     def _guard(self, client: Connection, request: ClientRequest, step: Callable[..., None], *arguments: object) -> None:
-        """Call `step(*arguments)`, a part of a request. An exception fails this request, not the process."""
+        """Call `step(*arguments)`, and turn any exception into an error response to `request`."""
         try:
             step(*arguments)
         except UserError as error:
@@ -102,12 +102,12 @@ class CommandGroup:
         timeout: float,
         callback: Callback[AnswerT],
     ) -> None:
-        """Send `question` to a worker or the supervisor for the request of a client. See `Child.request`."""
+        """Send `question` to a worker or the supervisor on behalf of an RPC client. See `Child.request`."""
         self._child.request(process, question, partial(self._guard, client, request, callback), timeout)
 
 
 def fail(client: Connection, request: ClientRequest, error: str) -> None:
-    """Answer any command with an error, in the form that its clients expect."""
+    """Send an error response to `request`, in the format that RPC clients expect for that command."""
     command = COMMANDS[request.command]
     if command.answer_with_error:
         client.answer(request, error, pack({}))
@@ -120,8 +120,8 @@ def fail(client: Connection, request: ClientRequest, error: str) -> None:
 def fail_without_body(client: Connection, request: ClientRequest, error: str) -> None:
     """Send an error response to a command whose response has a body only on success.
 
-    Serf's client expects a body after this error too, other clients do not. So the header is sent twice: Serf's client
-    takes the second one for a body with unknown keys, the others ignore it as a repeated error, which Serf's agent
-    sends as well.
+    Serf's client expects a body even after an error, but other clients do not. Sending the header twice satisfies both:
+    Serf's client reads the copy as the body, and the others ignore it as a repeated error. Serf's agent also sends
+    repeated errors.
     """
     client.answer(request, error, encode_header(request.sequence, error))

@@ -1,7 +1,7 @@
-"""Encodes answers and items of the RPC protocol.
+"""Encodes RPC responses and stream records.
 
-A member is encoded once, when it changes; member lists are assembled from these bytes. Events encode their members
-anew.
+Member lists are assembled from cached encodings, which are refreshed when a member changes. Member events do not use
+this cache.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ def encode_header(sequence: int, error: str = "") -> bytes:
 
 
 def encode_with_rows(body: Mapping[str, object], key: str, rows: Sequence[bytes]) -> bytes:
-    """Encode `body` with `key` appended, whose value is the list of the already encoded `rows`."""
+    """Encode `{**body, key: rows}` as MessagePack, where each item of `rows` is already encoded."""
     head = pack({**body, key: None}).removesuffix(pack(None))
     return b"".join((head, _array_packer.pack_array_header(len(rows)), *rows))
 

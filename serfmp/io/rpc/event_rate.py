@@ -13,11 +13,14 @@ FREE_BURST: Final = 10
 """Number of back-to-back events that a connection may send without being delayed."""
 
 MEMORY_S: Final = 5.0
-"""Seconds of silence after which even a long flood is forgotten."""
+"""A client's past event rate is forgotten after at most this many idle seconds."""
 
 
 class EventRate:
-    """A leaky bucket of one connection's events. It does not leak while the client waits for an answer."""
+    """Detects whether an RPC connection sends events too fast, using a leaky bucket.
+
+    Time spent waiting for the agent's reply does not drain the bucket, so throttling cannot hide a flood.
+    """
 
     def __init__(self) -> None:
         self._level = 0.0

@@ -1,4 +1,4 @@
-"""The answers to `members` and `members-filtered`, joined from the encoded members of the replica."""
+"""Builds the responses to `members` and `members-filtered` from a cache of encoded members."""
 
 from __future__ import annotations
 
@@ -45,11 +45,11 @@ class MemberAnswers:
         with_records: bool = False,
         service: str = "",
     ) -> bytes:
-        """Encode the members that match all expressions. Raise `UserError` for an invalid expression.
+        """Encode the members matching the `tags`, `status` and `name` regexes. Raise `UserError` for an invalid regex.
 
-        `with_stale` appends, with the status `kept`, the lost members whose last known service instances are still
-        served, and reports how current the service data is. `with_records` adds `Records`, the members' service records
-        in the same order, if there are any. A member that may offer `service` need not match `tags`.
+        `with_stale` adds unreachable members whose services are still listed (status `kept`), and the data's freshness.
+        `with_records` adds each member's encoded service list as `Records`. Members whose list appears to include
+        `service` bypass the `tags` filter.
         """
         stale = self._replica.stale() if with_stale else []
         records = self._replica.records if with_records else {}

@@ -12,14 +12,16 @@ SOURCE_INTERVAL_S: Final = 0.1
 """Seconds between authentication error responses to the same host or local user."""
 
 TOTAL_INTERVAL_S: Final = 0.01
-"""Seconds between authentication error responses, across all clients."""
+"""Minimum seconds between authentication error responses, across all clients."""
 
 DELAY_LIMIT_S: Final = 5.0
-"""Maximum delay in seconds. It is shorter than the authentication timeout, so that a client with a wrong token gets
-the error even during an attack."""
+"""Maximum seconds to delay an error response to an unauthenticated client.
+
+The error must arrive before the authentication timeout closes the connection.
+"""
 
 SOURCE_LIMIT: Final = 1024
-"""Maximum number of sources with separate delays; additional sources share one delay."""
+"""Maximum number of client hosts and local users throttled individually. All others are throttled together."""
 
 _OTHERS: Final = ""
 
@@ -31,7 +33,7 @@ class Penalties:
         self._clock = clock
         self._last_of_all = 0.0
         self._last: dict[str, float] = {}
-        """Time for which each source's latest error response is scheduled; it may be in the future."""
+        """The scheduled time of the latest authentication error, by client host or local user."""
 
     def next_delay(self, source: str) -> float:
         """Return the seconds by which to delay the next authentication error for `source`."""

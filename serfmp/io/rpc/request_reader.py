@@ -1,10 +1,10 @@
 """Splits the bytes that an RPC client sends into requests.
 
-The protocol has no lengths: whether a body follows a header depends on the command. Bodies are therefore read for all
+Requests are not framed: whether a body follows a header depends on the command. Bodies are therefore read for all
 commands that have one, even while the client is not authenticated.
 
-Every byte is scanned once, and a value is built only when it is complete, so a claimed length reserves no memory. A
-value that is longer than the limit, or is not MessagePack, raises `WireError`.
+A MessagePack value is decoded only when complete, so declaring a huge array allocates no memory. A value that is longer
+than the limit, or is not MessagePack, raises `WireError`.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ VALUE_LIMIT: Final[Annotated[int, Bound("the connection is closed")]] = 1024 * 1
 """Maximum number of bytes of an RPC request's header or body."""
 
 _READ_SIZE: Final = 4096
-"""Initial buffer size of a msgpack unpacker, in bytes. The default is 1 MiB."""
+"""Initial buffer size of an unpacker in bytes, overriding msgpack's 1 MiB default."""
 
 _SPARE_LIMIT: Final = 8
 """Maximum number of idle msgpack unpackers pooled for reuse. Creating one takes longer than reading a request."""
@@ -95,7 +95,10 @@ class RequestReader:
 
     @property
     def memory(self) -> int:
-        """Approximate bytes of memory in use. Unparsed data counts triple: our copy, and msgpack's doubling buffer."""
+        """Approximate memory use in bytes.
+
+        Unparsed data is stored here, and again in a msgpack buffer of up to twice its size.
+        """
         return 0 if self._scanner is None else SCANNER_MEMORY + 3 * (len(self._buffer) - self._start)
 
     def feed(self, data: bytes) -> None:
@@ -142,7 +145,7 @@ class RequestReader:
         return ClientRequest(sequence, name, body, self._size if self._size > SMALL_BODY else 0)
 
     def _take_value(self) -> tuple[bool, Decoded]:
-        """Return whether there is a complete value, and the value."""
+        """Consume the next MessagePack value. Return `(True, value)`, or `(False, None)` if it is incomplete."""
         if self.is_drained or self._scanner is None:
             return False, None
         try:

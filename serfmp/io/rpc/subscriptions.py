@@ -45,7 +45,7 @@ MONITOR_LIMIT: Final[
 """Maximum number of log lines queued for a monitor; all monitors share the encoded lines."""
 
 ANSWERABLE: Final[Annotated[int, Bound("the oldest is forgotten")]] = 1024
-"""Maximum number of received queries that a client can answer."""
+"""Maximum number of queries awaiting a response from one RPC client."""
 
 WATCH_LIMIT: Final[Annotated[int, Bound("the next one fails with an error")]] = 64
 """Maximum number of key-value and service watches per client."""
@@ -64,7 +64,7 @@ class ItemQueue:
 
     def __init__(self, sequence: int) -> None:
         self.sequence = sequence
-        """Sequence number of the request."""
+        """Sequence number of the RPC request that opened this subscription."""
         self.header = encode_header(sequence)
         """The encoded RPC header that is sent before each queued item."""
         self.items: deque[bytes] = deque()
@@ -112,7 +112,7 @@ class EventStream(ItemQueue):
         """Whether a change of a member's service record is also delivered as a `member-update`."""
         self._filters = filters
         self.is_waiting = False
-        """Whether the subscription is still unconfirmed. No events are delivered until it is confirmed."""
+        """Whether events are skipped because the detector has yet to confirm the subscription."""
 
     def wants(self, event: Event) -> bool:
         """Return whether a filter matches the event."""
@@ -125,7 +125,7 @@ class EventStream(ItemQueue):
 
 
 class AnswerableQueries:
-    """The received queries of one connection. Their IDs count from 1, and are valid until the query's deadline."""
+    """The queries that one RPC client may respond to. IDs start at 1, and expire at the query's deadline."""
 
     __slots__ = ("_last", "_queries")
 
@@ -134,7 +134,7 @@ class AnswerableQueries:
         self._queries: dict[int, QueryReceived] = {}
 
     def add(self, query: QueryReceived) -> int:
-        """Add a query and return its ID."""
+        """Let the client respond to `query`, and return the ID it must use."""
         self._last += 1
         if len(self._queries) >= ANSWERABLE:
             del self._queries[next(iter(self._queries))]
@@ -153,7 +153,9 @@ def encode_line(line: LogLine) -> bytes:
 
 
 class LogMonitor(ItemQueue):
-    """A subscription to log lines at or above `level`, which may be below the agent's. It begins with `lines`.
+    """A subscription to log lines at or above `level`, regardless of the agent's log level.
+
+    The backlog in `lines` is sent first.
 
     If lines are dropped, delivery resumes once the queue is half empty, and a notice with their count precedes the next
     line.

@@ -49,7 +49,7 @@ STEPS_PER_ITERATION: Final = 4
 """Maximum number of handshakes that advance per loop iteration: one with RSA takes a millisecond or more."""
 
 REFUSAL_TIMEOUT_S: Final = 1.0
-"""Seconds for a refused client to close its connection."""
+"""Seconds to wait for a rejected client to disconnect."""
 
 READ_SIZE: Final = 64 * 1024
 
@@ -163,7 +163,10 @@ class Handshakes:
 
 
 class _Handshake:
-    """A client's TLS handshake. Refused clients are evicted first, then those whose first message is incomplete."""
+    """A client's TLS handshake in progress.
+
+    When too many are pending, rejected clients are disconnected first, then those whose first message is incomplete.
+    """
 
     def __init__(self, owner: Handshakes, sock: ssl.SSLSocket, peer: Peer) -> None:
         self.peer = peer
@@ -237,7 +240,10 @@ class _Handshake:
         self.close()
 
     def _refuse(self, kind: str, reason: str, answer: bytes = b"") -> None:
-        """Refuse the client. TLS has sent its alert; `answer` is sent without encryption."""
+        """Reject the client, and close the connection shortly afterwards.
+
+        `answer` is a plaintext error for non-TLS clients. TLS clients already received an error from OpenSSL.
+        """
         self.refused = True
         self._owner.slots.touch(self, 0)
         self._owner.log_refusal(self.peer, kind, reason)
@@ -249,7 +255,10 @@ class _Handshake:
 
 
 def encode_plain_answer(received: bytes) -> bytes:
-    """Encode the error for a client that sent plaintext instead of TLS; empty if `received` is no RPC request."""
+    """Encode the error for a client that sent plaintext instead of TLS.
+
+    Return b"" unless `received` is an RPC request.
+    """
     unpacker = msgpack.Unpacker(raw=False, max_buffer_size=READ_SIZE)
     try:
         unpacker.feed(received)

@@ -17,7 +17,10 @@ class Peer(msgspec.Struct, frozen=True):
     name: str
     """Describes the client in logs: IP address and port, or process, user and group for a unix socket."""
     source: str
-    """Identifies the client's host or local user; the same for all of their connections."""
+    """Groups clients for rate limiting: by IPv4 address, IPv6 /64 network, or user ID on a unix socket.
+
+    All local TCP clients share the source `localhost`.
+    """
     local: bool
     """Whether the client runs on this host."""
     is_operator: bool = False
@@ -36,7 +39,10 @@ class Channel(Protocol):
         ...
 
     def send(self, parts: Sequence[bytes | memoryview], /) -> int:
-        """Send some of these bytes and return their number. Raise BlockingIOError if none can be sent now."""
+        """Write as much of `parts` as fits, and return the number of bytes sent.
+
+        Raise BlockingIOError if the socket is full.
+        """
         ...
 
     def close(self) -> None:
